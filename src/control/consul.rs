@@ -3,6 +3,7 @@
 pub(crate) mod api;
 pub mod dns;
 mod probe;
+mod probe_target;
 pub mod probes;
 
 /// The datacenter name that the cluster reports to Consul clients.

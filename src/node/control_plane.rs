@@ -121,6 +121,7 @@ impl ControlPlane {
         components
             .start("checks", consul::probes::run(cluster.clone(), proxy.clone(), config.dns_servers.clone()));
         if let Some(sockets) = dns {
+            let sockets = sockets.with_dns_servers(config.dns_servers.clone());
             components.start("dns", consul::dns::serve(sockets, cluster.clone(), cluster_name.clone()));
         }
         if !credentials.is_empty() {

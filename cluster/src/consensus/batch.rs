@@ -244,6 +244,9 @@ fn estimated_size(command: &Command) -> usize {
                 RestoreStep::Checks(all) => {
                     all.iter().map(|(id, checks)| health_checks_size(id, checks)).sum()
                 }
+                RestoreStep::ConsulDetails(all) => {
+                    all.iter().map(|(id, details)| id.len() + details.size()).sum()
+                }
                 RestoreStep::Sealed { values, .. } => {
                     values.iter().map(|(name, bytes)| name.len() + bytes.len()).sum()
                 }
@@ -272,7 +275,16 @@ fn health_check_change_size(change: &CheckChange) -> usize {
                 + of_registrar(registrar)
                 + checks.iter().map(of_check).sum::<usize>()
         }
-        CheckChange::Add { id, registrar, check } => id.len() + of_registrar(registrar) + of_check(check),
+        CheckChange::RegisterAtAgent { registration, registrar, checks, details, .. } => {
+            registration_size(registration)
+                + of_registrar(registrar)
+                + checks.iter().map(of_check).sum::<usize>()
+                + details.size()
+        }
+        CheckChange::Add { id, registrar, check }
+        | CheckChange::AddWithOptions { id, registrar, check, .. } => {
+            id.len() + of_registrar(registrar) + of_check(check)
+        }
         CheckChange::Remove { id, check } => id.len() + check.len(),
         CheckChange::Report { id, check, output, .. } => id.len() + check.len() + output.len(),
         CheckChange::Maintain { id, note } => id.len() + note.as_deref().map_or(0, str::len),

@@ -20,7 +20,8 @@ use crate::{
     platform,
     profile::NodeProfile,
     state::{
-        Checks, Command, Instance, Outcome, RecordWrite, Refusal, RestoreStep, SealedBackup, State, Version,
+        Checks, Command, ConsulDetailsList, Instance, Outcome, RecordWrite, Refusal, RestoreStep,
+        SealedBackup, State, Version,
     },
     storage::codec,
 };
@@ -70,6 +71,9 @@ pub struct Backup {
     /// The health checks, by instance id.
     #[serde(skip)]
     pub checks: Vec<(Arc<str>, Checks)>,
+    /// The instances' Consul attributes.
+    #[serde(skip)]
+    pub consul: ConsulDetailsList,
     /// The writes that recreate the record tables.
     #[serde(skip)]
     pub records: Vec<RecordWrite>,
@@ -86,6 +90,7 @@ impl Backup {
             made_at_ms,
             index: state.index(),
             instances: state.registry().iter().cloned().collect(),
+            consul: state.registry().consul_details(),
             versions: state.documents().iter().cloned().collect(),
             sealed: state.sealed().backup(),
             records: state.records_for_backup(),
@@ -97,9 +102,10 @@ impl Backup {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let (version, body) = match &self.sealed {
-            sealed if !self.records.is_empty() => {
-                (VERSION_WITH_RECORDS, codec::encode(&(self, sealed, &self.checks, &self.records)))
-            }
+            sealed if !self.records.is_empty() || !self.consul.is_empty() => (
+                VERSION_WITH_RECORDS,
+                codec::encode(&(self, sealed, &self.checks, &self.consul, &self.records)),
+            ),
             sealed if !self.checks.is_empty() => {
                 (VERSION_WITH_HEALTH_CHECKS, codec::encode(&(self, sealed, &self.checks)))
             }
@@ -146,8 +152,15 @@ impl Backup {
             VERSION_WITH_HEALTH_CHECKS => {
                 codec::decode("a backup", body).map(|(rest, sealed, checks)| Self { sealed, checks, ..rest })
             }
-            VERSION_WITH_RECORDS => codec::decode("a backup", body)
-                .map(|(rest, sealed, checks, records)| Self { sealed, checks, records, ..rest }),
+            VERSION_WITH_RECORDS => {
+                codec::decode("a backup", body).map(|(rest, sealed, checks, consul, records)| Self {
+                    sealed,
+                    checks,
+                    consul,
+                    records,
+                    ..rest
+                })
+            }
             _ => codec::decode("a backup", body).map(|(rest, sealed)| Self { sealed: Some(sealed), ..rest }),
         };
         decoded.map_err(|error| error.to_string())
@@ -162,6 +175,8 @@ impl Backup {
         steps.extend(split_into_chunks(owned_instances, instance_size).map(RestoreStep::Instances));
         let checks = split_into_chunks(self.checks, |(id, checks)| health_checks_size(id, checks));
         steps.extend(checks.map(RestoreStep::Checks));
+        let consul = split_into_chunks(self.consul, |(id, details)| id.len() + details.size());
+        steps.extend(consul.map(RestoreStep::ConsulDetails));
         steps.extend(split_into_chunks(self.records, RecordWrite::size).map(RestoreStep::Records));
         for version in self.versions {
             for content in split_text_into_chunks(&version.content) {
@@ -296,6 +311,7 @@ mod tests {
             versions: vec![version(3, "routes: []"), version(4, &"ä".repeat(RESTORE_CHUNK_BYTES))],
             sealed: None,
             checks: Vec::new(),
+            consul: Vec::new(),
             records: Vec::new(),
         }
     }

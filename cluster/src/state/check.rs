@@ -48,7 +48,8 @@ pub enum CheckKind {
     Probe(Probe),
 }
 
-/// The settings of an active health check. A probe always goes to the host of its instance.
+/// The settings of an active health check. A probe goes to the host of its instance, unless its
+/// [`ProbeOptions`](super::ProbeOptions) name another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
     /// The protocol and the request to send.

@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use super::{
     Change, ChangeKind, State,
-    check::CheckStatus,
+    check::{CheckStatus, NewCheck},
     command::{CheckChange, Heartbeat, Outcome, Refusal, Registrar, Registration},
+    consul::ConsulDetails,
     registry::{CheckEffect, InstanceHealth, PlannedRegistration},
     types::Instance,
 };
@@ -15,6 +16,13 @@ use super::{
 fn registration_of(instance: &Instance) -> Registration {
     let Instance { id, name, address, ttl_ms, weight, metadata, tags, .. } = instance.clone();
     Registration { id, name, address, ttl_ms, weight, metadata, tags }
+}
+
+fn append_to_ids(registration: &mut Registration, checks: &mut [NewCheck], suffix: &str) {
+    let check_ids = checks.iter_mut().map(|check| &mut Arc::make_mut(&mut check.definition).id);
+    for id in check_ids.chain([&mut registration.id]) {
+        *id = format!("{id}{suffix}").into();
+    }
 }
 
 impl State {
@@ -40,6 +48,36 @@ impl State {
             CheckChange::Register { registration, registrar, checks, keeps_others } => {
                 let planned = self.registry.plan_registration(registration, checks, keeps_others, now_ms)?;
                 self.apply_planned_registration(planned, registrar, now_ms, changes)
+            }
+            CheckChange::RegisterAtAgent {
+                mut registration,
+                registrar,
+                mut checks,
+                keeps_others,
+                mut details,
+            } => {
+                if let Some(agent) = &details.agent {
+                    details.id_suffix = self.registry.id_suffix_for(&registration, agent);
+                }
+                append_to_ids(&mut registration, &mut checks, &details.id_suffix);
+                let id = registration.id.clone();
+                let register = CheckChange::Register { registration, registrar, checks, keeps_others };
+                self.try_apply_check_change(register, now_ms, changes)?;
+                self.update_consul_details(id, |stored| {
+                    let kept_probes = std::mem::replace(stored, *details).probes;
+                    for (check, options) in kept_probes {
+                        stored.probes.entry(check).or_insert(options);
+                    }
+                })
+            }
+            CheckChange::AddWithOptions { id, registrar, check, options } => {
+                let check_id = self.require_instance_health(&id)?.plain_id(&check.definition.id).into();
+                self.try_apply_check_change(
+                    CheckChange::Add { id: id.clone(), registrar, check },
+                    now_ms,
+                    changes,
+                )?;
+                self.update_consul_details(id, |stored| drop(stored.probes.insert(check_id, options)))
             }
             CheckChange::Add { id, registrar, check } => {
                 let InstanceHealth { instance, is_checked, .. } = self.require_instance_health(&id)?;
@@ -125,6 +163,20 @@ impl State {
         Ok(())
     }
 
+    /// Changes an instance's details, and drops the options of checks that the instance no longer has.
+    fn update_consul_details(
+        &mut self,
+        id: Arc<str>,
+        update: impl FnOnce(&mut ConsulDetails),
+    ) -> Result<(), Refusal> {
+        let listed = self.require_instance_health(&id)?;
+        let mut details = listed.consul().cloned().unwrap_or_default();
+        update(&mut details);
+        details.probes.retain(|check, _| listed.check(&format!("{check}{}", details.id_suffix)).is_some());
+        self.registry.set_consul_details([(id, Arc::new(details))]);
+        Ok(())
+    }
+
     fn require_instance_health(&self, id: &Arc<str>) -> Result<InstanceHealth, Refusal> {
         self.registry.listed(id).ok_or_else(|| Refusal::UnknownInstance { id: id.clone() })
     }
@@ -136,10 +188,15 @@ impl State {
         now_ms: u64,
         changes: &mut Vec<Change>,
     ) -> Result<(), Refusal> {
-        match self.register(planned.registration, planned.checks, registrar, now_ms, changes) {
-            Outcome::Refused(refusal) => Err(refusal),
-            _ => Ok(()),
+        let id = planned.registration.id.clone();
+        let details = self.registry.listed(&id).and_then(|listed| listed.consul);
+        if let Outcome::Refused(refusal) =
+            self.register(planned.registration, planned.checks, registrar, now_ms, changes)
+        {
+            return Err(refusal);
         }
+        self.registry.set_consul_details(details.map(|details| (id, details)));
+        Ok(())
     }
 
     pub(super) fn record_check_effects(

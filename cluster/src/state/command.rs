@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     budget::Grant,
     check::{CheckStatus, Checks, NewCheck},
+    consul::{ConsulDetails, ConsulDetailsList, ProbeOptions},
     held::HoldReason,
     records::{RecordRefusal, RecordWrite},
     types::{Instance, NodeId, Version},
@@ -210,6 +211,16 @@ pub enum CheckChange {
     Maintain { id: Arc<str>, note: Option<Arc<str>> },
     /// Removes the instance.
     Deregister { id: Arc<str> },
+    /// Like `Register`, but stores `details`, and suffixes the ids if another agent has the instance id.
+    RegisterAtAgent {
+        registration: Registration,
+        registrar: Option<Registrar>,
+        checks: Vec<NewCheck>,
+        keeps_others: bool,
+        details: Box<ConsulDetails>,
+    },
+    /// Like `Add`, but stores the probe's `options`.
+    AddWithOptions { id: Arc<str>, registrar: Option<Registrar>, check: NewCheck, options: ProbeOptions },
 }
 
 /// One step of restoring a backup.
@@ -246,6 +257,8 @@ pub enum RestoreStep {
     Checks(Vec<(Arc<str>, Checks)>),
     /// A batch of records.
     Records(Vec<RecordWrite>),
+    /// A batch of the instances' Consul attributes.
+    ConsulDetails(ConsulDetailsList),
 }
 
 /// A heartbeat that a node has received from an instance.

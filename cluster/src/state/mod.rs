@@ -12,6 +12,7 @@ mod checking;
 mod clock;
 mod command;
 mod config;
+mod consul;
 mod contents;
 mod format;
 mod held;
@@ -43,6 +44,9 @@ pub use command::{
     RestoreStep, Seal,
 };
 pub use config::{ActivationStatus, Documents, HISTORY};
+pub use consul::{
+    Agent, CONSUL_DETAILS_SINCE, ConsulDetails, ConsulDetailsList, Ownership, ProbeOptions, RedirectScope,
+};
 pub(crate) use contents::DocumentHashes;
 pub use format::{FORMAT, OLDEST, SEALED_SINCE};
 pub(crate) use held::InstanceHolds;
@@ -508,7 +512,7 @@ impl State {
             RestoreProgress::Done(index) => Outcome::Restored { index },
             RestoreProgress::Lost => Outcome::Refused(Refusal::RestoreLost),
             RestoreProgress::TooMany => Outcome::Refused(Refusal::RegistryFull { max: INSTANCES_MAX as u64 }),
-            RestoreProgress::Complete(gathered, index) => {
+            RestoreProgress::Complete(mut gathered, index) => {
                 if let Some(refusal) = self.refusal_if_not_empty().filter(|_| !gathered.force) {
                     return Outcome::Refused(refusal);
                 }
@@ -520,8 +524,12 @@ impl State {
                 if skips_old_numbers {
                     self.index = self.index.saturating_add(RESTORE_INDEX_GAP);
                 }
+                if self.format() >= 7 {
+                    gathered.keep_running_instances(&self.registry);
+                }
                 self.registry.replace(gathered.instances, now_ms);
                 self.registry.restore_checks(gathered.checks, now_ms);
+                self.registry.set_consul_details(gathered.consul);
                 // Choose the number that the restored configuration's version must exceed. Storage formats
                 // before 3 ignore rejected versions here, and so may reuse their numbers.
                 let last_assigned = match self.format() {
@@ -653,6 +661,12 @@ impl State {
         self
     }
 
+    pub(crate) fn with_consul_details(mut self, [stored, restored]: [ConsulDetailsList; 2]) -> Self {
+        self.registry.set_consul_details(stored);
+        self.restores.set_consul_details(restored);
+        self
+    }
+
     pub(crate) fn with_holds(mut self, held: InstanceHolds) -> Self {
         self.registry.replace_holds(held);
         self
@@ -762,6 +776,10 @@ impl StateSnapshot {
 
     pub(crate) fn registrars_by_instance(&self) -> Vec<(&Arc<str>, &RegisteredBy)> {
         self.registry.registrars_by_instance()
+    }
+
+    pub(crate) fn consul_details(&self) -> [ConsulDetailsList; 2] {
+        [self.registry.consul_details(), self.restores.consul_details()]
     }
 
     pub(crate) fn instance_holds(&self) -> &InstanceHolds {

@@ -5,6 +5,7 @@
 //! instances of a large service are overdue at once, their expiry is spread over [`SPREAD_TICKS`] ticks.
 
 mod addresses;
+mod agents;
 mod checks;
 
 use std::{
@@ -23,6 +24,7 @@ pub(super) use self::checks::{CheckEffect, PlannedRegistration};
 use super::{
     check::{Checks, checks_bytes},
     command::{Heartbeat, Refusal, Registrar, Registration},
+    consul::ConsulDetails,
     held::{HoldExpiry, HoldReason, InstanceHolds},
     types::Instance,
 };
@@ -109,6 +111,9 @@ struct RegistryEntry {
     /// The instance's health checks. Snapshots include them since storage format 6.
     #[serde(skip)]
     checks: Option<Checks>,
+    /// The instance's Consul attributes. Snapshots include them since storage format 7.
+    #[serde(skip)]
+    consul: Option<Arc<ConsulDetails>>,
 }
 
 /// The client that registered an instance under a quota.
@@ -279,7 +284,13 @@ impl Registry {
         let instance =
             Arc::new(Instance { id, name, address, ttl_ms, weight, metadata, tags, epoch: index, held });
         let deadline_ms = (ttl_ms > 0).then(|| now_ms.saturating_add(ttl_ms));
-        self.insert(RegistryEntry { instance: instance.clone(), deadline_ms, registered_by, checks });
+        self.insert(RegistryEntry {
+            instance: instance.clone(),
+            deadline_ms,
+            registered_by,
+            checks,
+            consul: None,
+        });
         Ok((was, instance))
     }
 
@@ -333,7 +344,7 @@ impl Registry {
                 .get_mut(&instance.id)
                 .filter(|entry| entry.instance.address == instance.address);
             let registered_by = same.and_then(|entry| entry.registered_by.take());
-            self.insert(RegistryEntry { instance, deadline_ms, registered_by, checks: None });
+            self.insert(RegistryEntry { instance, deadline_ms, registered_by, checks: None, consul: None });
         }
         let held = std::mem::take(&mut before.held);
         self.replace_holds(held.retain_only_disabled());

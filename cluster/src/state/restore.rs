@@ -4,7 +4,7 @@
 //! replaces the cluster's data atomically. An unfinished restore is invisible to readers, and is discarded
 //! after a timeout or when another restore begins. A repeated step has no effect.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::{
     check::Checks,
     command::RestoreStep,
+    consul::ConsulDetailsList,
     records::RecordWrite,
-    registry::INSTANCES_MAX,
+    registry::{INSTANCES_MAX, Registry},
     types::{Instance, Version},
 };
 
@@ -42,6 +43,9 @@ pub(super) struct PendingRestore {
     /// The backup's health checks. Serde skips them, because they are appended to snapshots separately.
     #[serde(skip)]
     pub(super) checks: RestoredChecks,
+    /// The Consul attributes of the backup's instances, which are appended to snapshots separately too.
+    #[serde(skip)]
+    pub(super) consul: ConsulDetailsList,
 }
 
 /// The health checks in a backup, by instance id.
@@ -89,6 +93,7 @@ impl RestoreTracker {
                     instances: Vec::new(),
                     versions: Vec::new(),
                     checks: Vec::new(),
+                    consul: Vec::new(),
                 });
             }
             return if is_retry { RestoreProgress::Gathered } else { RestoreProgress::Begun };
@@ -121,6 +126,10 @@ impl RestoreTracker {
                 let capacity = gathered.instances.len().saturating_sub(gathered.checks.len());
                 gathered.checks.extend(checks.into_iter().take(capacity));
             }
+            RestoreStep::ConsulDetails(details) => {
+                let capacity = gathered.instances.len().saturating_sub(gathered.consul.len());
+                gathered.consul.extend(details.into_iter().take(capacity));
+            }
             RestoreStep::Document(version) => gathered.add_document_chunk(version),
             RestoreStep::Sealed { key, values } => return RestoreProgress::Sealed(key, values),
             RestoreStep::Records(writes) => return RestoreProgress::Records(writes),
@@ -150,6 +159,16 @@ impl RestoreTracker {
         }
     }
 
+    pub(super) fn consul_details(&self) -> ConsulDetailsList {
+        self.gathered.as_ref().map(|gathered| gathered.consul.clone()).unwrap_or_default()
+    }
+
+    pub(super) fn set_consul_details(&mut self, details: ConsulDetailsList) {
+        if let Some(gathered) = &mut self.gathered {
+            gathered.consul = details;
+        }
+    }
+
     pub(super) fn is_in_progress(&self) -> bool {
         self.gathered.is_some()
     }
@@ -169,6 +188,27 @@ impl RestoreTracker {
 }
 
 impl PendingRestore {
+    /// Prefers the registry's instances with a TTL to the backup's. Their processes are running, and send
+    /// heartbeats for their current registrations, which the backup's registrations would refuse.
+    pub(super) fn keep_running_instances(&mut self, registry: &Registry) {
+        let running: Vec<_> =
+            registry.all_listed().filter(|listed| !listed.is_lapsed && listed.instance.ttl_ms > 0).collect();
+        let ids: BTreeSet<_> = running.iter().map(|listed| &listed.instance.id).collect();
+        let replaced: BTreeSet<_> = self
+            .instances
+            .extract_if(.., |instance| ids.contains(&instance.id))
+            .map(|instance| instance.id.clone())
+            .collect();
+        self.checks.retain(|(id, _)| !replaced.contains(id));
+        self.consul.retain(|(id, _)| !replaced.contains(id));
+        for listed in running.iter().filter(|listed| replaced.contains(&listed.instance.id)) {
+            let id = &listed.instance.id;
+            self.instances.push(Arc::new(Instance { held: None, ..Instance::clone(&listed.instance) }));
+            self.checks.push((id.clone(), listed.checks().into()));
+            self.consul.extend(listed.consul.clone().map(|details| (id.clone(), details)));
+        }
+    }
+
     /// Buffers a configuration version. A chunk with the same version number as the previous chunk is
     /// appended to it.
     fn add_document_chunk(&mut self, version: Version) {

@@ -184,6 +184,11 @@ const SNAPSHOT_SECTIONS: &[SnapshotSection] = &[
     },
     SnapshotSection {
         since: 7,
+        write: |state, bytes| append_encoded(bytes, &state.consul_details()),
+        read: |state, bytes| read_section(state, bytes, State::with_consul_details),
+    },
+    SnapshotSection {
+        since: 7,
         write: |state, bytes| append_encoded(bytes, state.records()),
         read: |state, bytes| read_section(state, bytes, State::with_records),
     },

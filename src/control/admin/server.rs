@@ -150,7 +150,14 @@ fn authorize(received: &mut ReceivedCall<'_>) -> Result<(&'static Call, Caller),
     let caller = if call.is_health_probe() {
         Caller::anonymous(origin)
     } else {
-        access.identify(call.role.is_some(), head.version, &head.headers, origin)?
+        let identified = access.identify(call.role.is_some(), head.version, &head.headers, origin);
+        if let Err(ApiError::Unauthenticated { is_wrong: false, .. }) = identified
+            && !head.headers.contains_key(header::AUTHORIZATION)
+            && let Some(anonymous) = consul::anonymous_variant(call)
+        {
+            return Ok((anonymous, Caller::anonymous(origin)));
+        }
+        identified?
     };
     received.caller = Some(caller.clone());
     call.check_role(&caller)?;

@@ -1,5 +1,5 @@
 //! The subset of Consul's HTTP API that clients need for registration and discovery. The cluster appears as
-//! one agent in one datacenter.
+//! one datacenter, and each node as an agent.
 //!
 //! These calls use the admin API's router, so roles, limits, host checks and the audit log apply. As in
 //! Consul, the token may be in `X-Consul-Token` or the query, unknown parameters are ignored, and errors are
@@ -7,7 +7,9 @@
 
 mod agent;
 mod catalog;
+mod external;
 mod filter;
+mod ownership;
 mod parameters;
 mod registration;
 mod shapes;
@@ -68,6 +70,12 @@ static CALLS: &[Call] = &[
     .heartbeat(),
     put("/v1/agent/check/update/{id}", Some(Register), |call| Box::pin(agent::update_ttl_check(call)))
         .heartbeat(),
+    put("/v1/catalog/register", Some(Register), |call| Box::pin(external::register(call))),
+    put("/v1/catalog/deregister", Some(Register), |call| Box::pin(external::deregister(call))),
+    get("/v1/agent/health/service/name/{name}", Some(Read), |call| {
+        Box::pin(catalog::agent_health_by_name(call))
+    }),
+    get("/v1/agent/health/service/id/{id}", Some(Read), |call| Box::pin(catalog::agent_health_by_id(call))),
     get("/v1/agent/self", Some(Read), |call| Box::pin(catalog::agent_self(call))),
     get("/v1/agent/members", Some(Read), |call| Box::pin(catalog::agent_members(call))),
     get("/v1/agent/services", Some(Read), |call| Box::pin(catalog::agent_services(call))),
@@ -82,6 +90,12 @@ static CALLS: &[Call] = &[
     get("/v1/health/state/{state}", Some(Read), |call| Box::pin(catalog::list_checks_in_state(call))),
     get("/v1/status/leader", Some(Read), |call| Box::pin(catalog::get_leader_address(call))),
     get("/v1/status/peers", Some(Read), |call| Box::pin(catalog::list_peer_addresses(call))),
+];
+
+/// The calls that succeed without a credential, because Spring's health indicator sends none. They name no service.
+static ANONYMOUS_CALLS: &[Call] = &[
+    get("/v1/status/leader", None, |call| Box::pin(catalog::get_leader_address(call))),
+    get("/v1/catalog/services", None, |call| Box::pin(catalog::list_no_services(call))),
 ];
 
 /// The fallback for unsupported Consul calls, which responds with 501 to any method.
@@ -110,6 +124,11 @@ pub(crate) fn find(method: &Method, path: &str) -> Result<&'static Call, ApiErro
         Some(call) if call.method == method => Ok(call),
         Some(call) => Err(ApiError::Method { allow: call.method.into() }),
     }
+}
+
+/// Returns the call that replaces `call` for a caller who lacks the required credential, if there is one.
+pub(crate) fn anonymous_variant(call: &Call) -> Option<&'static Call> {
+    ANONYMOUS_CALLS.iter().find(|anonymous| anonymous.path == call.path)
 }
 
 /// Copies a Consul token from the query or `X-Consul-Token` to the `Authorization` header. The admin API

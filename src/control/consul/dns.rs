@@ -1,23 +1,26 @@
 //! A DNS server for `NAME.service.consul`, over UDP and TCP. It returns the non-critical instances in random
-//! order.
+//! order. If they do not fit, a client always gets the same subset, because load balancers such as HAProxy
+//! remove a server that is missing from a response.
 //!
-//! Answers come from the local replica, even without a quorum, and have a TTL of 0. The server does not
-//! recurse, and refuses names outside `consul`. Response sizes, TCP connections and their idle time are
-//! limited.
+//! Answers come from the local replica, even without a quorum, and have a TTL of 0. The server refuses names
+//! outside `consul`, and resolves only the host names of instances. Response sizes, TCP connections and their
+//! idle time are limited.
 
 use std::{
     collections::BTreeSet,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
 
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use gogate_cluster::{
     Cluster,
-    state::{CheckStatus, Instance, Registry},
+    state::{CheckStatus, InstanceHealth, Registry},
 };
-use rand::seq::SliceRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use simple_dns::{
     CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE,
     rdata::{CNAME, OPT, RData, SOA, SRV},
@@ -25,17 +28,31 @@ use simple_dns::{
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream, UdpSocket},
+    sync::Semaphore,
     task::JoinSet,
 };
 
 use super::{DATACENTER, host_and_port, is_datacenter};
+use crate::control::resolver::Resolver;
 
-/// Maximum UDP response size with EDNS, which avoids IP fragmentation (RFC 9715).
-const UDP_BYTES_MAX: u16 = 1232;
+/// Maximum size of a query.
+const QUERY_BYTES_MAX: u16 = 1232;
+
+/// Maximum size of a UDP response, whatever the client accepts. It is the most that HAProxy accepts, which
+/// never retries over TCP.
+const UDP_BYTES_MAX: u16 = 8192;
 const UDP_BYTES_WITHOUT_EDNS: u16 = 512;
 
-/// Maximum number of instances in one response. Larger services return a random sample.
+/// Maximum number of instances in one response.
 const INSTANCES_PER_RESPONSE_MAX: usize = 500;
+
+/// Maximum number of concurrent lookups of instances' host names. At the limit, or after the timeout, a
+/// response has the name without its addresses.
+const HOST_LOOKUPS_MAX: usize = 32;
+const HOST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of UDP queries in progress. Further queries wait in the socket's buffer.
+const UDP_QUERIES_MAX: usize = 2 * HOST_LOOKUPS_MAX;
 
 /// Maximum number of TCP connections. Further connections are closed immediately.
 const TCP_CONNECTIONS_MAX: usize = 64;
@@ -50,12 +67,15 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 pub struct Sockets {
     tcp: TcpListener,
     udp: UdpSocket,
+    dns_servers: Vec<SocketAddr>,
 }
 
 #[derive(Clone)]
 struct ConsulDnsResponder {
     cluster: Cluster,
     cluster_name: Arc<str>,
+    dns_servers: Arc<[SocketAddr]>,
+    host_lookups: Arc<Semaphore>,
 }
 
 /// A parsed query name.
@@ -77,19 +97,27 @@ enum QueryName {
 /// The host, port and weight of an instance.
 type HostPortWeight = (String, u16, u16);
 
+/// An answer record, with the records that accompany it in the additional section.
+type Answer<'a> = (ResourceRecord<'a>, Vec<ResourceRecord<'a>>);
+
 /// Answers DNS queries until the future is dropped.
 pub async fn serve(sockets: Sockets, cluster: Cluster, cluster_name: String) {
-    let zone = ConsulDnsResponder { cluster, cluster_name: cluster_name.into() };
-    let (mut connections, mut query) = (JoinSet::new(), [0; UDP_BYTES_MAX as usize]);
+    let zone = ConsulDnsResponder {
+        cluster,
+        cluster_name: cluster_name.into(),
+        dns_servers: sockets.dns_servers.into(),
+        host_lookups: Arc::new(Semaphore::new(HOST_LOOKUPS_MAX)),
+    };
+    let (mut connections, mut query) = (JoinSet::new(), [0; QUERY_BYTES_MAX as usize]);
+    let mut udp_queries = FuturesUnordered::new();
     loop {
         tokio::select! {
-            received = sockets.udp.recv_from(&mut query) => {
-                if let Ok((length, from)) = received && let Some(response) = zone.respond(&query[..length], true) {
-                    // Ignore a send error, because UDP clients retry.
-                    let _ = sockets.udp.send_to(&response, from).await;
+            received = sockets.udp.recv_from(&mut query), if udp_queries.len() < UDP_QUERIES_MAX => {
+                if let Ok((length, from)) = received {
+                    udp_queries.push(zone.serve_udp_query(&sockets.udp, query[..length].to_vec(), from));
                 }
-                tokio::task::yield_now().await;
             }
+            Some(()) = udp_queries.next() => tokio::task::yield_now().await,
             accepted = sockets.tcp.accept() => {
                 while connections.try_join_next().is_some() {}
                 match accepted {
@@ -133,12 +161,14 @@ fn parse_query_name(name: &str, cluster_name: &str) -> QueryName {
 }
 
 /// Returns the non-critical instances of a service that have the tag. Case is ignored.
-fn healthy_instances(registry: &Registry, name: &str, tag: Option<&str>) -> Vec<Arc<Instance>> {
-    let name = registry.canonical_service_name(name);
-    let has_tag =
-        |own: &Arc<Instance>| tag.is_none_or(|tag| own.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)));
-    let healthy = registry.listed_of(name).filter(|listed| listed.status() != CheckStatus::Critical);
-    healthy.map(|listed| listed.instance).filter(has_tag).collect()
+fn healthy_instances(registry: &Registry, name: &str, tag: Option<&str>) -> Vec<InstanceHealth> {
+    let has_tag = |listed: &InstanceHealth| {
+        tag.is_none_or(|tag| listed.instance.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)))
+    };
+    registry
+        .listed_ignoring_case(name)
+        .filter(|listed| listed.status() != CheckStatus::Critical && has_tag(listed))
+        .collect()
 }
 
 fn resource_record<'a>(name: &Name<'a>, data: RData<'a>) -> ResourceRecord<'a> {
@@ -156,12 +186,8 @@ fn owned_name(name: &str) -> Name<'static> {
     Name::new_unchecked(name).into_owned()
 }
 
-/// Builds the answer records for a question, each with its optional additional record.
-fn answer_records<'a>(
-    name: &Name<'a>,
-    kind: QTYPE,
-    targets: &[HostPortWeight],
-) -> Vec<(ResourceRecord<'a>, Option<ResourceRecord<'a>>)> {
+/// Builds the answer records for a question.
+fn answer_records<'a>(name: &Name<'a>, kind: QTYPE, targets: &[HostPortWeight]) -> Vec<Answer<'a>> {
     if kind == QTYPE::TYPE(TYPE::SRV) {
         let server = |(host, port, weight): &HostPortWeight| {
             let address = host.parse::<IpAddr>().ok();
@@ -173,7 +199,7 @@ fn answer_records<'a>(
             let additional = address.map(|address| resource_record(&target, a_or_aaaa_record_data(address)));
             (
                 resource_record(name, RData::SRV(SRV { priority: 1, weight: *weight, port: *port, target })),
-                additional,
+                additional.into_iter().collect(),
             )
         };
         return targets.iter().map(server).collect();
@@ -182,8 +208,8 @@ fn answer_records<'a>(
     if addresses.is_empty() {
         // Return a single CNAME, because a name with a CNAME may have no other records (RFC 1034, section
         // 3.6.2).
-        let alias = targets.first().map(|(host, ..)| RData::CNAME(CNAME(owned_name(host))));
-        return alias.map(|alias| (resource_record(name, alias), None)).into_iter().collect();
+        let alias = targets.choose(&mut rand::rng()).map(|(host, ..)| RData::CNAME(CNAME(owned_name(host))));
+        return alias.map(|alias| (resource_record(name, alias), Vec::new())).into_iter().collect();
     }
     let mut seen = BTreeSet::new();
     let is_asked = |address: &IpAddr| {
@@ -192,7 +218,7 @@ fn answer_records<'a>(
     addresses.retain(|address| is_asked(address) && seen.insert(*address));
     addresses
         .into_iter()
-        .map(|address| (resource_record(name, a_or_aaaa_record_data(address)), None))
+        .map(|address| (resource_record(name, a_or_aaaa_record_data(address)), Vec::new()))
         .collect()
 }
 
@@ -211,7 +237,13 @@ impl Sockets {
     pub fn beside(tcp: std::net::TcpListener) -> io::Result<Self> {
         let udp = std::net::UdpSocket::bind(tcp.local_addr()?)?;
         udp.set_nonblocking(true)?;
-        Ok(Self { tcp: TcpListener::from_std(tcp)?, udp: UdpSocket::from_std(udp)? })
+        Ok(Self { tcp: TcpListener::from_std(tcp)?, udp: UdpSocket::from_std(udp)?, dns_servers: Vec::new() })
+    }
+
+    /// Sets the name servers that resolve the host names of instances, in place of the system's.
+    #[must_use]
+    pub fn with_dns_servers(self, dns_servers: Vec<SocketAddr>) -> Self {
+        Self { dns_servers, ..self }
     }
 }
 
@@ -224,16 +256,63 @@ impl ConsulDnsResponder {
     }
 
     async fn serve_tcp_query(&self, stream: &mut TcpStream) -> Option<()> {
-        let length = stream.read_u16().await.ok().filter(|length| *length <= UDP_BYTES_MAX)?;
+        let length = stream.read_u16().await.ok().filter(|length| *length <= QUERY_BYTES_MAX)?;
         let mut query = vec![0; length.into()];
         stream.read_exact(&mut query).await.ok()?;
-        let response = self.respond(&query, false)?;
+        let response = self.respond(&query, stream.peer_addr().ok()?.ip(), false).await?;
         let length = u16::try_from(response.len()).ok()?.to_be_bytes();
         stream.write_all(&[&length[..], &response].concat()).await.ok()
     }
 
+    async fn serve_udp_query(&self, socket: &UdpSocket, query: Vec<u8>, from: SocketAddr) {
+        if let Some(response) = self.respond(&query, from.ip(), true).await {
+            // Ignore a send error, because UDP clients retry.
+            let _ = socket.send_to(&response, from).await;
+        }
+    }
+
+    /// Adds the addresses of the host names in `answers`, because stub resolvers do not follow a CNAME.
+    async fn add_host_addresses(&self, answers: &mut Vec<Answer<'_>>, kind: QTYPE, client: IpAddr) {
+        let hosts =
+            answers.iter().enumerate().filter_map(|(index, (answer, additional))| match &answer.rdata {
+                RData::CNAME(CNAME(host)) | RData::SRV(SRV { target: host, .. }) if additional.is_empty() => {
+                    Some((index, host.to_string()))
+                }
+                _ => None,
+            });
+        let hosts: Vec<_> = hosts.take(HOST_LOOKUPS_MAX).collect();
+        let found = join_all(hosts.iter().map(|(_, host)| self.resolve_host(host, client))).await;
+        for ((index, host), addresses) in hosts.into_iter().zip(found) {
+            let records = addresses
+                .into_iter()
+                .flatten()
+                .map(|address| resource_record(&owned_name(&host), a_or_aaaa_record_data(address)));
+            if kind == QTYPE::TYPE(TYPE::SRV) {
+                answers[index].1.extend(records);
+            } else {
+                answers.extend(
+                    records.filter(|record| record.match_qtype(kind)).map(|record| (record, Vec::new())),
+                );
+            }
+        }
+    }
+
+    async fn resolve_host(&self, host: &str, client: IpAddr) -> Option<Vec<IpAddr>> {
+        // A name in this zone is never sent to a name server, which could forward the query back here.
+        match self.resolve_targets(host, client) {
+            Err(RCODE::Refused) => {}
+            targets => {
+                return Some(targets.ok()?.iter().filter_map(|(host, ..)| host.parse().ok()).collect());
+            }
+        }
+        let _permit = self.host_lookups.try_acquire().ok()?;
+        let servers = self.dns_servers.clone();
+        let resolver = tokio::task::spawn_blocking(move || Resolver::new(&servers)).await.ok()?;
+        Some(tokio::time::timeout(HOST_LOOKUP_TIMEOUT, resolver.addresses(host)).await.ok()?.ok()?.records)
+    }
+
     /// Builds the response to a DNS packet. Returns `None` if the packet is not a valid query.
-    fn respond(&self, query: &[u8], is_udp: bool) -> Option<Vec<u8>> {
+    async fn respond(&self, query: &[u8], client: IpAddr, is_udp: bool) -> Option<Vec<u8>> {
         let query = Packet::parse(query).ok().filter(|query| !query.has_flags(PacketFlag::RESPONSE))?;
         let mut response = Packet::new_reply(query.id());
         *response.opcode_mut() = query.opcode();
@@ -241,19 +320,20 @@ impl ConsulDnsResponder {
             response.set_flags(PacketFlag::RECURSION_DESIRED);
         }
         *response.opt_mut() =
-            query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: UDP_BYTES_MAX, version: 0 });
+            query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: QUERY_BYTES_MAX, version: 0 });
         let [question] = &query.questions[..] else {
             *response.rcode_mut() = RCODE::FormatError;
             return response.build_bytes_vec().ok();
         };
         response.questions.push(question.clone());
         let found = match query.opcode() {
-            OPCODE::StandardQuery => self.resolve_targets(&question.qname.to_string()),
+            OPCODE::StandardQuery => self.resolve_targets(&question.qname.to_string(), client),
             _ => Err(RCODE::NotImplemented),
         };
         *response.rcode_mut() = found.as_ref().err().copied().unwrap_or(RCODE::NoError);
         let mut answers =
             answer_records(&question.qname, question.qtype, found.as_deref().unwrap_or_default());
+        self.add_host_addresses(&mut answers, question.qtype, client).await;
         if matches!(response.rcode(), RCODE::NoError | RCODE::NameError) {
             response.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
             response.name_servers.extend(answers.is_empty().then(start_of_authority));
@@ -263,7 +343,11 @@ impl ConsulDnsResponder {
         let bytes_max = usize::from(if is_udp { udp_limit } else { u16::MAX });
         loop {
             response.answers = answers.iter().map(|(answer, _)| answer.clone()).collect();
-            response.additional_records = answers.iter().filter_map(|(_, more)| more.clone()).collect();
+            // A CNAME must precede the addresses of its target.
+            let aliases =
+                response.answers.iter().take_while(|answer| matches!(answer.rdata, RData::CNAME(_))).count();
+            response.answers[aliases..].shuffle(&mut rand::rng());
+            response.additional_records = answers.iter().flat_map(|(_, more)| more.clone()).collect();
             let bytes = response.build_bytes_vec_compressed().ok()?;
             if bytes.len() <= bytes_max || answers.is_empty() {
                 return Some(bytes);
@@ -275,8 +359,9 @@ impl ConsulDnsResponder {
         }
     }
 
-    /// Resolves a query name to its targets, or to an error code.
-    fn resolve_targets(&self, name: &str) -> Result<Vec<HostPortWeight>, RCODE> {
+    /// Resolves a query name to its targets, or to an error code. The order depends on `client`, so that
+    /// different clients get different subsets of a large service.
+    fn resolve_targets(&self, name: &str, client: IpAddr) -> Result<Vec<HostPortWeight>, RCODE> {
         let find = |name: &str, tag: Option<&str>| {
             self.cluster.read(|state| healthy_instances(state.registry(), name, tag))
         };
@@ -293,12 +378,18 @@ impl ConsulDnsResponder {
                 (found, _) => found,
             },
         };
-        let (some, _) = instances.partial_shuffle(&mut rand::rng(), INSTANCES_PER_RESPONSE_MAX);
-        let target = |instance: &Arc<Instance>| {
-            let (host, port) = host_and_port(&instance.address);
-            (host.to_owned(), port, u16::try_from(instance.weight).unwrap_or(u16::MAX))
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        instances.sort_by_cached_key(|listed| hasher.hash_one((client, &listed.instance.address)));
+        instances.truncate(INSTANCES_PER_RESPONSE_MAX);
+        let target = |listed: &InstanceHealth| {
+            let (host, port) = host_and_port(&listed.instance.address);
+            let weight = match listed.status() {
+                CheckStatus::Warning => listed.warning_weight(),
+                _ => u16::try_from(listed.instance.weight).unwrap_or(u16::MAX),
+            };
+            (host.to_owned(), port, weight)
         };
-        if some.is_empty() { Err(RCODE::NameError) } else { Ok(some.iter().map(target).collect()) }
+        if instances.is_empty() { Err(RCODE::NameError) } else { Ok(instances.iter().map(target).collect()) }
     }
 }
 

@@ -1,8 +1,7 @@
 //! Runs a single HTTP, TCP or gRPC probe of a Consul check.
 //!
-//! A probe connects only to its instance's host, obeys the same address restrictions as proxied requests, and
-//! follows no redirects. Its output never includes response content, because the client that registered the
-//! check can read the output.
+//! A probe obeys the same address restrictions as proxied requests. Its output never includes response
+//! content, because the client that registered the check can read the output.
 
 use std::{
     io,
@@ -13,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use gogate_cluster::state::{CheckStatus, InstanceHealth, Probe, ProbeProtocol};
-use http::{HeaderMap, Request, header};
+use http::{HeaderMap, Request, StatusCode, header};
 use http_body_util::Full;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -25,7 +24,7 @@ use tokio_rustls::{
     rustls::{ClientConfig, pki_types::ServerName},
 };
 
-use super::host_and_port;
+use super::probe_target::ProbeTarget;
 use crate::{
     control::resolver::Resolver,
     http_client::send_over,
@@ -39,6 +38,9 @@ const USER_AGENT: &str = "Consul Health Check";
 /// Maximum size of a response head.
 const RESPONSE_HEAD_BYTES_MAX: usize = 16 << 10;
 
+/// Maximum number of redirects that one probe follows, as in Consul.
+const REDIRECTS_MAX: usize = 10;
+
 pub(super) struct Prober {
     proxy: Arc<Proxy>,
     dns_servers: Vec<SocketAddr>,
@@ -50,11 +52,13 @@ pub(super) struct Prober {
 /// The status that a probe found, and the output text that explains it.
 pub(super) type ProbeResult = (CheckStatus, String);
 
-/// Why a probe got no response.
+/// Why a request of a probe gave no result.
 enum ProbeError {
     /// This node has run out of file descriptors, so the instance's health is unknown.
     Local,
     Instance(String),
+    /// The response has this status and `Location`.
+    Redirect(StatusCode, String),
 }
 
 impl From<&str> for ProbeError {
@@ -79,30 +83,42 @@ impl Prober {
     }
 
     /// Runs one probe. Returns `None` if a problem on this node prevented it.
-    pub(super) async fn run_probe(&self, listed: &InstanceHealth, probe: &Probe) -> Option<ProbeResult> {
-        let addresses = self.resolve_host(host_and_port(&listed.instance.address).0).await?;
-        let result = self.connect_and_probe(listed, addresses, probe);
-        match tokio::time::timeout(Duration::from_millis(probe.timeout_ms), result).await {
-            Ok(Ok(verdict)) => Some(verdict),
-            Ok(Err(ProbeError::Local)) => None,
-            Ok(Err(ProbeError::Instance(why))) => Some((CheckStatus::Critical, why)),
-            Err(_) => Some((CheckStatus::Critical, "no response in time".to_owned())),
+    pub(super) async fn run_probe(
+        &self,
+        listed: &InstanceHealth,
+        check: &str,
+        probe: &Probe,
+    ) -> Option<ProbeResult> {
+        let mut target = ProbeTarget::new(listed, check, probe);
+        let mut time_left = Duration::from_millis(probe.timeout_ms);
+        let critical = |output: String| Some((CheckStatus::Critical, output));
+        for _ in 0..=REDIRECTS_MAX {
+            let addresses = self.resolve_host(&target.host).await?;
+            let begun = tokio::time::Instant::now();
+            match tokio::time::timeout(time_left, self.connect_and_probe(listed, addresses, &target)).await {
+                Ok(Ok(result)) => return Some(result),
+                Ok(Err(ProbeError::Local)) => return None,
+                Ok(Err(ProbeError::Instance(why))) => return critical(why),
+                Err(_) => return critical("no response in time".to_owned()),
+                Ok(Err(ProbeError::Redirect(status, location))) => {
+                    if let Err(why) = target.redirect(status, &location) {
+                        return critical(format!("HTTP {}: {why}", status.as_u16()));
+                    }
+                }
+            }
+            time_left = time_left.saturating_sub(begun.elapsed());
         }
+        critical(format!("more than {REDIRECTS_MAX} redirects"))
     }
 
     async fn connect_and_probe(
         &self,
         listed: &InstanceHealth,
         addresses: Vec<IpAddr>,
-        probe: &Probe,
+        target: &ProbeTarget,
     ) -> Result<ProbeResult, ProbeError> {
-        let (host, _) = host_and_port(&listed.instance.address);
-        let authority = if host.contains(':') {
-            format!("[{host}]:{}", probe.port)
-        } else {
-            format!("{host}:{}", probe.port)
-        };
-        let is_checked = listed.is_checked && !self.proxy.table().allows_loopback(&listed.instance.name);
+        let (host, probe, authority) = (&target.host, &target.probe, target.authority());
+        let is_checked = target.is_restricted && !self.proxy.table().allows_loopback(&listed.instance.name);
         let tcp = self.connect(addresses, probe.port, is_checked).await?;
         let Some(tls) = &probe.tls else { return probe_connection(tcp, &authority, probe).await };
         let is_grpc = matches!(probe.protocol, ProbeProtocol::Grpc { .. });
@@ -187,7 +203,14 @@ async fn probe_connection(
             let request =
                 request.body(Full::new(Bytes::from(body.clone()))).map_err(|_| "the request is not valid")?;
             let response = send_over(stream, request, RESPONSE_HEAD_BYTES_MAX, &mut JoinSet::new()).await;
-            let code = response.map_err(|_| "the response is not HTTP")?.status().as_u16();
+            let response = response.map_err(|_| "the response is not HTTP")?;
+            let code = response.status().as_u16();
+            if matches!(code, 301..=303 | 307 | 308)
+                && let Some(Ok(location)) =
+                    response.headers().get(header::LOCATION).map(|value| value.to_str())
+            {
+                return Err(ProbeError::Redirect(response.status(), location.to_owned()));
+            }
             let status = match code {
                 200..=299 => CheckStatus::Passing,
                 429 => CheckStatus::Warning,

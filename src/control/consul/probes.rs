@@ -123,7 +123,9 @@ async fn probe_loop(
         let Some(current) = listed.check(&definition.id).filter(is_same) else {
             continue;
         };
-        let Some((status, output)) = shared.prober.run_probe(&listed, probe).await else { continue };
+        let Some((status, output)) = shared.prober.run_probe(&listed, &definition.id, probe).await else {
+            continue;
+        };
         drop(permit);
         let is_bad = status == CheckStatus::Critical;
         (good, bad) = if is_bad { (0, bad.saturating_add(1)) } else { (good.saturating_add(1), 0) };

@@ -4,7 +4,7 @@
 //! checks becomes *lapsed*. It is visible only as a [`InstanceHealth`], counts towards all limits, and is revived by
 //! a healthy report. An id is never both live and lapsed.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +12,7 @@ use super::{
     super::{
         check::{CHECKS_MAX, Check, CheckStatus, Checks, NewCheck, split_heartbeat_id},
         command::{Heartbeat, Refusal, Registrar, Registration},
+        consul::ConsulDetails,
         held::HoldReason,
         types::Instance,
     },
@@ -35,6 +36,7 @@ pub struct InstanceHealth {
     /// Why the instance is excluded from load balancing, if it is.
     hold: Option<HoldReason>,
     checks: Option<Checks>,
+    pub(in crate::state) consul: Option<Arc<ConsulDetails>>,
 }
 
 /// The visible effect of changing an instance's checks.
@@ -155,6 +157,13 @@ impl Registry {
         self.entries_of_service(name).chain(lapsed).map(|entry| self.health_of(entry))
     }
 
+    /// Like [`Self::listed_of`] for all services whose names equal `name` apart from case.
+    pub fn listed_ignoring_case(&self, name: &str) -> impl Iterator<Item = InstanceHealth> {
+        let names = self.services.keys().chain(self.lapsed_services.keys());
+        let names: BTreeSet<_> = names.filter(|own| own.eq_ignore_ascii_case(name)).collect();
+        names.into_iter().flat_map(|name| self.listed_of(name))
+    }
+
     /// Returns the registered service name that matches `name` case-insensitively. Returns `name` itself if
     /// it matches exactly or not at all.
     #[must_use]
@@ -198,6 +207,7 @@ impl Registry {
             note: self.held.maintenance_note(id),
             is_checked: entry.is_checked(),
             checks: entry.checks.clone(),
+            consul: entry.consul.clone(),
         }
     }
 
@@ -345,6 +355,7 @@ impl Registry {
             return self.remove(id);
         }
         let (mut checks, registered_by) = (entry.checks().to_vec(), entry.registered_by.clone());
+        let consul = entry.consul.clone();
         if let Some(first) = first_ttl_check(&mut checks) {
             first.record_result(CheckStatus::Critical, TTL_EXPIRED_OUTPUT, now_ms);
         }
@@ -355,6 +366,7 @@ impl Registry {
             deadline_ms: None,
             registered_by,
             checks: Some(checks.into()),
+            consul,
         });
         Some(expired)
     }
@@ -434,7 +446,13 @@ impl Registry {
             self.set_checks(&id, checks);
         }
         for (instance, registered_by, checks) in snapshot.lapsed {
-            self.insert_expired_entry(RegistryEntry { instance, deadline_ms: None, registered_by, checks });
+            self.insert_expired_entry(RegistryEntry {
+                instance,
+                deadline_ms: None,
+                registered_by,
+                checks,
+                consul: None,
+            });
         }
     }
 

@@ -5,13 +5,17 @@
 
 use std::{sync::Arc, time::Duration};
 
-use gogate_cluster::state::{CheckChange, CheckStatus, Command, InstanceHealth, Outcome, Refusal, State};
+use gogate_cluster::state::{
+    Agent, CONSUL_DETAILS_SINCE, CheckChange, CheckStatus, Command, InstanceHealth, Outcome, Ownership,
+    ProbeOptions, Refusal, State,
+};
 use http::{StatusCode, request::Parts};
 use tokio::time::Instant;
 
 use super::{
+    ownership::{callers_agent, callers_host},
     parameters::{Parameters, default_request_deadline, rest_of_path},
-    registration::{self, CheckedInstance, Object},
+    registration::{self, CheckedInstance, Object, ParsedService},
     shapes::{implied_ttl_check_id, status_name},
 };
 use crate::{
@@ -22,19 +26,18 @@ use crate::{
             call::{Request, TEXT_BYTES_MAX},
             context::Context,
             error::ApiError,
-            handlers::services::{OwnedInstance, is_unspecified, outcome_to_error, registration_command},
+            handlers::services::{OwnedInstance, outcome_to_error, registration_command},
             once::IdempotencyKey,
             query::time_left,
             response::{Response, text},
             server::{audit::AuditSubject, auth::Caller},
         },
-        consul::host_and_port,
         heartbeats::Renewal,
     },
 };
 
 /// Maximum size of a request body.
-const BODY_BYTES_MAX: usize = 64 << 10;
+pub(super) const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// The number of segments before the id in a path such as `/v1/agent/check/pass/{id}`.
 const PATH_SEGMENTS_BEFORE_ID: usize = 4;
@@ -43,11 +46,14 @@ const PATH_SEGMENTS_BEFORE_ID: usize = 4;
 const FORMAT_UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PROPOSAL_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
-struct WriteRequest<'a> {
-    context: &'a Context,
-    caller: &'a Caller,
+/// The first storage format that has Consul's checks.
+const CHECKS_SINCE_FORMAT: u8 = 6;
+
+pub(super) struct WriteRequest<'a> {
+    pub(super) context: &'a Context,
+    pub(super) caller: &'a Caller,
     head: &'a Parts,
-    deadline: Instant,
+    pub(super) deadline: Instant,
 }
 
 fn empty_ok_response() -> Response {
@@ -70,22 +76,13 @@ pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError>
     let WriteRequest { context, caller, head, deadline } = write;
     let body = read_body(request.body, BODY_BYTES_MAX, deadline).await?;
     let parsed = registration::parse_json_object(&body)?;
-    let (registration, checks) =
-        registration::parse_service(Object::new(&parsed), &write.callers_host(), caller.is_limited())?;
+    let service = registration::parse_service(
+        Object::new(&parsed),
+        &callers_host(context, caller),
+        caller.is_limited(),
+    )?;
     let keeps_others = !Parameters::from_request(head).flag("replace-existing-checks")?;
-    caller.check_may_change_service(&registration.name)?;
-    let previous =
-        if caller.is_limited() { write.find_authorized_instance(&registration.id).await? } else { None };
-    let previous = previous
-        .map(|previous| OwnedInstance { instance: previous.instance, is_checked: previous.is_checked });
-    let subject = format!("{} of {}", registration.id, registration.name);
-    let registrar = match registration_command(context, caller, registration.clone(), previous)? {
-        Command::RegisterLimited { registrar, .. } => Some(registrar),
-        _ => None,
-    };
-    write
-        .propose(CheckChange::Register { registration, registrar, checks, keeps_others }, &body, subject)
-        .await
+    write.register(service, write.agent(), keeps_others, &body).await
 }
 
 /// `PUT /v1/agent/service/deregister/{id}`
@@ -120,20 +117,25 @@ pub(super) async fn add_check(request: Request<'_>) -> Result<Response, ApiError
     let check_id =
         check_id.or(object.text("Name", TEXT_BYTES_MAX)?).ok_or_else(|| missing("`Name` is missing"))?;
     let listed = write
-        .find_authorized_instance(id)
+        .resolve_authorized_instance(id)
         .await?
         .ok_or_else(|| Refusal::UnknownInstance { id: id.into() })?;
     reject_instance_with_native_ttl(&listed)?;
     let (name, address) = (&*listed.instance.name, &*listed.instance.address);
-    let check = registration::parse_check(
+    let (mut check, options) = registration::parse_check(
         object,
         check_id,
         CheckedInstance { id, name, address, is_limited: write.caller.is_limited() },
     )?;
     let registrar = write.caller.registration_quota(listed.is_checked);
-    write
-        .propose(CheckChange::Add { id: id.into(), registrar, check }, &body, format!("{check_id} of {id}"))
-        .await
+    Arc::make_mut(&mut check.definition).id = format!("{check_id}{}", listed.id_suffix()).into();
+    let (id, subject) = (listed.instance.id.clone(), format!("{check_id} of {id}"));
+    let change = if write.stores_details(&[&options]).await {
+        CheckChange::AddWithOptions { id, registrar, check, options }
+    } else {
+        CheckChange::Add { id, registrar, check }
+    };
+    write.propose(change, &body, subject).await
 }
 
 /// `PUT /v1/agent/check/deregister/{id}`
@@ -141,11 +143,14 @@ pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiEr
     let write = WriteRequest::new(&request);
     let check = rest_of_path(write.head, PATH_SEGMENTS_BEFORE_ID)?;
     write.context.cluster.linearizable(time_left(write.deadline)).await?;
-    let owners: Vec<InstanceHealth> =
-        write.context.cluster.read(|state| state.registry().with_check(&check).take(2).collect());
-    let instance = match &*owners {
+    let agent = write.agent();
+    let mut owners: Vec<_> =
+        write.context.cluster.read(|state| state.registry().resolve_check(&check, &agent).collect());
+    let best = owners.iter().map(|(listed, _)| listed.ownership(&agent)).max();
+    owners.retain(|(listed, _)| Some(listed.ownership(&agent)) == best);
+    let (instance, check) = match &*owners {
         [] => return Err(unknown_check_error(&check)),
-        [listed] => &listed.instance,
+        [(listed, check)] => (&listed.instance, check.clone()),
         _ => {
             return Err(ApiError::Refused(format!(
                 "several instances have a check `{}`: register yours again with ?replace-existing-checks",
@@ -155,7 +160,7 @@ pub(super) async fn remove_check(request: Request<'_>) -> Result<Response, ApiEr
     };
     write.caller.check_may_change_service(&instance.name)?;
     let subject = format!("{check} of {}", instance.id);
-    write.propose(CheckChange::Remove { id: instance.id.clone(), check: check.into() }, &[], subject).await
+    write.propose(CheckChange::Remove { id: instance.id.clone(), check }, &[], subject).await
 }
 
 /// Handles `PUT /v1/agent/check/{pass,warn,fail}/{id}`, which renews a TTL check and sets its status.
@@ -196,7 +201,7 @@ fn reject_instance_with_native_ttl(listed: &InstanceHealth) -> Result<(), ApiErr
 }
 
 impl<'a> WriteRequest<'a> {
-    fn new(request: &Request<'a>) -> Self {
+    pub(super) fn new(request: &Request<'a>) -> Self {
         Self {
             context: request.context,
             caller: request.caller,
@@ -205,34 +210,104 @@ impl<'a> WriteRequest<'a> {
         }
     }
 
-    /// Returns the host at which other machines reach the caller. For a caller on loopback, this is the
-    /// node's own host.
-    fn callers_host(&self) -> String {
-        let (from, status) = (self.caller.address(), self.context.cluster.status());
-        let own =
-            status.members.iter().find(|member| member.id == status.node && !is_unspecified(&member.peer));
-        let own = own.filter(|_| from.is_loopback());
-        own.map_or_else(|| from.to_string(), |own| host_and_port(&own.peer).0.to_owned())
+    fn agent(&self) -> Agent {
+        callers_agent(self.context, self.caller)
     }
 
-    /// Looks up an instance with a linearizable read. Fails if the caller may not change the instance's
-    /// service.
-    async fn find_authorized_instance(&self, id: &str) -> Result<Option<InstanceHealth>, ApiError> {
+    /// Registers `service` for `agent`. `payload` is the request body.
+    pub(super) async fn register(
+        &self,
+        service: ParsedService,
+        agent: Agent,
+        keeps_others: bool,
+        payload: &[u8],
+    ) -> Result<Response, ApiError> {
+        let Self { context, caller, deadline, .. } = *self;
+        let ParsedService { registration, checks, mut details } = service;
+        caller.check_may_change_service(&registration.name)?;
+        if caller.is_limited() {
+            context.cluster.linearizable(time_left(deadline)).await?;
+        }
+        // A concurrent registration can change the suffix, so the caller must be entitled to each possible id.
+        let candidates = context.cluster.read(|state| {
+            let suffixes =
+                [state.registry().id_suffix_for(&registration, &agent), String::new(), agent.id_suffix()];
+            suffixes.map(|suffix| state.registry().listed(&format!("{}{suffix}", registration.id)))
+        });
+        candidates
+            .iter()
+            .flatten()
+            .try_for_each(|listed| caller.check_may_change_service(&listed.instance.name))?;
+        let [previous, ..] = candidates;
+        if let Some(previous) = &previous
+            && previous.ownership(&agent) == Ownership::SameNode
+            && previous.instance.address != registration.address
+            && previous.status() != CheckStatus::Critical
+        {
+            tracing::warn!(id = %registration.id, old = previous.instance.address, new = registration.address, "a registration replaces a healthy instance of another machine; machines that share a node need different ids");
+        }
+        let previous = previous
+            .map(|previous| OwnedInstance { instance: previous.instance, is_checked: previous.is_checked });
+        let subject = format!("{} of {}", registration.id, registration.name);
+        let stores_details = self.stores_details(&details.probes.values().collect::<Vec<_>>()).await;
+        let registrar = match registration_command(context, caller, registration.clone(), previous)? {
+            Command::RegisterLimited { registrar, .. } => Some(registrar),
+            _ => None,
+        };
+        let change = if stores_details || matches!(agent, Agent::External { .. }) {
+            details.agent = Some(agent);
+            CheckChange::RegisterAtAgent {
+                registration,
+                registrar,
+                checks,
+                keeps_others,
+                details: details.into(),
+            }
+        } else {
+            CheckChange::Register { registration, registrar, checks, keeps_others }
+        };
+        self.propose(change, payload, subject).await
+    }
+
+    /// Returns whether to propose a command with Consul details. During a rolling upgrade they are left out,
+    /// unless a probe cannot work without them. The cluster then refuses the command and names the reason.
+    async fn stores_details(&self, probes: &[&ProbeOptions]) -> bool {
+        self.wait_for_format().await >= CONSUL_DETAILS_SINCE
+            || probes.iter().any(|probe| probe.host.is_some())
+    }
+
+    /// Returns the cluster's storage format. A new cluster briefly uses the oldest format, so this waits for
+    /// the upgrade, because Consul clients do not retry.
+    async fn wait_for_format(&self) -> u8 {
+        loop {
+            let format = self.context.cluster.read(State::format);
+            if format >= CHECKS_SINCE_FORMAT || time_left(self.deadline) <= PROPOSAL_TIMEOUT_MIN {
+                return format;
+            }
+            tokio::time::sleep(FORMAT_UPGRADE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Finds the instance that the caller means by `id`, with a linearizable read. Fails if the caller may not
+    /// change the instance's service.
+    async fn resolve_authorized_instance(&self, id: &str) -> Result<Option<InstanceHealth>, ApiError> {
         self.context.cluster.linearizable(time_left(self.deadline)).await?;
-        let found = self.context.cluster.read(|state| state.registry().listed(id));
+        let agent = self.agent();
+        let found = self.context.cluster.read(|state| state.registry().resolve_instance(id, &agent));
         if let Some(found) = &found {
             self.caller.check_may_change_service(&found.instance.name)?;
         }
         Ok(found)
     }
 
-    /// Returns the instance id from the path, after checking that the caller may change that instance.
+    /// Returns the stored id of the instance in the path, after checking that the caller may change it.
     async fn authorized_instance_id(&self) -> Result<String, ApiError> {
         let id = rest_of_path(self.head, PATH_SEGMENTS_BEFORE_ID)?;
-        if self.caller.is_limited() && self.find_authorized_instance(&id).await?.is_none() {
-            return Err(Refusal::UnknownInstance { id: id.into() }.into());
+        match self.resolve_authorized_instance(&id).await? {
+            Some(listed) => Ok(listed.instance.id.to_string()),
+            None if self.caller.is_limited() => Err(Refusal::UnknownInstance { id: id.into() }.into()),
+            None => Ok(id),
         }
-        Ok(id)
     }
 
     /// Submits a change through Raft. The request body `payload` is used to recognize a retried request, and
@@ -247,13 +322,7 @@ impl<'a> WriteRequest<'a> {
             IdempotencyKey::from_request(self.head, payload)?,
             Command::Check(change),
         );
-        // A new cluster briefly uses the oldest storage format, which may not support this command. Wait for
-        // the format upgrade, because Consul clients do not retry.
-        while self.context.cluster.read(State::format) < command.format()
-            && time_left(self.deadline) > PROPOSAL_TIMEOUT_MIN
-        {
-            tokio::time::sleep(FORMAT_UPGRADE_POLL_INTERVAL).await;
-        }
+        self.wait_for_format().await;
         match self.context.cluster.propose(command, time_left(self.deadline)).await? {
             Outcome::Checked => {
                 let mut response = empty_ok_response();
@@ -275,7 +344,7 @@ impl<'a> WriteRequest<'a> {
     ) -> Result<Response, ApiError> {
         let Self { context, caller, head, deadline } = *self;
         let check = rest_of_path(head, PATH_SEGMENTS_BEFORE_ID)?;
-        let mut renewed = None;
+        let (agent, mut renewed) = (self.agent(), None);
         for is_linearizable in [false, true] {
             if is_linearizable {
                 context.cluster.linearizable(time_left(deadline)).await.map_err(|error| match renewed {
@@ -288,7 +357,8 @@ impl<'a> WriteRequest<'a> {
             }
             let is_own =
                 |listed: &InstanceHealth| caller.check_may_change_service(&listed.instance.name).is_ok();
-            let Some(listed) = self.find_by_ttl_check(&check).filter(|own| !own.is_lapsed && is_own(own))
+            let Some((listed, check)) =
+                self.find_by_ttl_check(&check, &agent).filter(|(own, _)| !own.is_lapsed && is_own(own))
             else {
                 continue;
             };
@@ -300,7 +370,8 @@ impl<'a> WriteRequest<'a> {
                 renewed = (renewal == Renewal::Lives).then_some(heartbeat);
             }
         }
-        let listed = self.find_by_ttl_check(&check).ok_or_else(|| unknown_check_error(&check))?;
+        let (listed, check) =
+            self.find_by_ttl_check(&check, &agent).ok_or_else(|| unknown_check_error(&check))?;
         let id = listed.instance.id.clone();
         caller.check_may_change_service(&listed.instance.name)?;
         let current_status = listed.check(&check).map_or(CheckStatus::Passing, |own| own.status);
@@ -315,23 +386,26 @@ impl<'a> WriteRequest<'a> {
             reject_instance_with_native_ttl(&listed)?;
         }
         let (subject, output) = (format!("{id} is {}", status_name(status)), truncate(output).to_owned());
-        let change = CheckChange::Report { id, epoch: None, check: check.into(), status, output };
+        let change = CheckChange::Report { id, epoch: None, check, status, output };
         self.propose(change, status_name(status).as_bytes(), subject).await
     }
 
-    /// Finds the newest instance with this TTL check in the local replica.
-    fn find_by_ttl_check(&self, check: &str) -> Option<InstanceHealth> {
-        let has_ttl = |listed: &InstanceHealth| {
-            listed.check(check).is_some_and(|own| own.definition.ttl_ms().is_some())
-        };
+    /// Finds the instance with this TTL check in the local replica, and the check's stored id. Prefers the
+    /// instances of `agent`, and then the newest.
+    fn find_by_ttl_check(&self, check: &str, agent: &Agent) -> Option<(InstanceHealth, Arc<str>)> {
         self.context.cluster.read(|state| {
             let registry = state.registry();
             let implied = || {
-                registry
-                    .listed(check.strip_prefix("service:")?)
-                    .filter(|own| implied_ttl_check_id(own).is_some())
+                let listed = registry.listed(check.strip_prefix("service:")?)?;
+                implied_ttl_check_id(&listed).map(|check| (listed, check.into()))
             };
-            registry.with_check(check).filter(has_ttl).max_by_key(|own| own.instance.epoch).or_else(implied)
+            registry
+                .resolve_check(check, agent)
+                .filter(|(listed, check)| {
+                    listed.check(check).is_some_and(|own| own.definition.ttl_ms().is_some())
+                })
+                .max_by_key(|(listed, _)| (listed.ownership(agent), listed.instance.epoch))
+                .or_else(implied)
         })
     }
 }

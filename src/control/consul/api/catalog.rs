@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 
 use super::{
     filter::Filter,
+    ownership::{callers_agent, is_listed_for},
     parameters::{Parameters, parse_go_duration, rest_of_path},
     shapes,
 };
@@ -32,7 +33,8 @@ use crate::{
             error::ApiError,
             handlers::instances::render_list,
             query::TIMEOUT_DEFAULT,
-            response::{Body, Response, json, json_bytes, json_text},
+            response::{Body, Response, json, json_bytes, json_text, text},
+            server::auth::Caller,
             work::acquire_full_scan_permit,
         },
         consul::{DATACENTER, host_and_port, is_datacenter},
@@ -52,6 +54,9 @@ const INSTANCES_PER_CHUNK: usize = 64;
 
 /// The number of segments before the name in a path such as `/v1/catalog/service/{name}`.
 const PATH_SEGMENTS_BEFORE_NAME: usize = 3;
+
+/// The number of segments before the name in `/v1/agent/health/service/name/{name}`.
+const AGENT_HEALTH_PATH_SEGMENTS: usize = 5;
 
 struct ReadRequest<'a> {
     context: &'a Context,
@@ -80,7 +85,7 @@ pub(super) async fn agent_members(Request { context, .. }: Request<'_>) -> Resul
 /// `GET /v1/agent/services`
 pub(super) async fn agent_services(request: Request<'_>) -> Result<Response, ApiError> {
     let mut read = ReadRequest::new(&request)?;
-    let all = read.query_instances(None).await?;
+    let all = read.query_agent_instances(request.caller, None).await?;
     read.respond_with_instances(all, Some("ID"), |listed| vec![shapes::service_json(listed)])
 }
 
@@ -88,16 +93,55 @@ pub(super) async fn agent_services(request: Request<'_>) -> Result<Response, Api
 pub(super) async fn agent_service(request: Request<'_>) -> Result<Response, ApiError> {
     let (id, mut read) =
         (rest_of_path(request.head, PATH_SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
-    let found = read.run_blocking_query(None, |state| state.registry().listed(&id)).await?;
-    let found = found.ok_or(Refusal::UnknownInstance { id: id.into() })?;
+    let found = read.query_instance(request.caller, &id).await?;
     Ok(read.with_consul_headers(json(StatusCode::OK, &shapes::service_json(&found))))
 }
 
 /// `GET /v1/agent/checks`
 pub(super) async fn agent_checks(request: Request<'_>) -> Result<Response, ApiError> {
     let mut read = ReadRequest::new(&request)?;
-    let all = read.query_instances(None).await?;
+    let all = read.query_agent_instances(request.caller, None).await?;
     read.respond_with_instances(all, Some("CheckID"), shapes::checks_json)
+}
+
+/// `GET /v1/agent/health/service/name/{name}`
+pub(super) async fn agent_health_by_name(request: Request<'_>) -> Result<Response, ApiError> {
+    let name = rest_of_path(request.head, AGENT_HEALTH_PATH_SEGMENTS)?;
+    let all = ReadRequest::new(&request)?.query_agent_instances(request.caller, Some(&name)).await?;
+    let worst = all.iter().map(InstanceHealth::status).max();
+    let worst =
+        worst.ok_or_else(|| ApiError::NotFound(format!("this agent has no service `{}`", shown(&name))))?;
+    Ok(health_response(&request, worst, &all.iter().map(shapes::agent_health_json).collect()))
+}
+
+/// `GET /v1/agent/health/service/id/{id}`
+pub(super) async fn agent_health_by_id(request: Request<'_>) -> Result<Response, ApiError> {
+    let id = rest_of_path(request.head, AGENT_HEALTH_PATH_SEGMENTS)?;
+    let found = ReadRequest::new(&request)?.query_instance(request.caller, &id).await?;
+    Ok(health_response(&request, found.status(), &shapes::agent_health_json(&found)))
+}
+
+/// Reports `status` in the status code too, for load balancers that read nothing else.
+fn health_response(request: &Request<'_>, status: CheckStatus, details: &Value) -> Response {
+    let code = match status {
+        CheckStatus::Passing => StatusCode::OK,
+        CheckStatus::Warning => StatusCode::TOO_MANY_REQUESTS,
+        CheckStatus::Critical => StatusCode::SERVICE_UNAVAILABLE,
+    };
+    let wants_text = Parameters::from_request(request.head).get("format").as_deref() == Some("text")
+        || request.head.headers.get(http::header::ACCEPT).is_some_and(|accept| accept == "text/plain");
+    if wants_text { text(code, shapes::status_name(status)) } else { json(code, details) }
+}
+
+/// `GET /v1/catalog/services` without a token. It never blocks, so that anonymous callers hold no watcher.
+pub(super) async fn list_no_services(request: Request<'_>) -> Result<Response, ApiError> {
+    let read = ReadRequest {
+        context: request.context,
+        parameters: Parameters::from_request(request.head),
+        filter: None,
+        index: 1,
+    };
+    Ok(read.with_consul_headers(json(StatusCode::OK, &json!({}))))
 }
 
 /// `GET /v1/catalog/datacenters`
@@ -272,6 +316,25 @@ impl<'a> ReadRequest<'a> {
         Ok(found)
     }
 
+    async fn query_instance(&mut self, caller: &Caller, id: &str) -> Result<InstanceHealth, ApiError> {
+        let agent = callers_agent(self.context, caller);
+        let found =
+            self.run_blocking_query(None, |state| state.registry().resolve_instance(id, &agent)).await?;
+        Ok(found.ok_or_else(|| Refusal::UnknownInstance { id: id.into() })?)
+    }
+
+    /// Like [`Self::query_instances`], but returns only the instances of the caller's agent.
+    async fn query_agent_instances(
+        &mut self,
+        caller: &Caller,
+        service: Option<&str>,
+    ) -> Result<Vec<InstanceHealth>, ApiError> {
+        let agent = callers_agent(self.context, caller);
+        let mut all = self.query_instances(service).await?;
+        all.retain(|listed| is_listed_for(listed, &agent));
+        Ok(all)
+    }
+
     /// Returns the instances that have all tags in the query. If `service` is given, returns only instances
     /// of that service, matching its name case-insensitively.
     async fn query_instances(&mut self, service: Option<&str>) -> Result<Vec<InstanceHealth>, ApiError> {
@@ -287,10 +350,14 @@ impl<'a> ReadRequest<'a> {
             .map(|name| cluster.read(|state| state.registry().canonical_service_name(name).to_owned()));
         let mut all = self.run_blocking_query(watched.as_deref(), select).await?;
         let tags: BTreeSet<String> = self.parameters.all("tag").filter(|tag| !tag.is_empty()).collect();
-        // A `node-meta` filter matches nothing, because nodes have no metadata.
-        let has_node = self.parameters.get("node-meta").is_none();
+        let node_metadata: BTreeSet<String> =
+            self.parameters.all("node-meta").filter(|pair| !pair.is_empty()).collect();
         all.retain(|listed| {
-            has_node
+            let has_metadata = |pair: &String| {
+                let (key, value) = pair.split_once(':').unwrap_or((pair, ""));
+                shapes::instance_node_json(listed)["Meta"][key] == value
+            };
+            node_metadata.iter().all(has_metadata)
                 && tags.iter().all(|tag| listed.instance.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)))
         });
         Ok(all)

@@ -1,13 +1,14 @@
 //! Parses the bodies with which Consul clients register services and checks.
 //!
-//! Keys are matched without regard to case or underscores. Null and empty strings count as absent. A probe
-//! may only target its instance's host. A caller with the `register` role is further limited to the
-//! instance's port, and to GET and HEAD.
+//! Keys are matched without regard to case or underscores. Null and empty strings count as absent. The probes
+//! of a caller with the `register` role are limited to the instance's host and port, and to GET and HEAD.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
+use base64::{Engine, engine::general_purpose::STANDARD};
 use gogate_cluster::state::{
-    CheckDefinition, CheckKind, CheckStatus, NewCheck, Probe, ProbeProtocol, ProbeTls, Registration,
+    CheckDefinition, CheckKind, CheckStatus, ConsulDetails, NewCheck, Probe, ProbeOptions, ProbeProtocol,
+    ProbeTls, RedirectScope, Registration,
 };
 use http::{HeaderName, HeaderValue, Method, Uri, header};
 use serde_json::{Map, Value};
@@ -33,6 +34,10 @@ const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// The maximum for any duration in a check definition.
 const CHECK_DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// Shorter values of `DeregisterCriticalServiceAfter` are raised to this, as in Consul. Clients rely on it to
+/// survive their own startup.
+const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
 
 const PROBE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -68,7 +73,21 @@ pub(super) struct CheckedInstance<'a> {
     pub(super) is_limited: bool,
 }
 
-fn invalid_field(key: &str, problem: &str) -> ApiError {
+/// A parsed service registration. The agent in `details` is not set yet.
+#[derive(Debug)]
+pub(super) struct ParsedService {
+    pub(super) registration: Registration,
+    pub(super) checks: Vec<NewCheck>,
+    pub(super) details: ConsulDetails,
+}
+
+/// The destination of a probe. `host` is `None` for the instance's own host.
+struct ProbeAddress {
+    host: Option<String>,
+    port: u16,
+}
+
+pub(super) fn invalid_field(key: &str, problem: &str) -> ApiError {
     ApiError::Malformed(format!("`{key}` {problem}; nothing was done"))
 }
 
@@ -94,9 +113,34 @@ pub(super) fn parse_service(
     body: Object<'_>,
     from: &str,
     is_limited: bool,
-) -> Result<(Registration, Vec<NewCheck>), ApiError> {
-    let name = body.text("Name", TEXT_BYTES_MAX)?.ok_or_else(|| invalid_field("Name", "is missing"))?;
-    check_name(name).map_err(|rule| invalid_field("Name", &format!("cannot name a service: {rule}")))?;
+) -> Result<ParsedService, ApiError> {
+    let (registration, mut details) = parse_instance(body, "Name", from)?;
+    let Registration { id, name, address, .. } = &registration;
+    let mut bodies = body.check_bodies()?;
+    bodies.retain(|check| !check.is_empty_check());
+    let mut checks = Vec::new();
+    for (index, own) in bodies.iter().enumerate() {
+        let default_id =
+            if bodies.len() == 1 { format!("service:{id}") } else { format!("service:{id}:{}", index + 1) };
+        let check_id = own.text("CheckID", TEXT_BYTES_MAX)?.unwrap_or(&default_id);
+        let (check, options) =
+            parse_check(*own, check_id, CheckedInstance { id, name, address, is_limited })?;
+        if details.probes.insert(check_id.into(), options).is_some() {
+            return Err(invalid_field("CheckID", "is the same in two checks"));
+        }
+        checks.push(check);
+    }
+    Ok(ParsedService { registration, checks, details })
+}
+
+/// Parses a service without its checks. `name_key` is the key of its name, and `from` is the default `Address`.
+pub(super) fn parse_instance(
+    body: Object<'_>,
+    name_key: &str,
+    from: &str,
+) -> Result<(Registration, ConsulDetails), ApiError> {
+    let name = body.required_text(name_key)?;
+    check_name(name).map_err(|rule| invalid_field(name_key, &format!("cannot name a service: {rule}")))?;
     let has_sidecar =
         body.object_field("Connect")?.is_some_and(|connect| connect.get("SidecarService").is_some());
     if has_sidecar || body.get("Kind").is_some() || body.get("SocketPath").is_some() {
@@ -114,35 +158,14 @@ pub(super) fn parse_service(
             "says where a service listens: write the address of its machine",
         ));
     }
-    let weight =
-        body.object_field("Weights")?.map(|weights| weights.number_field::<u16>("Passing")).transpose()?;
-    let (tags, metadata) = parse_tags_and_metadata(body)?;
-
-    let mut bodies: Vec<Object<'_>> = body.object_field("Check")?.into_iter().collect();
-    for check in body.array_field("Checks")?.iter().filter(|check| !check.is_null()) {
-        bodies.push(Object(
-            check.as_object().ok_or_else(|| invalid_field("Checks", "must be a list of objects"))?,
-        ));
-    }
-    bodies.retain(|check| !check.is_empty_check());
-    let mut checks: Vec<NewCheck> = Vec::new();
-    for (index, own) in bodies.iter().enumerate() {
-        let default_id =
-            if bodies.len() == 1 { format!("service:{id}") } else { format!("service:{id}:{}", index + 1) };
-        let check_id = own.text("CheckID", TEXT_BYTES_MAX)?.unwrap_or(&default_id);
-        if checks.iter().any(|other| *other.definition.id == *check_id) {
-            return Err(invalid_field("CheckID", "is the same in two checks"));
-        }
-        checks.push(parse_check(
-            *own,
-            check_id,
-            CheckedInstance { id, name, address: &address, is_limited },
-        )?);
-    }
-    let weight = weight.flatten().unwrap_or(1).max(1).into();
+    let weights = body.object_field("Weights")?;
+    let weight = |key| weights.map_or(Ok(None), |weights| weights.number_field::<u16>(key));
+    let details = ConsulDetails { warning_weight: weight("Warning")?, ..ConsulDetails::default() };
+    let weight = weight("Passing")?.unwrap_or(1).max(1).into();
+    let (tags, metadata) = (body.string_list("Tags")?, body.string_map("Meta")?);
     Ok((
         Registration { id: id.into(), name: name.into(), address, ttl_ms: 0, weight, metadata, tags },
-        checks,
+        details,
     ))
 }
 
@@ -156,25 +179,16 @@ fn normalize_host(written: &str) -> Result<String, ApiError> {
     Ok(address.trim_end_matches('1').trim_end_matches(':').to_owned())
 }
 
-fn parse_tags_and_metadata(body: Object<'_>) -> Result<(Vec<String>, BTreeMap<String, String>), ApiError> {
-    let text = |key: &str, value: &Value| {
-        let text = value.as_str().ok_or_else(|| invalid_field(key, "must have texts only"))?;
-        validate_text(key, text, LONG_TEXT_BYTES_MAX).map(|()| text.to_owned())
-    };
-    let tags: Vec<String> =
-        body.array_field("Tags")?.iter().map(|tag| text("Tags", tag)).collect::<Result<_, _>>()?;
-    let mut metadata = BTreeMap::new();
-    for (key, value) in body.object_field("Meta")?.into_iter().flat_map(|meta| meta.0) {
-        validate_text("Meta", key, TEXT_BYTES_MAX)?;
-        metadata.insert(key.clone(), text("Meta", value)?);
+fn entry_text(key: &str, value: &Value) -> Result<String, ApiError> {
+    let text = value.as_str().ok_or_else(|| invalid_field(key, "must have texts only"))?;
+    validate_text(key, text, LONG_TEXT_BYTES_MAX).map(|()| text.to_owned())
+}
+
+fn check_entry_count(key: &str, count: usize) -> Result<(), ApiError> {
+    if count > TAGS_OR_METADATA_ENTRIES_MAX {
+        return Err(invalid_field(key, &format!("may have {TAGS_OR_METADATA_ENTRIES_MAX} entries")));
     }
-    if tags.len().max(metadata.len()) > TAGS_OR_METADATA_ENTRIES_MAX {
-        return Err(invalid_field(
-            "Tags",
-            &format!("and `Meta` may have {TAGS_OR_METADATA_ENTRIES_MAX} entries each"),
-        ));
-    }
-    Ok((tags, metadata))
+    Ok(())
 }
 
 /// Parses a check definition.
@@ -182,7 +196,7 @@ pub(super) fn parse_check(
     body: Object<'_>,
     id: &str,
     owner: CheckedInstance<'_>,
-) -> Result<NewCheck, ApiError> {
+) -> Result<(NewCheck, ProbeOptions), ApiError> {
     if let Some(key) = UNSUPPORTED_CHECK_KEYS.iter().find(|key| body.get(key).is_some()) {
         return Err(invalid_field(key, "is not supported: use a check with TTL, HTTP, TCP or GRPC"));
     }
@@ -192,9 +206,11 @@ pub(super) fn parse_check(
         return Err(invalid_field("CheckID", "is that of another instance's check: leave it out"));
     }
     let probes = ["HTTP", "TCP", "GRPC"].iter().filter(|key| body.get(key).is_some()).count();
-    let kind = match (body.duration_field("TTL")?, probes) {
-        (Some(ttl), 0) => CheckKind::Ttl(duration_to_millis(ttl.max(CHECK_INTERVAL_MIN))),
-        (None, 1) => CheckKind::Probe(parse_probe(body, owner)?),
+    let (kind, options) = match (body.duration_field("TTL")?, probes) {
+        (Some(ttl), 0) => {
+            (CheckKind::Ttl(duration_to_millis(ttl.max(CHECK_INTERVAL_MIN))), ProbeOptions::default())
+        }
+        (None, 1) => parse_probe(body, owner).map(|(probe, options)| (CheckKind::Probe(probe), options))?,
         _ => return Err(invalid_field("Check", "must have exactly one of TTL, HTTP, TCP and GRPC")),
     };
     let default_name = format!("Service '{}' check", owner.name);
@@ -203,26 +219,35 @@ pub(super) fn parse_check(
         name: body.text("Name", TEXT_BYTES_MAX)?.map_or(default_name, str::to_owned),
         notes: body.unrestricted_string_field("Notes", LONG_TEXT_BYTES_MAX)?.to_owned(),
         kind,
-        deregister_after_ms: body.duration_field("DeregisterCriticalServiceAfter")?.map(duration_to_millis),
+        deregister_after_ms: body
+            .duration_field("DeregisterCriticalServiceAfter")?
+            .map(|after| duration_to_millis(after.max(DEREGISTER_AFTER_MIN))),
     };
-    Ok(NewCheck { definition: Arc::new(definition), status: body.status()? })
+    Ok((NewCheck { definition: Arc::new(definition), status: body.status()? }, options))
 }
 
-fn parse_probe(body: Object<'_>, owner: CheckedInstance<'_>) -> Result<Probe, ApiError> {
-    let (protocol, port, has_tls) = if let Some(url) = body.text("HTTP", LONG_TEXT_BYTES_MAX)? {
+fn parse_probe(body: Object<'_>, owner: CheckedInstance<'_>) -> Result<(Probe, ProbeOptions), ApiError> {
+    let (protocol, ProbeAddress { host, port }, has_tls) = if let Some(url) =
+        body.text("HTTP", LONG_TEXT_BYTES_MAX)?
+    {
         parse_http_probe(body, url, owner)?
     } else if let Some(target) = body.text("GRPC", LONG_TEXT_BYTES_MAX)? {
         let (address, service) = target.split_once('/').unwrap_or((target, ""));
         let protocol = ProbeProtocol::Grpc { service: service.to_owned() };
-        (protocol, permitted_probe_port("GRPC", address, owner)?, body.bool_field("GRPCUseTLS")?)
+        (protocol, permitted_probe_address("GRPC", address, owner)?, body.bool_field("GRPCUseTLS")?)
     } else {
         let address = body.text("TCP", LONG_TEXT_BYTES_MAX)?.unwrap_or_default();
-        (ProbeProtocol::Tcp, permitted_probe_port("TCP", address, owner)?, body.bool_field("TCPUseTLS")?)
+        (ProbeProtocol::Tcp, permitted_probe_address("TCP", address, owner)?, body.bool_field("TCPUseTLS")?)
     };
     let server_name = body.text("TLSServerName", TEXT_BYTES_MAX)?.unwrap_or_default().to_owned();
     let verifies = !body.bool_field("TLSSkipVerify")?;
     let interval = body.duration_field("Interval")?.ok_or_else(|| invalid_field("Interval", "is missing"))?;
-    Ok(Probe {
+    let redirects = match (body.bool_field("DisableRedirects")?, owner.is_limited) {
+        (true, _) => RedirectScope::Disabled,
+        (false, true) => RedirectScope::SameAddress,
+        (false, false) => RedirectScope::AnyAddress,
+    };
+    let probe = Probe {
         protocol,
         port,
         tls: has_tls.then_some(ProbeTls { server_name, verifies }),
@@ -232,25 +257,22 @@ fn parse_probe(body: Object<'_>, owner: CheckedInstance<'_>) -> Result<Probe, Ap
         ),
         successes: body.number_field("SuccessBeforePassing")?.unwrap_or(0),
         failures: body.number_field("FailuresBeforeCritical")?.unwrap_or(0),
-    })
+    };
+    Ok((probe, ProbeOptions { host, redirects }))
 }
 
-/// Parses an HTTP probe. Returns the request, the port, and whether TLS is used.
+/// Parses an HTTP probe. Returns the request, the address, and whether TLS is used.
 fn parse_http_probe(
     body: Object<'_>,
     url: &str,
     owner: CheckedInstance<'_>,
-) -> Result<(ProbeProtocol, u16, bool), ApiError> {
-    let is_plain = |url: &Uri| url.authority().is_some_and(|authority| !authority.as_str().contains('@'));
-    let url = url
-        .parse()
-        .ok()
-        .filter(|url: &Uri| matches!(url.scheme_str(), Some("http" | "https")) && is_plain(url));
-    let url =
-        url.ok_or_else(|| invalid_field("HTTP", "must be a URL with http or https, and without a user"))?;
+) -> Result<(ProbeProtocol, ProbeAddress, bool), ApiError> {
+    let url = url.parse().ok().filter(|url: &Uri| matches!(url.scheme_str(), Some("http" | "https")));
+    let url = url.ok_or_else(|| invalid_field("HTTP", "must be a URL with http or https"))?;
     let has_tls = url.scheme_str() == Some("https");
     let port = url.port_u16().unwrap_or(if has_tls { 443 } else { 80 });
-    let port = permitted_probe_port("HTTP", &format!("{}:{port}", url.host().unwrap_or_default()), owner)?;
+    let address =
+        permitted_probe_address("HTTP", &format!("{}:{port}", url.host().unwrap_or_default()), owner)?;
     let method = body.text("Method", TEXT_BYTES_MAX)?.unwrap_or("GET").to_ascii_uppercase();
     let sent = body.unrestricted_string_field("Body", LONG_TEXT_BYTES_MAX)?;
     if method == "CONNECT" || method.parse::<Method>().is_err() {
@@ -286,28 +308,45 @@ fn parse_http_probe(
             }
         }
     }
-    if headers.len() > TAGS_OR_METADATA_ENTRIES_MAX {
-        return Err(invalid_field("Header", &format!("may have {TAGS_OR_METADATA_ENTRIES_MAX} values")));
+    check_entry_count("Header", headers.len())?;
+    if !headers.iter().any(|(name, _)| name == header::AUTHORIZATION.as_str()) {
+        headers.extend(basic_authorization(&url).map(|value| (header::AUTHORIZATION.to_string(), value)));
     }
     let target = url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
-    Ok((ProbeProtocol::Http { method, target, headers, body: sent.to_owned() }, port, has_tls))
+    Ok((ProbeProtocol::Http { method, target, headers, body: sent.to_owned() }, address, has_tls))
 }
 
-/// Returns the port of `address`, after checking that the instance's probes may connect there.
-fn permitted_probe_port(key: &str, address: &str, owner: CheckedInstance<'_>) -> Result<u16, ApiError> {
+/// Converts the credentials in a URL to the value of an `Authorization` header.
+fn basic_authorization(url: &Uri) -> Option<String> {
+    let (credentials, _) = url.authority()?.as_str().rsplit_once('@')?;
+    let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
+    let decoded: Vec<u8> = percent_encoding::percent_decode_str(&format!("{user}:{password}")).collect();
+    Some(format!("Basic {}", STANDARD.encode(decoded)))
+}
+
+/// Parses `address`, after checking that the instance's probes may connect there.
+fn permitted_probe_address(
+    key: &str,
+    address: &str,
+    owner: CheckedInstance<'_>,
+) -> Result<ProbeAddress, ApiError> {
     let parts = address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
     let (written, port) = parts
         .filter(|(_, port)| *port > 0)
         .ok_or_else(|| invalid_field(key, "must have a host and a port"))?;
     let (own_host, own_port) = host_and_port(owner.address);
-    let is_own = LOCAL_HOSTS.contains(&written)
-        || normalize_host(written).is_ok_and(|host| host_and_port(&format!("{host}:1")).0 == own_host);
-    if !is_own || (owner.is_limited && port != own_port) {
-        let problem =
-            format!("leads to `{}`: a check may only go to its instance, {}", shown(address), owner.address);
+    let host = (!LOCAL_HOSTS.contains(&written)).then(|| normalize_host(written)).transpose();
+    let host = host.map_err(|_| invalid_field(key, "has no valid host name or IP address"))?;
+    let host = host.map(|host| host.trim_matches(['[', ']']).to_owned()).filter(|host| host != own_host);
+    if owner.is_limited && (host.is_some() || port != own_port) {
+        let problem = format!(
+            "leads to `{}`: with a token of the role register, a check may only go to its instance, {}",
+            shown(address),
+            owner.address
+        );
         return Err(invalid_field(key, &problem));
     }
-    Ok(port)
+    Ok(ProbeAddress { host, port })
 }
 
 impl<'a> Object<'a> {
@@ -371,7 +410,37 @@ impl<'a> Object<'a> {
         Ok(self.parse_field(key, "true or false", Value::as_bool)?.unwrap_or(false))
     }
 
-    fn object_field(self, key: &str) -> Result<Option<Self>, ApiError> {
+    pub(super) fn required_text(self, key: &str) -> Result<&'a str, ApiError> {
+        self.text(key, TEXT_BYTES_MAX)?.ok_or_else(|| invalid_field(key, "is missing"))
+    }
+
+    fn string_list(self, key: &str) -> Result<Vec<String>, ApiError> {
+        let values = self.array_field(key)?;
+        check_entry_count(key, values.len())?;
+        values.iter().map(|value| entry_text(key, value)).collect()
+    }
+
+    pub(super) fn string_map(self, key: &str) -> Result<BTreeMap<String, String>, ApiError> {
+        let mut map = BTreeMap::new();
+        for (name, value) in self.object_field(key)?.into_iter().flat_map(|object| object.0) {
+            validate_text(key, name, TEXT_BYTES_MAX)?;
+            map.insert(name.clone(), entry_text(key, value)?);
+        }
+        check_entry_count(key, map.len()).map(|()| map)
+    }
+
+    /// Returns the objects in `Check` and `Checks`.
+    pub(super) fn check_bodies(self) -> Result<Vec<Self>, ApiError> {
+        let mut bodies: Vec<Self> = self.object_field("Check")?.into_iter().collect();
+        for check in self.array_field("Checks")?.iter().filter(|check| !check.is_null()) {
+            bodies.push(Self(
+                check.as_object().ok_or_else(|| invalid_field("Checks", "must be a list of objects"))?,
+            ));
+        }
+        Ok(bodies)
+    }
+
+    pub(super) fn object_field(self, key: &str) -> Result<Option<Self>, ApiError> {
         self.parse_field(key, "an object", |value| value.as_object().map(Self))
     }
 
@@ -400,7 +469,9 @@ mod tests {
         is_limited: bool,
     ) -> Result<(Registration, Vec<NewCheck>), String> {
         let body = parse_json_object(body.as_bytes()).map_err(|error| error.to_string())?;
-        parse_service(Object(&body), "127.0.1.9", is_limited).map_err(|error| error.to_string())
+        parse_service(Object(&body), "127.0.1.9", is_limited)
+            .map(|service| (service.registration, service.checks))
+            .map_err(|error| error.to_string())
     }
 
     #[test]
@@ -417,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_may_only_target_its_own_instance() {
+    fn a_register_token_may_only_probe_its_own_instance() {
         let is_taken = |check: &str, is_limited| {
             let body = format!(
                 r#"{{"Name":"a","Address":"127.0.1.1","Port":80,"Check":{{"Interval":"1s",{check}}}}}"#
@@ -431,10 +502,10 @@ mod tests {
             (r#""HTTP":"http://127.0.1.1:81/up""#, true, false),
             (r#""HTTP":"https://127.0.1.1/up""#, true, false),
             (r#""HTTP":"http://127.0.1.1/","Method":"POST""#, true, false),
-            (r#""HTTP":"http://127.0.1.11/""#, false, false),
-            (r#""HTTP":"http://127.0.1.1@127.0.1.2/""#, false, false),
-            (r#""TCP":"127.0.1.2:80""#, false, false),
-            (r#""GRPC":"127.0.1.2:80/127.0.1.1:80""#, false, false),
+            (r#""HTTP":"http://127.0.1.11/""#, true, false),
+            (r#""HTTP":"http://127.0.1.1@127.0.1.2/""#, true, false),
+            (r#""TCP":"127.0.1.2:80""#, true, false),
+            (r#""GRPC":"127.0.1.2:80/127.0.1.1:80""#, true, false),
             (r#""Args":["true"]"#, false, false),
             (r#""TCP":":80","TTL":"1s""#, false, false),
         ] {
@@ -443,6 +514,17 @@ mod tests {
                 (by_anybody, by_registrars),
                 "{check}"
             );
+        }
+    }
+
+    #[test]
+    fn a_critical_instance_is_deregistered_after_a_minute_at_the_earliest() {
+        for (written, expected_ms) in [("5s", 60_000), ("90s", 90_000)] {
+            let body = format!(
+                r#"{{"Name":"a","Check":{{"TTL":"1s","DeregisterCriticalServiceAfter":"{written}"}}}}"#
+            );
+            let (_, checks) = parse_registration_json(&body, true).unwrap();
+            assert_eq!(checks[0].definition.deregister_after_ms, Some(expected_ms));
         }
     }
 

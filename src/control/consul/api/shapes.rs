@@ -1,11 +1,11 @@
 //! Renders instances, checks and nodes in Consul's JSON format.
 //!
-//! An instance's Consul node is its host, so that every gogate node gives the same response. Probe requests
-//! are never rendered, because their headers may contain secrets.
+//! An instance's Consul node is its host, so that every gogate node gives the same response. Only
+//! `catalog/register` names another node. Probe requests are never rendered, because their headers may contain secrets.
 
 use gogate_cluster::{
     Member,
-    state::{CheckKind, CheckStatus, HoldReason, Instance, InstanceHealth, ProbeProtocol},
+    state::{Agent, CheckKind, CheckStatus, HoldReason, Instance, InstanceHealth, ProbeProtocol},
 };
 use serde_json::{Value, json};
 
@@ -53,6 +53,30 @@ pub(super) fn node_json(name: &str, host: &str) -> Value {
     })
 }
 
+/// Returns the name of the Consul node that has the instance.
+pub(super) fn node_name(listed: &InstanceHealth) -> &str {
+    match listed.consul().and_then(|details| details.agent.as_ref()) {
+        Some(Agent::External { name, .. }) => name,
+        _ => host_and_port(&listed.instance.address).0,
+    }
+}
+
+pub(super) fn instance_node_json(listed: &InstanceHealth) -> Value {
+    let Some(Agent::External { name, address, metadata }) =
+        listed.consul().and_then(|details| details.agent.as_ref())
+    else {
+        return node_json(node_name(listed), node_name(listed));
+    };
+    let mut node = node_json(name, address);
+    node["Meta"] = json!(metadata);
+    node
+}
+
+/// Renders an instance for `agent/health`.
+pub(super) fn agent_health_json(listed: &InstanceHealth) -> Value {
+    json!({ "AggregatedStatus": status_name(listed.status()), "Service": service_json(listed), "Checks": checks_json(listed) })
+}
+
 pub(super) fn member_json(member: &Member) -> Value {
     let (host, port) = host_and_port(&member.peer);
     json!({ "Name": member.name, "Addr": host, "Port": port, "Tags": { "dc": DATACENTER, "role": "consul" }, "Status": 1 })
@@ -73,8 +97,8 @@ pub(super) fn service_json(listed: &InstanceHealth) -> Value {
     let Instance { id, name, address, weight, metadata, tags, epoch, .. } = &*listed.instance;
     let (host, port) = host_and_port(address);
     json!({
-        "ID": id, "Service": name, "Tags": tags, "Meta": metadata, "Address": host, "Port": port,
-        "Weights": { "Passing": weight, "Warning": 1 }, "EnableTagOverride": false, "Kind": "", "TaggedAddresses": {},
+        "ID": listed.plain_id(id), "Service": name, "Tags": tags, "Meta": metadata, "Address": host, "Port": port,
+        "Weights": { "Passing": weight, "Warning": listed.warning_weight() }, "EnableTagOverride": false, "Kind": "", "TaggedAddresses": {},
         "Datacenter": DATACENTER, "CreateIndex": epoch, "ModifyIndex": epoch,
     })
 }
@@ -83,24 +107,24 @@ pub(super) fn service_json(listed: &InstanceHealth) -> Value {
 pub(super) fn catalog_service_json(listed: &InstanceHealth) -> Value {
     let Instance { id, name, address, weight, metadata, tags, epoch, .. } = &*listed.instance;
     let (host, port) = host_and_port(address);
+    let node = instance_node_json(listed);
     json!({
-        "ID": "", "Node": host, "Address": host, "Datacenter": DATACENTER,
-        "TaggedAddresses": { "lan": host, "wan": host }, "NodeMeta": {},
-        "ServiceKind": "", "ServiceID": id, "ServiceName": name, "ServiceTags": tags, "ServiceMeta": metadata,
-        "ServiceAddress": host, "ServicePort": port, "ServiceWeights": { "Passing": weight, "Warning": 1 },
+        "ID": "", "Node": node["Node"], "Address": node["Address"], "Datacenter": DATACENTER,
+        "TaggedAddresses": { "lan": host, "wan": host }, "NodeMeta": node["Meta"],
+        "ServiceKind": "", "ServiceID": listed.plain_id(id), "ServiceName": name, "ServiceTags": tags, "ServiceMeta": metadata,
+        "ServiceAddress": host, "ServicePort": port, "ServiceWeights": { "Passing": weight, "Warning": listed.warning_weight() },
         "ServiceEnableTagOverride": false, "CreateIndex": epoch, "ModifyIndex": epoch,
     })
 }
 
 /// Renders an instance with its node and checks. The first check is always the node's `serfHealth`.
 pub(super) fn health_json(listed: &InstanceHealth) -> Value {
-    let (host, _) = host_and_port(&listed.instance.address);
     let mut of_node =
         CheckView::new("serfHealth", "Serf Health Status", "", CheckStatus::Passing).render(listed);
     (of_node["ServiceID"], of_node["ServiceName"], of_node["ServiceTags"]) =
         (json!(""), json!(""), json!([]));
     let checks: Vec<Value> = [of_node].into_iter().chain(checks_json(listed)).collect();
-    json!({ "Node": node_json(host, host), "Service": service_json(listed), "Checks": checks })
+    json!({ "Node": instance_node_json(listed), "Service": service_json(listed), "Checks": checks })
 }
 
 /// Renders an instance's registered health checks, plus synthetic checks for its TTL and for any reason, such
@@ -150,10 +174,10 @@ impl<'a> CheckView<'a> {
     }
 
     fn render(&self, listed: &InstanceHealth) -> Value {
-        let Instance { id, name, address, tags, epoch, .. } = &*listed.instance;
+        let Instance { id, name, tags, epoch, .. } = &*listed.instance;
         json!({
-            "Node": host_and_port(address).0, "CheckID": self.id, "Name": self.name, "Status": status_name(self.status),
-            "Notes": self.notes, "Output": self.output, "ServiceID": id, "ServiceName": name, "ServiceTags": tags,
+            "Node": node_name(listed), "CheckID": listed.plain_id(self.id), "Name": self.name, "Status": status_name(self.status),
+            "Notes": self.notes, "Output": self.output, "ServiceID": listed.plain_id(id), "ServiceName": name, "ServiceTags": tags,
             "Type": self.kind, "Definition": {}, "CreateIndex": epoch, "ModifyIndex": epoch,
         })
     }

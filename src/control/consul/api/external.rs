@@ -1,0 +1,102 @@
+//! The write calls of Consul's catalog API, for machines without an agent such as a managed database.
+//!
+//! Nothing runs the checks of such a machine. Each check keeps its status until the entry is registered again.
+
+use std::sync::Arc;
+
+use gogate_cluster::state::{
+    Agent, CheckChange, CheckDefinition, CheckKind, CheckStatus, Command, InstanceHealth, NewCheck,
+};
+
+use super::{
+    agent::{BODY_BYTES_MAX, WriteRequest},
+    registration::{self, Object, ParsedService, invalid_field},
+    shapes::node_name,
+};
+use crate::control::admin::{
+    body::read_body,
+    call::{Request, TEXT_BYTES_MAX},
+    error::ApiError,
+    query::time_left,
+    response::{Response, json},
+    server::audit::AuditSubject,
+    work::acquire_full_scan_permit,
+};
+
+/// A TTL of a century, with which a check keeps its registered status.
+const STATIC_CHECK_TTL_MS: u64 = 100 * 365 * 24 * 3_600_000;
+
+/// `PUT /v1/catalog/register`
+pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError> {
+    let write = WriteRequest::new(&request);
+    let body = read_body(request.body, BODY_BYTES_MAX, write.deadline).await?;
+    let parsed = registration::parse_json_object(&body)?;
+    let entry = Object::new(&parsed);
+    let (name, address) = (entry.required_text("Node")?, entry.required_text("Address")?);
+    let service = entry.object_field("Service")?;
+    let service = service
+        .ok_or_else(|| invalid_field("Service", "is missing: gogate stores no nodes without services"))?;
+    let (registration, details) = registration::parse_instance(service, "Service", address)?;
+    let bodies = entry.check_bodies()?.into_iter().enumerate();
+    let checks = bodies
+        .map(|(index, check)| static_check(check, &registration.id, index))
+        .collect::<Result<_, _>>()?;
+    let metadata = entry.string_map("NodeMeta")?;
+    if write.caller.is_limited() && !metadata.is_empty() {
+        return Err(invalid_field("NodeMeta", "requires a token with the role write"));
+    }
+    let agent = Agent::External { name: name.to_owned(), address: address.to_owned(), metadata };
+    let subject = format!("{} of {} at {name}", registration.id, registration.name);
+    write.register(ParsedService { registration, checks, details }, agent, false, &body).await?;
+    Ok(success(subject))
+}
+
+/// `PUT /v1/catalog/deregister` removes one service of a node, or all of them.
+pub(super) async fn deregister(request: Request<'_>) -> Result<Response, ApiError> {
+    let write = WriteRequest::new(&request);
+    let parsed =
+        registration::parse_json_object(&read_body(request.body, BODY_BYTES_MAX, write.deadline).await?)?;
+    let entry = Object::new(&parsed);
+    let (node, id) = (entry.required_text("Node")?, entry.text("ServiceID", TEXT_BYTES_MAX)?);
+    if id.is_none() && entry.text("CheckID", TEXT_BYTES_MAX)?.is_some() {
+        return Err(invalid_field(
+            "CheckID",
+            "cannot be removed alone: register the service again without the check",
+        ));
+    }
+    let is_meant = |listed: &InstanceHealth| {
+        node_name(listed) == node && id.is_none_or(|id| listed.plain_id(&listed.instance.id) == id)
+    };
+    let cluster = &write.context.cluster;
+    cluster.linearizable(time_left(write.deadline)).await?;
+    let permit = acquire_full_scan_permit().await;
+    let found: Vec<_> = cluster.read(|state| state.registry().all_listed().filter(is_meant).collect());
+    drop(permit);
+    found.iter().try_for_each(|listed| write.caller.check_may_change_service(&listed.instance.name))?;
+    for listed in found {
+        // A refusal means that the instance has just been removed, which is what the caller wants.
+        let change = CheckChange::Deregister { id: listed.instance.id.clone() };
+        cluster.propose(Command::Check(change), time_left(write.deadline)).await?;
+    }
+    Ok(success(format!("{} at {node}", id.unwrap_or("all services"))))
+}
+
+/// Parses a check. Its id is generated, because the ids of TTL checks must be unique in the cluster.
+fn static_check(body: Object<'_>, instance: &str, index: usize) -> Result<NewCheck, ApiError> {
+    let id =
+        if index == 0 { format!("service:{instance}") } else { format!("service:{instance}:{}", index + 1) };
+    let definition = CheckDefinition {
+        name: body.text("Name", TEXT_BYTES_MAX)?.unwrap_or(&id).to_owned(),
+        id: id.into(),
+        notes: body.text("Notes", TEXT_BYTES_MAX)?.unwrap_or_default().to_owned(),
+        kind: CheckKind::Ttl(STATIC_CHECK_TTL_MS),
+        deregister_after_ms: None,
+    };
+    Ok(NewCheck { definition: Arc::new(definition), status: body.status()?.or(Some(CheckStatus::Critical)) })
+}
+
+fn success(subject: String) -> Response {
+    let mut response = json(http::StatusCode::OK, &true);
+    response.extensions_mut().insert(AuditSubject(subject));
+    response
+}

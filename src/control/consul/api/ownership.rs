@@ -1,0 +1,34 @@
+//! Decides which Consul agent a call comes from, and which instances that agent lists.
+
+use gogate_cluster::state::{Agent, InstanceHealth, Ownership};
+
+use crate::control::{
+    admin::{context::Context, handlers::services::is_unspecified, server::auth::Caller},
+    consul::host_and_port,
+};
+
+/// The prefix of the ids that Nomad registers.
+const NOMAD_ID_PREFIX: &str = "_nomad-";
+
+pub(super) fn callers_agent(context: &Context, caller: &Caller) -> Agent {
+    Agent::Client { node: context.node.clone(), host: callers_host(context, caller) }
+}
+
+/// Returns the host at which other machines reach the caller. For a caller on loopback, this is the node's
+/// own host.
+pub(super) fn callers_host(context: &Context, caller: &Caller) -> String {
+    let from = caller.address();
+    if !from.is_loopback() {
+        return from.to_string();
+    }
+    let status = context.cluster.status();
+    let own = status.members.iter().find(|member| member.id == status.node && !is_unspecified(&member.peer));
+    own.map_or_else(|| from.to_string(), |own| host_and_port(&own.peer).0.to_owned())
+}
+
+/// Returns whether `agent/services` and similar calls list the instance for `caller`.
+pub(super) fn is_listed_for(listed: &InstanceHealth, caller: &Agent) -> bool {
+    // Nomad deregisters every such id that it does not run, and several of its machines may share one node.
+    let is_nomads = listed.instance.id.starts_with(NOMAD_ID_PREFIX);
+    listed.ownership(caller) >= if is_nomads { Ownership::SameMachine } else { Ownership::Unowned }
+}
