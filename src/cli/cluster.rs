@@ -323,7 +323,7 @@ const ENCRYPTION_KEY_NOTICE: &str = "Its certificates are encrypted. Keep a copy
 const RESTORE_SERVER_TIMEOUT: &str = "60s";
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(65);
 
-const BACKUP_EXCLUSIONS_NOTICE: &str = "a backup lacks node files, the files that the document names (such as certificates), and which instances are disabled";
+const BACKUP_EXCLUSIONS_NOTICE: &str = "note: a backup lacks node files, the files that the document names (such as certificates), and which instances are disabled";
 
 async fn backup(client: &Client, output: Format, file: &Path, stale: bool) -> Result<(), CliError> {
     let call = Call::get(if stale { "/v1/cluster/backup?stale" } else { "/v1/cluster/backup" });

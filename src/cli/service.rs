@@ -1,5 +1,9 @@
 //! `gogate service`: register and look up instances.
 
+mod wait;
+
+use std::{collections::BTreeMap, time::Duration};
+
 use clap::{Args, Subcommand};
 use gogate_api as api;
 use http::Method;
@@ -52,7 +56,12 @@ pub(super) enum Service {
         /// Proceed only if the instance still has this epoch, that is, it has not been registered again
         #[arg(long)]
         epoch: Option<u64>,
+        /// Then wait until the instance has finished its requests, for at most this long [default: 5m]
+        #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "5m", value_parser = wait::parse_timeout)]
+        wait: Option<Duration>,
     },
+    /// Wait until a new instance is healthy, or a disabled one has finished its requests
+    Wait(wait::Wait),
     /// Send a heartbeat for an instance
     Heartbeat {
         /// Instance id
@@ -109,6 +118,9 @@ pub(super) struct Register {
     meta: Vec<String>,
 }
 
+/// A description of the state of each failing endpoint, by service name and address.
+type FailingEndpoints = BTreeMap<(String, String), String>;
+
 impl Service {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
@@ -130,7 +142,8 @@ impl Service {
                 if !is_page {
                     rows.sort_by_key(|instance| instance.expires_in_ms.unwrap_or(u64::MAX));
                 }
-                show(output, &value, || instances_table(rows))?;
+                let failures = failing_endpoints(client, output).await;
+                show(output, &value, || instances_table(rows, &failures))?;
                 if let Some(last) = instances.last().filter(|_| limit == Some(instances.len())) {
                     eprintln!("more may follow: add --after {}", last.id);
                 }
@@ -139,7 +152,9 @@ impl Service {
             Self::Get { id, stale } => {
                 let path = format!("{}?stale={stale}", instance_path(&id));
                 let (instance, value) = fetch::<api::Instance<'_>>(client, &Call::get(path)).await?;
-                show(output, &value, || instances_table([&instance]))
+                let failures = failing_endpoints(client, output).await;
+                print_warning(&instance);
+                show(output, &value, || instances_table([&instance], &failures))
             }
             Self::Disable { id, r#for: lasts } => {
                 let body = json!(api::Disabled { r#for: lasts.clone() });
@@ -159,9 +174,16 @@ impl Service {
             Self::Register(register) => {
                 let (instance, value) =
                     fetch::<api::Instance<'_>>(client, &register.into_instance()?.registration()).await?;
-                show(output, &value, || instances_table([&instance]))
+                print_warning(&instance);
+                show(output, &value, || instances_table([&instance], &FailingEndpoints::new()))
             }
-            Self::Deregister { id, epoch } => {
+            Self::Wait(wait) => wait.run(client).await,
+            Self::Deregister { id, epoch, wait: Some(timeout) } => {
+                let (instance, _) = fetch(client, &Call::get(instance_path(&id))).await?;
+                client.call(&call_with_epoch(Method::DELETE, instance_path(&id), epoch).once()).await?;
+                wait::until_drained(client, &instance, timeout).await
+            }
+            Self::Deregister { id, epoch, wait: None } => {
                 client.call(&call_with_epoch(Method::DELETE, instance_path(&id), epoch).once()).await?;
                 print(&format!("{id} is deregistered\n"))
             }
@@ -219,8 +241,13 @@ async fn keep_registered(client: &Client, instance: Instance) -> Result<(), CliE
         () = stop.received() => return Ok(registration.close().await?),
     }
     eprintln!("{id} is registered; it is deregistered when this command ends");
+    let warn = async {
+        if let Ok((instance, _)) = fetch(client, &Call::get(instance_path(&id))).await {
+            print_warning(&instance);
+        }
+    };
     tokio::select! {
-        () = report(&mut registration) => {}
+        ((), ()) = async { tokio::join!(warn, report(&mut registration)) } => {}
         () = stop.received() => {}
     }
     Ok(registration.close().await?)
@@ -294,7 +321,41 @@ fn format_event(event: &Event, time: &str) -> String {
     }
 }
 
-fn instances_table<'a>(instances: impl IntoIterator<Item = &'a api::Instance<'a>>) -> Table {
+fn print_warning(instance: &api::Instance<'_>) {
+    if let Some(warning) = &instance.warning {
+        eprintln!("warning: {}", printable(warning));
+    }
+}
+
+/// Queries the nodes' health checks for a table. The registry does not know their results.
+async fn failing_endpoints(client: &Client, output: Format) -> FailingEndpoints {
+    let mut failing = FailingEndpoints::new();
+    if !matches!(output, Format::Table) {
+        return failing;
+    }
+    let Ok((backends, _)) = fetch::<api::Backends>(client, &Call::get("/v1/backends")).await else {
+        eprintln!("warning: the results of health checks are not available");
+        return failing;
+    };
+    for service in &backends.services {
+        for endpoint in service.endpoints.iter().filter(|endpoint| endpoint.is_failing()) {
+            let nodes = endpoint.nodes.iter().filter(|(_, state)| state.is_failing());
+            let nodes: Vec<&str> = nodes.map(|(node, _)| node.as_str()).collect();
+            let state = if nodes.len() == endpoint.nodes.len() {
+                "unhealthy".to_owned()
+            } else {
+                format!("unhealthy on {}", nodes.join(","))
+            };
+            failing.insert((service.name.clone(), endpoint.address.clone()), state);
+        }
+    }
+    failing
+}
+
+fn instances_table<'a>(
+    instances: impl IntoIterator<Item = &'a api::Instance<'a>>,
+    failing: &FailingEndpoints,
+) -> Table {
     let mut table = Table::new(&[
         "ID",
         "SERVICE",
@@ -312,7 +373,9 @@ fn instances_table<'a>(instances: impl IntoIterator<Item = &'a api::Instance<'a>
         let (weight, left) =
             (weight.to_string(), or_dash(&expires_in_ms.map(|ms| format!("{} s", ms / 1000))));
         let state = match held_back {
-            None => "serving".to_owned(),
+            None => {
+                failing.get(&(name.clone(), address.clone())).map_or("serving", String::as_str).to_owned()
+            }
             Some(api::HeldBack { reason, until: None }) => reason.clone(),
             Some(api::HeldBack { reason, until: Some(until) }) => format!("{reason} until {until}"),
         };

@@ -22,6 +22,7 @@ pub mod certificates;
 pub mod consul;
 pub mod credentials;
 pub mod drain;
+pub(crate) mod endpoint_use;
 pub mod heartbeats;
 pub mod limits;
 pub mod named_parts;

@@ -116,6 +116,7 @@ impl ControlPlane {
         components.start("leases", keeper.run());
         components.start("owners", owners::ask_owners(cluster.clone(), proxy.clone(), questions));
         components.start("keys", owners::share_keys(cluster.clone(), proxy.clone(), has_budgets));
+        crate::control::endpoint_use::serve(&cluster, proxy.clone());
         let (heartbeats, forwarder) = heartbeats::channel();
         components.start("heartbeats", forwarder.run(cluster.clone()));
         components

@@ -434,9 +434,27 @@ impl Proxy {
         failures
     }
 
+    /// Returns the number of requests and streams that are open to `address`.
+    pub(crate) async fn requests_in_flight_to(&self, address: &str) -> u64 {
+        let mut total = 0;
+        self.query_workers(|reply| Command::InFlight(address.into(), reply), |count| total += count).await;
+        total
+    }
+
+    /// Returns whether an endpoint is ready for requests, or `None` if the service does not have it.
+    pub(crate) fn endpoint_readiness(&self, service: &str, address: &str) -> Option<Result<(), String>> {
+        let table = self.table();
+        let upstream = table.upstreams.iter().find(|upstream| *upstream.name == *service)?;
+        Some(upstream.endpoints[upstream.index_of_address(address)?].state.readiness(&upstream.service))
+    }
+
     /// Sends a command to each worker and passes the replies to `take`. Skips a worker that has exited or
     /// does not reply in time.
-    async fn query_workers<T>(&self, command: fn(oneshot::Sender<T>) -> Command, mut take: impl FnMut(T)) {
+    async fn query_workers<T>(
+        &self,
+        command: impl Fn(oneshot::Sender<T>) -> Command,
+        mut take: impl FnMut(T),
+    ) {
         for worker in &self.workers {
             let (reply, replied) = oneshot::channel();
             let ask = async {

@@ -1,6 +1,7 @@
 //! Tests the Consul-compatible HTTP API and DNS server. `.ci/consul` tests them with real clients.
 
 use std::{
+    collections::BTreeSet,
     io::{BufRead, BufReader, Read, Write},
     net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     sync::{
@@ -133,7 +134,7 @@ fn ttl_check_is_critical_initially_and_after_expiry() {
         let response = get(cluster.web(0), "/").unwrap();
         if response.status == 200 { Ok(()) } else { Err(response.text()) }
     });
-    first.register("a/1", api.address, &json!({ "TTL": "1s", "DeregisterCriticalServiceAfter": "1s" }));
+    first.put("service/deregister/a/1", "");
     second.await_check_statuses(&[]);
     assert_eq!(second.call("PUT", "/v1/agent/check/pass/service:a/1", "").status, 404);
 }
@@ -244,11 +245,18 @@ fn leader_probes_report_the_status_but_never_the_body() {
             let is_right = ["GET /up?a=1 HTTP/1.1", "x-key: hunter2"]
                 .iter()
                 .all(|line| head.iter().any(|own| own == line));
+            if head.first().is_some_and(|line| line.starts_with("GET /old ")) {
+                // The header holds the credentials of the check's URL.
+                let code =
+                    if head.iter().any(|line| line == "authorization: Basic bWU6YUBi") { 307 } else { 401 };
+                let _ = write!(stream, "HTTP/1.1 {code} \r\nlocation: up?a=1\r\ncontent-length: 0\r\n\r\n");
+                continue;
+            }
             let code = if is_right { served_code.load(Ordering::SeqCst) } else { 404 };
             let _ = write!(stream, "HTTP/1.1 {code} hunter2\r\ncontent-length: 7\r\n\r\nhunter2");
         }
     });
-    let url = format!("http://localhost:{}/up?a=1", address.port());
+    let url = format!("http://me:a%40b@localhost:{}/old", address.port());
     client.register(
         "a",
         address,
@@ -329,7 +337,11 @@ fn tokens_roles_and_origins_are_enforced_on_both_addresses() {
                 assert_eq!(response.status, 403, "{path}: {}", response.text());
             }
         }
-        assert_eq!(Client(address, &[]).call("GET", "/v1/catalog/services", "").status, 403);
+        let (anonymous, wrong) = (Client(address, &[]), Client(address, &[("x-consul-token", "wrong")]));
+        assert_eq!(anonymous.read("catalog/services?index=1&wait=10m"), json!({}));
+        assert!(anonymous.read("status/leader").is_string());
+        assert_eq!(anonymous.call("GET", "/v1/catalog/service/api", "").status, 403);
+        assert_eq!(wrong.call("GET", "/v1/catalog/services", "").status, 403);
         let page = Client(address, &[("origin", "https://other.example")]);
         assert_eq!(page.call("PUT", &format!("/v1/agent/check/pass/service:a?token={api}"), "").status, 403);
     }
@@ -424,4 +436,48 @@ fn dns_returns_only_non_critical_instances() {
     client.await_check_statuses(&["critical"]);
     assert!(ask("_api._tcp.service.consul", TYPE::SRV, true).1, "they do not fit a datagram");
     assert_eq!(ask("_api._tcp.service.consul", TYPE::SRV, false).2.len(), 2 * 32);
+    let subset = || BTreeSet::from_iter(ask("_api._tcp.service.consul", TYPE::SRV, true).2);
+    assert_eq!(subset(), subset(), "a client always gets the same instances");
+
+    client.put("service/register", r#"{"Name":"Db","Address":"a.api.service.consul","Port":1}"#);
+    assert_eq!(
+        ask("db.service.consul", TYPE::A, true).2[1..],
+        ["127.0.0.1"],
+        "the address follows the CNAME"
+    );
+    client.put("service/register", r#"{"Name":"db","Address":"127.0.0.4","Port":1}"#);
+    assert_eq!(ask("DB.service.consul", TYPE::SRV, true).2.len(), 2 * 2, "both spellings are one service");
+}
+
+#[test]
+fn external_services_with_one_id_are_registered_and_removed_by_node() {
+    let cluster = TestCluster::start(1);
+    let client = Client(cluster.admin(0), &[]);
+    let put =
+        |path: &str, body: Value| assert_eq!(client.call("PUT", path, &body.to_string()).text(), "true");
+    for (node, address, status) in [("db1", "127.0.1.1", "passing"), ("db2", "127.0.1.2", "warning")] {
+        let service = json!({ "Service": "db", "Port": 5432, "Weights": { "Passing": 9, "Warning": 2 } });
+        let (metadata, check) = (json!({ "rack": node }), json!({ "Status": status }));
+        put(
+            "/v1/catalog/register",
+            json!({ "Node": node, "Address": address, "NodeMeta": metadata, "Service": service, "Check": check }),
+        );
+    }
+    let field =
+        |query: &str, pointer| client.get_field_of_each_entry(&format!("health/service/db?{query}"), pointer);
+    assert_eq!(field("", "/Service/ID"), json!(["db", "db"]));
+    assert_eq!(field("passing", "/Node/Node"), json!(["db1"]));
+    assert_eq!(field("node-meta=rack:db2", "/Service/Weights/Warning"), json!([2]));
+    assert_eq!(client.read("agent/services"), json!({}));
+    put("/v1/catalog/deregister", json!({ "Node": "db2", "ServiceID": "db" }));
+    assert_eq!(field("", "/Node/Node"), json!(["db1"]));
+
+    client.register("a", free_address(), &json!({ "TTL": "1h", "Status": "warning" }));
+    for (path, status) in [("name/api", 429), ("id/a", 429), ("name/db", 404)] {
+        assert_eq!(
+            client.call("GET", &format!("/v1/agent/health/service/{path}"), "").status,
+            status,
+            "{path}"
+        );
+    }
 }

@@ -52,6 +52,23 @@ responses! {
         #[schemars(extend("format" = "date-time"))]
         pub since: Option<String>,
     }
+
+    /// How the nodes use one endpoint.
+    pub struct EndpointUse {
+        pub nodes: BTreeMap<String, NodeEndpointUse>,
+        /// The nodes that did not respond.
+        pub missing: Vec<String>,
+    }
+
+    /// How one node uses an endpoint.
+    pub struct NodeEndpointUse {
+        /// Whether the service has the endpoint. A disabled or deregistered instance is not an endpoint.
+        pub listed: bool,
+        /// The reason why the endpoint is not ready for requests. Null if it is ready.
+        pub unavailable: Option<String>,
+        /// The number of requests and streams that are open to the endpoint's address, for any service.
+        pub in_flight: u64,
+    }
 }
 
 /// The nodes that report the same state for an endpoint.

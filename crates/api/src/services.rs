@@ -68,6 +68,9 @@ responses! {
         /// The Raft log index of the registry change that this response reports.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub index: Option<u64>,
+        /// Set if the gateway document does not use the instance's service. Lists and events omit the warning.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub warning: Option<String>,
     }
 
     /// The reason why an instance receives no new requests.

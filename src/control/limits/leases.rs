@@ -277,10 +277,13 @@ impl RateLimitUsageTable {
         // If the interval is too short to measure a rate, the previous measurement is reused.
         let is_long = time >= DEMAND_SAMPLE_INTERVAL / 4;
         let (mut wanted, mut held) = (SharesByRateLimit::new(), SharesByRateLimit::new());
-        for seen in self.budgets.iter_mut().filter(|watched| watched.is_divided) {
+        for seen in &mut self.budgets {
             let budget = &seen.budget;
             let (admitted, refused) = budget.counts();
             let requests = admitted + refused;
+            if seen.limits_concurrency && !seen.is_divided {
+                continue;
+            }
             let under_way = if seen.limits_concurrency { budget.under_way(lease.places) } else { None };
             if let Some((_, part @ 1..)) = under_way {
                 held.insert(budget.name.clone(), part);
@@ -296,7 +299,8 @@ impl RateLimitUsageTable {
                 (seen.requests, seen.parts) = (requests, [part, seen.parts[0]]);
             }
             let part = seen.parts[0].max(seen.parts[1]);
-            if part > 0 || lease.needs_all_names {
+            // The demand for a limit that is not divided among the nodes is measured only to be reported.
+            if seen.is_divided && (part > 0 || lease.needs_all_names) {
                 wanted.insert(budget.name.clone(), part.saturating_add(part / 8));
             }
         }

@@ -9,6 +9,7 @@ use std::{future::poll_fn, net::IpAddr, rc::Rc, sync::Arc, time::Instant};
 use bytes::BufMut;
 
 use crate::{
+    clock::wall_clock_ms,
     config::document::{Balance, HashOn},
     proxy::{
         downstream::{permit::Permit, postgres},
@@ -29,10 +30,13 @@ use crate::{
             Worker, buffers::ByteSource, deadline::Deadline, error::ProxyError, listener_state::ListenerState,
         },
     },
+    telemetry::failures::FailedRequest,
 };
 
 /// Maximum number of endpoints tried for one connection.
 const CONNECT_ATTEMPTS_MAX: usize = 3;
+/// A failed connection is logged only if its endpoint has had no other error for this long.
+const ERROR_LOG_PAUSE_MS: u64 = 60_000;
 /// Initial buffer size for reading a ClientHello.
 const CLIENT_HELLO_BUFFER_BYTES: usize = 2 << 10;
 
@@ -158,7 +162,7 @@ impl UnroutedConnection {
             _ => None,
         };
         let mut tried: Vec<u64> = Vec::new();
-        let mut failure = None;
+        let (mut failure, mut last_address) = (None, None);
         while tried.len() < CONNECT_ATTEMPTS_MAX {
             let selected = match upstream.choose(&EndpointQuery {
                 hash,
@@ -169,7 +173,10 @@ impl UnroutedConnection {
                 Ok(selected) => selected,
                 // No endpoint is left to try. Report the previous connection error, if any, because it is
                 // more informative.
-                Err(error) => return Err(failure.unwrap_or(error)),
+                Err(error) => {
+                    failure.get_or_insert(error);
+                    break;
+                }
             };
             if failure.is_some() {
                 upstream.metrics.count_retry("connect");
@@ -216,10 +223,38 @@ impl UnroutedConnection {
                 Some(Err(error)) => error,
                 None => ProxyError::ConnectTimeout,
             };
+            let last_error_ms = selected.endpoint().state.last_error_ms().unwrap_or(0);
+            if wall_clock_ms().saturating_sub(last_error_ms) > ERROR_LOG_PAUSE_MS {
+                tracing::warn!(service = %plan.name, endpoint = %pool.target.address, error = error.report_info().detail, "a TCP listener cannot connect to an endpoint");
+            }
+            last_address = Some(Arc::clone(&pool.target.address));
             selected.record_connect_failure(error.report_info().detail);
             failure = Some(error);
         }
-        Err(failure.unwrap_or(ProxyError::NoEndpoint))
+        let error = failure.unwrap_or(ProxyError::NoEndpoint);
+        self.record_failure(&plan.name, last_address, &error);
+        Err(error)
+    }
+
+    /// Adds the connection to the recent failures, with the status that an HTTP client would have received.
+    fn record_failure(&self, service: &Arc<str>, endpoint: Option<Arc<str>>, error: &ProxyError) {
+        let (failures, info) = (&self.worker.failures, error.report_info());
+        if failures.should_store_failure(info.status, self.worker.deadlines.last_tick_time()) {
+            failures.add(FailedRequest {
+                at_ms: wall_clock_ms(),
+                request_id: String::new(),
+                client: self.address.to_string(),
+                method: "TCP".to_owned(),
+                host: String::new(),
+                path: String::new(),
+                status: info.status.as_u16(),
+                reason: info.reason.to_owned(),
+                route: Arc::default(),
+                service: Arc::clone(service),
+                endpoint: endpoint.unwrap_or_default(),
+                duration_ms: 0.0,
+            });
+        }
     }
 }
 

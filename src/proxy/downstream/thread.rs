@@ -76,6 +76,8 @@ pub(crate) enum Command {
     Activity(oneshot::Sender<Activity>),
     /// Return the most recent failed requests.
     Failures(oneshot::Sender<Vec<FailedRequest>>),
+    /// Return the number of requests and streams that are open to this endpoint address.
+    InFlight(Box<str>, oneshot::Sender<u64>),
     /// Return duplicates of the listening sockets.
     Sockets(oneshot::Sender<Vec<StdListener>>),
     /// Stop accepting, and exit when all connections have closed or the deadline passes.
@@ -213,6 +215,11 @@ impl WorkerThread {
             }
             Command::Failures(reply) => {
                 let _ = reply.send(self.server.worker.failures.recent_requests());
+            }
+            Command::InFlight(address, reply) => {
+                let view = self.server.view();
+                let _ =
+                    reply.send(view.upstreams.iter().map(|upstream| upstream.in_flight_to(&address)).sum());
             }
             Command::Sockets(reply) => {
                 let _ = reply.send(self.duplicate_listening_sockets());

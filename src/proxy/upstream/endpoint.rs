@@ -166,6 +166,20 @@ impl EndpointState {
         }
     }
 
+    /// Checks that the endpoint gets requests and has passed its health check, if the service has one.
+    pub(crate) fn readiness(&self, settings: &Service) -> Result<(), String> {
+        let is_unchecked = settings.health_check.is_some() && self.health() == Health::Unknown;
+        let reason = match self.availability(settings, instant_to_ms(Instant::now())) {
+            Availability::Up if !is_unchecked => return Ok(()),
+            Availability::Up | Availability::Unproven => "the health check has not passed yet",
+            Availability::Unhealthy => "the health check fails",
+            Availability::Refusing(_) => "connections fail",
+            Availability::Ejected(_) => "the endpoint is ejected after errors",
+            Availability::HalfOpen | Availability::Open(_) => "the circuit breaker is open",
+        };
+        Err(self.last_error().map_or_else(|| reason.to_owned(), |error| format!("{reason} ({error})")))
+    }
+
     /// Withholds requests from the endpoint until a health check succeeds.
     pub(crate) fn require_health_check(&self) {
         self.require_health_check.store(true, Ordering::Relaxed);

@@ -108,6 +108,8 @@ struct EndpointSelector {
     /// This worker's state for each endpoint, in the order of `plan.endpoints`. It is empty until the service
     /// is first used.
     endpoints: Rc<[Rc<LocalEndpoint>]>,
+    /// The removed endpoints that still had requests in flight.
+    draining: Vec<Weak<LocalEndpoint>>,
     candidates: Vec<CandidateEndpoint>,
     balancer: Balancer,
     rng: FastRng,
@@ -165,6 +167,18 @@ impl LocalUpstream {
     /// Returns the endpoints in configuration order. The list is empty until this worker uses the service.
     pub(crate) fn endpoints(&self) -> Rc<[Rc<LocalEndpoint>]> {
         Rc::clone(&self.selector.borrow().endpoints)
+    }
+
+    /// Returns the number of requests and streams that are open to `address`, even if the endpoint was removed.
+    pub(crate) fn in_flight_to(&self, address: &str) -> u64 {
+        let selector = self.selector.borrow();
+        let current = selector.plan.index_of_address(address).and_then(|index| selector.endpoints.get(index));
+        let removed = selector
+            .draining
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|endpoint| *endpoint.address == *address);
+        removed.chain(current.cloned()).map(|endpoint| u64::from(endpoint.load.in_flight.get())).sum()
     }
 
     /// Retires a service that was removed from the routing table at `since`.
@@ -313,6 +327,7 @@ impl EndpointSelector {
         Self {
             plan: Arc::clone(plan),
             endpoints: Rc::default(),
+            draining: Vec::new(),
             candidates: Vec::new(),
             spares: Vec::new(),
             balancer: Balancer::new(&plan.service.balance, &[], 0),
@@ -349,9 +364,14 @@ impl EndpointSelector {
             };
             match plan.index_of_address(&endpoint.address).filter(is_same) {
                 Some(index) => reused[index] = Some(Rc::clone(endpoint)),
-                None => endpoint.retire(&plan.name, metrics, since),
+                None => {
+                    endpoint.retire(&plan.name, metrics, since);
+                    self.draining.push(Rc::downgrade(endpoint));
+                }
             }
         }
+        self.draining
+            .retain(|endpoint| endpoint.upgrade().is_some_and(|endpoint| endpoint.load.in_flight.get() > 0));
         let all = reused.into_iter().zip(&plan.endpoints);
         self.endpoints = all
             .map(|(reused, planned)| {

@@ -130,3 +130,70 @@ impl RegistrySnapshot {
         details_of(self.entries.iter().chain(&self.lapsed))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::{CheckChange, CheckDefinition, CheckKind, Command, NewCheck, Outcome, State};
+
+    fn agent(node: &str, host: &str) -> Agent {
+        Agent::Client { node: node.into(), host: host.into() }
+    }
+
+    fn register(state: &mut State, node: &str, host: &str) {
+        let registration = Registration {
+            id: "web".into(),
+            name: "web".into(),
+            address: format!("{host}:80"),
+            ttl_ms: 0,
+            weight: 1,
+            metadata: BTreeMap::new(),
+            tags: Vec::new(),
+        };
+        let definition = CheckDefinition {
+            id: "service:web".into(),
+            name: String::new(),
+            notes: String::new(),
+            kind: CheckKind::Ttl(1000),
+            deregister_after_ms: None,
+        };
+        let checks = vec![NewCheck { definition: definition.into(), status: None }];
+        let details = ConsulDetails { agent: Some(agent(node, host)), ..ConsulDetails::default() }.into();
+        let change = CheckChange::RegisterAtAgent {
+            registration,
+            registrar: None,
+            checks,
+            keeps_others: true,
+            details,
+        };
+        assert_eq!(state.apply(Command::Check(change), 0, &mut Vec::new()), Outcome::Checked);
+    }
+
+    #[test]
+    fn two_machines_with_one_id_each_address_their_own_instance() {
+        let mut state = State::default();
+        for (node, host) in [("n1", "a"), ("n2", "b"), ("n3", "b")] {
+            register(&mut state, node, host);
+        }
+        let registry = state.registry();
+        assert_eq!(registry.len(), 2, "a machine that fails over to another node replaces its own instance");
+        for (node, host, expected) in
+            [("n1", "a", "a:80"), ("n1", "b", "b:80"), ("n3", "c", "b:80"), ("n4", "c", "a:80")]
+        {
+            let caller = agent(node, host);
+            assert_eq!(registry.resolve_instance("web", &caller).unwrap().instance.address, expected);
+            let by_check = registry
+                .resolve_check("service:web", &caller)
+                .max_by_key(|(listed, _)| listed.ownership(&caller));
+            assert_eq!(by_check.unwrap().0.instance.address, expected);
+        }
+    }
+
+    #[test]
+    fn a_container_with_a_new_address_replaces_its_instance_at_the_same_node() {
+        let mut state = State::default();
+        register(&mut state, "n1", "old");
+        register(&mut state, "n1", "new");
+        assert_eq!(state.registry().iter().map(|instance| &instance.address).collect::<Vec<_>>(), ["new:80"]);
+    }
+}

@@ -24,6 +24,7 @@ use crate::{
             time::rfc3339,
             views::{NodeReports, serialize_blocking},
         },
+        endpoint_use,
         observation::{
             BACKENDS, SELECTED,
             endpoints::{Addresses, AllEndpoints, ENDPOINTS_MAX, SeenBackend, SelectedEndpoints, Selection},
@@ -65,6 +66,14 @@ pub(crate) async fn list(Request { context, query, .. }: Request<'_>) -> Result<
         serialize_blocking(move || merge_reports(&nodes, limit)).await
     });
     Ok(response::json_text(Bytes::clone(&*all.await)))
+}
+
+/// `GET /v1/backends/use`
+pub(crate) async fn get_use(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
+    let (Some(service), Some(address)) = (query.text("service")?, query.text("address")?) else {
+        return Err(ApiError::Malformed("the parameters `service` and `address` are required".into()));
+    };
+    Ok(response::json(http::StatusCode::OK, &endpoint_use::query(&context.cluster, &service, &address).await))
 }
 
 /// Queries all nodes for their endpoints. If an endpoint fails on one node but was cut from another node's

@@ -42,7 +42,10 @@ async fn query_rate_limit_usage(call: Invocation<'_>, budgets: &[ClusterBudget])
         id: member.id,
         node: member.name.clone(),
         lease: report.map(|report| budget.rate_of(report.part)),
-        demand: report.map(|report| budget.rate_of(report.wanted)),
+        // The reported share saturates at 256 times the limit, which many clients of one budget can exceed.
+        demand: report
+            .filter(|report| !budget.is_by_key() || report.wanted < u32::MAX)
+            .map(|report| budget.rate_of(report.wanted)),
         admitted: report.map(|report| report.admitted),
         refused: report.map(|report| report.refused),
         floor_ms: report.and_then(|report| report.floor_ms),

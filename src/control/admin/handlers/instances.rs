@@ -157,6 +157,7 @@ pub(crate) fn to_api_instance(
             until: until_ms.map(rfc3339),
         }),
         index,
+        warning: None,
     }
 }
 

@@ -14,7 +14,11 @@ use super::{
     page::{Page, PageRequest},
 };
 use crate::{
-    config::{check_name, parse_duration, problem::shown, reach},
+    config::{
+        check_name, parse_duration,
+        problem::{nearest, shown},
+        reach,
+    },
     control::{
         admin::{
             body::Fields,
@@ -38,6 +42,9 @@ pub(crate) const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of tags, and of metadata entries, per instance.
 const TAGS_OR_METADATA_ENTRIES_MAX: usize = 64;
+
+/// Maximum number of service names that are compared with an unused name, which bounds the cost of a registration.
+const SUGGESTION_CANDIDATES_MAX: usize = 200;
 
 /// Default time that a blocking query waits for a change.
 const BLOCKING_QUERY_WAIT_DEFAULT: Duration = Duration::from_secs(30);
@@ -214,9 +221,21 @@ pub(crate) async fn get(request: Request<'_>) -> Result<Response, ApiError> {
         (state.index(), found.map(|instance| (state.expires_in_ms(&id), instance)))
     });
     let (expires_in_ms, instance) = found.ok_or_else(|| instance_not_found(&id))?;
-    Ok(with_index_header(
-        json(StatusCode::OK, &instances::to_api_instance(&instance, expires_in_ms, None)),
-        index,
+    let warning = unused_service_warning(context, &instance.name);
+    let shown = api::Instance { warning, ..instances::to_api_instance(&instance, expires_in_ms, None) };
+    Ok(with_index_header(json(StatusCode::OK, &shown), index))
+}
+
+/// Returns a warning if the gateway document has services, but none called `name`.
+pub(crate) fn unused_service_warning(context: &Context, name: &str) -> Option<String> {
+    let known = context.published.services();
+    if known.is_empty() || known.contains(name) {
+        return None;
+    }
+    let similar = nearest(name, known.iter().map(String::as_str).take(SUGGESTION_CANDIDATES_MAX));
+    let suggestion = similar.map(|similar| format!("; did you mean `{similar}`?")).unwrap_or_default();
+    Some(format!(
+        "no service or route of the gateway document uses `{name}`, so the instance gets no requests{suggestion}"
     ))
 }
 

@@ -422,6 +422,13 @@ pub static CALLS: &[Call] = &[
         ])
         .with_responses(&[json_success::<api::Backends>(200, "By service, failing endpoints first.")])
         .with_error_statuses(&[404]),
+    get("/v1/backends/use", Some(Read), |call| Box::pin(backends::get_use(call)))
+        .named("traffic", "getEndpointUse", "Whether an endpoint is ready, and its requests in flight")
+        .with_parameters(&[
+            string_parameter("service", "The name of the service.").required(),
+            string_parameter("address", "The endpoint's address, as it was registered.").required(),
+        ])
+        .with_responses(&[json_success::<api::EndpointUse>(200, "The endpoint's state on each node.")]),
     get("/v1/explain", Some(Read), |call| Box::pin(explain::explain(call)))
         .named("traffic", "explain", "Where a request would go, and why")
         .with_parameters(&[

@@ -33,7 +33,8 @@ pub(super) async fn register_instance(request: Request<'_>) -> Result<Response, 
     let done = services::register(call, registration, fields, once).await?;
     let status = if done.created { StatusCode::CREATED } else { StatusCode::OK };
     let instance = instances::to_api_instance(&done.instance, done.expires_in_ms, Some(done.instance.epoch));
-    Ok(done.add_index_and_audit_subject(json(status, &instance)))
+    let warning = services::unused_service_warning(call.context, &instance.name);
+    Ok(done.add_index_and_audit_subject(json(status, &api::Instance { warning, ..instance })))
 }
 
 pub(super) async fn list_instances(request: Request<'_>) -> Result<Response, ApiError> {

@@ -1,0 +1,121 @@
+//! Waits until an instance is ready for requests, or has finished its requests.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use clap::{Args, ValueEnum};
+use gogate_api as api;
+
+use crate::cli::{
+    CliError,
+    client::{Call, Client, Error, encode, instance_path},
+    fetch::fetch,
+    output::{print, printable},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Args)]
+pub(in crate::cli) struct Wait {
+    /// Instance id
+    id: String,
+    /// The state to wait for
+    #[arg(long, value_enum, default_value_t = Condition::Healthy)]
+    until: Condition,
+    /// Give up after this time, with exit code 1
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = parse_timeout)]
+    timeout: Duration,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Condition {
+    /// The instance is registered, and passes the service's health check on every live node
+    Healthy,
+    /// The instance is disabled, and no live node has a request or stream open to it
+    Drained,
+}
+
+pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
+    crate::config::parse_duration(text).map_err(|_| "use a duration such as 30s".to_owned())
+}
+
+impl Wait {
+    pub(super) async fn run(self, client: &Client) -> Result<(), CliError> {
+        let Self { id, until, timeout } = self;
+        match until {
+            Condition::Healthy => {
+                poll(&id, "healthy", timeout, async || health_obstacle(client, &id).await).await
+            }
+            Condition::Drained => {
+                let (instance, _) = fetch(client, &Call::get(instance_path(&id))).await?;
+                until_drained(client, &instance, timeout).await
+            }
+        }
+    }
+}
+
+pub(super) async fn until_drained(
+    client: &Client,
+    instance: &api::Instance<'_>,
+    timeout: Duration,
+) -> Result<(), CliError> {
+    poll(&instance.id, "drained", timeout, async || drain_obstacle(client, instance).await).await
+}
+
+/// Calls `find_obstacle` until it returns `None`, and prints each new obstacle.
+async fn poll(
+    id: &str,
+    state: &str,
+    timeout: Duration,
+    find_obstacle: impl AsyncFn() -> Result<Option<String>, CliError>,
+) -> Result<(), CliError> {
+    let (id, begun, mut printed) = (printable(id), tokio::time::Instant::now(), String::new());
+    while let Some(obstacle) = find_obstacle().await?.as_deref().map(printable) {
+        if begun.elapsed() >= timeout {
+            return Err(CliError::Failed(format!("{id} is not {state} after {timeout:?}: {obstacle}")));
+        }
+        if obstacle != printed {
+            eprintln!("waiting for {id}: {obstacle}");
+            printed = obstacle;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    print(&format!("{id} is {state}\n"))
+}
+
+async fn health_obstacle(client: &Client, id: &str) -> Result<Option<String>, CliError> {
+    let instance: api::Instance<'_> = match client.call(&Call::get(instance_path(id))).await {
+        Err(Error::Refused { status: 404, .. }) => return Ok(Some("the instance is not registered".into())),
+        Err(Error::Refused { status: 503, detail, .. }) => return Ok(Some(detail)),
+        reply => {
+            serde_json::from_slice(&reply?.body).map_err(|error| Error::InvalidResponse(error.to_string()))?
+        }
+    };
+    if let Some(reason) = instance.held_back.as_ref().map(|held| &held.reason).or(instance.warning.as_ref()) {
+        return Ok(Some(reason.clone()));
+    }
+    Ok(node_states(client, &instance)
+        .await?
+        .into_iter()
+        .find_map(|(node, state)| state.unavailable.map(|reason| format!("{node}: {reason}"))))
+}
+
+async fn drain_obstacle(client: &Client, instance: &api::Instance<'_>) -> Result<Option<String>, CliError> {
+    let states = node_states(client, instance).await?;
+    if let Some((node, _)) = states.iter().find(|(_, state)| state.listed) {
+        return Ok(Some(format!(
+            "{node} still has {} as an endpoint; the instance must be disabled first",
+            instance.address
+        )));
+    }
+    let in_flight: u64 = states.values().map(|state| state.in_flight).sum();
+    Ok((in_flight > 0).then(|| format!("requests and streams in flight: {in_flight}")))
+}
+
+async fn node_states(
+    client: &Client,
+    instance: &api::Instance<'_>,
+) -> Result<BTreeMap<String, api::NodeEndpointUse>, CliError> {
+    let path =
+        format!("/v1/backends/use?service={}&address={}", encode(&instance.name), encode(&instance.address));
+    Ok(fetch::<api::EndpointUse>(client, &Call::get(path)).await?.0.nodes)
+}
