@@ -328,6 +328,9 @@ impl Node {
             traces,
         });
         let proxy = Arc::new(proxy.map_err(NodeError::Proxy)?);
+        if let Some(bytes) = config.cache_memory {
+            proxy.set_cache_memory(bytes);
+        }
         proxy.take_over(sockets);
         let drain = Arc::new(Drain::new(cluster.clone(), proxy.clone()));
         if let Err(error) = write_admin_url(&data_dir, admin, has_tls) {

@@ -66,6 +66,9 @@ pub struct RequestStatistics {
     pub error_rate: f64,
     /// Request durations within the measurement window, or since the node started if there is no window.
     pub durations: Histogram,
+    /// The number of requests by cache result since the node started.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub cache: BTreeMap<String, u64>,
 }
 
 /// A deprecated alias of [`RequestStatistics`].
@@ -139,6 +142,7 @@ struct CounterSnapshot {
 
 #[derive(Debug, Clone, Default)]
 struct RequestCounters {
+    cache: BTreeMap<String, u64>,
     codes: BTreeMap<u16, u64>,
     durations: Histogram,
 }
@@ -332,11 +336,19 @@ impl CounterSnapshot {
             let names = (Arc::clone(&labels.route), Arc::clone(&labels.service));
             *counters.routes.entry(names).or_default().codes.entry(labels.code).or_default() += count;
         }
+        for ((route, service, result), count) in &traffic.cache {
+            let names = (Arc::clone(route), Arc::clone(service));
+            counters.routes.entry(names).or_default().cache.insert((*result).to_owned(), *count);
+        }
         for (names, durations) in &traffic.durations {
             counters.routes.entry(names.clone()).or_default().durations = *durations;
         }
         for (names, totals) in &traffic.endpoints {
-            let requests = RequestCounters { codes: totals.codes.clone(), durations: totals.durations };
+            let requests = RequestCounters {
+                codes: totals.codes.clone(),
+                durations: totals.durations,
+                cache: BTreeMap::new(),
+            };
             counters.endpoints.insert(names.clone(), requests);
         }
         for ((budget, decision), count) in &traffic.decisions {
@@ -357,6 +369,7 @@ impl RequestCounters {
         let old = |from| before.map_or(0, |before| count(&before.codes, from));
         RequestStatistics {
             codes: self.codes.clone(),
+            cache: self.cache.clone(),
             rate: counter_rate_per_second(count(&self.codes, 0), old(0), window),
             error_rate: counter_rate_per_second(count(&self.codes, 500), old(500), window),
             durations: before.map_or(self.durations, |before| self.durations.since(&before.durations)),
@@ -375,6 +388,9 @@ impl RequestStatistics {
     pub fn add(&mut self, more: &RequestStatistics) {
         for (code, count) in &more.codes {
             *self.codes.entry(*code).or_default() += count;
+        }
+        for (result, count) in &more.cache {
+            *self.cache.entry(result.clone()).or_default() += count;
         }
         self.rate += more.rate;
         self.error_rate += more.error_rate;

@@ -29,6 +29,7 @@
 //! 3. `upstream` selects an endpoint. Another endpoint is tried if connecting fails.
 //! 4. `net::relay` copies data until both directions have closed, regardless of later routing tables.
 
+mod cache;
 mod downstream;
 mod exchange;
 mod framing;
@@ -45,7 +46,7 @@ use std::{
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
@@ -57,6 +58,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use self::{
+    cache::store::ResponseCache,
     downstream::{
         listener::BoundSockets,
         permit::NodeListener,
@@ -86,6 +88,10 @@ use crate::{
 
 #[expect(deprecated, reason = "released name")]
 pub use self::routing::auth_bypass::ways_round;
+pub(crate) use self::{
+    cache::purge::Purge, head::grpc::parse_timeout as grpc_timeout, limiter::client_rates::ClientRates,
+    upstream::health::http2::check_grpc_health,
+};
 pub use self::{
     exchange::explain::Explanation,
     framing::Framing,
@@ -102,10 +108,6 @@ pub use self::{
         names::{Names, ResolvedAddress},
     },
     worker::{activity::Activity, descriptors::Descriptors, memory::memory_max},
-};
-pub(crate) use self::{
-    head::grpc::parse_timeout as grpc_timeout, limiter::client_rates::ClientRates,
-    upstream::health::http2::check_grpc_health,
 };
 
 /// Deprecated name of [`ForbiddenAddresses`].
@@ -210,6 +212,7 @@ impl Proxy {
         let shared = Arc::new(NodeState {
             table: ArcSwap::from_pointee(RoutingTable::default()),
             connections: Arc::default(),
+            cache: OnceLock::new(),
             passwords: PasswordVerifier::default(),
             forbidden: Arc::new(ForbiddenAddresses::new(config.allows_loopback, config.own_ports.clone())),
         });
@@ -340,6 +343,18 @@ impl Proxy {
     /// Sets the cluster's TLS session ticket keys. With `None`, sessions resume only on this node.
     pub fn use_ticket_keys(&self, keys: Option<TicketKeys>) {
         self.ticket_keys.store(keys.map(Arc::new));
+    }
+
+    /// Sets the size of the response cache. This has an effect only before the first table is published.
+    pub fn set_cache_memory(&self, bytes: u64) {
+        self.shared.cache.get_or_init(|| ResponseCache::new(Some(bytes)));
+    }
+
+    /// Removes responses from this node's cache. This may visit every response, so it can block.
+    pub(crate) fn purge_cache(&self, purges: &[Purge]) {
+        if let Some(cache) = self.shared.cache.get() {
+            cache.purge(purges);
+        }
     }
 
     /// Returns whether any listener terminates TLS.
@@ -482,6 +497,7 @@ impl Proxy {
         let routed = routing.counted.iter().map(|(_, service)| &**service).chain(streamed).collect();
         families.extend(backends::endpoint_metric_families(&self.backends(), &routed));
         families.extend(routing.certificates.expiry_metric_family());
+        families.extend(self.shared.cache.get().into_iter().flat_map(|cache| cache.metric_families()));
         // Count the control plane's tasks, because this method is called on the control plane's runtime.
         let control = tokio::runtime::Handle::current().metrics().num_alive_tasks();
         let tasks = [

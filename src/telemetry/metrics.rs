@@ -58,6 +58,12 @@ pub const CIRCUIT_BREAKER_STATE: &str = "gogate_circuit_breaker_state";
 pub const RATE_LIMIT_DECISIONS_TOTAL: &str = "gogate_rate_limit_decisions_total";
 /// Retried requests; by service and reason.
 pub const RETRIES_TOTAL: &str = "gogate_retries_total";
+/// Requests on routes with `cache`; by route, service and result.
+pub const CACHE_REQUESTS_TOTAL: &str = "gogate_cache_requests_total";
+/// The memory that the response cache uses.
+pub const CACHE_BYTES: &str = "gogate_cache_bytes";
+/// The memory that the response cache may use.
+pub const CACHE_LIMIT_BYTES: &str = "gogate_cache_limit_bytes";
 /// Mirrored requests; by service and result (`sent`, or the reason for skipping).
 pub const MIRRORS_TOTAL: &str = "gogate_mirrors_total";
 /// Requests refused or failed by the gateway; by reason.

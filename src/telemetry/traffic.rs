@@ -39,6 +39,8 @@ pub struct Traffic {
     pub decisions: BTreeMap<(Arc<str>, &'static str), u64>,
     /// Mirrored requests by service and result.
     pub mirrors: BTreeMap<(Arc<str>, &'static str), u64>,
+    /// Requests on routes with `cache`, by route, service and result.
+    pub cache: BTreeMap<(Arc<str>, Arc<str>, &'static str), u64>,
     /// gRPC calls by route, service and `grpc-status`.
     pub grpc: BTreeMap<(Arc<str>, Arc<str>, u8), u64>,
     /// TLS handshakes by listener, version and result.
@@ -153,6 +155,7 @@ impl Traffic {
         add_counts(&mut self.retries, &other.retries);
         add_counts(&mut self.decisions, &other.decisions);
         add_counts(&mut self.mirrors, &other.mirrors);
+        add_counts(&mut self.cache, &other.cache);
         add_counts(&mut self.grpc, &other.grpc);
         add_counts(&mut self.handshakes, &other.handshakes);
         add_counts(&mut self.rejections, &other.rejections);
@@ -279,6 +282,13 @@ impl Traffic {
                 "decisions about rate limits",
                 self.decisions.iter().map(|((budget, decision), count)| {
                     (vec![("budget", &**budget), ("decision", *decision)], *count)
+                }),
+            ),
+            counter(
+                metrics::CACHE_REQUESTS_TOTAL,
+                "requests on routes with a cache",
+                self.cache.iter().map(|((route, service, result), count)| {
+                    (vec![("route", &**route), ("service", &**service), ("result", *result)], *count)
                 }),
             ),
             counter(

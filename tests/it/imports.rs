@@ -21,12 +21,13 @@ struct ModuleImports {
 }
 
 /// The layers (directories) of `src/proxy`, lowest first.
-const LAYERS: [&str; 10] = [
+const LAYERS: [&str; 11] = [
     "worker",
     "net",
     "framing",
     "limiter",
     "head",
+    "cache",
     "policy",
     "upstream",
     "routing",

@@ -15,6 +15,7 @@ mod balance;
 mod browsers;
 mod budgets;
 mod bypass;
+mod cache;
 mod certificate_import;
 mod certificate_list;
 mod certificates;

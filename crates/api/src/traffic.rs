@@ -59,6 +59,10 @@ responses! {
         #[serde(flatten)]
         pub totals: Totals,
         pub services: Vec<RouteServiceStats>,
+        /// The number of requests since the nodes started by cache result: `hit`, `stale`, `revalidated`,
+        /// `miss` or `bypass`. Omitted if the route has not used the cache.
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        pub cache: BTreeMap<String, u64>,
     }
 
     pub struct RouteServiceStats {

@@ -10,6 +10,7 @@ mod any_of;
 pub(crate) mod auth;
 mod balance;
 pub(crate) mod budget;
+pub(crate) mod cache;
 pub(crate) mod compress;
 pub(crate) mod cors;
 pub(crate) mod dns01;
@@ -56,6 +57,7 @@ pub use self::{
     },
     balance::{Balance, HashOn},
     budget::{Budget, BudgetKey, BudgetScope, OnPartition},
+    cache::Cache,
     compress::{Coding, Compress},
     cors::Cors,
     dns01::{DnsProvider, DnsServer, DnsSolver, TsigAlgorithm},

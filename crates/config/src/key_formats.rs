@@ -14,7 +14,7 @@ const FIRST_RELEASED_FORMAT: u8 = 4;
 /// The configuration keys that each storage format version introduced. `*` matches any name or list item, and
 /// a key includes its nested keys. A test compares this table with the JSON Schemas of past releases, so that
 /// no new key is forgotten.
-const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 2] = [
+const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 3] = [
     (
         5,
         &[
@@ -69,6 +69,7 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 2] = [
             "trusted_proxies.*.sets",
         ],
     ),
+    (7, &["policies.*.cache"]),
 ];
 
 /// Checks that `document` uses no configuration key that needs a newer storage format than the cluster's

@@ -21,6 +21,8 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
     /// The number of proxy worker threads, at least 1.
     pub workers: usize,
+    /// The size of the response cache in bytes, or `None` for the default.
+    pub cache_memory: Option<u64>,
     /// Where the admin API listens.
     pub admin_listen: SocketAddr,
     /// An additional listen address for the Consul-compatible API.

@@ -26,6 +26,7 @@ pub use super::{
         action::{MirrorSpec, RedirectSpec, RespondSpec, ShareSpec},
         auth::{ApiKeyItemSpec, ApiKeySpec, BasicAuthSpec, ForwardAuthSpec},
         budget::BudgetSpec,
+        cache::CacheSpec,
         compress::CompressSpec,
         cors::CorsSpec,
         dns01::DnsSolverSpec,

@@ -7,6 +7,7 @@
 pub(super) mod admission;
 mod automatic_https;
 mod buffer;
+mod caching;
 pub(super) mod client;
 pub(super) mod context;
 pub(super) mod explain;
@@ -37,13 +38,14 @@ use std::{
     time::Instant,
 };
 
-use http::{StatusCode, request::Parts};
+use http::{HeaderMap, StatusCode, request::Parts};
 
 use crate::{
     config::document::Balance,
     proxy::{
         exchange::{
             admission::run_request_policies,
+            caching::lookup::{CacheLookup, LookupResult},
             client::Client,
             context::RequestContext,
             forward::{ForwardOptions, UpstreamResponse, forward},
@@ -147,6 +149,25 @@ async fn run_request_pipeline(
     };
     let upstream = &view.upstreams[branch.upstream];
     let mut options = forward_options(view, upstream, parts, &request, context);
+    let mut uncached = None;
+    if let Some(policy) = request.policies.and_then(|policies| policies.cache())
+        && request.upgrade.is_none()
+    {
+        let lookup = CacheLookup {
+            policy,
+            parts: &mut *parts,
+            request: &request,
+            has_body: body.is_some(),
+            is_proxied: view.table.is_trusted_proxy(client.address),
+            upstream,
+            options: &options,
+            record: &context.record,
+        };
+        match Box::pin(lookup.run()).await? {
+            LookupResult::Response(response) => return Ok(Outcome::Cached(response)),
+            LookupResult::Forward(forwarded) => uncached = Some(forwarded),
+        }
+    }
     let upload = body.map(|body| begin_upload(body, view, upstream, &request, &options, context));
     options.upload = upload.as_deref();
     begin_mirror(client, view, parts, &request, upload.as_deref());
@@ -176,14 +197,25 @@ async fn run_request_pipeline(
         context.mark_for_failure_log(Target { host: outgoing.host(), path: outgoing.path() }, status);
     }
     drop(outgoing);
+    // The route's timeout covers only the response head, but a gRPC deadline also covers the body.
+    let limit = TimeLimit { time: options.idle, until: options.grpc_deadline };
+    if let Some(uncached) = uncached {
+        let mut cookie = HeaderMap::new();
+        if let (Some(session), Ok(response)) = (session, &response) {
+            session.renew(
+                response.exchange.selected.sticky_cookie_value(),
+                &view.table.upstreams,
+                &mut cookie,
+            );
+        }
+        return uncached.finish(response, &cookie, limit, upload, &mut context.record);
+    }
     let UpstreamResponse { mut head, exchange } = response?;
     context.record.set_serving_endpoint(&exchange.selected);
     if let Some(session) = session {
         session.renew(exchange.selected.sticky_cookie_value(), &view.table.upstreams, &mut head.headers);
     }
     if head.status != StatusCode::SWITCHING_PROTOCOLS {
-        // The route's timeout covers only the response head, but a gRPC deadline also covers the body.
-        let limit = TimeLimit { time: options.idle, until: options.grpc_deadline };
         return Ok(Outcome::Endpoint(EndpointResponse { head, exchange, limit, upload }));
     }
     let idle = view.table.listener(client.listener.id).and_then(|listener| listener.idle);

@@ -14,6 +14,10 @@ const CONNECTIONS_MAX: usize = 8;
 pub(super) struct PrivateConnections(RefCell<Vec<(Rc<LocalEndpoint>, PooledConnection)>>);
 
 impl PrivateConnections {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.borrow().is_empty()
+    }
+
     pub(super) fn put(&self, endpoint: &Rc<LocalEndpoint>, pooled: PooledConnection) {
         let mut all = self.0.borrow_mut();
         if all.len() == CONNECTIONS_MAX {

@@ -148,23 +148,7 @@ impl Record {
         request_id: &RequestId,
         is_grpc: bool,
     ) -> Self {
-        let mut record = Self {
-            client: Rc::clone(client),
-            metrics: Rc::clone(&client.worker.unrouted),
-            started,
-            method: method_label(&parts.method),
-            status: CLIENT_DISCONNECTED_STATUS,
-            reason: CLIENT_DISCONNECTED_REASON,
-            response_bytes: 0,
-            is_grpc,
-            is_stream: false,
-            grpc_status: None,
-            served: None,
-            client_address: None,
-            log: None,
-            failed_at: RefCell::default(),
-            failure: None,
-        };
+        let mut record = Self::unlogged(Rc::clone(client), started, &parts.method, is_grpc);
         let worker = &client.worker;
         let trace = worker.spans.as_ref().and_then(|spans| {
             // Apply the local sampling rate to traces from untrusted clients, so that they cannot force
@@ -177,6 +161,34 @@ impl Record {
             let credentials = &view.table.routing.credentials;
             record.log = Some(Rc::new(LogFields::new(parts, request_id, credentials, trace)));
         }
+        record
+    }
+
+    #[inline]
+    fn unlogged(client: Rc<Client>, started: Instant, method: &Method, is_grpc: bool) -> Self {
+        Self {
+            metrics: Rc::clone(&client.worker.unrouted),
+            client,
+            started,
+            method: method_label(method),
+            status: CLIENT_DISCONNECTED_STATUS,
+            reason: CLIENT_DISCONNECTED_REASON,
+            response_bytes: 0,
+            is_grpc,
+            is_stream: false,
+            grpc_status: None,
+            served: None,
+            client_address: None,
+            log: None,
+            failed_at: RefCell::default(),
+            failure: None,
+        }
+    }
+
+    /// Returns a record for a request of the gateway itself, which is neither logged nor counted for a route.
+    pub(crate) fn for_background_request(client: Rc<Client>) -> Self {
+        let mut record = Self::unlogged(client, Instant::now(), &Method::GET, false);
+        record.metrics = Rc::new(RouteMetrics::new(&Arc::default(), &Arc::default()));
         record
     }
 
@@ -297,6 +309,11 @@ impl Record {
             self.failure =
                 Some(Box::new(FailedRequestDetails { request_id: request_id.clone(), host, path }));
         }
+    }
+
+    /// Omits the request from the list of recent failures, because the client receives a cached response instead.
+    pub(crate) fn unmark_for_failure_log(&mut self) {
+        self.failure = None;
     }
 
     /// Counts response body bytes that were sent to the client.

@@ -1,13 +1,15 @@
-//! Builds the client's response from an endpoint's response, a locally generated response or an error.
+//! Builds the client's response from an endpoint's response, a cached or locally generated response, or an error.
 //!
-//! The route's response policies are applied in all three cases.
+//! The route's response policies are applied in all cases.
 
 use std::rc::Rc;
 
-use http::{HeaderValue, Response, StatusCode, header, request, response};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request, response};
 
 use crate::proxy::{
     exchange::{
+        caching::fill::FillReader,
         client::Client,
         context::RequestContext,
         forward::UpstreamExchange,
@@ -34,6 +36,9 @@ pub(crate) type ClientResponse = (Response<Box<ResponseBody>>, Option<Box<Tunnel
 /// The result of a request that did not fail.
 pub(super) enum Outcome {
     Endpoint(EndpointResponse),
+    /// An endpoint's response whose body is being read into the cache.
+    Filling(response::Parts, Box<FillReader>),
+    Cached(Response<Bytes>),
     /// The endpoint has switched to another protocol.
     Upgraded(response::Parts, UpgradedConnection),
     /// A route action or a policy has generated the response.
@@ -55,10 +60,20 @@ fn is_event_stream(head: &response::Parts) -> bool {
 }
 
 impl Outcome {
+    pub(super) fn headers_mut(&mut self) -> &mut HeaderMap {
+        match self {
+            Self::Endpoint(endpoint) => &mut endpoint.head.headers,
+            Self::Upgraded(head, _) | Self::Filling(head, _) => &mut head.headers,
+            Self::Cached(response) => response.headers_mut(),
+            Self::Local(response) => response.headers_mut(),
+        }
+    }
+
     pub(super) fn status(&self) -> StatusCode {
         match self {
             Self::Endpoint(endpoint) => endpoint.head.status,
-            Self::Upgraded(head, _) => head.status,
+            Self::Upgraded(head, _) | Self::Filling(head, _) => head.status,
+            Self::Cached(response) => response.status(),
             Self::Local(response) => response.status(),
         }
     }
@@ -80,6 +95,8 @@ impl RequestContext {
                 close |= endpoint.upload.as_ref().is_some_and(|upload| !upload.is_fully_read());
                 self.respond_from_endpoint(client, endpoint)
             }
+            Ok(Outcome::Filling(head, body)) => self.respond_while_filling(client, head, body),
+            Ok(Outcome::Cached(response)) => self.respond_from_cache(client, response),
             Ok(Outcome::Upgraded(head, opened)) => return self.switch_protocols(client, head, opened),
             Ok(Outcome::Local(response)) => self.respond_from_action_or_policy(client, response),
             Err(error) => self.respond_with_error(client, &error, request),
@@ -115,6 +132,52 @@ impl RequestContext {
         if let Some(compressor) = compressor {
             body = body.with_compressor(compressor);
         }
+        Response::from_parts(head, body)
+    }
+
+    #[inline(never)]
+    fn respond_while_filling(
+        mut self,
+        client: &Rc<Client>,
+        mut head: response::Parts,
+        body: Box<FillReader>,
+    ) -> Response<Box<ResponseBody>> {
+        self.prepare_endpoint_response_head(&mut head, None);
+        self.respond_compressed(head, body.bytes_left(), |context| {
+            ResponseBody::from_fill(body, client, context)
+        })
+    }
+
+    #[inline(never)]
+    fn respond_from_cache(
+        mut self,
+        client: &Rc<Client>,
+        response: Response<Bytes>,
+    ) -> Response<Box<ResponseBody>> {
+        let (mut head, body) = response.into_parts();
+        self.record.record_local_response(head.status);
+        if let Some(policies) = &self.policies {
+            policies.apply_response_policies(&mut head.headers);
+        }
+        let length = Some(body.len() as u64);
+        self.respond_compressed(head, length, |context| {
+            ResponseBody::from_local_body(LocalBody::Full(body), client, context)
+        })
+    }
+
+    /// Builds a response, and compresses its body if the route has `compress`.
+    fn respond_compressed(
+        self,
+        mut head: response::Parts,
+        length: Option<u64>,
+        into_body: impl FnOnce(Self) -> Box<ResponseBody>,
+    ) -> Response<Box<ResponseBody>> {
+        let policies = self.policies.as_ref().filter(|_| length != Some(0));
+        let body =
+            match policies.and_then(|policies| policies.compress(head.status, &mut head.headers, length)) {
+                Some(compressor) => into_body(self).with_compressor(compressor),
+                None => into_body(self),
+            };
         Response::from_parts(head, body)
     }
 

@@ -7,7 +7,7 @@ use std::{
     io::ErrorKind,
     pin::Pin,
     rc::Rc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
 use bytes::Bytes;
@@ -17,6 +17,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 
 use crate::proxy::{
     exchange::{
+        caching::fill::{FillReader, FillStep},
         client::Client,
         context::RequestContext,
         forward::UpstreamExchange,
@@ -66,6 +67,8 @@ enum BodySource {
         /// The request body. Its progress restarts the idle timeout of the response.
         upload: Option<Rc<Upload>>,
     },
+    /// An endpoint's body that is being read into the cache.
+    Fill(Box<FillReader>),
     /// The body was aborted with this error.
     Broken(ErrorKind),
     /// Trailers that the gateway generates for a gRPC call that ended without a status.
@@ -129,6 +132,20 @@ impl ResponseBody {
         body
     }
 
+    pub(crate) fn from_fill(
+        reader: Box<FillReader>,
+        client: &Rc<Client>,
+        mut context: RequestContext,
+    ) -> Box<Self> {
+        let content = if reader.bytes_left() == Some(0) {
+            context.record.record_end_reason(record::COMPLETE_REASON);
+            BodySource::Full(None)
+        } else {
+            BodySource::Fill(reader)
+        };
+        Self::new(content, client, Some(context.record), context.policies)
+    }
+
     pub(crate) fn with_grpc_web(mut self: Box<Self>, web: Option<GrpcWeb>) -> Box<Self> {
         self.web = web;
         self
@@ -143,6 +160,7 @@ impl ResponseBody {
     pub(crate) fn client_read_timeout(&self) -> TimeLimit {
         match &self.content {
             BodySource::Endpoint { limit, .. } => *limit,
+            BodySource::Fill(reader) => reader.idle_timeout.into(),
             _ => self.client.keep_alive.into(),
         }
     }
@@ -202,6 +220,34 @@ impl ResponseBody {
         }
     }
 
+    /// Returns the next frame of a body that is being read into the cache, and replaces the source when the
+    /// cache has stopped reading.
+    #[cold]
+    fn follow_fill(
+        &mut self,
+        step: FillStep,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
+        match step {
+            FillStep::Data(data) => Poll::Ready(Some(Ok(Frame::data(data)))),
+            FillStep::Complete(rest) => {
+                self.record_end_reason(record::COMPLETE_REASON);
+                self.content = BodySource::Full(None);
+                Poll::Ready(Some(Ok(Frame::data(rest))))
+            }
+            FillStep::Handover(frame, mut exchange) => {
+                let has_ended = exchange.pooled.connection().is_some_and(|connection| connection.has_ended());
+                let (limit, wait) = (self.client_read_timeout(), WaitTimer::default());
+                self.content = BodySource::Endpoint { exchange: Some(*exchange), limit, wait, upload: None };
+                if has_ended {
+                    self.finish_upstream_exchange(false);
+                }
+                frame.map_or_else(|| self.poll_uncompressed_frame(cx), |frame| Poll::Ready(Some(Ok(frame))))
+            }
+            FillStep::Failure(kind) => self.abort_on_source_error(cx, kind),
+        }
+    }
+
     fn poll_compressed_frame(
         &mut self,
         cx: &mut Context<'_>,
@@ -233,6 +279,10 @@ impl ResponseBody {
                 };
             }
             BodySource::Endpoint { exchange, limit, wait, upload } => (exchange, *limit, wait, upload),
+            BodySource::Fill(reader) => {
+                let step = ready!(reader.poll_step(cx));
+                return this.follow_fill(step, cx);
+            }
             BodySource::Broken(kind) => return Poll::Ready(Some(Err((*kind).into()))),
             BodySource::Status(trailers) => {
                 return Poll::Ready(trailers.take().map(|trailers| Ok(Frame::trailers(trailers))));
@@ -318,7 +368,7 @@ impl Body for ResponseBody {
             BodySource::Endpoint { exchange, .. } => {
                 exchange.as_ref().is_none_or(|exchange| exchange.pooled.data_left() == Some(0))
             }
-            BodySource::Broken(_) => false,
+            BodySource::Fill(_) | BodySource::Broken(_) => false,
             BodySource::Status(trailers) => trailers.is_none(),
         }
     }
@@ -333,6 +383,9 @@ impl Body for ResponseBody {
             BodySource::Endpoint { exchange, .. } => {
                 let left = exchange.as_ref().map_or(Some(0), |exchange| exchange.pooled.data_left());
                 left.map_or_else(SizeHint::default, SizeHint::with_exact)
+            }
+            BodySource::Fill(reader) => {
+                reader.bytes_left().map_or_else(SizeHint::default, SizeHint::with_exact)
             }
             BodySource::Broken(_) | BodySource::Status(_) => SizeHint::default(),
         }

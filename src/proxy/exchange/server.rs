@@ -6,13 +6,14 @@
 use std::{
     cell::RefCell,
     rc::Rc,
-    sync::{Arc, atomic::AtomicUsize},
+    sync::{Arc, OnceLock, atomic::AtomicUsize},
     time::{Duration, Instant},
 };
 
 use arc_swap::ArcSwap;
 
 use crate::proxy::{
+    cache::store::ResponseCache,
     policy::{PasswordCache, PasswordVerifier},
     routing::{table::RoutingTable, view::View},
     upstream::{LocalUpstream, forbidden::ForbiddenAddresses, target::Target},
@@ -25,6 +26,7 @@ pub(crate) struct NodeState {
     pub(crate) table: ArcSwap<RoutingTable>,
     /// The number of open client connections on this node.
     pub(crate) connections: Arc<AtomicUsize>,
+    pub(crate) cache: OnceLock<Arc<ResponseCache>>,
     /// The thread pool that verifies passwords.
     pub(crate) passwords: PasswordVerifier,
     pub(crate) forbidden: Arc<ForbiddenAddresses>,
@@ -41,6 +43,13 @@ pub(crate) struct Server {
 
 /// A connect that takes this long probably needed a SYN retransmission, which happens after a second.
 const SLOW_CONNECT_THRESHOLD: Duration = Duration::from_millis(500);
+
+impl NodeState {
+    /// Returns the response cache, which is created on first use unless the node file sets its size.
+    pub(crate) fn cache(&self) -> &Arc<ResponseCache> {
+        self.cache.get_or_init(|| ResponseCache::new(None))
+    }
+}
 
 impl Server {
     pub(crate) fn new(worker: Rc<Worker>, node: Arc<NodeState>) -> Rc<Self> {

@@ -13,6 +13,7 @@ mod api_key;
 mod authenticator;
 mod basic_auth;
 mod body_limit;
+mod cache;
 mod compiler;
 mod compress;
 mod cors;
@@ -42,6 +43,7 @@ use crate::config::document::{Document, PolicyKind, Route};
 
 pub(crate) use self::{
     authenticator::{AuthFailure, Verifiers},
+    cache::CachePolicy,
     compiler::{Compiler, PolicyCounters},
     compress::Compressor,
     cors::is_preflight,
@@ -131,6 +133,7 @@ policy_order! { |document, route, name, kind|
     RequestId(settings) => route.policies.after_auth.push(request_id::request_step(settings.header.clone())),
     RequestHeaders(edit) => route.policies.after_auth.push(headers::request_step(edit)),
     Buffer(buffer) => route.policies.buffered_body_bytes_max = Some(buffer.request),
+    Cache(settings) => route.policies.cache = Some(Box::new(CachePolicy::new(settings, route.kinds))),
 
     // The entries from here on apply to the response. They run after the route's action, and after the
     // cookies of `forward_auth` and the rate limit headers have been added.

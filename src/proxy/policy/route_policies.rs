@@ -14,6 +14,7 @@ use crate::{
         head::{origin, path::PathInterpretations},
         policy::{
             authenticator::{AuthFailure, AuthRequest, Authenticator, Verifiers},
+            cache::CachePolicy,
             compress::{self, Compressor},
             cors::Cors,
             credential::AuthGrantReason,
@@ -45,6 +46,7 @@ pub(crate) struct RoutePolicies {
     pub(super) body_bytes_max: Option<u64>,
     pub(super) buffered_body_bytes_max: Option<u64>,
     pub(super) rewrite: Option<Arc<Rewrite>>,
+    pub(super) cache: Option<Box<CachePolicy>>,
     pub(super) compress: Option<Compress>,
     pub(super) accepts_grpc_web: bool,
     pub(super) is_https_only: bool,
@@ -85,6 +87,10 @@ impl RoutePolicies {
 
     pub(crate) fn accepts_grpc_web(&self) -> bool {
         self.accepts_grpc_web
+    }
+
+    pub(crate) fn cache(&self) -> Option<&CachePolicy> {
+        self.cache.as_deref()
     }
 
     pub(crate) fn is_https_only(&self) -> bool {

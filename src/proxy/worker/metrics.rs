@@ -83,6 +83,8 @@ pub(crate) struct RouteMetrics {
     pub(crate) bytes: BodyByteCounters,
     /// Response counts by method and status. A route has few combinations, so a list is cheaper than a map.
     responses: RefCell<Vec<(&'static str, u16, u64)>>,
+    /// Request counts by cache result.
+    cache: RefCell<Vec<(&'static str, u64)>>,
     /// Call counts by `grpc-status`.
     grpc: RefCell<Vec<(u8, u64)>>,
     durations: RefCell<Histogram>,
@@ -297,6 +299,7 @@ impl RouteMetrics {
             service: Arc::clone(service),
             bytes: BodyByteCounters::default(),
             responses: RefCell::default(),
+            cache: RefCell::default(),
             grpc: RefCell::default(),
             streams: RefCell::default(),
             durations: RefCell::default(),
@@ -333,6 +336,14 @@ impl RouteMetrics {
         }
     }
 
+    pub(crate) fn count_cache_result(&self, result: &'static str) {
+        let mut cache = self.cache.borrow_mut();
+        match cache.iter_mut().find(|(seen, _)| *seen == result) {
+            Some((_, count)) => *count += 1,
+            None => cache.push((result, 1)),
+        }
+    }
+
     /// Counts a gRPC call by its status.
     pub(crate) fn count_grpc(&self, status: u8) {
         let mut grpc = self.grpc.borrow_mut();
@@ -345,6 +356,10 @@ impl RouteMetrics {
     /// Copies the metrics for a scrape.
     pub(crate) fn copy_to(&self, traffic: &mut Traffic) {
         let names = || (Arc::clone(&self.route), Arc::clone(&self.service));
+        for (result, count) in self.cache.borrow().iter() {
+            let (route, service) = names();
+            *traffic.cache.entry((route, service, *result)).or_default() += count;
+        }
         for (status, count) in self.grpc.borrow().iter() {
             let (route, service) = names();
             *traffic.grpc.entry((route, service, *status)).or_default() += count;

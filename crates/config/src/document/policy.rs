@@ -23,6 +23,7 @@ use super::{
     },
     auth::{self, ApiKey, BasicAuth, CredentialPlace, ForwardAuth},
     budget::{Budget, check_budget_reference},
+    cache::Cache,
     compress::{Compress, fill_compression_defaults},
     cors::{Cors, validate_cors},
     jwt::{Jwt, validate_jwt_policy},
@@ -68,6 +69,8 @@ section! {
         add_prefix: Option<String> = open(PATH_PREFIX),
         /// Changes the header fields that the service gets.
         request_headers: Option<HeaderEdit> = open(validated(validate_header_edit)),
+        /// Stores responses in memory and reuses them.
+        cache: Option<Cache> = open(nested_section()),
         /// Changes the header fields that the client gets.
         response_headers: Option<HeaderEdit> = open(validated(validate_response_header_edit)),
         /// Compresses responses.
@@ -218,6 +221,8 @@ pub enum PolicyKind {
     AddPrefix(String),
     /// Edits the request headers.
     RequestHeaders(HeaderEdit),
+    /// Caches responses.
+    Cache(Cache),
     /// Edits the response headers.
     ResponseHeaders(HeaderEdit),
     /// Compresses responses.
@@ -278,6 +283,7 @@ impl PolicyKind {
             Self::StripPrefix(_) => "strip_prefix",
             Self::AddPrefix(_) => "add_prefix",
             Self::RequestHeaders(_) => "request_headers",
+            Self::Cache(_) => "cache",
             Self::ResponseHeaders(_) => "response_headers",
             Self::Compress(_) => "compress",
             Self::GrpcWeb => "grpc_web",
@@ -417,6 +423,7 @@ fn parse_policy(
         keys.strip_prefix.map(PolicyKind::StripPrefix),
         keys.add_prefix.map(PolicyKind::AddPrefix),
         keys.request_headers.map(PolicyKind::RequestHeaders),
+        keys.cache.map(PolicyKind::Cache),
         keys.response_headers.map(PolicyKind::ResponseHeaders),
         keys.compress.map(PolicyKind::Compress),
         keys.grpc_web.then_some(PolicyKind::GrpcWeb),

@@ -37,6 +37,8 @@ section! {
         bind: BTreeMap<String, SocketAddr> = open(fn_parser(parse_bind_overrides, || json!({ "type": "object" }))).or_empty(),
         /// The gateway document's file.
         gateway: Gateway = open(validated(validate_gateway_section)).or_empty(),
+        /// The response cache.
+        cache: Cache = open(nested_section()).or_empty(),
         /// DNS resolution and the built-in DNS server.
         dns: Dns = open(nested_section()).or_empty(),
         /// Service discovery.
@@ -160,6 +162,14 @@ section! {
         watch: Option<bool> = open(BOOLEAN),
         /// Listeners whose loopback address is replaced by the wildcard address, as needed in a container.
         expose: Vec<String> = open(list("listeners", NAME)).or_empty(),
+    }
+}
+
+section! {
+    /// The `cache` section.
+    pub(crate) struct Cache: Default {
+        /// The memory for cached responses; by default an eighth of the node's memory, and at most 256 MiB.
+        memory: Option<u64> = open(size_range(1 << 20, 1 << 40)),
     }
 }
 

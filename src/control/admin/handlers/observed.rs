@@ -109,6 +109,7 @@ fn aggregate_traffic(nodes: &NodeReports<NodeTraffic>) -> api::Stats {
         api::RouteStats {
             name: name.to_string(),
             totals: to_request_totals(&all.flow),
+            cache: all.flow.cache,
             services: services.collect(),
         }
     };

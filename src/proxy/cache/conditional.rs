@@ -1,0 +1,95 @@
+//! Answers conditional and range requests from a complete response (RFC 9111, section 4.3.2).
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+
+use super::directives::{list_items, parse_date, parse_digits};
+
+/// Converts a complete response to 304 or 206 if the request calls for that.
+pub(crate) fn adapt_to_request(response: &mut Response<Bytes>, request: &HeaderMap, is_head: bool) {
+    if is_not_modified(request, response.status(), response.headers()) {
+        *response = not_modified_response(std::mem::take(response.headers_mut()));
+    } else if is_head && response.status() != StatusCode::NO_CONTENT {
+        let length = std::mem::take(response.body_mut()).len();
+        response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
+    } else if let Some(range) = requested_range(request, response) {
+        select_range(response, range);
+    }
+}
+
+/// Returns whether the request's validators show that the client already has this response.
+pub(crate) fn is_not_modified(request: &HeaderMap, status: StatusCode, response: &HeaderMap) -> bool {
+    if status != StatusCode::OK {
+        return false;
+    }
+    if request.contains_key(header::IF_NONE_MATCH) {
+        let current = response.get(header::ETAG).map(|tag| without_weakness(tag.as_bytes()));
+        return list_items(request, &header::IF_NONE_MATCH)
+            .any(|tag| tag == b"*" || Some(without_weakness(tag)) == current);
+    }
+    parse_date(request, &header::IF_MODIFIED_SINCE).is_some_and(|since| {
+        parse_date(response, &header::LAST_MODIFIED).is_some_and(|modified| modified <= since)
+    })
+}
+
+pub(crate) fn not_modified_response(mut headers: HeaderMap) -> Response<Bytes> {
+    for name in
+        [header::CONTENT_ENCODING, header::CONTENT_LANGUAGE, header::CONTENT_LENGTH, header::CONTENT_TYPE]
+    {
+        headers.remove(name);
+    }
+    let mut response = Response::new(Bytes::new());
+    *response.status_mut() = StatusCode::NOT_MODIFIED;
+    *response.headers_mut() = headers;
+    response
+}
+
+/// Removes the client's validators and range, so that the service sends a complete response.
+pub(crate) fn make_unconditional(request: &mut HeaderMap) {
+    for name in [header::IF_NONE_MATCH, header::IF_MODIFIED_SINCE, header::IF_RANGE, header::RANGE] {
+        request.remove(name);
+    }
+}
+
+fn without_weakness(tag: &[u8]) -> &[u8] {
+    tag.strip_prefix(b"W/").unwrap_or(tag)
+}
+
+/// Returns the requested bytes, or `None` if the complete response applies, as for several ranges. An empty
+/// range is unsatisfiable.
+fn requested_range(request: &HeaderMap, response: &Response<Bytes>) -> Option<Range<usize>> {
+    let (first, last) = request.get(header::RANGE)?.to_str().ok()?.strip_prefix("bytes=")?.split_once('-')?;
+    let is_current = |validator: &HeaderValue| {
+        !validator.as_bytes().starts_with(b"W/")
+            && [header::ETAG, header::LAST_MODIFIED]
+                .iter()
+                .any(|name| response.headers().get(name) == Some(validator))
+    };
+    if response.status() != StatusCode::OK || !request.get(header::IF_RANGE).is_none_or(is_current) {
+        return None;
+    }
+    let length = response.body().len();
+    let position = |text: &str| usize::try_from(parse_digits(text.as_bytes())?).ok();
+    Some(match (first, last) {
+        ("", suffix) => length.saturating_sub(position(suffix)?)..length,
+        (first, "") => position(first)?..length,
+        (first, last) => position(first)?..position(last)?.saturating_add(1).min(length),
+    })
+}
+
+fn select_range(response: &mut Response<Bytes>, range: Range<usize>) {
+    let length = response.body().len();
+    let (status, text) = if range.is_empty() {
+        *response = Response::default();
+        (StatusCode::RANGE_NOT_SATISFIABLE, format!("bytes */{length}"))
+    } else {
+        *response.body_mut() = response.body().slice(range.clone());
+        (StatusCode::PARTIAL_CONTENT, format!("bytes {}-{}/{length}", range.start, range.end - 1))
+    };
+    *response.status_mut() = status;
+    if let Ok(text) = HeaderValue::try_from(text) {
+        response.headers_mut().insert(header::CONTENT_RANGE, text);
+    }
+}

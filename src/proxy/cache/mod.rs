@@ -1,0 +1,16 @@
+//! The response cache of a node (RFC 9111), which all workers share.
+//!
+//! This layer decides which responses may be stored and reused, and stores them. It performs no I/O:
+//! `exchange::caching` connects it to requests and services.
+
+pub(super) mod conditional;
+mod directives;
+pub(super) mod fetches;
+pub(super) mod freshness;
+pub(super) mod memory;
+pub(super) mod purge;
+pub(super) mod request;
+pub(super) mod response;
+pub(super) mod status;
+pub(super) mod store;
+mod variant;

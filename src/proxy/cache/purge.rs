@@ -1,0 +1,82 @@
+//! Describes the responses that a purge removes.
+
+use http::uri::Authority;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    request::url_key,
+    response::{StoredHead, is_tag_separator},
+};
+
+/// Longer URLs are not cached, so that every cached URL can be purged.
+pub(crate) const URL_BYTES_MAX: usize = 4096;
+const TAG_BYTES_MAX: usize = 1024;
+/// The characters that every client percent-encodes, in addition to those outside ASCII.
+const ENCODED_CHARACTERS: &AsciiSet = &CONTROLS.add(b' ');
+
+/// Selects cached responses. Purges are replicated as JSON, so the names of the variants must not change.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Purge {
+    Url(String),
+    Prefix(String),
+    Tag(String),
+    Everything,
+}
+
+impl Purge {
+    pub(crate) fn url(text: &str) -> Result<Self, String> {
+        parse_url(text).map(Self::Url)
+    }
+
+    pub(crate) fn prefix(text: &str) -> Result<Self, String> {
+        if text.ends_with('*') {
+            return Err("a prefix has no wildcards: remove the `*`".to_owned());
+        }
+        parse_url(text).map(Self::Prefix)
+    }
+
+    pub(crate) fn tag(text: &str) -> Result<Self, String> {
+        if !(1..=TAG_BYTES_MAX).contains(&text.len()) || text.bytes().any(is_tag_separator) {
+            return Err(format!("expected one tag of 1 to {TAG_BYTES_MAX} bytes, without spaces or commas"));
+        }
+        Ok(Self::Tag(text.to_owned()))
+    }
+
+    /// Returns whether the purge removes every response for `url`.
+    pub(super) fn covers_url(&self, url: &str) -> bool {
+        match self {
+            Self::Url(purged) => url == purged,
+            Self::Prefix(prefix) => url.starts_with(prefix.as_str()),
+            Self::Tag(_) => false,
+            Self::Everything => true,
+        }
+    }
+
+    pub(super) fn covers(&self, url: &str, response: &StoredHead) -> bool {
+        match self {
+            Self::Tag(purged) => response.tags().any(|tag| tag == purged.as_bytes()),
+            _ => self.covers_url(url),
+        }
+    }
+}
+
+/// Converts an absolute URL to its cache key.
+fn parse_url(text: &str) -> Result<String, String> {
+    const SYNTAX_ERROR: &str = "expected an absolute URL such as https://example.com/blog/";
+    let without_fragment = text.trim().split('#').next().unwrap_or_default();
+    let (scheme, rest) = without_fragment.split_once("://").ok_or(SYNTAX_ERROR)?;
+    let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    let is_https = scheme.eq_ignore_ascii_case("https");
+    let is_host = authority.parse::<Authority>().is_ok() && !authority.contains(['@', '*']);
+    if !(is_host && (is_https || scheme.eq_ignore_ascii_case("http"))) {
+        return Err(SYNTAX_ERROR.to_owned());
+    }
+    let target = utf8_percent_encode(target.strip_prefix('/').unwrap_or(target), ENCODED_CHARACTERS);
+    let key = url_key(is_https, authority, &format!("/{target}"), None);
+    if key.len() > URL_BYTES_MAX {
+        return Err(format!("the URL is longer than {URL_BYTES_MAX} bytes, and such URLs are not cached"));
+    }
+    Ok(key)
+}

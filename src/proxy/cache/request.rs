@@ -1,0 +1,89 @@
+//! The properties of a request that determine which stored responses it may receive.
+
+use std::sync::Arc;
+
+use http::{HeaderMap, HeaderName, header};
+
+use super::directives::CacheControl;
+
+/// Identifies the stored responses that a request may receive, apart from `Vary`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct CacheKey {
+    /// The URL that the client requested, in the form of [`url_key`].
+    pub(crate) url: String,
+    pub(crate) partition: Partition,
+    pub(crate) credentials: Credentials,
+}
+
+/// Separates the responses for one URL by the way in which they were obtained.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Partition {
+    pub(crate) route: Arc<str>,
+    /// The selected service, so that the services of a split or a canary do not share responses.
+    pub(crate) service: Arc<str>,
+    /// A hash of the route's policies that affect the response.
+    pub(crate) policies: u64,
+    pub(crate) is_https: bool,
+    /// Whether the request came through a trusted proxy, whose forwarding headers the service receives.
+    pub(crate) is_proxied: bool,
+}
+
+/// The ways in which a request may identify its user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) struct Credentials {
+    pub(crate) cookies: bool,
+    pub(crate) authentication: bool,
+}
+
+impl Credentials {
+    /// Finds the credentials in the headers that the service receives. `is_authenticated` reports whether the
+    /// gateway has authenticated the request, in which case the credentials may have been removed.
+    pub(crate) fn of_request(headers: &HeaderMap, is_authenticated: bool) -> Self {
+        Self {
+            cookies: headers.contains_key(header::COOKIE),
+            authentication: is_authenticated || headers.keys().any(is_credential_header),
+        }
+    }
+
+    pub(super) fn is_subset_of(self, allowed: Self) -> bool {
+        (allowed.cookies || !self.cookies) && (allowed.authentication || !self.authentication)
+    }
+}
+
+/// Recognizes credentials by their header's name, because services also verify headers such as `X-Api-Key`,
+/// which the gateway document does not mention.
+fn is_credential_header(name: &HeaderName) -> bool {
+    let name = name.as_str().as_bytes();
+    name.split(|byte| matches!(byte, b'-' | b'_')).any(|word| match word {
+        b"user" => !matches!(name, b"user-agent" | b"sec-fetch-user"),
+        b"key" | b"apikey" | b"token" | b"jwt" | b"secret" | b"password" | b"session" | b"cert"
+        | b"email" => true,
+        _ => word.starts_with(b"auth"),
+    })
+}
+
+/// Returns whether a GET or HEAD request has a header that only the service can evaluate.
+pub(crate) fn requires_service(headers: &HeaderMap) -> bool {
+    headers.keys().any(|name| {
+        matches!(
+            name.as_str(),
+            "if-match" | "if-unmodified-since"
+            // Some frameworks let these headers replace the method or the path, so that a client could have
+            // another response stored under this URL.
+            | "x-http-method-override" | "x-http-method" | "x-method-override" | "x-original-url" | "x-rewrite-url"
+        )
+    })
+}
+
+/// Returns whether the client allows the response to its request to be stored.
+pub(crate) fn allows_storing(headers: &HeaderMap) -> bool {
+    !CacheControl::parse(headers).no_store
+}
+
+/// Formats a URL without its scheme, and with the host in lower case and without a default port.
+pub(crate) fn url_key(is_https: bool, authority: &str, path: &str, query: Option<&str>) -> String {
+    let authority = authority.strip_suffix(if is_https { ":443" } else { ":80" }).unwrap_or(authority);
+    let mut key = [authority, path, query.map_or("", |_| "?"), query.unwrap_or_default()].concat();
+    key[..authority.len()].make_ascii_lowercase();
+    key
+}

@@ -1,0 +1,160 @@
+//! A response in the cache.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant, SystemTime},
+};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
+
+use super::{
+    freshness::Freshness,
+    memory::{CacheMemory, Reservation},
+    request::{CacheKey, Partition},
+    variant::Variant,
+};
+use crate::config::document::Cache;
+
+/// Estimates of the memory that the index and the allocator need for each response and for each header.
+const RESPONSE_OVERHEAD_BYTES: usize = 1024;
+const HEADER_OVERHEAD_BYTES: usize = 160;
+/// The usual number of headers that the cache and the response policies add to a stored response.
+const ADDED_HEADERS: usize = 4;
+
+/// The head of a response that may be stored, with the conditions for its reuse.
+#[derive(Debug)]
+pub(crate) struct StoredHead {
+    status: StatusCode,
+    headers: Box<[(HeaderName, HeaderValue)]>,
+    pub(crate) freshness: Freshness,
+    pub(super) partition: Partition,
+    pub(super) variant: Variant,
+    reservation: Reservation,
+}
+
+#[derive(Debug)]
+pub(crate) struct StoredResponse {
+    pub(crate) head: StoredHead,
+    pub(super) body: Bytes,
+}
+
+/// A request whose response may be stored.
+#[derive(Debug)]
+pub(crate) struct FetchRequest {
+    pub(crate) key: CacheKey,
+    pub(crate) headers: HeaderMap,
+    pub(crate) settings: Cache,
+}
+
+impl StoredHead {
+    /// Copies a response head without hop-by-hop headers. Returns `None` if the response cannot be stored.
+    pub(super) fn new(
+        request: &FetchRequest,
+        status: StatusCode,
+        headers: &HeaderMap,
+        delay: Duration,
+        memory: &Arc<CacheMemory>,
+    ) -> Option<Self> {
+        let key = &request.key;
+        let freshness = Freshness::evaluate(status, headers, &request.settings, delay)
+            .filter(|freshness| key.credentials.is_subset_of(freshness.allowed_credentials))?;
+        let variant = Variant::new(&request.headers, headers, key.partition.is_proxied)?;
+        let headers = copy_headers(headers)?;
+        let sizes =
+            headers.iter().map(|(name, value)| HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len());
+        let bytes =
+            RESPONSE_OVERHEAD_BYTES + key.url.len() + variant.allocated_bytes() + sizes.sum::<usize>();
+        let reservation = memory.reserve(bytes)?;
+        Some(Self { status, headers, freshness, partition: key.partition.clone(), variant, reservation })
+    }
+
+    /// Returns whether a request may receive this response, regardless of its age.
+    pub(super) fn matches(&self, key: &CacheKey, request: &HeaderMap) -> bool {
+        self.partition == key.partition
+            && key.credentials.is_subset_of(self.freshness.allowed_credentials)
+            && self.variant.matches(request)
+    }
+
+    /// Returns the tags by which the response can be purged.
+    pub(super) fn tags(&self) -> impl Iterator<Item = &[u8]> {
+        let lists =
+            self.headers.iter().filter(|(name, _)| matches!(name.as_str(), "cache-tag" | "surrogate-key"));
+        lists.flat_map(|(_, list)| list.as_bytes().split(|byte| is_tag_separator(*byte)))
+    }
+
+    /// Makes a request conditional on this response. Returns `false` if the response has no validator.
+    pub(crate) fn add_validators(&self, request: &mut HeaderMap) -> bool {
+        let mut has_validator = false;
+        for (name, value) in &self.headers {
+            let condition = match name.as_str() {
+                "etag" => header::IF_NONE_MATCH,
+                "last-modified" => header::IF_MODIFIED_SINCE,
+                _ => continue,
+            };
+            request.insert(condition, value.clone());
+            has_validator = true;
+        }
+        has_validator
+    }
+}
+
+impl StoredResponse {
+    pub(super) fn allocated_bytes(&self) -> usize {
+        self.head.reservation.bytes() + self.body.len()
+    }
+
+    /// Returns a copy for a client, with its current `Age`.
+    pub(crate) fn to_response(&self, now: Instant) -> Response<Bytes> {
+        let mut response = self.copy();
+        response.headers_mut().insert(header::AGE, self.head.freshness.age(now).as_secs().into());
+        response
+    }
+
+    /// Returns a copy with the headers of a 304 response (RFC 9111, section 3.2).
+    pub(crate) fn updated_by(&self, mut not_modified: HeaderMap) -> Response<Bytes> {
+        // These headers describe the stored bytes, which a 304 does not change.
+        for name in [header::CONTENT_LENGTH, header::CONTENT_ENCODING, header::CONTENT_RANGE] {
+            not_modified.remove(name);
+        }
+        let mut response = self.copy();
+        // The previous date would make the response stale again if the 304 has no date.
+        response.headers_mut().remove(header::DATE);
+        response.headers_mut().extend(not_modified);
+        response
+    }
+
+    fn copy(&self) -> Response<Bytes> {
+        let mut response = Response::new(self.body.clone());
+        *response.status_mut() = self.head.status;
+        let headers = response.headers_mut();
+        headers.reserve(self.head.headers.len() + ADDED_HEADERS);
+        for (name, value) in &self.head.headers {
+            headers.append(name, value.clone());
+        }
+        response
+    }
+}
+
+pub(super) fn is_tag_separator(byte: u8) -> bool {
+    byte == b',' || byte.is_ascii_whitespace()
+}
+
+/// Copies the headers that other clients may receive. The values get their own allocations, because they would
+/// otherwise keep the connection's read buffer alive.
+fn copy_headers(headers: &HeaderMap) -> Option<Box<[(HeaderName, HeaderValue)]>> {
+    let is_stored = |name: &str| {
+        !matches!(
+            name,
+            "age" | "content-length" | "x-request-id" | "authentication-info" | "proxy-authentication-info"
+        )
+    };
+    let mut copy = Vec::with_capacity(headers.len());
+    for (name, value) in headers.iter().filter(|(name, _)| is_stored(name.as_str())) {
+        copy.push((name.clone(), HeaderValue::from_bytes(value.as_bytes()).ok()?));
+    }
+    if !headers.contains_key(header::DATE) {
+        copy.push((header::DATE, HeaderValue::try_from(httpdate::fmt_http_date(SystemTime::now())).ok()?));
+    }
+    Some(copy.into())
+}
