@@ -6,6 +6,7 @@
 
 mod backends;
 mod budget;
+mod cache;
 mod certificate;
 mod certificate_files;
 mod certificate_import;
@@ -128,6 +129,9 @@ enum Command {
     Failures(failures::Failures),
     /// Watch the traffic and health of the whole cluster
     Top,
+    /// Purge the response cache
+    #[command(subcommand)]
+    Cache(cache::Cache),
     /// List, renew and import TLS certificates
     #[command(subcommand)]
     Certificate(certificate::Certificate),
@@ -248,6 +252,7 @@ impl Cli {
             Command::Config(config) => block_on(config.run(&client()?, output, &environment))?,
             Command::Service(service) => block_on(service.run(&client()?, output))?,
             Command::Budget(budget) => block_on(budget.run(&client()?, output))?,
+            Command::Cache(cache) => block_on(cache.run(&client()?, output))?,
             Command::Explain(explain) => block_on(explain.run(&client()?, output))?,
             Command::Backends { service } => {
                 block_on(backends::run(&client()?, output, service.as_deref()))?;

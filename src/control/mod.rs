@@ -18,6 +18,7 @@
 
 pub mod admin;
 pub mod backup;
+pub(crate) mod cache_purges;
 pub mod certificates;
 pub mod consul;
 pub mod credentials;

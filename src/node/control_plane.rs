@@ -14,6 +14,7 @@ use crate::{
     config::node::NodeConfig,
     control::{
         admin::{context::Context, part_versions::PartVersions, redacted::RedactedConfigCache, views::Views},
+        cache_purges,
         certificates::{Certificates, leader::Leader},
         consul,
         credentials::{self, WatchedCredentialFiles},
@@ -108,6 +109,7 @@ impl ControlPlane {
         let watches = Arc::new(Watches::new(cluster.read(State::index)));
         components.start("watches", notify_watchers(cluster.clone(), watches.clone(), changes));
         components.start("history", Observer::start(proxy.clone(), status, &cluster).keep_history());
+        components.start("cache purges", cache_purges::apply_purges(cluster.clone(), proxy.clone()));
         components.start("drain", drain.clone().run());
         let weight = u32::try_from(config.workers).unwrap_or(1);
         let (question_sender, questions) = mpsc::channel(owners::OWNER_QUEUE);

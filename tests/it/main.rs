@@ -16,6 +16,7 @@ mod browsers;
 mod budgets;
 mod bypass;
 mod cache;
+mod cache_purge;
 mod certificate_import;
 mod certificate_list;
 mod certificates;

@@ -14,6 +14,7 @@
 
 mod backends;
 mod budgets;
+mod cache;
 mod certificates;
 mod cluster;
 mod config;
@@ -28,6 +29,6 @@ mod services;
 mod traffic;
 
 pub use self::{
-    backends::*, budgets::*, certificates::*, cluster::*, config::*, json::from_json, node::*, problem::*,
-    proto::IntoProto, routes::*, services::*, traffic::*,
+    backends::*, budgets::*, cache::*, certificates::*, cluster::*, config::*, json::from_json, node::*,
+    problem::*, proto::IntoProto, routes::*, services::*, traffic::*,
 };

@@ -3,6 +3,7 @@
 pub(crate) mod backends;
 pub(crate) mod backup;
 pub(crate) mod budgets;
+pub(crate) mod cache;
 pub(crate) mod certificates;
 pub(crate) mod cluster;
 pub(crate) mod config;

@@ -379,6 +379,18 @@ pub static CALLS: &[Call] = &[
         .with_parameters(&[TIMEOUT_PARAMETER])
         .with_responses(&[text_success(200, "In PEM, for clients to trust.")])
         .with_error_statuses(&[404]),
+    post("/v1/cache/purge", Some(Write), |call| Box::pin(http_adapters::purge_cache(call)))
+        .named("traffic", "purgeCache", "Remove cached responses on all nodes")
+        .with_description("A purge covers all variants, both schemes, and responses that are being fetched.")
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_body(json_request_body::<api::CachePurge>())
+        .with_responses(&[json_success::<api::CachePurgeResult>(
+            200,
+            "Every live node has removed the responses.",
+        )
+        .with_headers(UNREACHED_HEADERS)])
+        .with_error_statuses(&[409, 422, 504])
+        .grpc(&["Cache/Purge"], |call| Box::pin(grpc_adapters::purge_cache(call))),
     get("/v1/stats", Some(Read), |call| Box::pin(observed::get_cluster_stats(call)))
         .named("traffic", "getStats", "The traffic of the whole cluster")
         .with_description(

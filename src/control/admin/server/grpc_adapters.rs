@@ -14,7 +14,7 @@ use crate::control::{
         error::ApiError,
         grpc::{self, unary_reply},
         handlers::{
-            backup, budgets, certificates, cluster,
+            backup, budgets, cache, certificates, cluster,
             config::{self, DocumentText},
             disabled, members,
             named_parts::{self, WritablePart},
@@ -190,6 +190,15 @@ pub(super) async fn list_rate_limits(request: GrpcRequest<'_>) -> Result<Respons
 pub(super) async fn get_rate_limit(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::GetBudgetRequest { id } = request.decode_message()?;
     Ok(unary_reply(&budgets::get(request.invocation_for_resource(&id)?, &id).await?.into_proto()))
+}
+
+pub(super) async fn purge_cache(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::PurgeCacheRequest { url, prefix, tag } = request.decode_message()?;
+    let purge = api::CachePurge { url: non_empty(url), prefix: non_empty(prefix), tag: non_empty(tag) };
+    cache::purge(request.into_invocation(), purge, Fields::default(), |result| {
+        unary_reply(&result.into_proto())
+    })
+    .await
 }
 
 pub(super) async fn list_certificates(request: GrpcRequest<'_>) -> Result<Response, ApiError> {

@@ -13,7 +13,7 @@ use crate::control::{
         call::Request,
         error::ApiError,
         handlers::{
-            backup, budgets, certificates, cluster,
+            backup, budgets, cache, certificates, cluster,
             config::{self, DocumentText},
             disabled, instances, members,
             named_parts::{self, WritablePart},
@@ -165,6 +165,14 @@ pub(super) async fn list_rate_limits(request: Request<'_>) -> Result<Response, A
 
 pub(super) async fn get_rate_limit(request: Request<'_>) -> Result<Response, ApiError> {
     ok_json(&budgets::get(request.invocation, &request.path_parameter()?).await?)
+}
+
+pub(super) async fn purge_cache(request: Request<'_>) -> Result<Response, ApiError> {
+    let body = read_body(request.body, cache::BODY_BYTES_MAX, request.invocation.deadline).await?;
+    let mut fields = Fields::new(&body, &["url", "prefix", "tag"])?;
+    let purge =
+        api::CachePurge { url: fields.text("url"), prefix: fields.text("prefix"), tag: fields.text("tag") };
+    cache::purge(request.invocation, purge, fields, |result| json(StatusCode::OK, &result)).await
 }
 
 pub(super) async fn list_certificates(request: Request<'_>) -> Result<Response, ApiError> {

@@ -1,0 +1,54 @@
+//! `gogate cache`: purges the response cache.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use gogate_api as api;
+use http::Method;
+use serde_json::json;
+
+use super::{
+    CliError, Format,
+    client::{Call, Client},
+    fetch::fetch,
+    output::{Table, print, show},
+};
+
+/// Client timeout for a purge. It exceeds the time for which a node waits for the commit and for other nodes.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Subcommand)]
+pub(super) enum Cache {
+    /// Remove cached responses on all nodes
+    Purge(Selection),
+}
+
+#[derive(Args)]
+#[group(required = true, multiple = false)]
+pub(super) struct Selection {
+    /// One absolute URL, with its query
+    #[arg(long)]
+    url: Option<String>,
+    /// All URLs that begin with this, such as `https://example.com/blog/`
+    #[arg(long)]
+    prefix: Option<String>,
+    /// All responses with this tag in Cache-Tag or Surrogate-Key
+    #[arg(long)]
+    tag: Option<String>,
+}
+
+impl Cache {
+    pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
+        let Self::Purge(Selection { url, prefix, tag }) = self;
+        let call =
+            Call::new(Method::POST, "/v1/cache/purge").json(&json!(api::CachePurge { url, prefix, tag }));
+        let call = Call { repeatable: true, ..call };
+        let (api::CachePurgeResult { unreached }, value) =
+            fetch(&client.with_timeout(PURGE_TIMEOUT), &call).await?;
+        match output {
+            Format::Table if unreached.is_empty() => print("purged on all nodes\n"),
+            Format::Table => print("purged on all reachable nodes\n"),
+            Format::Json | Format::Yaml => show(output, &value, || Table::new(&[])),
+        }
+    }
+}
