@@ -67,6 +67,26 @@ fn traefik_config(rest: &str) -> String {
 }
 
 #[test]
+fn proxy_cache_becomes_a_cache_policy_unless_it_has_rules_for_users() {
+    let config = |more: &str| nginx_config(&format!("proxy_cache pages; {more}"));
+    let rules = "proxy_cache_valid 404 1s; proxy_cache_valid 200 302 5m; proxy_cache_use_stale error updating; \
+                 proxy_cache_key $scheme$host$request_uri; proxy_cache_bypass $http_upgrade;";
+    let whole = format!("proxy_cache_path /c keys_zone=pages:1m inactive=2h; {}", config(rules));
+    assert_translation(
+        Format::Nginx,
+        &whole,
+        &["ttl: 5m", "stale_while_revalidate: 2h", "stale_if_error: 2h"],
+    );
+    assert_translation(Format::Nginx, &config(""), &["cache: {}"]);
+    assert_translation(Format::Nginx, &config("proxy_cache off;"), &["!cache: {"]);
+    for rule in
+        ["proxy_cache_key $request_uri$cookie_user;", "proxy_no_cache $arg_preview;", "proxy_no_cache 1;"]
+    {
+        assert_translation(Format::Nginx, &config(rule), &["!cache: {", "responses are not cached"]);
+    }
+}
+
+#[test]
 fn unsupported_access_rules_fail_closed() {
     for guard in [
         "if ($cookie_session = \"\") { return 401; }",

@@ -61,6 +61,7 @@ impl<'a> NginxTranslator<'a> {
             Err(outcome) => return *outcome,
         };
         policies.extend(self.request_header_policy(scope, authority));
+        policies.extend(self.cache_policy(scope));
         policies.extend(self.response_header_policy(scope));
         let gzip = scope.directive_value("gzip").filter(|gzip| *gzip == "on");
         policies.extend(gzip.map(|_| Policy::new("gzip", compression_policy())));

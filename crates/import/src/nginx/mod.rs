@@ -3,6 +3,7 @@
 //! The `locations` module follows a request through a server as nginx does, and the `content` module
 //! translates `proxy_pass`. Locations that are affected by an unknown directive respond with 503.
 
+mod cache;
 mod conditions;
 mod content;
 mod directives;
@@ -114,7 +115,7 @@ impl<'a> NginxTranslator<'a> {
         let port = port.to_string();
         let known = [("server_name", first), ("server_port", &port), ("scheme", scheme), ("https", https)];
         // Expand the nginx variables for TLS early data and cache status to empty strings, because gogate has
-        // neither feature.
+        // no early data and reports the status in `Cache-Status`.
         let empty = [("ssl_early_data", ""), ("upstream_cache_status", "")];
         known.into_iter().chain(empty).for_each(|(name, value)| scope.set_variable(name, value));
         let verify = scope
