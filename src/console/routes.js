@@ -4,6 +4,7 @@ import { all, getEvery } from './api.js';
 import { h } from './dom.js';
 import { breakable, filterField, link, matching, sparkline, without } from './parts.js';
 import { table } from './table.js';
+import { percent } from './text.js';
 import { byName, columns, history, omitted, stats } from './traffic.js';
 
 const load = () => all({ document: getEvery(5, '/v1/routes'), stats: stats(), history: history() });
@@ -33,6 +34,15 @@ function destination({ of, other, services, status }) {
   return status ? `responds\u00a0${status}` : services.map((own, place) => [place > 0 && ', ', service(own)]);
 }
 
+/** Returns the share of a route's cacheable requests that received a stored response, or null if there were none. */
+function hitRatio({ totals }) {
+  const { hit = 0, stale = 0, revalidated = 0, miss = 0 } = totals?.cache ?? {};
+  const hits = hit + stale + revalidated;
+  return hits + miss > 0 ? hits / (hits + miss) : null;
+}
+
+const HIT_RATIO = { name: 'Cache hit ratio', number: true, by: hitRatio, cell: (row) => hitRatio(row) !== null && percent(hitRatio(row)) };
+
 function view({ document: { routes }, stats, history }, context) {
   const [traffic, past, known] = [byName(stats.routes), byName(history.routes), byName(routes)];
   const rows = matching(context.parameters.filter, [
@@ -51,6 +61,7 @@ function view({ document: { routes }, stats, history }, context) {
       { name: 'Host and path', by: (row) => row.place, cell: (row) => row.place && [row.place, h('small', {}, breakable(conditions(row)))] },
       { name: 'Service', by: (row) => row.services[0], cell: destination },
       ...columns(),
+      ...stats.routes.some((route) => route.cache) ? [HIT_RATIO] : [],
       { name: 'Recent traffic', wide: true, cell: (row) => !row.of && past.has(row.name) && sparkline(past.get(row.name).rate) },
       { name: 'Failures', cell: (row) => !row.of && link('failures', row.name ? { route: row.name } : { reason: 'no_route' }, 'show') },
     ], rows, {
