@@ -10,6 +10,7 @@ use super::{
     field::{self, Field},
     problem::{FileKey, Problem, Report},
     redact,
+    references::resolve::{Resolver, SecretLookup},
     table::Table,
     yaml,
 };
@@ -54,6 +55,49 @@ pub fn stored_document(text: &str) -> Result<(Document, Vec<Problem>), Vec<Probl
     parse_and_validate(text, Report::of_stored())
 }
 
+/// Like [`stored_document`], but also fills in the stored secrets. A secret that is missing or unusable does not
+/// fail the document, so the caller must check [`document::SecretReferences::unresolved`] before running it.
+///
+/// # Errors
+/// Returns the problems that do not depend on the value of a secret.
+pub fn resolved_document(
+    text: &str,
+    lookup: SecretLookup<'_>,
+) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
+    let (root, mut resolver) = (parse_root(text)?, Resolver::new(lookup));
+    loop {
+        match read_tree(&root, Report::of_stored(), &mut resolver) {
+            Err(problems) if resolver.reject_values(&problems) => {}
+            result => return result,
+        }
+    }
+}
+
+/// Validates one part without the rest of its document, and returns the warnings. A name that the part does not
+/// declare is only a warning.
+///
+/// # Errors
+/// Returns all problems, in source order.
+pub fn lone_part(text: &str) -> Result<Vec<Problem>, Vec<Problem>> {
+    let mut report = Report::default();
+    report.is_lone_part = true;
+    parse_and_validate(text, report).map(|(_, warnings)| warnings)
+}
+
+/// Returns the warnings about a part's own settings, without those about the names that other parts declare.
+#[must_use]
+pub fn own_warnings(text: &str) -> Vec<Problem> {
+    let report = Report::default();
+    if let Ok(root) = parse_root(text) {
+        read_document_sections(&Field { node: &root, path: String::new(), report: &report });
+        redact::stand_ins::warn_of_foreign_placeholders(&root, &report);
+    }
+    // A redacted secret would be reported as too short.
+    let redacted: Vec<_> = redact::stand_ins::unrestorable_marks(text, "");
+    let is_about_mark = |warning: &Problem| redacted.iter().any(|mark| mark.path == warning.path);
+    report.into_warnings().into_iter().filter(|warning| !is_about_mark(warning)).collect()
+}
+
 /// Lists the files that a document references, without opening them.
 #[must_use]
 pub fn files(text: &str) -> Vec<FileKey> {
@@ -69,24 +113,31 @@ fn read_document_sections(field: &Field<'_>) -> Option<Document> {
 }
 
 fn parse_and_validate(text: &str, report: Report) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
+    read_tree(&parse_root(text)?, report, &mut Resolver::offline())
+}
+
+fn parse_root(text: &str) -> Result<yaml::Node, Vec<Problem>> {
     let root = yaml::parse(text).map_err(|problem| vec![problem])?;
-    let Some(root) = root.filter(|root| !field::is_null(root)) else {
-        return Err(vec![Problem::general(EMPTY_DOCUMENT_MESSAGE, example_suggestion())]);
-    };
-    read_tree(&root, report)
+    root.filter(|root| !field::is_null(root))
+        .ok_or_else(|| vec![Problem::general(EMPTY_DOCUMENT_MESSAGE, example_suggestion())])
 }
 
 /// Validates a parsed YAML tree, which may combine several source files.
 pub(super) fn validate_yaml_tree(root: &yaml::Node) -> Result<Document, Vec<Problem>> {
-    read_tree(root, Report::default()).map(|(document, _)| document)
+    read_tree(root, Report::default(), &mut Resolver::offline()).map(|(document, _)| document)
 }
 
 fn example_suggestion() -> Option<String> {
     Some(format!("a minimal one:\n{}", EXAMPLE.trim_end()))
 }
 
-fn read_tree(root: &yaml::Node, report: Report) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
-    let field = Field { node: root, path: String::new(), report: &report };
+fn read_tree(
+    root: &yaml::Node,
+    report: Report,
+    resolver: &mut Resolver<'_>,
+) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
+    let resolved = resolver.resolve(root, &report);
+    let field = Field { node: &resolved, path: String::new(), report: &report };
     // Reject `{}`, because tools such as Helm render a missing value that way, and applying an empty document
     // would delete every route.
     if matches!(&root.value, yaml::Value::Map(pairs) if pairs.is_empty()) {
@@ -94,7 +145,11 @@ fn read_tree(root: &yaml::Node, report: Report) -> Result<(Document, Vec<Problem
     }
     let document = read_document_sections(&field).unwrap_or_default();
     redact::reject_redaction_placeholders(root, &report);
-    if report.is_empty() { Ok((document, report.into_warnings())) } else { Err(report.into_problems()) }
+    if !report.is_empty() {
+        return Err(report.into_problems());
+    }
+    redact::stand_ins::warn_of_foreign_placeholders(root, &report);
+    Ok((Document { secrets: resolver.take_references(), ..document }, report.into_warnings()))
 }
 
 /// Returns the JSON Schema (draft 2020-12) of the gateway document, for editors. Rules that involve several

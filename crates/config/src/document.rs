@@ -27,6 +27,7 @@ pub(crate) mod retries;
 pub(crate) mod route;
 pub(crate) mod route_match;
 mod route_policies;
+mod secret_references;
 pub(crate) mod service;
 pub(crate) mod subset;
 pub(crate) mod tls;
@@ -38,7 +39,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     field::Section,
     kind::{BOOLEAN, deferred, list, map_by_name, nested_section, validated},
-    table::{Map, Shorthand, Table, open, section},
+    table::{ComputedField, Map, Shorthand, Table, open, section},
 };
 use budget::BudgetKeys;
 use limits::validate_limits;
@@ -72,6 +73,7 @@ pub use self::{
     retries::{Retries, RetryOn},
     route::Route,
     route_match::{Match, PathPattern, Wanted, is_literal_path},
+    secret_references::{SecretReference, SecretReferences},
     service::{
         CircuitBreaker, DnsName, Endpoint, Outlier, Pool, ProxyProtocol, SameSite, Secure, Service,
         ServiceProtocol, Sticky, Timeouts,
@@ -106,6 +108,9 @@ section! {
         forwarded: bool = open(BOOLEAN).or("false"),
         /// Limits on client requests and connections.
         limits: Limits = open(validated(validate_limits)).or_empty(),
+    } also {
+        /// The stored secrets that the document refers to.
+        secrets: SecretReferences = ComputedField,
     }
 }
 

@@ -12,6 +12,7 @@ use std::{
 use super::{
     key::Key,
     problem::{Place, Report, shown},
+    reference_syntax::secret_name,
     yaml::{Node, Style, Value},
 };
 
@@ -95,6 +96,19 @@ impl<'a> Field<'a> {
     #[must_use]
     pub fn is_null(&self) -> bool {
         is_null(self.node)
+    }
+
+    /// Returns whether the value is an unresolved `${secret:NAME}`. Its format cannot be checked until a node
+    /// resolves the reference, so parsers accept it as a stand-in.
+    #[must_use]
+    pub fn is_secret_reference(&self) -> bool {
+        !self.is_stored_secret() && self.scalar().and_then(secret_name).is_some()
+    }
+
+    /// Returns whether a value of the gateway document comes from a stored secret.
+    #[must_use]
+    pub fn is_stored_secret(&self) -> bool {
+        matches!(self.node.value, Value::Scalar { style: Style::Given, .. })
     }
 
     /// Reads a mapping with the given keys, and reports unknown keys.
@@ -338,10 +352,7 @@ impl<'a> Field<'a> {
 
     /// Returns the text of a scalar, or `None` for a list or mapping.
     pub fn scalar(&self) -> Option<&'a str> {
-        match &self.node.value {
-            Value::Scalar { text, .. } => Some(text),
-            Value::List(_) | Value::Map(_) => None,
-        }
+        self.node.scalar_text()
     }
 
     /// Reads a duration, and reports a problem unless it is between `from` and `to`.

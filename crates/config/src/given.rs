@@ -94,6 +94,9 @@ impl Overrides {
             let path = setting.path.clone();
             return self.add_override(&path, value, name.to_owned());
         }
+        if let Some(variable) = rest.strip_prefix("GATEWAY_VARS_") {
+            return self.add_override(&format!("gateway.vars.{variable}"), value, name.to_owned());
+        }
         if let Some(listener) = rest.strip_prefix("BIND_").filter(|listener| !listener.is_empty()) {
             return self.add_override(
                 &format!("bind.{}", resolve_bind_listener_name(listener, file)),
@@ -180,7 +183,10 @@ impl Overrides {
             );
         };
         let is_bind = path.strip_prefix("bind.").is_some_and(|listener| !listener.is_empty());
-        if is_bind || self.settings.iter().any(|known| known.path == path) {
+        if is_bind
+            || path.starts_with("gateway.vars.")
+            || self.settings.iter().any(|known| known.path == path)
+        {
             return self.add_override(path, value, source);
         }
         let suggestion = match nearest(path, self.settings.iter().map(|known| known.path.as_str())) {
@@ -296,7 +302,7 @@ fn resolve_bind_listener_name(name: &str, file: Option<&Node>) -> String {
 /// `GOGATE_PORT` and `GOGATE_SERVICE_HOST`. Docker links also set `GOGATE_NAME=/this/gogate` and
 /// `GOGATE_ENV_*`.
 fn is_container_link_variable(rest: &str, value: &str) -> bool {
-    if rest.starts_with("BIND_") {
+    if rest.starts_with("BIND_") || rest.starts_with("GATEWAY_VARS_") {
         return false;
     }
     let spaced = format!("_{rest}");
@@ -348,7 +354,7 @@ fn insert_at_key_path(tree: &mut Node, path: &str, node: Node) {
         }
     };
     match rest {
-        Some(rest) if key == "bind" => insert_leaf(&mut pairs[index].1, rest, node),
+        Some(rest) if matches!(key, "bind" | "vars") => insert_leaf(&mut pairs[index].1, rest, node),
         Some(rest) => insert_at_key_path(&mut pairs[index].1, rest, node),
         None => {
             pairs[index].0.place = node.place;

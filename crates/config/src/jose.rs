@@ -62,6 +62,16 @@ pub fn requires_more(bytes: usize, algorithms: &[Algorithm]) -> Option<(&'static
     Some((name(*asking), needed(*asking)))
 }
 
+/// Checks that an HMAC secret is long enough for all `algorithms`.
+///
+/// # Errors
+/// Returns the required length, and how to generate such a secret.
+pub fn check_secret_length(secret: &str, algorithms: &[Algorithm]) -> Result<(), Refusal> {
+    let Some((name, needed)) = requires_more(secret.len(), algorithms) else { return Ok(()) };
+    let problem = format!("{} bytes are fewer than the {needed} that {name} requires", secret.len());
+    Err((problem, Some("`openssl rand -hex 32` makes one that is long enough".into())))
+}
+
 /// Parses a PEM public key, and returns it with the subset of `algorithms` that it can verify.
 ///
 /// # Errors

@@ -257,7 +257,13 @@ fn parse_file_path(field: &Field<'_>) -> Option<PathBuf> {
         field.problem(format!("`{}` is not a path", shown(text)), None);
         return None;
     }
-    field.report.name_file(FileKey { place: field.node.place, path: field.path.clone(), file: text.into() });
+    if !field.is_secret_reference() {
+        field.report.name_file(FileKey {
+            place: field.node.place,
+            path: field.path.clone(),
+            file: text.into(),
+        });
+    }
     Some(PathBuf::from(text))
 }
 

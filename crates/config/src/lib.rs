@@ -26,21 +26,29 @@ pub mod pem;
 pub mod percent;
 pub mod permissions;
 pub mod problem;
+pub mod references;
 pub mod spec;
 pub mod url_path;
+pub mod variables;
 pub mod yaml;
 
 mod address;
+mod compare;
 mod diff;
 mod field;
 mod given;
 mod key;
 mod key_formats;
 mod kind;
+mod layout;
 mod merge;
+mod patch;
 pub mod path_regex;
 mod redact;
+mod reference_syntax;
 pub mod saved_text;
+mod secret_file;
+mod serialize;
 mod sha256;
 mod spec_value;
 mod strict_json;
@@ -50,12 +58,19 @@ pub mod tokens;
 use table::Table;
 
 pub use address::{masked_network, reach};
+pub use compare::diff_documents;
 pub use diff::diff;
 pub use field::{check_name, parse_duration, parse_size};
 pub use key_formats::check_key_formats;
 pub use merge::merge;
+pub use patch::patch_document;
 pub use problem::{Problem, Refusal};
-pub use redact::{MARK, keep::keep_secrets, redact};
+pub use redact::{
+    MARK,
+    keep::keep_secrets,
+    redact,
+    stand_ins::{STAND_IN_PREFIX, unrestorable_marks, with_stand_ins},
+};
 pub use sha256::{sha256, sha256_hex};
 pub use strict_json::StrictJson;
 pub use yaml::{TEXT_BYTES_MAX, read, read_argument, text};

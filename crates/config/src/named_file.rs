@@ -17,7 +17,7 @@ use std::{
 use parking_lot::{Condvar, Mutex};
 use rustix::fs::{Mode, OFlags, open};
 
-use super::saved_text;
+use super::{saved_text, secret_file::SecretFile};
 
 /// Timeout for reading a file, because an unreachable network file system can block forever.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,6 +61,9 @@ struct ReadPermit;
 /// Returns the metadata used to detect changes to a file, or `None` if the metadata cannot be read.
 #[must_use]
 pub fn stamp(path: &Path) -> Option<Stamp> {
+    if let Some(file) = SecretFile::find(path) {
+        return Some(stamp_of_secret(&file));
+    }
     fs::metadata(path).ok().as_ref().map(stamp_from_metadata)
 }
 
@@ -70,6 +73,9 @@ pub fn stamp(path: &Path) -> Option<Stamp> {
 /// # Errors
 /// Fails if the file is not a regular UTF-8 file, exceeds `bytes_max`, or cannot be read in time.
 pub fn read(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
+    if let Some(file) = SecretFile::find(path) {
+        return Ok((file.content.clone(), stamp_of_secret(&file)));
+    }
     let permit = ReadPermit::acquire()?;
     let (sender, receiver) = sync_channel(1);
     let path = path.to_owned();
@@ -107,6 +113,11 @@ fn require_regular_file(data: &Metadata) -> io::Result<()> {
         return Ok(());
     }
     Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file"))
+}
+
+/// The stamp of a stored secret is constant, because a new value gets a new path.
+fn stamp_of_secret(file: &SecretFile) -> Stamp {
+    Stamp { inode: 0, modified: (0, 0), bytes: file.content.len() as u64, has_name: true }
 }
 
 fn stamp_from_metadata(data: &Metadata) -> Stamp {

@@ -5,12 +5,13 @@
 //! of part-scoped tokens.
 
 mod entries;
+mod removals;
 mod replace;
 mod rights;
-mod text;
 
-pub use entries::{Entries, has_named_parts, text_of_part};
-pub use replace::{keep_parts, refuse_empty, replace_part, with_other_parts};
+pub use entries::{Entries, has_named_parts, redacted_part, text_of_part};
+pub use removals::{sweeping_removals, truncation};
+pub use replace::{check_ownership, keep_parts, refuse_empty, replace_part, with_other_parts};
 pub use rights::{Limited, Rights};
 
 pub use super::document::DEFAULT_PART;

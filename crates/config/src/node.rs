@@ -61,6 +61,8 @@ pub struct NodeConfig {
     pub gateway_file: Option<PathBuf>,
     /// Whether to apply the gateway file when it changes.
     pub gateway_watch: bool,
+    /// The values for `${var:NAME}` in the gateway file.
+    pub gateway_vars: BTreeMap<String, String>,
     /// DNS servers for resolving endpoints. If empty, the system's servers are used.
     pub dns_servers: Vec<SocketAddr>,
     /// The listen address of the DNS server for `NAME.service.consul`.

@@ -210,6 +210,7 @@ fn resolve_node_config(root: &Node, report: &Report, insecure: bool) -> Option<N
         bind,
         gateway_watch: gateway.watch.unwrap_or(gateway.file.is_some()),
         gateway_file: gateway.file,
+        gateway_vars: gateway.vars,
         exposed: gateway.expose,
         dns_servers: dns.servers,
         dns_listen: dns.listen,

@@ -78,6 +78,11 @@ impl PasswordHash {
         Err((problem.to_owned(), how()))
     }
 
+    /// Represents an unresolved reference to a stored secret. No password matches it.
+    pub(crate) fn stand_in(reference: String) -> Self {
+        Self(reference)
+    }
+
     fn parse_argon2(text: &str) -> Result<Self, Refusal> {
         let broken = || ("this argon2 hash is malformed".to_owned(), Some(HOW_TO_HASH.to_owned()));
         let hash = phc::PasswordHash::new(text).map_err(|_| broken())?;

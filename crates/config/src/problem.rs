@@ -73,6 +73,8 @@ pub struct Report {
     comparisons: Cell<usize>,
     /// Whether the input is a stored document, which a less strict release may have accepted.
     is_stored: bool,
+    /// Whether the input is one part of a document, which may refer to the entries of other parts.
+    pub(crate) is_lone_part: bool,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]

@@ -6,8 +6,10 @@
 //! The `section!` tables define which values are secret, and unknown keys count as secret. Redaction takes
 //! time linear in the length of the text.
 
+pub(crate) mod compared;
 pub mod keep;
 mod prefix_index;
+pub mod stand_ins;
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -18,6 +20,7 @@ use super::{
     document::Document,
     key::{Key, NestedKeys, Secrecy},
     problem::{Place, Report},
+    reference_syntax::secret_name,
     table::Table,
     yaml::{self, Node, Value},
 };
@@ -49,14 +52,14 @@ struct DocumentSecrets {
 }
 
 /// The source text and position of a YAML scalar.
-struct SourceScalar<'a> {
-    place: Place,
+pub(crate) struct SourceScalar<'a> {
+    pub(crate) place: Place,
     /// The byte offset of the scalar.
-    start: usize,
+    pub(crate) start: usize,
     /// The source text, including any anchor and trailing whitespace.
     raw: &'a str,
     /// Whether this is a block scalar, introduced by `|` or `>`.
-    is_block: bool,
+    pub(crate) is_block: bool,
 }
 
 /// Returns a valid document's text with every secret replaced by [`MARK`].
@@ -140,8 +143,8 @@ fn is_credential_name(name: &str) -> bool {
 
 /// Returns the redacted form of `text`, or `None` if it needs no redaction.
 fn redacted_form(text: &str, secrecy: Secrecy) -> Option<Cow<'static, str>> {
-    // `*` is the wildcard of match conditions and is never a secret.
-    if matches!(text, "" | "*") {
+    // `*` is the wildcard of match conditions and is never a secret. Neither is the name of a stored secret.
+    if matches!(text, "" | "*") || secret_name(text).is_some() {
         return None;
     }
     match secrecy {
@@ -209,6 +212,7 @@ impl DocumentSecrets {
         let values = hidden.split('&').filter_map(|pair| Some(pair.split_once('=')?.1));
         let parts = hidden.lines().map(str::trim).chain(hidden.split_whitespace().next_back()).chain(values);
         parts.for_each(|part| self.prefix_index.add(part));
+        self.prefix_index.add_short(hidden.split_whitespace().next_back().unwrap_or_default());
     }
 
     /// Returns `text` with the secrets redacted from values and comments.
@@ -222,9 +226,16 @@ impl DocumentSecrets {
             match self.shown.get(&written.place) {
                 // Write the placeholder without quotes in a YAML block scalar, whose `|` or `>` header is
                 // already in the output.
-                Some(_) if written.is_block => out.push_str(&written.with_trailing_whitespace(MARK)),
+                Some(shown) if written.is_block => {
+                    let shown = if shown.ends_with(MARK) { MARK } else { shown.as_ref() };
+                    out.push_str(&written.with_trailing_whitespace(shown));
+                }
                 Some(shown) => out.push_str(&written.quoted_replacement(shown)),
-                None => out.push_str(written.raw),
+                None => {
+                    let (value, comment) = written.split_comment();
+                    out.push_str(value);
+                    self.redact_comments(comment, &mut out);
+                }
             }
         }
         self.redact_comments(&text[done..], &mut out);
@@ -241,7 +252,8 @@ impl DocumentSecrets {
             let (before, comment) = line.split_at(start);
             let lower = comment.to_ascii_lowercase();
             let has_one = SECRET_INDICATORS.iter().any(|word| lower.contains(word))
-                || self.prefix_index.matches_any_prefix(comment);
+                || self.prefix_index.matches_any_prefix(comment)
+                || self.prefix_index.matches_short_secret(comment);
             out.push_str(before);
             if has_one {
                 out.push_str("# ");
@@ -255,7 +267,7 @@ impl DocumentSecrets {
 }
 
 /// Yields the scalars that have a non-empty source span, in source order.
-fn source_scalars(text: &str) -> impl Iterator<Item = SourceScalar<'_>> {
+pub(crate) fn source_scalars(text: &str) -> impl Iterator<Item = SourceScalar<'_>> {
     // Convert the parser's character indexes to byte offsets.
     let mut offsets = text.char_indices().map(|(offset, _)| offset).chain([text.len()]).enumerate();
     let mut offset_of = move |index: usize| {
@@ -281,6 +293,24 @@ fn source_scalars(text: &str) -> impl Iterator<Item = SourceScalar<'_>> {
 }
 
 impl SourceScalar<'_> {
+    /// Splits the source text after the closing quote, because the parser includes a comment that follows a quoted
+    /// scalar in the scalar's span.
+    pub(crate) fn split_comment(&self) -> (&str, &str) {
+        let mut chars = self.raw.char_indices().peekable();
+        if let Some((_, quote @ ('"' | '\''))) = chars.next().filter(|_| !self.is_block) {
+            while let Some((offset, c)) = chars.next() {
+                let is_doubled = c == '\'' && chars.peek().is_some_and(|(_, next)| *next == c);
+                let is_escape = if quote == '"' { c == '\\' } else { is_doubled };
+                if is_escape {
+                    chars.next();
+                } else if c == quote {
+                    return self.raw.split_at(offset + 1);
+                }
+            }
+        }
+        (self.raw, "")
+    }
+
     /// Splits the scalar's source text into its YAML anchor (`&name`), which may be empty, and its value.
     fn split_anchor(&self) -> (&str, &str) {
         let raw = self.raw.trim_end();

@@ -107,7 +107,19 @@ macro_rules! scalars {
     )+};
 }
 
-scalars!(Quoted: str, String);
+/// Specs are built from untrusted input such as container labels, so their text is never a reference to a secret.
+impl ToYaml for str {
+    fn to_value(&self) -> Value {
+        Value::Scalar { text: crate::reference_syntax::escape(self), style: Style::Quoted }
+    }
+}
+
+impl ToYaml for String {
+    fn to_value(&self) -> Value {
+        self.as_str().to_value()
+    }
+}
+
 scalars!(Plain: bool, u16, u64);
 
 impl<T: ToYaml> ToYaml for Option<T> {

@@ -77,6 +77,19 @@ pub struct DerivedField<K, T> {
     default: T,
 }
 
+/// A struct field without a configuration key, which is filled in after its section has been parsed.
+pub struct ComputedField;
+
+impl<T: Default> Rule<T> for ComputedField {
+    fn key(&self, _: &'static str, _: &str) -> Option<Key> {
+        None
+    }
+
+    fn read(&self, _: &Section<'_>, _: &str) -> Option<T> {
+        Some(T::default())
+    }
+}
+
 /// Declares a key whose value is not redacted. Nested keys have their own rules.
 pub const fn open<K>(kind: K) -> OptionalKey<K> {
     OptionalKey { kind, secrecy: Secrecy::Open }

@@ -42,6 +42,17 @@ pub struct Node {
     pub value: Value,
 }
 
+impl Node {
+    /// Returns the text of a scalar, or `None` for a list or mapping.
+    #[must_use]
+    pub fn scalar_text(&self) -> Option<&str> {
+        match &self.value {
+            Value::Scalar { text, .. } => Some(text),
+            Value::List(_) | Value::Map(_) => None,
+        }
+    }
+}
+
 /// The content of a YAML node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
@@ -65,7 +76,7 @@ pub enum Style {
     Plain,
     /// Quoted or a block scalar, so it is always a string.
     Quoted,
-    /// Set by a variable or flag, and interpreted as whichever type the key expects.
+    /// Set by an environment variable, a flag or a stored secret, and interpreted as whichever type the key expects.
     Given,
 }
 

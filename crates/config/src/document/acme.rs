@@ -279,7 +279,7 @@ fn parse_directory_url(text: &str) -> Result<String, Refusal> {
 
 fn parse_hmac_key(field: &Field<'_>) -> Option<Secret> {
     let text = field.text_as("a key in base64url")?;
-    if decode_base64(text).is_none_or(|key| key.is_empty()) {
+    if !field.is_secret_reference() && decode_base64(text).is_none_or(|key| key.is_empty()) {
         field.problem("the key is not in base64url", Some("copy it as the CA gave it".into()));
         return None;
     }

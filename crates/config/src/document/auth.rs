@@ -240,6 +240,9 @@ fn parse_api_key_list(field: &Field<'_>) -> Option<Vec<(String, [u8; 32])>> {
 
 /// Parses a hash from any scalar, because YAML treats an all-digit hash as a number.
 fn parse_api_key_hash(field: &Field<'_>) -> Option<[u8; 32]> {
+    if field.is_secret_reference() {
+        return field.scalar().map(|reference| crate::sha256::sha256(reference.as_bytes()));
+    }
     let hash = sha256_hash(&read_sensitive_text(field, "a SHA-256 hash")?);
     if hash.is_none() {
         field.problem("this is not a SHA-256 hash", Some(HOW_TO_HASH_A_KEY.into()));
@@ -272,6 +275,13 @@ pub(super) fn validate_basic_auth_policy(policy: BasicAuth, section: &Section<'_
 }
 
 fn parse_users(field: &Field<'_>) -> Option<BTreeMap<String, PasswordHash>> {
+    if field.is_secret_reference() {
+        field.problem(
+            "a stored secret cannot be a mapping",
+            Some("use `users_file` for a stored htpasswd file".into()),
+        );
+        return None;
+    }
     let pairs = field.string_keyed_entries("a mapping from users to password hashes")?;
     if pairs.is_empty() {
         let suggestion = "add NAME: HASH; htpasswd -nB NAME prints both";
@@ -285,6 +295,10 @@ fn parse_users(field: &Field<'_>) -> Option<BTreeMap<String, PasswordHash>> {
             continue;
         }
         let Some(text) = read_sensitive_text(&field, "a password hash") else { continue };
+        if field.is_secret_reference() {
+            users.insert(name.to_owned(), PasswordHash::stand_in(text));
+            continue;
+        }
         let Some(hash) = ok_or_report(&field, PasswordHash::new(&text)) else { continue };
         if let Some((problem, suggestion)) = hash.warning() {
             field.warning(problem, suggestion);

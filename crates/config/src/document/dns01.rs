@@ -148,7 +148,7 @@ fn parse_tsig_key_name(field: &Field<'_>) -> Option<String> {
 
 fn parse_tsig_key(field: &Field<'_>) -> Option<Secret> {
     let text = field.text_as("a key in base64")?;
-    if !BASE64_STANDARD.decode(text).is_ok_and(|key| !key.is_empty()) {
+    if !field.is_secret_reference() && !BASE64_STANDARD.decode(text).is_ok_and(|key| !key.is_empty()) {
         field.problem(
             "the key is not in base64",
             Some("copy the `secret` from the name server's settings".into()),

@@ -18,6 +18,7 @@ use super::{
         },
         percent::decoded_fully,
         problem::{Refusal, shown},
+        secret_file::SecretFile,
         table::{open, secret, secret_query, section},
         yaml,
     },
@@ -239,11 +240,11 @@ pub(super) fn validate_jwt_policy(policy: JwtPolicy, section: &Section<'_>) -> O
         _ => policy.jwks_url.map(|url| JwtKeys::JwksUrl { url, ca_file }),
     }?;
     match &keys {
-        JwtKeys::Secret(Secret(secret)) => {
-            if let Some((name, needed)) = jose::requires_more(secret.len(), &policy.algorithms) {
-                let problem =
-                    format!("{} bytes are fewer than the {needed} that {name} requires", secret.len());
-                field.warning(problem, Some("`openssl rand -hex 32` makes one that is long enough".into()));
+        _ if field.is_secret_reference() => {}
+        JwtKeys::Secret(Secret(secret)) => check_secret_length(field, secret, &policy.algorithms),
+        JwtKeys::SecretFile(path) => {
+            if let Some(file) = SecretFile::find(path) {
+                check_secret_length(field, &file.content, &policy.algorithms);
             }
         }
         JwtKeys::PublicKey(pem) if !policy.algorithms.is_empty() => {
@@ -267,6 +268,18 @@ pub(super) fn validate_jwt_policy(policy: JwtPolicy, section: &Section<'_>) -> O
         forward_credential: policy.forward_credential,
         realm: policy.realm,
     })
+}
+
+/// Rejects a stored secret that is too short. An inline secret gets only a warning, because released documents
+/// must stay valid.
+fn check_secret_length(field: &Field<'_>, secret: &str, algorithms: &[Algorithm]) {
+    match jose::check_secret_length(secret, algorithms) {
+        Err((problem, suggestion)) if field.is_stored_secret() => {
+            field.problem(format!("it is too short: {problem}"), suggestion);
+        }
+        Err((problem, suggestion)) => field.warning(problem, suggestion),
+        Ok(()) => {}
+    }
 }
 
 /// Returns which setting, such as `jwks_url`, supplies the verification keys. Returns `None` unless exactly

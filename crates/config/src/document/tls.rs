@@ -156,6 +156,11 @@ fn parse_certificate(field: &Field<'_>) -> Option<Certificate> {
         ((true, false), (true, false)) => {
             Some(Certificate::Files { cert: keys.cert_file?, key: keys.key_file? })
         }
+        ((false, true), (false, true))
+            if ["cert", "key"].iter().filter_map(|key| section.get(key)).any(Field::is_secret_reference) =>
+        {
+            Some(Certificate::Inline { cert: keys.cert?, key: keys.key? })
+        }
         ((false, true), (false, true)) => {
             validate_inline_certificate(section.get("cert")?, keys.cert?, keys.key?)
         }

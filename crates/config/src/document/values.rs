@@ -66,6 +66,12 @@ pub(super) fn report_undeclared_name<T>(
     otherwise: &str,
 ) {
     let near = field.report.nearest(name, declared.keys().map(String::as_str));
+    if field.report.is_lone_part {
+        let suggestion = near
+            .map_or_else(|| "--with FILE checks that".into(), |near| format!("or did you mean `{near}`?"));
+        return field
+            .warning(format!("another part must declare the {what} `{}`", shown(name)), Some(suggestion));
+    }
     let suggestion = near.map_or_else(|| otherwise.to_owned(), |near| format!("did you mean `{near}`?"));
     field.problem(format!("there is no {what} `{}`", shown(name)), Some(suggestion));
 }

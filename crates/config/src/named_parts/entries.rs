@@ -1,21 +1,22 @@
 //! Splits a gateway document into entries, such as routes and services, and records which team's part owns
 //! each entry.
 //!
-//! Only the top-level structure is validated. Values and their order are preserved, but comments and anchors
-//! are not.
+//! Only the top-level structure is validated. Values and their order are preserved.
 
 use std::{
     borrow::Cow,
     collections::{BTreeMap, HashMap},
 };
 
-use super::text;
 use crate::{
     document::{DEFAULT_PART, Document},
     field::{Field, is_null},
     given::{child, empty_mapping},
+    layout::{Sources, rewrite},
     merge,
     problem::{Place, Problem, Report},
+    redact::redact,
+    serialize::serialize_tree,
     table::Table,
     yaml::{self, Node, Style, Value},
 };
@@ -63,6 +64,23 @@ pub fn text_of_part<'a>(whole: &'a str, part: &str) -> Result<Cow<'a, str>, Prob
         return Ok(Cow::Borrowed(whole));
     }
     Ok(Cow::Owned(Entries::parse(whole)?.text_of(part)))
+}
+
+/// Like [`text_of_part`], but with the secrets redacted and with the comments that `whole` has for the part.
+///
+/// # Errors
+/// Fails if `whole` cannot be parsed.
+pub fn redacted_part(whole: &str, part: &str) -> Result<String, Problem> {
+    let text = text_of_part(whole, part)?;
+    let redacted = redact(&text).into_owned();
+    if matches!(text, Cow::Borrowed(_)) || text.starts_with('{') {
+        return Ok(redacted);
+    }
+    let Some(tree) = yaml::parse(&redacted)? else { return Ok(redacted) };
+    // Take the comments from the redacted document, because they may quote a secret of another part.
+    let whole = &*redact(whole);
+    let (frame, fallback) = if part == DEFAULT_PART { (whole, "") } else { ("", whole) };
+    Ok(rewrite(&tree, Sources { frame, fallback, preferred: "" }))
 }
 
 fn string_node(text: &str, place: Place) -> Node {
@@ -146,7 +164,7 @@ impl Entries {
     /// Serializes the entries that `part` owns, including their secrets but without their `part` keys.
     #[must_use]
     pub fn text_of(&self, part: &str) -> String {
-        text::serialize_tree(&self.to_yaml_tree(Some(part)), self.is_json)
+        serialize_tree(&self.to_yaml_tree(Some(part)), self.is_json)
     }
 
     /// Returns one part as JSON, for comparisons that ignore formatting.
@@ -155,8 +173,8 @@ impl Entries {
         merge::yaml_to_json(&self.to_yaml_tree(Some(part)))
     }
 
-    /// Serializes the whole document.
-    pub(super) fn text(&self) -> String {
+    /// Serializes the whole document with the comments and anchors of `sources`.
+    pub(super) fn text(&self, sources: Sources<'_>) -> String {
         let mut tree = self.to_yaml_tree(None);
         // Write `services: {}` for an empty document, because validation rejects a bare `{}`.
         if let Value::Map(pairs) = &mut tree.value
@@ -164,7 +182,7 @@ impl Entries {
         {
             pairs.push((string_node("services", tree.place), empty_mapping(tree.place)));
         }
-        text::serialize_tree(&tree, self.is_json)
+        if self.is_json { serialize_tree(&tree, true) } else { rewrite(&tree, sources) }
     }
 
     /// Builds a YAML tree of the entries that `part` owns. If `part` is `None`, the tree has all entries,
@@ -230,7 +248,10 @@ impl Entries {
         }
         let settings = if part == DEFAULT_PART { &new.settings } else { &self.settings };
         let is_first = self.all.is_empty() && self.settings.is_empty();
-        Self { all, settings: settings.clone(), is_json: if is_first { new.is_json } else { self.is_json } }
+        // A default part in YAML turns a JSON document into YAML, because JSON cannot hold its comments.
+        let is_json =
+            if is_first { new.is_json } else { self.is_json && (new.is_json || part != DEFAULT_PART) };
+        Self { all, settings: settings.clone(), is_json }
     }
 }
 

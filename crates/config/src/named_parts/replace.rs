@@ -13,6 +13,7 @@ use crate::{
     check,
     document::{DEFAULT_PART, Document},
     field::is_null,
+    layout::Sources,
     merge,
     problem::{PROBLEMS_MAX, Problem},
     yaml::{self, Value},
@@ -37,7 +38,13 @@ pub fn replace_part(
     if merge::yaml_to_json(&after.to_yaml_tree(None)) == merge::yaml_to_json(&before.to_yaml_tree(None)) {
         return Ok(None);
     }
-    let whole = after.text();
+    let whole = after.text(match rights {
+        // A comment is redacted if it contains a secret, so a team could use comments to test guesses at the
+        // secrets of other teams.
+        Rights::Limited(_) => Sources { frame: current, ..Sources::default() },
+        Rights::All if part == DEFAULT_PART => Sources { frame: text, fallback: current, preferred: "" },
+        Rights::All => Sources { frame: current, preferred: text, fallback: "" },
+    });
     let document = match check::document(&whole) {
         Ok(document) => document,
         Err(_) => {
@@ -73,7 +80,11 @@ pub fn keep_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
         is_changed |= part.is_some();
         entry.part = part;
     }
-    if is_changed { Cow::Owned(new.text()) } else { Cow::Borrowed(text) }
+    if is_changed {
+        Cow::Owned(new.text(Sources { frame: text, ..Sources::default() }))
+    } else {
+        Cow::Borrowed(text)
+    }
 }
 
 /// Copies other teams' entries from the `current` document into `text`: those of every non-default part that
@@ -91,7 +102,7 @@ pub fn with_other_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
         return Cow::Borrowed(text);
     }
     new.all.extend(others);
-    Cow::Owned(new.text())
+    Cow::Owned(new.text(Sources { frame: text, fallback: current, preferred: "" }))
 }
 
 /// Rejects an empty replacement for a document part, so that a file that is accidentally empty cannot delete
@@ -112,6 +123,14 @@ pub fn refuse_empty(text: &str) -> Result<(), Problem> {
     ))
 }
 
+/// Checks that `text` has no global settings and no entries of another part.
+///
+/// # Errors
+/// Returns each such setting or entry.
+pub fn check_ownership(part: &str, text: &str) -> Result<(), Vec<Problem>> {
+    fail_if_any_problems(ownership_problems(&Entries::default(), part, &Entries::read(text)?))
+}
+
 fn fail_if_any_problems(mut problems: Vec<Problem>) -> Result<(), Vec<Problem>> {
     problems.truncate(PROBLEMS_MAX);
     if problems.is_empty() { Ok(()) } else { Err(problems) }
@@ -130,7 +149,16 @@ fn ownership_problems(before: &Entries, part: &str, new: &Entries) -> Vec<Proble
         let owner = before.get(&(entry.section, entry.name.as_str())).map(|old| old.owner());
         if let Some(owner) = owner.filter(|owner| *owner != part) {
             let problem = format!("{} belongs to the part `{owner}`", entry.kind_and_name());
-            problems.push(entry.problem(index, problem, "remove it here, or give it another name"));
+            let forgotten = if part == DEFAULT_PART {
+                format!("; for that team's file, add --part {owner}")
+            } else {
+                String::new()
+            };
+            problems.push(entry.problem(
+                index,
+                problem,
+                &format!("remove it here, or give it another name{forgotten}"),
+            ));
         } else if let Some(named) = entry.part.as_ref().filter(|named| *named != part) {
             let problem =
                 format!("{} names the part `{named}`, but is applied as `{part}`", entry.kind_and_name());

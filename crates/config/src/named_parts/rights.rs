@@ -17,6 +17,7 @@ use crate::{
     document::{DnsName, Document, JwtKeys, PolicyKind, Protocol, Route, Service, declared_name},
     merge,
     problem::Problem,
+    reference_syntax::secret_name,
     tokens::PartGrant,
     yaml::{Node, Value},
 };
@@ -120,7 +121,7 @@ fn mapping_entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
 fn reject_file_references(entry: &DocumentEntry, refusals: &mut PermissionViolations) {
     let inner = mapping_entries(&entry.node)
         .flat_map(|(_, inner)| mapping_entries(inner))
-        .filter(|(key, _)| key.ends_with("_file"));
+        .filter(|(key, value)| key.ends_with("_file") && value.scalar_text().and_then(secret_name).is_none());
     for (key, _) in inner.chain(mapping_entries(&entry.node).filter(|(key, _)| *key == "error_pages")) {
         refusals.push((format!("name files of the nodes, as `{key}` does"), ASK_ADMINISTRATOR_HINT));
     }

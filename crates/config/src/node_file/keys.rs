@@ -18,6 +18,7 @@ use super::super::{
     node::{AccessTarget, OtlpProtocol, Role, SampleRatio, TlsFiles},
     problem::{nearest, shown},
     table::{Table, open, section},
+    variables::{Variables, check_variable_name},
 };
 
 section! {
@@ -160,6 +161,8 @@ section! {
         file: Option<PathBuf> = open(FILE),
         /// Applies the file when it changes; enabled by default if `file` is set.
         watch: Option<bool> = open(BOOLEAN),
+        /// The values for `${var:NAME}` in the file.
+        vars: Variables = open(fn_parser(parse_variables, || json!({ "type": "object" }))).or_empty(),
         /// Listeners whose loopback address is replaced by the wildcard address, as needed in a container.
         expose: Vec<String> = open(list("listeners", NAME)).or_empty(),
     }
@@ -261,7 +264,7 @@ const PEER_ADDRESS: FnParser<String> = fn_parser(
     address_schema,
 );
 
-/// Lists the keys that a variable or flag may set, other than `bind.<listener>`.
+/// Lists the keys that a variable or flag may set, other than `bind.<listener>` and `gateway.vars.<name>`.
 pub(crate) fn overridable_keys() -> Vec<OverridableKey> {
     fn collect_settings(path: &str, keys: &[Key], found: &mut Vec<OverridableKey>) {
         for key in keys {
@@ -270,6 +273,7 @@ pub(crate) fn overridable_keys() -> Vec<OverridableKey> {
                 Some(NestedKeys::Section(keys) | NestedKeys::Named(keys)) => {
                     collect_settings(&path, keys, found);
                 }
+                None if key.name == "vars" => {}
                 None => found.push(OverridableKey { path, is_list: key.schema["type"] == "array" }),
             }
         }
@@ -317,6 +321,17 @@ fn validate_gateway_section(gateway: Gateway, section: &Section<'_>) -> Option<G
         field.problem("there is no file to watch", suggestion);
     }
     Some(gateway)
+}
+
+fn parse_variables(field: &Field<'_>) -> Option<Variables> {
+    let parse = |(name, field): (&str, Field<'_>)| {
+        ok_or_report(&field, check_variable_name(name))?;
+        let value = field.scalar().or_else(|| field.text_as("a single value"))?;
+        Some((name.to_owned(), value.to_owned()))
+    };
+    Some(
+        field.string_keyed_entries("a mapping from names to values")?.into_iter().filter_map(parse).collect(),
+    )
 }
 
 fn parse_admin_host(field: &Field<'_>) -> Option<String> {

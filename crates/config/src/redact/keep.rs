@@ -56,7 +56,7 @@ fn find_restorations<'a>(new: &Node, old: &'a Node) -> SecretsByPlaceholder<'a> 
     let (secrets, new_secrets) = (DocumentSecrets::find_in(old), DocumentSecrets::find_in(new));
     let mut restored = SecretsByPlaceholder::new();
     visit_corresponding_scalars(new, Some(old), &mut |node, old| {
-        let Some(text) = scalar_text(node).map(str::trim_end).filter(|text| text.contains(MARK)) else {
+        let Some(text) = node.scalar_text().map(str::trim_end).filter(|text| text.contains(MARK)) else {
             return;
         };
         let is_shown =
@@ -65,13 +65,13 @@ fn find_restorations<'a>(new: &Node, old: &'a Node) -> SecretsByPlaceholder<'a> 
         // reveal a secret that a YAML alias shares with another setting, by deleting the secret setting.
         let stays_hidden = |old: &&Node| {
             new_secrets.shown.contains_key(&node.place)
-                || scalar_text(old).is_some_and(|text| redacted_form(text, Secrecy::Open).is_some())
+                || old.scalar_text().is_some_and(|text| redacted_form(text, Secrecy::Open).is_some())
         };
         let value = old.filter(is_shown).filter(stays_hidden);
         // YAML aliases can use one placeholder under several keys. Restore it only if all those keys had the
         // same secret, so that an alias cannot copy a secret elsewhere.
         let known = restored.entry(node.place).or_insert(value);
-        if known.and_then(scalar_text) != value.and_then(scalar_text) {
+        if known.and_then(Node::scalar_text) != value.and_then(Node::scalar_text) {
             *known = None;
         }
     });
@@ -80,7 +80,7 @@ fn find_restorations<'a>(new: &Node, old: &'a Node) -> SecretsByPlaceholder<'a> 
 
 /// Visits every scalar in `new` with the node at the same path in `old`. Each old node is used at most once,
 /// so that repeated keys cannot inflate the output.
-fn visit_corresponding_scalars<'a>(
+pub(super) fn visit_corresponding_scalars<'a>(
     new: &Node,
     old: Option<&'a Node>,
     visit: &mut impl FnMut(&Node, Option<&'a Node>),
@@ -104,7 +104,7 @@ fn visit_corresponding_scalars<'a>(
         Value::Map(pairs) => {
             let mut before: HashMap<&str, &Node> = match old.map(|old| &old.value) {
                 Some(Value::Map(before)) => {
-                    before.iter().filter_map(|(key, value)| Some((scalar_text(key)?, value))).collect()
+                    before.iter().filter_map(|(key, value)| Some((key.scalar_text()?, value))).collect()
                 }
                 _ => HashMap::new(),
             };
@@ -112,7 +112,7 @@ fn visit_corresponding_scalars<'a>(
                 visit_corresponding_scalars(key, None, visit);
                 visit_corresponding_scalars(
                     value,
-                    scalar_text(key).and_then(|key| before.remove(key)),
+                    key.scalar_text().and_then(|key| before.remove(key)),
                     visit,
                 );
             }
@@ -134,14 +134,7 @@ fn group_items_by_name(items: &[Node]) -> HashMap<&str, (std::vec::IntoIter<&Nod
 }
 
 fn list_item_name(item: &Node) -> &str {
-    child(item, "name").and_then(scalar_text).unwrap_or_default()
-}
-
-fn scalar_text(node: &Node) -> Option<&str> {
-    match &node.value {
-        Value::Scalar { text, .. } => Some(text),
-        Value::List(_) | Value::Map(_) => None,
-    }
+    child(item, "name").and_then(Node::scalar_text).unwrap_or_default()
 }
 
 /// Substitutes secrets for placeholders, in their source form if `as_written` is set and quoted otherwise.
@@ -158,7 +151,7 @@ fn substitute_secrets(
     let mut done = 0;
     for mark in source_scalars(text) {
         let Some(node) = restored.get(&mark.place).copied().flatten() else { continue };
-        let (Some(value), Some(old)) = (scalar_text(node), before.get(&node.place)) else { continue };
+        let (Some(value), Some(old)) = (node.scalar_text(), before.get(&node.place)) else { continue };
         out.push_str(&text[done..mark.start]);
         done = mark.start + mark.raw.len();
         out.push_str(&match (mark.is_block, old.is_block) {
@@ -184,7 +177,7 @@ fn substitute_secrets(
 fn is_restored_exactly(new: &Node, root: &Node, restored: &SecretsByPlaceholder<'_>) -> bool {
     match (&new.value, &root.value) {
         (Value::Scalar { text, .. }, Value::Scalar { text: found, .. }) => {
-            let value = restored.get(&new.place).copied().flatten().and_then(scalar_text);
+            let value = restored.get(&new.place).copied().flatten().and_then(Node::scalar_text);
             found == value.unwrap_or(text)
         }
         (Value::List(new), Value::List(root)) => {

@@ -1,12 +1,12 @@
 //! Searches comments for many secrets at once, by hashes of the secrets' prefixes.
 //!
 //! The search time does not depend on the number of secrets. No secret of six or more bytes is missed, but
-//! text that only shares a prefix with a secret also matches.
+//! text that only shares a prefix with a secret also matches. A shorter secret matches only as a whole word.
 
 use std::collections::HashSet;
 
-/// The indexed prefix lengths. Each secret uses the longest that fits. Shorter secrets are skipped, because
-/// they would match ordinary words.
+/// The indexed prefix lengths. Each secret uses the longest that fits. Shorter prefixes would match
+/// inside ordinary words.
 const PREFIX_LENGTHS: [usize; 6] = [6, 8, 12, 20, 32, 64];
 
 /// The multiplier of the rolling hash, which must be odd.
@@ -14,18 +14,41 @@ const ROLLING_HASH_BASE: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Hashes of the secrets' prefixes, grouped by prefix length.
 #[derive(Default)]
-pub(super) struct PrefixIndex([HashSet<u64>; PREFIX_LENGTHS.len()]);
+pub(super) struct PrefixIndex {
+    hashes: [HashSet<u64>; PREFIX_LENGTHS.len()],
+    /// The secrets that are shorter than every prefix length.
+    short: HashSet<String>,
+}
 
 impl PrefixIndex {
     pub(super) fn add(&mut self, text: &str) {
         if let Some(index) = PREFIX_LENGTHS.iter().rposition(|length| *length <= text.len()) {
-            self.0[index].insert(text.bytes().take(PREFIX_LENGTHS[index]).fold(0, extend_hash));
+            self.hashes[index].insert(text.bytes().take(PREFIX_LENGTHS[index]).fold(0, extend_hash));
         }
+    }
+
+    /// Indexes `secret` if it is too short for [`Self::add`].
+    pub(super) fn add_short(&mut self, secret: &str) {
+        if (1..PREFIX_LENGTHS[0]).contains(&secret.len()) {
+            self.short.insert(secret.to_owned());
+        }
+    }
+
+    /// Returns whether `text` contains a short secret with no letter or digit directly before or after it.
+    pub(super) fn matches_short_secret(&self, text: &str) -> bool {
+        let is_secret = |start: usize, end: usize| {
+            text.get(start..end).is_some_and(|word| self.short.contains(word))
+                && !text[end..].starts_with(char::is_alphanumeric)
+        };
+        let offsets = text.char_indices().map(|(start, _)| start);
+        let mut starts = offsets.filter(|start| !text[..*start].ends_with(char::is_alphanumeric));
+        !self.short.is_empty()
+            && starts.any(|start| (1..PREFIX_LENGTHS[0]).any(|length| is_secret(start, start + length)))
     }
 
     /// Returns whether `text` contains any indexed prefix.
     pub(super) fn matches_any_prefix(&self, text: &str) -> bool {
-        let mut all = PREFIX_LENGTHS.into_iter().zip(&self.0);
+        let mut all = PREFIX_LENGTHS.into_iter().zip(&self.hashes);
         all.any(|(length, hashes)| !hashes.is_empty() && contains_hash(text.as_bytes(), length, hashes))
     }
 }

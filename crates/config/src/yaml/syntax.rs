@@ -55,6 +55,7 @@ type SyntaxErrorDiagnosis = (Place, String, String);
 /// Explains the parser error `info` at `place`. `open` is the start of the enclosing mapping or list.
 pub(super) fn explain_syntax_error(text: &str, place: Place, info: &str, open: Option<Place>) -> Problem {
     let diagnosis = diagnose_tab(text, place, info)
+        .or_else(|| diagnose_unquoted_reference(text, place))
         .or_else(|| diagnose_slash_comment(text, place))
         .or_else(|| diagnose_code_fence(text, place))
         .or_else(|| diagnose_leading_indicator(text, place, info))
@@ -66,6 +67,12 @@ pub(super) fn explain_syntax_error(text: &str, place: Place, info: &str, open: O
         None => (place, format!("this is not YAML: {info}"), None),
     };
     Problem { line: place.line, column: place.column, ..Problem::general(problem, suggestion) }
+}
+
+fn diagnose_unquoted_reference(text: &str, place: Place) -> Option<SyntaxErrorDiagnosis> {
+    let (before, _) = text.lines().nth(place.line.saturating_sub(1))?.split_once(" ${secret:")?;
+    let problem = "a reference inside { } or [ ] needs quotes";
+    before.contains(['{', '[']).then(|| (place, problem.into(), "write \"${secret:NAME}\"".into()))
 }
 
 fn diagnose_tab(text: &str, place: Place, info: &str) -> Option<SyntaxErrorDiagnosis> {

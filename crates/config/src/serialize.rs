@@ -14,7 +14,7 @@ use crate::{
 /// Words that need quotes, because some YAML parsers read them as booleans or null.
 const YAML_RESERVED_WORDS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
 
-pub(super) fn serialize_tree(root: &Node, is_json: bool) -> String {
+pub(crate) fn serialize_tree(root: &Node, is_json: bool) -> String {
     let mut out = String::new();
     if is_json {
         write_json(root, 0, &mut out);
@@ -22,6 +22,33 @@ pub(super) fn serialize_tree(root: &Node, is_json: bool) -> String {
         write_yaml(root, 0, &mut out);
     }
     out.push('\n');
+    out
+}
+
+/// Returns `node` as YAML on one line.
+pub(crate) fn flow_text(node: &Node) -> String {
+    let mut out = String::new();
+    match &node.value {
+        Value::List(items) => {
+            return format!("[{}]", items.iter().map(flow_text).collect::<Vec<_>>().join(", "));
+        }
+        Value::Map(pairs) if !pairs.is_empty() => {
+            for (index, (key, value)) in pairs.iter().enumerate() {
+                out.push_str(if index > 0 { ", " } else { "{ " });
+                write_yaml_string(key_text(key), &mut out);
+                out.extend([": ", flow_text(value).as_str()]);
+            }
+            out.push_str(" }");
+        }
+        Value::Map(_) | Value::Scalar { .. } => write_yaml(node, 0, &mut out),
+    }
+    out
+}
+
+/// Returns `text` as a quoted string that is valid in both JSON and YAML.
+pub(crate) fn quoted_string(text: &str) -> String {
+    let mut out = String::new();
+    write_quoted_string(text, &mut out);
     out
 }
 

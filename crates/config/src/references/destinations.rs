@@ -1,0 +1,120 @@
+//! Determines where a document sends its stored secrets.
+//!
+//! A caller who could direct a secret to a server of their own could read it. Only administrators may therefore
+//! add a destination.
+
+use std::collections::{BTreeSet, HashMap};
+
+use serde_json::{Value, json};
+
+use crate::{
+    document::{Document, Route, SecretReference, declared_name},
+    merge, yaml,
+};
+
+/// A document, prepared for comparing the destinations of its secrets with those of another version.
+pub struct SecretDestinations<'a> {
+    document: &'a Document,
+    settings: Value,
+    routes: HashMap<String, Value>,
+}
+
+impl<'a> SecretDestinations<'a> {
+    /// `document` must have been parsed from `text`.
+    #[must_use]
+    pub fn new(text: &str, document: &'a Document) -> Self {
+        let settings =
+            yaml::parse(text).ok().flatten().map_or(Value::Null, |root| merge::yaml_to_json(&root));
+        let routes = settings["routes"].as_array().into_iter().flatten();
+        let routes =
+            routes.filter_map(|route| Some((route["name"].as_str()?.to_owned(), route.clone()))).collect();
+        Self { document, settings, routes }
+    }
+
+    /// Returns the references that `before` does not have at the same key.
+    pub fn added_since(&self, before: &Self) -> impl Iterator<Item = &'a SecretReference> + use<'a> {
+        let identity = |own: &SecretReference| {
+            (own.name.clone(), own.section.clone(), own.entry.clone(), own.keys.clone())
+        };
+        let known: BTreeSet<_> = before.document.secrets.0.iter().map(identity).collect();
+        self.document.secrets.0.iter().filter(move |reference| !known.contains(&identity(reference)))
+    }
+
+    /// Returns a reference whose value this document sends somewhere that `before` does not.
+    #[must_use]
+    pub fn redirected_since(&self, before: &Self) -> Option<&'a SecretReference> {
+        let mut outbound = self.document.secrets.0.iter().filter(|reference| reference.is_outbound);
+        self.added_since(before)
+            .find(|reference| reference.is_outbound)
+            .or_else(|| outbound.find(|reference| !self.of(reference).is_subset(&before.of(reference))))
+    }
+
+    /// Returns one text for each destination of a secret, made of the settings that select the destination.
+    fn of(&self, reference: &SecretReference) -> BTreeSet<String> {
+        let (entry, keys) = (reference.entry.as_str(), &reference.keys);
+        let settings = &self.settings[&reference.section][entry];
+        let kind = keys.first().map_or("", String::as_str);
+        match (reference.section.as_str(), kind) {
+            ("services", _) => self.endpoints(entry, &settings[kind]["host"], &settings[kind]["headers"]),
+            ("policies", "request_headers") => {
+                let services: BTreeSet<_> =
+                    self.routes_with_policy(entry).flat_map(Route::services).collect();
+                let edit = &settings[kind];
+                services
+                    .iter()
+                    .flat_map(|name| self.endpoints(name, &edit["replace"], &edit["set"]))
+                    .collect()
+            }
+            ("policies", "response_headers") => {
+                self.routes_with_policy(entry).flat_map(|route| self.audiences(route)).collect()
+            }
+            ("routes", "match") => BTreeSet::new(),
+            ("routes", _) => {
+                let routes = self.document.routes.iter().filter(|route| route.name == entry);
+                routes.flat_map(|route| self.audiences(route)).collect()
+            }
+            ("listeners", "tls") => [settings[kind]["acme"].to_string()].into(),
+            _ => [settings[kind].to_string()].into(),
+        }
+    }
+
+    /// Describes the endpoints of a service. A `Host` among `headers` counts too, because it selects the tenant
+    /// at a shared address. `context` is any other setting that affects what the endpoints receive.
+    fn endpoints(&self, service: &str, context: &Value, headers: &Value) -> BTreeSet<String> {
+        let name = declared_name(service);
+        let settings = &self.settings["services"][name];
+        let host =
+            headers.as_object().into_iter().flatten().find(|(name, _)| name.eq_ignore_ascii_case("host"));
+        let common = json!([name, settings["discover"], settings["tls"], host, context]);
+        let endpoints = self.document.services.get(name).into_iter().flat_map(|service| &service.endpoints);
+        let addresses = endpoints.map(|endpoint| endpoint.address.as_str()).chain(["registered instances"]);
+        addresses.map(|address| format!("{address} {common}")).collect()
+    }
+
+    /// Describes, for each listener, which clients can receive the responses of a route.
+    fn audiences(&self, route: &Route) -> Vec<String> {
+        let listeners = self.document.listeners.iter().filter(|(name, _)| route.is_on(name));
+        let settings = &self.settings;
+        listeners
+            .map(|(name, listener)| {
+                let policies =
+                    route.policies_with(&listener.policies).map(|name| &settings["policies"][name]);
+                let members = |policy: &Value| -> Vec<Value> {
+                    let names = policy["any_of"].as_array().into_iter().flatten().filter_map(Value::as_str);
+                    names.map(|name| settings["policies"][name].clone()).collect()
+                };
+                let policies: Vec<_> = policies.map(|policy| (policy, members(policy))).collect();
+                let conditions = self.routes.get(&route.name).map(|route| &route["match"]);
+                json!([settings["listeners"][name], settings["trusted_proxies"], conditions, policies])
+                    .to_string()
+            })
+            .collect()
+    }
+
+    fn routes_with_policy(&self, policy: &str) -> impl Iterator<Item = &Route> {
+        self.document.routes.iter().filter(move |route| {
+            let mut listeners = self.document.listeners.iter().filter(|(name, _)| route.is_on(name));
+            listeners.any(|(_, listener)| route.policies_with(&listener.policies).any(|name| name == policy))
+        })
+    }
+}
