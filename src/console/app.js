@@ -18,11 +18,12 @@ import history from './history.js';
 import overview from './overview.js';
 import { address, notice } from './parts.js';
 import routes from './routes.js';
+import secrets from './secrets.js';
 import services from './services.js';
 import { joinTabs, logOutOtherTabs, token } from './session.js';
 import { now, setClock, time } from './text.js';
 
-const PAGES = { overview, routes, services, failures, budgets, certificates, configuration, history, events, explain };
+const PAGES = { overview, routes, services, failures, budgets, certificates, secrets, configuration, history, events, explain };
 const PAUSE_MS = 2000;
 /** After a key in a filter. */
 const TYPING_MS = 150;

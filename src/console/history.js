@@ -3,7 +3,7 @@
 import { get, getText, isUnknown, orNull, send, withQuery } from './api.js';
 import { diff } from './diff.js';
 import { h } from './dom.js';
-import { link, notice, reveal, state } from './parts.js';
+import { breakable, link, notice, reveal, state } from './parts.js';
 import { table } from './table.js';
 import { size, time } from './text.js';
 
@@ -72,7 +72,7 @@ async function rollBack(to, current, context) {
 function changed({ lines, to, current, isBack, question }, context) {
   const isOvertaken = isBack && !isUnderWay && asked?.question === question && asked.current !== current;
   const content = lines?.length ? diff(`changes-${to}-${isBack && current}`, 'Changes', lines) : h('p', { class: 'empty' },
-    lines ? 'No visible changes: the versions are identical or differ only in secrets.' : `Version ${to} is no longer stored.`);
+    lines ? 'No visible changes: the versions are identical or differ only in comments and formatting.' : `Version ${to} is no longer stored.`);
   return h('section', { id: 'shown', tabindex: '-1' },
     h('h2', {}, isBack ? `From version ${current} back to ${to}` : `Changes in version ${to}`),
     isOvertaken && notice('warn', `Version ${current} was applied while this page was open. A rollback also reverts that version.`),
@@ -100,6 +100,7 @@ function view(data, context) {
       { name: 'Version', cell: (version) => [String(version.version), version.current && state('current', 'good')] },
       { name: 'Time', cell: (version) => h('time', { datetime: version.at }, time(version.at)) },
       { name: 'Author', cell: (version) => version.by },
+      ...(versions.some(({ message }) => message) ? [{ name: 'Message', cell: ({ message }) => breakable(message ?? '') }] : []),
       { name: 'Size', number: true, wide: true, cell: (version) => size(version.size) },
       { name: 'Changes', cell: ({ version }) => own({ to: version }, 'Show') },
       ...(context.mayWrite() ? [{ name: 'Actions', cell: back }] : []),

@@ -51,6 +51,7 @@ const FILES: &[File] = files![
     SCRIPT_CONTENT_TYPE "overview.js",
     SCRIPT_CONTENT_TYPE "parts.js",
     SCRIPT_CONTENT_TYPE "routes.js",
+    SCRIPT_CONTENT_TYPE "secrets.js",
     SCRIPT_CONTENT_TYPE "services.js",
     SCRIPT_CONTENT_TYPE "session.js",
     SCRIPT_CONTENT_TYPE "table.js",

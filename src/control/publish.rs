@@ -31,9 +31,17 @@ use self::{
     degraded_config::{FailedPart, PrepareError},
     endpoints::Endpoints,
 };
-use super::{certificates::Certificates, limits::leases::FirstLeases, sources::dns::Discovery};
+use super::{
+    certificates::Certificates,
+    limits::leases::FirstLeases,
+    secrets::stored::{ENFORCEMENT_TOPIC, StoredSecrets},
+    sources::dns::Discovery,
+};
 use crate::{
-    config::{check, document::Document},
+    config::{
+        check,
+        document::{Document, SecretReferences},
+    },
     proxy::{Proxy, RoutingTable},
 };
 
@@ -63,6 +71,9 @@ pub struct Publisher {
     retries_at: Option<Instant>,
     /// The last warning logged for each certificate.
     warned: BTreeMap<String, String>,
+    secrets: StoredSecrets,
+    /// The stored secrets with which the running document was compiled.
+    secrets_in_use: SecretReferences,
 }
 
 /// A deprecated alias of [`ActiveConfigStatus`].
@@ -100,6 +111,8 @@ impl Publisher {
     ) -> Self {
         Self {
             endpoints: Arc::new(Endpoints::new(cluster.clone(), proxy.clone(), discovery.clone())),
+            secrets: StoredSecrets(certificates.secrets().clone()),
+            secrets_in_use: SecretReferences::default(),
             cluster,
             proxy,
             published,
@@ -138,6 +151,8 @@ impl Publisher {
         self.process_document_changes(DocumentChanges { active: true, staged: true }).await;
         self.published.once.send_replace(true);
         let mut retry = retry_timer();
+        let mut secret_changes = self.secrets.0.changes();
+        secret_changes.mark_changed();
         loop {
             let mut work = DocumentChanges::default();
             tokio::select! {
@@ -148,6 +163,7 @@ impl Publisher {
                     self.log_new_certificate_warnings();
                     work.active = self.retries_at.is_some_and(|at| at <= Instant::now());
                 }
+                Ok(()) = secret_changes.changed() => self.apply_changed_secrets().await,
                 // Postpone dry runs while a configuration awaits activation, because they could fail on the
                 // ports that it has reserved.
                 Some(dry_run) = dry_runs.recv(), if self.ready.is_none() => self.dry_run(dry_run).await,
@@ -174,6 +190,21 @@ impl Publisher {
             }
         }
         self.warned = warnings;
+    }
+
+    /// Compiles the active and the staged document again if a stored secret that they use has changed.
+    async fn apply_changed_secrets(&mut self) {
+        // Read the revision first, so that the values below are at least as new.
+        let revision = self.cluster.read(|state| state.sealed().revision());
+        let has_key = self.secrets.0.problem().is_none();
+        let is_outdated = |used: &SecretReferences| used.is_outdated(|name| self.secrets.value(name).ok());
+        let active = is_outdated(&self.secrets_in_use);
+        let staged = self.ready.take_if(|ready| is_outdated(&ready.document.secrets)).is_some();
+        self.process_document_changes(DocumentChanges { active, staged }).await;
+        // The first secret creates the encryption key, which this node may not have received yet.
+        if has_key {
+            self.cluster.mark_enforced(ENFORCEMENT_TOPIC, revision);
+        }
     }
 
     async fn process_document_changes(&mut self, work: DocumentChanges) {
@@ -222,7 +253,16 @@ impl Publisher {
         parsed: Option<Document>,
     ) -> Result<PreparedDocument, PrepareError> {
         reject_settings_newer_than_storage_format(&self.cluster, content.clone()).await?;
-        PreparedDocument::prepare(&self.cluster, &self.proxy, &self.discovery, version, content, parsed).await
+        PreparedDocument::prepare(
+            &self.cluster,
+            &self.proxy,
+            &self.discovery,
+            &self.secrets,
+            version,
+            content,
+            parsed,
+        )
+        .await
     }
 
     /// Checks whether this node could run a document, and discards the result. It runs in the publisher's
@@ -290,10 +330,19 @@ impl Publisher {
     /// already running without the same components.
     async fn run_without_failed_components(&mut self, current: &Arc<Version>) -> Result<(), PrepareError> {
         let (cluster, proxy, discovery) = (&self.cluster, &self.proxy, &self.discovery);
-        let prepared =
-            PreparedDocument::prepare_degraded(cluster, proxy, discovery, current.version, &current.content);
+        let prepared = PreparedDocument::prepare_degraded(
+            cluster,
+            proxy,
+            discovery,
+            &self.secrets,
+            current.version,
+            &current.content,
+        );
         let (ready, failed) = prepared.await?;
-        if self.published.version() == current.version && self.published.failed_parts() == failed {
+        if self.published.version() == current.version
+            && self.published.failed_parts() == failed
+            && self.secrets_in_use == ready.document.secrets
+        {
             return Ok(());
         }
         self.activate(ready, current).await?;
@@ -313,8 +362,16 @@ impl Publisher {
         let ready = match self.ready.take_if(|ready| ready.version == version.version) {
             Some(ready) => ready.recompile_if_stale(cluster, proxy, discovery).await?,
             None => {
-                PreparedDocument::prepare(cluster, proxy, discovery, version.version, &version.content, None)
-                    .await?
+                PreparedDocument::prepare(
+                    cluster,
+                    proxy,
+                    discovery,
+                    &self.secrets,
+                    version.version,
+                    &version.content,
+                    None,
+                )
+                .await?
             }
         };
         self.activate(ready, version).await
@@ -329,6 +386,7 @@ impl Publisher {
         put.await.map_err(PrepareError::Listener)?;
         *self.published.services.lock() = services;
         self.published.version.store(version.version, Ordering::Release);
+        self.secrets_in_use = ready.document.secrets;
         self.certificates.refresh().await;
         info!(version = version.version, by = %version.by, "configuration loaded: gateway document active on this node");
         for warning in &ready.warnings {

@@ -208,7 +208,7 @@ async fn a_document_is_applied_compared_and_rolled_back() {
     assert_eq!(stale.code(), Code::FailedPrecondition, "{stale:?}");
 
     let content = r#"{ "services": { "other": {} } }"#.to_owned();
-    let patch = v1::PatchConfigRequest { content, if_version: Some(1), dry_run: false };
+    let patch = v1::PatchConfigRequest { content, if_version: Some(1), ..Default::default() };
     assert_eq!(config.patch(patch).await.unwrap().into_inner().version, 2);
     let diff = config.diff(v1::DiffConfigRequest::default()).await.unwrap().into_inner().content;
     assert!(diff.lines().any(|line| line.starts_with('+') && line.contains("other")), "{diff}");

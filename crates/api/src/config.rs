@@ -42,6 +42,9 @@ responses! {
         /// The SHA-256 hash of the document as this caller receives it, after any redaction of secrets.
         pub sha256: String,
         pub current: bool,
+        /// The author's description of the change.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        pub message: String,
     }
 
     /// A named group of entries in the gateway document, which one team can replace independently of the

@@ -25,10 +25,11 @@ mod problem;
 mod proto;
 mod routes;
 pub mod schema;
+mod secrets;
 mod services;
 mod traffic;
 
 pub use self::{
     backends::*, budgets::*, cache::*, certificates::*, cluster::*, config::*, json::from_json, node::*,
-    problem::*, proto::IntoProto, routes::*, services::*, traffic::*,
+    problem::*, proto::IntoProto, routes::*, secrets::*, services::*, traffic::*,
 };

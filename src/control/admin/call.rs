@@ -12,6 +12,7 @@ use super::{
     body::Incoming,
     context::Context,
     error::ApiError,
+    grpc::is_grpc,
     invocation::Invocation,
     query::{Parameter, Query},
     response::Response,
@@ -240,6 +241,16 @@ impl Call {
     /// configuration and cluster changes, except for draining a node.
     pub(crate) fn is_rate_limited(&self) -> bool {
         self.method != "GET" && self.role >= Some(Role::Write) && self.path != "/v1/node/drain"
+    }
+
+    /// Returns whether this may be a dry run by a caller who can only read. The handler must then check the role
+    /// itself, because gRPC has the `dry_run` flag in the message.
+    pub(crate) fn is_review(&self, caller: &Caller, head: &Parts) -> bool {
+        let has_flag =
+            || Query::new(head.uri.query(), self.parameters).and_then(|query| query.flag("dry_run"));
+        ["applyDocument", "patchDocument", "applyPart"].contains(&self.id)
+            && caller.role() < Role::Write
+            && (is_grpc(head) || has_flag() == Ok(true))
     }
 
     /// Returns an error if the caller's role does not permit this call.

@@ -15,8 +15,13 @@ use tokio::{
 use super::{part_versions::PartVersions, redacted::RedactedConfigCache, views::Views};
 use crate::{
     control::{
-        certificates::Certificates, discovery::Discovery, drain::Drain, heartbeats::Heartbeats,
-        publish::ActiveConfigStatus, secrets::Secrets, watch::Watches,
+        certificates::Certificates,
+        discovery::Discovery,
+        drain::Drain,
+        heartbeats::Heartbeats,
+        publish::ActiveConfigStatus,
+        secrets::{Secrets, stored::StoredSecrets},
+        watch::Watches,
     },
     proxy::Proxy,
     telemetry::metrics,
@@ -116,6 +121,10 @@ impl Start {
 }
 
 impl Context {
+    pub(crate) fn stored_secrets(&self) -> StoredSecrets {
+        StoredSecrets(self.secrets.clone())
+    }
+
     /// Creates the counter for [`Context::responses`].
     #[must_use]
     pub fn count_responses() -> IntCounterVec {

@@ -15,7 +15,7 @@ use tokio::sync::Mutex;
 use super::{error::ApiError, work::run_on_blocking_thread};
 use crate::config::{
     self,
-    named_parts::{Entries, text_of_part},
+    named_parts::{Entries, redacted_part, text_of_part},
 };
 
 /// Computes the history of each named part from the stored document versions.
@@ -94,7 +94,10 @@ impl PartVersions {
             let is_last =
                 stored.len() >= HISTORY && stored.last().is_some_and(|last| Arc::ptr_eq(last, since));
             let version = if is_last { newest.version } else { since.version };
-            Some((version, if secrets { text.into_owned() } else { config::redact(&text).into_owned() }))
+            Some((
+                version,
+                if secrets { text.into_owned() } else { redacted_part(&newest.content, &part).ok()? },
+            ))
         })
         .await
     }

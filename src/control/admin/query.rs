@@ -36,8 +36,12 @@ pub(crate) const TIMEOUT_PARAMETER: Parameter =
         .with_schema(r##"{ "$ref": "#/components/schemas/Duration", "default": "5s" }"##);
 pub(crate) const STALE_READ_PARAMETER: Parameter =
     boolean_parameter("stale", "Read this node's local state, even without a quorum.");
-pub(crate) const DRY_RUN: Parameter =
-    boolean_parameter("dry_run", "Validate the change on every node without applying it.");
+pub(crate) const DRY_RUN: Parameter = boolean_parameter(
+    "dry_run",
+    "Validate the change on every node without applying it. With the role `read`, a document is only validated: no file is opened and no secret is compared.",
+);
+pub(crate) const MESSAGE: Parameter =
+    string_parameter("message", "The reason for the change, shown in the history; at most 2,048 bytes.");
 pub(crate) const IF_MATCH: Parameter =
     header_parameter("If-Match", "The expected version, as in `ETag`. A mismatch returns 412.")
         .with_schema(r#"{ "type": "string", "pattern": "^(\\*|\"[0-9]+\")$" }"#);

@@ -162,7 +162,7 @@ impl Certificates {
         CachedRecord { revision, record: Arc::new(record), certified }
     }
 
-    pub(super) fn secrets(&self) -> &Secrets {
+    pub(crate) fn secrets(&self) -> &Secrets {
         &self.0.secrets
     }
 

@@ -13,8 +13,8 @@ use super::{
     degraded_config::{self, FailedPart, PrepareError},
 };
 use crate::{
-    config::{Problem, check, check_key_formats, document::Document},
-    control::sources::dns::Discovery,
+    config::{Problem, check_key_formats, document::Document},
+    control::{secrets::stored::StoredSecrets, sources::dns::Discovery},
     proxy::{Proxy, Reserved, RoutingTable},
 };
 
@@ -39,16 +39,22 @@ impl PreparedDocument {
         cluster: &Cluster,
         proxy: &Proxy,
         discovery: &Discovery,
+        secrets: &StoredSecrets,
         version: u64,
         content: &Arc<str>,
         parsed: Option<Document>,
     ) -> Result<Self, PrepareError> {
-        let (document, warnings) = match parsed {
+        let (document, warnings) = match parsed.filter(|document| document.secrets.0.is_empty()) {
             // An already parsed document was submitted through this node. Omit its validation warnings,
             // because the submitting client has received them.
             Some(document) => (document, Vec::new()),
-            None => parse_stored_document(content.clone()).await.map_err(PrepareError::Whole)?,
+            None => {
+                parse_stored_document(content.clone(), secrets.clone()).await.map_err(PrepareError::Whole)?
+            }
         };
+        if let Some((reference, reason)) = document.secrets.unresolved().next() {
+            return Err(PrepareError::Whole(reference.problem(reason).message()));
+        }
         let ready = Self::compile_and_reserve_ports(cluster, proxy, discovery, version, document).await?;
         Ok(Self { warnings, ..ready })
     }
@@ -59,12 +65,13 @@ impl PreparedDocument {
         cluster: &Cluster,
         proxy: &Proxy,
         discovery: &Discovery,
+        secrets: &StoredSecrets,
         version: u64,
         content: &Arc<str>,
     ) -> Result<(Self, Vec<FailedPart>), PrepareError> {
         let (mut document, warnings) =
-            parse_stored_document(content.clone()).await.map_err(PrepareError::Whole)?;
-        let mut failed = Vec::new();
+            parse_stored_document(content.clone(), secrets.clone()).await.map_err(PrepareError::Whole)?;
+        let mut failed = degraded_config::remove_entries_without_secrets(&mut document);
         loop {
             match Self::compile_and_reserve_ports(cluster, proxy, discovery, version, document.clone()).await
             {
@@ -129,9 +136,13 @@ pub(super) async fn reject_settings_newer_than_storage_format(
 }
 
 /// Parses a stored document on a blocking thread, because a large document would stall the admin API.
-async fn parse_stored_document(content: Arc<str>) -> Result<(Document, Vec<Problem>), String> {
+async fn parse_stored_document(
+    content: Arc<str>,
+    secrets: StoredSecrets,
+) -> Result<(Document, Vec<Problem>), String> {
     let read = tokio::task::spawn_blocking(move || {
-        check::stored_document(&content)
+        secrets
+            .resolve(&content)
             .map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
     });
     read.await.map_err(|error| format!("the document could not be read: {error}"))?

@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gogate_cluster::state::Registry;
 
+use super::degraded_config::{PrepareError, remove_entries_without_secrets, remove_failed_component};
 use crate::{
     config::{
         Problem, check,
         document::{Document, Endpoint, Listener, Route, Subset, declared_name},
     },
-    proxy::RoutingTable,
+    proxy::{CompileError, RoutingTable},
 };
 
 /// Returns the registered endpoints of each service in `names`, with an empty list for a service that has
@@ -85,8 +86,34 @@ pub fn check_change(content: &str, current: &str) -> Result<Document, Vec<Proble
     ensure_document_compiles(check::stored_document(content)?.0)
 }
 
-/// Returns the document if it compiles to a routing table.
+/// Checks that the entries that `is_relevant` selects by section and name compile, even if other entries do not.
+pub(crate) fn ensure_entries_compile(
+    mut document: Document,
+    is_relevant: impl Fn(&str, &str) -> bool,
+) -> Result<(), Vec<Problem>> {
+    remove_entries_without_secrets(&mut document);
+    while let Err(error) = RoutingTable::compile(0, &document, &BTreeMap::new(), &RoutingTable::default()) {
+        let is_fatal = match &error {
+            CompileError::Policy { policy, .. } => is_relevant("policies", policy),
+            CompileError::Certificate { certificate, .. } => is_relevant("certificates", certificate),
+            CompileError::ServiceTls { service, .. } => is_relevant("services", declared_name(service)),
+            CompileError::ListenerTls { listener, .. } => is_relevant("listeners", listener),
+            _ => false,
+        };
+        let error = PrepareError::Compile(error);
+        if is_fatal || remove_failed_component(&mut document, &error).is_none() {
+            return Err(vec![Problem::general(error.to_string(), None)]);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the document if it compiles to a routing table. A document whose stored secrets are not filled in
+/// yet passes, because every node compiles it with their values before it is activated.
 pub(crate) fn ensure_document_compiles(document: Document) -> Result<Document, Vec<Problem>> {
+    if document.secrets.unresolved().next().is_some() {
+        return Ok(document);
+    }
     let compiled = RoutingTable::compile(0, &document, &BTreeMap::new(), &RoutingTable::default());
     compiled.map_err(|error| vec![Problem::general(error.to_string(), None)])?;
     Ok(document)

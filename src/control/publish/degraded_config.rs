@@ -8,7 +8,7 @@
 use std::fmt;
 
 use crate::{
-    config::document::{Document, PolicyKind, Protocol},
+    config::document::{Document, PolicyKind, Protocol, Route, declared_name},
     proxy::{CompileError, PublishError},
 };
 
@@ -69,6 +69,44 @@ pub(super) fn remove_failed_component(document: &mut Document, failure: &Prepare
             CompileError::Endpoint { .. } | CompileError::Listener { .. } | CompileError::Expressions(_),
         )
         | PrepareError::Whole(_) => None,
+    }
+}
+
+/// Removes the components that refer to a stored secret that is missing or unusable on this node.
+pub(super) fn remove_entries_without_secrets(document: &mut Document) -> Vec<FailedPart> {
+    let references = document.secrets.clone();
+    let failed = references.unresolved().map(|(reference, reason)| {
+        let kind = remove_entry(document, &reference.section, &reference.entry);
+        FailedPart { part: format!("{kind} {}", reference.entry), reason: reason.to_owned() }
+    });
+    failed.collect()
+}
+
+/// Removes or disables an entry of a top-level section, and returns the kind of the entry.
+fn remove_entry(document: &mut Document, section: &str, name: &str) -> &'static str {
+    match section {
+        "policies" => {
+            remove_policy(document, name);
+            "policy"
+        }
+        "certificates" => {
+            remove_certificate(document, name);
+            "certificate"
+        }
+        "listeners" => {
+            remove_listener(document, name);
+            "listener"
+        }
+        "services" => {
+            let subsets: Vec<_> =
+                document.services.keys().filter(|own| declared_name(own) == name).cloned().collect();
+            subsets.iter().for_each(|service| remove_service(document, service));
+            "service"
+        }
+        _ => {
+            document.routes.iter_mut().filter(|route| route.name == name).for_each(Route::refuse_all);
+            "route"
+        }
     }
 }
 

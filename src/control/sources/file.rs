@@ -26,8 +26,10 @@ use super::source::{Sink, Source, Task};
 pub use crate::clock::wall_clock_ms;
 use crate::config::{
     named_file::{self, LOST_ITS_NAME, Stamp},
+    named_parts::{sweeping_removals, truncation},
     node::NodeConfig,
     sha256_hex,
+    variables::Variables,
 };
 
 /// Timeout of one proposal or linearizable read.
@@ -57,6 +59,8 @@ pub struct Reload {
     pub file: PathBuf,
     /// Whether changes are proposed without waiting for SIGHUP (`gateway.watch`).
     pub watch: bool,
+    /// The values for `${var:NAME}` in the file (`gateway.vars`).
+    pub variables: Variables,
     /// The file in which the reload state is saved across restarts.
     pub memory: PathBuf,
     /// Notified on SIGHUP.
@@ -79,6 +83,7 @@ impl Source for GatewayFile {
             node: node.name.clone(),
             file,
             watch: node.gateway_watch,
+            variables: node.gateway_vars.clone(),
             memory: node.data_dir.join("gateway-file.json"),
             hangup: self.hangup,
             refused: self.refused,
@@ -94,6 +99,7 @@ impl Reload {
         let first = named_file::stamp(&self.file);
         let mut changed = Box::pin(reader::wait_for_file_change(&self.file, first));
         let mut saved = self.load_state().await;
+        let mut secret_changes = self.cluster.sealed_changes();
         let (mut why, mut is_settled) = (STARTUP_RELOAD_REASON, true);
         loop {
             let was_settled = is_settled;
@@ -118,6 +124,7 @@ impl Reload {
                     saved.refused.clear();
                     "the file was applied elsewhere"
                 }
+                () = secret_changes.next(), if saved.refused.contains("secret") => "a stored secret changed",
                 () = tokio::time::sleep(REJECTED_FILE_RETRY_INTERVAL), if !saved.refused.is_empty() => "retry after rejection",
             };
         }
@@ -131,7 +138,8 @@ impl Reload {
         }
         let content = tokio::fs::read(&self.file).await.unwrap_or_default();
         let saved = ReloadState {
-            sha256: sha256_hex(content),
+            sha256: reader::fill_in(&content, &self.variables)
+                .map_or_else(|_| sha256_hex(&content), |text| sha256_hex(text.as_bytes())),
             version: self.current_version(),
             ..ReloadState::default()
         };
@@ -162,7 +170,7 @@ impl Reload {
     /// Reads the file and proposes it if necessary. Returns `false` if the attempt must be retried.
     async fn reload(&self, saved: &mut ReloadState, why: &str) -> bool {
         let file = self.file.display();
-        let content = match reader::read_and_validate(&self.file, why).await {
+        let content = match reader::read_and_validate(&self.file, self.variables.clone(), why).await {
             Ok(content) => content,
             Err(refused) => {
                 self.report_error(refused);
@@ -236,9 +244,22 @@ impl Reload {
         let whole = self.cluster.read(|state| {
             state.documents().get(current).map_or_else(|| "".into(), |current| current.content.clone())
         });
-        let whole =
-            tokio::task::spawn_blocking(move || default_part::merge_file_into_document(&whole, content));
-        let content = match whole.await.ok()? {
+        let checked = tokio::task::spawn_blocking(move || {
+            let cut_off = truncation(&content).filter(|_| current > 0);
+            let merged = default_part::merge_file_into_document(&whole, content);
+            (
+                cut_off,
+                merged.as_ref().map(|merged| sweeping_removals(&whole, merged)).unwrap_or_default(),
+                merged,
+            )
+        });
+        let (cut_off, removals, merged) = checked.await.ok()?;
+        if let Some(problem) = cut_off {
+            error!(%file, why, %problem, "incomplete gateway file; keeping the current configuration");
+            return Some(problem.in_file(&file.to_string()));
+        }
+        removals.iter().for_each(|removal| warn!(%file, why, "check the gateway file: {removal}"));
+        let content = match merged {
             Ok(content) => content,
             Err(problems) => {
                 problems.iter().for_each(|problem| error!("{}", problem.in_file(&file.to_string())));

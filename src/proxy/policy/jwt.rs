@@ -227,7 +227,12 @@ impl VerificationKeySource {
             JwtKeys::PublicKey(pem) => fixed(KeySet::of_pem(pem, &policy.algorithms)),
             // Strip the trailing newline that text editors add to a secret file.
             JwtKeys::SecretFile(path) => {
-                file(path, |text, algorithms| KeySet::of_secret(text.trim_end().as_bytes(), algorithms))
+                let (name, algorithms) = (name.to_owned(), policy.algorithms.clone());
+                let parse = move |text: &str| {
+                    warn_of_short_secret(&name, text.trim_end().len(), &algorithms);
+                    KeySet::of_secret(text.trim_end().as_bytes(), &algorithms).map(Arc::new)
+                };
+                WatchedFiles::open(path, parse).map(VerificationKeySource::File)
             }
             JwtKeys::PublicKeyFile(path) => file(path, KeySet::of_pem),
             JwtKeys::JwksFile(path) => {

@@ -15,7 +15,13 @@ use gogate_cluster::{
 use http::{HeaderValue, StatusCode, header};
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::{containers, dry_run, services::outcome_to_error};
+use super::{
+    containers, dry_run,
+    review::{Proposal, is_reviewer, review},
+    secret_use,
+    services::outcome_to_error,
+    version_messages::message_of,
+};
 use crate::{
     clock::wall_clock_ms,
     config::{self, Problem, named_parts::keep_parts},
@@ -111,6 +117,9 @@ pub(crate) async fn schema(_: Request<'_>) -> Result<Response, ApiError> {
 /// `PUT /v1/config`
 pub(crate) async fn put(call: Invocation<'_>, body: &[u8], dry_run: bool) -> Result<api::Applied, ApiError> {
     let Invocation { context, caller, deadline, .. } = call;
+    if is_reviewer(call) {
+        return review(call, Proposal::Document, body, dry_run).await;
+    }
     let expected = call.expected_version()?;
     let content: Arc<str> = config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into();
     let once = call.idempotency_key(body)?;
@@ -170,6 +179,7 @@ async fn put_document(
         }
     });
     let (content, document): (Arc<str>, _) = with_parts.await?.map_err(ApiError::Invalid)?;
+    secret_use::check(context, caller, &content).await?;
     if dry_run {
         return dry_run::dry_run(context, &content, expected, deadline).await;
     }
@@ -198,11 +208,14 @@ pub(crate) async fn patch(
     dry_run: bool,
 ) -> Result<api::Applied, ApiError> {
     let Invocation { context, caller, deadline, .. } = call;
+    if is_reviewer(call) {
+        return review(call, Proposal::Patch, body, dry_run).await;
+    }
     let given = call.expected_version()?;
     let patch = parse(body)?;
     let once = call.idempotency_key(body)?;
     let merged = move |current: &str| {
-        let merged = config::merge(current, &patch)?;
+        let merged = config::patch_document(current, &patch)?;
         Ok(config::keep_secrets(&merged, current).into_owned())
     };
     update_document(context, caller, given, once, dry_run, deadline, merged).await
@@ -270,18 +283,17 @@ pub(crate) async fn diff(
     let (from, to) = found.map_err(version_not_found)?;
     let name = |version: &Version| format!("version {}\t{}", version.version, rfc3339(version.at_ms));
     let old = match &from {
-        Some(from) => (name(from), context.redacted.text(from).await?),
-        None => ("/dev/null".to_owned(), Bytes::new()),
+        Some(from) => (name(from), from.content.clone()),
+        None => ("/dev/null".to_owned(), "".into()),
     };
-    let new = (name(&to), context.redacted.text(&to).await?);
+    let new = (name(&to), to.content.clone());
     let permit = tokio::time::timeout_at(deadline, CONCURRENCY_LIMIT.acquire()).await;
     let permit = permit.map_err(|_| ApiError::Unavailable("another diff is being made: try again".into()))?;
     let diff = run_on_blocking_thread("the versions could not be compared", move || {
         let _permit = permit.expect("the semaphore is never closed");
-        let [before, after] = [&old.1, &new.1].map(|text| String::from_utf8_lossy(text));
-        config::diff(&old.0, &before, &new.0, &after)
+        config::diff_documents((&old.0, &old.1), (&new.0, &new.1))
     });
-    diff.await
+    diff.await?.map_err(|problem| ApiError::Invalid(vec![problem]))
 }
 
 /// Creates a new version with the content of the version `to`.
@@ -293,6 +305,10 @@ pub(crate) async fn roll_back_document(
     once: Option<IdempotencyKey>,
     deadline: Instant,
 ) -> Result<api::Applied, ApiError> {
+    context.cluster.linearizable(time_left(deadline)).await?;
+    if let Some(old) = context.cluster.read(|state| state.documents().get(to).cloned()) {
+        secret_use::check(context, caller, &old.content).await?;
+    }
     let by = format!("{caller} at {}, rollback to {to}", context.node);
     let command = Command::RollbackDocument { to, expected, by, at_ms: wall_clock_ms() };
     wait_for_activation(
@@ -328,8 +344,9 @@ pub(crate) async fn list_versions(
             false => context.redacted.get(version).await?.sha256.to_string(),
         };
         let (at, by, size) = (rfc3339(version.at_ms), version.by.clone(), version.content.len() as u64);
+        let message = context.cluster.read(|state| message_of(state, version));
         let version = version.version;
-        list.push(api::Version { version, at, by, size, sha256, current: version == current });
+        list.push(api::Version { version, at, by, size, sha256, current: version == current, message });
     }
     Ok(list)
 }

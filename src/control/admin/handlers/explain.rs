@@ -41,11 +41,16 @@ pub(crate) async fn explain(Request { context, query, .. }: Request<'_>) -> Resu
     let permit = tokio::time::timeout_at(deadline, CONCURRENCY_LIMIT.acquire()).await;
     let permit =
         permit.map_err(|_| ApiError::Unavailable("another request is being explained: try again".into()))?;
-    let proxy = context.proxy.clone();
+    let (proxy, secrets) = (context.proxy.clone(), context.stored_secrets());
     let explained = run_on_blocking_thread("the request could not be explained", move || {
         let _permit = permit.expect("the semaphore is never closed");
         let (document, _) = check::stored_document(&stored.content).map_err(ApiError::Invalid)?;
-        let table = if version == running.version() { running } else { compile_table(version, &document)? };
+        let table = if version == running.version() {
+            running
+        } else {
+            // Only the table gets the stored secrets, so that the explanation cannot quote one.
+            compile_table(version, &secrets.resolve(&stored.content).map_err(ApiError::Invalid)?.0)?
+        };
         proxy.explain(&document, &table, &request, listener.as_deref()).map_err(ApiError::Malformed)
     });
     Ok(json(StatusCode::OK, &to_api_explanation(explained.await??)))

@@ -12,6 +12,8 @@ use tokio::time::Instant;
 use super::{
     config::{DocumentText, roll_back_document, stage_document, version_not_found, wait_for_activation},
     dry_run::dry_run,
+    review::{Proposal, is_reviewer, review},
+    secret_use,
 };
 use crate::{
     clock::wall_clock_ms,
@@ -106,6 +108,9 @@ pub(crate) async fn put(
     is_dry_run: bool,
 ) -> Result<api::Applied, ApiError> {
     let Invocation { context, caller, deadline, .. } = call;
+    if is_reviewer(call) {
+        return review(call, Proposal::Part(part.to_string()), body, is_dry_run).await;
+    }
     let if_match = call.expected_version()?;
     let text =
         PartSource::Submitted(config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into());
@@ -283,6 +288,7 @@ impl PartChange {
         check_validation_deadline(begun, self.deadline)?;
         match made {
             Some(MergedDocument { content, document }) => {
+                secret_use::check(context, caller, &content).await?;
                 context.published.will_run(content.clone(), document);
                 Ok(content)
             }

@@ -11,7 +11,7 @@ use gogate_api::{
 };
 use http::Method;
 
-use super::{grpc_adapters, http_adapters, openapi};
+use super::{grpc_adapters, http_adapters, openapi, secret_adapters};
 use crate::{
     config::tokens::Role::{Admin, Read, Register, Write},
     control::admin::{
@@ -25,7 +25,7 @@ use crate::{
             observed, routes, services, stats,
         },
         query::{
-            DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER,
+            DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, MESSAGE, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER,
             boolean_parameter, duration_parameter, header_parameter, integer_parameter, path_parameter,
             repeatable_string_parameter, string_parameter,
         },
@@ -44,6 +44,8 @@ const NODE_ID: Parameter = path_parameter("id", "The node id, as in `/v1/cluster
 const PART_NAME: Parameter =
     path_parameter("part", "The name of the part; `default` has all unassigned entries.")
         .with_schema(r#"{ "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$" }"#);
+const SECRET_NAME: Parameter =
+    path_parameter("name", "The name, as in `${secret:NAME}`.").with_schema(PART_NAME.schema);
 const SERVICE_NAME_FILTER: Parameter = string_parameter("name", "Filter by service.");
 
 const DOCUMENT_BODY: RequestBody = RequestBody {
@@ -227,7 +229,7 @@ pub static CALLS: &[Call] = &[
             "Its JSON Schema is at `/v1/config/schema`. It takes effect on all nodes or on none. A \
              secret that is `***` is kept.",
         )
-        .with_parameters(&[DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_parameters(&[DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE])
         .with_body(DOCUMENT_BODY)
         .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
             .with_headers(VERSION_HEADERS)])
@@ -236,7 +238,7 @@ pub static CALLS: &[Call] = &[
     patch("/v1/config", Some(Write), |call| Box::pin(http_adapters::patch_document(call)))
         .named("config", "patchDocument", "Change some keys of the gateway document")
         .with_description("A JSON merge patch (RFC 7396): null removes a key, a list is replaced as a whole.")
-        .with_parameters(&[DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_parameters(&[DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE])
         .with_body(MERGE_PATCH_BODY)
         .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
             .with_headers(VERSION_HEADERS)])
@@ -269,7 +271,7 @@ pub static CALLS: &[Call] = &[
         .with_description(
             "Other parts stay as they are. `If-Match` takes any version since which this part is unchanged.",
         )
-        .with_parameters(&[PART_NAME, DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_parameters(&[PART_NAME, DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE])
         .with_body(DOCUMENT_BODY)
         .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
             .with_headers(VERSION_HEADERS)])
@@ -277,11 +279,35 @@ pub static CALLS: &[Call] = &[
         .grpc(&["Config/ApplyPart"], |call| Box::pin(grpc_adapters::apply_config_part(call))),
     delete("/v1/config/parts/{part}", Some(Write), |call| Box::pin(http_adapters::remove_config_part(call)))
         .named("config", "removePart", "Remove one part of the gateway document")
-        .with_parameters(&[PART_NAME, DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_parameters(&[PART_NAME, DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE])
         .with_responses(&[json_success::<api::Applied>(200, "Removed on every reachable node.")
             .with_headers(VERSION_HEADERS)])
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Config/RemovePart"], |call| Box::pin(grpc_adapters::remove_config_part(call))),
+    get("/v1/secrets", Some(Read), |call| Box::pin(secret_adapters::list(call)))
+        .named("config", "listSecrets", "The stored secrets, without their values")
+        .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<Vec<api::StoredSecret>>(200, "Sorted by name.")])
+        .grpc(&["Secrets/List"], |call| Box::pin(secret_adapters::grpc_list(call))),
+    put("/v1/secrets/{name}", Some(Admin), |call| Box::pin(secret_adapters::put(call)))
+        .named("config", "setSecret", "Store or rotate a secret")
+        .with_description("The body is the value. A value that the current document cannot use is refused.")
+        .with_parameters(&[
+            SECRET_NAME,
+            string_parameter("part", "The part whose tokens may use it. Empty for none, absent to keep it."),
+            TIMEOUT_PARAMETER,
+        ])
+        .with_body(RequestBody { content_types: &["text/plain"], ..json_request_body::<String>() })
+        .with_responses(&[json_success::<api::StoredSecret>(200, "Every live node uses the value.")
+            .with_headers(UNREACHED_HEADERS)])
+        .with_error_statuses(&[409, 422, 504])
+        .grpc(&["Secrets/Set"], |call| Box::pin(secret_adapters::grpc_put(call))),
+    delete("/v1/secrets/{name}", Some(Admin), |call| Box::pin(secret_adapters::delete(call)))
+        .named("config", "deleteSecret", "Delete a secret that is not in use")
+        .with_parameters(&[SECRET_NAME, TIMEOUT_PARAMETER])
+        .with_responses(&[empty_success(204, "The secret is deleted.")])
+        .with_error_statuses(&[404, 409, 504])
+        .grpc(&["Secrets/Delete"], |call| Box::pin(secret_adapters::grpc_delete(call))),
     get("/v1/config/schema", Some(Read), |call| Box::pin(config::schema(call)))
         .named("config", "getDocumentSchema", "The JSON Schema of the gateway document")
         .with_parameters(&[TIMEOUT_PARAMETER])
@@ -326,7 +352,7 @@ pub static CALLS: &[Call] = &[
         .grpc(&["Config/Status"], |call| Box::pin(grpc_adapters::document_status(call))),
     post("/v1/config/rollback", Some(Write), |call| Box::pin(http_adapters::roll_back_config(call)))
         .named("config", "rollBack", "Apply an earlier version again")
-        .with_parameters(&[TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY])
+        .with_parameters(&[TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE])
         .with_body(json_request_body::<api::Rollback>())
         .with_responses(&[json_success::<api::Applied>(200, "It is a new version with the old content.")
             .with_headers(VERSION_HEADERS)])
@@ -512,7 +538,7 @@ pub static CALLS: &[Call] = &[
             boolean_parameter("force", "Replace the contents of a cluster that is not empty."),
             boolean_parameter(
                 "without_secrets",
-                "Leaves out the certificates that the old cluster obtained, whose key is lost.",
+                "Leaves out the old cluster's certificates and stored secrets, whose key is lost.",
             ),
             TIMEOUT_PARAMETER,
         ])

@@ -19,7 +19,9 @@ use crate::control::{
             disabled, members,
             named_parts::{self, WritablePart},
             page::PageRequest,
-            services, watch,
+            services,
+            version_messages::with_message,
+            watch,
         },
         response::{Response, json_bytes, with_index_header, with_version_headers},
     },
@@ -107,17 +109,17 @@ pub(super) async fn get_document(request: GrpcRequest<'_>) -> Result<Response, A
 }
 
 pub(super) async fn apply_document(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ApplyConfigRequest { content, dry_run, if_version } = request.decode_message()?;
+    let v1::ApplyConfigRequest { content, dry_run, if_version, message } = request.decode_message()?;
     let call = request.into_invocation().with_if_version(if_version);
-    config::put(call, check_size(&content, config::BODY_BYTES_MAX)?, dry_run).await.map(config_applied_reply)
+    let change = config::put(call, check_size(&content, config::BODY_BYTES_MAX)?, dry_run);
+    with_message(call, &message, change).await.map(config_applied_reply)
 }
 
 pub(super) async fn patch_document(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::PatchConfigRequest { content, dry_run, if_version } = request.decode_message()?;
+    let v1::PatchConfigRequest { content, dry_run, if_version, message } = request.decode_message()?;
     let call = request.into_invocation().with_if_version(if_version);
-    config::patch(call, check_size(&content, config::BODY_BYTES_MAX)?, dry_run)
-        .await
-        .map(config_applied_reply)
+    let change = config::patch(call, check_size(&content, config::BODY_BYTES_MAX)?, dry_run);
+    with_message(call, &message, change).await.map(config_applied_reply)
 }
 
 pub(super) async fn list_config_parts(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
@@ -133,18 +135,18 @@ pub(super) async fn get_config_part(request: GrpcRequest<'_>) -> Result<Response
 }
 
 pub(super) async fn apply_config_part(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ApplyPartRequest { part, content, dry_run, if_version } = request.decode_message()?;
+    let v1::ApplyPartRequest { part, content, dry_run, if_version, message } = request.decode_message()?;
     let call = request.invocation_for_resource(&part)?.with_if_version(if_version);
     let part = WritablePart::new(call.caller, &part)?;
-    named_parts::put(call, part, check_size(&content, config::BODY_BYTES_MAX)?, dry_run)
-        .await
-        .map(config_applied_reply)
+    let change = named_parts::put(call, part, check_size(&content, config::BODY_BYTES_MAX)?, dry_run);
+    with_message(call, &message, change).await.map(config_applied_reply)
 }
 
 pub(super) async fn remove_config_part(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::RemovePartRequest { part, dry_run, if_version } = request.decode_message()?;
+    let v1::RemovePartRequest { part, dry_run, if_version, message } = request.decode_message()?;
     let call = request.invocation_for_resource(&part)?.with_if_version(if_version);
-    named_parts::delete(call, &part, dry_run).await.map(config_applied_reply)
+    let change = named_parts::delete(call, &part, dry_run);
+    with_message(call, &message, change).await.map(config_applied_reply)
 }
 
 pub(super) async fn list_config_versions(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
@@ -173,11 +175,12 @@ pub(super) async fn document_status(request: GrpcRequest<'_>) -> Result<Response
 }
 
 pub(super) async fn roll_back_config(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::RollbackConfigRequest { version, if_version, part } = request.decode_message()?;
+    let v1::RollbackConfigRequest { version, if_version, part, message } = request.decode_message()?;
     let call = request.into_invocation().with_if_version(if_version);
     let rollback = api::Rollback { version, part: non_empty_within_size_limit(part)? };
     let once = call.idempotency_key(&idempotency_fingerprint(&rollback))?;
-    named_parts::rollback(call, rollback, once).await.map(config_applied_reply)
+    let change = named_parts::rollback(call, rollback, once);
+    with_message(call, &message, change).await.map(config_applied_reply)
 }
 
 pub(super) async fn list_rate_limits(request: GrpcRequest<'_>) -> Result<Response, ApiError> {

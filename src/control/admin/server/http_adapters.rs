@@ -18,8 +18,12 @@ use crate::control::{
             disabled, instances, members,
             named_parts::{self, WritablePart},
             page::PageRequest,
-            services, watch,
+            services,
+            version_messages::with_message,
+            watch,
         },
+        invocation::Invocation,
+        query::Query,
         response::{Response, json, no_content, text, with_index_header, with_version_headers},
     },
     watch::Form,
@@ -96,14 +100,14 @@ pub(super) async fn get_document(request: Request<'_>) -> Result<Response, ApiEr
 
 pub(super) async fn apply_document(request: Request<'_>) -> Result<Response, ApiError> {
     let content = read_body(request.body, config::BODY_BYTES_MAX, request.invocation.deadline).await?;
-    config_applied_response(&config::put(request.invocation, &content, request.query.flag("dry_run")?).await?)
+    let change = config::put(request.invocation, &content, request.query.flag("dry_run")?);
+    run_config_change(request.invocation, &request.query, change).await
 }
 
 pub(super) async fn patch_document(request: Request<'_>) -> Result<Response, ApiError> {
     let content = read_body(request.body, config::BODY_BYTES_MAX, request.invocation.deadline).await?;
-    config_applied_response(
-        &config::patch(request.invocation, &content, request.query.flag("dry_run")?).await?,
-    )
+    let change = config::patch(request.invocation, &content, request.query.flag("dry_run")?);
+    run_config_change(request.invocation, &request.query, change).await
 }
 
 pub(super) async fn list_config_parts(request: Request<'_>) -> Result<Response, ApiError> {
@@ -120,16 +124,14 @@ pub(super) async fn get_config_part(request: Request<'_>) -> Result<Response, Ap
 pub(super) async fn apply_config_part(request: Request<'_>) -> Result<Response, ApiError> {
     let part = WritablePart::new(request.caller, &request.path_parameter()?)?;
     let content = read_body(request.body, config::BODY_BYTES_MAX, request.invocation.deadline).await?;
-    config_applied_response(
-        &named_parts::put(request.invocation, part, &content, request.query.flag("dry_run")?).await?,
-    )
+    let change = named_parts::put(request.invocation, part, &content, request.query.flag("dry_run")?);
+    run_config_change(request.invocation, &request.query, change).await
 }
 
 pub(super) async fn remove_config_part(request: Request<'_>) -> Result<Response, ApiError> {
-    config_applied_response(
-        &named_parts::delete(request.invocation, &request.path_parameter()?, request.query.flag("dry_run")?)
-            .await?,
-    )
+    let part = request.path_parameter()?;
+    let change = named_parts::delete(request.invocation, &part, request.query.flag("dry_run")?);
+    run_config_change(request.invocation, &request.query, change).await
 }
 
 pub(super) async fn list_config_versions(request: Request<'_>) -> Result<Response, ApiError> {
@@ -156,7 +158,8 @@ pub(super) async fn roll_back_config(request: Request<'_>) -> Result<Response, A
     }
     fields.into_result()?;
     let rollback = api::Rollback { version: version.unwrap_or_default(), part };
-    config_applied_response(&named_parts::rollback(call, rollback, once).await?)
+    let change = named_parts::rollback(call, rollback, once);
+    run_config_change(request.invocation, &request.query, change).await
 }
 
 pub(super) async fn list_rate_limits(request: Request<'_>) -> Result<Response, ApiError> {
@@ -233,7 +236,12 @@ fn document_response(document: &DocumentText) -> Response {
     document.add_version_and_audit_subject(response)
 }
 
-fn config_applied_response(applied: &api::Applied) -> Result<Response, ApiError> {
+async fn run_config_change(
+    call: Invocation<'_>,
+    query: &Query<'_>,
+    change: impl Future<Output = Result<api::Applied, ApiError>>,
+) -> Result<Response, ApiError> {
+    let applied = &with_message(call, &query.get("message")?.unwrap_or_default(), change).await?;
     ok_json(applied).map(|response| {
         if applied.dry_run { response } else { with_version_headers(response, applied.version) }
     })

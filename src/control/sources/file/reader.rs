@@ -8,6 +8,7 @@ use crate::{
     config::{
         self, Problem,
         named_file::{self, FileChangeDebouncer, LOOK, Stamp},
+        variables::{Variables, substitute},
     },
     control::publish::compile,
 };
@@ -30,9 +31,18 @@ pub(super) async fn read_file_metadata(path: &Path) -> Option<Stamp> {
     tokio::task::spawn_blocking(move || named_file::stamp(&file)).await.unwrap_or_default()
 }
 
+/// Decodes the file's content and fills in its variables.
+pub(super) fn fill_in(bytes: &[u8], variables: &Variables) -> Result<Arc<str>, Vec<Problem>> {
+    Ok(substitute(config::text(bytes).map_err(|problem| vec![problem])?, variables)?.into())
+}
+
 /// Reads and validates the file. Details are logged; the returned error is short and quotes no values,
 /// because `/readyz` shows it.
-pub(super) async fn read_and_validate(path: &Path, why: &str) -> Result<Arc<str>, String> {
+pub(super) async fn read_and_validate(
+    path: &Path,
+    variables: Variables,
+    why: &str,
+) -> Result<Arc<str>, String> {
     let file = path.display().to_string();
     let read = tokio::fs::read(path).await;
     let bytes = read.map_err(|error| {
@@ -40,7 +50,7 @@ pub(super) async fn read_and_validate(path: &Path, why: &str) -> Result<Arc<str>
         format!("{file} cannot be read: {error}")
     })?;
     let checked = tokio::task::spawn_blocking(move || {
-        let text: Arc<str> = config::text(&bytes).map_err(|problem| vec![problem])?.into();
+        let text = fill_in(&bytes, &variables)?;
         let document = config::check::document(&text)?;
         Ok((text, compile::ensure_document_compiles(document).err().unwrap_or_default()))
     });

@@ -1,0 +1,169 @@
+//! `/v1/secrets`: stores, lists and deletes the secrets that documents refer to. No response contains a value.
+
+use std::sync::Arc;
+
+use gogate_api as api;
+use tokio::time::{Instant, timeout_at};
+
+use super::{required_format::require_format, secret_use};
+use crate::{
+    clock::wall_clock_ms,
+    config::{
+        Problem, check, check_name,
+        document::{Secret, SecretReference},
+        problem::shown,
+        references::{SECRET_BYTES_MAX, parse_secret_value},
+    },
+    control::{
+        admin::{
+            context::Context, error::ApiError, invocation::Invocation, time::rfc3339,
+            work::run_on_blocking_thread,
+        },
+        secrets::{
+            SecretError,
+            stored::{
+                ENFORCEMENT_TOPIC, STORED_SECRETS_SINCE, SecretDescription, StoredSecret, StoredSecrets,
+            },
+        },
+    },
+};
+
+/// Leaves room for carriage returns, which are not stored.
+pub(crate) const BODY_BYTES_MAX: usize = 2 * SECRET_BYTES_MAX;
+
+/// Leaves most of the encrypted store to certificates.
+const SECRETS_MAX: usize = 2000;
+
+/// `GET /v1/secrets`
+pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::StoredSecret>, ApiError> {
+    call.ensure_consistent().await?;
+    let (store, references) = (call.context.stored_secrets(), references_in_use(call.context).await?);
+    let listed = run_on_blocking_thread("the secrets could not be read", move || {
+        let describe = |name: &String| Ok(describe(name, store.get(name)?.description, &references));
+        store.names().iter().map(describe).collect::<Result<Vec<_>, String>>()
+    });
+    listed.await?.map_err(ApiError::Unavailable)
+}
+
+/// `PUT /v1/secrets/{name}`. Without `part`, the secret keeps its part, and an empty `part` removes it. Also returns
+/// the nodes that did not confirm that they use the value.
+pub(crate) async fn put(
+    call: Invocation<'_>,
+    name: &str,
+    part: Option<&str>,
+    body: &[u8],
+) -> Result<(api::StoredSecret, Vec<String>), ApiError> {
+    let Invocation { context, caller, deadline, .. } = call;
+    for name in [name].into_iter().chain(part.filter(|part| !part.is_empty())) {
+        check_name(name)
+            .map_err(|rule| ApiError::Malformed(format!("`{}` cannot be a name: {rule}", shown(name))))?;
+    }
+    let value = parse_secret_value(body).map_err(|problem| ApiError::Invalid(vec![problem]))?;
+    require_format(call, STORED_SECRETS_SINCE, "stored secrets").await?;
+    let (store, references) = (context.stored_secrets(), references_in_use(context).await?);
+    if references.iter().any(|reference| reference.name == name) {
+        check_value(context, name, &value).await?;
+    }
+    let (revision, description) = loop {
+        let mut secret = next_version(&store, name, value.clone())?;
+        secret.description.by = caller.to_string();
+        if let Some(part) = part {
+            secret.description.part = Some(part.to_owned()).filter(|part| !part.is_empty());
+        }
+        match store.put(name, &secret).await {
+            Err(SecretError::Conflict { .. }) if Instant::now() < deadline => {}
+            stored => break (stored.map_err(api_error)?, secret.description),
+        }
+    };
+    let unreached = context.cluster.wait_until_enforced(ENFORCEMENT_TOPIC, revision).await;
+    Ok((describe(name, description, &references), unreached))
+}
+
+/// `DELETE /v1/secrets/{name}`
+pub(crate) async fn delete(call: Invocation<'_>, name: &str) -> Result<(), ApiError> {
+    call.ensure_consistent().await?;
+    let store = call.context.stored_secrets();
+    if !store.names().iter().any(|stored| stored == name) {
+        return Err(ApiError::NotFound(format!(
+            "there is no secret `{}`: see `gogate secret list`",
+            shown(name)
+        )));
+    }
+    if let Some(reference) = references_in_use(call.context).await?.iter().find(|own| own.name == name) {
+        return Err(ApiError::Refused(format!(
+            "the secret `{name}` is in use by {}: remove that reference first; nothing was changed",
+            reference.location()
+        )));
+    }
+    let removed = timeout_at(call.deadline, store.remove(name)).await;
+    removed.map_err(|_| ApiError::Unknown("the secret may still be deleted".into()))?.map_err(api_error)
+}
+
+fn next_version(store: &StoredSecrets, name: &str, value: Secret) -> Result<StoredSecret, ApiError> {
+    let now = wall_clock_ms();
+    let (revision, before) = match store.get(name) {
+        Ok(old) => (old.revision, old.description),
+        Err(_) if store.names().len() >= SECRETS_MAX => {
+            return Err(ApiError::Refused(format!(
+                "the cluster stores {SECRETS_MAX} secrets already: delete one"
+            )));
+        }
+        Err(_) => (0, SecretDescription { created_at_ms: now, ..SecretDescription::default() }),
+    };
+    let description = SecretDescription { version: before.version + 1, updated_at_ms: now, ..before };
+    Ok(StoredSecret { revision, description, value })
+}
+
+/// Checks that every entry that refers to the secret can run with `value`. Failures of other entries are ignored, so
+/// that the secrets of a restored cluster can be set one after another.
+async fn check_value(context: &Context, name: &str, value: &Secret) -> Result<(), ApiError> {
+    let (store, documents) = (context.stored_secrets(), documents_in_use(context));
+    let (name, value) = (name.to_owned(), value.clone());
+    let checked =
+        run_on_blocking_thread("the value could not be checked", move || -> Result<(), Vec<Problem>> {
+            let lookup = |wanted: &str| if wanted == name { Ok(value.clone()) } else { store.value(wanted) };
+            for content in documents {
+                secret_use::check_users_of(check::resolved_document(&content, &lookup)?.0, &name, &store)?;
+            }
+            Ok(())
+        });
+    checked.await?.map_err(ApiError::Invalid)
+}
+
+/// Returns the current document and the one that awaits activation.
+fn documents_in_use(context: &Context) -> Vec<Arc<str>> {
+    context.cluster.read(|state| {
+        let versions = state.documents().current().into_iter().chain(state.documents().staged());
+        versions.map(|version| version.content.clone()).collect()
+    })
+}
+
+async fn references_in_use(context: &Context) -> Result<Vec<SecretReference>, ApiError> {
+    /// Allows one request at a time to parse the document, so that a flood of reads cannot take more than one core.
+    static CONCURRENCY_LIMIT: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let permit = CONCURRENCY_LIMIT.lock().await;
+    let documents = documents_in_use(context);
+    run_on_blocking_thread("the document could not be read", move || {
+        let _permit = permit;
+        let parsed = documents.iter().filter_map(|content| check::stored_document(content).ok());
+        parsed.flat_map(|(document, _)| document.secrets.0).collect()
+    })
+    .await
+}
+
+fn describe(name: &str, description: SecretDescription, references: &[SecretReference]) -> api::StoredSecret {
+    let SecretDescription { version, created_at_ms, updated_at_ms, by, part } = description;
+    let mut used_by: Vec<_> =
+        references.iter().filter(|own| own.name == name).map(SecretReference::location).collect();
+    used_by.sort();
+    used_by.dedup();
+    let (created_at, updated_at) = (rfc3339(created_at_ms), rfc3339(updated_at_ms));
+    api::StoredSecret { name: name.to_owned(), version, created_at, updated_at, by, part, used_by }
+}
+
+fn api_error(error: SecretError) -> ApiError {
+    match error {
+        SecretError::Unknown(detail) => ApiError::Unknown(detail),
+        error => ApiError::Unavailable(format!("{error}; nothing was changed")),
+    }
+}
