@@ -11,10 +11,13 @@ mod certificate;
 mod certificate_files;
 mod certificate_import;
 mod change;
+mod change_options;
 pub mod check;
 mod cluster;
 mod config;
+mod config_diff;
 mod dev;
+mod document_file;
 mod explain;
 mod failures;
 mod fetch;
@@ -22,7 +25,9 @@ mod import;
 mod output;
 mod probe;
 mod proxy;
+mod route;
 mod sample;
+mod secret;
 mod serve;
 mod service;
 mod stop;
@@ -103,15 +108,18 @@ enum Command {
     /// Run a single-node HTTPS reverse proxy for a domain, with automatic certificates
     Proxy(proxy::Proxy),
     /// Validate a node file or a gateway document
-    Check {
-        /// File to validate; `-` reads standard input
-        file: PathBuf,
-    },
+    Check(check::Check),
     /// Convert another gateway's configuration to a gateway document
     Import(import::Import),
     /// Read and change the gateway document
     #[command(subcommand)]
     Config(config::Config),
+    /// Store the secrets that the gateway document refers to
+    #[command(subcommand)]
+    Secret(secret::Secret),
+    /// Show the routes of the gateway document
+    #[command(subcommand)]
+    Route(route::Route),
     /// Register and look up service instances
     #[command(subcommand)]
     Service(service::Service),
@@ -138,7 +146,7 @@ enum Command {
     /// Show the cluster and manage its nodes
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Create tokens for the admin API
+    /// Create, list and revoke tokens for the admin API
     #[command(subcommand)]
     Token(token::Token),
     /// Print a manual page: `gogate man config apply | man -l -`
@@ -154,7 +162,6 @@ enum Command {
     /// Print the version
     Version,
     /// Run a small HTTP service that registers itself
-    #[command(hide = true)]
     Sample(sample::Sample),
     /// Exit with status 0 if the node is ready; intended for container health checks
     Ready,
@@ -244,12 +251,11 @@ impl Cli {
             Command::Serve(serve) => serve.run(environment)?,
             Command::Dev(dev) => block_on(dev.run(environment))?,
             Command::Proxy(proxy) => proxy.run(environment)?,
-            Command::Check { file } => {
-                return check::run(&file, &mut std::io::stdout())
-                    .map_err(|error| CliError::Failed(format!("cannot write the output: {error}")));
-            }
+            Command::Check(check) => return check.run(),
             Command::Import(import) => import.run()?,
             Command::Config(config) => block_on(config.run(&client()?, output, &environment))?,
+            Command::Secret(secret) => block_on(secret.run(&client()?, output))?,
+            Command::Route(route) => block_on(route.run(&client()?, output))?,
             Command::Service(service) => block_on(service.run(&client()?, output))?,
             Command::Budget(budget) => block_on(budget.run(&client()?, output))?,
             Command::Cache(cache) => block_on(cache.run(&client()?, output))?,
@@ -261,7 +267,7 @@ impl Cli {
             Command::Top => block_on(top::run(&client()?, output, &environment))?,
             Command::Certificate(certificate) => block_on(certificate.run(&client()?, output))?,
             Command::Cluster(cluster) => block_on(cluster.run(&client()?, output))?,
-            Command::Token(token) => token.run(output)?,
+            Command::Token(token) => token.run(output, &environment)?,
             Command::Completions { shell } => {
                 let mut script = Vec::new();
                 clap_complete::generate(shell, &mut Self::command(), "gogate", &mut script);

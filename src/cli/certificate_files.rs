@@ -21,6 +21,7 @@ pub(super) fn validate(document: &Document) -> (Vec<Problem>, Vec<Problem>) {
         let path = format!("certificates.{name}");
         let texts = match certificate {
             Certificate::Acme { .. } => continue,
+            _ if document.secrets.of_entry("certificates", name).next().is_some() => continue,
             Certificate::Inline { cert, key } => Ok((cert.clone(), key.0.clone())),
             Certificate::Files { cert, key } => [cert, key]
                 .map(|file| {

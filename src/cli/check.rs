@@ -4,26 +4,110 @@
 
 use std::{
     io::{self, Write},
-    path::Path,
+    path::{Path, PathBuf},
     process::ExitCode,
 };
 
-use super::certificate_files;
+use clap::Args;
+
+use super::{
+    CliError, certificate_files,
+    document_file::{self, VariableOptions, parse_part_name},
+};
 use crate::{
-    config::{self, Kind, Problem, document::Document, named_file, permissions, problem::FileKey},
+    config::{
+        self, Kind, Problem,
+        document::Document,
+        named_file,
+        named_parts::{Rights, refuse_empty, replace_part, truncation},
+        permissions,
+        problem::FileKey,
+        variables::Variables,
+    },
     proxy::find_auth_bypasses,
 };
 
 /// The one-line summary of a valid file, and its warnings.
 type CheckReport = (String, Vec<Problem>);
 
+#[derive(Args)]
+pub(super) struct Check {
+    /// File to validate; `-` reads standard input
+    file: PathBuf,
+    /// Validate the file as this part of a document, so that it may use the entries of other parts
+    #[arg(long, value_name = "NAME", value_parser = parse_part_name)]
+    part: Option<String>,
+    /// Validate it together with the rest of the document, such as the output of `gogate config get`; can be repeated
+    #[arg(long, value_name = "FILE")]
+    with: Vec<PathBuf>,
+    #[command(flatten)]
+    variables: VariableOptions,
+}
+
+impl Check {
+    pub(super) fn run(self) -> Result<ExitCode, CliError> {
+        let variables = self.variables.load()?;
+        let rest = self.rest_of_document(&variables)?;
+        let part = self.part.as_deref().or(rest.as_ref().map(|_| "checked"));
+        let checked = document_file::read(&self.file, &variables).and_then(|text| match part {
+            Some(part) => check_part(&text, part, rest.as_deref()),
+            None => check_file(&self.file, &text),
+        });
+        print_report(&self.file, checked, &mut io::stdout())
+            .map_err(|error| CliError::Failed(format!("cannot write the output: {error}")))
+    }
+
+    /// Combines the files of `--with`. Each file after the first is a part of its own.
+    fn rest_of_document(&self, variables: &Variables) -> Result<Option<String>, CliError> {
+        let mut rest: Option<String> = None;
+        for (number, file) in (1..).zip(&self.with) {
+            let combined = document_file::read(file, variables).and_then(|text| {
+                let text = config::with_stand_ins(&text);
+                let Some(rest) = rest.take() else { return config::check::lone_part(&text).map(|_| text) };
+                let merged = replace_part(&rest, &format!("with-{number}"), &text, &Rights::All)?;
+                Ok(merged.map_or(rest, |(whole, _)| whole))
+            });
+            rest = Some(combined.map_err(|problems| document_file::failure(file, &problems))?);
+        }
+        Ok(rest)
+    }
+}
+
+/// Validates a part with the `rest` of its document, or else assumes that the rest declares what the part lacks.
+fn check_part(text: &str, part: &str, rest: Option<&str>) -> Result<CheckReport, Vec<Problem>> {
+    let mut warnings = match rest {
+        Some(rest) => {
+            refuse_empty(text).map_err(|problem| vec![problem])?;
+            let merged = replace_part(rest, part, text, &Rights::All)?;
+            let mut warnings = config::check::own_warnings(text);
+            warnings.extend(merged.iter().flat_map(|(_, document)| find_auth_bypasses(document)));
+            warnings
+        }
+        None => {
+            config::named_parts::check_ownership(part, text)?;
+            config::check::lone_part(text)?
+        }
+    };
+    warnings.extend(truncation(text).into_iter().chain(unreadable_file_warnings(text)));
+    Ok(("a valid part of a gateway document".to_owned(), warnings))
+}
+
 /// Checks the file and prints to `output`; the exit code is 0 when it is valid and 1 when not.
 ///
 /// # Errors
 /// When `output` cannot be written.
 pub fn run(file: &Path, output: &mut impl Write) -> io::Result<ExitCode> {
+    let checked = document_file::read(file, &Variables::new()).and_then(|text| check_file(file, &text));
+    print_report(file, checked, output)
+}
+
+fn print_report(
+    file: &Path,
+    checked: Result<CheckReport, Vec<Problem>>,
+    output: &mut impl Write,
+) -> io::Result<ExitCode> {
     let name = file.display().to_string();
-    match check_file(file) {
+    match checked {
         Ok((what, warnings)) => {
             for warning in &warnings {
                 writeln!(output, "{}: warning: {}", warning.place_in(&name), warning.message())?;
@@ -45,14 +129,15 @@ pub fn run(file: &Path, output: &mut impl Write) -> io::Result<ExitCode> {
     }
 }
 
-fn check_file(file: &Path) -> Result<CheckReport, Vec<Problem>> {
-    let text = &config::read_argument(file).map_err(|problem| vec![problem])?;
+fn check_file(file: &Path, text: &str) -> Result<CheckReport, Vec<Problem>> {
     match config::kind(text) {
         Kind::Document => {
             let (document, mut warnings) = config::check::document_and_warnings(text)?;
             warnings.extend(find_auth_bypasses(&document));
             let (problems, more) = certificate_files::validate(&document);
             warnings.extend(more);
+            warnings.extend(truncation(text));
+            warnings.extend(document_file::short_secret_file_warnings(&document));
             warnings.extend(unreadable_file_warnings(text));
             if problems.is_empty() { Ok((summarize_document(&document), warnings)) } else { Err(problems) }
         }

@@ -10,14 +10,17 @@ use serde_json::{Value, json};
 use super::{
     CliError, Environment, Format,
     change::{self, RedactedDocument},
+    change_options::ChangeOptions,
     client::{self, Call, Client},
+    config_diff::Diff,
+    document_file::{self, VariableOptions, parse_part_name},
     fetch::{self, fetch, parse},
     output::{Table, or_dash, print, printable, show, text_or_dash},
 };
 use crate::{
     config::{
         self,
-        named_parts::{DEFAULT_PART, Entries, has_named_parts},
+        named_parts::{DEFAULT_PART, has_named_parts, truncation},
     },
     proxy::find_auth_bypasses,
 };
@@ -60,6 +63,8 @@ pub(super) enum Config {
         /// specify parts]
         #[arg(long, value_name = "NAME", value_parser = parse_part_name)]
         part: Option<String>,
+        #[command(flatten)]
+        options: FileOptions,
     },
     /// List the parts of the document
     Parts,
@@ -69,19 +74,8 @@ pub(super) enum Config {
         #[arg(long, value_name = "NAME", value_parser = parse_part_name)]
         part: String,
     },
-    /// Show what changed between two versions
-    Diff {
-        /// Old version number or file [default: the version before B]
-        a: Option<String>,
-        /// New version number or file [default: the current version]
-        b: Option<String>,
-        /// Compare only this part [default: for a file, the part that `apply` would replace]
-        #[arg(long, value_name = "NAME", value_parser = parse_part_name)]
-        part: Option<String>,
-        /// Read the node's local, possibly stale state without contacting the leader
-        #[arg(long)]
-        stale: bool,
-    },
+    /// Show what differs in meaning between two versions or files
+    Diff(Diff),
     /// Edit the current version in $VISUAL or $EDITOR, and apply it unless another version was applied meanwhile
     Edit,
     /// Print the document's JSON Schema, for editors; works offline
@@ -101,10 +95,23 @@ pub(super) enum Config {
     Rollback {
         /// Version to roll back to; if omitted, the stored versions are listed
         version: Option<u64>,
+        /// Roll back to the version before the last change
+        #[arg(long, conflicts_with = "version")]
+        previous: bool,
+        #[command(flatten)]
+        change: ChangeOptions,
         /// Roll back only this part of the document
         #[arg(long, value_name = "NAME", value_parser = parse_part_name)]
         part: Option<String>,
     },
+}
+
+#[derive(clap::Args, Default)]
+pub(super) struct FileOptions {
+    #[command(flatten)]
+    variables: VariableOptions,
+    #[command(flatten)]
+    change: ChangeOptions,
 }
 
 /// The portion of the document that an applied file replaces.
@@ -135,9 +142,9 @@ impl Config {
                 let json = config::merge(&text, &json!({}));
                 print(&json.map_err(|problem| CliError::Failed(problem.message()))?)
             }
-            Self::Apply { file, dry_run, if_version, part } => {
+            Self::Apply { file, dry_run, if_version, part, options } => {
                 let scope = part.as_deref().map_or(ApplyScope::ByFile, ApplyScope::Part);
-                apply(client, output, file, scope, dry_run, if_version).await
+                apply(client, output, (file, options), scope, dry_run, if_version).await
             }
             Self::Parts => {
                 let (parts, value) =
@@ -155,7 +162,7 @@ impl Config {
                 &submit_change(client, &Call::new(Method::DELETE, document_api_path(Some(&part))), None)
                     .await?,
             ),
-            Self::Diff { a, b, part, stale } => diff(client, a, b, part.as_deref(), stale).await,
+            Self::Diff(diff) => diff.run(client).await,
             Self::Edit => edit(client, output, environment).await,
             Self::Schema => print(&format!("{:#}\n", config::check::schema())),
             Self::Log { part, stale } => print_version_history(client, output, part.as_deref(), stale).await,
@@ -172,17 +179,46 @@ impl Config {
                 })?;
                 print_container_problems(output, status.containers)
             }
-            Self::Rollback { version: None, part } => {
+            Self::Rollback { version: None, previous: false, part, .. } => {
                 print_version_history(client, output, part.as_deref(), false).await?;
-                Err(CliError::Usage("specify a version: gogate config rollback N".into()))
+                Err(CliError::Usage("specify a version: gogate config rollback N, or --previous".into()))
             }
-            Self::Rollback { version: Some(version), part } => {
-                let body = json!(api::Rollback { version, part });
-                let call = Call::new(Method::POST, "/v1/config/rollback").json(&body);
-                print_apply_result(output, &submit_change(client, &call, None).await?)
+            Self::Rollback { version, part, change, .. } => {
+                print_apply_result(output, &roll_back(client, version, part, &change).await?)
             }
         }
     }
+}
+
+/// Rolls back to `version`, or to the version before the last change if it is `None`.
+async fn roll_back(
+    client: &Client,
+    version: Option<u64>,
+    part: Option<String>,
+    change: &ChangeOptions,
+) -> Result<Value, CliError> {
+    let (version, if_version) = match version {
+        Some(version) => (version, None),
+        None => {
+            let path = format!(
+                "/v1/config/versions{}",
+                part.as_ref().map(|part| format!("?part={part}")).unwrap_or_default()
+            );
+            let versions: Vec<api::Version> = fetch::get(client, &path).await?;
+            let [last, previous, ..] = &versions[..] else {
+                return Err(CliError::Failed("there is no previous version; nothing was changed".into()));
+            };
+            // After a concurrent change, another version would be the previous one.
+            (previous.version, Some(last.version))
+        }
+    };
+    let [current, old] =
+        [None, Some(version)].map(|version| get_document_call(part.as_deref(), version, false, true));
+    if let (Ok(current), Ok(old)) = (fetch::text(client, &current).await, fetch::text(client, &old).await) {
+        change.confirm_removals(&current, &old, false)?;
+    }
+    let call = Call::new(Method::POST, "/v1/config/rollback").json(&json!(api::Rollback { version, part }));
+    Ok(submit_change(client, &change.add_message(call), if_version).await?)
 }
 
 /// Prints the problems that Docker discovery found in containers, as a second table of `config status`. JSON
@@ -212,16 +248,20 @@ async fn print_version_history(
         fetch::<Vec<api::Version>>(client, &Call::get(format!("/v1/config/versions?stale={stale}{part}")))
             .await?;
     show(output, &value, || {
-        let mut table = Table::new(&["VERSION", "AT", "BY", "SIZE", "SHA256"]);
-        for api::Version { version, at, by, size, sha256, .. } in versions {
-            table.row([version.to_string(), at, by, size.to_string(), sha256.chars().take(12).collect()]);
+        let mut table = Table::new(&["VERSION", "AT", "BY", "SIZE", "SHA256", "MESSAGE"]);
+        for api::Version { version, at, by, size, sha256, message, .. } in versions {
+            let subject = message.lines().next().unwrap_or_default().to_owned();
+            table.row([
+                version.to_string(),
+                at,
+                by,
+                size.to_string(),
+                sha256.chars().take(12).collect(),
+                subject,
+            ]);
         }
         table
     })
-}
-
-fn parse_part_name(name: &str) -> Result<String, &'static str> {
-    config::check_name(name).map(|()| name.to_owned())
 }
 
 /// Returns the API path of the named part of the gateway document, or of the whole document if `part` is
@@ -238,14 +278,13 @@ fn get_document_call(part: Option<&str>, version: Option<u64>, secrets: bool, st
 async fn apply(
     client: &Client,
     output: Format,
-    file: PathBuf,
+    (file, options): (PathBuf, FileOptions),
     scope: ApplyScope<'_>,
     dry_run: bool,
     if_version: Option<u64>,
 ) -> Result<(), CliError> {
-    let content = config::read_argument(&file);
-    let content =
-        content.map_err(|problem| CliError::Failed(problem.in_file(&file.display().to_string())))?;
+    let content = document_file::read(&file, &options.variables.load()?);
+    let content = content.map_err(|problems| document_file::failure(&file, &problems))?;
     let part = match scope {
         ApplyScope::Part(part) => Some(part),
         ApplyScope::ByFile if !has_named_parts(&content) => Some(DEFAULT_PART),
@@ -253,27 +292,31 @@ async fn apply(
     };
     // Fetch the current document to summarize the changes later. If that fails, for example because none
     // exists yet, the summary is omitted.
-    let before = match client.call(&get_document_call(part, None, false, true)).await {
-        Ok(reply) => RedactedDocument::parse(&String::from_utf8_lossy(&reply.body)),
-        Err(_) => None,
-    };
+    let current = fetch::text(client, &get_document_call(part, None, false, true)).await.unwrap_or_default();
+    let before = Some(&*current).filter(|text| !text.is_empty()).and_then(RedactedDocument::parse);
     let name = file.display().to_string();
+    let warn =
+        |warning: config::Problem| eprintln!("{}: warning: {}", warning.place_in(&name), warning.message());
+    truncation(&content).into_iter().for_each(warn);
     if let Ok((document, mut warnings)) = config::check::document_and_warnings(&content) {
         warnings.extend(find_auth_bypasses(&document));
-        for warning in warnings {
-            eprintln!("{}: warning: {}", warning.place_in(&name), warning.message());
-        }
+        warnings.extend(document_file::short_secret_file_warnings(&document));
+        warnings.into_iter().for_each(warn);
         for warning in change::missing_endpoint_warnings(client, before.as_ref(), &document).await {
             eprintln!("{name}: warning: {}", printable(&warning));
         }
+    } else {
+        // A part may be valid only together with the other parts, which the node checks.
+        config::check::own_warnings(&content).into_iter().for_each(warn);
     }
+    options.change.confirm_removals(&current, &content, dry_run)?;
     let changes =
         before.zip(RedactedDocument::parse(&content)).map(|(old, new)| old.summarize_changes_to(&new));
-    let value = match put_document(client, part, &content, dry_run, if_version).await {
+    let value = match put_document(client, part, &content, &options.change, dry_run, if_version).await {
         // The node runs an older release that cannot update one part of the document, so replace the whole
         // document instead.
         Err(client::Error::Refused { status: 404, .. }) if part == Some(DEFAULT_PART) => {
-            put_document(client, None, &content, dry_run, if_version).await
+            put_document(client, None, &content, &options.change, dry_run, if_version).await
         }
         value => value,
     }?;
@@ -293,6 +336,7 @@ async fn put_document(
     client: &Client,
     part: Option<&str>,
     content: &str,
+    change: &ChangeOptions,
     dry_run: bool,
     if_version: Option<u64>,
 ) -> Result<Value, client::Error> {
@@ -308,7 +352,7 @@ async fn put_document(
     call.headers.push((header::CONTENT_TYPE, "application/yaml".into()));
     call.body = content.to_owned().into();
     if !dry_run {
-        return submit_change(client, &call, if_version).await;
+        return submit_change(client, &change.add_message(call), if_version).await;
     }
     let call = if_version.into_iter().fold(call.repeatable(), Call::if_version);
     client.call(&call).await?.json()
@@ -358,79 +402,6 @@ async fn current_version(client: &Client) -> Result<Option<u64>, client::Error> 
     Ok(versions.first().map(|newest| newest.version))
 }
 
-/// Prints the difference between two gateway documents. The node computes it for two complete stored
-/// versions, and this command computes it in all other cases.
-async fn diff(
-    client: &Client,
-    a: Option<String>,
-    b: Option<String>,
-    part: Option<&str>,
-    stale: bool,
-) -> Result<(), CliError> {
-    let is_version = |side: &Option<String>| side.as_ref().is_none_or(|text| text.parse::<u64>().is_ok());
-    if part.is_some() && a.is_none() {
-        return Err(CliError::Usage(
-            "specify what to compare: a file, or versions of `gogate config log --part NAME`".into(),
-        ));
-    }
-    if part.is_none() && is_version(&a) && is_version(&b) {
-        let parts = [("from", &a), ("to", &b)];
-        let query = parts.map(|(name, side)| side.as_ref().map(|version| format!("{name}={version}")));
-        let query: Vec<String> = query.into_iter().flatten().chain([format!("stale={stale}")]).collect();
-        let reply = client.call(&Call::get(format!("/v1/config/diff?{}", query.join("&")))).await?;
-        return print(&String::from_utf8_lossy(&reply.body));
-    }
-    // A single file argument is the new side of the diff, and the current version is the old side.
-    let (old, new) = if b.is_none() && !is_version(&a) { (None, a) } else { (a, b) };
-    let (is_old_version, is_new_version) = (is_version(&old), is_version(&new));
-    let (mut old, mut new) =
-        (load_diff_side(client, old, stale).await?, load_diff_side(client, new, stale).await?);
-    let sides = [(is_old_version, &mut old), (is_new_version, &mut new)];
-    let names_parts = |of_version: bool| {
-        sides.iter().any(|(is_version, side)| *is_version == of_version && has_named_parts(&side.1))
-    };
-    if part.is_some() || (names_parts(true) && !names_parts(false)) {
-        for (is_version, (name, text)) in sides {
-            // Reduce each side of the diff to the selected part of the document and reformat it. Otherwise
-            // the file's comments, which are not stored, would appear as differences.
-            let own =
-                if is_version || has_named_parts(text) { part.unwrap_or(DEFAULT_PART) } else { DEFAULT_PART };
-            *text =
-                Entries::parse(text).map_err(|problem| CliError::Failed(problem.in_file(name)))?.text_of(own);
-        }
-    }
-    print(&config::diff(&old.0, &old.1, &new.0, &new.1))
-}
-
-/// Loads one side of a diff from a stored version or a file. Returns its label and its text.
-async fn load_diff_side(
-    client: &Client,
-    named: Option<String>,
-    stale: bool,
-) -> Result<(String, String), CliError> {
-    let version = match &named {
-        None => None,
-        Some(text) => match text.parse::<u64>() {
-            Ok(version) => Some(version),
-            Err(_) => {
-                let read = config::read_argument(text.as_ref());
-                let read = read.map_err(|problem| CliError::Failed(problem.in_file(text)))?;
-                // Redact the file as the node redacts stored versions, otherwise every secret would differ.
-                return Ok((text.clone(), config::redact(&read).into_owned()));
-            }
-        },
-    };
-    let reply = match client.call(&get_document_call(None, version, false, stale)).await {
-        // No document exists yet, so compare with an empty file.
-        Err(client::Error::Refused { status: 404, .. }) if version.is_none() => {
-            return Ok(("/dev/null".into(), String::new()));
-        }
-        reply => reply?,
-    };
-    let name = named.map_or_else(|| "current version".to_owned(), |version| format!("version {version}"));
-    Ok((name, String::from_utf8_lossy(&reply.body).into_owned()))
-}
-
 /// Opens the document in an editor and applies the result. If applying fails, the temporary file is kept so
 /// that the edits are not lost.
 async fn edit(client: &Client, output: Format, environment: &Environment) -> Result<(), CliError> {
@@ -468,7 +439,15 @@ async fn edit(client: &Client, output: Format, environment: &Environment) -> Res
     if edited == reply.body {
         return print("no edits: nothing was changed\n");
     }
-    let result = apply(client, output, path.clone(), ApplyScope::Whole, false, Some(version)).await;
+    let result = apply(
+        client,
+        output,
+        (path.clone(), FileOptions::default()),
+        ApplyScope::Whole,
+        false,
+        Some(version),
+    )
+    .await;
     if result.is_err() && file.keep().is_ok() {
         let path = path.display();
         eprintln!(

@@ -21,3 +21,8 @@ pub(super) fn parse<T: DeserializeOwned>(json: &Value) -> Result<T, Error> {
     gogate_api::from_json(json)
         .map_err(|error| Error::InvalidResponse(format!("the response is not understood: {error}")))
 }
+
+/// Makes a call and returns its response as text.
+pub(super) async fn text(client: &Client, call: &Call) -> Result<String, Error> {
+    Ok(String::from_utf8_lossy(&client.call(call).await?.body).into_owned())
+}

@@ -1,21 +1,23 @@
-//! `gogate token`: generates admin API tokens and their entries for `admin.tokens_file`. Works offline.
+//! `gogate token`: creates, lists and revokes the admin API tokens in `admin.tokens_file`. Works offline.
 
 use std::{
-    io::ErrorKind,
+    io::{ErrorKind, Write},
+    os::unix::fs::{MetadataExt, fchown},
     path::{Path, PathBuf},
 };
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde_json::json;
 
 use super::{
-    CliError, Format,
-    output::{Table, print, replace, show},
+    CliError, Environment, Format,
+    document_file::failure,
+    output::{Table, cell, print, replace, show, text_or_dash},
 };
 use crate::config::{
-    check_name, sha256_hex,
-    tokens::{self, ServicePattern},
+    self, check_name, sha256_hex,
+    tokens::{self, Credential, Proof, ServicePattern},
 };
 
 /// Prefix that lets users and secret scanners recognize a gogate token.
@@ -24,37 +26,135 @@ const TOKEN_PREFIX: &str = "ggt_";
 #[derive(Subcommand)]
 pub(super) enum Token {
     /// Create a token: it is printed once, only its hash is stored
-    New {
-        /// Name of the token's owner, shown in the audit log and the document history
-        #[arg(long)]
+    New(NewToken),
+    /// List the entries of a tokens file
+    List(TokensFile),
+    /// Remove the tokens with this name from a tokens file
+    Revoke {
+        /// Name of the token's owner
         name: String,
-        /// Role of the token; each role includes the permissions of those listed before it
-        #[arg(long, value_parser = ["read", "register", "write", "admin"])]
-        role: String,
-        /// Service that the token may register instances of (with --role register) or declare (with --part);
-        /// accepts `web-*` and `*`; can be repeated
-        #[arg(long = "service", value_name = "NAME")]
-        services: Vec<String>,
-        /// Restrict the token to changing this part of the document; requires --role write
-        #[arg(long, value_name = "NAME")]
-        part: Option<String>,
-        /// Host that the part's routes may match, such as `*.shop.example.com`; requires --part; can be
-        /// repeated
-        #[arg(long = "host", value_name = "HOST", requires = "part")]
-        hosts: Vec<String>,
-        /// Host that the part's services may use as an endpoint, such as `*.shop.internal`; requires --part;
-        /// can be repeated
-        #[arg(long = "endpoint", value_name = "HOST", requires = "part")]
-        endpoints: Vec<String>,
-        /// Add the entry to this tokens file, and print only the token
-        #[arg(long, value_name = "FILE")]
-        file: Option<PathBuf>,
+        #[command(flatten)]
+        tokens: TokensFile,
     },
 }
 
+#[derive(Args)]
+pub(super) struct TokensFile {
+    /// The tokens file [env: GOGATE_ADMIN_TOKENS_FILE] [default: tokens.yaml]
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+}
+
+#[derive(Args)]
+pub(super) struct NewToken {
+    /// Name of the token's owner, shown in the audit log and the document history
+    #[arg(long)]
+    name: String,
+    /// Role of the token; each role includes the permissions of those listed before it
+    #[arg(long, value_parser = ["read", "register", "write", "admin"])]
+    role: String,
+    /// Service that the token may register instances of (with --role register) or declare (with --part);
+    /// accepts `web-*` and `*`; can be repeated
+    #[arg(long = "service", value_name = "NAME")]
+    services: Vec<String>,
+    /// Restrict the token to changing this part of the document; requires --role write
+    #[arg(long, value_name = "NAME")]
+    part: Option<String>,
+    /// Host that the part's routes may match, such as `*.shop.example.com`; requires --part; can be
+    /// repeated
+    #[arg(long = "host", value_name = "HOST", requires = "part")]
+    hosts: Vec<String>,
+    /// Host that the part's services may use as an endpoint, such as `*.shop.internal`; requires --part;
+    /// can be repeated
+    #[arg(long = "endpoint", value_name = "HOST", requires = "part")]
+    endpoints: Vec<String>,
+    /// Add the entry to this tokens file, and print only the token
+    #[arg(long, value_name = "FILE")]
+    file: Option<PathBuf>,
+}
+
 impl Token {
-    pub(super) fn run(self, output: Format) -> Result<(), CliError> {
-        let Self::New { name, role, services, part, hosts, endpoints, file } = self;
+    pub(super) fn run(self, output: Format, environment: &Environment) -> Result<(), CliError> {
+        match self {
+            Self::New(new) => new.run(output),
+            Self::List(tokens) => list(&tokens.path(environment), output),
+            Self::Revoke { name, tokens } => revoke(&tokens.path(environment), &name),
+        }
+    }
+}
+
+impl TokensFile {
+    fn path(self, environment: &Environment) -> PathBuf {
+        let variable = environment.get("GOGATE_ADMIN_TOKENS_FILE").filter(|path| !path.is_empty());
+        self.file.unwrap_or_else(|| variable.map_or("tokens.yaml", String::as_str).into())
+    }
+}
+
+fn read_tokens(file: &Path) -> Result<(String, Vec<Credential>), CliError> {
+    let text = config::read(file).map_err(|problem| {
+        CliError::Failed(format!(
+            "{}: {problem}; name the nodes' `admin.tokens_file` with --file",
+            file.display()
+        ))
+    })?;
+    let credentials = tokens::parse(&text).map_err(|problems| failure(file, &problems))?;
+    Ok((text, credentials))
+}
+
+fn list(file: &Path, output: Format) -> Result<(), CliError> {
+    let describe = |credential: Credential| {
+        let Credential { name, role, proof, services, part, .. } = credential;
+        let kind = if matches!(proof, Proof::Token(_)) { "token" } else { "certificate" };
+        let services: Vec<_> =
+            part.as_ref().map_or(&services, |part| &part.services).iter().map(ToString::to_string).collect();
+        let part = part.map(|part| part.name);
+        json!({ "name": name, "role": role.word(), "kind": kind, "part": part, "services": services })
+    };
+    let entries: Vec<_> = read_tokens(file)?.1.into_iter().map(describe).collect();
+    show(output, &json!(entries), || {
+        let mut table = Table::new(&["NAME", "ROLE", "KIND", "PART", "SERVICES"]);
+        for entry in &entries {
+            table.row(
+                ["name", "role", "kind", "part", "services"].map(|key| text_or_dash(&cell(&entry[key]))),
+            );
+        }
+        table
+    })
+}
+
+fn revoke(file: &Path, name: &str) -> Result<(), CliError> {
+    let failed =
+        |problem: String| CliError::Failed(format!("{}: {problem}; nothing was changed", file.display()));
+    let (text, credentials) = read_tokens(file)?;
+    if credentials.iter().all(|credential| credential.name != name) {
+        return Err(failed(format!("there is no token `{name}`: see `gogate token list`")));
+    }
+    // A node would reject the empty file and keep accepting the token.
+    if credentials.iter().all(|credential| credential.name == name) {
+        return Err(failed(format!("`{name}` is the only token: create another one first")));
+    }
+    let text = tokens::without_name(&text, name).map_err(|problem| failure(file, &[problem]))?;
+    replace_tokens_file(file, &text).map_err(|error| failed(error.to_string()))?;
+    print(&format!("revoked {name}: copy {} to every node; each reloads it within seconds\n", file.display()))
+}
+
+/// Replaces the file that `path` leads to, and keeps its owner and mode. A node that cannot read the new file would
+/// keep accepting the revoked token.
+fn replace_tokens_file(path: &Path, text: &str) -> std::io::Result<()> {
+    let file = path.canonicalize()?;
+    let old = file.metadata()?;
+    let mut new = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(&file))?;
+    new.write_all(text.as_bytes())?;
+    fchown(new.as_file(), Some(old.uid()), Some(old.gid()))?;
+    new.as_file().set_permissions(old.permissions())?;
+    new.as_file().sync_all()?;
+    new.persist(file)?;
+    Ok(())
+}
+
+impl NewToken {
+    fn run(self, output: Format) -> Result<(), CliError> {
+        let Self { name, role, services, part, hosts, endpoints, file } = self;
         check_name(&name).map_err(|rule| CliError::Usage(format!("--name: {rule}")))?;
         if part.is_none() && (role == "register") == services.is_empty() {
             let wrong =

@@ -1,0 +1,60 @@
+//! The options that `config apply` and `config rollback` share: a message, and consent to sweeping removals.
+
+use std::io::{self, IsTerminal};
+
+use clap::Args;
+
+use super::{
+    CliError,
+    client::{Call, encode},
+};
+use crate::config::named_parts::sweeping_removals;
+
+#[derive(Args, Default)]
+pub(super) struct ChangeOptions {
+    /// Reason for the change, shown in `config log` and the console
+    #[arg(short, long, value_name = "TEXT", allow_hyphen_values = true)]
+    message: Option<String>,
+    /// On a terminal, do not ask before removing all listeners, most routes or a team's part
+    #[arg(short, long)]
+    yes: bool,
+}
+
+impl ChangeOptions {
+    pub(super) fn add_message(&self, mut call: Call) -> Call {
+        if let Some(message) = &self.message {
+            let separator = if call.path.contains('?') { '&' } else { '?' };
+            call.path = format!("{}{separator}message={}", call.path, encode(message));
+        }
+        call
+    }
+
+    /// Warns if the change from `before` to `after` removes suspiciously much. It asks for consent only on a
+    /// terminal, so that scripts never block.
+    pub(super) fn confirm_removals(
+        &self,
+        before: &str,
+        after: &str,
+        is_dry_run: bool,
+    ) -> Result<(), CliError> {
+        let warnings = sweeping_removals(before, after);
+        if warnings.is_empty() {
+            return Ok(());
+        }
+        warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+        eprintln!("If that is not intended, check that the file is complete and that --part is right.");
+        let is_interactive =
+            io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal();
+        if self.yes || is_dry_run || !is_interactive {
+            return Ok(());
+        }
+        eprint!("Apply it anyway? [y/N] ");
+        let mut answer = String::new();
+        if io::stdin().read_line(&mut answer).is_ok()
+            && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+        {
+            return Ok(());
+        }
+        Err(CliError::Failed("cancelled; nothing was changed".into()))
+    }
+}

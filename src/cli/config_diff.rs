@@ -1,0 +1,132 @@
+//! `gogate config diff`: compares stored versions and files.
+
+use clap::Args;
+use gogate_api as api;
+
+use super::{
+    CliError,
+    client::{self, Call, Client},
+    document_file::{self, VariableOptions, parse_part_name},
+    fetch,
+    output::print,
+};
+use crate::config::{
+    self,
+    named_parts::{DEFAULT_PART, Entries, has_named_parts, keep_parts},
+    variables::Variables,
+};
+
+#[derive(Args)]
+pub(super) struct Diff {
+    /// Old version number or file [default: the version before B]
+    a: Option<String>,
+    /// New version number or file [default: the current version]
+    b: Option<String>,
+    /// Compare only this part [default: for a file, the part that `apply` would replace]
+    #[arg(long, value_name = "NAME", value_parser = parse_part_name)]
+    part: Option<String>,
+    /// Read the node's local, possibly stale state without contacting the leader
+    #[arg(long)]
+    stale: bool,
+    #[command(flatten)]
+    variables: VariableOptions,
+}
+
+/// One of the two compared documents.
+struct Side {
+    label: String,
+    text: String,
+    is_version: bool,
+}
+
+fn is_version(argument: Option<&str>) -> bool {
+    argument.is_none_or(|text| text.parse::<u64>().is_ok())
+}
+
+impl Diff {
+    /// The node compares two complete stored versions, and this command compares everything else.
+    pub(super) async fn run(self, client: &Client) -> Result<(), CliError> {
+        let (a, b, stale) = (self.a.as_deref(), self.b.as_deref(), self.stale);
+        if self.part.is_some() && a.is_none() {
+            return Err(CliError::Usage(
+                "specify what to compare: a file, or versions of `gogate config log --part NAME`".into(),
+            ));
+        }
+        if self.part.is_none() && is_version(a) && is_version(b) {
+            let sides = [("from", a), ("to", b)].into_iter();
+            let query: String =
+                sides.filter_map(|(name, version)| Some(format!("&{name}={}", version?))).collect();
+            let reply = client.call(&Call::get(format!("/v1/config/diff?stale={stale}{query}"))).await?;
+            return print(&String::from_utf8_lossy(&reply.body));
+        }
+        // A single file argument is the new side of the diff, and the current version is the old side.
+        let (old, new) = if b.is_none() && !is_version(a) { (None, a) } else { (a, b) };
+        let variables = self.variables.load()?;
+        let mut sides =
+            [self.load(client, old, &variables).await?, self.load(client, new, &variables).await?];
+        self.narrow_to_part(&mut sides)?;
+        if sides.iter().any(|side| side.is_version && has_redacted_secrets(&side.text)) {
+            eprintln!("note: inline secrets were not compared, because that requires the role admin");
+        }
+        let [old, new] = &sides;
+        let difference = config::diff_documents((&old.label, &old.text), (&new.label, &new.text));
+        print(&difference.map_err(|problem| CliError::Failed(problem.to_string()))?)
+    }
+
+    async fn load(
+        &self,
+        client: &Client,
+        argument: Option<&str>,
+        variables: &Variables,
+    ) -> Result<Side, CliError> {
+        if let Some(file) = argument.filter(|_| !is_version(argument)) {
+            let failed = |problems: &[_]| document_file::failure(file.as_ref(), problems);
+            let text = document_file::read(file.as_ref(), variables).map_err(|problems| failed(&problems))?;
+            config::yaml::parse(&text).map_err(|problem| failed(&[problem]))?;
+            return Ok(Side { label: file.to_owned(), text, is_version: false });
+        }
+        let version = argument.map(|version| format!("&version={version}")).unwrap_or_default();
+        let path = format!("/v1/config?stale={}{version}", self.stale);
+        let mut text = match fetch::text(client, &Call::get(&path)).await {
+            Err(client::Error::Refused { status: 404, .. }) if argument.is_none() => {
+                return Ok(Side { label: "/dev/null".into(), text: String::new(), is_version: true });
+            }
+            text => text?,
+        };
+        // Reading secrets and being denied them are both audited, so request them only if that helps and succeeds.
+        if has_redacted_secrets(&text)
+            && fetch::get::<api::Caller>(client, "/v1/caller")
+                .await
+                .is_ok_and(|caller| caller.role == "admin")
+        {
+            text = fetch::text(client, &Call::get(format!("{path}&secrets"))).await?;
+        }
+        let label =
+            argument.map_or_else(|| "current version".to_owned(), |version| format!("version {version}"));
+        Ok(Side { label, text, is_version: true })
+    }
+
+    /// Reduces both sides to the entries that `config apply` would replace.
+    fn narrow_to_part(&self, sides: &mut [Side; 2]) -> Result<(), CliError> {
+        let has_parts = |is_version| {
+            sides.iter().any(|side| side.is_version == is_version && has_named_parts(&side.text))
+        };
+        if self.part.is_none() && (has_parts(false) || !has_parts(true)) {
+            if sides[0].is_version && !sides[1].is_version {
+                sides[1].text = keep_parts(&sides[1].text, &sides[0].text).into_owned();
+            }
+            return Ok(());
+        }
+        for side in sides {
+            let part = self.part.as_deref().filter(|_| side.is_version || has_named_parts(&side.text));
+            let entries = Entries::parse(&side.text)
+                .map_err(|problem| CliError::Failed(problem.in_file(&side.label)))?;
+            side.text = entries.text_of(part.unwrap_or(DEFAULT_PART));
+        }
+        Ok(())
+    }
+}
+
+fn has_redacted_secrets(text: &str) -> bool {
+    !config::unrestorable_marks(text, "").is_empty()
+}

@@ -1,0 +1,70 @@
+//! Reads a gateway document for `check`, `config apply` and `config diff`, and fills in its variables.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+
+use super::CliError;
+use crate::config::{
+    self, Problem,
+    document::{Document, JwtKeys, PolicyKind},
+    jose, named_file,
+    variables::{self, Variables},
+};
+
+/// The options that supply values for `${var:NAME}`.
+#[derive(Args, Default)]
+pub(super) struct VariableOptions {
+    /// Value for `${var:NAME}` in the file; overrides --vars; can be repeated
+    #[arg(long = "var", value_name = "NAME=VALUE", value_parser = variables::parse_assignment)]
+    assignments: Vec<(String, String)>,
+    /// File with NAME=VALUE lines, or a YAML or JSON mapping; can be repeated, and later files win
+    #[arg(long = "vars", value_name = "FILE")]
+    variable_files: Vec<PathBuf>,
+}
+
+impl VariableOptions {
+    pub(super) fn load(&self) -> Result<Variables, CliError> {
+        let mut values = Variables::new();
+        for file in &self.variable_files {
+            let read = config::read(file).and_then(|text| variables::parse_file(&text));
+            values.extend(read.map_err(|problem| failure(file, &[problem]))?);
+        }
+        values.extend(self.assignments.iter().cloned());
+        Ok(values)
+    }
+}
+
+/// Reads `file`, or standard input for `-`, and fills in its variables.
+pub(super) fn read(file: &Path, values: &Variables) -> Result<String, Vec<Problem>> {
+    let text = config::read_argument(file).map_err(|problem| vec![problem])?;
+    Ok(variables::substitute(&text, values)?.into_owned())
+}
+
+pub(super) fn failure(file: &Path, problems: &[Problem]) -> CliError {
+    let name = file.display().to_string();
+    CliError::Failed(problems.iter().map(|problem| problem.in_file(&name)).collect::<Vec<_>>().join("\n"))
+}
+
+/// Warns about each `jwt.secret_file` that exists on this machine and is too short.
+pub(super) fn short_secret_file_warnings(document: &Document) -> Vec<Problem> {
+    let kinds =
+        document.policies.iter().flat_map(|(name, policy)| policy.kinds.iter().map(move |kind| (name, kind)));
+    kinds
+        .filter_map(|(name, kind)| {
+            let PolicyKind::Jwt(jwt) = kind else { return None };
+            let JwtKeys::SecretFile(file) = &jwt.keys else { return None };
+            let (secret, _) = named_file::read(file, config::TEXT_BYTES_MAX as u64).ok()?;
+            let (problem, suggestion) =
+                jose::check_secret_length(secret.trim_end(), &jwt.algorithms).err()?;
+            Some(Problem {
+                path: format!("policies.{name}.jwt.secret_file"),
+                ..Problem::general(problem, suggestion)
+            })
+        })
+        .collect()
+}
+
+pub(super) fn parse_part_name(name: &str) -> Result<String, &'static str> {
+    config::check_name(name).map(|()| name.to_owned())
+}

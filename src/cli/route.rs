@@ -1,0 +1,63 @@
+//! `gogate route`: shows the routes of the current document.
+
+use clap::Subcommand;
+use gogate_api as api;
+use serde_json::Value;
+
+use super::{
+    CliError, Format,
+    client::{Call, Client},
+    fetch::fetch,
+    output::{Table, cell, printable, show, text_or_dash},
+};
+use crate::config::problem::nearest;
+
+#[derive(Subcommand)]
+pub(super) enum Route {
+    /// List the routes with their hosts, paths, targets and policies
+    List,
+    /// Show the conditions, target and policies of one route
+    Get {
+        /// Name of the route
+        name: String,
+    },
+}
+
+impl Route {
+    pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
+        let (api::Routes { routes, .. }, json) = fetch(client, &Call::get("/v1/routes")).await?;
+        let Self::Get { name } = self else { return show(output, &json, || overview(routes)) };
+        let Some(index) = routes.iter().position(|route| route.name == name) else {
+            let hint = match nearest(&name, routes.iter().map(|route| route.name.as_str())) {
+                Some(near) => format!("did you mean `{near}`?"),
+                None => "see `gogate route list`".to_owned(),
+            };
+            return Err(CliError::Failed(printable(&format!("there is no route `{name}`: {hint}"))));
+        };
+        let route = &json["routes"][index];
+        show(output, route, || details(route))
+    }
+}
+
+fn overview(routes: Vec<api::Route>) -> Table {
+    let mut table = Table::new(&["NAME", "HOST", "PATH", "METHODS", "TARGET", "POLICIES"]);
+    for route in routes {
+        let prefix = route.path_prefix.map(|prefix| format!("{}/*", prefix.trim_end_matches('/')));
+        let path = route.path.or(prefix).or(route.path_regex.map(|regex| format!("~ {regex}")));
+        let [host, path] = [route.host, path].map(|condition| condition.unwrap_or_else(|| "*".into()));
+        let [methods, services, policies] =
+            [route.methods, route.services, route.policies].map(|names| text_or_dash(&names.join(",")));
+        let target = route.status.map_or(services, |status| format!("status {status}"));
+        table.row([route.name, host, path, methods, target, policies]);
+    }
+    table
+}
+
+fn details(route: &Value) -> Table {
+    let mut fields: Vec<_> =
+        route.as_object().into_iter().flatten().map(|(key, value)| [key.clone(), cell(value)]).collect();
+    fields.sort_by_key(|[key, _]| key != "name");
+    let mut table = Table::new(&["KEY", "VALUE"]);
+    fields.into_iter().filter(|[_, value]| !value.is_empty()).for_each(|field| table.row(field));
+    table
+}
