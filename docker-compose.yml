@@ -50,18 +50,18 @@ services:
       dockerfile: deploy/Dockerfile
       args: { PROFILE: "${BUILD_PROFILE:-quick}" }
     environment: { <<: *environment, GOGATE_NODE_NAME: n1, GOGATE_PEER_ADVERTISE: "n1:7170" }
-    ports: ["127.0.0.1:8081:8080", "127.0.0.1:7071:7070"]
+    ports: ["127.0.0.1:8081:8080", "127.0.0.1:8081:8080/udp", "127.0.0.1:7071:7070"]
     # The folder, not the file: an editor replaces the file, which a mounted file would not notice.
     volumes: ["n1:/data", "./deploy/compose:/etc/gogate:ro"]
   n2:
     <<: *node
     environment: { <<: *environment, GOGATE_NODE_NAME: n2, GOGATE_PEER_ADVERTISE: "n2:7170" }
-    ports: ["127.0.0.1:8082:8080", "127.0.0.1:7072:7070"]
+    ports: ["127.0.0.1:8082:8080", "127.0.0.1:8082:8080/udp", "127.0.0.1:7072:7070"]
     volumes: ["n2:/data", "./deploy/compose:/etc/gogate:ro"]
   n3:
     <<: *node
     environment: { <<: *environment, GOGATE_NODE_NAME: n3, GOGATE_PEER_ADVERTISE: "n3:7170" }
-    ports: ["127.0.0.1:8083:8080", "127.0.0.1:7073:7070"]
+    ports: ["127.0.0.1:8083:8080", "127.0.0.1:8083:8080/udp", "127.0.0.1:7073:7070"]
     volumes: ["n3:/data", "./deploy/compose:/etc/gogate:ro"]
 
   # They register themselves at any node that answers, and live by their heartbeats.

@@ -45,7 +45,7 @@ USER 65532:65532
 # Loopback is the container's own: without `expose` nobody outside would reach a listener that a document has there.
 ENV PATH=/ GOGATE_NODE_DATA_DIR=/data GOGATE_GATEWAY_EXPOSE=web
 # Web, admin and peers: the default ports.
-EXPOSE 8080 7070 7170
+EXPOSE 8080 8080/udp 7070 7170
 HEALTHCHECK --interval=5s --timeout=3s --start-period=30s --retries=3 CMD ["/gogate", "ready"]
 ENTRYPOINT ["/gogate"]
 CMD ["serve"]

@@ -60,6 +60,7 @@ use tokio::sync::oneshot;
 use self::{
     cache::store::ResponseCache,
     downstream::{
+        http3::ports::{UdpPorts, WorkerSockets},
         listener::BoundSockets,
         permit::NodeListener,
         thread::{Command, WorkerHandle},
@@ -154,6 +155,7 @@ pub struct Proxy {
     workers: Vec<WorkerHandle>,
     prober: Prober,
     open: Mutex<Vec<OpenListener>>,
+    udp_ports: Mutex<UdpPorts>,
     /// Serializes updates of the routing table. It is an async mutex, because it is held across awaits.
     publishing: tokio::sync::Mutex<()>,
     next_listener: AtomicUsize,
@@ -183,6 +185,7 @@ struct OpenListener {
     id: u64,
     name: Arc<str>,
     requested: SocketAddr,
+    serves_http3: bool,
     node: Arc<NodeListener>,
 }
 
@@ -204,6 +207,8 @@ struct ListenerChanges {
     gone: Vec<u64>,
     /// The listeners to open, each with one socket per worker.
     new: Vec<(OpenListener, Vec<TcpListener>)>,
+    /// The listeners that start to serve HTTP/3, with sockets for each worker, or that stop, with none.
+    http3: Vec<(u64, Vec<WorkerSockets>)>,
 }
 
 impl Proxy {
@@ -233,6 +238,7 @@ impl Proxy {
             workers,
             prober,
             open: Mutex::default(),
+            udp_ports: Mutex::default(),
             publishing: tokio::sync::Mutex::default(),
             next_listener: AtomicUsize::new(0),
             refresher: Mutex::default(),
@@ -273,6 +279,9 @@ impl Proxy {
             let port = listener_key(name, address);
             if !open.contains(&port) {
                 reserved.ports.insert(port, self.bind(name, address)?);
+            }
+            if table.routing.listeners[name].http3 {
+                self.check_udp_port(name, address)?;
             }
         }
         Ok(reserved)
@@ -317,6 +326,7 @@ impl Proxy {
             let commands = [
                 Command::Rename(plan.renamed.clone()),
                 Command::Open(new.collect()),
+                Command::Http3(plan.http3.iter_mut().map(|(id, sockets)| (*id, sockets.pop())).collect()),
                 Command::Close(plan.gone.clone()),
             ];
             for command in commands {
@@ -655,12 +665,48 @@ impl Proxy {
             let node = Arc::new(NodeListener::new(bound.address));
             let sockets = bound.listen().map_err(|error| PublishError::new(name, address, &error))?;
             let id = self.next_listener.fetch_add(1, Ordering::Relaxed) as u64;
-            let listener = OpenListener { id, name: name_shared, requested: address, node };
+            let listener =
+                OpenListener { id, name: name_shared, requested: address, serves_http3: false, node };
             plan.next.push(listener.clone());
             plan.new.push((listener, sockets));
         }
         plan.gone = kept.values().map(|listener| listener.id).collect();
+        self.plan_http3_changes(table, &mut plan)?;
         Ok(plan)
+    }
+
+    fn plan_http3_changes(
+        &self,
+        table: &RoutingTable,
+        plan: &mut ListenerChanges,
+    ) -> Result<(), PublishError> {
+        for OpenListener { id, name, serves_http3, node, .. } in &mut plan.next {
+            let is_wanted = table.routing.listeners[&**name].http3;
+            match (std::mem::replace(serves_http3, is_wanted), is_wanted) {
+                (false, true) => {
+                    self.check_udp_port(name, node.address)?;
+                    let sockets = self.udp_ports.lock().bind(node.address, self.workers.len());
+                    plan.http3.push((
+                        *id,
+                        sockets.map_err(|error| PublishError::for_udp(name, node.address, &error))?,
+                    ));
+                }
+                (true, false) => plan.http3.push((*id, Vec::new())),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a UDP port is free, unless this process is meant to share it with another.
+    fn check_udp_port(&self, listener: &str, address: SocketAddr) -> Result<(), PublishError> {
+        if self.config.shares_ports || self.is_taking_over() {
+            return Ok(());
+        }
+        self.udp_ports
+            .lock()
+            .check_available(address)
+            .map_err(|error| PublishError::for_udp(listener, address, &error))
     }
 }
 
@@ -669,6 +715,14 @@ fn listener_key(name: &str, address: SocketAddr) -> ListenerKey {
 }
 
 impl PublishError {
+    fn for_udp(listener: &str, address: SocketAddr, error: &io::Error) -> Self {
+        Self {
+            listener: listener.to_owned(),
+            address,
+            reason: format!("UDP, for `http3`: {}", describe_bind_error(error)),
+        }
+    }
+
     fn new(listener: &str, address: SocketAddr, error: &io::Error) -> Self {
         Self { listener: listener.to_owned(), address, reason: describe_bind_error(error) }
     }

@@ -49,14 +49,14 @@ def memory_group(limit):
 
 
 @contextlib.contextmanager
-def run_gateway(directory, certificate, service_port, service_keys, memory):
+def run_gateway(directory, certificate, service_port, service_keys, memory, tls_listener_keys=None, node_sections=None):
     """Runs a node that forwards all requests to one service. `service_keys` are added to its configuration."""
     plain_port, tls_port, admin_port, peer_port = free_ports(4)
     document = {
         "certificates": {"site": {"cert_file": str(certificate), "key_file": str(certificate.with_suffix(".key"))}},
         "listeners": {
             "plain": {"address": f"127.0.0.1:{plain_port}"},
-            "tls": {"address": f"127.0.0.1:{tls_port}", "tls": {"certificates": ["site"]}},
+            "tls": {"address": f"127.0.0.1:{tls_port}", "tls": {"certificates": ["site"]}, **(tls_listener_keys or {})},
         },
         "services": {"app": {"endpoints": [f"127.0.0.1:{service_port}"], **service_keys}},
         "routes": [{"name": "app", "service": "app"}],
@@ -67,11 +67,13 @@ def run_gateway(directory, certificate, service_port, service_keys, memory):
         "peer": {"listen": f"127.0.0.1:{peer_port}"},
         "gateway": {"file": str(directory / "gateway.yaml")},
     }
+    for name, keys in (node_sections or {}).items():
+        node.setdefault(name, {}).update(keys)
     (directory / "gateway.yaml").write_text(json.dumps(document))
     (directory / "node.yaml").write_text(json.dumps(node))
     with memory_group(memory) if memory else contextlib.nullcontext([]) as prefix:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("GOGATE_")}
-        process = subprocess.Popen([*prefix, BINARY, "serve", "--config", directory / "node.yaml"], env=environment)
+        process = subprocess.Popen([*prefix, BINARY, "serve", "--share-ports", "--config", directory / "node.yaml"], env=environment)
         try:
             wait_until_ready(process, admin_port)
             yield Gateway(process, plain_port, tls_port)

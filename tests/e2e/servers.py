@@ -66,6 +66,11 @@ class ServiceHandler(BaseHTTPRequestHandler):
             self.send_header("Sec-WebSocket-Accept", base64.b64encode(hashlib.sha1((key + WEBSOCKET_GUID).encode()).digest()).decode())
             self.end_headers()
             self.stall()
+        elif self.path == "/cut":
+            self.wfile.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n")
+            self.close_connection = True
+        elif self.path == "/protocol":
+            self.respond(b"<html><script>document.write(performance.getEntriesByType('navigation')[0].nextHopProtocol)</script>")
         else:
             self.respond(bytes(int(self.path[1:] or 0)))
 

@@ -32,6 +32,7 @@ pub(super) struct Listener {
     /// The listener's name. If it is `None`, a name is derived from the port.
     pub(super) name: Option<String>,
     pub(super) is_tls: bool,
+    pub(super) has_http3: bool,
     certificates: Vec<String>,
     /// The ACME settings for hosts that have no certificate of their own.
     acme: Option<AcmeSpec>,
@@ -111,7 +112,9 @@ impl Listener {
         let (certificates, acme) = (self.certificates.clone(), self.acme.clone());
         let tls = self.is_tls.then(|| ListenerTlsSpec { certificates, acme, ..Default::default() });
         let address = Some(address.to_string());
-        let value = ListenerSpec { address, tls, proxy_protocol: self.proxy_protocol, ..Default::default() };
+        let http3 = (self.is_tls && self.has_http3).then_some(true);
+        let value =
+            ListenerSpec { address, tls, http3, proxy_protocol: self.proxy_protocol, ..Default::default() };
         insert_new(&mut output.document.listeners, self.name.as_deref().unwrap_or(default_name), value)
     }
 }

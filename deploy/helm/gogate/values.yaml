@@ -27,7 +27,7 @@ service:
   annotations: {}
   # `Local` keeps the addresses of clients from outside the cluster.
   externalTrafficPolicy: Cluster
-  # For each listener: the port of the Service, and the port in the listener's address.
+  # For each listener: the port of the Service, and the port in the listener's address. With `http3: true`, the Service forwards UDP too.
   ports:
     web: { port: 80, listener: 8080 }
 

@@ -1,7 +1,7 @@
 //! Serves a client's HTTP/2 connection.
 //!
 //! The connection and all its streams run in one task. Each poll reads from the socket, advances the streams,
-//! and writes their frames in one batch. `limits.streams`, [`RAPID_RESETS_MAX`] and the frame limits of the session
+//! and writes their frames in one batch. `limits.streams`, [`RapidResets`] and the frame limits of the session
 //! bound the work that an abusive client can cause.
 
 use std::{
@@ -11,7 +11,7 @@ use std::{
     rc::Rc,
     sync::Arc,
     task::{Context, Poll, ready},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -26,6 +26,7 @@ use crate::{
             large::box_pin_in_place,
             linger::Linger,
             permit::Permit,
+            rapid_reset::RapidResets,
         },
         exchange::client::Client,
         framing::http2::{
@@ -36,11 +37,6 @@ use crate::{
         worker::{deadline::WaitTimer, error::ProxyError, memory},
     },
 };
-
-/// Limit on streams that a client resets immediately within [`RAPID_RESET_WINDOW`], against rapid reset attacks.
-/// Each completed request offsets one reset.
-const RAPID_RESETS_MAX: u32 = 200;
-const RAPID_RESET_WINDOW: Duration = Duration::from_secs(1);
 
 /// Timeout for the client to acknowledge a graceful shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,9 +66,7 @@ struct ActiveStreams<'a, F> {
     /// The futures are boxed because `FuturesUnordered` always allocates one spare node, even when it is
     /// empty.
     in_flight: FuturesUnordered<Pin<Box<F>>>,
-    /// The number of rapid stream resets since `resets_since`, minus one for each completed request.
-    resets: u32,
-    resets_since: Instant,
+    resets: RapidResets,
     /// Maximum number of concurrent streams.
     streams_max: u32,
     /// The timer for the keep-alive timeout or, while closing, the shutdown timeout.
@@ -105,8 +99,7 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
     let mut streams = ActiveStreams {
         wire,
         in_flight: FuturesUnordered::new(),
-        resets: 0,
-        resets_since: now,
+        resets: RapidResets::new(now),
         streams_max: limits.streams,
         wait: WaitTimer::default(),
         is_busy: false,
@@ -273,7 +266,7 @@ impl<F: Future<Output = StreamOutcome>> ActiveStreams<'_, F> {
 
     fn record_stream_outcome(&mut self, ended: StreamOutcome) {
         match ended {
-            StreamOutcome::Responded => self.resets = self.resets.saturating_sub(1),
+            StreamOutcome::Responded => self.resets.record_response(),
             StreamOutcome::Cancelled | StreamOutcome::Refused => {}
             StreamOutcome::Reset => self.count_rapid_reset(),
         }
@@ -282,13 +275,7 @@ impl<F: Future<Output = StreamOutcome>> ActiveStreams<'_, F> {
     fn count_rapid_reset(&mut self) {
         let SessionIo { client, session, .. } = self.wire;
         let now = client.worker.deadlines.last_tick_time();
-        if now.saturating_duration_since(self.resets_since) >= RAPID_RESET_WINDOW {
-            (self.resets, self.resets_since) = (0, now);
-        }
-        self.resets += 1;
-        // The limit on rapid resets exceeds `streams_max`, because a legitimate client may cancel all its
-        // streams at once.
-        if self.resets >= RAPID_RESETS_MAX.max(self.streams_max + 1)
+        if self.resets.record_reset(now, self.streams_max)
             && session.borrow_mut().fail(Some(Code::EnhanceYourCalm))
         {
             client.worker.metrics.count_rejection(RAPID_RESET_REASON);

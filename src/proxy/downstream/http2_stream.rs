@@ -52,7 +52,7 @@ pub(super) enum StreamOutcome {
 
 /// A stream that the client cancels after this delay does not count as a rapid reset attack. Such
 /// cancellations are bounded anyway, to ten per second for each allowed concurrent stream.
-const RAPID_RESET_THRESHOLD: Duration = Duration::from_millis(100);
+pub(super) const RAPID_RESET_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Removes a stream from its session on drop.
 struct StreamRemovalGuard<'a>(&'a RefCell<Session>, u32);
@@ -253,7 +253,7 @@ fn remaining_send_timeout(client: &Client, stream: &ClientStream, patience: Time
     (!is_over).then_some(TimeLimit { time, ..patience })
 }
 
-fn set_length_and_date(client: &Client, head: &mut response::Parts, length: Option<u64>) {
+pub(super) fn set_length_and_date(client: &Client, head: &mut response::Parts, length: Option<u64>) {
     let has_length =
         |length| head.headers.get_all(header::CONTENT_LENGTH).iter().eq([itoa::Buffer::new().format(length)]);
     if let Some(length) = length.filter(|length| !has_length(*length)) {

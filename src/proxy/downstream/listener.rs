@@ -15,7 +15,7 @@ use std::{
     pin::pin,
     rc::Rc,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -36,8 +36,6 @@ use crate::proxy::{
     },
     exchange::{client::Client, record, server::Server},
     framing::proxy_protocol::{self, Addresses, Header},
-    head::client_address::client_network_key,
-    limiter::client_rates::ClientRates,
     net::{io::Io, socket::KEEPALIVE},
     routing::{
         listener_tls::ListenerTls,
@@ -49,8 +47,6 @@ use crate::proxy::{
 
 /// The listen backlog of each worker's socket.
 const LISTEN_BACKLOG: i32 = 4096;
-/// Maximum number of clients per listener whose connection rate is tracked.
-const RATE_TRACKED_CLIENTS_MAX: usize = 32_768;
 /// How long accepting pauses when the process has run out of descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum number of queued connections rejected in one batch when file descriptors run out.
@@ -252,24 +248,8 @@ impl NewConnection {
         let Self { server, listener, view, settings, tcp, client, destination, permit } = self;
         let Listener { state, node } = listener;
         let worker = &server.worker;
-        if let Some(rate) = settings.rate {
-            let now = Instant::now();
-            let rates = node.rates.get_or_init(|| ClientRates::new(RATE_TRACKED_CLIENTS_MAX, now));
-            if rates.take(client_network_key(client.ip()), rate.rate, rate.burst, now).is_err() {
-                return reject_connection(
-                    worker,
-                    &state,
-                    &settings,
-                    &tcp,
-                    client,
-                    &ProxyError::ConnectionRate,
-                );
-            }
-        }
-        if let Some(budget) = &settings.budget
-            && !budget.admit_connection(client.ip(), Instant::now(), &worker.metrics)
-        {
-            return reject_connection(worker, &state, &settings, &tcp, client, &ProxyError::ConnectionRate);
+        if let Err(error) = node.check_connection_rate(&settings, client.ip(), worker) {
+            return reject_connection(worker, &state, &settings, &tcp, client, &error);
         }
         // Skip the `getsockname` call unless some service needs the address for a PROXY header.
         let local_address =

@@ -3,11 +3,13 @@
 pub(super) mod http1;
 pub(super) mod http2;
 mod http2_stream;
+pub(super) mod http3;
 mod large;
 mod linger;
 pub(super) mod listener;
 pub(super) mod permit;
 mod postgres;
+mod rapid_reset;
 pub(super) mod tcp;
 pub(super) mod thread;
 pub(super) mod tls;

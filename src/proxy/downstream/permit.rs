@@ -5,24 +5,31 @@
 //! evicts an idle connection.
 
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     rc::Rc,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Instant,
 };
 
 use crate::proxy::{
     exchange::server::Server,
+    head::client_address::client_network_key,
     limiter::client_rates::ClientRates,
+    routing::table::CompiledListener,
     worker::{
+        Worker,
         descriptors::{Descriptors, UsedDescriptors},
         error::ProxyError,
         listener_state::ListenerState,
         memory::{self, UsedMemory},
     },
 };
+
+/// Maximum number of clients per listener whose connection rate is tracked.
+const RATE_TRACKED_CLIENTS_MAX: usize = 32_768;
 
 /// Estimated memory use of a mostly idle client connection.
 const IDLE_CONNECTION_BYTES: usize = 4 << 10;
@@ -38,7 +45,7 @@ pub(crate) struct NodeListener {
     pub(crate) address: SocketAddr,
     open: AtomicUsize,
     /// Per-client connection rates, allocated when a rate limit first applies.
-    pub(crate) rates: OnceLock<ClientRates>,
+    rates: OnceLock<ClientRates>,
 }
 
 /// A worker's handle to a listener, combining the worker's own state with the state that all workers share.
@@ -61,6 +68,29 @@ pub(crate) struct Permit {
 impl NodeListener {
     pub(crate) fn new(address: SocketAddr) -> Self {
         Self { address, open: AtomicUsize::new(0), rates: OnceLock::new() }
+    }
+
+    /// Counts a new connection against the listener's `connection_rate` and `budget`.
+    #[inline]
+    pub(super) fn check_connection_rate(
+        &self,
+        settings: &CompiledListener,
+        client: IpAddr,
+        worker: &Worker,
+    ) -> Result<(), ProxyError> {
+        if let Some(rate) = settings.rate {
+            let now = Instant::now();
+            let rates = self.rates.get_or_init(|| ClientRates::new(RATE_TRACKED_CLIENTS_MAX, now));
+            rates
+                .take(client_network_key(client), rate.rate, rate.burst, now)
+                .map_err(|_| ProxyError::ConnectionRate)?;
+        }
+        match &settings.budget {
+            Some(budget) if !budget.admit_connection(client, Instant::now(), &worker.metrics) => {
+                Err(ProxyError::ConnectionRate)
+            }
+            _ => Ok(()),
+        }
     }
 }
 

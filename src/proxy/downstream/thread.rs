@@ -23,6 +23,7 @@ use tokio::{
 use crate::{
     proxy::{
         downstream::{
+            http3::{accept::Http3Handle, ports::WorkerSockets},
             listener,
             permit::{Listener, NodeListener},
         },
@@ -57,6 +58,8 @@ struct ListenerEntry {
 struct AcceptHandle {
     _stop: oneshot::Sender<()>,
     socket: Rc<TcpListener>,
+    listener: Listener,
+    http3: Option<Http3Handle>,
 }
 
 /// A message to a worker. Listeners are identified by id, because their names can change.
@@ -64,6 +67,8 @@ struct AcceptHandle {
 pub(crate) enum Command {
     /// Start accepting on these sockets.
     Open(Vec<(u64, Arc<str>, Arc<NodeListener>, StdListener)>),
+    /// Serve HTTP/3 for these listeners on these sockets, or stop doing so where there are none.
+    Http3(Vec<(u64, Option<WorkerSockets>)>),
     /// Rename these listeners.
     Rename(Vec<(u64, Arc<str>)>),
     /// Stop accepting on these listeners.
@@ -189,6 +194,9 @@ impl WorkerThread {
                     self.open_listener(id, name, node, socket);
                 }
             }
+            Command::Http3(changes) => {
+                changes.into_iter().for_each(|(id, sockets)| self.set_http3(id, sockets))
+            }
             Command::Rename(names) => {
                 for (id, name) in names {
                     if let Some(listener) = self.listeners.borrow().get(&id) {
@@ -245,8 +253,21 @@ impl WorkerThread {
         let (stop, stopped) = oneshot::channel();
         let accept = listener::accept(Rc::clone(&self.server), listener.clone(), Rc::clone(&socket), stopped);
         tokio::task::spawn_local(accept);
-        let open = Some(AcceptHandle { _stop: stop, socket });
+        let open = Some(AcceptHandle { _stop: stop, socket, listener: listener.clone(), http3: None });
         self.listeners.borrow_mut().insert(id, ListenerEntry { state: listener.state, open });
+    }
+
+    fn set_http3(&self, id: u64, sockets: Option<WorkerSockets>) {
+        let mut listeners = self.listeners.borrow_mut();
+        let Some(open) = listeners.get_mut(&id).and_then(|listener| listener.open.as_mut()) else { return };
+        let started = sockets
+            .map(|sockets| Http3Handle::start(Rc::clone(&self.server), open.listener.clone(), sockets));
+        match started.transpose() {
+            Ok(handle) => open.http3 = handle,
+            Err(error) => {
+                tracing::error!(address = %open.listener.node.address, %error, "a worker cannot serve HTTP/3")
+            }
+        }
     }
 
     fn duplicate_listening_sockets(&self) -> Vec<StdListener> {

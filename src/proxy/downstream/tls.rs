@@ -23,7 +23,7 @@ use crate::proxy::{
 };
 
 /// Maximum number of concurrent handshakes per worker. Further connections are closed.
-const CONCURRENT_HANDSHAKES_MAX: usize = 4096;
+pub(super) const CONCURRENT_HANDSHAKES_MAX: usize = 4096;
 
 /// The first byte of a ClientHello's record.
 const HANDSHAKE_RECORD_TYPE: u8 = 0x16;
@@ -37,10 +37,10 @@ const CLIENT_HELLO_PEEKS_MAX: usize = 50;
 const CLIENT_HELLO_PEEK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Metric label values for the result of a handshake.
-const RESULT_LABEL_OK: &str = "ok";
-const RESULT_LABEL_FAILED: &str = "failed";
-const RESULT_LABEL_TIMEOUT: &str = "timeout";
-const RESULT_LABEL_OVERLOAD: &str = "overload";
+pub(super) const RESULT_LABEL_OK: &str = "ok";
+pub(super) const RESULT_LABEL_FAILED: &str = "failed";
+pub(super) const RESULT_LABEL_TIMEOUT: &str = "timeout";
+pub(super) const RESULT_LABEL_OVERLOAD: &str = "overload";
 
 /// A client connection whose TLS handshake has completed.
 pub(crate) struct AcceptedTlsConnection {
@@ -117,16 +117,9 @@ pub(crate) async fn accept(
         let _ = tokio::time::timeout(LINGER_TIMEOUT, linger_close(&stream.tcp)).await;
         return None;
     }
-    let (certificate, is_http2) = stream.with_session(|session| {
-        let Connection::Server(server) = session else { return (None, false) };
-        let certificate = server.peer_certificates().and_then(|chain| chain.first());
-        let described = certificate.map(|certificate| crate::tls::described(certificate));
-        (
-            described.and_then(|text| HeaderValue::from_maybe_shared(bytes::Bytes::from(text)).ok()),
-            server.alpn_protocol() == Some(b"h2"),
-        )
+    let (tls, is_http2) = stream.with_session(|session| {
+        (client_tls(session.peer_certificates()), session.alpn_protocol() == Some(b"h2"))
     });
-    let tls = ClientTls { certificate };
     Some(AcceptedTlsConnection { io: Io::Tls(Box::new(stream)), tls, is_http2 })
 }
 
@@ -155,6 +148,14 @@ async fn acme_challenge_config(tcp: &TcpStream, answers: &ChallengeResponses) ->
         tokio::time::sleep(CLIENT_HELLO_PEEK_INTERVAL).await;
     }
     None
+}
+
+/// Describes a completed handshake, in which the client sent the certificates `chain`.
+pub(super) fn client_tls(chain: Option<&[rustls::pki_types::CertificateDer<'_>]>) -> ClientTls {
+    let described = chain.and_then(<[_]>::first).map(|certificate| crate::tls::described(certificate));
+    ClientTls {
+        certificate: described.and_then(|text| HeaderValue::from_maybe_shared(bytes::Bytes::from(text)).ok()),
+    }
 }
 
 fn is_certificate_error(error: &io::Error) -> bool {

@@ -1,6 +1,6 @@
 //! Per-request state that is collected along the pipeline and needed to build the response.
 
-use std::rc::Rc;
+use std::{num::NonZeroU16, rc::Rc};
 
 use http::{HeaderMap, HeaderValue, StatusCode, request::Parts};
 
@@ -10,7 +10,7 @@ use crate::proxy::{
         grpc_web::GrpcWeb,
         record::{Record, Target},
     },
-    head::{grpc, headers::RequestId},
+    head::{alt_svc, grpc, headers::RequestId},
     policy::ResponsePolicies,
     routing::view::View,
     worker::html::prefers_html,
@@ -20,6 +20,8 @@ use crate::proxy::{
 pub(crate) struct RequestContext {
     pub(super) request_id: RequestId,
     pub(super) record: Record,
+    /// The port to announce in `Alt-Svc`, if the listener serves HTTP/3.
+    pub(super) http3_port: Option<NonZeroU16>,
     pub(super) is_grpc: bool,
     /// The gRPC-Web encoding, if the client uses gRPC-Web.
     pub(super) web: Option<GrpcWeb>,
@@ -42,6 +44,11 @@ impl RequestContext {
         Self {
             request_id,
             record,
+            http3_port: if client.listener.serves_http3.get() {
+                alt_svc::client_port(&parts.headers)
+            } else {
+                None
+            },
             is_grpc,
             web: None,
             prefers_html: prefers_html(&parts.headers),

@@ -15,6 +15,7 @@ pub(super) mod find_listener;
 pub(super) mod find_route;
 pub(super) mod forward;
 pub(super) mod grpc_web;
+pub(super) mod http3_request;
 pub(super) mod mirror;
 pub(super) mod private_connections;
 pub(super) mod reader;

@@ -16,7 +16,7 @@ use http_body::Frame;
 use crate::{
     config::document::Limits,
     proxy::{
-        exchange::stream::ClientStream,
+        exchange::{http3_request::Http3Request, stream::ClientStream},
         framing::{
             http2::frame::PREFACE,
             request::{RequestFraming, RequestHead},
@@ -57,6 +57,7 @@ struct ParserInput {
 pub(crate) enum ClientBody {
     Http1(Rc<Reader>),
     Http2(Rc<ClientStream>),
+    Http3(Rc<RefCell<Http3Request>>),
 }
 
 impl Reader {
@@ -212,6 +213,7 @@ impl ClientBody {
         match self {
             Self::Http1(reader) => reader.poll_frame(cx),
             Self::Http2(stream) => stream.poll_frame(cx),
+            Self::Http3(request) => request.borrow_mut().poll_frame(cx),
         }
     }
 
@@ -220,6 +222,7 @@ impl ClientBody {
         match self {
             Self::Http1(reader) => reader.input.borrow().framing.data_left(),
             Self::Http2(stream) => stream.length(),
+            Self::Http3(request) => request.borrow().length(),
         }
     }
 
@@ -228,6 +231,7 @@ impl ClientBody {
         match self {
             Self::Http1(reader) => reader.input.borrow().framing.has_ended(),
             Self::Http2(stream) => stream.has_ended(),
+            Self::Http3(request) => request.borrow().has_ended(),
         }
     }
 }

@@ -22,7 +22,10 @@ use crate::proxy::{
         field_lines::FieldLines,
         local_body::{LocalBody, LocalResponse},
     },
-    head::headers::{self, X_REQUEST_ID},
+    head::{
+        alt_svc,
+        headers::{self, X_REQUEST_ID},
+    },
     upstream::connection::Connection,
     worker::{
         deadline::TimeLimit,
@@ -89,6 +92,7 @@ impl RequestContext {
         request: &request::Parts,
     ) -> ClientResponse {
         let mut close = client.should_close();
+        let http3_port = self.http3_port;
         let mut response = match outcome {
             Ok(Outcome::Endpoint(endpoint)) => {
                 // The connection cannot be reused while part of the request body is unread.
@@ -103,6 +107,9 @@ impl RequestContext {
         };
         if close {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        }
+        if let Some(port) = http3_port {
+            alt_svc::announce(response.headers_mut(), port);
         }
         (response, None)
     }

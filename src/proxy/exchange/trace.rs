@@ -197,8 +197,11 @@ impl Trace {
         let method = entry.method.unwrap_or_default();
         let target = text(entry.target.unwrap_or_default());
         let path = target.split('?').next().unwrap_or_default();
-        let version =
-            if entry.protocol == "HTTP/2.0" { "2" } else { entry.protocol.trim_start_matches("HTTP/") };
+        let version = match entry.protocol {
+            "HTTP/2.0" => "2",
+            "HTTP/3.0" => "3",
+            other => other.trim_start_matches("HTTP/"),
+        };
         let mut attributes = vec![
             KeyValue::new("http.request.method", method.to_owned()),
             KeyValue::new("http.response.status_code", i64::from(entry.status.unwrap_or_default())),

@@ -17,6 +17,7 @@ pub(crate) mod field_lines;
 #[cfg(test)]
 mod fuzz;
 pub(crate) mod http2;
+pub(crate) mod http3;
 pub(crate) mod line;
 pub(crate) mod local_body;
 pub(crate) mod request;

@@ -438,7 +438,7 @@ pub(crate) fn prepare_trailers(trailers: &mut HeaderMap) {
 pub(crate) fn prepare_response(headers: &mut HeaderMap, version: Version) {
     remove_hop_by_hop(headers);
     let via = match version {
-        Version::HTTP_2 => VIA_2,
+        Version::HTTP_2 | Version::HTTP_3 => VIA_2,
         Version::HTTP_10 => VIA_1_0,
         _ => VIA_1_1,
     };

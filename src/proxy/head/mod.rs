@@ -1,6 +1,7 @@
 //! Protocol-independent parsing and sanitizing of request heads: client addresses, paths, queries, cookies
 //! and forwarding headers.
 
+pub(super) mod alt_svc;
 pub(super) mod client_address;
 pub(super) mod connection_login;
 pub(super) mod cookie;

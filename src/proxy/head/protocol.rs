@@ -40,6 +40,7 @@ impl Capabilities {
     pub(crate) fn for_http_version(version: Version) -> Self {
         match version {
             Version::HTTP_2 => Self::HTTP_2,
+            Version::HTTP_3 => Self { tunnels: None, ..Self::HTTP_2 },
             Version::HTTP_11 => Self::HTTP_11,
             _ => Self::HTTP_10,
         }

@@ -4,6 +4,7 @@
 //! an idle connection holds little memory.
 
 pub(super) mod io;
+pub(super) mod quic;
 pub(super) mod relay;
 pub(super) mod sending;
 pub(super) mod socket;

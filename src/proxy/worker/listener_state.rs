@@ -20,6 +20,7 @@ pub(crate) struct ListenerState {
     pub(crate) bytes_in: Counter,
     /// The bytes sent to clients on relayed connections.
     pub(crate) bytes_out: Counter,
+    pub(crate) serves_http3: Cell<bool>,
     accepted: Cell<u64>,
     open: Cell<u64>,
     streams: Cell<u64>,
@@ -52,6 +53,7 @@ impl ListenerState {
             name: RefCell::new(name),
             bytes_in: Counter::default(),
             bytes_out: Counter::default(),
+            serves_http3: Cell::new(false),
             accepted: Cell::new(0),
             open: Cell::new(0),
             streams: Cell::new(0),

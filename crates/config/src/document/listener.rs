@@ -34,6 +34,8 @@ section! {
         protocol: ProtocolKeyword as Option<String> = open(keywords(&PROTOCOL_NAMES)).or("http"),
         /// Terminates TLS.
         tls: Option<ListenerTls> = open(validated(validate_listener_tls)),
+        /// Also serves HTTP/3, on the UDP port with the same number. Requires `tls`.
+        http3: bool = open(BOOLEAN).or("false"),
         /// The upstream service. With `protocol: tcp` it receives all connections, and with `tls_passthrough`
         /// those that match no `sni` entry.
         service: Option<String> = open(NAME),
@@ -75,6 +77,8 @@ pub struct Listener {
     pub protocol: Protocol,
     /// The TLS settings, or `None` if the listener does not terminate TLS.
     pub tls: Option<ListenerTls>,
+    /// Whether the listener also serves HTTP/3.
+    pub http3: bool,
     /// Whether connections from trusted proxies begin with a PROXY protocol header.
     pub proxy_protocol: bool,
     /// Maximum number of concurrent connections per node. If `None`, only the node-wide limit applies.
@@ -139,6 +143,7 @@ impl Listener {
             address,
             protocol: Protocol::Http,
             tls: None,
+            http3: false,
             proxy_protocol: false,
             connections: None,
             connection_rate: None,
@@ -231,11 +236,20 @@ fn parse_listener(
             field.problem("`tls_passthrough` leaves TLS to the service", Some(suggestion.into()));
         }
     }
+    if let Some(field) = section.get("http3").filter(|_| keys.http3)
+        && (section.get("tls").is_none() || keys.protocol != ProtocolKeyword::Http)
+    {
+        field.problem(
+            "`http3` requires `tls` and the protocol `http`",
+            Some("add `tls`, or remove `http3`".into()),
+        );
+    }
     let protocol = resolve_protocol(&keys, &section, services);
     Some(Listener {
         address: keys.address.unwrap_or(placeholder_address),
         protocol: protocol.unwrap_or_default(),
         tls: keys.tls,
+        http3: keys.http3,
         proxy_protocol: keys.proxy_protocol,
         connections: keys.connections,
         connection_rate: keys.connection_rate,

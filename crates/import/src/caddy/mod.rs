@@ -74,6 +74,10 @@ impl<'a> CaddyTranslator<'a> {
         let (http, https): (u16, u16) = (port("http_port", 80), port("https_port", 443));
         let mut automatic = self.global_options_named("auto_https");
         let is_off = automatic.any(|option| list_contains("off disable_redirects", option.argument(0)));
+        let has_http3 = self
+            .global_options_named("servers")
+            .flat_map(|servers| servers.children_named("protocols"))
+            .all(|protocols| protocols.has_argument("h3"));
         let mut listeners = Vec::new();
         for site in sites {
             let words = std::iter::once(&site.name).chain(&site.arguments).flat_map(|word| word.split(','));
@@ -92,6 +96,7 @@ impl<'a> CaddyTranslator<'a> {
                 let files = files.map(|tls| (tls.argument(0), tls.argument(1)));
                 let listener = listener_at(&mut listeners, SocketAddr::new(ip, address.port));
                 listener.is_tls |= address.tls;
+                listener.has_http3 = has_http3;
                 let is_automatic = address.tls && files.is_none();
                 if is_automatic && let Some(acme) = self.acme_settings_for_host(site, address.host) {
                     listener.order_certificate(&mut self.output, &[address.host.to_owned()], acme);

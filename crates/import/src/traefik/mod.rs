@@ -173,6 +173,7 @@ impl<'a> TraefikTranslator<'a> {
             listener.sites.push(((usize::MAX, 0), Condition::constant(true), cases));
         }
         (listener.name, listener.is_tls) = (Some(name.to_owned()), is_tls);
+        listener.has_http3 = point.get("http3").is_some() && !point.is_false("http3");
         listener.proxy_protocol = point.get("proxyProtocol").map(|_| true);
         if is_tls && !listener.sites.is_empty() {
             self.add_certificates(

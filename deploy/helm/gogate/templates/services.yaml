@@ -18,6 +18,9 @@ spec:
   ports:
     {{- range $listener, $ports := .Values.service.ports }}
     - { name: {{ $listener }}, port: {{ $ports.port }}, targetPort: {{ $listener }} }
+    {{- if $ports.http3 }}
+    - { name: {{ $listener }}-udp, port: {{ $ports.port }}, targetPort: {{ $ports.listener }}, protocol: UDP }
+    {{- end }}
     {{- end }}
 ---
 # For operators, services that register themselves, and Prometheus.

@@ -1,4 +1,4 @@
-//! Validates HTTP/2 request headers and trailers.
+//! Validates HTTP/2 and HTTP/3 request headers and trailers.
 //!
 //! [`DecodedHeaders`] collects a decoded header block, applies the same rules as for HTTP/1.1, and converts the block
 //! to the HTTP/1.1 form. `hpack` has already checked the characters of each header.
@@ -33,7 +33,7 @@ pub(crate) struct RequestHead {
 
 /// The headers decoded so far from one header block.
 #[derive(Debug, Default)]
-pub(super) struct DecodedHeaders {
+pub(crate) struct DecodedHeaders {
     pseudo: [Option<Bytes>; PseudoHeader::ALL.len()],
     headers: HeaderMap,
     /// The size of the headers, as defined for SETTINGS_MAX_HEADER_LIST_SIZE.
@@ -43,7 +43,7 @@ pub(super) struct DecodedHeaders {
 }
 
 /// Returns whether a header is connection-specific, and so forbidden in HTTP/2 (RFC 9113, section 8.2.2).
-pub(super) fn is_connection_specific(name: &HeaderName, value: &HeaderValue) -> bool {
+pub(crate) fn is_connection_specific(name: &HeaderName, value: &HeaderValue) -> bool {
     match name.as_str() {
         "connection" | "keep-alive" | "proxy-connection" | "transfer-encoding" | "upgrade" => true,
         "te" => value != "trailers",
@@ -52,7 +52,7 @@ pub(super) fn is_connection_specific(name: &HeaderName, value: &HeaderValue) -> 
 }
 
 impl DecodedHeaders {
-    pub(super) fn add(&mut self, field: Field, limits: &Limits) {
+    pub(crate) fn add(&mut self, field: Field, limits: &Limits) {
         self.size += field.size();
         if self.size > limits.header_bytes {
             self.refusal = Some(ProxyError::HeadTooLarge);
@@ -88,18 +88,18 @@ impl DecodedHeaders {
         self.headers.try_append(name, value).map(drop).map_err(|_| ProxyError::HeadTooLarge)
     }
 
-    pub(super) fn is_head(&self) -> bool {
+    pub(crate) fn is_head(&self) -> bool {
         self.pseudo[PseudoHeader::Method as usize].as_deref() == Some(b"HEAD")
     }
 
     /// Returns the headers as trailers, or `None` if they are malformed or too large.
-    pub(super) fn into_trailers(self) -> Option<HeaderMap> {
+    pub(crate) fn into_trailers(self) -> Option<HeaderMap> {
         (self.refusal.is_none() && self.pseudo.iter().all(Option::is_none)).then_some(self.headers)
     }
 
     /// Validates the request and converts it to the HTTP/1.1 form, with an origin-form target, one Host and
     /// at most one Cookie header. `is_last` is the END_STREAM flag.
-    pub(super) fn into_request(self, is_last: bool, limits: &Limits) -> Result<RequestHead, ProxyError> {
+    pub(crate) fn into_request(self, is_last: bool, limits: &Limits) -> Result<RequestHead, ProxyError> {
         const BAD_PSEUDO_HEADERS: ProxyError =
             ProxyError::Malformed("the pseudo-header fields are not those of a request");
         let Self { pseudo, mut headers, refusal, .. } = self;

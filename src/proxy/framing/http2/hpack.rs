@@ -17,7 +17,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 32;
 
 /// The layout of the first byte of an HPACK representation: the high bits that identify its type, and the
 /// number of low bits that start an integer (RFC 7541, section 6).
-type IntegerPrefix = (u8, u32);
+pub(crate) type IntegerPrefix = (u8, u32);
 const INDEXED: IntegerPrefix = (0x80, 7);
 const INCREMENTAL_INDEXING: IntegerPrefix = (0x40, 6);
 const TABLE_SIZE_UPDATE: IntegerPrefix = (0x20, 5);
@@ -105,7 +105,7 @@ const STATUS_200_INDEX: usize = 8;
 
 /// A decoded header.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Field {
+pub(crate) enum Field {
     Pseudo(PseudoHeader, Bytes),
     Regular(HeaderName, HeaderValue),
     /// A header whose name or value is invalid in HTTP. It still occupies an entry of the HPACK dynamic
@@ -118,7 +118,7 @@ pub(super) enum Field {
 
 /// The name of a pseudo-header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PseudoHeader {
+pub(crate) enum PseudoHeader {
     Method,
     Scheme,
     Authority,
@@ -145,11 +145,11 @@ pub(super) struct Encoder {
     is_resized: bool,
 }
 
-const fn pseudo_header(name: PseudoHeader, value: &'static str) -> Field {
+pub(crate) const fn pseudo_header(name: PseudoHeader, value: &'static str) -> Field {
     Field::Pseudo(name, Bytes::from_static(value.as_bytes()))
 }
 
-const fn regular_header(name: &'static str, value: &'static str) -> Field {
+pub(crate) const fn regular_header(name: &'static str, value: &'static str) -> Field {
     Field::Regular(HeaderName::from_static(name), HeaderValue::from_static(value))
 }
 
@@ -163,7 +163,7 @@ impl PseudoHeader {
 }
 
 impl Field {
-    pub(super) fn from_name(name: &[u8]) -> Self {
+    pub(crate) fn from_name(name: &[u8]) -> Self {
         let field = if name.iter().all(|byte| is_token_byte(*byte) && !byte.is_ascii_uppercase()) {
             HeaderName::from_bytes(name).ok().map(|name| Self::Regular(name, HeaderValue::from_static("")))
         } else {
@@ -176,7 +176,7 @@ impl Field {
     }
 
     /// Returns a copy of this header with its value replaced by `value`.
-    pub(super) fn with_value(&self, value: &[u8]) -> Self {
+    pub(crate) fn with_value(&self, value: &[u8]) -> Self {
         match self {
             Self::Regular(name, _) => match HeaderValue::from_bytes(value) {
                 Ok(value) => Self::Regular(name.clone(), value),
@@ -278,12 +278,12 @@ impl Decoder {
     }
 }
 
-fn has_type_prefix(block: &[u8], (mark, bits): IntegerPrefix) -> bool {
+pub(crate) fn has_type_prefix(block: &[u8], (mark, bits): IntegerPrefix) -> bool {
     block.first().is_some_and(|first| first >> bits == mark >> bits)
 }
 
 /// Decodes an integer (RFC 7541, section 5.1). Four continuation bytes suffice for any valid length or index.
-fn read_integer(block: &mut &[u8], (_, bits): IntegerPrefix) -> Option<usize> {
+pub(crate) fn read_integer(block: &mut &[u8], (_, bits): IntegerPrefix) -> Option<usize> {
     let prefix_max = (1 << bits) - 1;
     let mut value = usize::from(*block.split_off_first()?) & prefix_max;
     if value < prefix_max {
@@ -300,9 +300,20 @@ fn read_integer(block: &mut &[u8], (_, bits): IntegerPrefix) -> Option<usize> {
 }
 
 /// Decodes a string literal (RFC 7541, section 5.2).
-fn read_string<'a, 'b: 'a>(block: &mut &'b [u8], scratch: &'a mut Vec<u8>) -> Option<&'a [u8]> {
+pub(crate) fn read_string<'a, 'b: 'a>(block: &mut &'b [u8], scratch: &'a mut Vec<u8>) -> Option<&'a [u8]> {
     let is_coded = has_type_prefix(block, HUFFMAN_STRING);
     let length = read_integer(block, RAW_STRING)?;
+    read_string_of_length(block, length, is_coded, scratch)
+}
+
+/// Reads `length` bytes, and decodes them if they are Huffman coded.
+#[inline]
+pub(crate) fn read_string_of_length<'a, 'b: 'a>(
+    block: &mut &'b [u8],
+    length: usize,
+    is_coded: bool,
+    scratch: &'a mut Vec<u8>,
+) -> Option<&'a [u8]> {
     let bytes = block.split_off(..length)?;
     if !is_coded {
         return Some(bytes);
@@ -375,7 +386,7 @@ impl Encoder {
     }
 }
 
-fn write_integer(out: &mut Vec<u8>, (mark, bits): IntegerPrefix, value: usize) {
+pub(crate) fn write_integer(out: &mut Vec<u8>, (mark, bits): IntegerPrefix, value: usize) {
     let prefix_max = (1 << bits) - 1;
     out.push(mark | value.min(prefix_max) as u8);
     let Some(mut rest) = value.checked_sub(prefix_max) else { return };
@@ -388,7 +399,7 @@ fn write_integer(out: &mut Vec<u8>, (mark, bits): IntegerPrefix, value: usize) {
 
 /// Writes a string without Huffman coding, to save CPU time. Repeated values are compressed by the table
 /// anyway.
-fn write_string(out: &mut Vec<u8>, text: &[u8]) {
+pub(crate) fn write_string(out: &mut Vec<u8>, text: &[u8]) {
     write_integer(out, RAW_STRING, text.len());
     out.extend_from_slice(text);
 }

@@ -7,7 +7,7 @@
 mod credit;
 pub(crate) mod frame;
 pub(crate) mod head;
-mod hpack;
+pub(super) mod hpack;
 mod huffman;
 mod output;
 mod receive;

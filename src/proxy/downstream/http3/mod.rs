@@ -1,0 +1,12 @@
+//! Serves HTTP/3 with quinn's state machines, which need neither locks nor a thread of their own.
+//!
+//! `ports` binds one UDP socket for each worker. On each worker, `accept` receives the datagrams of an
+//! `endpoint`, and `steering` forwards those that belong to another worker. Each `connection` is one task,
+//! which also runs the request of each `stream`.
+
+pub(super) mod accept;
+mod connection;
+pub(super) mod endpoint;
+pub(in crate::proxy) mod ports;
+mod steering;
+mod stream;

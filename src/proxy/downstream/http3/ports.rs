@@ -1,0 +1,58 @@
+//! Binds the UDP ports of the listeners that serve HTTP/3.
+
+use std::{
+    collections::HashMap,
+    io,
+    net::{SocketAddr, UdpSocket},
+    os::unix::net::UnixDatagram,
+    sync::{Arc, Weak},
+};
+
+use socket2::{Domain, Socket, Type};
+
+use super::steering::{self, Owner};
+
+/// The requested size of a socket's kernel buffers. Linux caps it at `net.core.rmem_max` and `wmem_max`.
+const SOCKET_BUFFER_BYTES: usize = 4 << 20;
+
+/// The sockets of one worker for one listener.
+#[derive(Debug)]
+pub(crate) struct WorkerSockets {
+    pub(super) udp: UdpSocket,
+    pub(super) unix: UnixDatagram,
+    pub(super) owner: Owner,
+    /// Shows [`UdpPorts`] that the port is still bound.
+    pub(super) port_guard: Arc<()>,
+}
+
+/// The UDP ports that this process has bound. A port stays bound until its last connection has ended.
+#[derive(Debug, Default)]
+pub(crate) struct UdpPorts(HashMap<SocketAddr, Weak<()>>);
+
+impl UdpPorts {
+    /// Checks that no other process uses the port. Binding with SO_REUSEPORT would not detect that.
+    pub(crate) fn check_available(&mut self, address: SocketAddr) -> io::Result<()> {
+        self.0.retain(|_, guard| guard.strong_count() > 0);
+        if self.0.contains_key(&address) { Ok(()) } else { UdpSocket::bind(address).map(drop) }
+    }
+
+    /// Binds one set of sockets for each worker.
+    pub(crate) fn bind(&mut self, address: SocketAddr, workers: usize) -> io::Result<Vec<WorkerSockets>> {
+        let guard = self.0.get(&address).and_then(Weak::upgrade).unwrap_or_default();
+        self.0.insert(address, Arc::downgrade(&guard));
+        let with_udp = |(owner, unix)| {
+            Ok(WorkerSockets { udp: bind_udp(address)?, unix, owner, port_guard: Arc::clone(&guard) })
+        };
+        steering::bind(address, workers)?.into_iter().map(with_udp).collect()
+    }
+}
+
+fn bind_udp(address: SocketAddr) -> io::Result<UdpSocket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+    socket.set_reuse_port(true)?;
+    socket.set_nonblocking(true)?;
+    socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
+    socket.set_send_buffer_size(SOCKET_BUFFER_BYTES)?;
+    socket.bind(&address.into())?;
+    Ok(socket.into())
+}

@@ -1,0 +1,34 @@
+//! Detects a client that opens streams only to reset them, over HTTP/2 or HTTP/3.
+
+use std::time::{Duration, Instant};
+
+/// Limit on streams that a client resets immediately within [`WINDOW`].
+const RESETS_MAX: u32 = 200;
+const WINDOW: Duration = Duration::from_secs(1);
+
+/// Counts the rapid resets of one connection.
+pub(super) struct RapidResets {
+    /// The number of rapid resets since `since`, minus one for each completed request.
+    count: u32,
+    since: Instant,
+}
+
+impl RapidResets {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { count: 0, since: now }
+    }
+
+    pub(super) fn record_response(&mut self) {
+        self.count = self.count.saturating_sub(1);
+    }
+
+    /// Counts a reset, and returns whether the connection has reached the limit.
+    pub(super) fn record_reset(&mut self, now: Instant, streams_max: u32) -> bool {
+        if now.saturating_duration_since(self.since) >= WINDOW {
+            *self = Self::new(now);
+        }
+        self.count += 1;
+        // The limit exceeds `streams_max`, because a legitimate client may cancel all its streams at once.
+        self.count >= RESETS_MAX.max(streams_max + 1)
+    }
+}

@@ -1,0 +1,94 @@
+//! Parses a request stream: headers, data, and optional trailers (RFC 9114, section 4.1).
+
+use bytes::Bytes;
+
+use crate::{
+    config::document::Limits,
+    proxy::{
+        framing::{
+            http2::head::DecodedHeaders,
+            http3::{
+                frame::{self, Code, DATA, FrameParser, FramePart, HEADERS},
+                qpack,
+            },
+        },
+        worker::error::ProxyError,
+    },
+};
+
+#[derive(Debug, Default)]
+pub(crate) struct RequestParser {
+    frames: FrameParser,
+    /// The start of a header block that arrives in several chunks.
+    block: Vec<u8>,
+    /// The number of HEADERS frames so far. The second one holds the trailers.
+    header_frames: u8,
+}
+
+#[derive(Debug)]
+pub(crate) enum RequestPart {
+    /// The head, or the trailers.
+    Headers(Box<DecodedHeaders>),
+    Data(Bytes),
+}
+
+#[derive(Debug)]
+pub(crate) enum ParseError {
+    /// The whole connection must be closed.
+    Connection(Code),
+    /// Only this request fails.
+    Request(ProxyError),
+}
+
+impl RequestParser {
+    /// Returns `None` once `input` is used up.
+    pub(crate) fn next(
+        &mut self,
+        input: &mut Bytes,
+        limits: &Limits,
+    ) -> Result<Option<RequestPart>, ParseError> {
+        while let Some(part) = self.frames.next(input) {
+            match part {
+                FramePart::Header { kind: HEADERS, length } if self.header_frames < 2 => {
+                    if length > limits.header_bytes as u64 {
+                        return Err(ParseError::Request(ProxyError::HeadTooLarge));
+                    }
+                    self.header_frames += 1;
+                }
+                FramePart::Header { kind: DATA, .. } if self.header_frames == 1 => {}
+                FramePart::Header { kind, .. } if frame::is_assigned(kind) => {
+                    return Err(ParseError::Connection(Code::FrameUnexpected));
+                }
+                FramePart::Payload { kind: DATA, bytes, .. } if !bytes.is_empty() => {
+                    return Ok(Some(RequestPart::Data(bytes)));
+                }
+                FramePart::Payload { kind: HEADERS, bytes, is_last: false } => {
+                    self.block.extend_from_slice(&bytes)
+                }
+                FramePart::Payload { kind: HEADERS, bytes, .. } => {
+                    return self.decode_headers(bytes, limits).map(Some);
+                }
+                FramePart::Header { .. } | FramePart::Payload { .. } => {}
+            }
+        }
+        Ok(None)
+    }
+
+    fn decode_headers(&mut self, last_chunk: Bytes, limits: &Limits) -> Result<RequestPart, ParseError> {
+        let start = std::mem::take(&mut self.block);
+        let block = if start.is_empty() { last_chunk } else { [&start[..], &last_chunk].concat().into() };
+        let mut headers = Box::<DecodedHeaders>::default();
+        qpack::decode(&block, |field| headers.add(field, limits))
+            .ok_or(ParseError::Connection(Code::Decompression))?;
+        Ok(RequestPart::Headers(headers))
+    }
+
+    /// Checks that the stream may end here.
+    pub(crate) fn finish(&self) -> Result<(), ParseError> {
+        if self.frames.is_between_frames() { Ok(()) } else { Err(ParseError::Connection(Code::Frame)) }
+    }
+
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.block.capacity()
+    }
+}
