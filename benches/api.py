@@ -290,7 +290,7 @@ def main() -> int:
     parser.add_argument(
         "--same-log",
         action="store_true",
-        help="let gogate log only the nine fields that the peers log; needs a binary that supports log.access_fields",
+        help="let gogate log only the nine fields that the peers log",
     )
     parser.add_argument("--limit", type=float, help="exit with 1 if a ratio is above this")
     options = parser.parse_args()

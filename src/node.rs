@@ -370,7 +370,8 @@ fn start_telemetry(
         },
     };
     let log = AccessLog::open(&config.log)
-        .map_err(|error| NodeError::AccessLog { target: config.log.access.to_string(), error })?;
+        .map_err(|error| NodeError::AccessLog { target: config.log.access.to_string(), error })?
+        .map(|log| log.with_layout(&config.access_layout));
     let handles = (log.as_ref().map(AccessLog::handle), traces.as_ref().map(Traces::handle));
     if let Some(traces) = traces {
         data.on_stop(traces.close());

@@ -7,6 +7,7 @@
 //! The log leaves `log.disk_reserve` bytes free, because the node's store may be on the same disk. Lines are
 //! printable ASCII, so a client cannot inject lines or terminal escapes.
 
+mod layout;
 mod line;
 
 use std::{
@@ -21,17 +22,18 @@ use std::{
         mpsc::{Receiver, SyncSender, TrySendError, sync_channel},
     },
     thread,
-    time::{Duration, SystemTime},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
+pub(crate) use self::layout::{Layout, LoggedHeaders};
 pub use self::line::Entry;
 pub(crate) use self::line::date_and_time;
 use self::line::{Format, TimestampCache};
 use super::loss_reports::LossWarningLimiter;
-use crate::config::node::{AccessTarget, LogConfig};
+use crate::config::node::{AccessFormat, AccessLayout, AccessTarget, LogConfig};
 
 /// The size at which a worker sends its buffered log lines to the writer thread, without waiting for the
 /// periodic flush.
@@ -58,6 +60,8 @@ pub struct Handle {
     queue: SyncSender<Message>,
     shared: Arc<SharedWriterState>,
     format: Format,
+    /// The layout of a line, or `None` for the default fields in `format`.
+    layout: Option<Arc<Layout>>,
 }
 
 /// One worker's buffer of access log lines.
@@ -137,7 +141,18 @@ impl AccessLog {
             let _ = end.send(());
         })?;
         let format = if config.json { Format::Json } else { Format::Text };
-        Ok(AccessLog { handle: Handle { queue, shared, format }, ended })
+        Ok(AccessLog { handle: Handle { queue, shared, format, layout: None }, ended })
+    }
+
+    /// Applies `log.access_format` and `log.access_fields` to the handles that are created afterwards.
+    #[must_use]
+    pub fn with_layout(mut self, layout: &AccessLayout) -> Self {
+        let default =
+            if self.handle.format == Format::Json { AccessFormat::Json } else { AccessFormat::Text };
+        let format = layout.format.unwrap_or(default);
+        self.handle.format = if format == AccessFormat::Json { Format::Json } else { Format::Text };
+        self.handle.layout = Layout::new(format, &layout.fields).map(Arc::new);
+        self
     }
 
     /// Returns a handle for the workers and for log rotation.
@@ -185,6 +200,18 @@ impl Handle {
 impl Lines {
     /// Adds a line, or drops it when the writer is behind.
     pub fn add(&self, entry: &Entry<'_>) {
+        self.add_with_headers(entry, &LoggedHeaders::default());
+    }
+
+    /// Returns the layout if it includes any header.
+    pub(crate) fn layout_with_headers(&self) -> Option<&Layout> {
+        self.handle
+            .layout
+            .as_deref()
+            .filter(|layout| layout.request_headers.len() + layout.response_headers.len() > 0)
+    }
+
+    pub(crate) fn add_with_headers(&self, entry: &Entry<'_>, headers: &LoggedHeaders) {
         let batch = &mut *self.batch.borrow_mut();
         if batch.bytes.len() >= BATCH_BYTES && !self.try_send_batch(batch) {
             self.handle.shared.dropped.fetch_add(1, Ordering::Relaxed);
@@ -193,7 +220,14 @@ impl Lines {
         if batch.bytes.capacity() == 0 {
             batch.bytes.reserve(BATCH_BYTES + BATCH_HEADROOM_BYTES);
         }
-        line::write(&mut batch.bytes, &mut batch.clock, self.handle.format, SystemTime::now(), entry);
+        let (Batch { bytes, clock }, now) = (batch, SystemTime::now());
+        match &self.handle.layout {
+            None => line::write(bytes, clock, self.handle.format, now, entry),
+            Some(layout) if layout.includes(entry) => {
+                layout.write(bytes, clock, now.duration_since(UNIX_EPOCH).unwrap_or_default(), entry, headers)
+            }
+            Some(_) => {}
+        }
     }
 
     /// Sends the buffered lines to the writer thread. Workers call this periodically, so that lines appear

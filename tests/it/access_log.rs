@@ -367,3 +367,63 @@ fn node_fails_to_start_if_the_access_log_cannot_be_opened() {
     assert_eq!(code, Some(1));
     assert!(stderr.contains("log.access: /nowhere/access.log cannot be opened: No such file"), "{stderr}");
 }
+
+/// Returns the line that a node with these `log` settings writes for one request with special characters.
+fn line_with_settings(format: &str, fields: &str) -> String {
+    let (mut cluster, service) = (TestCluster::prepare(1), crate::harness::TestService::start("hello"));
+    let (file, mut command) = (cluster.dir.path().join("access.log"), gogate());
+    command
+        .env("GOGATE_LOG_ACCESS", &file)
+        .env("GOGATE_LOG_ACCESS_FORMAT", format)
+        .env("GOGATE_LOG_ACCESS_FIELDS", fields);
+    cluster.start_node_with_command(0, command);
+    cluster.wait_until_ready();
+    let (address, hash) = (service.address, sha256("k"));
+    cluster.apply(0, &format!(
+    "services: {{ a: {{ endpoints: ['{address}'] }} }}\nroutes: [{{ name: a, service: a }}]\n\
+     policies: {{ p: {{ api_key: {{ header: x-pass, query: pass, keys: [{{ name: k, sha256: '{hash}' }}] }} }} }}\n"
+));
+    let headers = [
+        ("user-agent", "\"ä"),
+        ("referer", "http://a/?pass=k&b"),
+        ("x-pass", "k"),
+        ("x-a", "1"),
+        ("x-a", "2"),
+    ];
+    assert_eq!(crate::harness::call(cluster.web(0), "GET", "/x", &headers, "").unwrap().status, 200);
+    cluster.stop(0);
+    std::fs::read_to_string(file).unwrap()
+}
+
+#[test]
+fn a_line_has_only_the_chosen_fields_and_no_credentials() {
+    let line = line_with_settings(
+        "json",
+        "status,request_header.x-a,request_header.x-pass,response_header.content-length",
+    );
+    let expected = r#"{"status":200,"request_header.x-a":"1, 2","request_header.x-pass":null,"response_header.content-length":"5"}"#;
+    assert_eq!(line.trim_end(), expected);
+}
+
+#[test]
+fn a_combined_line_has_no_quote_inside_a_value() {
+    let line = line_with_settings("combined", "route");
+    let expected = r#" +0000] "GET /x HTTP/1.1" 200 5 "http://a/?b" "\x22\xc3\xa4" route=a"#;
+    assert!(line.starts_with("127.0.0.1 - - [") && line.trim_end().ends_with(expected), "{line}");
+}
+
+#[test]
+fn credentials_and_unknown_names_are_refused_as_fields() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("node.yaml");
+    for (field, message) in [
+        ("request_header.Authorization", "carries credentials"),
+        ("response_header.set-cookie", "carries credentials"),
+        ("stauts", "did you mean `status`"),
+        ("time, time", "already"),
+    ] {
+        std::fs::write(&file, format!("log: {{ access_fields: [{field}] }}\n")).unwrap();
+        let (code, output, errors) = run(gogate().arg("check").arg(&file));
+        assert!(code == Some(1) && (output + &errors).contains(message), "{field}: {errors}");
+    }
+}

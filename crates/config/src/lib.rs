@@ -32,6 +32,7 @@ pub mod url_path;
 pub mod variables;
 pub mod yaml;
 
+mod access_layout;
 mod address;
 mod compare;
 mod diff;

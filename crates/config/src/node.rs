@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration}
 use http::Uri;
 
 use super::{Problem, docker::DockerConfig, permissions};
+pub use crate::access_layout::{AccessField, AccessFormat, AccessLayout};
 
 /// The validated settings of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,6 +80,8 @@ pub struct NodeConfig {
     pub shares_ports: bool,
     /// The log level, format and access log settings.
     pub log: LogConfig,
+    /// The format and the fields of the access log.
+    pub access_layout: AccessLayout,
     /// The trace export settings, or `None` if export is disabled.
     pub traces: Option<TracesConfig>,
     /// Whether non-loopback admin and peer addresses are allowed without authentication.

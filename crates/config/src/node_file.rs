@@ -14,7 +14,9 @@ use super::{
     field::{Field, is_null},
     given::{Overrides, child, empty_mapping},
     key::Key,
-    node::{ClusterConfig, LogConfig, NodeConfig, OtlpProtocol, Role, SecretsConfig, TracesConfig},
+    node::{
+        AccessLayout, ClusterConfig, LogConfig, NodeConfig, OtlpProtocol, Role, SecretsConfig, TracesConfig,
+    },
     problem::{Place, Problem, Report},
     table::Table,
     yaml::{self, Node, Value},
@@ -219,6 +221,7 @@ fn resolve_node_config(root: &Node, report: &Report, insecure: bool) -> Option<N
         drain_wait: drain.wait,
         drain_deadline: drain.deadline,
         shares_ports: false,
+        access_layout: AccessLayout { format: log.access_format, fields: log.access_fields },
         log: LogConfig {
             level: log.level,
             json: log.format == LogFormat::Json,

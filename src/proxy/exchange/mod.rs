@@ -16,6 +16,7 @@ pub(super) mod find_route;
 pub(super) mod forward;
 pub(super) mod grpc_web;
 pub(super) mod http3_request;
+mod logged_headers;
 pub(super) mod mirror;
 pub(super) mod private_connections;
 pub(super) mod reader;
@@ -349,7 +350,9 @@ fn build_upstream_request(
         transport,
     );
     OutgoingRequest {
-        keeps_lines: request.is_plain && Capabilities::for_http_version(parts.version).has_header_lines,
+        keeps_lines: request.is_plain
+            && Capabilities::for_http_version(parts.version).has_header_lines
+            && record::logged_response_headers(&client.worker).is_empty(),
         ..outgoing
     }
 }

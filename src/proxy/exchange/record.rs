@@ -19,6 +19,7 @@ use crate::{
     proxy::{
         exchange::{
             client::Client,
+            logged_headers,
             trace::{self, PolicySpan, Trace},
         },
         head::{
@@ -38,7 +39,7 @@ use crate::{
         },
     },
     telemetry::{
-        access_log::Entry,
+        access_log::{Entry, Lines, LoggedHeaders},
         failures::{FailedRequest, UPSTREAM_STATUS},
     },
 };
@@ -111,6 +112,7 @@ pub(crate) struct LogFields {
     host: Option<HeaderValue>,
     user: RefCell<Option<Box<[u8]>>>,
     user_agent: Option<HeaderValue>,
+    headers: RefCell<LoggedHeaders>,
     request_id: HeaderValue,
     trace_id: Option<HeaderValue>,
     endpoint: RefCell<Option<Arc<str>>>,
@@ -159,7 +161,11 @@ impl Record {
         if worker.access_log.is_some() || trace.is_some() {
             record.client_address(&parts.headers, &view.table.routing.trusted_proxies);
             let credentials = &view.table.routing.credentials;
-            record.log = Some(Rc::new(LogFields::new(parts, request_id, credentials, trace)));
+            let log = record.log.insert(Rc::new(LogFields::new(parts, request_id, credentials, trace)));
+            if let Some(layout) = worker.access_log.as_ref().and_then(Lines::layout_with_headers) {
+                log.headers.borrow_mut().request =
+                    logged_headers::copy(&layout.request_headers, &parts.headers, credentials);
+            }
         }
         record
     }
@@ -427,6 +433,7 @@ impl LogFields {
             version: parts.version,
             host: parts.headers.get(header::HOST).cloned(),
             user: RefCell::default(),
+            headers: RefCell::default(),
             user_agent: parts.headers.get(header::USER_AGENT).cloned(),
             request_id: request_id.id.clone(),
             trace_id: request_id.trace_id(&parts.headers),
@@ -437,6 +444,15 @@ impl LogFields {
             first_byte: Cell::default(),
             request_bytes: Cell::default(),
             trace,
+        }
+    }
+
+    /// Copies the response headers that the access log includes.
+    pub(super) fn record_response_headers(&self, client: &Client, headers: &HeaderMap) {
+        if let names @ [_, ..] = logged_response_headers(&client.worker) {
+            let view = client.server.view();
+            self.headers.borrow_mut().response =
+                logged_headers::copy(names, headers, &view.table.routing.credentials);
         }
     }
 
@@ -511,7 +527,7 @@ impl LogFields {
             user_agent: self.user_agent.as_ref().map(HeaderValue::as_bytes),
         };
         if let Some(lines) = &client.worker.access_log {
-            lines.add(&entry);
+            lines.add_with_headers(&entry, &self.headers.borrow());
         }
         if let (Some(trace), Some(spans)) = (&self.trace, &client.worker.spans) {
             spans.add(trace.spans(&trace::FinishedRequest {
@@ -525,6 +541,14 @@ impl LogFields {
             }));
         }
     }
+}
+
+pub(super) fn logged_response_headers(worker: &Worker) -> &[http::HeaderName] {
+    worker
+        .access_log
+        .as_ref()
+        .and_then(Lines::layout_with_headers)
+        .map_or(&[], |layout| &layout.response_headers)
 }
 
 fn add_duration(sum: &Cell<Option<Duration>>, more: Duration) {

@@ -92,7 +92,7 @@ impl RequestContext {
         request: &request::Parts,
     ) -> ClientResponse {
         let mut close = client.should_close();
-        let http3_port = self.http3_port;
+        let (http3_port, log) = (self.http3_port, self.record.log_fields().cloned());
         let mut response = match outcome {
             Ok(Outcome::Endpoint(endpoint)) => {
                 // The connection cannot be reused while part of the request body is unread.
@@ -110,6 +110,9 @@ impl RequestContext {
         }
         if let Some(port) = http3_port {
             alt_svc::announce(response.headers_mut(), port);
+        }
+        if let Some(log) = log {
+            log.record_response_headers(client, response.headers());
         }
         (response, None)
     }

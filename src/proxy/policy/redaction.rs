@@ -44,6 +44,10 @@ impl CredentialRedactor {
         }
     }
 
+    pub(crate) fn is_credential_header(&self, name: &HeaderName) -> bool {
+        self.fields.contains(name)
+    }
+
     pub(crate) fn redact_headers(&self, headers: &mut HeaderMap) {
         for name in &self.fields {
             headers.remove(name);

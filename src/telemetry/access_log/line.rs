@@ -9,9 +9,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use time::OffsetDateTime;
 
 /// Maximum logged length of the request target. A longer target is truncated and marked with `...`.
-const TARGET_BYTES_MAX: usize = 2048;
+pub(super) const TARGET_BYTES_MAX: usize = 2048;
 /// Maximum logged length of any text field other than the target.
-const TEXT_BYTES_MAX: usize = 256;
+pub(super) const TEXT_BYTES_MAX: usize = 256;
 
 const HEX_DIGITS: &[u8; 16] = b"0123456789abcdef";
 
@@ -76,6 +76,8 @@ pub(super) enum Format {
 pub(super) struct TimestampCache {
     second: u64,
     text: String,
+    /// The same time in the combined format, or an empty string until that is needed.
+    combined: String,
 }
 
 /// Appends the log line of a request that ended at `now`.
@@ -86,8 +88,7 @@ pub(super) fn write(
     now: SystemTime,
     entry: &Entry<'_>,
 ) {
-    let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let time = Timestamp { second: clock.format_second(since.as_secs()), millis: since.subsec_millis() };
+    let time = clock.timestamp(now.duration_since(UNIX_EPOCH).unwrap_or_default());
     match format {
         Format::Text => write_text_line(out, time, entry),
         Format::Json => write_json_line(out, time, entry),
@@ -96,7 +97,7 @@ pub(super) fn write(
 }
 
 #[derive(Clone, Copy)]
-struct Timestamp<'a> {
+pub(super) struct Timestamp<'a> {
     second: &'a str,
     millis: u32,
 }
@@ -157,7 +158,7 @@ fn write_text_line(out: &mut Vec<u8>, time: Timestamp<'_>, entry: &Entry<'_>) {
     }
     out.extend_from_slice(b" user_agent=");
     match entry.user_agent {
-        Some(agent) => write_quoted(out, agent),
+        Some(agent) => write_quoted(out, agent, TEXT_BYTES_MAX),
         None => out.push(b'-'),
     }
 }
@@ -225,9 +226,14 @@ fn write_json_key(out: &mut Vec<u8>, key: &str) {
 fn write_json_string_field(out: &mut Vec<u8>, key: &str, value: Option<&[u8]>, bytes_max: usize) {
     write_json_key(out, key);
     let Some(value) = value else { return out.extend_from_slice(b"null") };
+    write_json_string(out, value, bytes_max);
+}
+
+pub(super) fn write_json_string(out: &mut Vec<u8>, value: &[u8], bytes_max: usize) {
     let (value, is_cut) = truncate(value, bytes_max);
     out.push(b'"');
-    if value.iter().all(|byte| needs_no_escaping(*byte)) {
+    // The fold has no early exit, so that the compiler can vectorize it.
+    if value.iter().fold(true, |is_plain, byte| is_plain & needs_no_escaping(*byte)) {
         out.extend_from_slice(value);
     } else {
         for character in String::from_utf8_lossy(value).chars() {
@@ -255,18 +261,22 @@ fn write_json_character(out: &mut Vec<u8>, character: char) {
     }
 }
 
-/// Writes a value of the text format, quoted if it contains a space.
 fn write_value(out: &mut Vec<u8>, value: Option<&[u8]>) {
+    write_word(out, value.unwrap_or_default(), TEXT_BYTES_MAX);
+}
+
+/// Writes a value of the text format, quoted if it contains a space.
+pub(super) fn write_word(out: &mut Vec<u8>, value: &[u8], bytes_max: usize) {
     match value {
-        Some(value) if value.contains(&b' ') => write_quoted(out, value),
-        Some(value) if !value.is_empty() => write_truncated(out, value, TEXT_BYTES_MAX),
-        Some(_) | None => out.push(b'-'),
+        [] => out.push(b'-'),
+        _ if value.contains(&b' ') => write_quoted(out, value, bytes_max),
+        _ => write_truncated(out, value, bytes_max),
     }
 }
 
-fn write_quoted(out: &mut Vec<u8>, value: &[u8]) {
+fn write_quoted(out: &mut Vec<u8>, value: &[u8], bytes_max: usize) {
     out.push(b'"');
-    write_truncated(out, value, TEXT_BYTES_MAX);
+    write_truncated(out, value, bytes_max);
     out.push(b'"');
 }
 
@@ -296,7 +306,7 @@ fn write_escaped(out: &mut Vec<u8>, value: &[u8]) {
 }
 
 /// Returns whether a byte needs no escaping in either format.
-fn needs_no_escaping(byte: u8) -> bool {
+pub(super) fn needs_no_escaping(byte: u8) -> bool {
     matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\'
 }
 
@@ -307,11 +317,11 @@ fn truncate(value: &[u8], bytes_max: usize) -> (&[u8], bool) {
     }
 }
 
-fn hex_digits(byte: u8) -> [u8; 2] {
+pub(super) fn hex_digits(byte: u8) -> [u8; 2] {
     [HEX_DIGITS[usize::from(byte >> 4)], HEX_DIGITS[usize::from(byte & 15)]]
 }
 
-fn write_decimal(out: &mut Vec<u8>, value: u64) {
+pub(super) fn write_decimal(out: &mut Vec<u8>, value: u64) {
     out.extend_from_slice(itoa::Buffer::new().format(value).as_bytes());
 }
 
@@ -321,7 +331,7 @@ fn write_three_digits(out: &mut Vec<u8>, value: u64) {
 }
 
 /// Writes a duration in milliseconds with three decimals, such as `12.345`.
-fn write_millis(out: &mut Vec<u8>, duration: Duration) {
+pub(super) fn write_millis(out: &mut Vec<u8>, duration: Duration) {
     let us = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
     write_decimal(out, us / 1000);
     out.push(b'.');
@@ -341,7 +351,7 @@ impl Entry<'_> {
 
 impl Timestamp<'_> {
     /// Writes the timestamp in RFC 3339 format, in UTC.
-    fn write(self, out: &mut Vec<u8>) {
+    pub(super) fn write(self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.second.as_bytes());
         out.push(b'.');
         write_three_digits(out, self.millis.into());
@@ -350,19 +360,40 @@ impl Timestamp<'_> {
 }
 
 impl TimestampCache {
+    pub(super) fn timestamp(&mut self, unix_time: Duration) -> Timestamp<'_> {
+        Timestamp { second: self.format_second(unix_time.as_secs()), millis: unix_time.subsec_millis() }
+    }
+
+    /// Returns the time as the combined format has it, such as ` [24/Nov/2026:09:30:00 +0000] `.
+    pub(super) fn format_combined(&mut self, second: u64) -> &str {
+        self.format_second(second);
+        if self.combined.is_empty() {
+            let time = utc_time(second);
+            let (day, month, year, (hour, minute, second)) =
+                (time.day(), time.month().to_string(), time.year(), time.to_hms());
+            self.combined = format!(" [{day:02}/{month:.3}/{year}:{hour:02}:{minute:02}:{second:02} +0000] ");
+        }
+        &self.combined
+    }
+
     /// Returns the formatted Unix time `second`, from the cache if possible.
     fn format_second(&mut self, second: u64) -> &str {
         if self.second != second || self.text.is_empty() {
             (self.second, self.text) = (second, date_and_time(second));
+            self.combined.clear();
         }
         &self.text
     }
 }
 
+fn utc_time(second: u64) -> OffsetDateTime {
+    let time = i64::try_from(second).ok().and_then(|second| OffsetDateTime::from_unix_timestamp(second).ok());
+    time.unwrap_or(OffsetDateTime::UNIX_EPOCH)
+}
+
 /// Formats Unix seconds in UTC, such as `2026-11-24T09:30:00`.
 pub(crate) fn date_and_time(second: u64) -> String {
-    let time = i64::try_from(second).ok().and_then(|second| OffsetDateTime::from_unix_timestamp(second).ok());
-    let time = time.unwrap_or(OffsetDateTime::UNIX_EPOCH);
+    let time = utc_time(second);
     let (year, month, day) = (time.year(), u8::from(time.month()), time.day());
     format!("{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}", time.hour(), time.minute(), time.second())
 }

@@ -15,7 +15,7 @@ use super::super::{
         fn_parser, integer_range, keywords, list, nested_section, ok_or_report, scalar_schema, size_range,
         text_schema, validated,
     },
-    node::{AccessTarget, OtlpProtocol, Role, SampleRatio, TlsFiles},
+    node::{AccessField, AccessFormat, AccessTarget, OtlpProtocol, Role, SampleRatio, TlsFiles},
     problem::{nearest, shown},
     table::{Table, open, section},
     variables::{Variables, check_variable_name},
@@ -222,6 +222,10 @@ section! {
         format: LogFormat = open(keywords(&[("text", LogFormat::Text), ("json", LogFormat::Json)])).or("text"),
         /// Where requests are logged: `off`, `stdout` or a file.
         access: AccessTarget = open(fn_parser(parse_access_log_target, text_schema)).or("off"),
+        /// The format of the access log; by default that of `format`.
+        access_format: Option<AccessFormat> = open(keywords(&[("text", AccessFormat::Text), ("json", AccessFormat::Json), ("combined", AccessFormat::Combined)])),
+        /// The fields of the access log, including `request_header.NAME` and `response_header.NAME`.
+        access_fields: Vec<(String, AccessField)> = open(list("fields", fn_parser(parse_access_field, text_schema)).unique()).or_empty(),
         /// Disk space that the access log must leave free for the node's data and snapshots.
         disk_reserve: u64 = open(size_range(0, 1 << 50)).or("512MiB"),
     }
@@ -407,6 +411,11 @@ fn parse_access_log_target(field: &Field<'_>) -> Option<AccessTarget> {
         }
         _ => FILE.read(field).map(AccessTarget::File),
     }
+}
+
+fn parse_access_field(field: &Field<'_>) -> Option<(String, AccessField)> {
+    let name = field.scalar_as("the name of a field")?;
+    Some((name.to_owned(), ok_or_report(field, AccessField::parse(name))?))
 }
 
 fn parse_otlp_endpoint(field: &Field<'_>) -> Option<Collector> {

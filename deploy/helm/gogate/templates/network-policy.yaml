@@ -14,6 +14,9 @@ spec:
     - ports:
         {{- range $listener, $ports := . }}
         - { port: {{ $listener }} }
+        {{- if $ports.http3 }}
+        - { port: {{ $ports.listener }}, protocol: UDP }
+        {{- end }}
         {{- end }}
     {{- end }}
     - ports: [{ port: peer }]
