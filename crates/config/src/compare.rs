@@ -142,9 +142,8 @@ fn is_on_line(node: &Node, line: usize) -> bool {
     node.place.line <= line && entries(node).iter().all(|(_, value)| is_on_line(value, line))
 }
 
-/// Prints `tree`, which is `old` or `new`. An entry takes one line if its author wrote it on one line.
+/// Prints `tree`, which is `old` or `new`.
 fn print_yaml(tree: &Node, old: &Node, new: &Node) -> String {
-    let is_compact = |node: &Node| is_on_line(node, node.place.line);
     let mut text = String::new();
     for (name, section) in entries(tree) {
         let versions: Vec<&Node> = [old, new].into_iter().filter_map(|root| child(root, name)).collect();
@@ -153,26 +152,36 @@ fn print_yaml(tree: &Node, old: &Node, new: &Node) -> String {
         if name != "listeners" && versions.iter().all(is_blank) {
             continue;
         }
-        if entries(section).is_empty()
-            || versions.iter().all(|own| entries(own).len() <= 1 && is_compact(own))
-        {
-            text += &format!("{name}: {}\n", flow_text(section));
-            continue;
+        let is_small =
+            |version: &&Node| entries(version).len() <= 1 && is_on_line(version, version.place.line);
+        text += &match entries(section).is_empty() || versions.iter().all(is_small) {
+            true => format!("{name}: {}\n", flow_text(section)),
+            false => format!("{name}:\n{}", print_block(section, versions.last().unwrap_or(&section), "  ")),
+        };
+    }
+    text
+}
+
+/// Prints the members of a collection. A member takes one line if its counterpart in `model` does, so that both
+/// sides of the diff have the layout that the author of the new version chose.
+fn print_block(node: &Node, model: &Node, margin: &str) -> String {
+    let mut models: HashMap<&str, (&Node, usize)> = HashMap::new();
+    for collection in [node, model] {
+        for (index, (name, member)) in entries(collection).into_iter().enumerate() {
+            let start = if let Value::Map(pairs) = &collection.value { &pairs[index].0 } else { member };
+            models.insert(name, (member, start.place.line));
         }
-        text += &format!("{name}:\n");
-        let models: HashMap<&str, &Node> = versions.into_iter().flat_map(entries).collect();
-        for (name, entry) in entries(section) {
-            let is_item = matches!(section.value, Value::List(_));
-            let is_flow =
-                entries(entry).is_empty() || models.get(name).is_some_and(|model| is_compact(model));
-            let block = || serialize_tree(entry, false).trim_end().replace('\n', "\n    ");
-            text += &match (is_item, is_flow) {
-                (true, true) => format!("  - {}\n", flow_text(entry)),
-                (true, false) => format!("  - {}\n", block()),
-                (false, true) => format!("  {name}: {}\n", flow_text(entry)),
-                (false, false) => format!("  {name}:\n    {}\n", block()),
-            };
-        }
+    }
+    let (is_list, mut text) = (matches!(node.value, Value::List(_)), String::new());
+    for (name, member) in entries(node) {
+        let (model, line) = models[name];
+        let block = || print_block(member, model, &format!("{margin}  "));
+        text += &match (is_list, entries(member).is_empty() || is_on_line(model, line)) {
+            (true, true) => format!("{margin}- {}\n", flow_text(member)),
+            (true, false) => format!("{margin}- {}", block().trim_start()),
+            (false, true) => format!("{margin}{}: {}\n", name.escape_debug(), flow_text(member)),
+            (false, false) => format!("{margin}{}:\n{}", name.escape_debug(), block()),
+        };
     }
     text
 }
