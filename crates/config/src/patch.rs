@@ -8,6 +8,7 @@ use crate::{
     layout::{Sources, rewrite},
     merge::merge,
     problem::Problem,
+    redact::without_secrets_in_comments,
     yaml::{self, Node, Value},
 };
 
@@ -24,7 +25,10 @@ pub fn patch_document(content: &str, patch: &serde_json::Value) -> Result<String
         && let (Some(mut tree), Ok(Some(changes))) = (yaml::parse(content)?, yaml::parse(&patch.to_string()))
     {
         merge_node(&mut tree, changes);
-        return Ok(rewrite(&tree, Sources { frame: content, ..Sources::default() }));
+        return Ok(rewrite(
+            &tree,
+            Sources { frame: &without_secrets_in_comments(content), ..Sources::default() },
+        ));
     }
     merge(content, patch)
 }

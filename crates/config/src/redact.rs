@@ -49,6 +49,8 @@ struct DocumentSecrets {
     /// The redacted text of each secret, by source position. A YAML alias has the position of its anchor.
     shown: BTreeMap<Place, Cow<'static, str>>,
     prefix_index: PrefixIndex,
+    /// Words that cause a comment to be redacted, even if it quotes none of the secrets.
+    indicators: &'static [&'static str],
 }
 
 /// The source text and position of a YAML scalar.
@@ -69,6 +71,17 @@ pub fn redact(text: &str) -> Cow<'_, str> {
         Cow::Borrowed(text) => redact_preprocessed_text(text),
         Cow::Owned(text) => Cow::Owned(redact_preprocessed_text(&text).into_owned()),
     }
+}
+
+/// Redacts only the comments that quote a secret. Comments that are carried over to a new version need this, because
+/// they would become readable if that version replaces the secret.
+pub(crate) fn without_secrets_in_comments(text: &str) -> String {
+    let text = yaml::joined(text);
+    let Some(root) = text.contains('#').then(|| yaml::parse(&text).ok()).flatten().flatten() else {
+        return text.into_owned();
+    };
+    let prefix_index = DocumentSecrets::find_in(&root).prefix_index;
+    DocumentSecrets { prefix_index, ..DocumentSecrets::default() }.redact_text(&text)
 }
 
 fn redact_preprocessed_text(text: &str) -> Cow<'_, str> {
@@ -192,7 +205,7 @@ fn visit_secrets(
 
 impl DocumentSecrets {
     fn find_in(root: &Node) -> Self {
-        let mut secrets = Self::default();
+        let mut secrets = Self { indicators: &SECRET_INDICATORS, ..Self::default() };
         visit_secrets(root, &mut Vec::new(), RedactionRule::for_document_root(), &mut |node, shown, _| {
             secrets.add(node, shown);
         });
@@ -251,7 +264,7 @@ impl DocumentSecrets {
             };
             let (before, comment) = line.split_at(start);
             let lower = comment.to_ascii_lowercase();
-            let has_one = SECRET_INDICATORS.iter().any(|word| lower.contains(word))
+            let has_one = self.indicators.iter().any(|word| lower.contains(word))
                 || self.prefix_index.matches_any_prefix(comment)
                 || self.prefix_index.matches_short_secret(comment);
             out.push_str(before);

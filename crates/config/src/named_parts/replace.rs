@@ -16,6 +16,7 @@ use crate::{
     layout::Sources,
     merge,
     problem::{PROBLEMS_MAX, Problem},
+    redact::without_secrets_in_comments,
     yaml::{self, Value},
 };
 
@@ -38,6 +39,7 @@ pub fn replace_part(
     if merge::yaml_to_json(&after.to_yaml_tree(None)) == merge::yaml_to_json(&before.to_yaml_tree(None)) {
         return Ok(None);
     }
+    let current = &without_secrets_in_comments(current);
     let whole = after.text(match rights {
         // A comment is redacted if it contains a secret, so a team could use comments to test guesses at the
         // secrets of other teams.
@@ -102,6 +104,7 @@ pub fn with_other_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
         return Cow::Borrowed(text);
     }
     new.all.extend(others);
+    let current = &without_secrets_in_comments(current);
     Cow::Owned(new.text(Sources { frame: text, fallback: current, preferred: "" }))
 }
 
