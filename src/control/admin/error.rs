@@ -16,7 +16,10 @@ use http_body_util::Full;
 use super::response::{Response, json_bytes};
 use crate::{
     config::problem::{Problem, shown},
-    control::watch::{LEADERLESS_MAX, Refused},
+    control::{
+        compile::THIS_NODE,
+        watch::{LEADERLESS_MAX, Refused},
+    },
 };
 
 /// The reason why a call of the admin API failed.
@@ -154,6 +157,19 @@ fn format_problem_count(problems: usize) -> String {
 }
 
 impl ApiError {
+    /// Names this node in the problems that only it may have, because a client with several addresses does not know
+    /// which node responded.
+    pub(crate) fn naming_node(mut self, node: &str) -> Self {
+        if let Self::Invalid(problems) = &mut self {
+            for problem in problems {
+                if problem.source.take_if(|source| source.as_str() == THIS_NODE).is_some() {
+                    problem.problem = format!("refused by {node}: {}", problem.problem);
+                }
+            }
+        }
+        self
+    }
+
     /// Returns the error for watches and blocking queries on a node that has no leader and may therefore miss
     /// changes.
     pub(crate) fn no_leader_error() -> Self {

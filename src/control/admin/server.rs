@@ -61,7 +61,8 @@ async fn handle_request(
     let Some(context) = context else { return respond_during_startup(start, received, is_grpc) };
     // Box the large handler future, so that idle and streaming connections do not retain its memory.
     Box::pin(async {
-        let (outcome, response) = match respond(start, context, &mut received, body, is_grpc).await {
+        let result = respond(start, context, &mut received, body, is_grpc).await;
+        let (outcome, response) = match result.map_err(|error| error.naming_node(&context.node)) {
             Ok(response) => (response.status(), response),
             Err(error) if is_grpc => (error.status(), grpc::error_response(&error)),
             Err(error) if is_consul => {

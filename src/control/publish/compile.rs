@@ -16,6 +16,9 @@ use crate::{
     proxy::{CompileError, RoutingTable},
 };
 
+/// The `source` of a problem that compiling found, and that other nodes may not have, such as a missing file.
+pub(crate) const THIS_NODE: &str = "this node";
+
 /// Returns the registered endpoints of each service in `names`, with an empty list for a service that has
 /// none.
 #[must_use]
@@ -102,7 +105,7 @@ pub(crate) fn ensure_entries_compile(
         };
         let error = PrepareError::Compile(error);
         if is_fatal || remove_failed_component(&mut document, &error).is_none() {
-            return Err(vec![Problem::general(error.to_string(), None)]);
+            return Err(local_failure(&error));
         }
     }
     Ok(())
@@ -115,8 +118,12 @@ pub(crate) fn ensure_document_compiles(document: Document) -> Result<Document, V
         return Ok(document);
     }
     let compiled = RoutingTable::compile(0, &document, &BTreeMap::new(), &RoutingTable::default());
-    compiled.map_err(|error| vec![Problem::general(error.to_string(), None)])?;
+    compiled.map_err(|error| local_failure(&error))?;
     Ok(document)
+}
+
+fn local_failure(error: &impl ToString) -> Vec<Problem> {
+    vec![Problem { source: Some(THIS_NODE.to_owned()), ..Problem::general(error.to_string(), None) }]
 }
 
 #[cfg(test)]

@@ -64,7 +64,7 @@ pub(super) async fn read_and_validate(
         error!(%file, why, problems = problems.len(), "invalid gateway file; keeping the current configuration");
         format!("{file} is not valid: `gogate check {file}` says why")
     })?;
-    let Some(reason) = compile_errors.first() else { return Ok(text) };
+    let Some(reason) = compile_errors.first().map(Problem::message) else { return Ok(text) };
     error!(%file, why, %reason, "configuration reload failed: the gateway file cannot run on this node; keeping the current configuration");
     Err(format!("{file} cannot run on this node: {reason}; correct that, and send SIGHUP"))
 }
