@@ -337,6 +337,7 @@ impl Node {
             warn!(%error, "cannot save the admin URL; `gogate ready` may not find this node");
         }
         let plane = ControlPlane {
+            login: credentials::enable_admin_login(&config, &access, &proxy)?,
             config,
             cluster_name,
             cluster: cluster.clone(),

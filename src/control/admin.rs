@@ -10,6 +10,7 @@ pub(crate) mod error;
 pub(crate) mod grpc;
 pub(crate) mod handlers;
 pub(crate) mod invocation;
+pub(crate) mod login;
 pub(crate) mod once;
 pub mod part_versions;
 pub(crate) mod query;

@@ -32,6 +32,7 @@ pub mod publish;
 mod resolver;
 mod search;
 pub mod secrets;
+pub(crate) mod sessions;
 pub mod sources;
 pub mod watch;
 

@@ -13,7 +13,10 @@ use super::{admin_api::AdminApi, components::Components};
 use crate::{
     config::node::NodeConfig,
     control::{
-        admin::{context::Context, part_versions::PartVersions, redacted::RedactedConfigCache, views::Views},
+        admin::{
+            context::Context, login::AdminLogin, part_versions::PartVersions, redacted::RedactedConfigCache,
+            views::Views,
+        },
         cache_purges,
         certificates::{Certificates, leader::Leader},
         consul,
@@ -27,6 +30,7 @@ use crate::{
         observation::Observer,
         publish::{ActiveConfigStatus, Publisher},
         secrets::{self, KeyFiles, Secrets, tickets},
+        sessions,
         sources::Sources,
         watch::Watches,
     },
@@ -49,6 +53,7 @@ pub(super) struct ControlPlane {
     pub(super) published: Arc<ActiveConfigStatus>,
     pub(super) drain: Arc<Drain>,
     pub(super) keys: Arc<KeyFiles>,
+    pub(super) login: Option<Arc<AdminLogin>>,
     /// Whether the peer port is open.
     pub(super) serves_peers: bool,
     /// The sockets of the DNS server for `NAME.service.consul`.
@@ -67,8 +72,19 @@ impl ControlPlane {
         api: AdminApi,
         components: &mut Components,
     ) -> io::Result<()> {
-        let Self { config, cluster_name, cluster, proxy, published, drain, keys, serves_peers, dns, hangup } =
-            self;
+        let Self {
+            config,
+            cluster_name,
+            cluster,
+            proxy,
+            published,
+            drain,
+            keys,
+            login,
+            serves_peers,
+            dns,
+            hangup,
+        } = self;
         let (caught_up, has_caught_up) = watch::channel(false);
         components.start("quorum", watch_quorum(cluster.clone(), caught_up));
         if let Some(predecessor) = predecessor {
@@ -86,6 +102,10 @@ impl ControlPlane {
         let secrets = Secrets::new(cluster.clone(), keys);
         components.start("secrets", secrets::keep(secrets.clone(), config.secrets.start_over));
         components.start("tickets", tickets::keep(cluster.clone(), secrets.clone(), proxy.clone()));
+        components.start(
+            "sessions",
+            sessions::start(cluster.clone(), secrets.clone(), proxy.clone(), login.is_some()),
+        );
         let certificates = Certificates::new(secrets.clone(), cluster.clone(), proxy.clone());
         components.start("certificates", certificates.clone().run());
         let leader =
@@ -144,6 +164,7 @@ impl ControlPlane {
             discovery,
             secrets,
             certificates,
+            login,
             heartbeats,
             watches: watches.clone(),
             drain,

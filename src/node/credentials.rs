@@ -14,10 +14,12 @@ use crate::{
         admin::{
             auth::Access,
             hosts::{self, Hosts},
+            login::AdminLogin,
         },
         credentials::{self, WatchedCredentialFiles},
         secrets::{KeyFiles, KeySource},
     },
+    proxy::Proxy,
 };
 
 pub(super) struct Credentials {
@@ -27,6 +29,21 @@ pub(super) struct Credentials {
     pub(super) peer_tls: Option<Arc<PeerTls>>,
     pub(super) keys: Arc<KeyFiles>,
     pub(super) files: Vec<WatchedCredentialFiles>,
+}
+
+/// Enables single sign-on for the admin API, if the node file has `admin.oidc`.
+pub(super) fn enable_admin_login(
+    config: &NodeConfig,
+    access: &Access,
+    proxy: &Proxy,
+) -> Result<Option<Arc<AdminLogin>>, NodeError> {
+    let Some(settings) = &config.admin_oidc else { return Ok(None) };
+    let secret = settings.client_secret_file.as_deref().map(credentials::read_secret).transpose();
+    let login =
+        secret.and_then(|secret| AdminLogin::new(settings, secret.as_deref(), Arc::clone(proxy.sessions())));
+    let login = Arc::new(login.map_err(|problem| NodeError::Credentials { key: "admin.oidc", problem })?);
+    access.accept_sessions(Arc::clone(&login));
+    Ok(Some(login))
 }
 
 impl Credentials {

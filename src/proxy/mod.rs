@@ -91,7 +91,7 @@ use crate::{
 pub use self::routing::auth_bypass::ways_round;
 pub(crate) use self::{
     cache::purge::Purge, head::grpc::parse_timeout as grpc_timeout, limiter::client_rates::ClientRates,
-    upstream::health::http2::check_grpc_health,
+    policy::oidc, upstream::health::http2::check_grpc_health,
 };
 pub use self::{
     exchange::explain::Explanation,
@@ -219,6 +219,7 @@ impl Proxy {
             connections: Arc::default(),
             cache: OnceLock::new(),
             passwords: PasswordVerifier::default(),
+            sessions: Arc::default(),
             forbidden: Arc::new(ForbiddenAddresses::new(config.allows_loopback, config.own_ports.clone())),
         });
         let workers = (0..config.workers.max(1))
@@ -367,6 +368,16 @@ impl Proxy {
         }
     }
 
+    /// Returns the state of single sign-on, which the control plane maintains.
+    pub(crate) fn sessions(&self) -> &Arc<oidc::Sessions> {
+        &self.shared.sessions
+    }
+
+    /// Returns whether the active document has an `oidc` policy.
+    pub(crate) fn has_oidc(&self) -> bool {
+        self.table().routing.has_oidc
+    }
+
     /// Returns whether any listener terminates TLS.
     pub fn has_tls(&self) -> bool {
         self.table().routing.listeners.values().any(|listener| listener.tls.is_some())
@@ -508,6 +519,7 @@ impl Proxy {
         families.extend(backends::endpoint_metric_families(&self.backends(), &routed));
         families.extend(routing.certificates.expiry_metric_family());
         families.extend(self.shared.cache.get().into_iter().flat_map(|cache| cache.metric_families()));
+        families.extend(self.shared.sessions.metric_families());
         // Count the control plane's tasks, because this method is called on the control plane's runtime.
         let control = tokio::runtime::Handle::current().metrics().num_alive_tasks();
         let tasks = [

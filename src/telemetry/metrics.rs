@@ -117,6 +117,10 @@ pub const RAFT_FSYNC_SECONDS: &str = "gogate_raft_fsync_seconds";
 pub const STORE_BYTES: &str = "gogate_store_bytes";
 /// Log entries that a peer is behind; by peer.
 pub const RAFT_PEER_LAG: &str = "gogate_raft_peer_lag";
+/// Logins, refreshes and logouts with OpenID Connect; by event.
+pub const OIDC_EVENTS_TOTAL: &str = "gogate_oidc_events_total";
+/// Entries in this node's list of ended sessions.
+pub const OIDC_ENDED_SESSIONS: &str = "gogate_oidc_ended_sessions";
 /// Running asynchronous tasks; by component.
 pub const TASKS: &str = "gogate_tasks";
 /// Always 1, with a label that identifies the build.

@@ -60,7 +60,7 @@ fn eddsa_token(key_id: &str, claims: &Value) -> String {
     token(&json!({ "alg": "EdDSA", "kid": key_id }), claims, Algorithm::EdDSA, &key)
 }
 
-fn eddsa_jwk(key_id: &str) -> Value {
+pub(crate) fn eddsa_jwk(key_id: &str) -> Value {
     let pem = include_str!("../data/ed25519.public.pem");
     let der = STANDARD.decode(pem.lines().filter(|line| !line.starts_with('-')).collect::<String>()).unwrap();
     // The raw public key is the last 32 bytes of the DER encoding.

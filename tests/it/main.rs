@@ -58,6 +58,8 @@ mod membership;
 mod metrics;
 mod named_parts;
 mod observed;
+mod oidc;
+mod oidc_provider;
 mod open_ports;
 mod openapi;
 mod policies;

@@ -19,6 +19,7 @@ mod certificates;
 mod cluster;
 mod config;
 mod json;
+mod login;
 mod macros;
 mod node;
 mod problem;
@@ -30,6 +31,6 @@ mod services;
 mod traffic;
 
 pub use self::{
-    backends::*, budgets::*, cache::*, certificates::*, cluster::*, config::*, json::from_json, node::*,
-    problem::*, proto::IntoProto, routes::*, secrets::*, services::*, traffic::*,
+    backends::*, budgets::*, cache::*, certificates::*, cluster::*, config::*, json::from_json, login::*,
+    node::*, problem::*, proto::IntoProto, routes::*, secrets::*, services::*, traffic::*,
 };

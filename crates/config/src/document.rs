@@ -21,6 +21,7 @@ mod identity;
 pub(crate) mod jwt;
 pub(crate) mod limits;
 pub(crate) mod listener;
+pub(crate) mod oidc;
 mod ownership;
 pub(crate) mod policy;
 pub(crate) mod retries;
@@ -66,6 +67,7 @@ pub use self::{
     jwt::{HttpUrl, Jwt, JwtKeys, SkipPath},
     limits::Limits,
     listener::{ConnectionRate, Listener, Protocol, default_listeners},
+    oidc::{Oidc, OidcUrl},
     ownership::DEFAULT_PART,
     policy::{
         ErrorPage, HeaderEdit, Policy, PolicyKind, ReplacePath, ReplaceValue, RequestIdPolicy, TrustId,

@@ -32,6 +32,8 @@ const FOREIGN_KEY_NAMES: &[(&str, &str)] = &[
     ("keyauth", "api_key"),
     ("authrequest", "forward_auth"),
     ("extauth", "forward_auth"),
+    ("openidconnect", "oidc"),
+    ("sso", "oidc"),
     ("satisfy", "any_of"),
     ("headers", "request_headers"),
     ("clientmaxbodysize", "body_limit"),

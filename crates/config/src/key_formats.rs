@@ -69,7 +69,7 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 3] = [
             "trusted_proxies.*.sets",
         ],
     ),
-    (7, &["listeners.*.http3", "policies.*.cache"]),
+    (7, &["listeners.*.http3", "policies.*.cache", "policies.*.oidc"]),
 ];
 
 /// Checks that `document` uses no configuration key that needs a newer storage format than the cluster's

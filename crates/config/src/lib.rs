@@ -12,6 +12,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod admin_oidc;
 pub mod certificates;
 pub mod check;
 pub mod docker;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration}
 
 use http::Uri;
 
-use super::{Problem, docker::DockerConfig, permissions};
+use super::{Problem, admin_oidc::AdminOidc, docker::DockerConfig, permissions};
 pub use crate::access_layout::{AccessField, AccessFormat, AccessLayout};
 
 /// The validated settings of one node.
@@ -31,6 +31,8 @@ pub struct NodeConfig {
     /// The tokens file for the admin API. Without authentication, the API must listen on loopback unless
     /// `insecure` is set.
     pub admin_tokens_file: Option<PathBuf>,
+    /// Single sign-on for the console and the admin API.
+    pub admin_oidc: Option<AdminOidc>,
     /// Additional host names that the admin API accepts in `Host` and `Origin`.
     pub admin_hosts: Vec<String>,
     /// The admin API's TLS files, or `None` for plain HTTP.
@@ -130,6 +132,10 @@ impl NodeConfig {
         let key = |tls: &Option<TlsFiles>| tls.as_ref().map(|tls| tls.key.clone());
         for (path, file) in [
             ("admin.tokens_file", self.admin_tokens_file.clone()),
+            (
+                "admin.oidc.client_secret_file",
+                self.admin_oidc.as_ref().and_then(|oidc| oidc.client_secret_file.clone()),
+            ),
             ("admin.tls.key", key(&self.admin_tls)),
             ("peer.secret_file", self.peer_secret_file.clone()),
             ("peer.tls.key", key(&self.peer_tls)),

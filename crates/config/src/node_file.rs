@@ -152,6 +152,15 @@ fn resolve_node_config(root: &Node, report: &Report, insecure: bool) -> Option<N
         let suggestion = "add admin.tokens_file (`gogate token new` makes its entries) or admin.tls with client_ca, or pass --insecure";
         at("admin", key, problem, suggestion);
     }
+    if admin.oidc.is_some() && admin.tokens_file.is_none() {
+        let problem = "`admin.tokens_file` is missing, so nobody could log in while the provider is down";
+        at(
+            "admin",
+            "oidc",
+            problem.to_owned(),
+            "add admin.tokens_file (`gogate token new` makes its entries)",
+        );
+    }
     if !insecure && peer.secret_file.is_none() && peer.tls.is_none() {
         let suggestion =
             "add peer.secret_file (a file with the same secret on all nodes) or peer.tls, or pass --insecure";
@@ -195,6 +204,7 @@ fn resolve_node_config(root: &Node, report: &Report, insecure: bool) -> Option<N
         admin_listen: admin.listen,
         consul_listen: admin.consul_listen,
         admin_tokens_file: admin.tokens_file,
+        admin_oidc: admin.oidc,
         admin_hosts: admin.hosts,
         admin_tls: admin.tls,
         admin_change_rate: admin.change_rate,

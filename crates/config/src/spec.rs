@@ -34,6 +34,7 @@ pub use super::{
         jwt::JwtSpec,
         limits::LimitsSpec,
         listener::{ConnectionRateSpec, ListenerSpec},
+        oidc::OidcSpec,
         policy::{
             BudgetRefSpec, BufferSpec, ErrorPageSpec, HeaderEditSpec, PolicySpec, ReplacePathSpec,
             ReplaceValueSpec, RequestIdSpec,

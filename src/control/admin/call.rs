@@ -233,7 +233,7 @@ impl Call {
     /// Returns whether the call is always written to the audit log, because it changes state or exports a
     /// backup.
     pub(crate) fn is_audited(&self) -> bool {
-        let is_change = self.method != "GET" && !self.is_heartbeat;
+        let is_change = self.method != "GET" && !self.is_heartbeat && self.role.is_some();
         is_change || self.path == "/v1/cluster/backup"
     }
 

@@ -12,7 +12,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{part_versions::PartVersions, redacted::RedactedConfigCache, views::Views};
+use super::{login::AdminLogin, part_versions::PartVersions, redacted::RedactedConfigCache, views::Views};
 use crate::{
     control::{
         certificates::Certificates,
@@ -47,6 +47,8 @@ pub struct Context {
     pub secrets: Secrets,
     /// The certificates that the cluster orders through ACME.
     pub certificates: Certificates,
+    /// Single sign-on, if the node file has `admin.oidc`.
+    pub(crate) login: Option<Arc<AdminLogin>>,
     /// Forwards the heartbeats of instances to the leader.
     pub heartbeats: Heartbeats,
     /// Distributes change events to this node's watchers.

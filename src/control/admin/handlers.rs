@@ -15,6 +15,7 @@ pub(crate) mod explain;
 pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod instances;
+pub(crate) mod login;
 pub(crate) mod members;
 pub(crate) mod metrics;
 pub(crate) mod named_parts;

@@ -31,7 +31,7 @@ use super::{
     context::{Context, SharedStartupState},
     error::ApiError,
     grpc,
-    handlers::{console, health},
+    handlers::{console, health, login},
     query::Query,
     response::{Response, text},
 };
@@ -144,8 +144,8 @@ fn authorize(received: &mut ReceivedCall<'_>) -> Result<(&'static Call, Caller),
     let call = find(&head.method, head.uri.path())?;
     received.call = Some(call);
     // Skip the origin check for the console's files. They contain no data, and behind a reverse proxy the
-    // console appears to have another origin.
-    if !call.path.starts_with(console::PATH_PREFIX) {
+    // console appears to have another origin. The calls of a login use no credential that a browser adds itself.
+    if !call.path.starts_with(console::PATH_PREFIX) && !call.path.starts_with(login::PATH_PREFIX) {
         access.check_origin(call.role.is_some(), &head.headers)?;
     }
     check_content_type(head)?;

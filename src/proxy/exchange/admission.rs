@@ -105,8 +105,12 @@ async fn authenticate(
     let send_subrequest = async |policy: &ForwardAuth, subrequest: HeaderMap| {
         call_auth_service(policy, &subrequest, client, view, record, until).await
     };
-    let verifiers =
-        Verifiers { passwords: &server.node.passwords, verified: &server.verified, send_subrequest };
+    let verifiers = Verifiers {
+        passwords: &server.node.passwords,
+        verified: &server.verified,
+        sessions: server.session_context(),
+        send_subrequest,
+    };
     let set_user = |user: &[u8]| record.set_user(user);
     policies.authenticate(request, response_policies, &verifiers, &set_user).await
 }

@@ -17,6 +17,7 @@ pub(super) mod forward;
 pub(super) mod grpc_web;
 pub(super) mod http3_request;
 mod logged_headers;
+mod login;
 pub(super) mod mirror;
 pub(super) mod private_connections;
 pub(super) mod reader;
@@ -125,8 +126,17 @@ async fn run_request_pipeline(
     if let Some(response) = automatic_https::challenge_or_redirect(&view.table, client.listener.id, parts) {
         return Ok(Outcome::Local(response.map(LocalBody::Full)));
     }
+    if view.table.routing.has_oidc
+        && let Some(endpoint) = login::find_endpoint(client, view, parts)
+    {
+        return login::serve_endpoint(endpoint, client, view, parts, context).await;
+    }
     let mut request = RoutedRequest::from_route_lookup(client, view, parts, body.as_ref(), context)?;
-    request.prepare_request_headers(client, view, parts, context)?;
+    if view.table.routing.has_oidc {
+        login::prepare_request_headers(&mut request, client, view, parts, context)?;
+    } else {
+        request.prepare_request_headers(client, view, parts, context)?;
+    }
     if let Some(policies) = request.policies
         && let Some(outcome) =
             run_request_policies(policies, client, view, parts, &mut request, context).await?

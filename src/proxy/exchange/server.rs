@@ -14,7 +14,10 @@ use arc_swap::ArcSwap;
 
 use crate::proxy::{
     cache::store::ResponseCache,
-    policy::{PasswordCache, PasswordVerifier},
+    policy::{
+        PasswordCache, PasswordVerifier,
+        oidc::{SessionCache, SessionContext, Sessions},
+    },
     routing::{table::RoutingTable, view::View},
     upstream::{LocalUpstream, forbidden::ForbiddenAddresses, target::Target},
     worker::Worker,
@@ -29,6 +32,7 @@ pub(crate) struct NodeState {
     pub(crate) cache: OnceLock<Arc<ResponseCache>>,
     /// The thread pool that verifies passwords.
     pub(crate) passwords: PasswordVerifier,
+    pub(crate) sessions: Arc<Sessions>,
     pub(crate) forbidden: Arc<ForbiddenAddresses>,
 }
 
@@ -38,6 +42,7 @@ pub(crate) struct Server {
     pub(crate) node: Arc<NodeState>,
     /// This worker's cache of recently verified passwords.
     pub(crate) verified: PasswordCache,
+    verified_sessions: SessionCache,
     view: RefCell<Rc<View>>,
 }
 
@@ -54,7 +59,17 @@ impl NodeState {
 impl Server {
     pub(crate) fn new(worker: Rc<Worker>, node: Arc<NodeState>) -> Rc<Self> {
         let view = View::new(node.table.load_full(), None, &worker);
-        Rc::new(Self { worker, node, verified: PasswordCache::new(), view: RefCell::new(Rc::new(view)) })
+        Rc::new(Self {
+            worker,
+            node,
+            verified: PasswordCache::new(),
+            verified_sessions: SessionCache::default(),
+            view: RefCell::new(Rc::new(view)),
+        })
+    }
+
+    pub(crate) fn session_context(&self) -> SessionContext<'_> {
+        SessionContext { sessions: &self.node.sessions, cache: &self.verified_sessions }
     }
 
     /// Returns this worker's view of the active routing table.

@@ -4,7 +4,7 @@
 //! credentials are removed, because the endpoint might assume that they were verified. A rejected client
 //! receives the most informative error and a challenge for every scheme.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use http::{HeaderMap, HeaderValue, Uri, header, request::Parts, response};
 
@@ -18,6 +18,7 @@ use crate::{
             },
             forward_auth::ForwardAuth,
             jwt::Claims,
+            oidc::{BrowserRequest, LoginCookies, OidcPolicy, SessionContext, Site, is_navigation},
             passwords::{PasswordCache, PasswordVerifier},
             resources::CredentialVerifier,
         },
@@ -39,6 +40,7 @@ pub(super) enum AuthMethod {
     Address(Networks),
     Credential(CredentialVerifier),
     Service(Box<ForwardAuth>),
+    Session(Arc<OidcPolicy>),
 }
 
 /// A request that is being authenticated.
@@ -47,6 +49,11 @@ pub(super) struct AuthRequest<'a> {
     pub(super) uri: &'a mut Uri,
     pub(super) readings: &'a PathInterpretations,
     pub(super) client: IpAddr,
+    pub(super) request_id: &'a HeaderValue,
+    /// The cookies of the `oidc` policy, which have been removed from `parts`.
+    pub(super) login_cookies: LoginCookies,
+    /// The `Set-Cookie` values of refreshed sessions. The client receives them even if the request is rejected.
+    pub(super) session_cookies: &'a mut Vec<HeaderValue>,
     /// All authenticators of the route.
     pub(super) authenticators: &'a [Authenticator],
     /// Whether a token in a cookie is accepted. This is false if the request could be a cross-site forgery.
@@ -64,6 +71,7 @@ pub(super) struct AuthRequest<'a> {
 pub(crate) struct Verifiers<'a, F> {
     pub(crate) passwords: &'a PasswordVerifier,
     pub(crate) verified: &'a PasswordCache,
+    pub(crate) sessions: SessionContext<'a>,
     /// Sends a `forward_auth` subrequest with the given headers, and returns the response head and body.
     pub(crate) send_subrequest: F,
 }
@@ -96,6 +104,13 @@ impl Authenticator {
         self.methods.iter().any(|method| matches!(method, AuthMethod::Service(_)))
     }
 
+    pub(super) fn oidc_policies(&self) -> impl Iterator<Item = &Arc<OidcPolicy>> {
+        self.methods.iter().filter_map(|method| match method {
+            AuthMethod::Session(policy) => Some(policy),
+            _ => None,
+        })
+    }
+
     /// Authenticates a request and, on success, prepares its headers for the endpoint.
     pub(super) async fn authenticate<R>(
         &self,
@@ -116,6 +131,9 @@ impl Authenticator {
                 AuthMethod::Address(_) => continue,
                 AuthMethod::Credential(auth) => {
                     verify(auth, request, verifiers.passwords, verifiers.verified).await
+                }
+                AuthMethod::Session(policy) => {
+                    Box::pin(verify_session(policy, request, verifiers.sessions)).await
                 }
                 AuthMethod::Service(service) => {
                     let subrequest = service.subrequest_headers(
@@ -140,6 +158,19 @@ impl Authenticator {
                 }
                 Err(Refusal { error, .. }) => others.push(error),
             }
+        }
+        if strongest == RefusalCause::NoSession
+            && is_navigation(request.parts)
+            && let Some(policy) = self.oidc_policies().next()
+        {
+            let site = Site::from_forwarding_headers(&request.parts.headers, &request.login_cookies);
+            let browser = BrowserRequest {
+                parts: request.parts,
+                site,
+                sessions: verifiers.sessions.sessions,
+                request_id: request.request_id,
+            };
+            denied.error = Box::pin(browser.redirect_to_login(policy)).await;
         }
         for other in &others {
             denied.error.merge_auth_challenges(other);
@@ -191,6 +222,19 @@ fn without_token_parameters(uri: &Uri, authenticators: &[Authenticator]) -> Uri 
         remove_parameter(&mut uri, name, None);
     }
     uri
+}
+
+async fn verify_session(
+    policy: &OidcPolicy,
+    request: &mut AuthRequest<'_>,
+    context: SessionContext<'_>,
+) -> Result<AuthGrant, Refusal> {
+    let site = Site::from_forwarding_headers(&request.parts.headers, &request.login_cookies);
+    let identity =
+        policy.verify_request(site, request.accepts_cookies, context, request.session_cookies).await?;
+    request.claims = Some(Box::new(identity.claims.clone()));
+    let user = Some(identity.subject.as_bytes().to_vec());
+    Ok(AuthGrant { basis: AuthGrantReason::Session, user, fields: identity.headers.clone() })
 }
 
 async fn verify(

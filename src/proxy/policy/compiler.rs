@@ -128,6 +128,7 @@ impl<'a> Compiler<'a> {
         for (name, kind) in kind.ways(policy, policies) {
             let method = match kind {
                 PolicyKind::IpAllow(networks) => AuthMethod::Address(Networks::new(networks)),
+                PolicyKind::Oidc(_) => AuthMethod::Session(Arc::clone(self.resources.oidc_policy(name)?)),
                 PolicyKind::ForwardAuth(settings) => {
                     let service = *self.services.get(settings.service.as_str())?;
                     AuthMethod::Service(Box::new(ForwardAuth::new(settings, service)))
@@ -238,6 +239,10 @@ impl RouteBuilder<'_, '_> {
     }
 
     fn finish(mut self) -> RoutePolicies {
+        self.policies.oidc =
+            self.policies.authenticators.iter().flat_map(Authenticator::oidc_policies).cloned().collect();
+        self.policies.has_only_oidc =
+            matches!(self.kinds, [(_, PolicyKind::Oidc(_))]) && !self.is_unavailable;
         if self.is_unavailable {
             // A policy cannot run on this node, so reject all requests, because it may be an authentication
             // policy. Only the redirect to HTTPS still runs first.

@@ -37,6 +37,8 @@ pub(super) enum AuthGrantReason {
     Address,
     /// The `forward_auth` service approved the request.
     Service,
+    /// The request has a session of the `oidc` policy.
+    Session,
     Credential(VerifiedCredential),
 }
 
@@ -67,6 +69,8 @@ pub(super) enum RefusalCause {
     /// sent instead and the user can log in again.
     Cookie,
     Service,
+    /// The request has no session of the `oidc` policy, so a browser can be sent to the login.
+    NoSession,
     WrongCredential,
     /// The token's signature is valid, but its claims are not.
     Claims,

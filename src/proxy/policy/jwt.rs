@@ -3,7 +3,7 @@
 //! A token must use one of the policy's algorithms. Its claims are retained for rate limits keyed by a claim.
 
 mod jwks;
-mod token;
+pub(super) mod token;
 
 use std::{borrow::Cow, path::Path, sync::Arc};
 
@@ -200,7 +200,7 @@ impl Jwt {
 
 /// Converts a claim to a header value, trimming spaces. Returns `None` if the claim has control characters,
 /// or if trimming would change the subject into a different user.
-fn claim_to_header_value(claim: &str, claims: &Claims) -> Option<HeaderValue> {
+pub(super) fn claim_to_header_value(claim: &str, claims: &Claims) -> Option<HeaderValue> {
     let text = claims.text(claim)?;
     let trimmed = text.trim_matches(' ');
     if text.bytes().any(|byte| byte.is_ascii_control()) || (claim == "sub" && trimmed != text) {

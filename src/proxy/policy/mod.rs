@@ -7,6 +7,7 @@
 //! Policies see a request after its hop-by-hop headers have been removed. Otherwise a client could remove a header that a
 //! policy adds, by naming it in `Connection`.
 
+pub(crate) mod oidc;
 pub(super) mod refresher;
 
 mod api_key;
@@ -115,6 +116,7 @@ policy_order! { |document, route, name, kind|
     Jwt(_) => route.add_authenticator(name, kind),
     ApiKey(_) => route.add_authenticator(name, kind),
     BasicAuth(_) => route.add_authenticator(name, kind),
+    Oidc(_) => route.add_authenticator(name, kind),
     ForwardAuth(_) => route.add_authenticator(name, kind),
 
     // A rate limit keyed by a header or a claim runs after authentication, so that a client cannot spend

@@ -20,25 +20,35 @@ pub(crate) struct CredentialRedactor {
     fields: HashSet<HeaderName>,
     /// The names of the query parameters that can hold credentials.
     parameters: BTreeSet<String>,
+    /// The paths at which `oidc` policies receive authorization codes.
+    callback_paths: BTreeSet<String>,
 }
 
 impl CredentialRedactor {
     pub(crate) fn new(document: &Document) -> CredentialRedactor {
         let kinds = document.policies.values().flat_map(|policy| &policy.kinds);
-        let locations: Vec<CredentialPlace> = kinds.flat_map(PolicyKind::credential_places).collect();
+        let locations: Vec<CredentialPlace> = kinds.clone().flat_map(PolicyKind::credential_places).collect();
         let parameter = |location: &CredentialPlace| match location {
             CredentialPlace::Query(name) => Some(name.clone()),
+            _ => None,
+        };
+        let callback_path = |kind: &PolicyKind| match kind {
+            PolicyKind::Oidc(oidc) => Some(oidc.callback_path.clone()),
             _ => None,
         };
         let always = [header::AUTHORIZATION, header::COOKIE];
         CredentialRedactor {
             fields: always.into_iter().chain(locations.iter().filter_map(CredentialPlace::field)).collect(),
             parameters: locations.iter().filter_map(parameter).collect(),
+            callback_paths: kinds.filter_map(callback_path).collect(),
         }
     }
 
     /// Removes credentials from the query of a request target.
     pub(crate) fn redact_query(&self, target: &mut Uri) {
+        if self.callback_paths.contains(target.path()) {
+            remove_parameters(target, |pair| pair.starts_with("code=") || pair.starts_with("state="));
+        }
         if !self.parameters.is_empty() {
             remove_parameters(target, |pair| self.contains_credential(pair));
         }

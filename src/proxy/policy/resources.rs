@@ -7,7 +7,8 @@ use std::{collections::BTreeMap, path::PathBuf, slice, sync::Arc};
 use crate::{
     config::document::{Document, PolicyKind},
     proxy::policy::{
-        api_key::ApiKey, basic_auth::BasicAuth, error_pages::ErrorPages, jwt::Jwt, refresher::Refreshable,
+        api_key::ApiKey, basic_auth::BasicAuth, error_pages::ErrorPages, jwt::Jwt, oidc::OidcPolicy,
+        refresher::Refreshable,
     },
 };
 
@@ -23,6 +24,7 @@ pub(crate) struct PolicyResources(BTreeMap<String, Vec<(PolicyKind, Resource)>>)
 enum Resource {
     CredentialVerifier(CredentialVerifier),
     Pages(Arc<ErrorPages>),
+    Oidc(Arc<OidcPolicy>),
 }
 
 /// A verifier of credentials, shared by all routes that use its policy.
@@ -60,14 +62,23 @@ impl PolicyResources {
             let before = previous.0.get(name).map_or(&[][..], Vec::as_slice);
             let mut compiled = Vec::new();
             for kind in &policy.kinds {
-                let resource = match before.iter().find(|(loaded, _)| loaded == kind) {
-                    Some((_, resource)) => Some(resource.clone()),
-                    None => Resource::new(name, kind).map_err(|reason| PolicyLoadError {
-                        policy: name.clone(),
-                        pages: unusable_error_page_files(kind),
-                        reason,
-                    })?,
+                let unchanged =
+                    before.iter().find(|(loaded, _)| loaded == kind).map(|(_, resource)| resource);
+                let resource = match (kind, unchanged) {
+                    // An `oidc` policy is always compiled, because its sessions also serve other policies.
+                    (PolicyKind::Oidc(settings), _) => {
+                        let unchanged = unchanged.and(previous.oidc_policy(name)).map(|policy| &**policy);
+                        OidcPolicy::new(name, settings, document, unchanged)
+                            .map(|policy| Some(Resource::Oidc(Arc::new(policy))))
+                    }
+                    (_, Some(resource)) => Ok(Some(resource.clone())),
+                    (_, None) => Resource::new(name, kind),
                 };
+                let resource = resource.map_err(|reason| PolicyLoadError {
+                    policy: name.clone(),
+                    pages: unusable_error_page_files(kind),
+                    reason,
+                })?;
                 if let Some(more) =
                     resource.as_ref().and_then(Resource::refreshable).and_then(|kept| kept.total_file_size())
                 {
@@ -96,15 +107,26 @@ impl PolicyResources {
     ) -> Option<&CredentialVerifier> {
         self.0.get(policy)?.iter().find_map(|(loaded, resource)| match resource {
             Resource::CredentialVerifier(auth) if loaded.name() == kind.name() => Some(auth),
-            Resource::CredentialVerifier(_) | Resource::Pages(_) => None,
+            Resource::CredentialVerifier(_) | Resource::Pages(_) | Resource::Oidc(_) => None,
         })
     }
 
     pub(super) fn error_pages_of(&self, policy: &str) -> Option<Arc<ErrorPages>> {
         self.0.get(policy)?.iter().find_map(|(_, resource)| match resource {
-            Resource::CredentialVerifier(_) => None,
+            Resource::CredentialVerifier(_) | Resource::Oidc(_) => None,
             Resource::Pages(pages) => Some(Arc::clone(pages)),
         })
+    }
+
+    pub(super) fn oidc_policy(&self, policy: &str) -> Option<&Arc<OidcPolicy>> {
+        self.0.get(policy)?.iter().find_map(|(_, resource)| match resource {
+            Resource::Oidc(oidc) => Some(oidc),
+            Resource::CredentialVerifier(_) | Resource::Pages(_) => None,
+        })
+    }
+
+    pub(crate) fn has_oidc(&self) -> bool {
+        self.0.keys().any(|policy| self.oidc_policy(policy).is_some())
     }
 
     /// Returns all files and key sets that need periodic refreshing.
@@ -132,6 +154,7 @@ impl Resource {
             Self::CredentialVerifier(CredentialVerifier::ApiKey(api_key)) => api_key.refreshable(),
             Self::CredentialVerifier(CredentialVerifier::Basic(basic_auth)) => basic_auth.refreshable(),
             Self::Pages(pages) => Some(pages.refreshable()),
+            Self::Oidc(_) => None,
         }
     }
 }

@@ -20,6 +20,7 @@ use crate::{
             credential::AuthGrantReason,
             error_pages::ErrorPages,
             forward_auth::ForwardAuth,
+            oidc::{LoginCookies, OidcPolicy},
             rate_limit::{self, RateLimit},
             request_id,
             rewrite::Rewrite,
@@ -41,6 +42,10 @@ pub(crate) struct RoutePolicies {
     pub(super) rate_limits: Vec<Arc<RateLimit>>,
     /// The authenticators in execution order. A request must satisfy all of them.
     pub(super) authenticators: Vec<Authenticator>,
+    /// The `oidc` policies among the authenticators.
+    pub(crate) oidc: Vec<Arc<OidcPolicy>>,
+    /// Whether one `oidc` policy is the route's only policy.
+    pub(super) has_only_oidc: bool,
     /// Whether an authentication policy reads the `Authorization` header.
     pub(super) reads_authorization: bool,
     pub(super) body_bytes_max: Option<u64>,
@@ -62,6 +67,8 @@ pub(crate) struct ResponsePolicies {
     is_head: bool,
     /// The `Set-Cookie` values from the `forward_auth` service.
     cookies: Vec<HeaderValue>,
+    /// The `Set-Cookie` values of sessions that this request has refreshed.
+    session_cookies: Vec<HeaderValue>,
 }
 
 impl fmt::Debug for RoutePolicies {
@@ -129,6 +136,15 @@ impl RoutePolicies {
         !self.authenticators.is_empty()
     }
 
+    pub(crate) fn has_oidc(&self) -> bool {
+        !self.oidc.is_empty()
+    }
+
+    /// Returns the route's `oidc` policy if the route has no other policy.
+    pub(crate) fn sole_oidc_policy(&self) -> Option<&Arc<OidcPolicy>> {
+        self.oidc.first().filter(|_| self.has_only_oidc)
+    }
+
     pub(crate) fn has_forward_auth(&self) -> bool {
         self.authenticators.iter().any(Authenticator::has_forward_auth)
     }
@@ -148,6 +164,13 @@ impl RoutePolicies {
             authenticators: &self.authenticators,
             accepts_cookies: self.accepts_cookie_credentials(request),
             accepts_bearer_key: !self.reads_authorization,
+            request_id: request.request_id,
+            login_cookies: if self.has_oidc() {
+                LoginCookies::take(&mut request.parts.headers)
+            } else {
+                LoginCookies::default()
+            },
+            session_cookies: &mut response_policies.session_cookies,
             parts: &mut *request.parts,
             uri: &mut *request.uri,
             readings: request.readings,
@@ -166,8 +189,10 @@ impl RoutePolicies {
             if auth_request.claims.is_none() && request.consumer.is_none() {
                 request.consumer = grant.user;
             }
-            request.is_anonymous &=
-                !matches!(grant.basis, AuthGrantReason::Credential(_) | AuthGrantReason::Service);
+            request.is_anonymous &= !matches!(
+                grant.basis,
+                AuthGrantReason::Credential(_) | AuthGrantReason::Service | AuthGrantReason::Session
+            );
             if let AuthGrantReason::Credential(credential) = grant.basis
                 && self.has_rate_limit_keyed_by_header(&credential.field)
                 && let Ok(text) = HeaderValue::try_from(credential.text)
@@ -251,6 +276,7 @@ impl ResponsePolicies {
             state: PolicyState { origin, request_id, ..PolicyState::default() },
             coding,
             is_head: parts.method == Method::HEAD,
+            session_cookies: Vec::new(),
             cookies: Vec::new(),
         })
     }
@@ -285,6 +311,11 @@ impl ResponsePolicies {
         }
         for step in &self.policies.on_response {
             step(&self.state, response);
+        }
+        for cookie in &self.session_cookies {
+            response.append(header::SET_COOKIE, cookie.clone());
+            // A shared cache must not pass the session to other users.
+            response.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         }
     }
 

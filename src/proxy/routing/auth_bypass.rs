@@ -114,6 +114,7 @@ fn requires_authentication(kind: &PolicyKind) -> bool {
         PolicyKind::Jwt(jwt) => !jwt.optional,
         PolicyKind::ApiKey(_)
         | PolicyKind::BasicAuth(_)
+        | PolicyKind::Oidc(_)
         | PolicyKind::ForwardAuth(_)
         | PolicyKind::AnyOf(_) => true,
         _ => false,

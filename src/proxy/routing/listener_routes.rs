@@ -10,7 +10,7 @@ use crate::{
     config::document::Route,
     proxy::{
         head::origin::{headers_listed_in_preflight, headers_needing_preflight},
-        policy::{Compiler, RoutePolicies},
+        policy::{Compiler, RoutePolicies, oidc::LoginEndpoints},
         routing::route_match::{LookupResult, MatchRequest, PreflightHeaders, RouteIndex},
     },
 };
@@ -24,6 +24,7 @@ pub(crate) struct ListenerRoutes {
     /// Whether a CORS preflight, which carries no header values, may match a different route than the request
     /// that follows it.
     pub(crate) has_uncertain_preflights: bool,
+    pub(crate) login: LoginEndpoints,
 }
 
 impl ListenerRoutes {
@@ -41,7 +42,14 @@ impl ListenerRoutes {
         let has_uncertain_preflights =
             policies.iter().flatten().any(|policies| policies.handles_preflights())
                 && routes.iter().any(|route| route.is_on(listener) && !route.matches.headers.is_empty());
-        Self { index, policies, has_uncertain_preflights }
+        let mut login = LoginEndpoints::default();
+        for (route, policies) in routes.iter().zip(&policies) {
+            policies
+                .iter()
+                .flat_map(|policies| &policies.oidc)
+                .for_each(|policy| login.add(&route.matches.host, policy));
+        }
+        Self { index, policies, has_uncertain_preflights, login }
     }
 
     /// Returns the policies of the route at this position in the document.

@@ -80,6 +80,8 @@ pub(crate) struct Routing {
     services: HashMap<Arc<str>, usize>,
     /// The resources that policies load, such as authentication keys.
     pub(crate) auths: PolicyResources,
+    /// Whether the document has an `oidc` policy.
+    pub(crate) has_oidc: bool,
     pub(crate) credentials: CredentialRedactor,
     pub(crate) certificates: Certificates,
     service_tls: ServiceTls,
@@ -491,6 +493,7 @@ impl Routing {
                 .values()
                 .any(|service| service.send_proxy_protocol.is_some()),
             services,
+            has_oidc: auths.has_oidc(),
             auths,
             credentials: CredentialRedactor::new(document),
             certificates,

@@ -24,6 +24,8 @@ pub(crate) enum ProxyError {
     AuthDenied(Box<Denial>),
     /// A dependency of authentication, such as a key set or the forward-auth service, is unavailable.
     AuthUnavailable(&'static str),
+    /// The `oidc` policy redirects the client to a login, or cannot log it in.
+    Login(Box<LoginResponse>),
     /// Too many password verifications are in progress.
     AuthOverload,
     /// An IP filter rejects the client's address.
@@ -121,6 +123,28 @@ pub(crate) struct Denial {
     pub(crate) headers: HeaderMap,
 }
 
+/// The response of the `oidc` policy to a request that it does not admit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LoginResponse {
+    status: LoginStatus,
+    detail: &'static str,
+    headers: HeaderMap,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LoginStatus {
+    /// The browser is redirected to the provider.
+    Required,
+    /// The callback belongs to no pending login of this browser.
+    Invalid,
+    /// The provider or the route does not admit the user.
+    Denied,
+    /// A setting or a response of the provider is wrong.
+    Failed,
+    /// The provider or the session key is not available.
+    Unavailable,
+}
+
 /// The party that caused an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ErrorOrigin {
@@ -172,6 +196,10 @@ impl ProxyError {
         Self::Unauthorized(Box::new(AuthChallenges { challenges: vec![challenge], reason }))
     }
 
+    pub(crate) fn login(status: LoginStatus, detail: &'static str, headers: HeaderMap) -> ProxyError {
+        Self::Login(Box::new(LoginResponse { status, detail, headers }))
+    }
+
     /// Adds the authentication schemes of `other`, if both errors are `Unauthorized`.
     pub(crate) fn merge_auth_challenges(&mut self, other: &ProxyError) {
         let (Self::Unauthorized(own), Self::Unauthorized(other)) = (self, other) else { return };
@@ -213,6 +241,19 @@ impl ProxyError {
             Self::AuthUnavailable(why) => {
                 row(503, "auth_unavailable", "destination_unavailable", Gateway, why)
             }
+            Self::Login(login) => match login.status {
+                LoginStatus::Required => {
+                    row(302, "login_required", "http_request_denied", Client, login.detail)
+                }
+                LoginStatus::Invalid => row(400, "login_failed", "http_request_error", Client, login.detail),
+                LoginStatus::Denied => row(403, "auth_denied", "http_request_denied", Client, login.detail),
+                LoginStatus::Failed => {
+                    row(502, "login_failed", "proxy_configuration_error", Gateway, login.detail)
+                }
+                LoginStatus::Unavailable => {
+                    row(503, "auth_unavailable", "destination_unavailable", Gateway, login.detail)
+                }
+            },
             Self::AuthOverload => row(
                 503,
                 "auth_overload",
@@ -518,6 +559,9 @@ impl ProxyError {
             for challenge in &challenge.challenges {
                 headers.append(header::WWW_AUTHENTICATE, challenge.clone());
             }
+        }
+        if let Self::Login(login) = self {
+            headers.extend(login.headers.clone());
         }
         if let Self::MethodNotAllowed(methods) = self {
             let names: Vec<&str> = methods.iter().map(Method::as_str).collect();

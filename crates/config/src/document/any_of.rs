@@ -54,13 +54,14 @@ fn check_members(field: &Field<'_>, members: &[String], policies: &BTreeMap<Stri
                 | PolicyKind::Jwt(_)
                 | PolicyKind::ApiKey(_)
                 | PolicyKind::BasicAuth(_)
+                | PolicyKind::Oidc(_)
                 | PolicyKind::ForwardAuth(_),
             ] => continue,
             kinds => {
                 let kinds: Vec<&str> = kinds.iter().map(PolicyKind::name).collect();
                 (
                     format!("`{name}` has `{}`", kinds.join("` and `")),
-                    "a member has one of `ip_allow`, `jwt`, `api_key`, `basic_auth` and `forward_auth`, and nothing else: give the rest a policy of its own",
+                    "a member has one of `ip_allow`, `jwt`, `api_key`, `basic_auth`, `oidc` and `forward_auth`, and nothing else: give the rest a policy of its own",
                 )
             }
         };

@@ -79,7 +79,7 @@ const KEY_SOURCES: [&str; 6] =
     ["secret", "secret_file", "public_key", "public_key_file", "jwks_file", "jwks_url"];
 
 /// Maximum `clock_skew`, so that long-expired tokens are never accepted.
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(600);
+pub(super) const CLOCK_SKEW_MAX: Duration = Duration::from_secs(600);
 
 /// Parses a string or a list of strings.
 const STRING_OR_LIST: FnParser<Vec<String>> = fn_parser(parse_string_or_list, || {
@@ -325,7 +325,7 @@ fn select_key_source(section: &Section<'_>, algorithms: &[Algorithm]) -> Option<
     Some(key)
 }
 
-fn parse_http_url(text: &str) -> Result<HttpUrl, Refusal> {
+pub(super) fn parse_http_url(text: &str) -> Result<HttpUrl, Refusal> {
     let refuse = || (format!("`{}` is not an https:// or http:// URL", shown(text)), None);
     let (is_secure, port, rest) = match text.split_once("://") {
         Some(("https", rest)) => (true, 443, rest),
@@ -358,17 +358,17 @@ fn parse_skip_path(field: &Field<'_>) -> Option<SkipPath> {
 }
 
 /// Parses required claims, such as `{ client_id: web, scope: [read, write] }`.
-fn parse_required_claims(field: &Field<'_>) -> Option<Vec<(String, Vec<String>)>> {
+pub(super) fn parse_required_claims(field: &Field<'_>) -> Option<Vec<(String, Vec<String>)>> {
     let claims = field.string_keyed_entries("a mapping from claims to what they must be")?;
     let read = |(claim, field): (&str, Field<'_>)| Some((claim.to_owned(), STRING_OR_LIST.read(&field)?));
     Some(claims.into_iter().filter_map(read).collect())
 }
 
-fn required_claims_schema() -> Value {
+pub(super) fn required_claims_schema() -> Value {
     json!({ "type": "object", "additionalProperties": STRING_OR_LIST.schema() })
 }
 
-fn parse_forward_claims(field: &Field<'_>) -> Option<Vec<(String, HeaderName)>> {
+pub(super) fn parse_forward_claims(field: &Field<'_>) -> Option<Vec<(String, HeaderName)>> {
     let mut claims = Vec::new();
     let mut taken: HashMap<HeaderName, &str> = HashMap::new();
     for (claim, field) in field.string_keyed_entries("a mapping from claims to header fields")? {

@@ -27,6 +27,7 @@ use super::{
     compress::{Compress, fill_compression_defaults},
     cors::{Cors, validate_cors},
     jwt::{Jwt, validate_jwt_policy},
+    oidc::{Oidc, validate_oidc_policy},
     ownership::{OWNER_NAME_PARSER, SHARED_FLAG_PARSER},
     service::{Service, check_service_reference},
     values::{EDITABLE_HEADER, NETWORK, PATH, parse_editable_header_name, parse_header_map},
@@ -53,6 +54,8 @@ section! {
         api_key: Option<ApiKey> = open(validated(auth::validate_api_key_policy)),
         /// Requires a user name and a password.
         basic_auth: Option<BasicAuth> = open(validated(auth::validate_basic_auth_policy)),
+        /// Requires a login at an OpenID Connect provider.
+        oidc: Option<Oidc> = open(validated(validate_oidc_policy)),
         /// Another service decides whether a request may pass.
         forward_auth: Option<ForwardAuth> = open(nested_section()),
         /// Accepts a request if any of these policies does; they are tried in order.
@@ -204,6 +207,8 @@ pub enum PolicyKind {
     ApiKey(ApiKey),
     /// Requires a user name and password.
     BasicAuth(BasicAuth),
+    /// Requires a login at an OpenID Connect provider.
+    Oidc(Box<Oidc>),
     /// Requires approval from an authorization service.
     ForwardAuth(ForwardAuth),
     /// Requires that one of the named policies accepts the request. Each of them consists of a single access
@@ -275,6 +280,7 @@ impl PolicyKind {
             Self::Jwt(_) => "jwt",
             Self::ApiKey(_) => "api_key",
             Self::BasicAuth(_) => "basic_auth",
+            Self::Oidc(_) => "oidc",
             Self::ForwardAuth(_) => "forward_auth",
             Self::AnyOf(_) => "any_of",
             Self::BodyLimit(_) => "body_limit",
@@ -333,6 +339,7 @@ impl PolicyKind {
             Self::Jwt(jwt) => jwt.forward_claims.iter().map(|(_, field)| field).collect(),
             Self::ApiKey(api_key) => vec![&api_key.forward_name],
             Self::BasicAuth(basic_auth) => vec![&basic_auth.forward_user],
+            Self::Oidc(oidc) => oidc.forward_claims.iter().map(|(_, field)| field).collect(),
             Self::ForwardAuth(forward_auth) => {
                 let shared = [header::AUTHORIZATION, header::COOKIE, header::SET_COOKIE];
                 forward_auth.response_headers.iter().filter(|field| !shared.contains(field)).collect()
@@ -360,8 +367,11 @@ impl PolicyKind {
     /// Returns whether the policy authenticates clients or filters them by address.
     #[must_use]
     pub fn restricts_access(&self) -> bool {
-        use PolicyKind::{AnyOf, ApiKey, BasicAuth, ForwardAuth, IpAllow, IpDeny, Jwt};
-        matches!(self, AnyOf(_) | ApiKey(_) | BasicAuth(_) | ForwardAuth(_) | IpAllow(_) | IpDeny(_) | Jwt(_))
+        use PolicyKind::{AnyOf, ApiKey, BasicAuth, ForwardAuth, IpAllow, IpDeny, Jwt, Oidc};
+        matches!(
+            self,
+            AnyOf(_) | ApiKey(_) | BasicAuth(_) | ForwardAuth(_) | IpAllow(_) | IpDeny(_) | Jwt(_) | Oidc(_)
+        )
     }
 }
 
@@ -388,7 +398,7 @@ fn parse_policy(
     let section = field.section(PolicyKeys::keys())?;
     // Warn if an access check such as `ip_allow` is null, which disables the check and may result from
     // deleting the last list entry. Null is not an error, because YAML generators emit it for omitted keys.
-    let guards = ["ip_allow", "jwt", "api_key", "basic_auth", "forward_auth", "any_of"];
+    let guards = ["ip_allow", "jwt", "api_key", "basic_auth", "oidc", "forward_auth", "any_of"];
     for guard in guards.into_iter().filter_map(|key| field.child(key)).filter(Field::is_null) {
         guard.warning("without a value it lets everybody in", Some("give it one, or remove the key".into()));
     }
@@ -415,6 +425,7 @@ fn parse_policy(
         keys.jwt.map(PolicyKind::Jwt),
         keys.api_key.map(PolicyKind::ApiKey),
         keys.basic_auth.map(PolicyKind::BasicAuth),
+        keys.oidc.map(Box::new).map(PolicyKind::Oidc),
         keys.forward_auth.map(PolicyKind::ForwardAuth),
         keys.any_of.map(PolicyKind::AnyOf),
         keys.body_limit.map(PolicyKind::BodyLimit),

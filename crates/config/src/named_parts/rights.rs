@@ -379,6 +379,11 @@ impl<'a> ProposedChange<'a> {
                 PolicyKind::RateLimit(budget) | PolicyKind::InFlightOf(budget) => {
                     self.check_reference("budgets", budget, refusals);
                 }
+                // A discovery document can name any address, so an issuer needs the same grant as a host name.
+                PolicyKind::Oidc(oidc) if oidc.issuer.parts.address.parse::<SocketAddr>().is_ok() => {
+                    refusals.push(("name an `issuer` by its IP address".into(), ASK_ADMINISTRATOR_HINT));
+                }
+                PolicyKind::Oidc(oidc) => refusals.extend(self.address_violation(&oidc.issuer.parts.address)),
                 PolicyKind::Jwt(jwt) => {
                     if let JwtKeys::JwksUrl { url, .. } = &jwt.keys {
                         refusals.extend(self.address_violation(&url.address));

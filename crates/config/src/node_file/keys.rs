@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::super::{
     address,
+    admin_oidc::{AdminOidc, validate_admin_oidc},
     docker::DockerConfig,
     field::{Field, Section},
     given::{self, Collector, OverridableKey},
@@ -76,6 +77,8 @@ section! {
         consul_listen: Option<SocketAddr> = open(LISTEN),
         /// A file with the tokens that may call the admin API.
         tokens_file: Option<PathBuf> = open(FILE),
+        /// Lets people log in with OpenID Connect.
+        oidc: Option<AdminOidc> = open(validated(validate_admin_oidc)),
         /// Host names that the admin API accepts, in addition to this node's own.
         hosts: Vec<String> = open(list("host names", fn_parser(parse_admin_host, text_schema))).or_empty(),
         /// Serves the admin API over TLS.

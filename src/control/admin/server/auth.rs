@@ -7,7 +7,7 @@ use std::{
     collections::HashMap,
     fmt,
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -28,7 +28,10 @@ use crate::{
         sha256,
         tokens::{Credential, PartGrant, Proof, Role},
     },
-    control::admin::error::ApiError,
+    control::admin::{
+        error::ApiError,
+        login::{AdminLogin, SessionWatch},
+    },
 };
 
 /// Maximum number of distinct invalid tokens from one address within [`AUTH_FAILURE_WINDOW`]. A repeated token
@@ -74,6 +77,8 @@ pub struct Caller {
 pub(crate) struct RevocationWatch {
     /// Becomes true when the caller's credential is revoked. `None` if the credential cannot be revoked.
     is_revoked: Option<watch::Receiver<bool>>,
+    /// The session of a caller who has logged in with single sign-on.
+    session: Option<Box<SessionWatch>>,
 }
 
 /// The access control of this node's admin API.
@@ -83,6 +88,7 @@ pub struct Access {
     tracker: Mutex<FailureTracker>,
     changes: ChangeRate,
     hosts: Hosts,
+    login: OnceLock<Arc<AdminLogin>>,
 }
 
 #[derive(Debug)]
@@ -131,7 +137,12 @@ impl Access {
             (None, false) => AuthMode::Anyone,
         };
         let (known, changes) = (ArcSwap::from_pointee(known), ChangeRate::new(change_rate));
-        Self { known, tracker: Mutex::default(), changes, hosts }
+        Self { known, tracker: Mutex::default(), changes, hosts, login: OnceLock::new() }
+    }
+
+    /// Accepts the sessions of `login` in addition to the tokens file.
+    pub(crate) fn accept_sessions(&self, login: Arc<AdminLogin>) {
+        self.login.get_or_init(|| login);
     }
 
     /// Replaces the accepted credentials. Calls in flight are notified if their credential is revoked.
@@ -204,7 +215,15 @@ impl Access {
                 }
             },
             AuthMode::Listed(listed) => {
-                let entry = self.find_credential(listed, token_from_headers(headers)?, origin, address)?;
+                let token = token_from_headers(headers)?;
+                if let Some((login, token)) = self.login.get().zip(token)
+                    && AdminLogin::is_session_token(token)
+                {
+                    let (person, session) = login.authenticate(token)?;
+                    revocation.session = Some(Box::new(session));
+                    return Ok(Caller { who: Some(Arc::new(person)), address, revocation });
+                }
+                let entry = self.find_credential(listed, token, origin, address)?;
                 revocation.is_revoked = Some(entry.is_revoked.subscribe());
                 Some(entry.credential.clone())
             }
@@ -349,12 +368,15 @@ impl RevocationWatch {
                 let detail = "this token or certificate was removed from the tokens file";
                 Err(ApiError::Unauthenticated { detail: detail.into(), is_wrong: true })
             }
-            _ => Ok(()),
+            _ => self.session.as_ref().map_or(Ok(()), |session| session.check()),
         }
     }
 
     /// Waits until the credential is revoked. Cancel-safe.
     pub(crate) async fn wait_until_revoked(&mut self) {
+        if let Some(session) = &self.session {
+            return Box::pin(session.wait_until_ended()).await;
+        }
         if let Some(is_revoked) = &mut self.is_revoked
             && is_revoked.wait_for(|revoked| *revoked).await.is_ok()
         {

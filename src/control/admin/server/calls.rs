@@ -21,8 +21,8 @@ use crate::{
         },
         error::ApiError,
         handlers::{
-            backends, backup, certificates, config, console, explain, health, history, members, metrics,
-            observed, routes, services, stats,
+            backends, backup, certificates, config, console, explain, health, history, login, members,
+            metrics, observed, routes, services, stats,
         },
         query::{
             DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, MESSAGE, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER,
@@ -119,6 +119,29 @@ pub static CALLS: &[Call] = &[
         .named("node", "getCaller", "Your name and role")
         .with_parameters(&[TIMEOUT_PARAMETER])
         .with_responses(&[json_success::<api::Caller>(200, "The caller's identity.")]),
+    get("/v1/login", None, |call| Box::pin(login::options(call)))
+        .named("node", "getLoginOptions", "Whether this node offers single sign-on")
+        .with_responses(&[json_success::<api::LoginOptions>(200, "The settings.")])
+        .with_error_statuses(&[503]),
+    post("/v1/login", None, |call| Box::pin(login::begin(call)))
+        .named("node", "beginLogin", "Begin a login with OpenID Connect")
+        .with_responses(&[json_success::<api::LoginRedirect>(200, "The login continues at the provider.")])
+        .with_error_statuses(&[404, 503]),
+    post("/v1/login/finish", None, |call| Box::pin(login::finish(call)))
+        .named("node", "finishLogin", "Exchange the provider's response for a session")
+        .with_body(json_request_body::<api::LoginCallback>())
+        .with_responses(&[json_success::<api::LoginSession>(200, "The new session.")])
+        .with_error_statuses(&[403, 404, 503]),
+    post("/v1/login/refresh", None, |call| Box::pin(login::refresh(call)))
+        .named("node", "refreshLogin", "Replace the expired token of a session")
+        .with_body(json_request_body::<api::SessionToken>())
+        .with_responses(&[json_success::<api::LoginSession>(200, "The session with a valid token.")])
+        .with_error_statuses(&[401, 404, 503]),
+    post("/v1/login/end", None, |call| Box::pin(login::end(call)))
+        .named("node", "endLogin", "End a session on all nodes")
+        .with_body(json_request_body::<api::SessionToken>())
+        .with_responses(&[empty_success(204, "The session has ended.")])
+        .with_error_statuses(&[401, 404, 503]),
     get("/v1/services", Some(Read), |call| Box::pin(http_adapters::list_instances(call)))
         .named("services", "listInstances", "The registered instances")
         .with_parameters(&[

@@ -3,7 +3,7 @@
 //! No claim is trusted before the signature is verified. Duplicate JSON keys are rejected, because two
 //! parsers could read different values. Error messages are constant and never quote the token.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, sync::Arc};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Map, Value};
@@ -27,7 +27,7 @@ pub(super) const WRONG_ISSUER_REASON: Reason = "the token is from another issuer
 
 /// A parsed token whose signature has not been verified yet.
 #[derive(Debug)]
-pub(super) struct Token<'a> {
+pub(crate) struct Token<'a> {
     pub(super) key_id: Option<String>,
     algorithm: Algorithm,
     /// The signing input: the encoded header and payload.
@@ -38,12 +38,21 @@ pub(super) struct Token<'a> {
 
 /// The claims of a verified token.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Claims(Map<String, Value>);
+pub(crate) struct Claims(Arc<Map<String, Value>>);
 
 impl<'a> Token<'a> {
     /// Parses a token, and rejects it unless its algorithm is in `algorithms`.
     pub(super) fn parse(text: &'a str, algorithms: &[Algorithm]) -> Result<Token<'a>, Reason> {
-        if text.len() > TOKEN_BYTES_MAX {
+        Self::parse_up_to(TOKEN_BYTES_MAX, text, algorithms)
+    }
+
+    /// Like [`Self::parse`], but with another limit on the token's length.
+    pub(crate) fn parse_up_to(
+        bytes_max: usize,
+        text: &'a str,
+        algorithms: &[Algorithm],
+    ) -> Result<Token<'a>, Reason> {
+        if text.len() > bytes_max {
             return Err("the token is too long");
         }
         let parts = text.rsplit_once('.').and_then(|(message, signature)| {
@@ -70,11 +79,12 @@ impl<'a> Token<'a> {
     /// Returns whether the unverified issuer is acceptable. Use this only to decide whether to fetch keys.
     pub(super) fn unverified_issuer_is_in(&self, issuers: &[String]) -> bool {
         issuers.is_empty()
-            || decode_json_segment(self.payload).is_ok_and(|claims| Claims(claims).is_issued_by(issuers))
+            || decode_json_segment(self.payload)
+                .is_ok_and(|claims| Claims::from_map(claims).is_issued_by(issuers))
     }
 
     /// Verifies the signature and returns the claims.
-    pub(super) fn verify(&self, keys: &KeySet) -> Result<Claims, Reason> {
+    pub(crate) fn verify(&self, keys: &KeySet) -> Result<Claims, Reason> {
         let mut candidates = keys.candidates(self.key_id.as_deref(), self.algorithm).peekable();
         if candidates.peek().is_none() {
             return Err("the token's key is not known");
@@ -82,7 +92,7 @@ impl<'a> Token<'a> {
         if !candidates.any(|key| key.verifies(self.algorithm, self.message.as_bytes(), self.signature)) {
             return Err("the token's signature is wrong");
         }
-        decode_json_segment(self.payload).map(Claims)
+        decode_json_segment(self.payload).map(Claims::from_map)
     }
 }
 
@@ -96,6 +106,14 @@ fn decode_json_segment(part: &str) -> Result<Map<String, Value>, Reason> {
 }
 
 impl Claims {
+    pub(crate) fn from_map(claims: Map<String, Value>) -> Self {
+        Self(Arc::new(claims))
+    }
+
+    pub(crate) fn into_map(self) -> Map<String, Value> {
+        Arc::unwrap_or_clone(self.0)
+    }
+
     /// Validates the claims against a policy at the Unix time `now`, in seconds.
     pub(super) fn check(&self, policy: &Jwt, now: f64) -> Result<(), Reason> {
         let skew = policy.clock_skew.as_secs_f64();

@@ -1,0 +1,163 @@
+//! Single sign-on for the console and the admin API (`admin.oidc`).
+//!
+//! A session is a token instead of a cookie. Browsers send cookies to every port of a host, so a caller with
+//! the role `write` could otherwise add a route that collects the sessions of administrators.
+
+use std::{sync::Arc, time::Duration};
+
+use serde_json::Value;
+
+use super::error::ApiError;
+use crate::{
+    clock::wall_clock_ms,
+    config::{
+        admin_oidc::AdminOidc,
+        document::Secret,
+        sha256,
+        tokens::{Credential, Proof, Role},
+    },
+    proxy::oidc::{
+        ClientSettings, NeededClaims, Provider, RelyingParty, Session, SessionId, SessionKey, Sessions,
+        has_any_value,
+    },
+};
+
+/// Distinguishes sessions from the tokens of the tokens file.
+const TOKEN_PREFIX: &str = "gogate-session.";
+/// The tokens file allows no colon in a name, so the audit log cannot confuse a person with a token.
+const NAME_PREFIX: &str = "oidc:";
+const NAME_CHARACTERS_MAX: usize = 200;
+/// How often a long-running call checks whether its session has ended.
+const END_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(crate) struct AdminLogin {
+    pub(super) settings: AdminOidc,
+    pub(super) party: Arc<RelyingParty>,
+    pub(super) sessions: Arc<Sessions>,
+}
+
+/// Detects that the session of a call in flight has expired or ended.
+#[derive(Debug, Clone)]
+pub(super) struct SessionWatch {
+    sessions: Arc<Sessions>,
+    id: SessionId,
+    expires_ms: u64,
+}
+
+impl AdminLogin {
+    pub(crate) fn new(
+        settings: &AdminOidc,
+        secret: Option<&str>,
+        sessions: Arc<Sessions>,
+    ) -> Result<Self, String> {
+        let mut needed_claims = NeededClaims::default();
+        needed_claims.add_whole(&settings.name_claim);
+        needed_claims.add_whole("email_verified");
+        settings
+            .roles
+            .by_rank()
+            .for_each(|(_, groups)| needed_claims.add_compared(&settings.groups_claim, groups));
+        let client = ClientSettings {
+            name: "admin.oidc".into(),
+            id: settings.client_id.clone(),
+            secret: secret.map(|text| Secret(text.trim().to_owned())),
+            scopes: settings.scopes.clone(),
+            login_parameters: settings.login_parameters.clone(),
+            session_lifetime: settings.session_lifetime,
+            clock_skew: settings.clock_skew,
+            needed_claims,
+        };
+        let provider = Provider::new(settings.issuer.clone(), settings.ca_file.clone(), settings.allow_http)?;
+        Ok(Self { settings: settings.clone(), party: RelyingParty::new(provider, client), sessions })
+    }
+
+    pub(super) fn is_session_token(token: &[u8]) -> bool {
+        token.starts_with(TOKEN_PREFIX.as_bytes())
+    }
+
+    pub(super) fn authenticate(&self, token: &[u8]) -> Result<(Credential, SessionWatch), ApiError> {
+        let session = self.read_token(token)?;
+        let watch = SessionWatch {
+            sessions: Arc::clone(&self.sessions),
+            id: session.id,
+            expires_ms: session.expires_ms,
+        };
+        watch.check()?;
+        let credential = Credential {
+            name: self.name(&session),
+            proof: Proof::Token(sha256(token)),
+            role: self.role(&session).map_err(|detail| ApiError::NotAllowed { detail })?,
+            services: Vec::new(),
+            max_instances: u64::MAX,
+            max_bytes: u64::MAX,
+            part: None,
+        };
+        Ok((credential, watch))
+    }
+
+    /// Returns the highest role of the person's groups, or the reason why there is none.
+    pub(super) fn role(&self, session: &Session) -> Result<Role, String> {
+        let claim = &self.settings.groups_claim;
+        let found =
+            self.settings.roles.by_rank().find(|(_, groups)| has_any_value(&session.claims, claim, groups));
+        found.map(|(role, _)| role).ok_or_else(|| {
+            format!("the claim `{claim}` of `{}` has no group of `admin.oidc.roles`", self.name(session))
+        })
+    }
+
+    pub(super) fn name(&self, session: &Session) -> String {
+        let claim = &self.settings.name_claim;
+        // An unverified address could be that of another person.
+        let is_unverified =
+            claim == "email" && session.claims.get("email_verified") == Some(&Value::Bool(false));
+        let name = session
+            .claims
+            .get(claim)
+            .and_then(Value::as_str)
+            .filter(|name| !name.is_empty() && !is_unverified);
+        let name = name.unwrap_or(session.subject()).chars().filter(|character| !character.is_control());
+        NAME_PREFIX.chars().chain(name.take(NAME_CHARACTERS_MAX)).collect()
+    }
+
+    /// Separates the admin API's encrypted values from those of routes, even if both use the same client.
+    pub(super) fn purpose(&self, kind: &str) -> String {
+        format!("admin {kind} {}", self.party.session_scope)
+    }
+
+    pub(super) fn issue_token(&self, key: &SessionKey, session: &Session) -> String {
+        format!("{TOKEN_PREFIX}{}", key.encrypt(&self.purpose("session"), session))
+    }
+
+    /// Returns the session of a token, which may need a refresh.
+    pub(super) fn read_token(&self, token: &[u8]) -> Result<Session, ApiError> {
+        let read = || {
+            self.sessions
+                .key()?
+                .decrypt::<Session>(&self.purpose("session"), token.strip_prefix(TOKEN_PREFIX.as_bytes())?)
+        };
+        read().filter(|session| self.sessions.is_open(&self.party, session)).ok_or_else(session_ended_error)
+    }
+}
+
+impl SessionWatch {
+    pub(super) fn check(&self) -> Result<(), ApiError> {
+        if wall_clock_ms() >= self.expires_ms || self.sessions.has_ended(&self.id) {
+            return Err(session_ended_error());
+        }
+        Ok(())
+    }
+
+    pub(super) async fn wait_until_ended(&self) {
+        while self.check().is_ok() {
+            tokio::time::sleep(END_POLL_INTERVAL).await;
+        }
+    }
+}
+
+pub(super) fn session_ended_error() -> ApiError {
+    ApiError::Unauthenticated {
+        detail: "this session has expired or ended: log in again".into(),
+        is_wrong: true,
+    }
+}

@@ -1,0 +1,98 @@
+//! The phases that the request pipeline has only if the document contains an `oidc` policy.
+
+use std::{pin::Pin, rc::Rc};
+
+use http::request::Parts;
+
+use crate::proxy::{
+    exchange::{
+        client::Client, context::RequestContext, find_route::request_host, response::Outcome,
+        routed::RoutedRequest,
+    },
+    framing::local_body::LocalBody,
+    head::headers::{self, ClientFields, without_port},
+    policy::oidc::{BrowserRequest, Identity, LoginCookies, LoginEndpoint, Site},
+    routing::{action::Action, view::View},
+    worker::error::ProxyError,
+};
+
+/// Returns the endpoint of a callback or a logout, or `None` if the request should be routed.
+pub(super) fn find_endpoint<'a>(client: &Client, view: &'a View, parts: &Parts) -> Option<LoginEndpoint<'a>> {
+    let routes =
+        view.table.routes(client.listener.id).filter(|routes| routes.login.has_path(parts.uri.path()))?;
+    let host = without_port(request_host(parts)?.to_str().ok()?).trim_end_matches('.').to_ascii_lowercase();
+    routes.login.find(parts, &host, routes.index.has_host(&host))
+}
+
+/// Serves a callback or a logout. The future is boxed here, so that it does not enlarge the caller's stack frame.
+#[inline(never)]
+pub(super) fn serve_endpoint(
+    endpoint: LoginEndpoint<'_>,
+    client: &Client,
+    view: &View,
+    parts: &mut Parts,
+    context: &mut RequestContext,
+) -> Pin<Box<impl Future<Output = Result<Outcome, ProxyError>>>> {
+    Box::pin(async move {
+        let (host, trusted_proxies) = (request_host(parts), &view.table.routing.trusted_proxies);
+        let is_proxied = view.table.is_trusted_proxy(client.address);
+        let vouched = is_proxied.then(|| context.record.client_address(&parts.headers, trusted_proxies));
+        let fields =
+            ClientFields { peer: &client.peer, request_id: &context.request_id, host: host.as_ref() };
+        headers::prepare_request(&mut parts.headers, fields, vouched);
+        let cookies = LoginCookies::take(&mut parts.headers);
+        let site = Site::from_forwarding_headers(&parts.headers, &cookies);
+        let request = BrowserRequest {
+            parts,
+            site,
+            sessions: &client.server.node.sessions,
+            request_id: context.request_id(),
+        };
+        endpoint.respond(request).await.map(|response| Outcome::Local(response.map(LocalBody::Full)))
+    })
+}
+
+/// Prepares the request's headers like [`RoutedRequest::prepare_request_headers`], and removes the login
+/// cookies unless the route's authenticator still has to read them.
+pub(super) fn prepare_request_headers(
+    request: &mut RoutedRequest<'_>,
+    client: &Client,
+    view: &View,
+    parts: &mut Parts,
+    context: &mut RequestContext,
+) -> Result<(), ProxyError> {
+    let identity = already_admitted_identity(request, client, view, parts);
+    if identity.is_some() {
+        request.policies = None;
+    }
+    if !request.policies.is_some_and(|policies| policies.has_oidc()) {
+        LoginCookies::take(&mut parts.headers);
+    }
+    request.prepare_request_headers(client, view, parts, context)?;
+    if let Some(identity) = identity {
+        context.record.set_user(identity.subject.as_bytes());
+        for (name, value) in &identity.headers {
+            parts.headers.insert(name, value.clone());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the user if `oidc` is the route's only policy, and has already admitted the same cookie on this
+/// worker. The request is then forwarded as cheaply as on a route without policies. Requests that need a check
+/// of their origin or of forwarding headers always take the ordinary path.
+fn already_admitted_identity(
+    request: &RoutedRequest<'_>,
+    client: &Client,
+    view: &View,
+    parts: &Parts,
+) -> Option<Rc<Identity>> {
+    let policy = request.policies?.sole_oidc_policy()?;
+    let is_simple = parts.method.is_safe()
+        && request.upgrade.is_none()
+        && matches!(request.route.action, Action::Send(_))
+        && !view.table.is_trusted_proxy(client.address);
+    let cookies = is_simple.then(|| LoginCookies::peek(&parts.headers))?;
+    let site = Site::new(client.peer.tls.is_some(), request.host.as_ref(), &cookies);
+    policy.cached_identity(site, client.server.session_context())
+}

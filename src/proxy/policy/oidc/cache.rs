@@ -1,0 +1,110 @@
+//! A worker's cache of verified sessions, which spares most requests decryption and JSON parsing.
+
+use std::{
+    cell::{Cell, RefCell},
+    fmt,
+    rc::Rc,
+    sync::Arc,
+};
+
+use hashbrown::HashMap;
+use http::{HeaderName, HeaderValue};
+
+use super::{key::SessionKey, session::SessionId, sessions::Sessions};
+use crate::proxy::policy::jwt::Claims;
+
+/// The estimated size at which the cache is emptied.
+const CACHE_BYTES_MAX: usize = 16 << 20;
+/// An entry with its parsed claims takes about this many times the size of its cookie.
+const BYTES_PER_COOKIE_BYTE: usize = 6;
+/// Entries are indexed by this many bytes at the start of the cookie, which encode its random salt.
+const INDEX_BYTES: usize = 16;
+
+/// A user who satisfies the requirements of one policy.
+pub(crate) struct Identity {
+    pub(super) session: SessionId,
+    pub(super) expires_ms: u64,
+    pub(crate) subject: String,
+    pub(crate) claims: Claims,
+    /// The headers that pass the user's claims to the service.
+    pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
+}
+
+/// The inputs on which the verification of a session depends.
+#[derive(Clone, Copy)]
+pub(super) struct CacheKey<'a> {
+    /// Identifies one compilation of a policy.
+    pub(super) policy: u64,
+    pub(super) host: &'a [u8],
+    pub(super) cookie: &'a [u8],
+}
+
+type Index = (u64, [u8; INDEX_BYTES]);
+
+#[derive(Default)]
+pub(crate) struct SessionCache {
+    entries: RefCell<HashMap<Index, CacheEntry>>,
+    bytes: Cell<usize>,
+}
+
+struct CacheEntry {
+    host: Box<[u8]>,
+    cookie: Box<[u8]>,
+    identity: Rc<Identity>,
+    /// The key that decrypted the cookie.
+    session_key: Arc<SessionKey>,
+    /// The revision of [`Sessions`] at which the key was current and the session had not ended.
+    checked_revision: Cell<Option<u64>>,
+}
+
+impl CacheKey<'_> {
+    fn index(&self) -> Option<Index> {
+        Some((self.policy, *self.cookie.first_chunk()?))
+    }
+}
+
+impl SessionCache {
+    /// Returns the identity of a cached session that is still valid.
+    pub(super) fn get(&self, key: CacheKey<'_>, sessions: &Sessions, now_ms: u64) -> Option<Rc<Identity>> {
+        let entries = self.entries.borrow();
+        let entry = entries.get(&key.index()?)?;
+        // The comparison need not take constant time, because only the cookie's holder knows the index.
+        if *entry.cookie != *key.cookie || *entry.host != *key.host || now_ms >= entry.identity.expires_ms {
+            return None;
+        }
+        let revision = Some(sessions.revision());
+        if entry.checked_revision.get() != revision {
+            if sessions.has_ended(&entry.identity.session)
+                || !Arc::ptr_eq(&sessions.key()?, &entry.session_key)
+            {
+                return None;
+            }
+            entry.checked_revision.set(revision);
+        }
+        Some(Rc::clone(&entry.identity))
+    }
+
+    pub(super) fn insert(&self, key: CacheKey<'_>, session_key: Arc<SessionKey>, identity: Rc<Identity>) {
+        let Some(index) = key.index() else { return };
+        let mut entries = self.entries.borrow_mut();
+        if self.bytes.get() > CACHE_BYTES_MAX {
+            entries.clear();
+            self.bytes.set(0);
+        }
+        let header_bytes: usize = identity.headers.iter().map(|(_, value)| value.len()).sum();
+        self.bytes.set(
+            self.bytes.get() + key.host.len() + key.cookie.len().max(header_bytes) * BYTES_PER_COOKIE_BYTE,
+        );
+        let (host, cookie) = (key.host.into(), key.cookie.into());
+        entries.insert(
+            index,
+            CacheEntry { host, cookie, identity, session_key, checked_revision: Cell::new(None) },
+        );
+    }
+}
+
+impl fmt::Debug for SessionCache {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("SessionCache").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,83 @@
+//! Decides which of a user's claims a session stores.
+//!
+//! A session normally stores all of them, so that it remains usable when the configuration changes. For a user
+//! in hundreds of groups, it stores only the claims and values that the configuration mentions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Map, Value, json};
+
+use crate::config::sha256_hex;
+
+pub(crate) type ClaimMap = Map<String, Value>;
+
+/// Claims that are larger than this in total are reduced to the needed ones.
+const ALL_CLAIMS_BYTES_MAX: usize = 2048;
+
+/// Claims that describe a token instead of the user.
+const PROTOCOL_CLAIMS: [&str; 15] = [
+    "aio", "at_hash", "aud", "azp", "c_hash", "exp", "iat", "iss", "jti", "nbf", "nonce", "rh", "s_hash",
+    "typ", "uti",
+];
+
+/// The claims that the configuration reads.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct NeededClaims {
+    whole: BTreeSet<String>,
+    /// The claims that are only compared, each with the values that it is compared with.
+    compared: BTreeMap<String, Vec<String>>,
+}
+
+impl NeededClaims {
+    pub(crate) fn add_whole(&mut self, claim: &str) {
+        self.whole.insert(claim.to_owned());
+    }
+
+    pub(crate) fn add_compared(&mut self, claim: &str, values: &[String]) {
+        self.compared.entry(claim.to_owned()).or_default().extend_from_slice(values);
+    }
+
+    pub(super) fn contains(&self, claim: &str) -> bool {
+        claim == "sub" || self.whole.contains(claim) || self.compared.contains_key(claim)
+    }
+
+    pub(super) fn are_all_in(&self, claims: &ClaimMap) -> bool {
+        self.whole.iter().chain(self.compared.keys()).all(|claim| claims.contains_key(claim))
+    }
+
+    pub(super) fn fingerprint(&self) -> String {
+        sha256_hex(json!([self.whole, self.compared]).to_string())[..16].to_owned()
+    }
+
+    /// Removes the claims that a session does not store. Returns whether information about the user was lost.
+    pub(super) fn select(&self, claims: &mut ClaimMap) -> bool {
+        claims.retain(|name, _| self.contains(name) || !PROTOCOL_CLAIMS.contains(&name.as_str()));
+        if serde_json::to_vec(claims).is_ok_and(|json| json.len() <= ALL_CLAIMS_BYTES_MAX) {
+            return false;
+        }
+        claims.retain(|name, _| self.contains(name));
+        for (name, accepted) in self.compared.iter().filter(|(name, _)| !self.whole.contains(*name)) {
+            if let Some(Value::Array(values)) = claims.get_mut(name) {
+                values.retain(|value| is_accepted(value, accepted));
+            }
+        }
+        true
+    }
+}
+
+/// Returns whether a claim is one of the `accepted` values, or is a list that contains one.
+pub(crate) fn has_any_value(claims: &ClaimMap, claim: &str, accepted: &[String]) -> bool {
+    match claims.get(claim) {
+        Some(Value::Array(values)) => values.iter().any(|value| is_accepted(value, accepted)),
+        Some(value) => is_accepted(value, accepted),
+        None => false,
+    }
+}
+
+fn is_accepted(value: &Value, accepted: &[String]) -> bool {
+    match value {
+        Value::String(text) => accepted.contains(text),
+        Value::Bool(_) | Value::Number(_) => accepted.contains(&value.to_string()),
+        Value::Null | Value::Array(_) | Value::Object(_) => false,
+    }
+}

@@ -1,0 +1,72 @@
+//! Finds the policies to which a callback or a logout belongs.
+//!
+//! These paths are served before routing, on every host that has a route with the policy. A route such as
+//! `/admin` therefore works without another route for `/oauth2/callback`.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use http::{Method, Response, request::Parts};
+
+use super::{browser::BrowserRequest, cookies::LoginCookies, policy::OidcPolicy};
+use crate::{config::document::HostPattern, proxy::worker::error::ProxyError};
+
+/// The callback and logout paths of one listener.
+#[derive(Debug, Default)]
+pub(crate) struct LoginEndpoints(BTreeMap<String, Vec<(HostPattern, Arc<OidcPolicy>)>>);
+
+/// The policies that serve the host and path of one request.
+pub(crate) struct LoginEndpoint<'a>(Vec<&'a OidcPolicy>);
+
+impl LoginEndpoints {
+    pub(crate) fn add(&mut self, host: &HostPattern, policy: &Arc<OidcPolicy>) {
+        for path in [&policy.settings.callback_path, &policy.settings.logout_path] {
+            let entries = self.0.entry(path.clone()).or_default();
+            if !entries.last().is_some_and(|(last_host, last)| last_host == host && Arc::ptr_eq(last, policy))
+            {
+                entries.push((host.clone(), Arc::clone(policy)));
+            }
+        }
+    }
+
+    pub(crate) fn has_path(&self, path: &str) -> bool {
+        self.0.contains_key(path)
+    }
+
+    /// Returns `None` if the request should be routed. `host` must be in lower case and have no port.
+    ///
+    /// If `has_own_routes`, the host may run an application with the same paths. A policy of a wildcard route
+    /// then takes only the requests that carry its state or its session.
+    pub(crate) fn find(&self, parts: &Parts, host: &str, has_own_routes: bool) -> Option<LoginEndpoint<'_>> {
+        let cookies = LoginCookies::peek(&parts.headers);
+        let may_take = |policy: &OidcPolicy| {
+            let has_state =
+                || parts.uri.query().is_some_and(|query| query.contains(&policy.party.state_prefix));
+            let has_session = |is_https| cookies.jar(is_https).get(policy.cookie_name()).is_some();
+            let is_logout = parts.uri.path() == policy.settings.logout_path;
+            !has_own_routes || has_state() || (is_logout && (has_session(true) || has_session(false)))
+        };
+        let entries = self.0.get(parts.uri.path())?.iter().filter(|(pattern, policy)| match pattern {
+            HostPattern::Exact(name) => name == host,
+            HostPattern::Wildcard(parent) => {
+                host.strip_suffix(parent.as_str()).is_some_and(|rest| rest.ends_with('.')) && may_take(policy)
+            }
+            HostPattern::Any => may_take(policy),
+        });
+        let policies: Vec<&OidcPolicy> = entries.map(|(_, policy)| &**policy).collect();
+        (!policies.is_empty()).then_some(LoginEndpoint(policies))
+    }
+}
+
+impl LoginEndpoint<'_> {
+    pub(crate) async fn respond(self, request: BrowserRequest<'_>) -> Result<Response<Bytes>, ProxyError> {
+        let is_callback = |policy: &&OidcPolicy| policy.settings.callback_path == request.parts.uri.path();
+        let (callbacks, logouts): (Vec<_>, Vec<_>) = self.0.into_iter().partition(is_callback);
+        match (callbacks.is_empty(), &request.parts.method) {
+            (false, &Method::GET) => request.callback(&callbacks).await,
+            (false, _) => Err(ProxyError::MethodNotAllowed(vec![Method::GET])),
+            (true, &Method::GET | &Method::POST) => request.logout(&logouts).await,
+            (true, _) => Err(ProxyError::MethodNotAllowed(vec![Method::GET, Method::POST])),
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! The failure of a login, with one explanation for the user and another for the operator.
+
+use crate::proxy::worker::error::LoginStatus;
+
+/// Maximum length of a text from a provider or a client that is quoted in the log.
+const QUOTED_CHARACTERS_MAX: usize = 300;
+
+#[derive(Debug, Clone)]
+pub(crate) struct LoginError {
+    pub(super) status: LoginStatus,
+    /// The message for the user. It is constant, so that a crafted link cannot put text on the error page.
+    pub(crate) message: &'static str,
+    /// The message for the operator. It never contains a code, a token or a secret.
+    pub(crate) cause: String,
+}
+
+impl LoginError {
+    /// Creates the error for a callback that belongs to no pending login of this browser.
+    pub(crate) fn invalid(cause: impl Into<String>) -> Self {
+        let message = "this login has expired, or the browser blocks cookies: open the application again";
+        Self { status: LoginStatus::Invalid, message, cause: cause.into() }
+    }
+
+    pub(crate) fn denied(cause: impl Into<String>) -> Self {
+        Self {
+            status: LoginStatus::Denied,
+            message: "this account is not allowed to log in here",
+            cause: cause.into(),
+        }
+    }
+
+    /// Creates the error for a wrong setting or an invalid response of the provider.
+    pub(super) fn failed(cause: impl Into<String>) -> Self {
+        let message = "the login could not be completed: give the request id to your administrator";
+        Self { status: LoginStatus::Failed, message, cause: cause.into() }
+    }
+
+    pub(super) fn unavailable(cause: impl Into<String>) -> Self {
+        let message = "logging in is not possible at the moment: try again later";
+        Self { status: LoginStatus::Unavailable, message, cause: cause.into() }
+    }
+
+    /// Returns whether the client caused the failure, rather than the gateway or the provider.
+    pub(crate) fn is_client_error(&self) -> bool {
+        matches!(self.status, LoginStatus::Invalid | LoginStatus::Denied)
+    }
+}
+
+/// Shortens and escapes untrusted text for the log.
+pub(super) fn quoted(text: &str) -> String {
+    format!("`{}`", text.chars().take(QUOTED_CHARACTERS_MAX).collect::<String>().escape_debug())
+}

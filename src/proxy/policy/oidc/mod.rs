@@ -1,0 +1,36 @@
+//! Single sign-on with OpenID Connect: the `oidc` policy, and the protocol code that the admin API shares.
+//!
+//! A session is encrypted with a key of the cluster and stored in the browser, so that every node verifies it
+//! from its own memory. Only refreshes and logouts involve other nodes. They are passed to the control plane
+//! through [`Sessions`]. docs/design/sessions.md explains the design.
+
+mod browser;
+mod cache;
+mod claims;
+mod cookies;
+mod ended;
+mod endpoints;
+mod error;
+mod id_token;
+mod key;
+mod policy;
+mod provider;
+mod relying_party;
+mod session;
+mod sessions;
+
+pub(crate) use self::{
+    browser::{BrowserRequest, is_navigation},
+    cache::{Identity, SessionCache},
+    claims::{NeededClaims, has_any_value},
+    cookies::LoginCookies,
+    ended::EndedSessions,
+    endpoints::{LoginEndpoint, LoginEndpoints},
+    error::LoginError,
+    key::SessionKey,
+    policy::{OidcPolicy, SessionContext, Site},
+    provider::Provider,
+    relying_party::{CallbackQuery, ClientSettings, PendingLogin, RefreshError, RelyingParty},
+    session::{Session, SessionId},
+    sessions::{SessionEvent, SessionJob, Sessions},
+};

@@ -1,0 +1,236 @@
+//! The `oidc` policy, which admits requests that have a session with the required claims.
+
+use std::{rc::Rc, sync::Arc};
+
+use http::{HeaderMap, HeaderValue};
+
+use super::{
+    cache::{CacheKey, Identity, SessionCache},
+    claims::{NeededClaims, has_any_value},
+    cookies::{CHUNKS_MAX, CookieJar, LoginCookies, VALUE_BYTES_MAX},
+    error::LoginError,
+    key::SessionKey,
+    provider::Provider,
+    relying_party::{ClientSettings, RelyingParty, session_scope},
+    session::Session,
+    sessions::Sessions,
+};
+use crate::{
+    clock::wall_clock_ms,
+    config::document::{BudgetKey, Document, Oidc, PolicyKind},
+    proxy::{
+        head::headers::{X_FORWARDED_HOST, is_https, without_port},
+        policy::{
+            credential::{Refusal, RefusalCause},
+            jwt::{Claims, claim_to_header_value},
+        },
+        worker::error::{LoginStatus, ProxyError},
+    },
+};
+
+/// The number of digits of the session scope that distinguish the cookies of different clients.
+const COOKIE_NAME_DIGITS: usize = 8;
+
+#[derive(Debug)]
+pub(crate) struct OidcPolicy {
+    pub(super) settings: Oidc,
+    pub(super) party: Arc<RelyingParty>,
+    /// Distinguishes this policy in the workers' caches, also from its versions in other documents.
+    cache_id: u64,
+}
+
+/// The session state of the node and of the current worker.
+#[derive(Clone, Copy)]
+pub(crate) struct SessionContext<'a> {
+    pub(crate) sessions: &'a Sessions,
+    pub(crate) cache: &'a SessionCache,
+}
+
+/// The site that a browser has requested, and its cookies for that site.
+#[derive(Clone, Copy)]
+pub(crate) struct Site<'a> {
+    pub(super) is_https: bool,
+    host: &'a [u8],
+    pub(super) jar: CookieJar<'a>,
+}
+
+impl<'a> Site<'a> {
+    pub(crate) fn new(is_https: bool, host: Option<&'a HeaderValue>, cookies: &'a LoginCookies) -> Self {
+        Self { is_https, host: host.map_or(&[][..], HeaderValue::as_bytes), jar: cookies.jar(is_https) }
+    }
+
+    /// Reads the site from the forwarding headers, which the gateway must already have set.
+    pub(crate) fn from_forwarding_headers(headers: &'a HeaderMap, cookies: &'a LoginCookies) -> Self {
+        Self::new(is_https(headers), headers.get(X_FORWARDED_HOST), cookies)
+    }
+
+    pub(super) fn origin(&self) -> String {
+        let (scheme, default_port) = if self.is_https { ("https", ":443") } else { ("http", ":80") };
+        let authority = self.authority();
+        format!("{scheme}://{}", authority.strip_suffix(default_port).unwrap_or(&authority))
+    }
+
+    fn authority(&self) -> String {
+        String::from_utf8_lossy(self.host).split(',').next().unwrap_or_default().trim().to_ascii_lowercase()
+    }
+
+    /// Binds an encrypted value to this site. The port is left out, because cookies are not specific to a port.
+    pub(super) fn purpose(&self, kind: &str) -> String {
+        format!("route {kind} {}", without_port(&self.authority()))
+    }
+}
+
+impl OidcPolicy {
+    /// Compiles a policy. `unchanged` is the same policy in the previous document, whose cached data is reused.
+    pub(crate) fn new(
+        name: &str,
+        settings: &Oidc,
+        document: &Document,
+        unchanged: Option<&Self>,
+    ) -> Result<Self, String> {
+        let provider = match unchanged {
+            Some(policy) => Arc::clone(&policy.party.provider),
+            None => Provider::new(settings.issuer.clone(), settings.ca_file.clone(), settings.allow_http)?,
+        };
+        let client = ClientSettings {
+            name: name.to_owned(),
+            id: settings.client_id.clone(),
+            secret: settings.client_secret.clone(),
+            scopes: settings.scopes.clone(),
+            login_parameters: settings.login_parameters.clone(),
+            session_lifetime: settings.session_lifetime,
+            clock_skew: settings.clock_skew,
+            needed_claims: needed_claims(settings, document),
+        };
+        Ok(Self {
+            settings: settings.clone(),
+            party: RelyingParty::new(provider, client),
+            cache_id: rand::random(),
+        })
+    }
+
+    /// Returns the user of a request if this worker has already verified the same cookie.
+    pub(crate) fn cached_identity(
+        &self,
+        site: Site<'_>,
+        context: SessionContext<'_>,
+    ) -> Option<Rc<Identity>> {
+        let cookie = site.jar.get_chunked(self.cookie_name())?;
+        let key = CacheKey { policy: self.cache_id, host: site.host, cookie: &cookie };
+        context.cache.get(key, context.sessions, wall_clock_ms())
+    }
+
+    /// Verifies the session of a request. If that needs a refresh, the new cookies are added to `set_cookies`.
+    pub(in crate::proxy::policy) async fn verify_request(
+        &self,
+        site: Site<'_>,
+        accepts_cookies: bool,
+        context: SessionContext<'_>,
+        set_cookies: &mut Vec<HeaderValue>,
+    ) -> Result<Rc<Identity>, Refusal> {
+        if !accepts_cookies {
+            return Err(unauthorized(
+                RefusalCause::Cookie,
+                "a session does not count for this request from another origin",
+            ));
+        }
+        if let Some(identity) = self.cached_identity(site, context) {
+            return Ok(identity);
+        }
+        let (sessions, no_session) =
+            (context.sessions, || unauthorized(RefusalCause::NoSession, "a login is required"));
+        let key = sessions.key().ok_or_else(no_session)?;
+        let session = self.read_session(site, &key).filter(|session| sessions.is_open(&self.party, session));
+        let session = session.ok_or_else(no_session)?;
+        if wall_clock_ms() >= session.expires_ms {
+            let session = Box::pin(sessions.refresh(&self.party, session)).await.ok_or_else(no_session)?;
+            let lines = self.session_cookies(site, &key, &session).map_err(|_| no_session())?;
+            set_cookies.extend(lines.into_iter().filter_map(|line| HeaderValue::try_from(line).ok()));
+            return self.authorize(session);
+        }
+        let identity = self.authorize(session)?;
+        let cookie = site.jar.get_chunked(self.cookie_name()).unwrap_or_default();
+        context.cache.insert(
+            CacheKey { policy: self.cache_id, host: site.host, cookie: &cookie },
+            key,
+            Rc::clone(&identity),
+        );
+        Ok(identity)
+    }
+
+    /// Checks `require`, and builds the identity headers.
+    fn authorize(&self, session: Session) -> Result<Rc<Identity>, Refusal> {
+        if !self
+            .settings
+            .require
+            .iter()
+            .all(|(claim, accepted)| has_any_value(&session.claims, claim, accepted))
+        {
+            let error = ProxyError::login(
+                LoginStatus::Denied,
+                "your account does not have access to this page",
+                HeaderMap::new(),
+            );
+            return Err(Refusal { error, cause: RefusalCause::Claims });
+        }
+        let expires_ms = session.expires_ms.min(self.party.session_end_ms(&session));
+        let (subject, claims) = (session.subject().to_owned(), Claims::from_map(session.claims));
+        let forwarded = self.settings.forward_claims.iter();
+        let headers = forwarded
+            .filter_map(|(claim, name)| Some((name.clone(), claim_to_header_value(claim, &claims)?)))
+            .collect();
+        Ok(Rc::new(Identity { session: session.id, expires_ms, subject, claims, headers }))
+    }
+
+    pub(super) fn cookie_name(&self) -> &str {
+        &self.party.session_scope[..COOKIE_NAME_DIGITS]
+    }
+
+    /// Decrypts the session of a request, which may have expired or ended.
+    pub(super) fn read_session(&self, site: Site<'_>, key: &SessionKey) -> Option<Session> {
+        key.decrypt(&site.purpose(&self.party.session_scope), &site.jar.get_chunked(self.cookie_name())?)
+    }
+
+    pub(super) fn session_cookies(
+        &self,
+        site: Site<'_>,
+        key: &SessionKey,
+        session: &Session,
+    ) -> Result<Vec<String>, LoginError> {
+        let value = key.encrypt(&site.purpose(&self.party.session_scope), session);
+        site.jar.set_chunked(self.cookie_name(), &value, session.id.time_left(wall_clock_ms())).ok_or_else(|| {
+            let (bytes, limit) = (value.len(), CHUNKS_MAX * VALUE_BYTES_MAX);
+            LoginError::failed(format!(
+                "the session needs {bytes} bytes of cookies, and the limit is {limit}: remove large claims from `forward_claims`"
+            ))
+        })
+    }
+}
+
+fn unauthorized(cause: RefusalCause, reason: &'static str) -> Refusal {
+    Refusal {
+        error: ProxyError::unauthorized(HeaderValue::from_static("Cookie realm=\"gogate\""), reason),
+        cause,
+    }
+}
+
+/// Collects the claims that rate limits read, and those of all policies that share sessions with `own`.
+fn needed_claims(own: &Oidc, document: &Document) -> NeededClaims {
+    let scope = |policy: &Oidc| session_scope(&policy.issuer.text, &policy.client_id, &policy.scopes);
+    let (own_scope, mut needed) = (scope(own), NeededClaims::default());
+    for kind in document.policies.values().flat_map(|policy| &policy.kinds) {
+        if let PolicyKind::Oidc(policy) = kind
+            && policy.client_id == own.client_id
+            && scope(policy) == own_scope
+        {
+            policy.forward_claims.iter().for_each(|(claim, _)| needed.add_whole(claim));
+            policy.require.iter().for_each(|(claim, accepted)| needed.add_compared(claim, accepted));
+        }
+    }
+    for budget in document.budgets.values() {
+        if let BudgetKey::Claim(claim) = &budget.key {
+            needed.add_whole(claim);
+        }
+    }
+    needed
+}

@@ -1,0 +1,231 @@
+//! Fetches and caches a provider's discovery document and signing keys, and sends requests to its endpoints.
+//!
+//! Nothing is fetched before a login or a refresh needs it, so a node starts while the provider is down.
+//! Redirects are not followed, so that credentials reach only the URLs in the discovery document.
+
+use std::{
+    fmt,
+    path::PathBuf,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use http::{Request, StatusCode, header, request::Builder};
+use http_body_util::Full;
+use serde::Deserialize;
+use tokio::sync::Mutex;
+
+use super::error::{LoginError, quoted};
+use crate::{
+    config::{
+        document::OidcUrl,
+        jose::{self, Algorithm},
+    },
+    http_client::{UrlClient, read_body, root_cause, url_client},
+    jose::KeySet,
+    tls::connector,
+};
+
+/// The timeout of one request, from connecting to the last byte.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+pub(super) const RESPONSE_BYTES_MAX: usize = 512 << 10;
+pub(super) const CACHE_LIFETIME: Duration = Duration::from_secs(300);
+/// The minimum time between a failed fetch and the next one.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) struct Provider {
+    pub(super) issuer: OidcUrl,
+    pub(super) allows_http: bool,
+    ca_file: Option<PathBuf>,
+    discovery: FetchCache<Discovery>,
+    keys: FetchCache<KeySet>,
+}
+
+/// A provider's validated metadata, with the HTTP client for its endpoints.
+pub(super) struct Discovery {
+    pub(super) metadata: Metadata,
+    /// The algorithms that are accepted for ID tokens.
+    pub(super) algorithms: Vec<Algorithm>,
+    pub(super) client: ProviderClient,
+}
+
+/// The members of a discovery document (OpenID Connect Discovery, section 3) that the gateway uses.
+#[derive(Deserialize)]
+pub(super) struct Metadata {
+    issuer: String,
+    jwks_uri: String,
+    pub(super) authorization_endpoint: String,
+    pub(super) token_endpoint: String,
+    pub(super) userinfo_endpoint: Option<String>,
+    pub(super) end_session_endpoint: Option<String>,
+    pub(super) token_endpoint_auth_methods_supported: Option<Vec<String>>,
+    pub(super) authorization_response_iss_parameter_supported: Option<bool>,
+    id_token_signing_alg_values_supported: Option<Vec<String>>,
+    code_challenge_methods_supported: Option<Vec<String>>,
+}
+
+pub(super) struct ProviderClient(UrlClient<Full<Bytes>>);
+
+/// A request that did not succeed.
+pub(super) struct RequestError {
+    pub(super) error: LoginError,
+    /// Whether it is certain that the provider has not acted on the request.
+    pub(super) had_no_effect: bool,
+}
+
+/// Caches the result of a fetch. Concurrent callers share one fetch.
+struct FetchCache<T>(Mutex<Option<FetchResult<T>>>);
+
+struct FetchResult<T> {
+    finished_at: Instant,
+    value: Result<Arc<T>, LoginError>,
+}
+
+impl Provider {
+    /// Fails if the CAs for an HTTPS issuer cannot be loaded.
+    pub(crate) fn new(
+        issuer: OidcUrl,
+        ca_file: Option<PathBuf>,
+        allows_http: bool,
+    ) -> Result<Arc<Self>, String> {
+        connector(issuer.parts.is_secure, ca_file.as_deref(), false)?;
+        let (discovery, keys) = (FetchCache(Mutex::default()), FetchCache(Mutex::default()));
+        Ok(Arc::new(Self { issuer, allows_http, ca_file, discovery, keys }))
+    }
+
+    pub(super) async fn discovery(&self) -> Result<Arc<Discovery>, LoginError> {
+        self.discovery.get(CACHE_LIFETIME, Box::pin(self.discover())).await
+    }
+
+    /// Returns the signing keys, and fetches them if the cached ones are older than `age_max`.
+    pub(super) async fn keys(
+        &self,
+        discovery: &Discovery,
+        age_max: Duration,
+    ) -> Result<Arc<KeySet>, LoginError> {
+        let url = &discovery.metadata.jwks_uri;
+        let fetch = async {
+            let body = discovery.client.fetch(Request::get(url)).await?;
+            let keys = KeySet::of_jwks(&body, &discovery.algorithms);
+            keys.map_err(|(problem, _)| LoginError::failed(format!("{url}: {problem}")))
+        };
+        self.keys.get(age_max, Box::pin(fetch)).await
+    }
+
+    async fn discover(&self) -> Result<Discovery, LoginError> {
+        let client = url_client(self.issuer.parts.is_secure, self.ca_file.clone()).await;
+        let client = ProviderClient(client.map_err(LoginError::failed)?);
+        let url = format!("{}/.well-known/openid-configuration", self.issuer.text.trim_end_matches('/'));
+        let with_hint =
+            |error: LoginError| LoginError { cause: format!("{}; check `issuer`", error.cause), ..error };
+        let body = client.fetch(Request::get(&url)).await.map_err(with_hint)?;
+        let metadata: Metadata = serde_json::from_slice(&body).map_err(|error| {
+            with_hint(LoginError::failed(format!("{url} is not a discovery document: {error}")))
+        })?;
+        self.validate(&metadata).map_err(LoginError::failed)?;
+        let announced = metadata.id_token_signing_alg_values_supported.iter().flatten();
+        let announced = announced.filter_map(|name| jose::algorithm(name));
+        let mut algorithms: Vec<_> = announced.filter(|algorithm| !jose::is_symmetric(*algorithm)).collect();
+        if algorithms.is_empty() {
+            algorithms.push(Algorithm::RS256);
+        }
+        Ok(Discovery { metadata, algorithms, client })
+    }
+
+    fn validate(&self, metadata: &Metadata) -> Result<(), String> {
+        if metadata.issuer != self.issuer.text {
+            let (found, configured) = (quoted(&metadata.issuer), &self.issuer.text);
+            return Err(format!(
+                "the provider's issuer is {found}, but `issuer` is `{configured}`: they must be identical"
+            ));
+        }
+        if metadata
+            .code_challenge_methods_supported
+            .as_ref()
+            .is_some_and(|all| !all.iter().any(|name| name == "S256"))
+        {
+            return Err("the provider does not offer PKCE with S256: enable it there".into());
+        }
+        let is_allowed = |url: OidcUrl| {
+            self.allows_http
+                || if self.issuer.parts.is_secure { url.parts.is_secure } else { url.is_confidential() }
+        };
+        let required = [&metadata.authorization_endpoint, &metadata.token_endpoint, &metadata.jwks_uri];
+        let mut urls =
+            required.into_iter().chain(&metadata.userinfo_endpoint).chain(&metadata.end_session_endpoint);
+        match urls.find(|url| !OidcUrl::parse(url).is_some_and(is_allowed)) {
+            Some(url) => Err(format!("the provider's endpoint {} is not an https:// URL", quoted(url))),
+            None => Ok(()),
+        }
+    }
+}
+
+impl fmt::Debug for Provider {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Provider").field("issuer", &self.issuer.text).finish_non_exhaustive()
+    }
+}
+
+impl ProviderClient {
+    /// Sends a request without a body, and returns the body of its response if the status is 200.
+    pub(super) async fn fetch(&self, request: Builder) -> Result<Bytes, LoginError> {
+        let url = request.uri_ref().cloned().unwrap_or_default();
+        match self.send(request, String::new()).await.map_err(|failure| failure.error)? {
+            (StatusCode::OK, body) => Ok(body),
+            (status, _) => Err(LoginError::failed(format!("{url} responded with status {status}"))),
+        }
+    }
+
+    /// Sends a request on a new connection. If a reused connection were closed by the provider, it would be
+    /// unknown whether the provider had received a refresh token.
+    pub(super) async fn send(
+        &self,
+        request: Builder,
+        body: String,
+    ) -> Result<(StatusCode, Bytes), RequestError> {
+        let url = request.uri_ref().cloned().unwrap_or_default();
+        let failure = |cause: String, had_no_effect| RequestError {
+            error: LoginError::unavailable(format!("the request to {url} failed: {cause}")),
+            had_no_effect,
+        };
+        let request = request
+            .header(header::ACCEPT, "application/json")
+            .header(header::CONNECTION, "close")
+            .header(header::USER_AGENT, "gogate")
+            .body(Full::from(body))
+            .map_err(|error| failure(error.to_string(), true))?;
+        let exchange = async {
+            let response = self
+                .0
+                .request(request)
+                .await
+                .map_err(|error| failure(root_cause(&error), error.is_connect()))?;
+            let status = response.status();
+            let body = read_body(response.into_body(), RESPONSE_BYTES_MAX).await;
+            body.map(|body| (status, body)).map_err(|cause| failure(cause, false))
+        };
+        let result = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await;
+        result.unwrap_or_else(|_| {
+            Err(failure(format!("no response within {} s", REQUEST_TIMEOUT.as_secs()), false))
+        })
+    }
+}
+
+impl<T> FetchCache<T> {
+    async fn get(
+        &self,
+        age_max: Duration,
+        fetch: impl Future<Output = Result<T, LoginError>>,
+    ) -> Result<Arc<T>, LoginError> {
+        let called_at = Instant::now();
+        let mut cached = self.0.lock().await;
+        if let Some(FetchResult { finished_at, value }) = &*cached
+            && called_at <= *finished_at + if value.is_ok() { age_max } else { RETRY_INTERVAL }
+        {
+            return value.clone();
+        }
+        let value = fetch.await.map(Arc::new);
+        cached.insert(FetchResult { finished_at: Instant::now(), value }).value.clone()
+    }
+}

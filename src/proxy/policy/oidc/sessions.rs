@@ -1,0 +1,187 @@
+//! A node's session key and ended sessions, and its queue of work for the control plane.
+
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use arc_swap::{ArcSwap, ArcSwapOption};
+use prometheus::proto::MetricFamily;
+use tokio::sync::{mpsc, oneshot};
+
+use super::{
+    ended::EndedSessions,
+    error::LoginError,
+    key::SessionKey,
+    relying_party::RelyingParty,
+    session::{Session, SessionId},
+};
+use crate::{clock::wall_clock_ms, telemetry::metrics};
+
+/// Maximum time that a request waits for the control plane. The job itself continues after that time.
+const JOB_TIMEOUT: Duration = Duration::from_secs(20);
+/// Any client can cause a failure, so the number of log lines needs a limit.
+const LOGGED_FAILURES_PER_SECOND_MAX: u64 = 10;
+
+/// Work that needs other nodes. The control plane completes it even if the client disconnects.
+pub(crate) enum SessionJob {
+    /// Creates the cluster's session key.
+    CreateKey(oneshot::Sender<Result<(), String>>),
+    /// Refreshes a session whose tokens have expired.
+    Refresh(Arc<RelyingParty>, Box<Session>, oneshot::Sender<Option<Session>>),
+    /// Ends a session on the other nodes.
+    End(SessionId, oneshot::Sender<()>),
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum SessionEvent {
+    Login,
+    LoginFailure,
+    Refresh,
+    RefreshFailure,
+    Logout,
+}
+
+/// The metric label of each [`SessionEvent`], in the order of its variants.
+const EVENT_LABELS: [&str; 5] = ["login", "login_failure", "refresh", "refresh_failure", "logout"];
+
+/// The session state that a node's workers and its admin API share.
+#[derive(Debug, Default)]
+pub(crate) struct Sessions {
+    key: ArcSwapOption<SessionKey>,
+    ended: ArcSwap<EndedSessions>,
+    /// Increases after each change of `key` or `ended`, so that workers know when to recheck a cached session.
+    revision: AtomicU64,
+    jobs: OnceLock<mpsc::Sender<SessionJob>>,
+    events: [AtomicU64; EVENT_LABELS.len()],
+    /// The Unix second of the last failure, and the number of failures in that second.
+    recent_failures: (AtomicU64, AtomicU64),
+}
+
+impl Sessions {
+    /// How long the records of a session are retained after its end, because the clocks of nodes differ.
+    pub(crate) const RETENTION: Duration = Duration::from_secs(600);
+
+    pub(crate) fn send_jobs_to(&self, jobs: mpsc::Sender<SessionJob>) {
+        self.jobs.get_or_init(|| jobs);
+    }
+
+    pub(super) fn revision(&self) -> u64 {
+        self.revision.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn key(&self) -> Option<Arc<SessionKey>> {
+        self.key.load_full()
+    }
+
+    pub(crate) fn set_key(&self, key: SessionKey) {
+        self.key.store(Some(Arc::new(key)));
+        self.revision.fetch_add(1, Ordering::Release);
+    }
+
+    /// Returns the session key, and waits for its creation if the cluster has none yet.
+    pub(crate) async fn require_key(&self) -> Result<Arc<SessionKey>, LoginError> {
+        if let Some(key) = self.key() {
+            return Ok(key);
+        }
+        let problem = self.run(SessionJob::CreateKey).await.and_then(Result::err);
+        let problem = problem.as_deref().unwrap_or("the cluster did not respond");
+        self.key().ok_or_else(|| LoginError::unavailable(format!("this node has no session key: {problem}")))
+    }
+
+    pub(crate) fn ended(&self) -> Arc<EndedSessions> {
+        self.ended.load_full()
+    }
+
+    pub(crate) fn has_ended(&self, id: &SessionId) -> bool {
+        self.ended.load().contains(id)
+    }
+
+    pub(crate) fn add_ended(&self, more: &EndedSessions) {
+        let expired_ms = wall_clock_ms().saturating_sub(Self::RETENTION.as_secs() * 1000);
+        self.ended.rcu(|ended| ended.union(more, expired_ms));
+        self.revision.fetch_add(1, Ordering::Release);
+    }
+
+    pub(crate) fn end_locally(&self, id: SessionId) {
+        if !self.has_ended(&id) {
+            self.add_ended(&EndedSessions { ids: [id].into(), ..EndedSessions::default() });
+        }
+    }
+
+    /// Ends a session, and returns when all reachable nodes refuse it.
+    pub(crate) async fn end(&self, id: SessionId) {
+        if !self.has_ended(&id) && id.ends_ms > wall_clock_ms() {
+            self.end_locally(id);
+            self.count(SessionEvent::Logout);
+            self.run(|reply| SessionJob::End(id, reply)).await;
+        }
+    }
+
+    /// Returns the successor of a session whose tokens have expired, or `None` if the user must log in again.
+    pub(crate) async fn refresh(&self, party: &Arc<RelyingParty>, session: Session) -> Option<Session> {
+        session.refresh_token.as_ref()?;
+        let session =
+            self.run(|reply| SessionJob::Refresh(Arc::clone(party), Box::new(session), reply)).await??;
+        self.is_open(party, &session).then_some(session)
+    }
+
+    /// Returns whether a session may be used or refreshed.
+    pub(crate) fn is_open(&self, party: &RelyingParty, session: &Session) -> bool {
+        wall_clock_ms() < party.session_end_ms(session)
+            && party.has_needed_claims(session)
+            && !self.has_ended(&session.id)
+    }
+
+    async fn run<T>(&self, job: impl FnOnce(oneshot::Sender<T>) -> SessionJob) -> Option<T> {
+        let (reply, replied) = oneshot::channel();
+        let run = async {
+            self.jobs.get()?.send(job(reply)).await.ok()?;
+            replied.await.ok()
+        };
+        tokio::time::timeout(JOB_TIMEOUT, run).await.ok()?
+    }
+
+    pub(crate) fn count(&self, event: SessionEvent) {
+        self.events[event as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn report_login_failure(&self, party: &RelyingParty, error: &LoginError, request_id: &str) {
+        self.count(SessionEvent::LoginFailure);
+        if self.may_log_failure() {
+            tracing::warn!(policy = party.name(), request_id, cause = %error.cause, "OpenID Connect login failed");
+        }
+    }
+
+    pub(crate) fn report_refresh_failure(&self, party: &RelyingParty, cause: &str) {
+        self.count(SessionEvent::RefreshFailure);
+        if self.may_log_failure() {
+            tracing::info!(policy = party.name(), %cause, "OpenID Connect refresh failed; the user must log in again");
+        }
+    }
+
+    fn may_log_failure(&self) -> bool {
+        let ((second, count), now) = (&self.recent_failures, wall_clock_ms() / 1000);
+        if second.swap(now, Ordering::Relaxed) != now {
+            count.store(0, Ordering::Relaxed);
+        }
+        count.fetch_add(1, Ordering::Relaxed) < LOGGED_FAILURES_PER_SECOND_MAX
+    }
+
+    pub(crate) fn metric_families(&self) -> [MetricFamily; 2] {
+        let events = EVENT_LABELS.into_iter().zip(&self.events);
+        let events = events.map(|(label, count)| (vec![("event", label)], count.load(Ordering::Relaxed)));
+        let ended = [(vec![], self.ended.load().ids.len() as f64)];
+        [
+            metrics::counter(
+                metrics::OIDC_EVENTS_TOTAL,
+                "Logins, refreshes and logouts with OpenID Connect.",
+                events,
+            ),
+            metrics::gauge(metrics::OIDC_ENDED_SESSIONS, "Entries in the list of ended sessions.", ended),
+        ]
+    }
+}

@@ -1,0 +1,298 @@
+//! Tests single sign-on for routes and for the admin API.
+
+use std::{net::SocketAddr, time::Duration};
+
+use gogate::config::{check, node_file, sha256_hex};
+use serde_json::{Value, json};
+
+use crate::{
+    harness::{TestCluster, call, eventually, gogate},
+    oidc_provider::{Browser, Provider, SITE, now},
+};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn document(provider: &Provider) -> String {
+    let (address, key) = (provider.address, sha256_hex("robot"));
+    let client = format!("issuer: 'http://{address}', client_id: gateway, client_secret: hush");
+    format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ app: {{ endpoints: ['{address}'] }} }}
+budgets: {{ each: {{ rate: 1, per: 1h, key: 'claim:email', scope: node }} }}
+policies:
+  staff: {{ oidc: {{ {client}, require: {{ groups: staff }}, forward_claims: {{ email: X-Email, team: X-Team }} }} }}
+  admins: {{ oidc: {{ {client}, require: {{ groups: admins }} }} }}
+  robots: {{ api_key: {{ keys: [{{ name: robot, sha256: '{key}' }}] }} }}
+  either: {{ any_of: [staff, robots], rate_limit: {{ budget: each }} }}
+routes:
+  - {{ name: app, match: {{ path_prefix: /app }}, service: app, policies: [staff] }}
+  - {{ name: admin, match: {{ path_prefix: /admin }}, service: app, policies: [admins] }}
+  - {{ name: api, match: {{ path_prefix: /api }}, service: app, policies: [either] }}
+  - {{ name: public, match: {{ path_prefix: /public }}, service: app }}
+  - {{ name: other, match: {{ host: other.localhost }}, service: app }}"
+    )
+}
+
+fn start(nodes: usize) -> (TestCluster, Provider, SocketAddr) {
+    let (cluster, provider) = (TestCluster::start(nodes), Provider::start());
+    cluster.apply(0, &document(&provider));
+    let first = cluster.web(0);
+    (cluster, provider, first)
+}
+
+#[track_caller]
+fn await_status(browser: &Browser, node: SocketAddr, status: u16) {
+    eventually(TIMEOUT, &format!("a request gets {status}"), || {
+        std::net::TcpStream::connect(node).map_err(|error| error.to_string())?;
+        let response = browser.clone().fetch(node, "/app");
+        if response.status == status { Ok(()) } else { Err(response.text()) }
+    });
+}
+
+#[test]
+fn a_session_is_checked_for_each_route_and_never_reaches_a_service() {
+    let (cluster, provider, node) = start(1);
+    let mut browser = Browser::logged_in(node, &provider);
+    browser.cookies.insert("cart".into(), "3".into());
+    let requests = provider.state.lock().requests;
+    let forged = [("x-email", "eve"), ("x_email", "eve"), ("connection", "x-email")];
+    // The second request to `/app` uses the worker's cache.
+    for (path, email) in
+        [("/app", json!("ada@example.com")), ("/app", json!("ada@example.com")), ("/public", Value::Null)]
+    {
+        let seen = browser.send(node, "GET", path, &forged).json();
+        assert_eq!(
+            [&seen["x-email"], &seen["x_email"], &seen["cookie"]],
+            [&email, &Value::Null, &json!("cart=3")]
+        );
+    }
+    assert_eq!(browser.open(node, "/admin").status, 403);
+    assert_eq!(browser.send(node, "GET", "/app", &[("Host", "copy.localhost")]).status, 401);
+    assert_eq!(browser.send(node, "POST", "/app", &[("origin", SITE)]).status, 200);
+    assert_eq!(browser.send(node, "POST", "/app", &[("origin", "http://other.localhost")]).status, 401);
+    assert_eq!(provider.state.lock().requests, requests);
+    assert_eq!(
+        Browser::default().send(node, "GET", "/oauth2/callback", &[("Host", "other.localhost")]).status,
+        200
+    );
+    cluster.apply(0, &document(&provider).replace("groups: staff", "groups: board"));
+    assert_eq!(browser.fetch(node, "/app").status, 403);
+}
+
+#[test]
+fn a_login_is_an_alternative_in_any_of_and_keys_a_rate_limit() {
+    let (_cluster, provider, node) = start(1);
+    let mut ada = Browser::default();
+    assert_eq!(ada.send(node, "GET", "/api", &[("x-api-key", "robot"), ("accept", "text/html")]).status, 200);
+    assert_eq!(ada.fetch(node, "/api").status, 401);
+    ada.log_in(node, &provider, "/api");
+    assert_eq!([ada.fetch(node, "/api").status, ada.fetch(node, "/api").status], [200, 429]);
+    provider.state.lock().userinfo["email"] = "bob@example.com".into();
+    assert_eq!(Browser::logged_in(node, &provider).fetch(node, "/api").status, 200);
+}
+
+#[test]
+fn a_failed_login_shows_a_request_id_and_logs_its_cause() {
+    let (cluster, provider, node) = start(1);
+    let assert_fails = |cause: &str| {
+        let mut browser = Browser::default();
+        let page = browser.log_in(node, &provider, "/app");
+        let id = page.header("x-request-id").unwrap();
+        assert!(
+            page.status == 502 && page.text().contains(id) && browser.cookies.is_empty(),
+            "{cause}: {page:?}"
+        );
+        cluster.await_log(0, &[id, cause], 1);
+    };
+    for (overrides, cause) in [
+        (json!({ "iss": "http://other.localhost" }), "issuer"),
+        (json!({ "aud": "other" }), "`aud`"),
+        (json!({ "aud": ["gateway", "other"] }), "`azp`"),
+        (json!({ "azp": "other" }), "`azp`"),
+        (json!({ "iat": now() - 7200.0, "exp": now() - 3600.0 }), "clocks"),
+        (json!({ "iat": now() + 1800.0 }), "clocks"),
+        (json!({ "nonce": null }), "nonce"),
+        (json!({ "sub": "eve" }), "another subject"),
+    ] {
+        provider.state.lock().overrides = overrides;
+        assert_fails(cause);
+    }
+    provider.state.lock().overrides = Value::Null;
+    provider.state.lock().key_id = "rotated".into();
+    Browser::logged_in(node, &provider);
+    provider.state.lock().breaks_signature = true;
+    assert_fails("signature");
+    provider.state.lock().refusal = Some((401, "invalid_client"));
+    assert_fails("client secret");
+}
+
+#[test]
+fn a_callback_works_only_in_its_browser_and_stays_on_the_site() {
+    let (_cluster, provider, node) = start(1);
+    let (mut browser, mut other) = (Browser::default(), Browser::default());
+    let callback = browser.begin_login(node, &provider, "//app/x?y=%2F");
+    let other_callback = other.begin_login(node, &provider, "/app");
+    assert_eq!(other.open(node, &callback).status, 400);
+    let injected =
+        format!("{}&{}", other_callback.split_once('&').unwrap().0, callback.split_once('&').unwrap().1);
+    for wrong in [injected, format!("{callback}&iss=other"), format!("{callback}&code=second")] {
+        assert_eq!(browser.clone().open(node, &wrong).status, 400, "{wrong}");
+    }
+    assert_eq!(browser.open(node, &callback).header("location").unwrap(), format!("{SITE}//app/x?y=%2F"));
+    let unencrypted = other.send(node, "GET", "/app", &[("Host", "app.test"), ("accept", "text/html")]);
+    assert_eq!(unencrypted.status, 502);
+}
+
+#[test]
+fn a_browser_that_loses_its_session_does_not_loop() {
+    let (_cluster, provider, node) = start(1);
+    let mut browser = Browser::default();
+    for _ in 0..3 {
+        browser.log_in(node, &provider, "/app");
+        browser.cookies.retain(|name, _| name.ends_with("-round"));
+    }
+    assert_eq!(browser.open(node, "/app").status, 502);
+}
+
+#[test]
+fn cookies_stay_bounded_with_abandoned_logins_and_many_groups() {
+    let (cluster, provider, node) = start(1);
+    let groups: Vec<String> = (0..500)
+        .map(|number| sha256_hex(number.to_string())[..32].to_owned())
+        .chain(["staff".into()])
+        .collect();
+    provider.state.lock().userinfo["groups"] = json!(groups);
+    let mut browser = Browser::default();
+    for _ in 0..50 {
+        browser.open(node, "/app");
+    }
+    browser.log_in(node, &provider, "/app");
+    assert!(browser.cookies.values().map(String::len).sum::<usize>() < 7000);
+    assert_eq!(browser.fetch(node, "/app").status, 200);
+    cluster.apply(0, &document(&provider).replace("team: X-Team", "groups: X-Groups"));
+    browser.log_in(node, &provider, "/app");
+    assert_eq!(browser.fetch(node, "/app").json()["x-groups"], json!(groups).to_string());
+}
+
+#[test]
+fn a_refresh_token_is_sent_again_only_if_it_was_certainly_not_used() {
+    let (mut cluster, provider, node) = start(1);
+    provider.issue_expiring_tokens();
+    let [mut uncertain, mut postponed] = [(); 2].map(|()| Browser::logged_in(node, &provider));
+    for (browser, status) in [(&mut uncertain, 500), (&mut postponed, 503)] {
+        provider.state.lock().refusal = Some((status, "server_error"));
+        assert_eq!(browser.fetch(node, "/app").status, 401);
+    }
+    provider.state.lock().refusal = None;
+    cluster.kill(0);
+    cluster.start_node(0);
+    await_status(&postponed, node, 200);
+    assert_eq!(uncertain.fetch(node, "/app").status, 401);
+    assert_eq!(provider.state.lock().refreshes.len(), 3);
+}
+
+#[test]
+fn a_cluster_refreshes_once_and_replicates_a_logout_when_the_quorum_returns() {
+    let (mut cluster, provider, node) = start(3);
+    let mut bystander = Browser::logged_in(node, &provider);
+    let nodes = [0, 1, 2].map(|index| cluster.web(index));
+    for node in nodes {
+        await_status(&bystander, node, 200);
+    }
+    provider.issue_expiring_tokens();
+    let mut browser = Browser::logged_in(node, &provider);
+    std::thread::scope(|scope| {
+        for node in nodes.repeat(4) {
+            let mut tab = browser.clone();
+            scope.spawn(move || assert_eq!(tab.fetch(node, "/app").json()["x-team"], "blue"));
+        }
+    });
+    assert_eq!(browser.fetch(node, "/app").header("cache-control"), Some("no-store"));
+    assert_eq!(provider.state.lock().refreshes.len(), 1);
+
+    cluster.kill(1);
+    cluster.kill(2);
+    let mut copy = browser.clone();
+    assert_eq!(copy.fetch(node, "/app").status, 200);
+    assert!(browser.open(node, "/oauth2/logout").header("location").unwrap().contains("id_token_hint="));
+    assert!(browser.cookies.is_empty(), "{:?}", browser.cookies.keys());
+    assert_eq!([copy.fetch(node, "/app").status, bystander.fetch(node, "/app").status], [401, 200]);
+    cluster.start_node(1);
+    await_status(&bystander, nodes[1], 200);
+    await_status(&copy, nodes[1], 401);
+}
+
+#[test]
+fn the_admin_api_maps_groups_to_roles_and_audits_people() {
+    let (mut cluster, provider, mut command) = (TestCluster::prepare(1), Provider::start(), gogate());
+    let (tokens, secret) =
+        (cluster.file(0).with_extension("tokens"), cluster.file(0).with_extension("secret"));
+    std::fs::write(
+        &tokens,
+        format!("tokens: [{{ name: root, role: admin, sha256: '{}' }}]", sha256_hex("root")),
+    )
+    .unwrap();
+    std::fs::write(&secret, sha256_hex("peers")).unwrap();
+    command.env("GOGATE_ADMIN_TOKENS_FILE", tokens).env("GOGATE_PEER_SECRET_FILE", secret);
+    let issuer = format!("http://{}", provider.address);
+    for (key, value) in
+        [("ISSUER", &*issuer), ("CLIENT_ID", "gateway"), ("CONSOLE_URL", SITE), ("ROLES_WRITE", "staff")]
+    {
+        command.env(format!("GOGATE_ADMIN_OIDC_{key}"), value);
+    }
+    cluster.start_node_with_command(0, command);
+    cluster.wait_until_ready();
+    let admin = cluster.admin(0);
+    let post = |step: &str, body: Value| {
+        call(admin, "POST", &format!("/v1/login{step}"), &[], &body.to_string()).unwrap()
+    };
+    let status = |token: &Value, method: &str, path: &str, body: &str| {
+        call(admin, method, path, &[("x-gogate-token", token.as_str().unwrap())], body).unwrap().status
+    };
+    let log_in = || {
+        let begun = eventually(TIMEOUT, "a login begins", || {
+            let response = call(admin, "POST", "/v1/login", &[], "").unwrap();
+            if response.status == 200 { Ok(response.json()) } else { Err(response.text()) }
+        });
+        post(
+            "/finish",
+            json!({ "pending": begun["pending"], "query": provider.approve(begun["url"].as_str().unwrap()) }),
+        )
+    };
+
+    provider.issue_expiring_tokens();
+    let expired = log_in().json()["token"].take();
+    assert_eq!(status(&expired, "GET", "/v1/caller", ""), 401);
+    let token = post("/refresh", json!({ "token": expired })).json()["token"].take();
+    assert_eq!(status(&token, "PUT", "/v1/config", &document(&provider)), 200);
+    assert_eq!(status(&token, "GET", "/v1/cluster/backup", ""), 403);
+    cluster.await_log(0, &["audit", "oidc:ada@example.com", "/v1/config"], 1);
+
+    provider.state.lock().overrides = Value::Null;
+    for cookie in Browser::logged_in(cluster.web(0), &provider).cookies.values() {
+        assert_eq!(status(&json!(format!("gogate-session.{cookie}")), "GET", "/v1/caller", ""), 401);
+    }
+    assert_eq!(post("/end", json!({ "token": token })).status, 204);
+    assert_eq!(status(&token, "GET", "/v1/caller", ""), 401);
+    provider.state.lock().userinfo["groups"] = json!(["guests"]);
+    assert_eq!(log_in().status, 403);
+    provider.state.lock().refusal = Some((503, "down"));
+    assert_eq!([log_in().status, status(&json!("root"), "GET", "/v1/caller", "")], [503, 200]);
+}
+
+#[test]
+fn unsafe_settings_are_refused() {
+    for (keys, problem) in [
+        ("issuer: 'http://id.test'", "unencrypted"),
+        ("issuer: 'https://id.test/.well-known/openid-configuration'", "discovery document"),
+        ("issuer: 'https://id.test', scopes: ['email groups']", "not one scope"),
+        ("issuer: 'https://id.test', login_parameters: { nonce: fixed }", "reserved"),
+        ("issuer: 'https://id.test', logout_path: /oauth2/callback", "the same"),
+    ] {
+        let problems = check::document(&format!("policies: {{ p: {{ oidc: {{ client_id: c, {keys} }} }} }}"))
+            .unwrap_err();
+        assert!(format!("{problems:?}").contains(problem), "{problems:?}");
+    }
+    let node = "admin: { oidc: { issuer: 'https://id.test', client_id: c, console_url: 'https://a.test/', roles: { read: [a] } } }";
+    assert!(format!("{:?}", node_file::check(node).unwrap_err()).contains("tokens_file"));
+}
