@@ -4,6 +4,7 @@
 // in the node's place is never taken for the node's word.
 
 import { BASE, token } from './session.js';
+import { now } from './text.js';
 
 const TIMEOUT_MS = 20_000;
 
@@ -21,7 +22,34 @@ export class Refused extends Error {
 /** Whether a write that ended so may have been done. */
 export const isUnknown = (error) => error instanceof Lost || error.status === 504;
 
-async function call(path, { headers, ...options } = {}) {
+/** Sends one of the calls below `/v1/login`, which take the session in their body. */
+export const sendLogin = async (step, body) => parsed((await request(`/v1/login${step}`,
+  { method: 'POST', body: JSON.stringify(body), headers: { 'content-type': 'application/json' } })).text);
+
+let sessionExpiresAt = 0;
+
+/** Returns whether the session has a new expiry time. */
+async function refreshSession(expiredAt) {
+  const session = await sendLogin('/refresh', { token: token.get() });
+  // The user may have logged out meanwhile.
+  if (token.isSession()) token.set(session.token);
+  sessionExpiresAt = Date.parse(session.expires_at);
+  return sessionExpiresAt !== expiredAt;
+}
+
+async function call(path, options) {
+  if (token.isSession() && now() >= sessionExpiresAt) await refreshSession(sessionExpiresAt);
+  const expiresAt = sessionExpiresAt;
+  try {
+    return await request(path, options);
+  } catch (error) {
+    // The token may have expired in transit. A refused call has changed nothing, so it can be repeated.
+    if (token.isSession() && [401, 403].includes(error.status) && await refreshSession(expiresAt)) return request(path, options);
+    throw error;
+  }
+}
+
+async function request(path, { headers, ...options } = {}) {
   let response;
   let text;
   try {

@@ -20,7 +20,8 @@ import { address, notice } from './parts.js';
 import routes from './routes.js';
 import secrets from './secrets.js';
 import services from './services.js';
-import { joinTabs, logOutOtherTabs, token } from './session.js';
+import { joinTabs, keep, logOutOtherTabs, token } from './session.js';
+import { beginLogin, endSession, finishLogin, ssoUrl } from './sso.js';
 import { now, setClock, time } from './text.js';
 
 const PAGES = { overview, routes, services, failures, budgets, certificates, secrets, configuration, history, events, explain };
@@ -35,6 +36,8 @@ const app = document.getElementById('app');
 let caller = null;
 let identifiedAt = -Infinity;
 let needsLogin = false;
+/** The console's URL for single sign-on, or null if the node offers none. */
+let sso = null;
 let lostSince = null;
 let refusal = null;
 let data = null;
@@ -103,7 +106,8 @@ function header() {
     h('p', { class: 'brand' }, caller.cluster, h('span', {}, `gogate, node ${caller.node}`)),
     h('nav', { 'aria-label': 'Pages' }, h('ul', {}, entries)),
     h('p', { class: 'caller' }, caller.name ? `${caller.name}, ${caller.role}` : 'No token is required here',
-      token.get() && h('button', { type: 'button', onclick: () => { logOutOtherTabs(); logOut(); } }, 'Log out')));
+      token.isSession() && h('button', { type: 'button', onclick: () => navigator.clipboard?.writeText(token.get()) }, 'Copy token'),
+      token.get() && h('button', { type: 'button', onclick: logOutEverywhere }, 'Log out')));
 }
 
 function main(page) {
@@ -125,7 +129,9 @@ function start() {
   return h('main', { id: 'main', class: 'start', tabindex: '-1' },
     h('h1', {}, 'gogate'),
     h('div', { role: 'alert' }, lostSince ? notice('bad', 'No connection to this node. Trying again…') : refusal && notice('bad', refusal)),
-    needsLogin ? form : !refusal && !lostSince && h('p', { class: 'empty' }, 'Connecting…'));
+    needsLogin ? form : !refusal && !lostSince && h('p', { class: 'empty' }, 'Connecting…'),
+    needsLogin && sso && h('p', {},
+      h('button', { class: 'main', type: 'button', onclick: () => beginLogin(sso).catch(showLoginFailure) }, 'Use single sign-on')));
 }
 
 // === Who calls ===
@@ -145,9 +151,23 @@ function logIn(event) {
   askIn(0);
 }
 
-function logOut() {
+function showLoginFailure(error) {
+  askForLogin(error);
+  refusal = `Single sign-on failed: ${error.message}.`;
+  draw();
+}
+
+async function logOutEverywhere() {
+  const providerPage = await endSession();
+  logOutOtherTabs();
+  logOut(providerPage);
+}
+
+function logOut(providerPage) {
   token.set(null);
+  keep('logout URL', null);
   draft.clear();
+  if (providerPage) return location.assign(providerPage);
   location.hash = '';
   location.reload();
 }
@@ -157,9 +177,14 @@ function askForLogin(error) {
   // Who has no token yet need not be told, but where a certificate would do.
   const isTold = error.status === 429 || error.message.includes('certificate');
   refusal = token.get() && error.status !== 429 ? 'This node does not recognize the token.' : isTold && error.message;
+  if (token.isSession()) refusal = 'Your session has ended.';
   token.set(null);
   caller = data = null;
   needsLogin = true;
+  ssoUrl().then((url) => {
+    sso = url;
+    if (sso) draw();
+  });
 }
 
 // === Asking ===
@@ -223,4 +248,4 @@ document.addEventListener('visibilitychange', () => !document.hidden && !needsLo
 app.addEventListener('click', (event) => event.target.closest('button') && getSelection().removeAllRanges(), true);
 joinTabs({ isLoggedIn: () => Boolean(caller), onToken: () => askIn(0), onLogout: logOut });
 draw();
-askIn(0);
+finishLogin().then(navigate, showLoginFailure);

@@ -32,12 +32,14 @@ let current = recall('token');
 
 export const token = {
   get: () => current,
+  /** Whether the token comes from single sign-on. */
+  isSession: () => Boolean(current?.startsWith('gogate-session.')),
   set(value) {
     current = value;
     keep('token', value);
   },
   /** Offers it to tabs that have none. */
-  share: () => current && tabs.postMessage({ token: current }),
+  share: () => current && tabs.postMessage({ token: current, logoutUrl: recall('logout URL') }),
 };
 
 /** Asks the open tabs for their token, and listens to them from now on. */
@@ -47,6 +49,7 @@ export function joinTabs({ isLoggedIn, onToken, onLogout }) {
     if (data.logsOut) onLogout();
     if (data.token && !current) {
       token.set(data.token);
+      keep('logout URL', data.logoutUrl);
       onToken();
     }
   };
