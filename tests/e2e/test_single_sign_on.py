@@ -1,0 +1,193 @@
+"""Chromium logs in, refreshes and logs out at real providers, while each request goes to another node."""
+
+import contextlib
+import hashlib
+import http.client
+import http.server
+import itertools
+import json
+import os
+import re
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+import httpx
+import pytest
+from playwright.sync_api import expect, sync_playwright
+
+from .gateway import BINARY, TIMEOUT, free_ports, wait_until_ready
+
+TOKEN_SECONDS = "2"
+# Both providers give the test user this subject.
+SUBJECT = "1"
+BURST = "Promise.all([1, 2, 3, 4, 5, 6].map((n) => fetch(`/data/${n}`).then((response) => response.status)))"
+RELEASE_ONLY = pytest.mark.skipif(os.environ.get("RELEASE_RUN") != "true", reason="runs only with RELEASE_RUN=true")
+
+
+class Balancer(http.server.BaseHTTPRequestHandler):
+    """Sends each request to the next of `server.ports`."""
+
+    def do_GET(self):
+        port = self.server.ports[next(self.server.turns) % len(self.server.ports)]
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as node:
+            node.request("GET", self.path, headers={**self.headers, "Connection": "close"})
+            response = node.getresponse()
+            self.send_response_only(response.status)
+            for name, value in response.getheaders():
+                self.send_header(name, value)
+            self.end_headers()
+            self.wfile.write(response.read())
+
+
+class Deployment:
+    """A provider, and three nodes behind a load balancer."""
+
+    def __init__(self, provider, directory, cleanup):
+        self.provider, self.directory, self.cleanup = provider, directory, cleanup
+        self.client = cleanup.enter_context(httpx.Client(trust_env=False, timeout=TIMEOUT, headers={"Authorization": "Bearer root"}))
+        balancer = cleanup.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Balancer))
+        port, *ports = free_ports(10)
+        self.web, self.admin, self.peers = ports[:3], ports[3:6], [f"127.0.0.1:{peer}" for peer in ports[6:]]
+        balancer.ports, balancer.turns = self.web, itertools.count()
+        threading.Thread(target=balancer.serve_forever, daemon=True).start()
+        cleanup.callback(balancer.shutdown)
+        self.issuer, self.site = f"http://127.0.0.1:{port}", f"http://localhost:{balancer.server_port}"
+        self.console = f"http://localhost:{self.admin[0]}/"
+        self.start_provider(str(port))
+        self.start_cluster()
+        wait_until(lambda: self.client.get(f"{self.issuer}/.well-known/openid-configuration").is_success)
+
+    def run(self, *command):
+        process = subprocess.Popen(command, env={name: value for name, value in os.environ.items() if not name.startswith("GOGATE_")})
+        self.cleanup.callback(process.wait)
+        self.cleanup.callback(process.kill)
+        return process
+
+    def write(self, name, text):
+        (self.directory / name).write_text(text)
+        return str(self.directory / name)
+
+    def start_provider(self, port):
+        if self.provider == "django":
+            script = Path(__file__).with_name("django_provider.py")
+            self.run(sys.executable, script, self.directory, port, TOKEN_SECONDS, f"{self.site}/oauth2/callback", self.console)
+        else:
+            self.run(
+                Path(sys.executable).with_name("oidc-provider-mock"), "--port", port, "--token-max-age", TOKEN_SECONDS, "--user", SUBJECT
+            )
+
+    def start_cluster(self):
+        client = {"issuer": self.issuer, "client_id": "gateway"}
+        login = {"client_secret_file": self.write("secret", "secret\n"), "console_url": self.console}
+        login |= {"groups_claim": "sub", "roles": {"write": [SUBJECT]}}
+        root = {"name": "root", "role": "admin", "sha256": hashlib.sha256(b"root").hexdigest()}
+        tokens, peer_secret = self.write("tokens.yaml", json.dumps({"tokens": [root]})), self.write("peers", os.urandom(32).hex())
+        self.nodes = []
+        for index in range(3):
+            node = {
+                "node": {"name": f"n{index}", "data_dir": str(self.directory / f"n{index}"), "workers": 1},
+                "admin": {"listen": f"127.0.0.1:{self.admin[index]}", "tokens_file": tokens, "oidc": client | login},
+                "peer": {"listen": self.peers[index], "secret_file": peer_secret},
+                "cluster": {"name": "test", "peers": self.peers},
+                "bind": {"web": f"127.0.0.1:{self.web[index]}"},
+            }
+            self.nodes.append(self.run(BINARY, "serve", "--config", self.write(f"n{index}.yaml", json.dumps(node))))
+        for process, port in zip(self.nodes, self.admin, strict=True):
+            wait_until_ready(process, port)
+        document = {
+            "listeners": {"web": {"address": "127.0.0.1:0"}},
+            "policies": {"login": {"oidc": client | {"client_secret": "secret", "require": {"sub": SUBJECT}}}},
+            "routes": [{"name": "app", "respond": {"status": 200, "body": "welcome"}, "policies": ["login"]}],
+        }
+        wait_until(lambda: self.client.put(f"http://127.0.0.1:{self.admin[0]}/v1/config", json=document).is_success)
+
+    def metric(self, series):
+        """Returns the value of a metric at each running node."""
+        texts = [self.client.get(f"http://127.0.0.1:{port}/metrics").text for port in self.admin]
+        return [int(re.search(rf"^{re.escape(series)} (\d+)", text, re.MULTILINE)[1]) for text in texts]
+
+    def events(self, event):
+        return sum(self.metric(f'gogate_oidc_events_total{{event="{event}"}}'))
+
+    def kill_leader(self):
+        index = wait_until(lambda: [index for index, leads in enumerate(self.metric("gogate_raft_is_leader")) if leads])[0]
+        del self.web[index], self.admin[index]
+        self.nodes.pop(index).kill()
+
+    def fill_login_form(self, page):
+        if self.provider == "django":
+            page.fill("[name=username]", "ada")
+            page.fill("[name=password]", "ada")
+            page.click("button")
+        else:
+            page.click(f'button[value="{SUBJECT}"]')
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + TIMEOUT
+    while time.monotonic() < deadline:
+        with contextlib.suppress(httpx.TransportError):
+            if result := condition():
+                return result
+        time.sleep(0.1)
+    pytest.fail(f"a condition was not met within {TIMEOUT} s")
+
+
+@pytest.fixture
+def page():
+    expect.set_options(timeout=TIMEOUT * 1000)
+    # The providers' pages refer to public stylesheets, which the test must not fetch.
+    arguments = ["--no-sandbox", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.0.0.1"]
+    with sync_playwright() as playwright:
+        page = playwright.chromium.launch(executable_path="/usr/bin/chromium", args=arguments).new_page()
+        page.set_default_timeout(TIMEOUT * 1000)
+        yield page
+
+
+def browse_until_refreshed(deployment, page):
+    before = deployment.events("refresh")
+
+    def is_refreshed():
+        assert page.evaluate(BURST) == [200] * 6
+        return deployment.events("refresh") > before
+
+    wait_until(is_refreshed)
+
+
+@pytest.mark.parametrize("provider", ["django", pytest.param("mock", marks=RELEASE_ONLY)])
+def test_a_session_survives_the_loss_of_a_node_and_ends_with_the_logout(provider, tmp_path, cleanup, page):
+    deployment = Deployment(provider, tmp_path, cleanup)
+    page.goto(f"{deployment.site}/orders?page=2")
+    deployment.fill_login_form(page)
+    expect(page.locator("body")).to_have_text("welcome")
+    assert page.url == f"{deployment.site}/orders?page=2"
+    browse_until_refreshed(deployment, page)
+    deployment.kill_leader()
+    browse_until_refreshed(deployment, page)
+
+    copy = {"Cookie": "; ".join(f"{cookie['name']}={cookie['value']}" for cookie in page.context.cookies(deployment.site))}
+    assert deployment.client.get(deployment.site, headers=copy).status_code == 200
+    page.goto(f"{deployment.site}/oauth2/logout")
+    assert page.url.startswith(deployment.issuer)
+    assert not page.context.cookies(deployment.site)
+    assert [deployment.client.get(deployment.site, headers=copy).status_code for _ in range(2)] == [401, 401]
+    page.goto(deployment.site)
+    assert page.url.startswith(deployment.issuer), "the provider must show its login form again"
+
+
+@RELEASE_ONLY
+def test_the_console_logs_in_refreshes_and_logs_out(tmp_path, cleanup, page):
+    deployment = Deployment("django", tmp_path, cleanup)
+    page.goto(f"{deployment.console}#/routes")
+    page.get_by_role("button", name="Use single sign-on").click()
+    deployment.fill_login_form(page)
+    expect(page.locator("h1")).to_have_text("Routes")
+    assert page.url == f"{deployment.console}#/routes"
+    wait_until(lambda: deployment.events("refresh") >= 2)
+    expect(page.locator(".caller")).to_contain_text(f"oidc:{SUBJECT}, write")
+    page.get_by_role("button", name="Log out").click()
+    page.wait_for_url(f"{deployment.issuer}/**")
+    assert deployment.events("logout") == 1
