@@ -18,6 +18,7 @@ COPY client/Cargo.toml client/
 COPY cluster/Cargo.toml cluster/
 COPY crates/api/Cargo.toml crates/api/
 COPY crates/config/Cargo.toml crates/config/
+COPY crates/consumers/Cargo.toml crates/consumers/
 COPY crates/import/Cargo.toml crates/import/
 COPY jepsen-lite/Cargo.toml jepsen-lite/
 RUN for package in . client cluster crates/*; do mkdir -p $package/src && touch $package/src/lib.rs; done \

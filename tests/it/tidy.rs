@@ -11,6 +11,7 @@ pub(crate) const PACKAGE_SOURCES: &[&str] = &[
     "cluster/src",
     "crates/api/src",
     "crates/config/src",
+    "crates/consumers/src",
     "crates/import/src",
     "jepsen-lite/src",
 ];
@@ -122,7 +123,7 @@ fn sources_follow_the_import_rules() {
 #[test]
 fn replicated_state_uses_no_nondeterministic_api() {
     let mut broken = Vec::new();
-    for file in sources("cluster/src/state") {
+    for file in ["cluster/src/state", "crates/consumers/src/state"].iter().flat_map(sources) {
         for text in NONDETERMINISTIC_APIS {
             broken.extend(lines_with(&file, text).map(|line| format!("{line}: {text}")));
         }

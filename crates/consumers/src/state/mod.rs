@@ -1,0 +1,235 @@
+//! The replicated state of consumers, usage and bans, which is a pure function of the changes applied to it.
+
+pub(crate) mod bans;
+pub(crate) mod catalog;
+pub(crate) mod change;
+pub(crate) mod consumer;
+pub(crate) mod directory;
+pub(crate) mod refusal;
+pub(crate) mod usage;
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use self::{
+    bans::Ban,
+    catalog::{Catalog, RestoreItem},
+    change::{ConsumerChange, Receipt},
+    consumer::{Consumer, ConsumerUpdate, Key},
+    refusal::ConsumerRefusal,
+    usage::{Reporter, UsageReport},
+};
+use crate::{period::Hour, shared_map::SharedMap};
+
+/// The number of a node's latest processes whose repeated reports are recognized.
+const PROCESSES_PER_NODE_MAX: usize = 64;
+
+/// The cluster's consumers, usage and bans. Cloning takes constant time.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsumerState {
+    catalog: Catalog,
+    /// The part of a backup that an unfinished restore has received.
+    restored: Option<Catalog>,
+    /// The last id that was assigned to a consumer or a ban.
+    last_id: u64,
+    revision: u64,
+    restriction_revision: u64,
+    ban_revision: u64,
+    /// For each node, its processes with the sequence number of their last report, most recent first.
+    sequences: SharedMap<u64, Arc<[(u64, u64)]>>,
+    last_reported_hour: Option<Hour>,
+}
+
+impl ConsumerState {
+    /// Returns the consumers, usage and bans.
+    #[must_use]
+    pub fn catalog(&self) -> &Catalog {
+        &self.catalog
+    }
+
+    /// Returns a number that increases with every change.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Returns the revision of the last change that may have taken access away from a client.
+    #[must_use]
+    pub fn restriction_revision(&self) -> u64 {
+        self.restriction_revision
+    }
+
+    /// Returns the revision of the last change that added a ban.
+    pub(crate) fn ban_revision(&self) -> u64 {
+        self.ban_revision
+    }
+
+    /// Returns the hour of the last usage report, or `None` if there was none.
+    #[must_use]
+    pub fn last_reported_hour(&self) -> Option<Hour> {
+        self.last_reported_hour
+    }
+
+    /// Returns the sequence number of the last recorded report of a process, or 0 if there is none.
+    #[must_use]
+    pub fn last_sequence(&self, reporter: Reporter) -> u64 {
+        let last = self.processes_of(reporter.node).iter().find(|(process, _)| *process == reporter.process);
+        last.map_or(0, |(_, sequence)| *sequence)
+    }
+
+    fn processes_of(&self, node: u64) -> &[(u64, u64)] {
+        self.sequences.get(&node).map_or(&[], |processes| &processes[..])
+    }
+
+    /// Applies a change. `settled_document` is the version of the gateway document, or `None` while another version is staged.
+    pub fn apply(
+        &mut self,
+        change: ConsumerChange,
+        settled_document: Option<u64>,
+    ) -> Result<Receipt, ConsumerRefusal> {
+        // Work on a clone, so that a batch that is refused halfway changes nothing.
+        let mut next = Self { revision: self.revision + 1, ..self.clone() };
+        let mut receipt = Receipt { revision: next.revision, ..Receipt::default() };
+        match change {
+            ConsumerChange::Put { updates, document_version } => {
+                for update in updates {
+                    receipt.created +=
+                        u64::from(next.put(update, settled_document == Some(document_version))?);
+                }
+            }
+            ConsumerChange::Delete(name) => next.delete(name)?,
+            ConsumerChange::AddKey(name, key) => {
+                next.add_key(name, key)?;
+                receipt.id = key.id.into();
+            }
+            ConsumerChange::RevokeKey(name, id) => next.revoke_key(name, id)?,
+            ConsumerChange::AddBans(bans) => {
+                receipt.created = bans.len() as u64;
+                next.add_bans(bans)?;
+                receipt.id = next.last_id;
+            }
+            ConsumerChange::LiftBan(id) => {
+                drop(next.catalog.bans.remove(id).ok_or(ConsumerRefusal::UnknownBan)?)
+            }
+            ConsumerChange::RemoveEndedBans(now_ms) => next.catalog.bans.remove_ended(now_ms),
+            ConsumerChange::Report(report) => next.record(&report),
+        }
+        *self = next;
+        Ok(receipt)
+    }
+
+    fn next_id(&mut self) -> u64 {
+        self.last_id = self.last_id.saturating_add(1);
+        self.last_id
+    }
+
+    fn copy_of(&self, name: &Arc<str>) -> Result<Consumer, ConsumerRefusal> {
+        let consumer = self.catalog.directory.get(name).map(|consumer| Consumer::clone(consumer));
+        consumer.ok_or_else(|| ConsumerRefusal::UnknownConsumer(name.clone()))
+    }
+
+    /// Creates or changes a consumer, and returns whether it is new.
+    fn put(&mut self, update: ConsumerUpdate, is_document_unchanged: bool) -> Result<bool, ConsumerRefusal> {
+        let ConsumerUpdate { name, plan, metadata, is_disabled, keys } = update;
+        // Nodes refuse a document that lacks a plan in use. Only the first consumer of a plan can race with the plan's removal.
+        if !is_document_unchanged && !self.catalog.directory.uses_plan(&plan) {
+            return Err(ConsumerRefusal::DocumentChanged(plan));
+        }
+        let previous = self.copy_of(&name).ok();
+        let is_new = previous.is_none();
+        let previous =
+            previous.unwrap_or_else(|| Consumer { id: self.next_id(), name, ..Consumer::default() });
+        if !is_new {
+            self.restriction_revision = self.revision;
+        }
+        let mut consumer = Consumer {
+            plan,
+            metadata: metadata.unwrap_or(previous.metadata),
+            is_disabled: is_disabled.unwrap_or(previous.is_disabled),
+            ..previous
+        };
+        for key in keys {
+            if consumer.key(&key.sha256).is_none() {
+                consumer.add_key(key)?;
+            }
+        }
+        self.catalog.directory.insert(consumer)?;
+        Ok(is_new)
+    }
+
+    fn delete(&mut self, name: Arc<str>) -> Result<(), ConsumerRefusal> {
+        let consumer = self.catalog.directory.remove(&name).ok_or(ConsumerRefusal::UnknownConsumer(name))?;
+        self.catalog.usage.remove(consumer.id);
+        self.restriction_revision = self.revision;
+        Ok(())
+    }
+
+    fn add_key(&mut self, name: Arc<str>, key: Key) -> Result<(), ConsumerRefusal> {
+        let mut consumer = self.copy_of(&name)?;
+        if consumer.key(&key.sha256).is_some() {
+            return Err(ConsumerRefusal::KeyTaken { consumer: name, owner: consumer.name });
+        }
+        consumer.add_key(key)?;
+        self.catalog.directory.insert(consumer)
+    }
+
+    fn revoke_key(&mut self, name: Arc<str>, id: u32) -> Result<(), ConsumerRefusal> {
+        let mut consumer = self.copy_of(&name)?;
+        if consumer.keys.iter().all(|key| key.id != id) {
+            return Err(ConsumerRefusal::UnknownKey(name));
+        }
+        consumer.retain_keys(|key| key.id != id);
+        self.restriction_revision = self.revision;
+        self.catalog.directory.insert(consumer)
+    }
+
+    fn add_bans(&mut self, bans: Vec<Ban>) -> Result<(), ConsumerRefusal> {
+        (self.restriction_revision, self.ban_revision) = (self.revision, self.revision);
+        for ban in bans {
+            let id = self.next_id();
+            self.catalog.bans.insert(id, Arc::new(ban))?;
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, report: &UsageReport) {
+        if report.sequence <= self.last_sequence(report.reporter) {
+            return;
+        }
+        let Reporter { node, process } = report.reporter;
+        let others = self.processes_of(node).iter().copied().filter(|(other, _)| *other != process);
+        let processes =
+            [(process, report.sequence)].into_iter().chain(others).take(PROCESSES_PER_NODE_MAX).collect();
+        self.sequences.insert(node, processes);
+        self.last_reported_hour = Some(report.hour);
+        self.catalog.usage.add(report, |consumer| self.catalog.directory.has_id(consumer));
+    }
+
+    /// Discards the sequence numbers of a removed node. The caller must refuse that node's reports from now on.
+    pub fn forget_node(&mut self, node: u64) {
+        self.sequences.remove(&node);
+    }
+
+    /// Buffers a chunk of a backup until [`Self::finish_restore`].
+    pub fn buffer_restored(&mut self, items: Vec<RestoreItem>) -> Result<(), ConsumerRefusal> {
+        let restored = self.restored.get_or_insert_default();
+        items.into_iter().try_for_each(|item| restored.restore(item, &mut self.last_id))
+    }
+
+    /// Discards the chunks of an unfinished restore.
+    pub fn discard_restore(&mut self) {
+        self.restored = None;
+    }
+
+    /// Replaces all consumers, usage and bans with the buffered chunks.
+    pub fn finish_restore(&mut self) {
+        // An empty state must stay equal to the default, because older storage formats do not include it in snapshots.
+        if self.restored.is_none() && self.catalog.is_empty() {
+            return;
+        }
+        self.catalog = self.restored.take().unwrap_or_default();
+        self.revision += 1;
+        (self.restriction_revision, self.ban_revision) = (self.revision, self.revision);
+    }
+}
