@@ -5,6 +5,7 @@
 //! only through `gogate_client`, and use the environment variables that `main` passes in.
 
 mod backends;
+mod ban;
 mod budget;
 mod cache;
 mod certificate;
@@ -16,6 +17,8 @@ pub mod check;
 mod cluster;
 mod config;
 mod config_diff;
+mod consumer;
+mod consumer_import;
 mod dev;
 mod document_file;
 mod explain;
@@ -123,6 +126,12 @@ enum Command {
     /// Register and look up service instances
     #[command(subcommand)]
     Service(service::Service),
+    /// Manage consumers and their API keys, and show their usage
+    #[command(subcommand)]
+    Consumer(consumer::Consumer),
+    /// Ban clients on all nodes
+    #[command(subcommand)]
+    Ban(ban::Ban),
     /// Show the cluster-wide rate limits
     #[command(subcommand)]
     Budget(budget::Budget),
@@ -257,6 +266,8 @@ impl Cli {
             Command::Secret(secret) => block_on(secret.run(&client()?, output))?,
             Command::Route(route) => block_on(route.run(&client()?, output))?,
             Command::Service(service) => block_on(service.run(&client()?, output))?,
+            Command::Consumer(consumer) => block_on(consumer.run(&client()?, output))?,
+            Command::Ban(ban) => block_on(ban.run(&client()?, output))?,
             Command::Budget(budget) => block_on(budget.run(&client()?, output))?,
             Command::Cache(cache) => block_on(cache.run(&client()?, output))?,
             Command::Explain(explain) => block_on(explain.run(&client()?, output))?,

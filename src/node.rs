@@ -36,7 +36,7 @@ use std::{
 };
 
 use futures_util::FutureExt;
-use gogate_cluster::{Cluster, ClusterConfig, Timers};
+use gogate_cluster::{Cluster, ClusterConfig, Metering, Timers};
 use sd_notify::NotifyState;
 use tokio::{
     runtime::{Builder, Handle},
@@ -65,6 +65,7 @@ use crate::{
         credentials::warn_of_open_folder,
         drain::{self, Drain},
         publish::ActiveConfigStatus,
+        usage_spool::UsageSpool,
     },
     proxy::{Descriptors, Proxy, ProxyConfig},
     takeover::{Binary, Handover, Predecessor, Successor},
@@ -332,6 +333,11 @@ impl Node {
             proxy.set_cache_memory(bytes);
         }
         proxy.take_over(sockets);
+        let metering = Arc::new(Metering::new(cluster.clone(), proxy.enforcer().clone()));
+        let usage = UsageSpool { metering, directory: config.data_dir.clone() };
+        control.start("usage", usage.clone().run());
+        control.on_stop(usage.clone().flush());
+        data.on_stop(usage.save());
         let drain = Arc::new(Drain::new(cluster.clone(), proxy.clone()));
         if let Err(error) = write_admin_url(&data_dir, admin, has_tls) {
             warn!(%error, "cannot save the admin URL; `gogate ready` may not find this node");

@@ -486,6 +486,11 @@ impl Cluster {
         *self.node().replica.applied().borrow()
     }
 
+    /// Watches the index of the last applied log entry, until Raft is restarted on this node.
+    pub(crate) fn watch_applied_index(&self) -> watch::Receiver<u64> {
+        self.node().replica.applied()
+    }
+
     /// Metrics of this node, for `/metrics`.
     pub fn metrics(&self) -> ClusterMetrics {
         status::metrics(&self.node())
@@ -561,7 +566,12 @@ impl Cluster {
     /// Persists the commit index, so that after a restart this node recovers at least its current state, even
     /// without peers.
     pub async fn keep_applied(&self) {
-        self.node().committed.persist().await;
+        self.persist_commit_index().await;
+    }
+
+    /// Like [`Self::keep_applied`], but returns whether the commit index has reached the disk.
+    pub(crate) async fn persist_commit_index(&self) -> bool {
+        self.node().committed.persist().await
     }
 
     /// Queries the status of every member, including this node. The report is `None` for a member that does

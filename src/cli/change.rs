@@ -15,12 +15,13 @@ use crate::config::{
 };
 
 /// The document sections that contain named entries, as `(plural, singular)`.
-const DOCUMENT_SECTIONS: [(&str, &str); 6] = [
+const DOCUMENT_SECTIONS: [(&str, &str); 7] = [
     ("listeners", "listener"),
     ("routes", "route"),
     ("services", "service"),
     ("policies", "policy"),
     ("budgets", "budget"),
+    ("plans", "plan"),
     ("certificates", "certificate"),
 ];
 

@@ -3,7 +3,7 @@
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::client::{Call, Client, Error};
+use super::client::{Call, Client, Error, encode};
 
 /// Makes a call and returns its response, both typed and as JSON. `--output json` prints the latter, so that it includes
 /// the fields that only a newer node knows.
@@ -15,6 +15,28 @@ pub(super) async fn fetch<T: DeserializeOwned>(client: &Client, call: &Call) -> 
 /// Requests `path` and returns only the typed response.
 pub(super) async fn get<T: DeserializeOwned>(client: &Client, path: &str) -> Result<T, Error> {
     Ok(fetch(client, &Call::get(path)).await?.0)
+}
+
+/// Like [`fetch`] for all pages of a list. `path` must have a query, and `key` is the field by which the list is sorted.
+pub(super) async fn fetch_pages<T: DeserializeOwned>(
+    client: &Client,
+    path: &str,
+    key: &str,
+) -> Result<(Vec<T>, Value), Error> {
+    const PAGE_SIZE: usize = 10_000;
+    let mut items: Vec<Value> = Vec::new();
+    loop {
+        let after =
+            items.last().and_then(|last| last[key].as_str()).map(|last| format!("&after={}", encode(last)));
+        let page: Vec<Value> =
+            get(client, &format!("{path}&limit={PAGE_SIZE}{}", after.unwrap_or_default())).await?;
+        let is_last = page.len() < PAGE_SIZE;
+        items.extend(page);
+        if is_last {
+            let json = Value::Array(items);
+            return Ok((parse(&json)?, json));
+        }
+    }
 }
 
 pub(super) fn parse<T: DeserializeOwned>(json: &Value) -> Result<T, Error> {

@@ -50,8 +50,8 @@ pub(super) struct NewToken {
     /// Name of the token's owner, shown in the audit log and the document history
     #[arg(long)]
     name: String,
-    /// Role of the token; each role includes the permissions of those listed before it
-    #[arg(long, value_parser = ["read", "register", "write", "admin"])]
+    /// Role of the token; from read to admin, each includes those before it; consumers may only manage consumers
+    #[arg(long, value_parser = ["read", "register", "write", "admin", "consumers"])]
     role: String,
     /// Service that the token may register instances of (with --role register) or declare (with --part);
     /// accepts `web-*` and `*`; can be repeated

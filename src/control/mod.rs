@@ -34,6 +34,7 @@ mod search;
 pub mod secrets;
 pub(crate) mod sessions;
 pub mod sources;
+pub(crate) mod usage_spool;
 pub mod watch;
 
 // Earlier releases export these modules under the following paths.

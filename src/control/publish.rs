@@ -26,7 +26,9 @@ use tracing::{error, info, warn};
 
 pub use self::published::ActiveConfigStatus;
 use self::{
-    activation::{PreparedDocument, reject_settings_newer_than_storage_format},
+    activation::{
+        PreparedDocument, reject_removal_of_plans_in_use, reject_settings_newer_than_storage_format,
+    },
     changes::{DocumentChanges, PendingChanges, RETRY_INTERVAL, follow_state_changes, retry_timer},
     degraded_config::{FailedPart, PrepareError},
     endpoints::Endpoints,
@@ -253,7 +255,7 @@ impl Publisher {
         parsed: Option<Document>,
     ) -> Result<PreparedDocument, PrepareError> {
         reject_settings_newer_than_storage_format(&self.cluster, content.clone()).await?;
-        PreparedDocument::prepare(
+        let prepared = PreparedDocument::prepare(
             &self.cluster,
             &self.proxy,
             &self.discovery,
@@ -262,7 +264,9 @@ impl Publisher {
             content,
             parsed,
         )
-        .await
+        .await?;
+        reject_removal_of_plans_in_use(&self.cluster, &prepared.document)?;
+        Ok(prepared)
     }
 
     /// Checks whether this node could run a document, and discards the result. It runs in the publisher's

@@ -53,6 +53,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use gogate_consumers::{Clock, Enforcer};
 use http::request::Parts;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -76,6 +77,7 @@ use self::{
     worker::gone::RetainedMetrics,
 };
 use crate::{
+    clock::wall_clock_ms,
     config::document::{Document, Listener},
     takeover::Sockets,
     telemetry::{
@@ -90,8 +92,11 @@ use crate::{
 #[expect(deprecated, reason = "released name")]
 pub use self::routing::auth_bypass::ways_round;
 pub(crate) use self::{
-    cache::purge::Purge, head::grpc::parse_timeout as grpc_timeout, limiter::client_rates::ClientRates,
-    policy::oidc, upstream::health::http2::check_grpc_health,
+    cache::purge::Purge,
+    head::grpc::parse_timeout as grpc_timeout,
+    limiter::client_rates::ClientRates,
+    policy::{oidc, plan_period_unit},
+    upstream::health::http2::check_grpc_health,
 };
 pub use self::{
     exchange::explain::Explanation,
@@ -218,6 +223,7 @@ impl Proxy {
             table: ArcSwap::from_pointee(RoutingTable::default()),
             connections: Arc::default(),
             cache: OnceLock::new(),
+            enforcer: Arc::new(Enforcer::new(Clock { at: Instant::now(), unix_ms: wall_clock_ms() })),
             passwords: PasswordVerifier::default(),
             sessions: Arc::default(),
             forbidden: Arc::new(ForbiddenAddresses::new(config.allows_loopback, config.own_ports.clone())),
@@ -416,6 +422,12 @@ impl Proxy {
     #[must_use]
     pub fn forbidden(&self) -> &ForbiddenAddresses {
         &self.shared.forbidden
+    }
+
+    /// Returns the consumers and bans that this proxy enforces, and its count of their requests.
+    #[must_use]
+    pub fn enforcer(&self) -> &Arc<Enforcer> {
+        &self.shared.enforcer
     }
 
     /// Returns the active routing table.

@@ -97,6 +97,16 @@ pub const BUDGET_LEASE_RATE: &str = "gogate_budget_lease_rate";
 /// 1 while this node cannot reach the leader to obtain its share of a cluster-wide rate limit; by the limit's
 /// name (`budget`).
 pub const BUDGET_ON_FLOOR: &str = "gogate_budget_on_floor";
+/// The number of consumers.
+pub const CONSUMERS: &str = "gogate_consumers";
+/// The number of API keys of consumers.
+pub const CONSUMER_KEYS: &str = "gogate_consumer_keys";
+/// The number of bans.
+pub const BANS: &str = "gogate_bans";
+/// The requests of consumers that this node has admitted and the cluster has not recorded yet.
+pub const USAGE_UNREPORTED: &str = "gogate_usage_unreported_requests";
+/// 1 while this node cannot exchange usage with the cluster, so that quotas follow `on_partition`.
+pub const QUOTA_PARTITIONED: &str = "gogate_quota_partitioned";
 /// The Raft term.
 pub const RAFT_TERM: &str = "gogate_raft_term";
 /// 1 if this node is the Raft leader.

@@ -17,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+use gogate_consumers::RestoreItem;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::JoinSet,
@@ -238,6 +239,7 @@ fn estimated_size(command: &Command) -> usize {
                 Seal::Request { public, .. } => public.len(),
                 Seal::Grant { public, wrap, .. } => public.len() + wrap.len(),
             },
+            Command::Consumers(change) => change.bytes(),
             Command::WriteRecords(writes) => writes.iter().map(RecordWrite::size).sum(),
             Command::Check(change) => health_check_change_size(change),
             Command::Restore { step, .. } => match step {
@@ -250,6 +252,7 @@ fn estimated_size(command: &Command) -> usize {
                 RestoreStep::Sealed { values, .. } => {
                     values.iter().map(|(name, bytes)| name.len() + bytes.len()).sum()
                 }
+                RestoreStep::Consumers(items) => items.iter().map(RestoreItem::bytes).sum(),
                 RestoreStep::Records(writes) => writes.iter().map(RecordWrite::size).sum(),
                 RestoreStep::Instances(instances) => instances.iter().map(instance_size).sum(),
                 RestoreStep::Document(version) => version.content.len() + version.by.len(),

@@ -10,6 +10,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use gogate_consumers::{Catalog, RestoreItem};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -77,6 +78,9 @@ pub struct Backup {
     /// The writes that recreate the record tables.
     #[serde(skip)]
     pub records: Vec<RecordWrite>,
+    /// The consumers with their usage, and the bans.
+    #[serde(skip)]
+    pub consumers: Catalog,
 }
 
 impl Backup {
@@ -94,6 +98,7 @@ impl Backup {
             versions: state.documents().iter().cloned().collect(),
             sealed: state.sealed().backup(),
             records: state.records_for_backup(),
+            consumers: state.consumers().catalog().clone(),
             checks: state.registry().all_checks().map(|(id, checks)| (id.clone(), checks.clone())).collect(),
         }
     }
@@ -102,9 +107,9 @@ impl Backup {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let (version, body) = match &self.sealed {
-            sealed if !self.records.is_empty() || !self.consul.is_empty() => (
+            sealed if !self.records.is_empty() || !self.consul.is_empty() || !self.consumers.is_empty() => (
                 VERSION_WITH_RECORDS,
-                codec::encode(&(self, sealed, &self.checks, &self.consul, &self.records)),
+                codec::encode(&(self, sealed, &self.checks, &self.consul, &self.records, &self.consumers)),
             ),
             sealed if !self.checks.is_empty() => {
                 (VERSION_WITH_HEALTH_CHECKS, codec::encode(&(self, sealed, &self.checks)))
@@ -153,12 +158,8 @@ impl Backup {
                 codec::decode("a backup", body).map(|(rest, sealed, checks)| Self { sealed, checks, ..rest })
             }
             VERSION_WITH_RECORDS => {
-                codec::decode("a backup", body).map(|(rest, sealed, checks, consul, records)| Self {
-                    sealed,
-                    checks,
-                    consul,
-                    records,
-                    ..rest
+                codec::decode("a backup", body).map(|(rest, sealed, checks, consul, records, consumers)| {
+                    Self { consumers, sealed, checks, consul, records, ..rest }
                 })
             }
             _ => codec::decode("a backup", body).map(|(rest, sealed)| Self { sealed: Some(sealed), ..rest }),
@@ -178,6 +179,9 @@ impl Backup {
         let consul = split_into_chunks(self.consul, |(id, details)| id.len() + details.size());
         steps.extend(consul.map(RestoreStep::ConsulDetails));
         steps.extend(split_into_chunks(self.records, RecordWrite::size).map(RestoreStep::Records));
+        steps.extend(
+            split_into_chunks(self.consumers.restore_items(), RestoreItem::bytes).map(RestoreStep::Consumers),
+        );
         for version in self.versions {
             for content in split_text_into_chunks(&version.content) {
                 steps.push(RestoreStep::Document(Version {
@@ -313,6 +317,7 @@ mod tests {
             checks: Vec::new(),
             consul: Vec::new(),
             records: Vec::new(),
+            consumers: Catalog::default(),
         }
     }
 

@@ -106,14 +106,13 @@ pub(crate) struct CommitIndexWriter {
 
 impl CommitIndexWriter {
     /// Syncs the commit index to disk, so that a restart recovers every entry that was applied before the
-    /// call. A disk error is ignored here, because it stops Raft anyway.
-    pub(crate) async fn persist(&self) {
-        let Some(writer) = self.writer.upgrade() else { return };
+    /// call. Returns `false` after a disk error, which also stops Raft.
+    pub(crate) async fn persist(&self) -> bool {
+        let Some(writer) = self.writer.upgrade() else { return false };
         let (done, persisted) = oneshot::channel();
-        if writer.send(WriteRequest::SyncCommitIndex { done }).await.is_ok() {
-            drop(writer);
-            let _ = persisted.await;
-        }
+        let is_queued = writer.send(WriteRequest::SyncCommitIndex { done }).await.is_ok();
+        drop(writer);
+        is_queued && matches!(persisted.await, Ok(Ok(())))
     }
 }
 

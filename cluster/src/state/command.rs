@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
+use gogate_consumers::{ConsumerChange, ConsumerRefusal, Receipt, RestoreItem};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -152,6 +153,8 @@ pub enum Command {
     Check(CheckChange),
     /// Applies all of these writes to the record tables, or none.
     WriteRecords(Vec<RecordWrite>),
+    /// Changes consumers, their usage, or bans.
+    Consumers(ConsumerChange),
     /// Like `Deregister`, but also increments a counter. Upgrade tests use it as a command of a future
     /// release.
     #[cfg(feature = "next-format")]
@@ -259,6 +262,8 @@ pub enum RestoreStep {
     Records(Vec<RecordWrite>),
     /// A batch of the instances' Consul attributes.
     ConsulDetails(ConsulDetailsList),
+    /// A batch of consumers and bans.
+    Consumers(Vec<RestoreItem>),
 }
 
 /// A heartbeat that a node has received from an instance.
@@ -408,6 +413,8 @@ pub enum Outcome {
         /// The revision of the written records.
         revision: u64,
     },
+    /// The change of consumers, usage or bans was applied.
+    ConsumersChanged(Receipt),
 }
 
 /// Why a [`Command`] changed nothing.
@@ -551,4 +558,7 @@ pub enum Refusal {
     /// A write to the record tables was refused.
     #[error(transparent)]
     Record(RecordRefusal),
+    /// A change of consumers or bans was refused.
+    #[error(transparent)]
+    Consumer(ConsumerRefusal),
 }

@@ -17,13 +17,14 @@
 //! | 4 | [`Command::Lease`] and budget leases |
 //! | 5 | [`Command::RegisterLimited`] and the registrar of each instance |
 //! | 6 | [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`] and holds; hashes of past documents; the rolling log hash and its checkpoints; loopback instances from before the upgrade; [`Command::Seal`] and secrets; [`Command::Check`] and checks; leases of [`ANY_BUDGET`] |
-//! | 7 | [`Command::WriteRecords`] and the record tables; the Consul attributes of instances; a restore keeps the registrations that send heartbeats. Everything that the next release adds shares this number |
+//! | 7 | [`Command::WriteRecords`] and the record tables; [`Command::Consumers`], consumers, usage and bans; the Consul attributes of instances; a restore keeps the registrations that send heartbeats. Everything that the next release adds shares this number |
 //! | 8 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
 
 use super::{
     budget::{ANY_BUDGET, Grant, WILDCARD_LEASE_SINCE_FORMAT},
     command::{CheckChange, Command, RestoreStep},
     consul::CONSUL_DETAILS_SINCE,
+    consumers::CONSUMERS_SINCE,
     records::RECORDS_SINCE,
 };
 
@@ -67,6 +68,7 @@ impl Command {
             | Self::Restore { step: RestoreStep::ConsulDetails(_), .. } => CONSUL_DETAILS_SINCE,
             Self::Check(_) | Self::Restore { step: RestoreStep::Checks(_), .. } => 6,
             Self::Seal(_) | Self::Restore { step: RestoreStep::Sealed { .. }, .. } => SEALED_SINCE,
+            Self::Consumers(_) | Self::Restore { step: RestoreStep::Consumers(_), .. } => CONSUMERS_SINCE,
             Self::WriteRecords(_) | Self::Restore { step: RestoreStep::Records(_), .. } => RECORDS_SINCE,
             #[cfg(feature = "next-format")]
             Self::DeregisterCounted { .. } => 8,

@@ -13,6 +13,7 @@ mod clock;
 mod command;
 mod config;
 mod consul;
+mod consumers;
 mod contents;
 mod format;
 mod held;
@@ -47,8 +48,10 @@ pub use config::{ActivationStatus, Documents, HISTORY};
 pub use consul::{
     Agent, CONSUL_DETAILS_SINCE, ConsulDetails, ConsulDetailsList, Ownership, ProbeOptions, RedirectScope,
 };
+pub use consumers::CONSUMERS_SINCE;
 pub(crate) use contents::DocumentHashes;
 pub use format::{FORMAT, OLDEST, SEALED_SINCE};
+use gogate_consumers::ConsumerState;
 pub(crate) use held::InstanceHolds;
 pub use held::{Hold, HoldReason};
 pub(crate) use lineage::HashCheckpoints;
@@ -100,6 +103,9 @@ pub struct State {
     /// do not see secrets.
     #[serde(skip)]
     sealed: Sealed,
+    /// The consumers, usage and bans, stored since storage format 7. Changing them does not advance `index`.
+    #[serde(skip)]
+    consumers: ConsumerState,
     /// The record tables, stored since storage format 7. Changing them does not advance `index`.
     #[serde(skip)]
     records: Records,
@@ -145,6 +151,8 @@ pub struct StateSnapshot {
     legacy_loopback: LegacyLoopbackInstances,
     #[serde(skip)]
     sealed: Sealed,
+    #[serde(skip)]
+    consumers: ConsumerState,
     #[serde(skip)]
     records: Records,
     #[cfg(feature = "next-format")]
@@ -240,6 +248,7 @@ impl State {
                 self.restores.expire(now_ms);
                 if !self.restores.is_in_progress() {
                     self.sealed.discard_restore();
+                    self.consumers.discard_restore();
                     self.records.discard_restore();
                 }
                 self.budgets.expire(now_ms, |node| self.members.is_retired(node));
@@ -315,7 +324,10 @@ impl State {
             },
             Command::Restore { restore, part, step } => self.restore(restore, part, step, now_ms, changes),
             Command::RetireNode { node } => match self.members.retire(node) {
-                Ok(()) => Outcome::Retired { node },
+                Ok(()) => {
+                    self.consumers.forget_node(node);
+                    Outcome::Retired { node }
+                }
                 Err(refusal) => Outcome::Refused(refusal),
             },
             Command::RaiseFormat { to } => {
@@ -344,6 +356,9 @@ impl State {
                 Ok(revision) => Outcome::Sealed { revision },
                 Err(refusal) => Outcome::Refused(refusal),
             },
+            Command::Consumers(change) => {
+                consumers::apply(&mut self.consumers, change, &self.documents, &self.members)
+            }
             Command::WriteRecords(writes) => match self.records.write(writes, now_ms) {
                 Ok(revision) => Outcome::RecordsWritten { revision },
                 Err(refusal) => Outcome::Refused(Refusal::Record(refusal)),
@@ -492,6 +507,7 @@ impl State {
             RestoreProgress::Gathered => Outcome::Gathered,
             RestoreProgress::Begun => {
                 self.sealed.discard_restore();
+                self.consumers.discard_restore();
                 self.records.discard_restore();
                 Outcome::Gathered
             }
@@ -500,6 +516,13 @@ impl State {
                 Err(refusal) => {
                     self.restores.abandon();
                     Outcome::Refused(refusal)
+                }
+            },
+            RestoreProgress::Consumers(items) => match self.consumers.buffer_restored(items) {
+                Ok(()) => Outcome::Gathered,
+                Err(refusal) => {
+                    self.restores.abandon();
+                    Outcome::Refused(Refusal::Consumer(refusal))
                 }
             },
             RestoreProgress::Records(writes) => match self.records.buffer_restored(writes, now_ms) {
@@ -539,6 +562,7 @@ impl State {
                 self.documents.replace(gathered.versions, last_assigned, skips_old_numbers);
                 self.record_document_hashes();
                 self.sealed.finish_restore();
+                self.consumers.finish_restore();
                 self.records.finish_restore();
                 self.record_change(ChangeKind::Reset, changes);
                 self.restores.mark_finished(restore, self.index);
@@ -589,6 +613,7 @@ impl State {
             lineage,
             legacy_loopback,
             sealed,
+            consumers,
             records,
             #[cfg(feature = "next-format")]
             counted,
@@ -610,6 +635,7 @@ impl State {
             lineage: lineage.clone(),
             legacy_loopback: legacy_loopback.clone(),
             sealed: sealed.clone(),
+            consumers: consumers.clone(),
             records: records.clone(),
             #[cfg(feature = "next-format")]
             counted: *counted,
@@ -693,6 +719,10 @@ impl State {
         Self { sealed, ..self }
     }
 
+    pub(crate) fn with_consumers(self, consumers: ConsumerState) -> Self {
+        Self { consumers, ..self }
+    }
+
     pub(crate) fn with_records(self, records: Records) -> Self {
         Self { records, ..self }
     }
@@ -737,6 +767,12 @@ impl State {
     #[must_use]
     pub fn sealed(&self) -> &Sealed {
         &self.sealed
+    }
+
+    /// Returns the consumers, their usage, and the bans.
+    #[must_use]
+    pub fn consumers(&self) -> &ConsumerState {
+        &self.consumers
     }
 
     /// Returns the record tables.
@@ -804,6 +840,10 @@ impl StateSnapshot {
 
     pub(crate) fn sealed(&self) -> &Sealed {
         &self.sealed
+    }
+
+    pub(crate) fn consumers(&self) -> &ConsumerState {
+        &self.consumers
     }
 
     pub(crate) fn records(&self) -> &Records {

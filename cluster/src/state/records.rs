@@ -27,8 +27,6 @@ pub enum Table {
     VersionNotes,
     /// The configuration that sources such as Docker generate.
     GeneratedParts,
-    /// Banned clients.
-    Bans,
     /// Recent purges of the response cache.
     CachePurges,
     /// The versions of published sites.
@@ -100,14 +98,13 @@ impl Table {
         match self {
             Self::VersionNotes | Self::CachePurges | Self::Sites => 8 << 20,
             Self::GeneratedParts | Self::Sessions => 32 << 20,
-            Self::Bans => 64 << 20,
         }
     }
 
     /// Returns whether backups include the table. A restore leaves the other tables as they are.
     fn is_backed_up(self) -> bool {
         match self {
-            Self::VersionNotes | Self::GeneratedParts | Self::Bans | Self::Sites => true,
+            Self::VersionNotes | Self::GeneratedParts | Self::Sites => true,
             Self::CachePurges | Self::Sessions => false,
         }
     }
@@ -118,7 +115,6 @@ impl fmt::Display for Table {
         formatter.write_str(match self {
             Self::VersionNotes => "notes on versions",
             Self::GeneratedParts => "generated configuration",
-            Self::Bans => "bans",
             Self::CachePurges => "cache purges",
             Self::Sites => "site versions",
             Self::Sessions => "sessions",
@@ -312,8 +308,8 @@ impl TableContents {
 mod tests {
     use super::*;
 
-    fn ban(key: &str) -> RecordWrite {
-        RecordWrite::put(Table::Bans, key, "value")
+    fn note(key: &str) -> RecordWrite {
+        RecordWrite::put(Table::VersionNotes, key, "value")
     }
 
     fn keys(records: &Records, table: Table) -> Vec<&str> {
@@ -323,24 +319,24 @@ mod tests {
     #[test]
     fn a_stale_revision_refuses_all_writes() {
         let mut records = Records::default();
-        let first = records.write(vec![ban("a").if_revision(0)], 0).unwrap();
-        let refused = records.write(vec![ban("b"), ban("a").if_revision(0)], 0);
+        let first = records.write(vec![note("a").if_revision(0)], 0).unwrap();
+        let refused = records.write(vec![note("b"), note("a").if_revision(0)], 0);
         assert_eq!(refused, Err(RecordRefusal::Changed { key: "a".into(), current: first }));
-        assert_eq!(keys(&records, Table::Bans), ["a"]);
-        assert_eq!(records.write(vec![ban("a").if_revision(first)], 0), Ok(first + 1));
+        assert_eq!(keys(&records, Table::VersionNotes), ["a"]);
+        assert_eq!(records.write(vec![note("a").if_revision(first)], 0), Ok(first + 1));
     }
 
     #[test]
     fn a_record_expires_with_the_ttl_of_its_last_write() {
         let mut records = Records::default();
         let second = Duration::from_secs(1);
-        records.write(vec![ban("a").expiring_in(second), ban("b").expiring_in(second)], 0).unwrap();
-        let written = records.write(vec![ban("b")], 0).unwrap();
+        records.write(vec![note("a").expiring_in(second), note("b").expiring_in(second)], 0).unwrap();
+        let written = records.write(vec![note("b")], 0).unwrap();
         records.expire(999);
-        assert_eq!(records.table_revision(Table::Bans), written);
+        assert_eq!(records.table_revision(Table::VersionNotes), written);
         records.expire(1000);
-        assert_eq!(keys(&records, Table::Bans), ["b"]);
-        assert!(records.table_revision(Table::Bans) > written);
+        assert_eq!(keys(&records, Table::VersionNotes), ["b"]);
+        assert!(records.table_revision(Table::VersionNotes) > written);
     }
 
     #[test]
@@ -349,23 +345,26 @@ mod tests {
         let site = |key| RecordWrite::put(Table::Sites, key, vec![0; 5 << 20]);
         records.write(vec![site("a")], 0).unwrap();
         assert_eq!(records.write(vec![site("b")], 0), Err(RecordRefusal::Full(Table::Sites)));
-        records.write(vec![site("b"), RecordWrite::remove(Table::Sites, "a"), ban("a")], 0).unwrap();
+        records.write(vec![site("b"), RecordWrite::remove(Table::Sites, "a"), note("a")], 0).unwrap();
         assert_eq!(keys(&records, Table::Sites), ["b"]);
     }
 
     #[test]
     fn a_restore_replaces_backed_up_tables_and_keeps_the_remaining_ttl() {
         let (mut original, mut target) = (Records::default(), Records::default());
-        original.write(vec![ban("restored").expiring_in(Duration::from_secs(3))], 0).unwrap();
+        original.write(vec![note("restored").expiring_in(Duration::from_secs(3))], 0).unwrap();
         let purge = RecordWrite::put(Table::CachePurges, "kept", "");
-        let before = target.write(vec![ban("replaced"), purge], 0).unwrap();
+        let before = target.write(vec![note("replaced"), purge], 0).unwrap();
         target.buffer_restored(original.backup(1000), 50_000).unwrap();
-        assert_eq!(keys(&target, Table::Bans), ["replaced"]);
+        assert_eq!(keys(&target, Table::VersionNotes), ["replaced"]);
         target.finish_restore();
         target.expire(51_999);
-        assert_eq!([keys(&target, Table::Bans), keys(&target, Table::CachePurges)], [["restored"], ["kept"]]);
-        assert!(target.get(Table::Bans, "restored").unwrap().revision > before);
+        assert_eq!(
+            [keys(&target, Table::VersionNotes), keys(&target, Table::CachePurges)],
+            [["restored"], ["kept"]]
+        );
+        assert!(target.get(Table::VersionNotes, "restored").unwrap().revision > before);
         target.expire(52_000);
-        assert_eq!(target.count(Table::Bans), 0);
+        assert_eq!(target.count(Table::VersionNotes), 0);
     }
 }

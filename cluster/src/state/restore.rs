@@ -7,6 +7,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
+use gogate_consumers::RestoreItem;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -62,6 +63,8 @@ pub(super) enum RestoreProgress {
     Sealed(u64, Vec<(Arc<str>, Bytes)>),
     /// The caller must buffer these records until the restore finishes.
     Records(Vec<RecordWrite>),
+    /// The caller must buffer these consumers and bans until the restore finishes.
+    Consumers(Vec<RestoreItem>),
     /// The command is a retry for a finished restore. The number is the state's change counter after that
     /// restore.
     Done(u64),
@@ -132,6 +135,7 @@ impl RestoreTracker {
             }
             RestoreStep::Document(version) => gathered.add_document_chunk(version),
             RestoreStep::Sealed { key, values } => return RestoreProgress::Sealed(key, values),
+            RestoreStep::Consumers(items) => return RestoreProgress::Consumers(items),
             RestoreStep::Records(writes) => return RestoreProgress::Records(writes),
             RestoreStep::Finish { instances, versions, index } => {
                 let complete = gathered.instances.len() as u64 == instances

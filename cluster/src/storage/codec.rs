@@ -192,6 +192,11 @@ const SNAPSHOT_SECTIONS: &[SnapshotSection] = &[
         write: |state, bytes| append_encoded(bytes, state.records()),
         read: |state, bytes| read_section(state, bytes, State::with_records),
     },
+    SnapshotSection {
+        since: 7,
+        write: |state, bytes| append_encoded(bytes, state.consumers()),
+        read: |state, bytes| read_section(state, bytes, State::with_consumers),
+    },
     #[cfg(feature = "next-format")]
     SnapshotSection {
         since: 8,

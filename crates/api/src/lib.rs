@@ -13,11 +13,13 @@
 )]
 
 mod backends;
+mod bans;
 mod budgets;
 mod cache;
 mod certificates;
 mod cluster;
 mod config;
+mod consumers;
 mod json;
 mod login;
 mod macros;
@@ -31,6 +33,7 @@ mod services;
 mod traffic;
 
 pub use self::{
-    backends::*, budgets::*, cache::*, certificates::*, cluster::*, config::*, json::from_json, login::*,
-    node::*, problem::*, proto::IntoProto, routes::*, secrets::*, services::*, traffic::*,
+    backends::*, bans::*, budgets::*, cache::*, certificates::*, cluster::*, config::*, consumers::*,
+    json::from_json, login::*, node::*, problem::*, proto::IntoProto, routes::*, secrets::*, services::*,
+    traffic::*,
 };

@@ -106,6 +106,7 @@ fn adopt_equivalent_entries(before: &mut Node, after: &Node, (old, new): (&Docum
                 "services" => old.services.get(name) == new.services.get(name),
                 "policies" => old.policies.get(name) == new.policies.get(name),
                 "budgets" => old.budgets.get(name) == new.budgets.get(name),
+                "plans" => old.plans.get(name) == new.plans.get(name),
                 "routes" => old_routes.get(name) == new_routes.get(name),
                 "limits" => old.limits == new.limits,
                 _ => false,

@@ -12,6 +12,7 @@ mod balance;
 pub(crate) mod budget;
 pub(crate) mod cache;
 pub(crate) mod compress;
+mod consumer_access;
 pub(crate) mod cors;
 pub(crate) mod dns01;
 pub(crate) mod health_check;
@@ -23,6 +24,7 @@ pub(crate) mod limits;
 pub(crate) mod listener;
 pub(crate) mod oidc;
 mod ownership;
+pub(crate) mod plan;
 pub(crate) mod policy;
 pub(crate) mod retries;
 pub(crate) mod route;
@@ -61,6 +63,7 @@ pub use self::{
     budget::{Budget, BudgetKey, BudgetScope, OnPartition},
     cache::Cache,
     compress::{Coding, Compress},
+    consumer_access::ConsumerAccess,
     cors::Cors,
     dns01::{DnsProvider, DnsServer, DnsSolver, TsigAlgorithm},
     health_check::{HealthCheck, Probe},
@@ -69,6 +72,7 @@ pub use self::{
     listener::{ConnectionRate, Listener, Protocol, default_listeners},
     oidc::{Oidc, OidcUrl},
     ownership::DEFAULT_PART,
+    plan::{Plan, QuotaPeriod},
     policy::{
         ErrorPage, HeaderEdit, Policy, PolicyKind, ReplacePath, ReplaceValue, RequestIdPolicy, TrustId,
     },
@@ -104,6 +108,8 @@ section! {
         policies: BTreeMap<String, Policy> as Map<policy::PolicySpec> = open(deferred(map_by_name(nested_section::<PolicyKeys>()))).or_empty(),
         /// Named rate limits and concurrency limits.
         budgets: BTreeMap<String, Budget> as Map<budget::BudgetSpec> = open(deferred(map_by_name(nested_section::<BudgetKeys>()))).or_empty(),
+        /// The rates and quotas that consumers can have, by name.
+        plans: BTreeMap<String, Plan> as Map<plan::PlanSpec> = open(deferred(map_by_name(nested_section::<Plan>()))).or_empty(),
         /// Addresses of proxies whose `X-Forwarded-*` headers are trusted.
         trusted_proxies: Vec<TrustedProxy> as Vec<Shorthand<String, trusted_proxy::TrustedProxySpec>> = open(list("addresses and ranges", TRUSTED_PROXY)).or_empty(),
         /// Sends `Forwarded` (RFC 7239) to endpoints, in addition to `X-Forwarded-*`.
@@ -150,10 +156,18 @@ fn add_subset_services(services: &mut BTreeMap<String, Service>, named: subset::
 pub(super) fn parse_sections(top: &Section<'_>) -> Option<Document> {
     let mut document = Document::read(top)?;
     document.budgets = budget::parse_budgets(top);
+    document.plans = plan::parse_plans(top);
     let certificates = tls::parse_certificates(top);
     let (services, budgets) = (&document.services, &document.budgets);
     document.listeners = listener::parse_listeners(top, &certificates, services, budgets);
     document.policies = policy::parse_policies(top, services, budgets);
+    for (name, policy) in &document.policies {
+        for (kind, access) in
+            policy.kinds.iter().filter_map(|kind| Some((kind.name(), kind.consumer_access()?)))
+        {
+            consumer_access::check_plan_references(top, (name, kind), &access, &document.plans);
+        }
+    }
     any_of::validate_any_of_policies(top, &document.policies);
     route_policies::parse_listener_policies(top, &mut document.listeners, &document.policies);
     let mut subsets = subset::SubsetCollector::default();

@@ -69,7 +69,24 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 3] = [
             "trusted_proxies.*.sets",
         ],
     ),
-    (7, &["listeners.*.http3", "policies.*.cache", "policies.*.oidc"]),
+    (
+        7,
+        &[
+            "listeners.*.http3",
+            "plans",
+            "policies.*.api_key.consumers",
+            "policies.*.api_key.forward_metadata",
+            "policies.*.api_key.forward_plan",
+            "policies.*.api_key.plans",
+            "policies.*.cache",
+            "policies.*.jwt.consumer_claim",
+            "policies.*.jwt.forward_metadata",
+            "policies.*.jwt.forward_name",
+            "policies.*.jwt.forward_plan",
+            "policies.*.jwt.plans",
+            "policies.*.oidc",
+        ],
+    ),
 ];
 
 /// Checks that `document` uses no configuration key that needs a newer storage format than the cluster's

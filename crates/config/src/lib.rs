@@ -59,7 +59,7 @@ pub mod tokens;
 
 use table::Table;
 
-pub use address::{masked_network, reach};
+pub use address::{masked_network, parse_ip_network, reach};
 pub use compare::diff_documents;
 pub use diff::diff;
 pub use field::{check_name, parse_duration, parse_size};

@@ -35,6 +35,7 @@ pub use super::{
         limits::LimitsSpec,
         listener::{ConnectionRateSpec, ListenerSpec},
         oidc::OidcSpec,
+        plan::PlanSpec,
         policy::{
             BudgetRefSpec, BufferSpec, ErrorPageSpec, HeaderEditSpec, PolicySpec, ReplacePathSpec,
             ReplaceValueSpec, RequestIdSpec,

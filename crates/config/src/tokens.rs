@@ -73,9 +73,11 @@ const REGISTER_LIMIT_KEYS: [&str; 3] = ["services", "max_instances", "max_bytes"
 /// Maximum number of entries, because each request's token is compared with all of them.
 pub const ENTRIES_MAX: usize = 1000;
 
-/// An admin API role. Each role includes the permissions of those before it.
+/// An admin API role. From `Read` on, each role includes the permissions of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
+    /// May manage consumers and their keys, read their usage, and nothing else. `Write` includes this role.
+    Consumers,
     /// May read everything except secrets.
     Read,
     /// May register instances of the permitted services, send their heartbeats and remove them.
@@ -86,8 +88,13 @@ pub enum Role {
     Admin,
 }
 
-const ROLES: [(&str, Role); 4] =
-    [("read", Role::Read), ("register", Role::Register), ("write", Role::Write), ("admin", Role::Admin)];
+const ROLES: [(&str, Role); 5] = [
+    ("read", Role::Read),
+    ("register", Role::Register),
+    ("write", Role::Write),
+    ("admin", Role::Admin),
+    ("consumers", Role::Consumers),
+];
 
 /// A validated entry of the tokens file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -304,6 +311,15 @@ fn parse_service_pattern(field: &Field<'_>) -> Option<ServicePattern> {
 }
 
 impl Role {
+    /// Returns whether this role includes the permissions of the role `required`.
+    #[must_use]
+    pub fn permits(self, required: Self) -> bool {
+        match required {
+            Self::Consumers => self == Self::Consumers || self >= Self::Write,
+            _ => self >= required,
+        }
+    }
+
     /// Returns the role's name in the tokens file.
     #[must_use]
     pub fn word(self) -> &'static str {

@@ -33,6 +33,9 @@ pub(crate) const SMALL_BODY_BYTES_MAX: usize = 4096;
 /// Maximum number of unknown keys that are reported for one body.
 const REPORTED_UNKNOWN_KEYS_MAX: usize = 20;
 
+/// Maximum number of problems that are reported for the items of a list.
+const REPORTED_ITEM_PROBLEMS_MAX: usize = 20;
+
 impl http_body::Body for Incoming {
     type Data = Bytes;
     type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -112,8 +115,12 @@ impl Fields {
     /// Parses a JSON object whose allowed keys are `known`. Invalid JSON is an immediate error, while other
     /// problems are collected.
     pub(crate) fn new(body: &[u8], known: &[&str]) -> Result<Self, ApiError> {
+        Ok(Self::from_value(parse(body)?, known))
+    }
+
+    fn from_value(value: Value, known: &[&str]) -> Self {
         let mut fields = Self::default();
-        match parse(body)? {
+        match value {
             Value::Object(map) => fields.fields = map,
             other => {
                 fields.add_problem("", format!("expected an object, not {}", describe_json_type(&other)), "");
@@ -128,7 +135,7 @@ impl Fields {
                 &format!("known keys: {}", known.join(", ")),
             );
         }
-        Ok(fields)
+        fields
     }
 
     /// Starts the validation of a gRPC message. Records an error for each `(name, value)` pair in `required`
@@ -175,10 +182,60 @@ impl Fields {
 
     /// Returns a required string field, and records a problem if the field is missing.
     pub(crate) fn take_required_string(&mut self, key: &str) -> Option<String> {
-        if self.fields.get(key).is_none_or(Value::is_null) {
+        self.require(key);
+        self.text(key)
+    }
+
+    /// Records a problem if the field `key` is missing or null.
+    pub(crate) fn require(&mut self, key: &str) {
+        if !self.is_set(key) {
             self.add_problem(key, "missing".into(), "");
         }
-        self.text(key)
+    }
+
+    pub(crate) fn is_set(&self, key: &str) -> bool {
+        self.fields.get(key).is_some_and(|value| !value.is_null())
+    }
+
+    pub(crate) fn take_boolean(&mut self, key: &str) -> Option<bool> {
+        self.take_field(key, "true or false", |value| value.as_bool().ok_or(value))
+    }
+
+    /// Removes a list of objects whose allowed keys are `known`, and converts each object with `read`.
+    pub(crate) fn take_object_list<T>(
+        &mut self,
+        key: &str,
+        known: &[&str],
+        read: fn(&mut Self) -> T,
+    ) -> Vec<T> {
+        let items = self.take_field(key, "a list", |value| match value {
+            Value::Array(items) => Ok(items),
+            other => Err(other),
+        });
+        let items = items.unwrap_or_default().into_iter().enumerate().map(|(index, item)| {
+            self.within_item(key, index, |fields| {
+                *fields = Self::from_value(item, known);
+                read(fields)
+            })
+        });
+        items.collect()
+    }
+
+    /// Runs `validate` for an item of the list `key`, and records its problems below the item's path.
+    pub(crate) fn within_item<T>(
+        &mut self,
+        key: &str,
+        index: usize,
+        validate: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        let mut item = Self::default();
+        let result = validate(&mut item);
+        let capacity = REPORTED_ITEM_PROBLEMS_MAX.saturating_sub(self.problems.len());
+        self.problems.extend(item.problems.into_iter().take(capacity).map(|problem| {
+            let separator = if problem.path.is_empty() { "" } else { "." };
+            Problem { path: format!("{key}[{index}]{separator}{}", problem.path), ..problem }
+        }));
+        result
     }
 
     pub(crate) fn number(&mut self, key: &str) -> Option<u64> {

@@ -23,6 +23,12 @@ use crate::{config::percent::decode_strict, config::tokens::Role};
 /// Maximum length in bytes of an id, a name, a tag, or a metadata key or value.
 pub(crate) const TEXT_BYTES_MAX: usize = 255;
 
+/// The OpenAPI tag of exactly those calls that the role `consumers` may make.
+pub(crate) const CONSUMERS_TAG: &str = "consumers";
+
+/// The OpenAPI tag of the calls for bans. `admin.change_rate` does not limit them, because an attack causes many bans at once.
+pub(crate) const BANS_TAG: &str = "bans";
+
 /// An operation of the admin API, with its route, required role, handlers and OpenAPI description.
 #[derive(Debug)]
 pub struct Call {
@@ -240,7 +246,10 @@ impl Call {
     /// Returns whether this call counts against the rate limit `admin.change_rate`. That applies to
     /// configuration and cluster changes, except for draining a node.
     pub(crate) fn is_rate_limited(&self) -> bool {
-        self.method != "GET" && self.role >= Some(Role::Write) && self.path != "/v1/node/drain"
+        self.method != "GET"
+            && self.role >= Some(Role::Write)
+            && self.tag != BANS_TAG
+            && self.path != "/v1/node/drain"
     }
 
     /// Returns whether this may be a dry run by a caller who can only read. The handler must then check the role
@@ -257,14 +266,15 @@ impl Call {
     pub(crate) fn check_role(&self, caller: &Caller) -> Result<(), ApiError> {
         let Self { method, path, role, .. } = self;
         match role {
-            Some(role) if caller.role() < *role => {
+            _ if caller.role() == Role::Consumers && self.tag == CONSUMERS_TAG => Ok(()),
+            Some(role) if !caller.role().permits(*role) => {
                 Err(caller
                     .permission_denied_error(&format!("{method} {path} requires the role {}", role.word())))
             }
             // Some tokens may change only one named part of the configuration. Let them call these two paths,
             // whose handlers check the part's name. The next arm denies them every other write.
             _ if ["/v1/config/parts/{part}", "/v1/config/rollback"].contains(path) => Ok(()),
-            Some(role) if *role > Role::Read => caller.check_may_change_part(None),
+            Some(role) if *role != Role::Read => caller.check_may_change_part(None),
             _ => Ok(()),
         }
     }

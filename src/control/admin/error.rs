@@ -10,6 +10,7 @@ use gogate_cluster::{
     ManageError, ProposeError, ReadError, RecordError,
     state::{NodeId, Refusal},
 };
+use gogate_consumers::ConsumerRefusal;
 use http::{HeaderValue, StatusCode, header};
 use http_body_util::Full;
 
@@ -318,6 +319,17 @@ impl From<Refused> for ApiError {
     }
 }
 
+impl From<ConsumerRefusal> for ApiError {
+    fn from(refusal: ConsumerRefusal) -> Self {
+        match refusal {
+            ConsumerRefusal::UnknownConsumer(_)
+            | ConsumerRefusal::UnknownKey(_)
+            | ConsumerRefusal::UnknownBan => Self::NotFound(refusal.to_string()),
+            _ => Self::Refused(refusal.to_string()),
+        }
+    }
+}
+
 impl From<Refusal> for ApiError {
     fn from(refusal: Refusal) -> Self {
         let detail = refusal.to_string();
@@ -326,6 +338,7 @@ impl From<Refusal> for ApiError {
             Refusal::StaleDocument { current, .. } => Self::Stale { current, detail },
             Refusal::RegistryFull { .. } | Refusal::UploadGone => Self::Unavailable(detail),
             Refusal::Replaced { .. } | Refusal::Record(_) => Self::Refused(detail),
+            Refusal::Consumer(refusal) => refusal.into(),
             Refusal::Staging { .. } => Self::Conflict { detail, nodes: BTreeMap::new() },
             Refusal::TooManyInstances { .. } | Refusal::TooManyBytes { .. } => Self::NotAllowed { detail },
             Refusal::UnknownCheck { .. } => Self::NotFound(detail),

@@ -8,6 +8,7 @@ pub(crate) mod certificates;
 pub(crate) mod cluster;
 pub(crate) mod config;
 pub(crate) mod console;
+pub(crate) mod consumers;
 mod containers;
 pub(crate) mod disabled;
 mod dry_run;

@@ -6,6 +6,7 @@ pub(crate) mod audit;
 pub mod auth;
 pub mod calls;
 pub mod connection;
+mod consumers;
 mod grpc_adapters;
 mod grpc_calls;
 mod grpc_standard;

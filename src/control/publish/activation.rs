@@ -135,6 +135,21 @@ pub(super) async fn reject_settings_newer_than_storage_format(
         .map_err(PrepareError::Whole)
 }
 
+/// Rejects a new gateway document that lacks the plan of any consumer.
+pub(super) fn reject_removal_of_plans_in_use(
+    cluster: &Cluster,
+    document: &Document,
+) -> Result<(), PrepareError> {
+    let directory = cluster.read(|state| state.consumers().catalog().directory.clone());
+    let Some((plan, count)) = directory.plans().find(|(plan, _)| !document.plans.contains_key(*plan)) else {
+        return Ok(());
+    };
+    let consumers = if count == 1 { "consumer has" } else { "consumers have" };
+    Err(PrepareError::Whole(format!(
+        "the plan `{plan}` cannot be removed, because {count} {consumers} it: `gogate consumer list --plan {plan}` shows which need another plan first"
+    )))
+}
+
 /// Parses a stored document on a blocking thread, because a large document would stall the admin API.
 async fn parse_stored_document(
     content: Arc<str>,

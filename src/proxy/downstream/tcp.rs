@@ -4,7 +4,7 @@
 //! be retried on another endpoint. An established stream does not use the routing table and is unaffected by
 //! reloads.
 
-use std::{future::poll_fn, net::IpAddr, rc::Rc, sync::Arc, time::Instant};
+use std::{future::poll_fn, net::IpAddr, pin::pin, rc::Rc, sync::Arc, time::Instant};
 
 use bytes::BufMut;
 
@@ -13,7 +13,7 @@ use crate::{
     config::document::{Balance, HashOn},
     proxy::{
         downstream::{permit::Permit, postgres},
-        exchange::{record::TcpStreamLogRecord, server::Server},
+        exchange::{bans::until_banned, record::TcpStreamLogRecord, server::Server},
         framing::{
             client_hello::{self, ClientHelloResult},
             proxy_protocol::{self, Addresses},
@@ -69,10 +69,10 @@ pub(crate) async fn serve(
     let address = ends.source.ip().to_canonical();
     let record = TcpStreamLogRecord::new(&worker, &listener, address);
     let stream = UnroutedConnection {
-        server,
+        server: Rc::clone(&server),
         worker: Rc::clone(&worker),
         listener,
-        deadline,
+        deadline: Rc::clone(&deadline),
         client,
         address,
         ends,
@@ -80,7 +80,11 @@ pub(crate) async fn serve(
     };
     let carried = match stream.route_and_connect(view, settings).await {
         Ok(Some((relay, slot))) => {
-            let ended = relay.run().await;
+            let is_banned = || {
+                deadline.take_ban_check()
+                    && server.node.enforcer.is_address_banned(|| address, Instant::now())
+            };
+            let ended = until_banned(pin!(relay.run()), is_banned).await;
             drop(slot);
             ended
         }
@@ -110,6 +114,14 @@ impl UnroutedConnection {
         view: Rc<View>,
         settings: Arc<CompiledListener>,
     ) -> Result<Option<(Relay, EndpointLoadGuard)>, ProxyError> {
+        if self
+            .server
+            .node
+            .enforcer
+            .is_address_banned(|| self.address, self.worker.deadlines.last_tick_time())
+        {
+            return Err(ProxyError::Banned);
+        }
         let (mut first, mut is_postgres) = (Vec::new(), false);
         let service = match &settings.destination {
             Destination::Names(names) => {

@@ -27,7 +27,10 @@ use crate::{
             listener,
             permit::{Listener, NodeListener},
         },
-        exchange::server::{NodeState, Server},
+        exchange::{
+            bans::BanWatch,
+            server::{NodeState, Server},
+        },
         upstream::backends::ENDPOINT_METRIC_SERIES_MAX,
         worker::{
             Worker, activity::Activity, deadline::TICK, gone::RetainedMetrics, listener_state::ListenerState,
@@ -142,6 +145,7 @@ fn run(
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut swept = Instant::now();
         let mut deadline = None;
+        let mut bans = BanWatch::default();
         loop {
             tokio::select! {
                 command = commands.recv() => match command {
@@ -163,6 +167,7 @@ fn run(
                 () = worker.deadlines.wait_until_resumed() => ticks.reset(),
                 _ = ticks.tick() => {
                     worker.deadlines.tick();
+                    bans.poll(&thread.server);
                     if let Some(lines) = &worker.access_log {
                         lines.flush();
                     }

@@ -24,7 +24,7 @@ use crate::proxy::{
         routed::RoutedRequest,
     },
     framing::response::ResponsePart,
-    policy::{AuthFailure, ForwardAuth, PolicyInput, ResponsePolicies, RoutePolicies, Verifiers},
+    policy::{AuthFailure, ForwardAuth, PolicyInput, ResponsePolicies, RoutePolicies, Sender, Verifiers},
     routing::view::View,
     upstream::{body::RequestBody, outgoing::OutgoingRequest, pool::PooledConnection},
     worker::{deadline::TimeLimit, error::ProxyError},
@@ -71,6 +71,7 @@ pub(super) async fn run_request_policies(
         credentials: None,
         is_anonymous: false,
         consumer: None,
+        sender: Sender::new(&client.server.node.enforcer, &client.identity, record.started),
     };
     if let Some(response) = response_policies.run_before_auth(&mut input)? {
         return Ok(Some(Outcome::Local(response)));

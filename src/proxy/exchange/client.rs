@@ -1,12 +1,13 @@
 //! The state of a client connection that its requests share.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     net::IpAddr,
     rc::Rc,
     time::{Duration, Instant},
 };
 
+use gogate_consumers::Identity;
 use http::response;
 
 use crate::{
@@ -39,6 +40,10 @@ pub(crate) struct Client {
     pub(crate) keep_alive: Duration,
     /// The time at which the connection reaches `limits.connection_age`, if that is set.
     pub(crate) retires_at: Option<Instant>,
+    /// The client address of the current request, which differs from `address` behind a trusted proxy.
+    pub(super) request_address: Cell<IpAddr>,
+    /// The names that authentication has verified for the current request.
+    pub(super) identity: Cell<Identity>,
     protocol: ProtocolState,
 }
 
@@ -70,6 +75,8 @@ impl Client {
                 let earlier = age / CONNECTION_AGE_JITTER_DIVISOR * (worker.random() % 1024) as u32 / 1024;
                 worker.deadlines.coarse_now() + age - earlier
             }),
+            request_address: Cell::new(address),
+            identity: Cell::default(),
             protocol: ProtocolState::Connections(PrivateConnections::default()),
             listener,
             worker,
@@ -89,6 +96,8 @@ impl Client {
             peer: self.peer.clone(),
             keep_alive: self.keep_alive,
             retires_at: None,
+            request_address: Cell::new(self.address),
+            identity: Cell::default(),
             protocol: ProtocolState::Hints(RefCell::default()),
         })
     }
@@ -97,6 +106,19 @@ impl Client {
     pub(crate) fn should_close(&self) -> bool {
         self.worker.is_draining()
             || self.retires_at.is_some_and(|at| at <= self.worker.deadlines.last_tick_time())
+    }
+
+    /// Returns whether a ban that was added since the last call applies to the current request.
+    #[inline]
+    pub(super) fn is_newly_banned(&self) -> bool {
+        self.deadline.take_ban_check() && self.is_banned()
+    }
+
+    #[cold]
+    fn is_banned(&self) -> bool {
+        let (enforcer, now) = (&self.server.node.enforcer, Instant::now());
+        enforcer.is_address_banned(|| self.request_address.get(), now)
+            || enforcer.is_identity_banned(self.identity.get(), now)
     }
 
     /// Queues an endpoint's early hints for the client.

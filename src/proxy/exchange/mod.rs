@@ -6,6 +6,7 @@
 
 pub(super) mod admission;
 mod automatic_https;
+pub(super) mod bans;
 mod buffer;
 mod caching;
 pub(super) mod client;
@@ -98,9 +99,10 @@ pub(crate) async fn respond(
     let opens_websocket = upgrade::is_extended_connect(parts);
     let mut outcome = {
         let mut exchange = pin!(run_request_pipeline(client, &view, parts, body, &mut context));
-        poll_fn(|cx| {
-            recovery::catch_panic(|| exchange.as_mut().poll(cx))
-                .unwrap_or(Poll::Ready(Err(ProxyError::Panicked)))
+        poll_fn(|cx| match recovery::catch_panic(|| exchange.as_mut().poll(cx)) {
+            Some(Poll::Pending) if client.is_newly_banned() => Poll::Ready(Err(ProxyError::Banned)),
+            Some(polled) => polled,
+            None => Poll::Ready(Err(ProxyError::Panicked)),
         })
         .await
     };
@@ -122,6 +124,9 @@ async fn run_request_pipeline(
 ) -> Result<Outcome, ProxyError> {
     if memory::is_over_limit() {
         return Err(ProxyError::OutOfMemory);
+    }
+    if bans::is_address_banned(client, view, parts, &mut context.record) {
+        return Err(ProxyError::Banned);
     }
     if let Some(response) = automatic_https::challenge_or_redirect(&view.table, client.listener.id, parts) {
         return Ok(Outcome::Local(response.map(LocalBody::Full)));

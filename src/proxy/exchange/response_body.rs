@@ -193,6 +193,20 @@ impl ResponseBody {
         Poll::Pending
     }
 
+    /// Ends a streamed body. A body that is in memory is still sent, because it may be the response that reports the ban.
+    #[cold]
+    fn end_for_ban(&mut self) {
+        if matches!(self.content, BodySource::Stream(_) | BodySource::Endpoint { exchange: Some(_), .. }) {
+            let reason = ProxyError::Banned.report_info().reason;
+            self.client.worker.metrics.count_rejection(reason);
+            self.record_end_reason(reason);
+            self.content = match self.is_grpc {
+                true => BodySource::Status(Some(ProxyError::Banned.grpc_trailers())),
+                false => BodySource::Broken(ErrorKind::PermissionDenied),
+            };
+        }
+    }
+
     fn record_end_reason(&mut self, reason: &'static str) {
         if let Some(record) = &mut self.record {
             record.record_end_reason(reason);
@@ -336,6 +350,9 @@ impl Body for ResponseBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let this = &mut *self;
+        if this.client.is_newly_banned() {
+            this.end_for_ban();
+        }
         let Some(polled) = recovery::catch_panic(|| this.poll_compressed_frame(cx)) else {
             let reason = ProxyError::Panicked.report_info().reason;
             this.client.worker.metrics.count_rejection(reason);

@@ -116,6 +116,8 @@ impl<'a> RoutedRequest<'a> {
         }
         let trusted_proxies = &view.table.routing.trusted_proxies;
         let vouched = trusted.then(|| context.record.client_address(&parts.headers, trusted_proxies));
+        client.request_address.set(vouched.unwrap_or(client.address));
+        client.identity.take();
         if !self.route.reserved_fields.is_empty() {
             policy::remove_reserved_headers(&mut parts.headers, &self.route.reserved_fields);
         }

@@ -11,6 +11,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use gogate_consumers::Enforcer;
 
 use crate::proxy::{
     cache::store::ResponseCache,
@@ -34,6 +35,8 @@ pub(crate) struct NodeState {
     pub(crate) passwords: PasswordVerifier,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) forbidden: Arc<ForbiddenAddresses>,
+    /// The consumers and bans, and the count of admitted requests.
+    pub(crate) enforcer: Arc<Enforcer>,
 }
 
 #[derive(Debug)]

@@ -58,6 +58,9 @@ impl<'a> StreamRelay<'a> {
         let mut wait = WaitTimer::default();
         let mut watch = DisconnectWatch::new(self.endpoint.tcp());
         let ended: io::Result<()> = poll_fn(|cx| {
+            if self.client.is_newly_banned() {
+                return Poll::Ready(Err(io::ErrorKind::PermissionDenied.into()));
+            }
             let carried = self.bytes_relayed();
             if self.poll(cx)?.is_ready() {
                 return Poll::Ready(Ok(()));
@@ -82,6 +85,9 @@ impl<'a> StreamRelay<'a> {
         let _ = self.endpoint.tcp().set_zero_linger();
         if error.kind() == io::ErrorKind::TimedOut {
             return Err(ProxyError::StreamIdle);
+        }
+        if error.kind() == io::ErrorKind::PermissionDenied {
+            return Err(ProxyError::Banned);
         }
         self.carried.reset.set(true);
         Ok(())

@@ -4,7 +4,7 @@
 //! another HTTP version are never offered, because later requests would bypass routing (RFC 9110, section
 //! 7.8).
 
-use std::{rc::Rc, time::Duration};
+use std::{pin::pin, rc::Rc, time::Duration};
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
@@ -13,7 +13,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts, response}
 
 use crate::proxy::{
     exchange::{
-        client::Client, forward::UpstreamExchange, record::Record, stream::ClientStream,
+        bans::until_banned, client::Client, forward::UpstreamExchange, record::Record, stream::ClientStream,
         stream_tunnel::StreamRelay,
     },
     head::protocol::{Capabilities, TunnelMechanism},
@@ -167,7 +167,7 @@ pub(crate) async fn relay_tunnel(client: &Client, io: Io, first: Bytes, tunnel: 
     relay.queue_for_client(early.into());
     let carried = Rc::new(RelayStats::default());
     relay.report_stats_to(Rc::clone(&carried));
-    let ended = relay.run().await;
+    let ended = until_banned(pin!(relay.run()), || client.is_newly_banned()).await;
     if let Err(error) = &ended {
         client.worker.metrics.count_rejection(error.report_info().reason);
     }

@@ -6,15 +6,17 @@
 use std::{borrow::Cow, sync::Arc};
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
+use gogate_consumers::Consumer;
 use http::{HeaderMap, HeaderValue, Uri, header};
 
 use crate::{
     config::{
-        document::{self, parse_api_keys},
+        document::{self, ConsumerAccess, parse_api_keys},
         sha256,
     },
     proxy::{
         policy::{
+            consumer::Sender,
             credential::{
                 AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
                 query_parameter_values, www_authenticate_value,
@@ -32,6 +34,7 @@ const KEY_BYTES_MAX: usize = 1024;
 pub(super) struct ApiKey {
     policy: document::ApiKey,
     keys: ApiKeySource,
+    consumers: Option<ConsumerAccess>,
     challenge: HeaderValue,
 }
 
@@ -39,6 +42,12 @@ pub(super) struct ApiKey {
 enum ApiKeySource {
     Fixed(KeyIndex),
     File(Arc<WatchedFiles<KeyIndex>>),
+}
+
+enum KeyOwner<'a> {
+    /// The name of one of the policy's own keys.
+    Name(HeaderValue),
+    Consumer(Arc<Consumer>, &'a ConsumerAccess),
 }
 
 /// Key hashes with their names, sorted by hash.
@@ -56,6 +65,7 @@ impl ApiKey {
         let scheme = if policy.header == header::AUTHORIZATION { "Bearer" } else { "ApiKey" };
         Ok(ApiKey {
             keys,
+            consumers: policy.consumer_access(),
             challenge: www_authenticate_value(&format!("{scheme} realm=\"{}\"", policy.realm)),
             policy: policy.clone(),
         })
@@ -75,6 +85,7 @@ impl ApiKey {
         headers: &HeaderMap,
         uri: &Uri,
         accepts_bearer_key: bool,
+        sender: &mut Sender<'_>,
     ) -> Result<AuthGrant, Refusal> {
         let wrong = |reason| self.build_refusal(RefusalCause::WrongCredential, reason);
         let (key, is_in_authorization) = match self.presented_key(headers, uri).map_err(wrong)? {
@@ -84,30 +95,47 @@ impl ApiKey {
                 _ => return Err(self.build_refusal(RefusalCause::NoCredential, "an API key is required")),
             },
         };
-        let name = self.name_of_key(&key).ok_or_else(|| wrong("the API key is unknown"))?;
-        Ok(AuthGrant {
-            basis: AuthGrantReason::Credential(VerifiedCredential {
-                text: key.into_owned(),
-                field: self.policy.header.clone(),
-                is_in_authorization,
-                is_forwarded: self.policy.forward_credential,
-            }),
-            user: Some(name.as_bytes().to_vec()),
-            fields: vec![(self.policy.forward_name.clone(), name)],
-        })
+        let owner = self.owner_of_key(&key, sender).ok_or_else(|| wrong("the API key is unknown"))?;
+        let mut grant = AuthGrant::without_user(AuthGrantReason::Credential(VerifiedCredential {
+            text: key.into_owned(),
+            field: self.policy.header.clone(),
+            is_in_authorization,
+            is_forwarded: self.policy.forward_credential,
+        }));
+        match owner {
+            KeyOwner::Name(name) => {
+                grant.user = Some(name.as_bytes().to_vec());
+                grant.fields = vec![(self.policy.forward_name.clone(), name)];
+                sender.set_user(&grant);
+            }
+            KeyOwner::Consumer(consumer, access) => {
+                grant.user = Some(consumer.name.as_bytes().to_vec());
+                sender.accept_consumer(consumer, access, &mut grant)?;
+            }
+        }
+        Ok(grant)
     }
 
     /// Whether the request's bearer token is one of the keys.
-    pub(super) fn matches_bearer_token(&self, headers: &HeaderMap) -> bool {
-        matches!(credential(headers, "bearer"), Ok(Some(key)) if self.name_of_key(key.as_bytes()).is_some())
+    pub(super) fn matches_bearer_token(&self, headers: &HeaderMap, sender: &Sender<'_>) -> bool {
+        matches!(credential(headers, "bearer"), Ok(Some(key)) if self.owner_of_key(key.as_bytes(), sender).is_some())
     }
 
-    fn name_of_key(&self, key: &[u8]) -> Option<HeaderValue> {
-        match &self.keys {
-            _ if key.len() > KEY_BYTES_MAX => None,
+    /// Finds the owner of a key. A consumer takes precedence, so that importing one of the policy's own keys applies a plan to it.
+    fn owner_of_key(&self, key: &[u8], sender: &Sender<'_>) -> Option<KeyOwner<'_>> {
+        if key.len() > KEY_BYTES_MAX {
+            return None;
+        }
+        if let Some(access) = &self.consumers
+            && let Some(consumer) = sender.owner_of_key(&sha256(key))
+        {
+            return Some(KeyOwner::Consumer(consumer, access));
+        }
+        let name = match &self.keys {
             ApiKeySource::Fixed(names) => names.find_name(key).cloned(),
             ApiKeySource::File(file) => file.value().find_name(key).cloned(),
-        }
+        };
+        name.map(KeyOwner::Name)
     }
 
     /// Returns the key from the configured header or query parameter. Several keys are an error.

@@ -13,6 +13,7 @@ use crate::{
     proxy::{
         head::{networks::Networks, path::PathInterpretations},
         policy::{
+            consumer::Sender,
             credential::{
                 AuthGrant, AuthGrantReason, Refusal, RefusalCause, remove_credentials, remove_parameter,
             },
@@ -62,6 +63,7 @@ pub(super) struct AuthRequest<'a> {
     pub(super) accepts_bearer_key: bool,
     /// The claims of the verified JWT.
     pub(super) claims: Option<Box<Claims>>,
+    pub(super) sender: Sender<'a>,
     /// The `Set-Cookie` values that authorization services have issued for the client.
     pub(super) cookies: Vec<HeaderValue>,
 }
@@ -202,7 +204,7 @@ impl Authenticator {
             }
         }
         // Remove a bearer token only if it is an API key. Other tokens are meant for the endpoint.
-        let is_key = |method: &AuthMethod| matches!(method, AuthMethod::Credential(CredentialVerifier::ApiKey(keys)) if keys.matches_bearer_token(headers));
+        let is_key = |method: &AuthMethod| matches!(method, AuthMethod::Credential(CredentialVerifier::ApiKey(keys)) if keys.matches_bearer_token(headers, &request.sender));
         if request.accepts_bearer_key && self.methods.iter().any(is_key) {
             remove_credentials(&CredentialPlace::Bearer, forwarded, headers, request.uri);
         }
@@ -246,16 +248,21 @@ async fn verify(
     let headers = &request.parts.headers;
     match auth {
         CredentialVerifier::Jwt(jwt) => {
-            let (grant, claims) =
+            let (mut grant, claims) =
                 jwt.verify_request(headers, request.uri, request.readings, request.accepts_cookies).await?;
+            if let Some((claims, settings)) = claims.as_deref().zip(jwt.consumer_settings()) {
+                request.sender.accept_claimed_consumer(claims, settings, &mut grant)?;
+            }
             request.claims = claims;
             Ok(grant)
         }
         CredentialVerifier::ApiKey(api_key) => {
-            api_key.verify_request(headers, request.uri, request.accepts_bearer_key)
+            api_key.verify_request(headers, request.uri, request.accepts_bearer_key, &mut request.sender)
         }
         CredentialVerifier::Basic(basic_auth) => {
-            basic_auth.verify_request(headers, request.client, passwords, verified).await
+            let grant = basic_auth.verify_request(headers, request.client, passwords, verified).await?;
+            request.sender.set_user(&grant);
+            Ok(grant)
         }
     }
 }

@@ -20,6 +20,7 @@ use crate::{
             authenticator::{AuthMethod, Authenticator},
             forward_auth::ForwardAuth,
             max_in_flight::MaxInFlight,
+            plan::Plans,
             rate_limit::RateLimit,
             resources::PolicyResources,
             rewrite::Rewrite,
@@ -57,6 +58,8 @@ pub(crate) struct Compiler<'a> {
     /// A cache of compiled policies, keyed by the list of policy names, so that routes with the same list
     /// share them.
     shared: HashMap<Vec<&'a str>, Arc<RoutePolicies>>,
+    /// The compiled plans, once a route accepts consumers.
+    plans: Option<Arc<Plans>>,
 }
 
 impl<'a> Compiler<'a> {
@@ -70,7 +73,7 @@ impl<'a> Compiler<'a> {
             live_limiters: Arc::clone(&previous.live_limiters),
             ..PolicyCounters::default()
         };
-        Self { document, resources, services, previous, memory, shared: HashMap::new() }
+        Self { document, resources, services, previous, memory, shared: HashMap::new(), plans: None }
     }
 
     /// Returns the limiters and counters to pass to the compiler of the next document.
@@ -108,7 +111,14 @@ impl<'a> Compiler<'a> {
             }
         }
         let policies = RoutePolicies::default();
-        let mut builder = RouteBuilder { compiler: self, route, kinds: &kinds, policies, is_unavailable };
+        let mut builder = RouteBuilder {
+            compiler: self,
+            route,
+            kinds: &kinds,
+            policies,
+            is_unavailable,
+            has_plan_steps: false,
+        };
         add_steps(&mut builder);
         let compiled = Arc::new(builder.finish());
         if !compiled.rate_limits.iter().any(|limit| limit.limiter.budget().key == BudgetKey::Route) {
@@ -164,9 +174,10 @@ impl<'a> Compiler<'a> {
             Arc::new(match budget.key {
                 _ if budget.in_flight.is_some() => Limiter::concurrency(budget.clone(), before.as_deref()),
                 BudgetKey::Global | BudgetKey::Route => Limiter::single(budget.clone()),
-                BudgetKey::ClientAddress | BudgetKey::Header(_) | BudgetKey::Claim(_) => {
-                    Limiter::keyed(budget.clone())
-                }
+                BudgetKey::ClientAddress
+                | BudgetKey::Header(_)
+                | BudgetKey::Claim(_)
+                | BudgetKey::Consumer => Limiter::keyed(budget.clone()),
             })
         });
         live_limiters.insert(key.clone(), Arc::downgrade(&limiter));
@@ -186,6 +197,7 @@ pub(super) struct RouteBuilder<'a, 'b> {
     /// Whether one of the route's policies cannot run on this node, in which case the route rejects all
     /// requests.
     is_unavailable: bool,
+    has_plan_steps: bool,
 }
 
 impl RouteBuilder<'_, '_> {
@@ -222,6 +234,24 @@ impl RouteBuilder<'_, '_> {
             Some(authenticator) => self.policies.authenticators.push(authenticator),
             None => self.is_unavailable = true,
         }
+    }
+
+    /// Adds the handlers that apply a consumer's plan, if this is the route's first policy that accepts consumers.
+    pub(super) fn add_plan_steps(&mut self, policy: &str, kind: &PolicyKind) {
+        let (document, compiler) = (self.compiler.document, &mut *self.compiler);
+        if self.has_plan_steps
+            || kind.ways(policy, &document.policies).all(|(_, way)| way.consumer_access().is_none())
+        {
+            return;
+        }
+        let plans = compiler.plans.take().unwrap_or_else(|| {
+            Arc::new(Plans::new(&document.plans, |name, budget| {
+                compiler.get_or_create_limiter(name, budget, "")
+            }))
+        });
+        self.policies.after_auth.push(Arc::clone(&plans).request_step());
+        self.policies.on_response.push(Arc::clone(&plans).response_step());
+        (compiler.plans, self.has_plan_steps) = (Some(plans), true);
     }
 
     /// Adds one handler for all of the route's path rewriting policies, unless it has been added already.

@@ -68,6 +68,11 @@ impl Jwt {
         Ok(Jwt { keys: VerificationKeySource::new(name, policy)?, policy: policy.clone() })
     }
 
+    /// Returns the claim that names a consumer, and the settings for consumers.
+    pub(super) fn consumer_settings(&self) -> Option<&(String, document::ConsumerAccess)> {
+        self.policy.consumer.as_deref()
+    }
+
     pub(super) fn refreshable(&self) -> Option<Arc<dyn Refreshable>> {
         match &self.keys {
             VerificationKeySource::Fixed(_) => None,

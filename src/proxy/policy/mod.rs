@@ -17,6 +17,7 @@ mod body_limit;
 mod cache;
 mod compiler;
 mod compress;
+mod consumer;
 mod cors;
 mod credential;
 mod error_pages;
@@ -28,6 +29,7 @@ mod ip_filter;
 mod jwt;
 mod max_in_flight;
 mod passwords;
+mod plan;
 mod rate_limit;
 pub(crate) mod recovery;
 mod redaction;
@@ -47,12 +49,14 @@ pub(crate) use self::{
     cache::CachePolicy,
     compiler::{Compiler, PolicyCounters},
     compress::Compressor,
+    consumer::Sender,
     cors::is_preflight,
     credential::remove_reserved_headers,
     explain::{PolicyStep, steps_in_execution_order},
     forward_auth::ForwardAuth,
     https_only::redirect_to_https,
     passwords::{PasswordCache, PasswordVerifier},
+    plan::{plan_limit_names, plan_period_unit},
     rate_limit::RateLimit,
     redaction::CredentialRedactor,
     resources::{PolicyLoadError, PolicyResources},
@@ -132,6 +136,8 @@ policy_order! { |document, route, name, kind|
     ReplacePath(_) => route.add_rewrite_step(),
     StripPrefix(_) => route.add_rewrite_step(),
     AddPrefix(_) => route.add_rewrite_step(),
+    // A consumer's plan applies after the other limits, so that the requests which they refuse are not counted as usage.
+    AnyOf(_) | Jwt(_) | ApiKey(_) => route.add_plan_steps(name, kind),
     RequestId(settings) => route.policies.after_auth.push(request_id::request_step(settings.header.clone())),
     RequestHeaders(edit) => route.policies.after_auth.push(headers::request_step(edit)),
     Buffer(buffer) => route.policies.buffered_body_bytes_max = Some(buffer.request),

@@ -28,8 +28,8 @@ use crate::{
     },
 };
 
-const RATELIMIT: HeaderName = HeaderName::from_static("ratelimit");
-const RATELIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
+pub(super) const RATELIMIT: HeaderName = HeaderName::from_static("ratelimit");
+pub(super) const RATELIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");
 
 /// The number of hex digits of a hashed rate limit key that identify a client in rejection statistics.
 const KEY_HASH_HEX_DIGITS: usize = 6;
@@ -148,7 +148,8 @@ impl RateLimit {
     ) -> BucketKey<'a> {
         match &self.limiter.budget().key {
             BudgetKey::Global | BudgetKey::Route => BucketKey::Global,
-            BudgetKey::ClientAddress => BucketKey::Address(client_network_key(client)),
+            // Plans charge their limiters directly, so no request step has the key `Consumer`.
+            BudgetKey::ClientAddress | BudgetKey::Consumer => BucketKey::Address(client_network_key(client)),
             BudgetKey::Header(name) => {
                 let values: Vec<&[u8]> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
                 // If the header that keys the rate limit is missing, use the client's address, so that

@@ -176,6 +176,7 @@ impl RoutePolicies {
             readings: request.readings,
             client: request.client,
             claims: None,
+            sender: request.sender.clone(),
             cookies: Vec::new(),
         };
         request.is_anonymous = true;
@@ -184,6 +185,10 @@ impl RoutePolicies {
             if let Some(user) = &grant.user {
                 set_user(user);
             }
+            auth_request
+                .sender
+                .check_bans(auth_request.claims.as_deref())
+                .map_err(|error| AuthFailure { error, response: None })?;
             // Save the user or API key name for rate limit rejection statistics. A JWT's subject is not
             // saved, because claims may be secret.
             if auth_request.claims.is_none() && request.consumer.is_none() {
@@ -200,6 +205,7 @@ impl RoutePolicies {
                 request.credentials.get_or_insert_default().insert(credential.field, text);
             }
         }
+        request.sender.consumer = auth_request.sender.consumer;
         (request.claims, response_policies.cookies) = (auth_request.claims, auth_request.cookies);
         Ok(())
     }

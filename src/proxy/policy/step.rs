@@ -9,13 +9,14 @@ use std::{
     time::Instant,
 };
 
+use gogate_consumers::QuotaDecision;
 use http::{HeaderMap, HeaderValue, Uri, request::Parts};
 
 use crate::proxy::{
     framing::local_body::LocalResponse,
     head::path::PathInterpretations,
     limiter::{Decision, Limiter},
-    policy::jwt::Claims,
+    policy::{consumer::Sender, jwt::Claims},
     worker::{error::ProxyError, metrics::WorkerMetrics},
 };
 
@@ -59,6 +60,7 @@ pub(crate) struct PolicyInput<'a> {
     pub(crate) is_anonymous: bool,
     /// The name of the verified API key or user.
     pub(crate) consumer: Option<Vec<u8>>,
+    pub(crate) sender: Sender<'a>,
 }
 
 /// Data that policies retain for one request until its response has been sent.
@@ -71,6 +73,17 @@ pub(super) struct PolicyState {
     /// The rate limit decisions to report to the client, each with the index of its limit on the route.
     pub(super) decisions: Vec<(usize, Decision)>,
     pub(super) in_flight: Vec<InFlightPermit>,
+    pub(super) plan: Option<PlanDecisions>,
+}
+
+/// The decisions of a consumer's plan, to report to the client.
+#[derive(Debug)]
+pub(super) struct PlanDecisions {
+    /// The position of the plan among the document's plans.
+    pub(super) index: usize,
+    pub(super) rate: Option<Decision>,
+    /// The quota's decision, and the seconds until the quota is reset.
+    pub(super) quota: Option<(QuotaDecision, u64)>,
 }
 
 impl PolicyState {

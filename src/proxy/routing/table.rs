@@ -14,15 +14,15 @@ use std::{
 
 use crate::{
     config::document::{
-        ConnectionRate, DnsName, Document, Endpoint, HostPattern, Limits, Listener, PolicyKind, Protocol,
-        Route, Service, Subset,
+        ConnectionRate, DnsName, Document, Endpoint, HostPattern, Limits, Listener, Plan, PolicyKind,
+        Protocol, Route, Service, Subset,
     },
     proxy::{
         head::client_address::TrustedProxies,
         limiter::ClusterBudgets,
         policy::{
             Compiler, CredentialRedactor, PolicyCounters, PolicyLoadError, PolicyResources, RateLimit,
-            refresher::Refreshable,
+            plan_limit_names, refresher::Refreshable,
         },
         routing::{
             action::{Action, CompiledRoute, PreviousRoundRobins, RouteCompiler},
@@ -67,6 +67,7 @@ pub(crate) struct Routing {
     pub(crate) counted: Vec<(Arc<str>, Arc<str>)>,
     /// The names of the rate limit budgets, which are used as metric labels.
     pub(crate) budgets: BTreeSet<Arc<str>>,
+    pub(crate) plans: BTreeMap<String, Plan>,
     /// The services that `forward_auth` policies call.
     pub(crate) asked: BTreeSet<String>,
     pub(crate) trusted_proxies: TrustedProxies,
@@ -483,7 +484,13 @@ impl Routing {
             routes,
             counted,
             asked: forward_auth_services(document),
-            budgets: document.budgets.keys().map(|name| name.as_str().into()).collect(),
+            budgets: document
+                .budgets
+                .keys()
+                .map(|name| Arc::<str>::from(name.as_str()))
+                .chain(document.plans.keys().flat_map(|plan| plan_limit_names(plan)))
+                .collect(),
+            plans: document.plans.clone(),
             trusted_proxies: TrustedProxies::new(&document.trusted_proxies),
             forwarded: document.forwarded,
             limits: Arc::new(document.limits.clone()),

@@ -35,6 +35,8 @@ pub(crate) struct Deadline {
     alarm: Cell<Option<Instant>>,
     waker: RefCell<Waker>,
     activity: Cell<ConnectionIdleState>,
+    /// Whether a ban was added since the task last checked the bans.
+    needs_ban_check: Cell<bool>,
     /// The time of this deadline's wheel entry, or `None` if it is not scheduled.
     scheduled_at: Cell<Option<Instant>>,
     wheel: Rc<TimerWheel>,
@@ -201,6 +203,11 @@ impl Deadline {
         self.activity.get() == ConnectionIdleState::Evicted
     }
 
+    /// Returns whether [`WorkerTimers::request_ban_checks`] was called since the last call of this method.
+    pub(crate) fn take_ban_check(&self) -> bool {
+        self.needs_ban_check.take()
+    }
+
     pub(crate) fn wake(&self) {
         self.waker.borrow().wake_by_ref();
     }
@@ -249,6 +256,7 @@ impl WorkerTimers {
             alarm: Cell::new(None),
             waker: RefCell::new(Waker::noop().clone()),
             activity: Cell::new(ConnectionIdleState::Busy),
+            needs_ban_check: Cell::new(false),
             scheduled_at: Cell::new(None),
             index: self.wheel.deadlines.borrow_mut().allocate_slot(deadline.clone()),
             wheel: Rc::clone(&self.wheel),
@@ -319,6 +327,17 @@ impl WorkerTimers {
                 deadline.activity.set(ConnectionIdleState::Evicted);
                 deadline.wake();
                 return true;
+            }
+        }
+    }
+
+    /// Wakes the tasks of busy connections, so that they check the bans. An idle connection checks them with its next request.
+    pub(crate) fn request_ban_checks(&self) {
+        for deadline in self.wheel.deadlines.borrow().taken.iter().filter_map(|slot| slot.deadline.upgrade())
+        {
+            deadline.needs_ban_check.set(true);
+            if deadline.activity.get() == ConnectionIdleState::Busy {
+                deadline.wake();
             }
         }
     }

@@ -30,6 +30,10 @@ pub(crate) enum ProxyError {
     AuthOverload,
     /// An IP filter rejects the client's address.
     IpDenied,
+    /// The client's address, consumer or token is banned.
+    Banned,
+    /// The credential is valid, but its consumer may not use the route.
+    ConsumerDenied(&'static str),
     /// The route's CORS policy does not allow the request's origin, even if another route approved the
     /// preflight.
     OriginDenied,
@@ -264,6 +268,8 @@ impl ProxyError {
             Self::IpDenied => {
                 row(403, "ip_denied", "http_request_denied", Client, "this client address is not allowed")
             }
+            Self::Banned => row(403, "banned", "http_request_denied", Client, "this client is banned"),
+            Self::ConsumerDenied(why) => row(403, "consumer_denied", "http_request_denied", Client, why),
             Self::OriginDenied => row(
                 403,
                 "origin_denied",

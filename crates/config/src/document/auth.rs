@@ -17,14 +17,15 @@ use super::{
         address,
         field::{Field, Section, check_name},
         kind::{
-            BOOLEAN, FILE, FnParser, List, NAME, NestedSection, TIMEOUT, ValueSchema, fn_parser, list,
-            nested_section, ok_or_report, path_schema, scalar_schema, text_schema,
+            BOOLEAN, FILE, FnParser, List, NAME, NestedSection, TIMEOUT, ValueParser, ValueSchema, fn_parser,
+            list, nested_section, ok_or_report, path_schema, scalar_schema, string_map_schema, text_schema,
         },
         password::{self, PasswordHash},
         percent::hex_byte,
         problem::{Refusal, shown},
         table::{Map, Table, open, secret, secret_query, section},
     },
+    consumer_access::{ConsumerAccess, reject_consumer_keys},
     values::{EDITABLE_HEADER, parse_editable_header_name},
 };
 
@@ -39,6 +40,14 @@ section! {
         keys: Vec<(String, [u8; 32])> as Vec<ApiKeyItemSpec> = open(fn_parser(parse_api_key_list, || API_KEY_LIST.schema()).with_nested_section::<ApiKeyItem>()).or_empty(),
         /// A file with `NAME:HASH` lines.
         keys_file: Option<PathBuf> = open(FILE),
+        /// Accepts the keys of the consumers that the cluster stores, and applies their plans.
+        consumers: bool = open(BOOLEAN).or("false"),
+        /// The plans whose consumers are accepted; by default all.
+        plans: Vec<String> = open(list("names of plans", NAME).not_empty("the list is empty, so no consumer would be accepted", "name a plan, or remove the key")).or_empty(),
+        /// The header that passes the consumer's plan to the service.
+        forward_plan: HeaderName = open(IDENTITY_HEADER_NAME).or("X-Consumer-Plan"),
+        /// Maps the names of a consumer's metadata to the headers that pass them to the service.
+        forward_metadata: Vec<(String, HeaderName)> = open(METADATA_HEADERS).or_empty(),
         /// The header that passes the key's name to the service.
         forward_name: HeaderName = open(IDENTITY_HEADER_NAME).or("X-Consumer"),
         /// Whether the API key is forwarded to the upstream service.
@@ -96,6 +105,10 @@ pub(super) const REALM: FnParser<String> = fn_parser(parse_realm, text_schema);
 /// Parses the name of a header that passes the authenticated client's identity to the service. The gateway
 /// strips that header from client requests.
 pub(super) const IDENTITY_HEADER_NAME: FnParser<HeaderName> = fn_parser(parse_identity_header, text_schema);
+
+/// Parses a mapping from the names of a consumer's metadata to identity headers.
+pub(super) const METADATA_HEADERS: FnParser<Vec<(String, HeaderName)>> =
+    fn_parser(parse_metadata_headers, string_map_schema);
 
 /// Parses a query parameter name that needs no percent-encoding.
 pub(super) const QUERY_PARAMETER_NAME: FnParser<String> = fn_parser(parse_query_parameter_name, text_schema);
@@ -196,13 +209,43 @@ pub fn sha256_hash(text: &str) -> Option<[u8; 32]> {
 
 // === api_key ===
 
+impl ApiKey {
+    /// Returns the settings for consumers, or `None` if the policy accepts only its own keys.
+    #[must_use]
+    pub fn consumer_access(&self) -> Option<ConsumerAccess> {
+        self.consumers.then(|| ConsumerAccess {
+            plans: self.plans.clone(),
+            forward_name: self.forward_name.clone(),
+            forward_plan: self.forward_plan.clone(),
+            forward_metadata: self.forward_metadata.clone(),
+        })
+    }
+}
+
+fn parse_metadata_headers(field: &Field<'_>) -> Option<Vec<(String, HeaderName)>> {
+    let entries = field.named_entries()?.into_iter();
+    Some(
+        entries
+            .filter_map(|(name, field)| Some((name.to_owned(), IDENTITY_HEADER_NAME.read(&field)?)))
+            .collect(),
+    )
+}
+
 pub(super) fn validate_api_key_policy(policy: ApiKey, section: &Section<'_>) -> Option<ApiKey> {
     if policy.header == policy.forward_name {
         let problem = format!("`{}` cannot have both the key and its name", policy.header);
         section.field.problem(problem, Some("choose another `forward_name`".into()));
     }
     let neither = "add keys: [{ name: NAME, sha256: HASH }] or `keys_file`";
-    require_exactly_one_key(section, "keys", "keys_file", ("no key would be accepted", neither));
+    if !policy.consumers || policy.keys_file.is_some() {
+        require_exactly_one_key(section, "keys", "keys_file", ("no key would be accepted", neither));
+    }
+    match policy.consumer_access() {
+        Some(access) => access.check_headers(section, [&policy.header].into_iter()),
+        None => {
+            reject_consumer_keys(section, &["plans", "forward_plan", "forward_metadata"], "consumers: true")
+        }
+    }
     Some(policy)
 }
 

@@ -86,7 +86,7 @@ pub enum OnPartition {
     Deny,
 }
 
-const PARTITION_BEHAVIOR_NAMES: [(&str, OnPartition); 3] =
+pub(super) const PARTITION_BEHAVIOR_NAMES: [(&str, OnPartition); 3] =
     [("floor", OnPartition::Floor), ("allow", OnPartition::Allow), ("deny", OnPartition::Deny)];
 
 /// The attribute by which requests are grouped. Each group has its own limit.
@@ -102,6 +102,8 @@ pub enum BudgetKey {
     Claim(String),
     /// One limit per route.
     Route,
+    /// One limit per consumer. Only the rates of plans have this key.
+    Consumer,
 }
 
 impl BudgetKey {
@@ -161,16 +163,20 @@ fn budget(field: &Field<'_>) -> Option<Budget> {
     } else if section.get("rate").is_none() {
         field.problem("`rate` is missing", Some("add rate: 100".into()));
     }
-    if u128::from(budget.rate) * 1_000_000_000 > RATE_PER_SECOND_MAX * budget.per.as_nanos() {
-        let problem =
-            format!("{} in {} is more than a million a second", budget.rate, format_duration(budget.per));
-        field.problem(problem, Some("so many need no limit: leave it out".into()));
-    }
+    check_rate(field, &budget);
     if let Some(field) = section.get("on_partition").filter(|_| budget.scope == BudgetScope::Node) {
         let problem = "`on_partition` has no effect with `scope: node`";
         field.problem(problem, Some("remove it, or write scope: cluster".into()));
     }
     Some(budget)
+}
+
+pub(super) fn check_rate(field: &Field<'_>, budget: &Budget) {
+    if u128::from(budget.rate) * 1_000_000_000 > RATE_PER_SECOND_MAX * budget.per.as_nanos() {
+        let problem =
+            format!("{} in {} is more than a million a second", budget.rate, format_duration(budget.per));
+        field.problem(problem, Some("so many need no limit: leave it out".into()));
+    }
 }
 
 fn parse_budget_key(field: &Field<'_>) -> Option<BudgetKey> {

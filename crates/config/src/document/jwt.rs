@@ -13,8 +13,8 @@ use super::{
         field::{Field, Section},
         jose::{self, Algorithm},
         kind::{
-            BOOLEAN, FILE, FnParser, ValueParser, ValueSchema, duration_range, fn_parser, list, ok_or_report,
-            path_schema, scalar_schema, string_map_schema, text_schema, union_schema,
+            BOOLEAN, FILE, FnParser, NAME, ValueParser, ValueSchema, duration_range, fn_parser, list,
+            ok_or_report, path_schema, scalar_schema, string_map_schema, text_schema, union_schema,
         },
         percent::decoded_fully,
         problem::{Refusal, shown},
@@ -22,8 +22,11 @@ use super::{
         table::{open, secret, secret_query, section},
         yaml,
     },
-    auth::{IDENTITY_HEADER_NAME, QUERY_PARAMETER_NAME, REALM, Secret, read_sensitive_text},
+    auth::{
+        IDENTITY_HEADER_NAME, METADATA_HEADERS, QUERY_PARAMETER_NAME, REALM, Secret, read_sensitive_text,
+    },
     balance::validate_cookie_name,
+    consumer_access::{ConsumerAccess, reject_consumer_keys},
 };
 
 section! {
@@ -67,6 +70,16 @@ section! {
         skip_paths: Vec<SkipPath> as Vec<String> = open(list("paths", fn_parser(parse_skip_path, path_schema))).or_empty(),
         /// Maps claims to the headers that pass them to the service.
         forward_claims: Vec<(String, HeaderName)> = open(fn_parser(parse_forward_claims, string_map_schema)).or_empty(),
+        /// The claim that names a consumer, whose plan then applies to the request.
+        consumer_claim: Option<String> = open(fn_parser(|field| field.text_as("the name of a claim").map(str::to_owned), text_schema)),
+        /// The header that passes the consumer's name to the service.
+        forward_name: HeaderName = open(IDENTITY_HEADER_NAME).or("X-Consumer"),
+        /// The plans whose consumers are accepted; by default all.
+        plans: Vec<String> = open(list("names of plans", NAME).not_empty("the list is empty, so no consumer would be accepted", "name a plan, or remove the key")).or_empty(),
+        /// The header that passes the consumer's plan to the service.
+        forward_plan: HeaderName = open(IDENTITY_HEADER_NAME).or("X-Consumer-Plan"),
+        /// Maps the names of a consumer's metadata to the headers that pass them to the service.
+        forward_metadata: Vec<(String, HeaderName)> = open(METADATA_HEADERS).or_empty(),
         /// Whether the token is forwarded to the upstream service.
         forward_credential: bool = open(BOOLEAN).or("true"),
         /// The realm in the `WWW-Authenticate` response header.
@@ -115,6 +128,8 @@ pub struct Jwt {
     pub skip_paths: Vec<SkipPath>,
     /// Maps claims to the headers that pass them to the endpoint.
     pub forward_claims: Vec<(String, HeaderName)>,
+    /// The claim that names a consumer, and the settings for consumers.
+    pub consumer: Option<Box<(String, ConsumerAccess)>>,
     /// Whether the token is forwarded to the upstream endpoint; true by default.
     pub forward_credential: bool,
     /// The realm in the `WWW-Authenticate` response header.
@@ -252,6 +267,21 @@ pub(super) fn validate_jwt_policy(policy: JwtPolicy, section: &Section<'_>) -> O
         }
         _ => {}
     }
+    let access = ConsumerAccess {
+        plans: policy.plans,
+        forward_name: policy.forward_name,
+        forward_plan: policy.forward_plan,
+        forward_metadata: policy.forward_metadata,
+    };
+    if policy.consumer_claim.is_some() {
+        access.check_headers(section, policy.forward_claims.iter().map(|(_, header)| header));
+    } else {
+        reject_consumer_keys(
+            section,
+            &["plans", "forward_name", "forward_plan", "forward_metadata"],
+            "consumer_claim",
+        );
+    }
     Some(Jwt {
         algorithms: policy.algorithms,
         keys,
@@ -265,6 +295,7 @@ pub(super) fn validate_jwt_policy(policy: JwtPolicy, section: &Section<'_>) -> O
         optional: policy.optional,
         skip_paths: policy.skip_paths,
         forward_claims: policy.forward_claims,
+        consumer: policy.consumer_claim.map(|claim| Box::new((claim, access))),
         forward_credential: policy.forward_credential,
         realm: policy.realm,
     })

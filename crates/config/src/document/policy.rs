@@ -25,6 +25,7 @@ use super::{
     budget::{Budget, check_budget_reference},
     cache::Cache,
     compress::{Compress, fill_compression_defaults},
+    consumer_access::ConsumerAccess,
     cors::{Cors, validate_cors},
     jwt::{Jwt, validate_jwt_policy},
     oidc::{Oidc, validate_oidc_policy},
@@ -336,7 +337,15 @@ impl PolicyKind {
     /// headers, which clients may send themselves.
     pub(crate) fn identity_headers(&self) -> Vec<&HeaderName> {
         match self {
-            Self::Jwt(jwt) => jwt.forward_claims.iter().map(|(_, field)| field).collect(),
+            Self::Jwt(jwt) => {
+                let of_consumer =
+                    jwt.consumer.as_deref().into_iter().flat_map(|(_, access)| access.headers());
+                jwt.forward_claims.iter().map(|(_, field)| field).chain(of_consumer).collect()
+            }
+            Self::ApiKey(api_key) if api_key.consumers => {
+                let metadata = api_key.forward_metadata.iter().map(|(_, field)| field);
+                metadata.chain([&api_key.forward_name, &api_key.forward_plan]).collect()
+            }
             Self::ApiKey(api_key) => vec![&api_key.forward_name],
             Self::BasicAuth(basic_auth) => vec![&basic_auth.forward_user],
             Self::Oidc(oidc) => oidc.forward_claims.iter().map(|(_, field)| field).collect(),
@@ -345,6 +354,16 @@ impl PolicyKind {
                 forward_auth.response_headers.iter().filter(|field| !shared.contains(field)).collect()
             }
             _ => Vec::new(),
+        }
+    }
+
+    /// Returns the settings for consumers, if this policy accepts the consumers that the cluster stores.
+    #[must_use]
+    pub fn consumer_access(&self) -> Option<ConsumerAccess> {
+        match self {
+            Self::ApiKey(api_key) => api_key.consumer_access(),
+            Self::Jwt(jwt) => jwt.consumer.as_deref().map(|(_, access)| access.clone()),
+            _ => None,
         }
     }
 

@@ -371,6 +371,10 @@ impl<'a> ProposedChange<'a> {
     fn check_policy(&self, entry: &DocumentEntry, refusals: &mut PermissionViolations) {
         reject_file_references(entry, refusals);
         for kind in self.document.policies.get(&entry.name).into_iter().flat_map(|policy| &policy.kinds) {
+            // A team's own token issuer could name any consumer, and so use up its quota and read its metadata.
+            if matches!(kind, PolicyKind::Jwt(jwt) if jwt.consumer.is_some()) {
+                refusals.push(("use `consumer_claim`".into(), "use a shared policy that has it"));
+            }
             match kind {
                 PolicyKind::ForwardAuth(auth) => self.check_reference("services", &auth.service, refusals),
                 PolicyKind::AnyOf(members) => {

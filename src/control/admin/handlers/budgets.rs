@@ -69,6 +69,7 @@ async fn query_rate_limit_usage(call: Invocation<'_>, budgets: &[ClusterBudget])
             in_flight: budget.in_flight,
             key: match &budget.key {
                 BudgetKey::Global => "global".into(),
+                BudgetKey::Consumer => "consumer".into(),
                 BudgetKey::Route => "route".into(),
                 BudgetKey::ClientAddress => "client_ip".into(),
                 BudgetKey::Header(name) => format!("header:{name}"),

@@ -15,7 +15,7 @@ use prometheus::{
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::store_size::store_size;
+use super::{consumers, store_size::store_size};
 use crate::{
     control::admin::{
         call::Request,
@@ -60,6 +60,7 @@ pub(crate) async fn metrics(Request { context, head, .. }: Request<'_>) -> Resul
         }
     }
     families.extend(context.certificates.families());
+    families.extend(consumers::metrics::families(&context.proxy.enforcer().view()));
     if let Some(bytes) = store_size(&context.data_dir).await {
         let help = "Bytes of the files in this node's data folder.";
         families.push(metrics::gauge(metrics::STORE_BYTES, help, [(vec![], bytes as f64)]));

@@ -11,7 +11,7 @@ use gogate_api::{
 };
 use http::Method;
 
-use super::{grpc_adapters, http_adapters, openapi, secret_adapters};
+use super::{consumers, grpc_adapters, http_adapters, openapi, secret_adapters};
 use crate::{
     config::tokens::Role::{Admin, Read, Register, Write},
     control::admin::{
@@ -381,6 +381,20 @@ pub static CALLS: &[Call] = &[
             .with_headers(VERSION_HEADERS)])
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Config/Rollback"], |call| Box::pin(grpc_adapters::roll_back_config(call))),
+    consumers::LIST_CONSUMERS,
+    consumers::IMPORT_CONSUMERS,
+    consumers::GET_CONSUMER,
+    consumers::PUT_CONSUMER,
+    consumers::DELETE_CONSUMER,
+    consumers::CREATE_KEY,
+    consumers::REVOKE_KEY,
+    consumers::GET_USAGE,
+    consumers::LIST_USAGE,
+    consumers::LIST_PLANS,
+    consumers::LIST_BANS,
+    consumers::ADD_BAN,
+    consumers::IMPORT_BANS,
+    consumers::LIFT_BAN,
     get("/v1/budgets", Some(Read), |call| Box::pin(http_adapters::list_rate_limits(call)))
         .named("budgets", "listBudgets", "The cluster-wide budgets")
         .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])

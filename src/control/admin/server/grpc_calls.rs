@@ -64,8 +64,11 @@ impl GrpcCall {
         body: Incoming,
     ) -> Result<Response, ApiError> {
         let Self { call, rpc } = self;
-        let limit =
-            if call.role >= Some(Role::Write) { DOCUMENT_MESSAGE_BYTES_MAX } else { MESSAGE_BYTES_MAX };
+        let limit = match call.role {
+            Some(Role::Write | Role::Admin) => DOCUMENT_MESSAGE_BYTES_MAX,
+            Some(Role::Consumers) => gogate_api::IMPORT_BYTES_MAX,
+            _ => MESSAGE_BYTES_MAX,
+        };
         let message = strip_length_prefix(read_body(body, limit, Instant::now() + TIMEOUT_MAX).await?)?;
         let timeout = parse_grpc_timeout(&head.headers)?
             .map(|timeout| timeout.clamp(Duration::from_millis(1), TIMEOUT_MAX));

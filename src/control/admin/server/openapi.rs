@@ -79,6 +79,8 @@ pub fn describe(calls: &[Call], version: &str) -> Value {
         "servers": [{ "url": "/", "description": "The node that served this document." }],
         "tags": [
             { "name": "traffic", "description": "The whole cluster's traffic. `missing` names unresponsive nodes." },
+            { "name": "consumers", "description": "The role `consumers` may make these calls and no others. `write` includes it." },
+            { "name": "bans" },
             { "name": "services" }, { "name": "config" }, { "name": "budgets" }, { "name": "certificates" },
             { "name": "cluster" }, { "name": "node", "description": "About the node that is called." },
         ],

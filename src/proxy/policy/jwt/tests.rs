@@ -27,6 +27,7 @@ fn jwt_policy(algorithms: &[Algorithm]) -> Jwt {
         query: None,
         optional: false,
         skip_paths: Vec::new(),
+        consumer: None,
         forward_claims: Vec::new(),
         forward_credential: true,
         realm: String::new(),

@@ -1,0 +1,216 @@
+//! Connects a node's [`Enforcer`] with the replicated consumers, usage and bans.
+//!
+//! Separate loops publish every change of the state to the enforcer, report the enforcer's counts to the log, and keep its
+//! [`clock`] in agreement with the other nodes. A slow disk or a missing leader therefore never delays a revocation.
+
+mod clock;
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join4;
+use gogate_consumers::{ConsumerChange, ConsumerState, Contact, Enforcer, Reporter, UsageReport};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+
+use self::clock::ClockKeeper;
+use crate::{
+    error::ProposeError,
+    handle::Cluster,
+    platform,
+    state::{Command, LEASE},
+};
+
+/// The topic for [`Cluster::wait_until_enforced`] after a change of consumers or bans.
+pub const CONSUMERS_TOPIC: &str = "consumers";
+
+/// The pause between two usage reports of a node. Together with the commit latency, it bounds the excess over a quota.
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The interval at which a node that has nothing to report checks that its state is current.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// After waiting this long for the cluster, a node limits itself to its share of each quota.
+const DELAY_THRESHOLD: Duration = Duration::from_secs(1);
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The pause while a worker finishes counting a request in a batch that was just closed.
+const WORKER_PAUSE: Duration = Duration::from_millis(1);
+
+/// The task that supplies a node's [`Enforcer`] and reports its counts.
+pub struct Metering {
+    cluster: Cluster,
+    enforcer: Arc<Enforcer>,
+    reporter: Reporter,
+    clock: ClockKeeper,
+    /// The state that the enforcer uses.
+    published: watch::Sender<ConsumerState>,
+}
+
+impl Metering {
+    /// Publishes this node's current state to `enforcer`, so that it is complete before the first request.
+    #[must_use]
+    pub fn new(cluster: Cluster, enforcer: Arc<Enforcer>) -> Self {
+        let reporter = Reporter { node: cluster.node_id(), process: platform::random() };
+        let clock = ClockKeeper::new(cluster.clone(), enforcer.clone());
+        let metering = Self { cluster, enforcer, reporter, clock, published: watch::Sender::default() };
+        metering.publish();
+        if metering.has_consumers() {
+            metering.set_contact(Contact::Delayed);
+        }
+        metering
+    }
+
+    /// Runs until the future is dropped.
+    pub async fn run(&self) {
+        join4(self.follow_state(), self.confirm_enforcement(), self.exchange_usage(), self.clock.run()).await;
+    }
+
+    /// Returns once the cluster has recorded all requests that were counted before the call. [`Self::run`] must be running.
+    pub async fn flush(&self) {
+        self.enforcer.close_batch();
+        self.report_closed_batches().await;
+    }
+
+    /// Returns the reports that the cluster has not confirmed, in order. Call this after the last request of the process.
+    #[must_use]
+    pub fn unconfirmed_reports(&self) -> Vec<UsageReport> {
+        self.enforcer.close_batch();
+        (0..).map_while(|position| self.enforcer.report(position, self.reporter)).collect()
+    }
+
+    /// Commits a report, which may be from an earlier process. Repeating the call never counts a request twice.
+    pub async fn submit(&self, report: UsageReport) -> Result<(), ProposeError> {
+        self.cluster.propose(Command::Consumers(ConsumerChange::Report(report)), CALL_TIMEOUT).await.map(drop)
+    }
+
+    fn has_consumers(&self) -> bool {
+        self.published.borrow().catalog().directory.count() > 0
+    }
+
+    fn publish(&self) {
+        let state = self.cluster.read(|state| state.consumers().clone());
+        self.enforcer.publish(&state, self.reporter);
+        self.published.send_replace(state);
+    }
+
+    async fn follow_state(&self) {
+        // This subscription also fires when the whole state is replaced, which need not change the revision.
+        let mut replacements = self.cluster.sealed_changes();
+        loop {
+            let mut applied = self.cluster.watch_applied_index();
+            self.publish();
+            let revision = self.published.borrow().revision();
+            let changed = async {
+                while self.cluster.read(|state| state.consumers().revision()) == revision {
+                    applied.changed().await.ok()?;
+                }
+                Some(())
+            };
+            tokio::select! {
+                Some(()) = changed => {}
+                () = replacements.next() => {}
+            }
+        }
+    }
+
+    /// Confirms each published revision to the admin calls that wait for it. A revocation is confirmed only after the commit
+    /// index is on disk, because a node that restarts without its peers would otherwise accept the key again.
+    async fn confirm_enforcement(&self) {
+        let (mut published, mut persisted) = (self.published.subscribe(), 0);
+        loop {
+            let (revision, restriction) = {
+                let state = published.borrow_and_update();
+                (state.revision(), state.restriction_revision())
+            };
+            if restriction != persisted && !self.cluster.persist_commit_index().await {
+                sleep(PROBE_INTERVAL).await;
+                continue;
+            }
+            persisted = restriction;
+            self.cluster.mark_enforced(CONSUMERS_TOPIC, revision);
+            // The sender is a field of `self`, so the channel cannot close.
+            let _ = published.changed().await;
+        }
+    }
+
+    async fn exchange_usage(&self) {
+        let mut next_probe = Instant::now();
+        loop {
+            let _ = self.published.subscribe().wait_for(|state| !state.catalog().is_empty()).await;
+            self.while_watching_contact(async {
+                self.clock.wait_until_confirmed().await;
+                self.enforcer.close_batch();
+                if self.enforcer.has_closed_batch() {
+                    self.report_closed_batches().await;
+                } else if self.has_consumers() && next_probe <= Instant::now() {
+                    while self.cluster.linearizable(CALL_TIMEOUT).await.is_err() {
+                        sleep(RETRY_PAUSE).await;
+                    }
+                    next_probe = Instant::now() + PROBE_INTERVAL;
+                }
+                self.remove_ended_bans().await;
+            })
+            .await;
+            sleep(REPORT_INTERVAL).await;
+        }
+    }
+
+    /// Runs one exchange with the cluster, and restricts the enforcer for as long as the exchange is overdue.
+    async fn while_watching_contact(&self, exchange: impl Future<Output = ()>) {
+        let mut exchange = std::pin::pin!(exchange);
+        if timeout(DELAY_THRESHOLD, exchange.as_mut()).await.is_err() {
+            self.set_contact(Contact::Delayed);
+            if timeout(LEASE - DELAY_THRESHOLD, exchange.as_mut()).await.is_err() {
+                self.set_contact(Contact::Partitioned);
+                tracing::warn!(
+                    "cannot exchange the usage of consumers with the cluster; quotas follow each plan's `on_partition`"
+                );
+                exchange.await;
+                tracing::info!("the usage of consumers is exchanged with the cluster again");
+            }
+        }
+        self.set_contact(Contact::Connected);
+    }
+
+    fn set_contact(&self, contact: Contact) {
+        self.enforcer.set_contact(contact, self.cluster.read(|state| state.spenders(self.reporter.node)));
+    }
+
+    async fn report_closed_batches(&self) {
+        while self.enforcer.has_closed_batch() {
+            let Some(report) = self.enforcer.report(0, self.reporter) else {
+                sleep(WORKER_PAUSE).await;
+                continue;
+            };
+            let (sequence, mut published) = (report.sequence, self.published.subscribe());
+            let recorded = async {
+                let _ = published.wait_for(|state| state.last_sequence(self.reporter) >= sequence).await;
+            };
+            let attempt = async {
+                let is_committed = self.submit(report).await.is_ok();
+                sleep(if is_committed { CALL_TIMEOUT } else { RETRY_PAUSE }).await;
+            };
+            tokio::select! {
+                () = recorded => {}
+                () = attempt => {}
+            }
+        }
+    }
+
+    /// On the leader, frees the memory of ended bans. Every node stops enforcing a ban at its end without this.
+    async fn remove_ended_bans(&self) {
+        let now_ms = self.clock.now_ms();
+        let has_ended_bans = self.published.borrow().catalog().bans.has_ended_bans(now_ms);
+        if has_ended_bans && self.cluster.leads() {
+            // Ignore a failure, because the next round repeats the command.
+            let _ = self
+                .cluster
+                .propose(Command::Consumers(ConsumerChange::RemoveEndedBans(now_ms)), CALL_TIMEOUT)
+                .await;
+        }
+    }
+}

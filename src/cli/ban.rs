@@ -1,0 +1,187 @@
+//! `gogate ban`: bans clients on all nodes, and lifts bans.
+
+use std::path::{Path, PathBuf};
+
+use clap::{ArgGroup, Args, Subcommand};
+use gogate_api as api;
+use gogate_consumers::Network;
+use http::Method;
+use serde_json::json;
+
+use super::{
+    CliError, Format,
+    client::{Call, Client, encode},
+    consumer::RESPONSE_TIMEOUT,
+    fetch::{fetch, fetch_pages},
+    output::{Table, or_dash, show, text_or_dash},
+};
+use crate::config::{Problem, parse_ip_network, read_argument};
+
+#[derive(Subcommand)]
+pub(super) enum Ban {
+    /// Refuse a client on all nodes, and end its open streams
+    #[command(group(ArgGroup::new("target").required(true)))]
+    Add {
+        /// An IP address, or a network such as 203.0.113.0/24
+        #[arg(long, group = "target")]
+        network: Option<String>,
+        /// The name of a consumer
+        #[arg(long, group = "target", value_name = "NAME")]
+        consumer: Option<String>,
+        /// The `sub` claim of tokens
+        #[arg(long, group = "target")]
+        subject: Option<String>,
+        /// The `jti` claim of a token
+        #[arg(long, group = "target", value_name = "ID")]
+        jwt_id: Option<String>,
+        #[command(flatten)]
+        terms: Terms,
+    },
+    /// Ban all addresses and networks of a block list
+    Import {
+        /// File with one address or network per line; `-` reads standard input
+        file: PathBuf,
+        #[command(flatten)]
+        terms: Terms,
+    },
+    /// List the bans
+    List {
+        /// Only bans with this text in their target or reason
+        #[arg(long, value_name = "TEXT")]
+        search: Option<String>,
+    },
+    /// Lift a ban on all nodes
+    #[command(group(ArgGroup::new("ban").required(true)))]
+    Remove {
+        /// Id of the ban
+        #[arg(group = "ban")]
+        id: Option<String>,
+        /// Lift all bans of exactly this address or network instead
+        #[arg(long, group = "ban")]
+        network: Option<String>,
+    },
+}
+
+#[derive(Args)]
+pub(super) struct Terms {
+    /// Duration of the ban, such as 1h [default: until it is lifted]
+    #[arg(long = "for", value_name = "DURATION")]
+    duration: Option<String>,
+    /// A note for operators; clients do not see it
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+}
+
+impl Terms {
+    fn without_target(&self) -> api::NewBan {
+        api::NewBan { duration: self.duration.clone(), reason: self.reason.clone(), ..api::NewBan::default() }
+    }
+}
+
+impl Ban {
+    pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
+        let client = &client.with_timeout(RESPONSE_TIMEOUT);
+        match self {
+            Self::Add { network, consumer, subject, jwt_id, terms } => {
+                let request = api::NewBan { network, consumer, subject, jwt_id, ..terms.without_target() };
+                let (ban, value) = fetch::<api::Ban>(
+                    client,
+                    &Call::new(Method::POST, "/v1/bans").json(&json!(request)).once(),
+                )
+                .await?;
+                show(output, &value, || bans_table(vec![ban]))
+            }
+            Self::Import { file, terms } => import(client, output, &file, &terms).await,
+            Self::List { search } => {
+                let (bans, value) =
+                    fetch_pages(client, &search_path(&search.unwrap_or_default()), "id").await?;
+                show(output, &value, || bans_table(bans))
+            }
+            Self::Remove { id, network } => {
+                let ids = match network {
+                    Some(network) => ids_of_network(client, &network).await?,
+                    None => Vec::from_iter(id),
+                };
+                for id in ids {
+                    client
+                        .call(&Call::new(Method::DELETE, format!("/v1/bans/{}", encode(&id))).once())
+                        .await?;
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+fn search_path(search: &str) -> String {
+    format!("/v1/bans?search={}", encode(search))
+}
+
+/// Returns a network in the notation of the admin API.
+fn canonical_network(text: &str) -> Result<String, Problem> {
+    let network =
+        parse_ip_network(text).map_err(|(problem, suggestion)| Problem::general(problem, suggestion))?;
+    Ok(Network::new(network.address, network.prefix).to_string())
+}
+
+async fn ids_of_network(client: &Client, network: &str) -> Result<Vec<String>, CliError> {
+    let network = canonical_network(network).map_err(|problem| CliError::Usage(problem.message()))?;
+    let (bans, _) = fetch_pages::<api::Ban>(client, &search_path(&network), "id").await?;
+    let ids: Vec<String> =
+        bans.into_iter().filter(|ban| ban.network.as_ref() == Some(&network)).map(|ban| ban.id).collect();
+    // This is not an error, because tools such as fail2ban also lift bans that have already ended.
+    if ids.is_empty() {
+        eprintln!("warning: there is no ban of exactly {network}");
+    }
+    Ok(ids)
+}
+
+/// Parses a block list, in which `#` and `;` begin a comment.
+fn parse_block_list(text: &str, terms: &Terms) -> Result<Vec<api::NewBan>, Problem> {
+    let lines = (1..).zip(text.lines().map(|line| line.split(['#', ';']).next().unwrap_or_default().trim()));
+    let bans = lines.filter(|(_, content)| !content.is_empty()).map(|(line, content)| {
+        let network = canonical_network(content).map_err(|problem| Problem { line, ..problem });
+        network.map(|network| api::NewBan { network: Some(network), ..terms.without_target() })
+    });
+    bans.collect()
+}
+
+async fn import(client: &Client, output: Format, file: &Path, terms: &Terms) -> Result<(), CliError> {
+    let bans = read_argument(file).and_then(|text| parse_block_list(&text, terms));
+    let bans = bans.map_err(|problem| CliError::Failed(problem.in_file(&file.display().to_string())))?;
+    let mut total = api::ImportSummary::default();
+    for batch in bans.chunks(api::IMPORT_ITEMS_MAX) {
+        let request = api::BanImport { bans: batch.to_vec() };
+        let added = client.call(&Call::new(Method::PATCH, "/v1/bans").json(&json!(request)).once()).await;
+        added.inspect_err(|_| eprintln!("the import stopped after {} bans", total.created))?;
+        total.created += batch.len() as u64;
+    }
+    show(output, &json!(total), || {
+        let mut table = Table::new(&["CREATED"]);
+        table.row([total.created.to_string()]);
+        table
+    })
+}
+
+fn bans_table(bans: Vec<api::Ban>) -> Table {
+    let mut table = Table::new(&["ID", "KIND", "TARGET", "UNTIL", "BY", "REASON"]);
+    for ban in bans {
+        let targets = [
+            ("network", ban.network),
+            ("consumer", ban.consumer),
+            ("subject", ban.subject),
+            ("jwt-id", ban.jwt_id),
+        ];
+        let (kind, target) =
+            targets.into_iter().find_map(|(kind, target)| Some((kind, target?))).unwrap_or_default();
+        table.row([
+            ban.id,
+            kind.to_owned(),
+            target,
+            or_dash(&ban.expires_at),
+            ban.by,
+            text_or_dash(&ban.reason),
+        ]);
+    }
+    table
+}

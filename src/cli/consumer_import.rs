@@ -1,0 +1,224 @@
+//! `gogate consumer import`: reads consumers from Kong's declarative file or from a `keys_file`, and stores them in batches.
+//!
+//! Error messages never quote a value, because it may be a key.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use gogate_api as api;
+use http::Method;
+use serde_json::json;
+
+use super::{
+    CliError, Format,
+    client::{Call, Client},
+    fetch::fetch,
+    output::{Table, printable, show},
+};
+use crate::config::{
+    Problem,
+    document::{HOW_TO_HASH_A_KEY, sha256_hash},
+    read_argument, sha256_hex,
+    yaml::{self, Node, Style, Value},
+};
+
+/// The keys of a Kong consumer that are imported or have no effect on requests.
+const KNOWN_KONG_KEYS: [&str; 7] =
+    ["id", "username", "custom_id", "keyauth_credentials", "tags", "created_at", "updated_at"];
+
+/// The consumers of a file, by name. Their `name` and `plan` are filled in when they are sent.
+type Consumers = BTreeMap<String, api::ImportedConsumer>;
+
+pub(super) async fn run(client: &Client, output: Format, file: &Path, plan: &str) -> Result<(), CliError> {
+    let consumers = read_argument(file).and_then(|text| parse(&text));
+    let consumers =
+        consumers.map_err(|problem| CliError::Failed(problem.in_file(&file.display().to_string())))?;
+    let consumers = consumers.into_iter().map(|(name, consumer)| api::ImportedConsumer {
+        name,
+        plan: plan.to_owned(),
+        ..consumer
+    });
+    let mut total = api::ImportSummary::default();
+    for batch in split_into_batches(consumers) {
+        let call = Call::new(Method::POST, "/v1/consumers?timeout=15s").json(&json!(batch)).once();
+        let (summary, _) = fetch::<api::ImportSummary>(client, &call).await.inspect_err(|_| {
+            let first = batch.consumers.first().map(|first| printable(&first.name)).unwrap_or_default();
+            eprintln!("the import stopped at the batch that begins with `{first}`, after {} consumers; it can be repeated", total.created + total.updated);
+        })?;
+        total.created += summary.created;
+        total.updated += summary.updated;
+    }
+    show(output, &json!(total), || {
+        let mut table = Table::new(&["CREATED", "UPDATED"]);
+        table.row([total.created.to_string(), total.updated.to_string()]);
+        table
+    })
+}
+
+fn split_into_batches(
+    mut consumers: impl Iterator<Item = api::ImportedConsumer>,
+) -> impl Iterator<Item = api::ConsumerImport> {
+    std::iter::from_fn(move || {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while batch.len() < api::IMPORT_ITEMS_MAX
+            && bytes < api::IMPORT_BYTES_MAX / 2
+            && let Some(consumer) = consumers.next()
+        {
+            bytes += json!(consumer).to_string().len();
+            batch.push(consumer);
+        }
+        (!batch.is_empty()).then_some(api::ConsumerImport { consumers: batch })
+    })
+}
+
+fn parse(text: &str) -> Result<Consumers, Problem> {
+    let consumers = match significant_lines(text).next().and_then(|(_, line)| parse_key_line(line)) {
+        Some(_) => parse_keys_file(text)?,
+        None => yaml::parse(text)?.map(|root| parse_kong_file(&root)).transpose()?.unwrap_or_default(),
+    };
+    if consumers.is_empty() {
+        let suggestion = "use Kong's declarative file with `consumers`, or NAME:SHA256 lines";
+        return Err(Problem::general("there is no consumer in this file", Some(suggestion.into())));
+    }
+    Ok(consumers)
+}
+
+fn significant_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+}
+
+fn parse_key_line(line: &str) -> Option<(&str, api::NewKey)> {
+    let (name, hash) = line.rsplit_once(':')?;
+    sha256_hash(hash.trim())?;
+    Some((name.trim(), api::NewKey { expires_in: None, sha256: Some(hash.trim().to_owned()) }))
+}
+
+fn parse_keys_file(text: &str) -> Result<Consumers, Problem> {
+    let mut consumers = Consumers::new();
+    for (line, content) in significant_lines(text) {
+        let invalid = || Problem {
+            line,
+            ..Problem::general("the line is not NAME:SHA256", Some(HOW_TO_HASH_A_KEY.into()))
+        };
+        let (name, key) = parse_key_line(content).ok_or_else(invalid)?;
+        consumers.entry(name.to_owned()).or_default().keys.push(key);
+    }
+    Ok(consumers)
+}
+
+fn parse_kong_file(root: &Node) -> Result<Consumers, Problem> {
+    let (mut consumers, mut ignored) = (Consumers::new(), BTreeSet::new());
+    // Other entities refer to a consumer by its id or its name.
+    let mut names: BTreeMap<&str, &str> = BTreeMap::new();
+    let mut owned: Vec<(&str, &Node, &str)> = Vec::new();
+    for node in items(root, "consumers") {
+        let custom_id = text_at(node, "custom_id");
+        let name = text_at(node, "username")
+            .or(custom_id)
+            .ok_or_else(|| invalid(node, "the consumer has no name", "add `username`"))?;
+        let metadata = custom_id.map(|id| BTreeMap::from([("custom_id".to_owned(), id.to_owned())]));
+        if consumers
+            .insert(name.to_owned(), api::ImportedConsumer { metadata, ..Default::default() })
+            .is_some()
+        {
+            return Err(invalid(
+                node,
+                "another consumer has this name",
+                "give each consumer a `username` of its own",
+            ));
+        }
+        names.extend(text_at(node, "id").into_iter().chain([name]).map(|reference| (reference, name)));
+        ignored.extend(entries(node).map(|(key, _)| key).filter(|key| !KNOWN_KONG_KEYS.contains(key)));
+        for section in ["keyauth_credentials", "plugins"] {
+            owned.extend(items(node, section).iter().map(|item| (section, item, name)));
+        }
+    }
+    for section in ["keyauth_credentials", "plugins"] {
+        for item in items(root, section) {
+            match owner_reference(item).and_then(|reference| names.get(reference)) {
+                Some(name) => owned.push((section, item, *name)),
+                None if section == "plugins" => {}
+                None => {
+                    return Err(invalid(
+                        item,
+                        "the key's consumer is not in this file",
+                        "add it under `consumers`",
+                    ));
+                }
+            }
+        }
+    }
+    for (section, item, name) in owned {
+        let consumer = consumers.entry(name.to_owned()).or_default();
+        if section == "keyauth_credentials" {
+            consumer.keys.push(parse_kong_key(item)?);
+        } else if text_at(item, "name") == Some("request-termination")
+            && text_at(item, "enabled") != Some("false")
+        {
+            // Kong suspends a consumer with this plugin.
+            consumer.disabled = Some(true);
+        } else {
+            ignored.insert(section);
+        }
+    }
+    for key in ignored {
+        eprintln!("warning: the `{}` of Kong's consumers are not imported", printable(key));
+    }
+    Ok(consumers)
+}
+
+fn parse_kong_key(node: &Node) -> Result<api::NewKey, Problem> {
+    let key = text_at(node, "key")
+        .ok_or_else(|| invalid(node, "the credential has no `key`", "add it, or remove the credential"))?;
+    if key.contains("${{") || key.starts_with("{vault://") {
+        return Err(invalid(
+            node,
+            "the key is a reference to a variable or a vault",
+            "replace it with its value",
+        ));
+    }
+    let expires_in =
+        text_at(node, "ttl").filter(|seconds| *seconds != "0").map(|seconds| format!("{seconds}s"));
+    Ok(api::NewKey { expires_in, sha256: Some(sha256_hex(key)) })
+}
+
+fn owner_reference(node: &Node) -> Option<&str> {
+    let owner = child(node, "consumer")?;
+    scalar(owner).or_else(|| text_at(owner, "id")).or_else(|| text_at(owner, "username"))
+}
+
+fn invalid(node: &Node, problem: &str, suggestion: &str) -> Problem {
+    Problem::at(node.place, "", problem, Some(suggestion.to_owned()))
+}
+
+/// Returns the text of a scalar as it is written, or `None` for null and for collections.
+fn scalar(node: &Node) -> Option<&str> {
+    match &node.value {
+        Value::Scalar { text, style: Style::Plain }
+            if matches!(text.as_str(), "" | "~" | "null" | "Null" | "NULL") =>
+        {
+            None
+        }
+        Value::Scalar { text, .. } => Some(text),
+        Value::List(_) | Value::Map(_) => None,
+    }
+}
+
+fn entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
+    let pairs: &[(Node, Node)] = if let Value::Map(pairs) = &node.value { pairs } else { &[] };
+    pairs.iter().filter_map(|(key, value)| Some((scalar(key)?, value)))
+}
+
+fn child<'a>(node: &'a Node, key: &str) -> Option<&'a Node> {
+    entries(node).find(|(name, _)| *name == key).map(|(_, value)| value)
+}
+
+fn text_at<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
+    child(node, key).and_then(scalar)
+}
+
+fn items<'a>(node: &'a Node, key: &str) -> &'a [Node] {
+    if let Some(Value::List(items)) = child(node, key).map(|list| &list.value) { items } else { &[] }
+}

@@ -1,0 +1,9 @@
+//! The calls for consumers, their keys and usage, and bans. A change returns when every live node enforces it.
+
+pub(crate) mod accounts;
+pub(crate) mod bans;
+pub(crate) mod change;
+pub(crate) mod export;
+mod input;
+pub(crate) mod metrics;
+pub(crate) mod snapshot;

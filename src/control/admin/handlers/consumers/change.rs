@@ -1,0 +1,76 @@
+//! Commits a change of consumers or bans, and waits until every live node enforces it.
+
+use std::time::Instant;
+
+use gogate_cluster::{
+    CONSUMERS_TOPIC,
+    state::{CONSUMERS_SINCE, Command, Outcome, State},
+};
+use gogate_consumers::{ConsumerChange, Receipt};
+use serde::Serialize;
+
+use crate::control::admin::{
+    context::Context,
+    error::ApiError,
+    handlers::services::outcome_to_error,
+    invocation::Invocation,
+    once::IdempotencyKey,
+    query::time_left,
+    response::{Response, json_bytes, with_unreached_header},
+    server::audit::AuditSubject,
+};
+
+/// The result of a committed change.
+pub(crate) struct ChangeResult<T> {
+    pub(super) value: T,
+    /// The names of the nodes that did not confirm the change.
+    unreached: Vec<String>,
+    /// The details for the audit log that the path does not contain.
+    subject: Option<String>,
+}
+
+impl<T> ChangeResult<T> {
+    pub(super) fn with<U>(self, value: U, subject: String) -> ChangeResult<U> {
+        ChangeResult { value, unreached: self.unreached, subject: Some(subject) }
+    }
+
+    /// Encodes the value, and adds the unreached nodes and the audit log's subject.
+    pub(crate) fn respond(self, encode: impl FnOnce(T) -> Response) -> Response {
+        let mut response = with_unreached_header(encode(self.value), &self.unreached);
+        if let Some(subject) = self.subject {
+            response.extensions_mut().insert(AuditSubject(subject));
+        }
+        response
+    }
+}
+
+/// Returns the Unix time on which the nodes agree.
+pub(super) fn cluster_time_ms(context: &Context) -> u64 {
+    context.proxy.enforcer().view().clock.unix_ms_at(Instant::now())
+}
+
+/// Commits `change`. A retry with the same idempotency key must have the same `request`.
+pub(super) async fn commit(
+    call: Invocation<'_>,
+    change: ConsumerChange,
+    request: &(impl Serialize + Sync),
+) -> Result<ChangeResult<Receipt>, ApiError> {
+    let cluster = &call.context.cluster;
+    if cluster.read(State::format) < CONSUMERS_SINCE {
+        cluster.linearizable(time_left(call.deadline)).await?;
+    }
+    if cluster.read(State::format) < CONSUMERS_SINCE {
+        return Err(ApiError::Refused(format!(
+            "consumers and bans require the storage format {CONSUMERS_SINCE}: upgrade every node and run `gogate cluster upgrade --finish`"
+        )));
+    }
+    let command =
+        IdempotencyKey::wrap_command(call.idempotency_key(&json_bytes(request))?, Command::Consumers(change));
+    match cluster.propose(command, time_left(call.deadline)).await? {
+        Outcome::ConsumersChanged(receipt) => {
+            let unreached = cluster.wait_until_enforced(CONSUMERS_TOPIC, receipt.revision).await;
+            Ok(ChangeResult { value: receipt, unreached, subject: None })
+        }
+        outcome => Err(outcome_to_error(outcome)),
+    }
+}

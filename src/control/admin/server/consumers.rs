@@ -1,0 +1,181 @@
+//! The entries of consumers, usage and bans in the table of calls.
+
+mod grpc;
+mod http;
+
+use gogate_api as api;
+
+use crate::{
+    config::tokens::Role::{Consumers, Read, Write},
+    control::admin::{
+        call::{
+            BANS_TAG, CONSUMERS_TAG, Call, RequestBody, delete, empty_success, get, json_request_body,
+            json_success, patch, post, put, success_with_content_types,
+        },
+        query::{
+            IDEMPOTENCY_KEY, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER, integer_parameter,
+            path_parameter, string_parameter,
+        },
+    },
+};
+
+const NAME: Parameter = path_parameter("name", "The name of the consumer.")
+    .with_schema(r#"{ "type": "string", "minLength": 1, "maxLength": 255 }"#);
+const AFTER_NAME: Parameter = string_parameter("after", "The last name of the previous page.");
+const LIMIT: Parameter = integer_parameter("limit", "The maximum number of results.")
+    .with_schema(r#"{ "type": "integer", "minimum": 0, "maximum": 10000, "default": 1000 }"#);
+const PER: Parameter =
+    string_parameter("per", "The length of the periods; by default the plan's `quota_per`.")
+        .with_schema(r#"{ "type": "string", "enum": ["hour", "day", "month"] }"#);
+const AGO: Parameter = integer_parameter("ago", "0 is the current period, and 1 the last complete period.")
+    .with_schema(r#"{ "type": "integer", "minimum": 0, "maximum": 13, "default": 0 }"#);
+
+const TOTAL: &[(&str, &str)] = &[("X-Gogate-Total", "Total")];
+const UNREACHED: &[(&str, &str)] = &[("X-Gogate-Unreached", "Unreached")];
+
+pub(super) const LIST_CONSUMERS: Call =
+    get("/v1/consumers", Some(Read), |call| Box::pin(http::list_consumers(call)))
+        .named(CONSUMERS_TAG, "listConsumers", "The consumers, by name")
+        .with_parameters(&[
+            string_parameter("search", "Case-insensitive search in the name and the metadata."),
+            string_parameter("plan", "Filter by plan."),
+            LIMIT,
+            AFTER_NAME,
+            STALE_READ_PARAMETER,
+            TIMEOUT_PARAMETER,
+        ])
+        .with_responses(&[json_success::<Vec<api::Consumer>>(200, "One page.").with_headers(TOTAL)])
+        .grpc(&["Consumers/List"], |call| Box::pin(grpc::list_consumers(call)));
+
+pub(super) const IMPORT_CONSUMERS: Call =
+    post("/v1/consumers", Some(Consumers), |call| Box::pin(http::import_consumers(call)))
+        .named(CONSUMERS_TAG, "importConsumers", "Create or change many consumers, with their existing keys")
+        .with_parameters(&[TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+        .with_body(json_request_body::<api::ConsumerImport>())
+        .with_responses(&[json_success::<api::ImportSummary>(200, "Every live node accepts the keys.")
+            .with_headers(UNREACHED)])
+        .with_error_statuses(&[409, 422, 504])
+        .grpc(&["Consumers/Import"], |call| Box::pin(grpc::import_consumers(call)));
+
+pub(super) const GET_CONSUMER: Call =
+    get("/v1/consumers/{name}", Some(Read), |call| Box::pin(http::get_consumer(call)))
+        .named(CONSUMERS_TAG, "getConsumer", "One consumer")
+        .with_parameters(&[NAME, STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<api::Consumer>(200, "With the ids of its keys.")])
+        .with_error_statuses(&[404])
+        .grpc(&["Consumers/Get"], |call| Box::pin(grpc::get_consumer(call)));
+
+pub(super) const PUT_CONSUMER: Call =
+    put("/v1/consumers/{name}", Some(Consumers), |call| Box::pin(http::put_consumer(call)))
+        .named(CONSUMERS_TAG, "putConsumer", "Create or change a consumer")
+        .with_parameters(&[NAME, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+        .with_body(json_request_body::<api::ConsumerSettings>())
+        .with_responses(&[
+            json_success::<api::Consumer>(200, "The consumer was changed.").with_headers(UNREACHED),
+            json_success::<api::Consumer>(201, "The consumer was created.").with_headers(UNREACHED),
+        ])
+        .with_error_statuses(&[409, 422, 504])
+        .grpc(&["Consumers/Put"], |call| Box::pin(grpc::put_consumer(call)));
+
+pub(super) const DELETE_CONSUMER: Call =
+    delete("/v1/consumers/{name}", Some(Consumers), |call| Box::pin(http::delete_consumer(call)))
+        .named(CONSUMERS_TAG, "deleteConsumer", "Delete a consumer with its keys and usage")
+        .with_parameters(&[NAME, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+        .with_responses(&[empty_success(204, "Every live node refuses its keys.").with_headers(UNREACHED)])
+        .with_error_statuses(&[404, 409, 422, 504])
+        .grpc(&["Consumers/Delete"], |call| Box::pin(grpc::delete_consumer(call)));
+
+pub(super) const CREATE_KEY: Call =
+    post("/v1/consumers/{name}/keys", Some(Consumers), |call| Box::pin(http::create_key(call)))
+        .named(CONSUMERS_TAG, "createKey", "Generate or import an API key")
+        .with_parameters(&[NAME, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+        .with_body(RequestBody { is_required: false, ..json_request_body::<api::NewKey>() })
+        .with_responses(&[
+            json_success::<api::ConsumerKey>(201, "Every live node accepts the key.").with_headers(UNREACHED)
+        ])
+        .with_error_statuses(&[404, 409, 422, 504])
+        .grpc(&["Consumers/CreateKey"], |call| Box::pin(grpc::create_key(call)));
+
+pub(super) const REVOKE_KEY: Call =
+    delete("/v1/consumers/{name}/keys/{id}", Some(Consumers), |call| Box::pin(http::revoke_key(call)))
+        .named(CONSUMERS_TAG, "revokeKey", "Revoke an API key")
+        .with_parameters(&[
+            NAME,
+            path_parameter("id", "The id of the key."),
+            TIMEOUT_PARAMETER,
+            IDEMPOTENCY_KEY,
+        ])
+        .with_responses(&[empty_success(204, "Every live node refuses the key.").with_headers(UNREACHED)])
+        .with_error_statuses(&[404, 409, 422, 504])
+        .grpc(&["Consumers/RevokeKey"], |call| Box::pin(grpc::revoke_key(call)));
+
+pub(super) const GET_USAGE: Call =
+    get("/v1/consumers/{name}/usage", Some(Read), |call| Box::pin(http::get_usage(call)))
+        .named(CONSUMERS_TAG, "getUsage", "The usage of one consumer")
+        .with_parameters(&[NAME, PER, AGO, STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<api::Usage>(200, "With the earlier periods.")])
+        .with_error_statuses(&[404])
+        .grpc(&["Consumers/GetUsage"], |call| Box::pin(grpc::get_usage(call)));
+
+pub(super) const LIST_USAGE: Call = get("/v1/usage", Some(Read), |call| Box::pin(http::list_usage(call)))
+    .named(CONSUMERS_TAG, "listUsage", "The usage of all consumers, as JSON or CSV")
+    .with_parameters(&[
+        string_parameter("format", "By default JSON, or CSV with `Accept: text/csv`.")
+            .with_schema(r#"{ "type": "string", "enum": ["json", "csv"] }"#),
+        PER,
+        AGO,
+        integer_parameter("limit", "The maximum number of consumers; by default all."),
+        AFTER_NAME,
+        STALE_READ_PARAMETER,
+        TIMEOUT_PARAMETER,
+    ])
+    .with_responses(&[success_with_content_types::<Vec<api::Usage>>(
+        200,
+        "CSV has no column for `previous`.",
+        &["application/json", "text/csv"],
+    )])
+    .grpc(&["Consumers/ListUsage"], |call| Box::pin(grpc::list_usage(call)));
+
+pub(super) const LIST_PLANS: Call = get("/v1/plans", Some(Read), |call| Box::pin(http::list_plans(call)))
+    .named(CONSUMERS_TAG, "listPlans", "The plans of the gateway document")
+    .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+    .with_responses(&[json_success::<Vec<api::Plan>>(200, "With their numbers of consumers.")])
+    .grpc(&["Consumers/ListPlans"], |call| Box::pin(grpc::list_plans(call)));
+
+pub(super) const LIST_BANS: Call = get("/v1/bans", Some(Read), |call| Box::pin(http::list_bans(call)))
+    .named(BANS_TAG, "listBans", "The bans, oldest first")
+    .with_parameters(&[
+        string_parameter("search", "Case-insensitive search in the target and the reason."),
+        LIMIT,
+        integer_parameter("after", "The last id of the previous page."),
+        STALE_READ_PARAMETER,
+        TIMEOUT_PARAMETER,
+    ])
+    .with_responses(&[json_success::<Vec<api::Ban>>(200, "One page.").with_headers(TOTAL)])
+    .grpc(&["Bans/List"], |call| Box::pin(grpc::list_bans(call)));
+
+pub(super) const ADD_BAN: Call = post("/v1/bans", Some(Write), |call| Box::pin(http::add_ban(call)))
+    .named(BANS_TAG, "addBan", "Ban a network, consumer, subject or token")
+    .with_parameters(&[TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+    .with_body(json_request_body::<api::NewBan>())
+    .with_responses(&[
+        json_success::<api::Ban>(201, "Every live node refuses the client.").with_headers(UNREACHED)
+    ])
+    .with_error_statuses(&[409, 422, 504])
+    .grpc(&["Bans/Add"], |call| Box::pin(grpc::add_ban(call)));
+
+pub(super) const IMPORT_BANS: Call = patch("/v1/bans", Some(Write), |call| Box::pin(http::import_bans(call)))
+    .named(BANS_TAG, "importBans", "Add many bans")
+    .with_parameters(&[TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+    .with_body(json_request_body::<api::BanImport>())
+    .with_responses(&[json_success::<api::ImportSummary>(200, "Every live node refuses the clients.")
+        .with_headers(UNREACHED)])
+    .with_error_statuses(&[409, 422, 504])
+    .grpc(&["Bans/Import"], |call| Box::pin(grpc::import_bans(call)));
+
+pub(super) const LIFT_BAN: Call = delete("/v1/bans/{id}", Some(Write), |call| Box::pin(http::lift_ban(call)))
+    .named(BANS_TAG, "liftBan", "Lift a ban")
+    .with_parameters(&[path_parameter("id", "The id of the ban."), TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+    .with_responses(&[empty_success(204, "No live node enforces the ban.").with_headers(UNREACHED)])
+    .with_error_statuses(&[404, 409, 422, 504])
+    .grpc(&["Bans/Lift"], |call| Box::pin(grpc::lift_ban(call)));

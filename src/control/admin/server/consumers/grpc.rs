@@ -1,0 +1,121 @@
+//! The gRPC adapters of the calls for consumers, usage and bans.
+
+use gogate_api::{self as api, IntoProto};
+use gogate_proto::v1;
+
+use crate::control::admin::{
+    call::GrpcRequest,
+    error::ApiError,
+    grpc::unary_reply,
+    handlers::consumers::{
+        accounts, bans,
+        snapshot::{ConsumerQuery, ConsumerSnapshot, PeriodChoice, page_size},
+    },
+    response::Response,
+};
+
+pub(super) async fn list_consumers(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ListConsumersRequest { search, plan, after, limit, stale } = request.decode_message()?;
+    let snapshot = ConsumerSnapshot::read(request.into_invocation().with_stale(stale)).await?;
+    let (consumers, total) = snapshot.list(ConsumerQuery { search, plan, after, limit }).await?;
+    Ok(unary_reply(&v1::ListConsumersReply { consumers: consumers.into_proto(), total }))
+}
+
+pub(super) async fn get_consumer(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::GetConsumerRequest { name, stale } = request.decode_message()?;
+    let snapshot = ConsumerSnapshot::read(request.invocation_for_resource(&name)?.with_stale(stale)).await?;
+    Ok(unary_reply(&snapshot.describe(snapshot.find(&name)?).into_proto()))
+}
+
+pub(super) async fn put_consumer(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::PutConsumerRequest { name, plan, metadata, disabled } = request.decode_message()?;
+    let call = request.invocation_for_resource(&name)?;
+    let consumer = to_consumer(v1::ImportedConsumer { name, plan, metadata, disabled, keys: Vec::new() });
+    Ok(accounts::put(call, consumer).await?.respond(|(consumer, _)| unary_reply(&consumer.into_proto())))
+}
+
+pub(super) async fn import_consumers(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ImportConsumersRequest { consumers } = request.decode_message()?;
+    let result =
+        accounts::import(request.into_invocation(), consumers.into_iter().map(to_consumer).collect()).await?;
+    Ok(result.respond(|summary| unary_reply(&summary.into_proto())))
+}
+
+pub(super) async fn delete_consumer(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::DeleteConsumerRequest { name } = request.decode_message()?;
+    let result = accounts::delete(request.invocation_for_resource(&name)?, &name).await?;
+    Ok(result.respond(|_| unary_reply(&v1::DeleteConsumerReply {})))
+}
+
+pub(super) async fn create_key(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::CreateKeyRequest { name, key } = request.decode_message()?;
+    let result =
+        accounts::create_key(request.invocation_for_resource(&name)?, &name, to_key(key.unwrap_or_default()))
+            .await?;
+    Ok(result.respond(|key| unary_reply(&key.into_proto())))
+}
+
+pub(super) async fn revoke_key(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::RevokeKeyRequest { name, id } = request.decode_message()?;
+    let result = accounts::revoke_key(request.invocation_for_resource(&name)?, &name, &id).await?;
+    Ok(result.respond(|()| unary_reply(&v1::RevokeKeyReply {})))
+}
+
+pub(super) async fn get_usage(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::GetUsageRequest { name, per, ago, stale } = request.decode_message()?;
+    let period = PeriodChoice::parse(&per, ago)?;
+    let snapshot = ConsumerSnapshot::read(request.invocation_for_resource(&name)?.with_stale(stale)).await?;
+    Ok(unary_reply(&snapshot.usage(snapshot.find(&name)?, period).into_proto()))
+}
+
+pub(super) async fn list_usage(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ListUsageRequest { per, ago, after, limit, stale } = request.decode_message()?;
+    let (period, limit) = (PeriodChoice::parse(&per, ago)?, page_size(limit)?);
+    let snapshot = ConsumerSnapshot::read(request.into_invocation().with_stale(stale)).await?;
+    Ok(unary_reply(&v1::ListUsageReply { usage: snapshot.usage_page(period, &after, limit).into_proto() }))
+}
+
+pub(super) async fn list_plans(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ListPlansRequest { stale } = request.decode_message()?;
+    let snapshot = ConsumerSnapshot::read(request.into_invocation().with_stale(stale)).await?;
+    Ok(unary_reply(&v1::ListPlansReply { plans: snapshot.plans().into_proto() }))
+}
+
+pub(super) async fn list_bans(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ListBansRequest { search, after, limit, stale } = request.decode_message()?;
+    let (bans, total) =
+        bans::list(request.into_invocation().with_stale(stale), &search, after, limit).await?;
+    Ok(unary_reply(&v1::ListBansReply { bans: bans.into_proto(), total }))
+}
+
+pub(super) async fn add_ban(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let ban = to_ban(request.decode_message()?);
+    Ok(bans::add(request.into_invocation(), ban).await?.respond(|ban| unary_reply(&ban.into_proto())))
+}
+
+pub(super) async fn import_bans(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ImportBansRequest { bans } = request.decode_message()?;
+    let result = bans::import(request.into_invocation(), bans.into_iter().map(to_ban).collect()).await?;
+    Ok(result.respond(|summary| unary_reply(&summary.into_proto())))
+}
+
+pub(super) async fn lift_ban(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::LiftBanRequest { id } = request.decode_message()?;
+    let result = bans::lift(request.invocation_for_resource(&id)?, &id).await?;
+    Ok(result.respond(|_| unary_reply(&v1::LiftBanReply {})))
+}
+
+fn to_consumer(message: v1::ImportedConsumer) -> api::ImportedConsumer {
+    let v1::ImportedConsumer { name, plan, metadata, disabled, keys } = message;
+    let metadata = metadata.map(|metadata| metadata.values.into_iter().collect());
+    api::ImportedConsumer { name, plan, metadata, disabled, keys: keys.into_iter().map(to_key).collect() }
+}
+
+fn to_key(message: v1::NewKey) -> api::NewKey {
+    api::NewKey { expires_in: message.expires_in_ms.map(|ms| format!("{ms}ms")), sha256: message.sha256 }
+}
+
+fn to_ban(message: v1::AddBanRequest) -> api::NewBan {
+    let v1::AddBanRequest { network, consumer, subject, jwt_id, for_ms, reason } = message;
+    api::NewBan { network, consumer, subject, jwt_id, duration: for_ms.map(|ms| format!("{ms}ms")), reason }
+}

@@ -1,0 +1,174 @@
+//! Applies the rate and the quota of a consumer's plan, and counts the consumer's usage.
+//!
+//! The rate is an ordinary cluster-wide budget with one bucket for each consumer. In response headers, metrics and statistics,
+//! the two limits of the plan `free` are named `plan:free` and `quota:free`.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use gogate_consumers::{Consumer, PartitionRule, PeriodUnit, Quota, QuotaDecision};
+use http::{HeaderMap, HeaderValue};
+
+use crate::{
+    config::document::{Budget, OnPartition, Plan, QuotaPeriod},
+    proxy::{
+        limiter::Limiter,
+        policy::{
+            rate_limit::{RATELIMIT, RATELIMIT_POLICY, RateLimit, seconds_until_reset},
+            step::{PlanDecisions, PolicyInput, RequestStep, ResponseStep},
+        },
+        worker::error::ProxyError,
+    },
+};
+
+/// The plans of a document, sorted by name.
+#[derive(Debug)]
+pub(super) struct Plans(Vec<CompiledPlan>);
+
+#[derive(Debug)]
+struct CompiledPlan {
+    name: String,
+    rate: Option<RateLimit>,
+    quota: Option<QuotaLimit>,
+}
+
+#[derive(Debug)]
+struct QuotaLimit {
+    name: Arc<str>,
+    quota: Quota,
+}
+
+/// Returns the names of the rate limit and of the quota of a plan. They cannot be the names of budgets, which have no colon.
+pub(crate) fn plan_limit_names(plan: &str) -> [Arc<str>; 2] {
+    ["plan", "quota"].map(|kind| format!("{kind}:{plan}").into())
+}
+
+/// Returns the length of the periods in which a plan counts usage.
+pub(crate) fn plan_period_unit(plan: &Plan) -> PeriodUnit {
+    match plan.quota_per {
+        QuotaPeriod::Hour => PeriodUnit::Hour,
+        QuotaPeriod::Day => PeriodUnit::Day,
+        QuotaPeriod::Month => PeriodUnit::Month,
+    }
+}
+
+impl Plans {
+    /// Compiles the plans. `limiter` returns the node's limiter for a named budget.
+    pub(super) fn new(
+        plans: &BTreeMap<String, Plan>,
+        mut limiter: impl FnMut(&str, &Budget) -> Arc<Limiter>,
+    ) -> Self {
+        let compiled = plans.iter().map(|(name, plan)| {
+            let [rate_name, quota_name] = plan_limit_names(name);
+            let rate = plan.budget().map(|budget| RateLimit::new(&rate_name, limiter(&rate_name, &budget)));
+            CompiledPlan { name: name.clone(), rate, quota: QuotaLimit::new(quota_name, plan) }
+        });
+        Self(compiled.collect())
+    }
+
+    pub(super) fn request_step(self: Arc<Self>) -> RequestStep {
+        Box::new(move |request, state| {
+            let Some(consumer) = &request.sender.consumer else { return Ok(None) };
+            // The plan is missing if this node does not run the document that has added it.
+            let index = self.0.binary_search_by(|plan| plan.name.as_str().cmp(&consumer.plan));
+            let index = index.map_err(|_| ProxyError::PartUnavailable)?;
+            let decisions = state.plan.insert(PlanDecisions { index, rate: None, quota: None });
+            self.0[index].admit(consumer, request, decisions).map(|()| None)
+        })
+    }
+
+    pub(super) fn response_step(self: Arc<Self>) -> ResponseStep {
+        Box::new(move |state, headers| {
+            let Some(decisions) = &state.plan else { return };
+            let plan = &self.0[decisions.index];
+            if let Some((limit, decision)) = plan.rate.as_ref().zip(decisions.rate) {
+                limit.add_headers(&decision, headers);
+            }
+            if let Some((limit, (decision, reset_s))) = plan.quota.as_ref().zip(decisions.quota) {
+                limit.add_headers(decision, reset_s, headers);
+            }
+        })
+    }
+}
+
+impl CompiledPlan {
+    /// Counts a request as usage if both limits admit it.
+    fn admit(
+        &self,
+        consumer: &Consumer,
+        request: &PolicyInput<'_>,
+        decisions: &mut PlanDecisions,
+    ) -> Result<(), ProxyError> {
+        let view = request.sender.enforcer.view();
+        let Some(QuotaLimit { name, quota }) = &self.quota else {
+            return self.charge_rate(consumer, request, decisions).map(|()| view.count(consumer.id));
+        };
+        let mut rate = Ok(());
+        let decision = view.admit(consumer.id, *quota, || {
+            rate = self.charge_rate(consumer, request, decisions);
+            rate.is_ok()
+        });
+        let reset_s =
+            decision.period.end_ms().saturating_sub(view.clock.unix_ms_at(request.at)).div_ceil(1000).max(1);
+        decisions.quota = Some((decision, reset_s));
+        rate?;
+        // If some of the quota remains, only this node's share during a partition is used up, and a retry may succeed soon.
+        let retry_after_s = if decision.remaining > 0 { 1 } else { reset_s };
+        record_decision(name, consumer, request, (!decision.is_admitted).then_some(retry_after_s))
+    }
+
+    fn charge_rate(
+        &self,
+        consumer: &Consumer,
+        request: &PolicyInput<'_>,
+        decisions: &mut PlanDecisions,
+    ) -> Result<(), ProxyError> {
+        let Some(limit) = &self.rate else { return Ok(()) };
+        let decision = limit.limiter.spend(consumer.id, request.at);
+        decisions.rate = Some(decision);
+        record_decision(
+            &limit.name,
+            consumer,
+            request,
+            (!decision.allowed).then(|| seconds_until_reset(&decision)),
+        )
+    }
+}
+
+/// Counts the decision of a limit in the metrics. Returns the error for a refusal, which is a decision with `retry_after_s`.
+fn record_decision(
+    limit: &Arc<str>,
+    consumer: &Consumer,
+    request: &PolicyInput<'_>,
+    retry_after_s: Option<u64>,
+) -> Result<(), ProxyError> {
+    request.metrics.count_rate_limit_decision(limit, retry_after_s.is_none(), true);
+    let Some(seconds) = retry_after_s else { return Ok(()) };
+    request.metrics.refused.count(limit, consumer.id, || consumer.name.to_string(), request.at);
+    Err(ProxyError::RateLimited(Arc::clone(limit), seconds))
+}
+
+impl QuotaLimit {
+    fn new(name: Arc<str>, plan: &Plan) -> Option<Self> {
+        let on_partition = match plan.on_partition {
+            OnPartition::Floor => PartitionRule::Share,
+            OnPartition::Allow => PartitionRule::Allow,
+            OnPartition::Deny => PartitionRule::Deny,
+        };
+        Some(Self { name, quota: Quota { limit: plan.quota?, unit: plan_period_unit(plan), on_partition } })
+    }
+
+    fn add_headers(&self, decision: QuotaDecision, reset_s: u64, headers: &mut HeaderMap) {
+        let window_s = (decision.period.end_ms() - decision.period.start_ms()) / 1000;
+        for (header, [(first, amount), (second, seconds)]) in [
+            (RATELIMIT_POLICY, [("\";q=", self.quota.limit), (";w=", window_s)]),
+            (RATELIMIT, [("\";r=", decision.remaining), (";t=", reset_s)]),
+        ] {
+            let (mut amount_text, mut seconds_text) = (itoa::Buffer::new(), itoa::Buffer::new());
+            let text =
+                ["\"", &*self.name, first, amount_text.format(amount), second, seconds_text.format(seconds)];
+            if let Ok(value) = HeaderValue::try_from(text.concat()) {
+                headers.append(header, value);
+            }
+        }
+    }
+}
