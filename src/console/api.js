@@ -87,6 +87,12 @@ export const get = async (path) => json(await call(path));
 
 export const send = async (method, path, body, headers) => json(await call(path, { method, body, headers }));
 
+/** Sends a change as JSON. Returns the response, if it has a body, and the names of the nodes that did not confirm the change. */
+export async function write(method, path, body) {
+  const response = await call(path, { method, body: JSON.stringify(body), headers: { 'content-type': 'application/json' } });
+  return { value: response.text ? json(response) : null, unreached: response.headers.get('x-gogate-unreached') };
+}
+
 /** Text and the version that it is. A field of a form knows only one kind of line break. */
 export async function getText(path) {
   const { text, headers } = await call(path);

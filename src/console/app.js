@@ -6,9 +6,11 @@
 // Invariant: the pause begins when the responses are there, so that a slow node is not asked more and more.
 
 import { Lost, forgetResponses, get } from './api.js';
+import bans from './bans.js';
 import budgets from './budgets.js';
 import certificates from './certificates.js';
 import configuration from './configuration.js';
+import consumers from './consumers.js';
 import { h, update } from './dom.js';
 import { draft } from './draft.js';
 import events from './events.js';
@@ -24,7 +26,7 @@ import { joinTabs, keep, logOutOtherTabs, token } from './session.js';
 import { beginLogin, endSession, finishLogin, ssoUrl } from './sso.js';
 import { now, setClock, time } from './text.js';
 
-const PAGES = { overview, routes, services, failures, budgets, certificates, secrets, configuration, history, events, explain };
+const PAGES = { overview, routes, services, failures, budgets, consumers, bans, certificates, secrets, configuration, history, events, explain };
 const PAUSE_MS = 2000;
 /** After a key in a filter. */
 const TYPING_MS = 150;
