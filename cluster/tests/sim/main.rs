@@ -21,7 +21,7 @@ mod world;
 use std::{str::FromStr, thread, time::Duration};
 
 use crate::{
-    plan::SimulationPlan,
+    plan::{Fault, SimulationPlan},
     run::{simulate, simulate_until},
     sweep::sweep,
 };
@@ -36,6 +36,11 @@ const COVERAGE_CHECK_SEEDS_MIN: u64 = 500;
 fn parse_env_var<T: FromStr>(name: &str) -> T {
     let value = std::env::var(name).ok().and_then(|value| value.parse().ok());
     value.unwrap_or_else(|| panic!("{name} is missing or invalid; `.ci/simulate` sets it"))
+}
+
+/// Returns the plan of a seed with the options that `.ci/simulate` has received.
+fn requested_plan(seed: u64) -> SimulationPlan {
+    SimulationPlan { has_consumers: parse_env_var("SIM_CONSUMERS"), ..SimulationPlan::from_seed(seed) }
 }
 
 #[test]
@@ -54,8 +59,34 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn a_few_seeds_keep_the_invariants() {
-    let summary = sweep(2..5, 1);
+    let summary = sweep(2..5, 1, SimulationPlan::from_seed);
     assert!(summary.failures.is_empty(), "{}", summary.failures[0]);
+}
+
+#[test]
+fn quotas_and_revocations_hold_with_and_without_faults() {
+    for faults in [vec![], vec![Fault::Kill, Fault::Partition, Fault::OneWayPartition, Fault::PowerCutOfAll]]
+    {
+        let has_faults = !faults.is_empty();
+        let report = simulate(SimulationPlan {
+            has_consumers: true,
+            duration: Duration::from_secs(23),
+            step: Duration::from_millis(10),
+            voters: 3,
+            learners: 0,
+            grows: false,
+            format: gogate_cluster::state::FORMAT,
+            document_bytes: 100,
+            faults,
+            operations: Vec::new(),
+            ..SimulationPlan::from_seed(58)
+        });
+        assert_eq!(report.timeline.violation, None, "{report}");
+        assert!(
+            has_faults || report.timeline.lines.iter().any(|line| line.contains("had no fault")),
+            "{report}"
+        );
+    }
 }
 
 #[test]
@@ -63,7 +94,7 @@ fn a_few_seeds_keep_the_invariants() {
 fn a_range_of_seeds_keeps_the_invariants() {
     let (first, count) = (parse_env_var("SIM_FIRST_SEED"), parse_env_var::<u64>("SIM_SEEDS"));
     assert!(count > 0, "a sweep needs at least one seed");
-    let summary = sweep(first..first + count, parse_env_var("SIM_FAILURES_MAX"));
+    let summary = sweep(first..first + count, parse_env_var("SIM_FAILURES_MAX"), requested_plan);
     if let Some(report) = summary.failures.first() {
         println!("\n{report}");
     }
@@ -81,7 +112,7 @@ fn a_range_of_seeds_keeps_the_invariants() {
 fn one_seed_keeps_the_invariants() {
     let report = simulate(SimulationPlan {
         shows_entries: parse_env_var("SIM_ENTRIES"),
-        ..SimulationPlan::from_seed(parse_env_var("SIM_SEED"))
+        ..requested_plan(parse_env_var("SIM_SEED"))
     });
     println!("{report}");
     assert_eq!(report.timeline.violation, None);

@@ -91,6 +91,8 @@ pub struct SimulationPlan {
     pub faults: Vec<Fault>,
     pub concurrent_faults: usize,
     pub operations: Vec<Operation>,
+    /// Adds the workload of consumers and quotas. The seed does not decide this, because the workload changes the whole run.
+    pub has_consumers: bool,
     /// Adds every log entry and every vote to the timeline. This does not change the run.
     pub shows_entries: bool,
 }
@@ -137,6 +139,7 @@ impl SimulationPlan {
             faults: random_subset(rng, FAULTS, &[1, 2, 3, 5, 8, FAULTS.len()]),
             concurrent_faults: choose(rng, &[1, 1, 2, 2, 3]),
             operations,
+            has_consumers: false,
             shows_entries: false,
         }
     }

@@ -94,10 +94,15 @@ impl fmt::Display for SimulationReport {
         // Print the replay command only if the seed alone reproduces the run, which is not so if a test has
         // overridden parameters.
         if self.plan
-            == (SimulationPlan { shows_entries: self.plan.shows_entries, ..SimulationPlan::from_seed(seed) })
+            == (SimulationPlan {
+                shows_entries: self.plan.shows_entries,
+                has_consumers: self.plan.has_consumers,
+                ..SimulationPlan::from_seed(seed)
+            })
         {
             let bug = enabled_bug().map(|bug| format!("GOGATE_BUG={bug} ")).unwrap_or_default();
-            writeln!(formatter, "To repeat this run: {bug}.ci/simulate replay {seed}")?;
+            let consumers = if self.plan.has_consumers { "SIM_CONSUMERS=true " } else { "" };
+            writeln!(formatter, "To repeat this run: {bug}{consumers}.ci/simulate replay {seed}")?;
         }
         Ok(())
     }

@@ -42,7 +42,7 @@ pub struct SweepSummary {
 
 /// Simulates `seeds`, but starts no further run after `failures_max` runs have failed.
 #[expect(clippy::disallowed_methods, reason = "the summary reports the real time that the runs took")]
-pub fn sweep(seeds: Range<u64>, failures_max: usize) -> SweepSummary {
+pub fn sweep(seeds: Range<u64>, failures_max: usize, plan: fn(u64) -> SimulationPlan) -> SweepSummary {
     let (started, seeds, summary) = (Instant::now(), Mutex::new(seeds), Mutex::new(SweepSummary::default()));
     let next_seed =
         || seeds.lock().unwrap().next().filter(|_| summary.lock().unwrap().failures.len() < failures_max);
@@ -50,7 +50,7 @@ pub fn sweep(seeds: Range<u64>, failures_max: usize) -> SweepSummary {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 while let Some(seed) = next_seed() {
-                    let report = simulate(SimulationPlan::from_seed(seed));
+                    let report = simulate(plan(seed));
                     summary.lock().unwrap().add(report);
                 }
             });

@@ -3,6 +3,7 @@
 //! Each kind of replicated state has one file with an implementation of [`Workload`], and one entry in [`Workloads::new`].
 
 mod budgets;
+mod consumers;
 mod documents;
 mod instances;
 mod participation;
@@ -14,9 +15,9 @@ mod writes;
 use std::rc::Rc;
 
 use self::{
-    budgets::RateLimitWorkload, documents::DocumentWorkload, instances::InstanceExpiryWorkload,
-    participation::RaftParticipationChecker, progress::WriteProgressChecker,
-    replicas::ReplicaEqualityChecker,
+    budgets::RateLimitWorkload, consumers::ConsumerWorkload, documents::DocumentWorkload,
+    instances::InstanceExpiryWorkload, participation::RaftParticipationChecker,
+    progress::WriteProgressChecker, replicas::ReplicaEqualityChecker,
 };
 pub use self::{
     workload::{Client, InvariantExemptions, SimulationView, Workload},
@@ -32,7 +33,7 @@ pub struct Workloads {
 impl Workloads {
     pub fn new(plan: &SimulationPlan) -> Self {
         let writes = Rc::new(ReadWriteWorkload::new(plan.client_pause));
-        let all: Vec<Rc<dyn Workload>> = vec![
+        let mut all: Vec<Rc<dyn Workload>> = vec![
             writes.clone(),
             Rc::new(WriteProgressChecker::new(writes.clone())),
             Rc::new(RaftParticipationChecker::default()),
@@ -41,6 +42,9 @@ impl Workloads {
             Rc::new(DocumentWorkload::new(plan.document_bytes)),
             Rc::new(RateLimitWorkload::default()),
         ];
+        if plan.has_consumers {
+            all.push(Rc::new(ConsumerWorkload::default()));
+        }
         Self { writes, all }
     }
 }
