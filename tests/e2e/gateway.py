@@ -23,6 +23,7 @@ class Gateway:
     process: subprocess.Popen
     plain_port: int
     tls_port: int
+    admin_port: int
 
 
 def free_ports(count):
@@ -76,7 +77,7 @@ def run_gateway(directory, certificate, service_port, service_keys, memory, tls_
         process = subprocess.Popen([*prefix, BINARY, "serve", "--share-ports", "--config", directory / "node.yaml"], env=environment)
         try:
             wait_until_ready(process, admin_port)
-            yield Gateway(process, plain_port, tls_port)
+            yield Gateway(process, plain_port, tls_port, admin_port)
         finally:
             process.kill()
             process.wait()

@@ -40,6 +40,7 @@ impl SecuredNode {
             let arguments = [&["--name", role, "--role", role][..], limit].concat();
             tokens.push((role, new_token(&file, &arguments)));
         }
+        tokens.push(("consumers", new_token(&file, &["--name", "sign-up", "--role", "consumers"])));
         let shop = ["--name", "shop", "--role", "register", "--service", "shop-*"];
         tokens.push(("shop", new_token(&file, &shop)));
         let content = std::fs::read_to_string(cluster.file(0)).unwrap();

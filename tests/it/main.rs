@@ -28,6 +28,8 @@ mod config_apply;
 mod config_review;
 mod console;
 mod consul;
+mod consumer_state;
+mod consumers;
 mod containers;
 mod deployments;
 mod discovery;

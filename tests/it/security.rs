@@ -63,6 +63,20 @@ const ADMIN_ROUTE_CASES: &[(&str, &str, &str, &str, &str)] = &[
     ("GET", "/v1/config/diff", "/v1/config/diff", "", "read"),
     ("GET", "/v1/config/status", "/v1/config/status", "", "read"),
     ("POST", "/v1/config/rollback", "/v1/config/rollback", r#"{"version":99}"#, "write"),
+    ("GET", "/v1/consumers", "/v1/consumers", "", "read"),
+    ("POST", "/v1/consumers", "/v1/consumers", "", "write"),
+    ("GET", "/v1/consumers/{name}", "/v1/consumers/c", "", "read"),
+    ("PUT", "/v1/consumers/{name}", "/v1/consumers/c", "", "write"),
+    ("DELETE", "/v1/consumers/{name}", "/v1/consumers/c", "", "write"),
+    ("POST", "/v1/consumers/{name}/keys", "/v1/consumers/c/keys", "", "write"),
+    ("DELETE", "/v1/consumers/{name}/keys/{id}", "/v1/consumers/c/keys/1", "", "write"),
+    ("GET", "/v1/consumers/{name}/usage", "/v1/consumers/c/usage", "", "read"),
+    ("GET", "/v1/usage", "/v1/usage", "", "read"),
+    ("GET", "/v1/plans", "/v1/plans", "", "read"),
+    ("GET", "/v1/bans", "/v1/bans", "", "read"),
+    ("POST", "/v1/bans", "/v1/bans", "", "write"),
+    ("PATCH", "/v1/bans", "/v1/bans", "", "write"),
+    ("DELETE", "/v1/bans/{id}", "/v1/bans/1", "", "write"),
     ("GET", "/v1/budgets", "/v1/budgets", "", "read"),
     ("GET", "/v1/budgets/{name}", "/v1/budgets/b", "", "read"),
     ("GET", "/v1/certificates", "/v1/certificates", "", "read"),
@@ -128,6 +142,14 @@ fn every_route_enforces_its_minimum_role() {
     let head = call(node.admin(), "PATCH", "/v1/services", &[("authorization", &bearer)], "").unwrap();
     assert_eq!((head.status, head.header("allow")), (405, Some("GET, HEAD, POST")));
     for (method, _, path, body, least) in ADMIN_ROUTE_CASES {
+        let is_for_consumers =
+            ["/v1/consumers", "/v1/usage", "/v1/plans"].iter().any(|own| path.starts_with(own));
+        let (code, response) = request_status(node.admin(), method, path, node.token("consumers"), body);
+        assert_eq!(
+            code != 403,
+            is_for_consumers || *least == "nobody",
+            "{method} {path} as consumers: {response}"
+        );
         let least = ROLES.iter().position(|role| role == least).unwrap();
         for (rank, role) in ROLES.iter().enumerate() {
             let (code, response) = request_status(node.admin(), method, path, node.token(role), body);
