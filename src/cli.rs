@@ -9,6 +9,8 @@ mod ban;
 mod budget;
 mod cache;
 mod certificate;
+mod certificate_account;
+mod certificate_export;
 mod certificate_files;
 mod certificate_import;
 mod change;
@@ -209,6 +211,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>, environment: Environment) -
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
         }
     };
+    crate::http_client::use_forward_proxy(&environment);
     match cli.run(environment) {
         Ok(code) => code,
         Err(error) => {

@@ -1,16 +1,22 @@
 //! HTTP/1.1 clients for the gateway's own requests, such as to a CA or a token issuer. Proxied requests do not use them. The
 //! caller is responsible for the timeout.
 
-use std::{error::Error, iter::successors, path::PathBuf};
+mod forward_proxy;
+
+use std::{
+    error::Error,
+    iter::successors,
+    path::{Path, PathBuf},
+};
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::{HeaderValue, Request, Response, header::USER_AGENT};
 use http_body::Body;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{body::Incoming, client::conn::http1};
-use hyper_rustls::HttpsConnector;
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::{
-    client::legacy::{Client, connect::HttpConnector},
+    client::legacy::Client,
     rt::{TokioExecutor, TokioIo},
 };
 use tokio::{
@@ -18,10 +24,12 @@ use tokio::{
     task::{JoinSet, spawn_blocking},
 };
 
+use self::forward_proxy::ProxyConnector;
+pub(crate) use self::forward_proxy::use_forward_proxy;
 use crate::tls;
 
 /// A client that connects to the URL of each request. Its idle connections close when the last clone is dropped.
-pub(crate) type UrlClient<B> = Client<HttpsConnector<HttpConnector>, B>;
+pub(crate) type UrlClient<B> = Client<HttpsConnector<ProxyConnector>, B>;
 
 /// Creates a client that trusts the CAs in `ca_file`, or else the system's. The CAs are read on a blocking thread, because the
 /// file system may hang.
@@ -29,8 +37,38 @@ pub(crate) async fn url_client<B>(is_https: bool, ca_file: Option<PathBuf>) -> R
 where
     B: Body<Data = Bytes> + Send,
 {
-    let connector = spawn_blocking(move || tls::connector(is_https, ca_file.as_deref(), false)).await;
+    let connector = spawn_blocking(move || connector(is_https, ca_file.as_deref(), false)).await;
     Ok(Client::builder(TokioExecutor::new()).build(connector.map_err(|error| error.to_string())??))
+}
+
+/// Builds a connector for an external server that honours `HTTPS_PROXY`.
+pub(crate) fn connector(
+    is_https: bool,
+    ca_file: Option<&Path>,
+    is_http2: bool,
+) -> Result<HttpsConnector<ProxyConnector>, String> {
+    let builder = HttpsConnectorBuilder::new()
+        .with_tls_config(tls::for_external_server(is_https, ca_file)?)
+        .https_or_http();
+    Ok(if is_http2 {
+        builder.enable_http2().wrap_connector(ProxyConnector)
+    } else {
+        builder.enable_http1().wrap_connector(ProxyConnector)
+    })
+}
+
+/// Sends a request and reads a whole response of at most `bytes_max` bytes.
+pub(crate) async fn fetch(
+    client: &UrlClient<Full<Bytes>>,
+    request: Request<Bytes>,
+    bytes_max: usize,
+) -> Result<Response<Bytes>, String> {
+    let mut request = request.map(Full::new);
+    request
+        .headers_mut()
+        .insert(USER_AGENT, HeaderValue::from_static(concat!("gogate/", env!("CARGO_PKG_VERSION"))));
+    let (head, body) = client.request(request).await.map_err(|error| root_cause(&error))?.into_parts();
+    Ok(Response::from_parts(head, read_body(body, bytes_max).await?))
 }
 
 /// Sends one request over an open connection. The connection is driven by a task in `tasks`, and closes when they are dropped.

@@ -14,7 +14,11 @@ fn main() -> ExitCode {
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .filter(|(name, _)| {
             let is_ours = ["GOGATE_", "OTEL_"].iter().any(|prefix| name.starts_with(prefix));
-            is_ours || ["NO_COLOR", "VISUAL", "EDITOR", "NOTIFY_SOCKET"].contains(&name.as_str())
+            let is_about_proxy =
+                ["HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"].contains(&name.as_str());
+            is_ours
+                || is_about_proxy
+                || ["NO_COLOR", "VISUAL", "EDITOR", "NOTIFY_SOCKET"].contains(&name.as_str())
         })
         // Values that come from secret files or env files often end in a newline.
         .map(|(name, value)| (name, value.trim_end_matches(['\r', '\n']).to_owned()))

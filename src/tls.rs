@@ -238,6 +238,13 @@ pub fn connector(
     ca_file: Option<&Path>,
     is_http2: bool,
 ) -> Result<HttpsConnector<HttpConnector>, String> {
+    let builder =
+        HttpsConnectorBuilder::new().with_tls_config(for_external_server(is_https, ca_file)?).https_or_http();
+    Ok(if is_http2 { builder.enable_http2().build() } else { builder.enable_http1().build() })
+}
+
+/// Builds the TLS configuration for the gateway's own requests, which trusts `ca_file` or else the system's CAs.
+pub(crate) fn for_external_server(is_https: bool, ca_file: Option<&Path>) -> Result<ClientConfig, String> {
     let tls = match (is_https, ca_file) {
         (true, None) => for_service(true, None, None, &[]).map_err(|(problem, _)| problem)?,
         (true, Some(file)) => {
@@ -253,8 +260,7 @@ pub fn connector(
             builder.with_root_certificates(RootCertStore::empty()).with_no_client_auth().into()
         }
     };
-    let builder = HttpsConnectorBuilder::new().with_tls_config(Arc::unwrap_or_clone(tls)).https_or_http();
-    Ok(if is_http2 { builder.enable_http2().build() } else { builder.enable_http1().build() })
+    Ok(Arc::unwrap_or_clone(tls))
 }
 
 /// Returns the cipher suites and key exchange groups in the server's order of preference. AES-128 comes

@@ -8,7 +8,9 @@ use http::Method;
 use serde_json::Value;
 
 use super::{
-    CliError, Format, certificate_import,
+    CliError, Format,
+    certificate_account::Account,
+    certificate_export, certificate_import,
     client::{Call, Client, encode},
     fetch::{fetch, parse},
     output::{Table, or_dash, print, show, text_or_dash},
@@ -35,6 +37,19 @@ pub(super) enum Certificate {
     Import {
         /// Traefik's acme.json, certbot's /etc/letsencrypt, or Caddy's data directory
         path: PathBuf,
+    },
+    /// Write an ACME certificate and its private key to fullchain.pem and privkey.pem
+    Export {
+        /// Certificate name in the gateway document
+        name: String,
+        /// Directory for the two files, which is created if necessary
+        #[arg(long)]
+        dir: PathBuf,
+    },
+    /// Show the cluster's ACME accounts, or import an account
+    Account {
+        #[command(subcommand)]
+        command: Option<Account>,
     },
     /// Print the certificate of the cluster's own CA (`directory: internal`), for clients to trust
     Root,
@@ -69,6 +84,8 @@ impl Certificate {
                 show_certificate(output, &client.with_timeout(RENEW_TIMEOUT).call(&call).await?.json()?)
             }
             Self::Import { path } => certificate_import::run(client, output, &path).await,
+            Self::Export { name, dir } => certificate_export::run(client, output, &name, &dir).await,
+            Self::Account { command } => command.unwrap_or(Account::List).run(client, output).await,
             Self::Root => {
                 print(&String::from_utf8_lossy(&client.call(&Call::get("/v1/internal-ca")).await?.body))
             }

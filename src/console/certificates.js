@@ -7,7 +7,10 @@ import { breakable, notice, state } from './parts.js';
 import { table } from './table.js';
 import { NONE, day, daysUntil, now, plural, time } from './text.js';
 
-const load = async () => ({ certificates: await get('/v1/certificates') });
+async function load() {
+  const [certificates, accounts] = await Promise.all([get('/v1/certificates'), get('/v1/acme-accounts?stale')]);
+  return { certificates, accounts };
+}
 
 /** What became of the last renewal that was asked for here: `{level, message}`; without a level it is under way. */
 let outcome = null;
@@ -44,12 +47,20 @@ function problems({ nodes }) {
 
 function served(certificate) {
   const { error, next_attempt: next, not_after: end, state: progress } = certificate;
-  const order = error && [state(`Order failed: ${error}`, 'bad'), next && h('small', {}, `next attempt: ${time(next)}`)];
-  if (!end && progress === 'pending') return NONE;
+  const order = error && [progress === 'failing' ? state(`Order failed: ${error}`, 'bad') : state(error, 'warn'), next && h('small', {}, `next attempt: ${time(next)}`)];
+  if (!end && progress === 'pending') return order || NONE;
   return order && !end ? order : h('span', { class: 'views' }, problems(certificate), order);
 }
 
-function view({ certificates }, context) {
+function accountTable(accounts) {
+  return table('ACME accounts', [
+    { name: 'Account', cell: ({ url }) => breakable(url) },
+    { name: 'Email', cell: ({ email }) => email ?? NONE },
+    { name: 'CA', wide: true, cell: ({ directory }) => breakable(directory) },
+  ], accounts, { key: ({ url, email }) => `${url} ${email}` });
+}
+
+function view({ certificates, accounts }, context) {
   const renewal = ({ name, source }) => source === 'acme' &&
     h('button', { type: 'button', 'aria-label': `Renew ${name}`, disabled: outcome?.level === '', onclick: () => renew(name, context) }, 'Renew');
   const mayRenew = context.mayWrite() && certificates.some(({ source }) => source === 'acme');
@@ -64,7 +75,7 @@ function view({ certificates }, context) {
     { name: 'Source', wide: true, cell: ({ source, directory }) => [source, directory && h('small', {}, breakable(directory))] },
     ...(mayRenew ? [{ name: 'Actions', cell: renewal }] : []),
   ], rows, { key: (certificate) => certificate.name, empty: 'The configuration has no certificate.' });
-  return [h('div', { role: 'status' }, outcome && notice(outcome.level, outcome.message)), listed];
+  return [h('div', { role: 'status' }, outcome && notice(outcome.level, outcome.message)), listed, ...(accounts.length ? [h('h2', {}, 'ACME accounts'), accountTable(accounts)] : [])];
 }
 
 export default { title: 'Certificates', load, view, reset: () => { outcome = null; } };

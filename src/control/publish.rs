@@ -134,7 +134,8 @@ impl Publisher {
         let (proxy, published) = (self.proxy.clone(), self.published.clone());
         let certificates = self.certificates.clone();
         self.cluster.report_certificates_with(move |name| {
-            let mut report = published.certificate(&proxy, name);
+            let mut report =
+                certificates.on_demand_report(name).unwrap_or_else(|| published.certificate(&proxy, name));
             if let Some(problem) = certificates.problem(name) {
                 report.problem = problem;
             }

@@ -221,7 +221,7 @@ impl Resolver {
     /// Queries the name servers and returns the first response with an answer. A negative response counts
     /// only after all earlier servers have finished or timed out, because an internal server that is listed
     /// first knows names that a public one does not.
-    async fn query_servers(&self, name: &str, kind: TYPE) -> Result<Vec<u8>, LookupError> {
+    pub(super) async fn query_servers(&self, name: &str, kind: TYPE) -> Result<Vec<u8>, LookupError> {
         let mut failure = LookupError::new("no name server is known: set `dns.servers`");
         let mut servers = std::iter::repeat_n(&self.servers, ATTEMPTS_PER_SERVER).flatten().enumerate();
         let (mut queries, mut pending, mut gone) = (FuturesUnordered::new(), BTreeSet::new(), None);
@@ -267,7 +267,11 @@ fn srv_from_record_data(data: &RData<'_>) -> Option<SrvRecord> {
 }
 
 /// Sends one query to one name server and validates the response.
-async fn query_name_server(server: SocketAddr, name: &str, kind: TYPE) -> Result<Vec<u8>, LookupError> {
+pub(super) async fn query_name_server(
+    server: SocketAddr,
+    name: &str,
+    kind: TYPE,
+) -> Result<Vec<u8>, LookupError> {
     let id = rand::random();
     let mut query = Packet::new_query(id);
     let name = Name::new(name).map_err(|error| LookupError::new(&error.to_string()))?;

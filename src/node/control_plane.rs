@@ -109,7 +109,8 @@ impl ControlPlane {
         let certificates = Certificates::new(secrets.clone(), cluster.clone(), proxy.clone());
         components.start("certificates", certificates.clone().run());
         let leader =
-            Leader::new(certificates.clone(), cluster.clone(), proxy.clone(), config.dns_commands.clone());
+            Leader::new(certificates.clone(), cluster.clone(), proxy.clone(), config.dns_commands.clone())
+                .with_resolvers(config.dns_servers.clone());
         components.start("orders", leader.run());
         let first_leases = Arc::new(FirstLeases::default());
         let Sources { tasks, discovery, status, file_error } =

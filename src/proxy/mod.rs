@@ -91,6 +91,7 @@ use crate::{
 
 #[expect(deprecated, reason = "released name")]
 pub use self::routing::auth_bypass::ways_round;
+pub(crate) use self::routing::certificate_store::{CertificateStore, OnDemandRequest};
 pub(crate) use self::{
     cache::purge::Purge,
     head::grpc::parse_timeout as grpc_timeout,

@@ -30,6 +30,10 @@ pub const ACME_ORDERS_TOTAL: &str = "gogate_acme_orders_total";
 pub const ACME_FAILURES: &str = "gogate_acme_failures";
 /// The remaining fraction of a managed certificate's lifetime; by certificate.
 pub const ACME_LIFE_LEFT_RATIO: &str = "gogate_acme_life_left_ratio";
+/// The number of on-demand certificates, by state.
+pub const ACME_ON_DEMAND_CERTIFICATES: &str = "gogate_acme_on_demand_certificates";
+/// The decisions about new on-demand hosts, by result.
+pub const ACME_ON_DEMAND_REQUESTS_TOTAL: &str = "gogate_acme_on_demand_requests_total";
 /// Responses; by route, service, method and code.
 pub const REQUESTS_TOTAL: &str = "gogate_requests_total";
 /// Time from the request head to the end of the response, or to the start of a stream; by route and service.

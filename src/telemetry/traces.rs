@@ -31,7 +31,7 @@ use tracing::{info, warn};
 use super::loss_reports::LossWarningLimiter;
 use crate::{
     config::node::{SampleRatio, TracesConfig},
-    tls,
+    http_client,
 };
 
 /// A batch is sent to the exporter when it has this many spans, or after `BATCH_AGE_MAX`.
@@ -140,7 +140,7 @@ impl Traces {
 
 fn build_exporter(config: &TracesConfig) -> Result<SpanExporter, String> {
     let is_https = config.endpoint.scheme_str() == Some("https");
-    let connector = tls::connector(is_https, config.ca_file.as_deref(), config.is_grpc)?;
+    let connector = http_client::connector(is_https, config.ca_file.as_deref(), config.is_grpc)?;
     let exporter = if config.is_grpc {
         let endpoint = Endpoint::from(config.endpoint.clone());
         let channel = endpoint.connect_with_connector_lazy(connector);

@@ -12,6 +12,14 @@ requests! {
         /// The private key in PEM.
         pub key: String,
     }
+
+    /// An existing ACME account to import.
+    pub struct AcmeAccountKey {
+        /// The name of a certificate whose `acme` settings select the CA and the account to replace.
+        pub certificate: String,
+        /// The account's private key, in PEM or as an RSA JSON Web Key.
+        pub key: String,
+    }
 }
 
 responses! {
@@ -41,6 +49,25 @@ responses! {
         /// The reason why clients cannot use the certificate on this node, now or soon.
         #[serde(skip_serializing_if = "String::is_empty")]
         pub problem: String,
+    }
+
+    /// A certificate with its private key.
+    pub struct ExportedCertificate => v1::ExportedCertificate {
+        /// The certificate in PEM, followed by the certificates of its issuers.
+        pub cert: String,
+        /// The private key in PEM.
+        pub key: String,
+    }
+
+    /// An account of the cluster at a CA.
+    pub struct AcmeAccount => v1::AcmeAccount {
+        pub directory: String,
+        /// The account's URL, as needed for `accounturi` in a CAA record.
+        pub url: String,
+        /// The `email` setting when the account was stored. Null if there was none, or release 0.3.0 stored the account.
+        pub email: Option<String>,
+        /// The thumbprint of the account's public key (RFC 7638).
+        pub thumbprint: String,
     }
 
     pub struct ImportedCertificate {

@@ -1,6 +1,6 @@
 //! Parsing and validation of a certificate chain with its private key. Error messages never contain key material.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{collections::HashSet, net::IpAddr, sync::Arc};
 
 use tokio_rustls::rustls::{self, crypto::aws_lc_rs, pki_types::CertificateDer, sign::CertifiedKey};
 use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate};
@@ -64,7 +64,7 @@ impl ValidatedCertificate {
         Ok(Self {
             not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),
-            exact: exact.into_iter().collect(),
+            exact: exact.into_iter().chain(ip_addresses(&parsed)).collect(),
             wildcards: wildcards.into_iter().map(|name| name[2..].to_owned()).collect(),
             is_in_order,
             key: Arc::new(certified),
@@ -82,6 +82,23 @@ impl ValidatedCertificate {
     #[must_use]
     pub fn domains(&self) -> Vec<String> {
         self.key.cert.first().map(names).unwrap_or_default()
+    }
+
+    /// Returns the covered names, wildcards and IP addresses, in lower case and in no particular order.
+    pub fn covered_names(&self) -> impl Iterator<Item = String> {
+        self.exact.iter().cloned().chain(self.wildcards.iter().map(|parent| format!("*.{parent}")))
+    }
+
+    /// Returns whether the Unix time `now` lies in the validity period.
+    #[must_use]
+    pub fn is_valid_at(&self, now: i64) -> bool {
+        (self.not_before..self.not_after).contains(&now)
+    }
+
+    /// Returns the length of the validity period in seconds.
+    #[must_use]
+    pub fn lifetime(&self) -> i64 {
+        self.not_after - self.not_before
     }
 
     /// Returns the expiry time, in Unix seconds.
@@ -140,6 +157,16 @@ fn parse_x509<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate
     let (_, parsed) = X509Certificate::from_der(certificate)
         .map_err(|error| (format!("the certificate cannot be read: {error}"), None))?;
     Ok(parsed)
+}
+
+fn ip_addresses(certificate: &X509Certificate<'_>) -> Vec<String> {
+    let Ok(Some(names)) = certificate.subject_alternative_name() else { return Vec::new() };
+    let address = |name: &GeneralName<'_>| {
+        let GeneralName::IPAddress(bytes) = name else { return None };
+        let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+        v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from)).ok()
+    };
+    names.value.general_names.iter().filter_map(address).map(|address| address.to_string()).collect()
 }
 
 fn is_issued_by(certificate: &CertificateDer<'_>, issuer: &CertificateDer<'_>) -> bool {

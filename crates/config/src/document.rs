@@ -53,7 +53,7 @@ use tls::CertificateKeys;
 use trusted_proxy::TRUSTED_PROXY;
 
 pub use self::{
-    acme::{Acme, Challenge, Directory, ExternalAccount},
+    acme::{Acme, Challenge, Directory, ExternalAccount, KeyType, OnDemand},
     action::{Action, Mirror, Part, Redirect, Respond, Share},
     auth::{
         ApiKey, BasicAuth, CredentialPlace, ForwardAuth, HOW_TO_HASH_A_KEY, Secret, parse_api_keys,

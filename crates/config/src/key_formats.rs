@@ -3,7 +3,7 @@
 //! A key is rejected until the cluster has upgraded to that version, because until then a node may be
 //! downgraded to a release that cannot read the key.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use super::yaml::{self, Node, Value};
 
@@ -13,7 +13,7 @@ const FIRST_RELEASED_FORMAT: u8 = 4;
 
 /// The configuration keys that each storage format version introduced. `*` matches any name or list item, and
 /// a key includes its nested keys. A test compares this table with the JSON Schemas of past releases, so that
-/// no new key is forgotten.
+/// no new key is forgotten. `<IP address>` matches a value of that kind.
 const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 3] = [
     (
         5,
@@ -72,7 +72,26 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 3] = [
     (
         7,
         &[
+            "certificates.*.acme.dns.access_key_id",
+            "certificates.*.acme.dns.endpoint",
+            "certificates.*.acme.dns.provider",
+            "certificates.*.acme.dns.secret_access_key",
+            "certificates.*.acme.dns.token",
+            "certificates.*.acme.domains.*.<IP address>",
+            "certificates.*.acme.key_type",
+            "certificates.*.acme.on_demand",
+            "certificates.*.acme.preferred_chain",
+            "certificates.*.acme.profile",
             "listeners.*.http3",
+            "listeners.*.tls.acme.dns.access_key_id",
+            "listeners.*.tls.acme.dns.endpoint",
+            "listeners.*.tls.acme.dns.provider",
+            "listeners.*.tls.acme.dns.secret_access_key",
+            "listeners.*.tls.acme.dns.token",
+            "listeners.*.tls.acme.key_type",
+            "listeners.*.tls.acme.on_demand",
+            "listeners.*.tls.acme.preferred_chain",
+            "listeners.*.tls.acme.profile",
             "plans",
             "policies.*.api_key.consumers",
             "policies.*.api_key.forward_metadata",
@@ -134,7 +153,7 @@ fn contains_key_path(node: &Node, path: &str) -> bool {
     match &node.value {
         Value::Map(pairs) => pairs.iter().any(|(key, value)| is_step(key) && contains_key_path(value, rest)),
         Value::List(items) => step == "*" && items.iter().any(|item| contains_key_path(item, rest)),
-        Value::Scalar { .. } => false,
+        Value::Scalar { text, .. } => step == "<IP address>" && text.parse::<IpAddr>().is_ok(),
     }
 }
 

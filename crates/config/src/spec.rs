@@ -22,7 +22,7 @@ use super::{Problem, check, document::Document, merge, spec_value::ToYaml};
 pub use super::{
     document::{
         DocumentSpec,
-        acme::{AcmeSpec, ExternalAccountSpec},
+        acme::{AcmeSpec, ExternalAccountSpec, OnDemandSpec},
         action::{MirrorSpec, RedirectSpec, RespondSpec, ShareSpec},
         auth::{ApiKeyItemSpec, ApiKeySpec, BasicAuthSpec, ForwardAuthSpec},
         budget::BudgetSpec,
@@ -51,7 +51,7 @@ pub use super::{
         tls::{CertificateSpec, ListenerTlsSpec, ServiceTlsSpec},
         trusted_proxy::TrustedProxySpec,
     },
-    spec_value::{Map, Shorthand, Size},
+    spec_value::{Credential, Map, Shorthand, Size},
 };
 pub use writer::one_line;
 

@@ -169,3 +169,21 @@ impl ToYaml for Size {
         }
     }
 }
+
+/// A credential in a spec.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Credential {
+    /// The value itself.
+    Text(String),
+    /// The name of a secret that the cluster stores.
+    Stored(String),
+}
+
+impl ToYaml for Credential {
+    fn to_value(&self) -> Value {
+        match self {
+            Self::Text(text) => text.to_value(),
+            Self::Stored(name) => Value::Scalar { text: format!("${{secret:{name}}}"), style: Style::Quoted },
+        }
+    }
+}

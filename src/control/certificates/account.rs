@@ -1,84 +1,86 @@
-//! The cluster's ACME accounts. There is one account per CA and email address, or per CA and external
-//! account.
+//! The cluster's ACME accounts. There is one account per CA and email address, or per CA and external account.
 //!
-//! An account is stored before it is used, so that the next leader can continue its orders.
+//! A key is stored before it is registered, so that a lost response cannot use up a one-time external account binding (EAB). A
+//! rejected account is overwritten only when its successor exists.
 
 use std::{
     collections::HashMap,
     sync::{Arc, Weak},
 };
 
-use instant_acme::{Account, AccountCredentials, ExternalAccountKey, NewAccount};
+use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use super::{
-    client::{Client, DirectoryInfo},
-    failure::OrderFailure,
-};
-use crate::{
-    config::{
-        document::{Acme, ExternalAccount},
-        sha256_hex,
+    environment::to_json,
+    failure::{FailureKind, OrderFailure},
+    protocol::{
+        account_key::{AccountKey, base64url},
+        client::{Account, Client},
+        messages::{AccountObject, Status},
     },
-    control::secrets::Secrets,
 };
+use crate::config::{
+    document::{Acme, ExternalAccount},
+    sha256_hex,
+};
+
+/// Prefix of the secrets that hold accounts.
+pub(super) const ACCOUNT_PREFIX: &str = "accounts/";
+/// Minimum time between automatic replacements of an account. Let's Encrypt allows ten new accounts in three hours.
+const REPLACEMENT_INTERVAL_SECONDS: i64 = 1800;
 
 /// Holds one lock per ACME account, so that concurrent orders do not create the same account twice.
 #[derive(Default)]
 pub(super) struct Accounts(Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>);
 
-/// An ACME account, with the name and revision of the secret that stores it.
-pub(super) struct StoredAccount {
-    pub(super) account: Account,
+/// A stored account. Release 0.3.0 stores and reads the first three fields.
+#[derive(Serialize, Deserialize)]
+pub(super) struct AccountRecord {
+    /// The account's URL.
+    pub(super) id: String,
+    /// The private key in base64url.
+    key_pkcs8: String,
+    pub(super) directory: String,
+    pub(super) email: Option<String>,
+    /// The Unix time at which this account replaced a rejected account.
+    replaced_at: Option<i64>,
+}
+
+/// The secret that holds the account for some settings at one CA.
+pub(super) struct AccountSlot<'a> {
+    client: &'a Client<'a>,
+    email: Option<&'a String>,
+    external: Option<&'a ExternalAccount>,
     name: String,
-    revision: u64,
+}
+
+impl AccountRecord {
+    pub(super) fn account(&self) -> Option<Account> {
+        let key = AccountKey::from_der(&BASE64_URL_SAFE_NO_PAD.decode(&self.key_pkcs8).ok()?)?;
+        Some(Account { url: self.id.clone(), key })
+    }
 }
 
 impl Accounts {
-    /// Loads the stored account, or creates an account and thereby agrees to the CA's terms of service.
-    pub(super) async fn load_or_create_account(
+    /// Loads the stored account, or creates an account and thereby agrees to the CA's terms of service. The stored account is
+    /// replaced if it is the `rejected` account.
+    pub(super) async fn open(
         &self,
-        secrets: &Secrets,
-        client: &Client,
-        directory_info: &DirectoryInfo,
-        acme: &Acme,
-    ) -> Result<StoredAccount, OrderFailure> {
-        // If a fallback CA is configured, the ACME external account binding (EAB) is sent only to the CA that
-        // requires it.
-        let is_bound = directory_info.meta.external_account_required || acme.fallback.is_none();
-        let external = acme.account.as_ref().filter(|_| is_bound);
-        // Identify the ACME account by its external account binding if there is one, and otherwise by the
-        // email address. Some CAs accept a binding only once, so a changed email address must not create a
-        // second account.
-        let owner = external.map(|external| &external.key_id).or(acme.email.as_ref());
-        let name =
-            format!("accounts/{}", sha256_hex(format!("{} {}", client.url, owner.map_or("", |owner| owner))));
-        let account_lock = self.account_lock(&name);
-        let account_lock = account_lock.lock().await;
-        let builder = Account::builder_with_http(Box::new(client.clone()));
-        if let Some((revision, stored)) = secrets.get(&name) {
-            drop(account_lock);
-            let credentials: AccountCredentials = serde_json::from_slice(&stored)
-                .map_err(|_| OrderFailure::refused("the stored account cannot be read by this release"))?;
-            return Ok(StoredAccount {
-                account: builder.from_credentials(credentials).await?,
-                name,
-                revision,
-            });
+        slot: &AccountSlot<'_>,
+        rejected: Option<&Account>,
+    ) -> Result<Account, OrderFailure> {
+        let lock = self.account_lock(&slot.name);
+        let _guard = lock.lock().await;
+        let (revision, record) = slot.read();
+        let is_usable =
+            |account: &Account| rejected.is_none_or(|rejected| rejected.key.jwk() != account.key.jwk());
+        match record.and_then(|record| record.account()).filter(is_usable) {
+            Some(account) => Ok(account),
+            None => slot.create(revision).await,
         }
-        let contact = acme.email.as_ref().map(|email| format!("mailto:{email}"));
-        let contact: Vec<&str> = contact.as_deref().into_iter().collect();
-        let new =
-            NewAccount { contact: &contact, terms_of_service_agreed: true, only_return_existing: false };
-        let key =
-            |external: &ExternalAccount| ExternalAccountKey::new(external.key_id.clone(), &external.key());
-        let (account, credentials) =
-            builder.create(&new, client.url.clone(), external.map(key).as_ref()).await?;
-        let credentials =
-            serde_json::to_vec(&credentials).expect("JSON serialization cannot fail with string keys");
-        let revision = secrets.put(&name, &credentials, Some(0)).await?;
-        tracing::info!(directory = client.url, "ACME account created");
-        Ok(StoredAccount { account, name, revision })
     }
 
     fn account_lock(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
@@ -90,11 +92,112 @@ impl Accounts {
     }
 }
 
-impl StoredAccount {
-    /// Deletes the stored credentials of an account that the CA no longer recognizes.
-    pub(super) async fn delete_credentials(&self, secrets: &Secrets) {
-        // Ignore a failed deletion. Either a concurrent certificate order has already deleted the
-        // credentials, or the next order tries again.
-        let _ = secrets.remove(&self.name, Some(self.revision)).await;
+impl<'a> AccountSlot<'a> {
+    pub(super) fn new(client: &'a Client<'a>, acme: &'a Acme) -> Self {
+        // If a fallback CA is configured, the binding is sent only to the CA that requires it.
+        let is_bound = client.directory.requires_external_account() || acme.fallback.is_none();
+        let external = acme.account.as_ref().filter(|_| is_bound);
+        // Some CAs accept a binding only once, so a changed email address must not create a second account for it.
+        let owner = external.map(|external| &external.key_id).or(acme.email.as_ref());
+        let hash = sha256_hex(format!("{} {}", client.url, owner.map_or("", |owner| owner)));
+        Self { client, email: acme.email.as_ref(), external, name: format!("{ACCOUNT_PREFIX}{hash}") }
+    }
+
+    /// Returns whether `failure` means that the CA has deleted or deactivated the account.
+    pub(super) async fn is_rejected(&self, account: &Account, failure: &OrderFailure) -> bool {
+        if failure.kind != FailureKind::Unauthorized {
+            return failure.kind == FailureKind::NoAccount;
+        }
+        // `unauthorized` can also refer to one order or domain, so read the account itself.
+        match self
+            .client
+            .post(account, &account.url, None)
+            .await
+            .and_then(|reply| reply.json::<AccountObject>())
+        {
+            Ok(object) => object.status == Status::Invalid,
+            Err(failure) => matches!(failure.kind, FailureKind::Unauthorized | FailureKind::NoAccount),
+        }
+    }
+
+    /// Returns whether `account` has itself just replaced a rejected account.
+    pub(super) fn is_recent_replacement(&self, account: &Account) -> bool {
+        let replaced_at =
+            self.read().1.filter(|record| record.id == account.url).and_then(|record| record.replaced_at);
+        replaced_at
+            .is_some_and(|at| (self.client.environment.now() - at).abs() < REPLACEMENT_INTERVAL_SECONDS)
+    }
+
+    /// Replaces the stored account with the account that the CA has for `key`.
+    pub(super) async fn adopt(&self, key: &AccountKey) -> Result<AccountRecord, OrderFailure> {
+        let record = self.record(self.look_up(key).await?, key)?;
+        self.client.environment.write(&self.name, &to_json(&record), self.read().0).await?;
+        Ok(record)
+    }
+
+    fn read(&self) -> (u64, Option<AccountRecord>) {
+        let (revision, bytes) = self.client.environment.read(&self.name).unwrap_or_default();
+        (revision, serde_json::from_slice(&bytes).ok())
+    }
+
+    fn record(&self, id: String, key: &AccountKey) -> Result<AccountRecord, OrderFailure> {
+        Ok(AccountRecord {
+            id,
+            key_pkcs8: base64url(key.to_pkcs8()?),
+            directory: self.client.url.to_owned(),
+            email: self.email.cloned(),
+            replaced_at: None,
+        })
+    }
+
+    /// Registers an account, and stores it in place of the secret's `revision`.
+    async fn create(&self, revision: u64) -> Result<Account, OrderFailure> {
+        let (environment, key_name) = (self.client.environment, format!("unregistered-{}", self.name));
+        let (mut key_revision, stored_key) = environment.read(&key_name).unwrap_or_default();
+        let account = match self.resume_registration(&stored_key).await? {
+            Some(account) => account,
+            None => {
+                let key = AccountKey::generate()?;
+                key_revision = environment.write(&key_name, &key.to_pkcs8()?, key_revision).await?;
+                Account { url: self.register(&key).await?, key }
+            }
+        };
+        let replaced_at = (revision > 0).then(|| environment.now());
+        let record = AccountRecord { replaced_at, ..self.record(account.url.clone(), &account.key)? };
+        environment.write(&self.name, &to_json(&record), revision).await?;
+        // A leftover key is harmless, because the next registration checks it with the CA.
+        let _ = environment.remove(&key_name, key_revision).await;
+        tracing::info!(directory = self.client.url, account = account.url, "ACME account created");
+        Ok(account)
+    }
+
+    /// Completes a registration whose outcome is unknown. Returns `None` if there is no key, or its account is deactivated.
+    async fn resume_registration(&self, stored_key: &[u8]) -> Result<Option<Account>, OrderFailure> {
+        let Some(key) = AccountKey::from_der(stored_key) else { return Ok(None) };
+        let url = match self.look_up(&key).await {
+            Err(failure) if failure.kind == FailureKind::Unauthorized => return Ok(None),
+            Err(failure) if failure.is_permanent() => self.register(&key).await?,
+            found => found?,
+        };
+        Ok(Some(Account { url, key }))
+    }
+
+    async fn look_up(&self, key: &AccountKey) -> Result<String, OrderFailure> {
+        self.client.register(key, &json!({ "onlyReturnExisting": true })).await
+    }
+
+    async fn register(&self, key: &AccountKey) -> Result<String, OrderFailure> {
+        let contact: Vec<String> = self.email.iter().map(|email| format!("mailto:{email}")).collect();
+        let mut payload = json!({ "contact": contact, "termsOfServiceAgreed": true });
+        if let Some(external) = self.external {
+            payload["externalAccountBinding"] = key.bind(external, &self.client.directory.new_account)?;
+        }
+        self.client.register(key, &payload).await.map_err(|failure| match self.external {
+            Some(_) if failure.is_permanent() => OrderFailure::refused(format!(
+                "{}; set a new `account`, or run `gogate certificate account import`",
+                failure.reason
+            )),
+            _ => failure,
+        })
     }
 }

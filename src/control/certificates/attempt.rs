@@ -5,321 +5,327 @@
 //! Renewal time and validity are evaluated by the CA's clock, so that a wrong local clock causes neither
 //! repeated orders nor an expiry.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use tracing::{info, warn};
 
 use super::{
-    account::Accounts,
-    client::Client,
+    account::{AccountSlot, Accounts},
     dns01::Dns01,
-    failure::{FailureKind, OrderFailure, refused_order_backoff_seconds},
-    imported::{self, ImportedCertificate},
+    environment::Environment,
+    failure::{FailureKind, OrderFailure},
     internal,
-    order::OrderContext,
-    record::{
-        ATTEMPT_DELAY_SECONDS_MAX, IssuedCertificate, Order, RENEWAL_REQUEST_PREFIX, Record, StoredRecord,
-        fingerprint,
-    },
-    renewal::{self, ARI_POLL_SECONDS_DEFAULT},
-    serving::Certificates,
+    order::{OrderContext, OrderProgress},
+    protocol::client::{Account, Client},
+    record::{IssuedCertificate, RENEWAL_REQUEST_PREFIX, Record, StoredRecord, fingerprint},
+    renewal::{self, CLOCK_SKEW_SECONDS_MAX},
+    retry::RetryPolicy,
 };
-use crate::control::secrets::SecretError;
 use crate::{
-    clock::wall_clock_s,
     config::{
         certificates::ValidatedCertificate,
         document::{Acme, Challenge, Directory},
+        sha256_hex,
     },
+    control::secrets::SecretError,
 };
 
-/// How long the leader waits for an ACME order to complete. After the first timeout, the retry resumes the
-/// same order.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum number of times that an ACME order is tried while the CA responds with `badNonce`.
-const BAD_NONCE_TRIES_MAX: usize = 50;
-/// Maximum number of seconds by which a new certificate's `notBefore` may lie in the future.
-const CLOCK_SKEW_SECONDS_MAX: i64 = 300;
+/// Maximum number of attempts to remove TXT records. Their interval doubles from two seconds, so they span about three days.
+const CLEANUP_ATTEMPTS_MAX: u32 = 18;
 
 /// One attempt to obtain or renew a certificate.
-pub(super) struct Attempt {
-    pub(super) certificates: Certificates,
+pub struct Attempt {
+    pub(super) environment: Arc<dyn Environment>,
     pub(super) accounts: Arc<Accounts>,
     pub(super) dns01: Dns01,
     pub(super) name: String,
     pub(super) acme: Acme,
     /// The ACME challenge types that the configuration allows, in order of preference.
     pub(super) challenges: Vec<Challenge>,
+    /// A stored or imported certificate that makes an order unnecessary.
+    pub(super) reusable: Option<IssuedCertificate>,
+    /// Whether to retry a failed order before its backoff has ended.
+    pub(super) skips_backoff: bool,
+}
+
+/// The result of an [`Attempt`], which is saved in the certificate's record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AttemptOutcome {
+    /// No order was necessary, or the CA is still working on the order.
+    Scheduled,
+    /// A new certificate is stored.
+    Issued,
+    /// The order failed.
+    Failed,
+    /// The order failed because this node could not use the CA at all.
+    CaUnavailable,
 }
 
 impl Attempt {
-    /// Obtains or renews the certificate if necessary, and saves the outcome in the cluster. Returns an error
-    /// only if saving fails.
-    pub(super) async fn run(&self, mut stored: StoredRecord) -> Result<(), OrderFailure> {
-        self.reschedule_if_reconfigured_or_renewal_requested(&mut stored).await?;
-        if !stored.record.is_due(&stored.record.settings, wall_clock_s()) {
-            return Ok(());
+    /// Prepares an attempt for the certificate `name` that uses http-01 and shares nothing with other attempts.
+    #[must_use]
+    pub fn new(environment: Arc<dyn Environment>, name: String, acme: Acme) -> Self {
+        let (accounts, dns01) = Default::default();
+        Self {
+            environment,
+            accounts,
+            dns01,
+            name,
+            acme,
+            challenges: vec![Challenge::Http01],
+            reusable: None,
+            skips_backoff: false,
         }
-        let current = stored
-            .record
-            .issued
-            .as_ref()
-            .and_then(|issued| ValidatedCertificate::new(&issued.chain, &issued.key).ok());
-        let is_served =
-            current.as_ref().is_some_and(|current| imported::is_valid_for(current, &self.acme.domains));
-        if !is_served
-            && let Some(imported) =
-                imported::find_certificate_for_domains(self.certificates.secrets(), &self.acme.domains)
-        {
-            return self.use_imported_certificate(imported, stored).await;
-        }
+    }
+
+    /// Obtains or renews the certificate if it is due, and saves the outcome.
+    ///
+    /// # Errors
+    /// Fails only if the certificate's record cannot be read or saved.
+    pub async fn run(&self) -> Result<AttemptOutcome, String> {
+        let mut stored = self.read_record(&self.name).ok_or("the certificate's record cannot be read")?;
+        self.advance(&mut stored).await.map_err(|failure| failure.reason)
+    }
+
+    fn read_record(&self, certificate: &str) -> Option<StoredRecord> {
+        StoredRecord::read_with(certificate, |name| self.environment.read(name))
+    }
+
+    async fn advance(&self, stored: &mut StoredRecord) -> Result<AttemptOutcome, OrderFailure> {
+        let environment = &*self.environment;
+        self.restart_if_reconfigured_or_requested(stored).await?;
         let record = &mut stored.record;
-        if let Some(current) = current.as_ref().filter(|current| self.can_keep_certificate(record, current))
-            && let Some(seconds) = self.seconds_until_renewal_check(record, current).await
+        if !self.skips_backoff && !record.is_due(&record.settings, environment.now()) {
+            return Ok(AttemptOutcome::Scheduled);
+        }
+        let current = record.issued.as_ref().and_then(IssuedCertificate::parse);
+        if let Some(issued) = &self.reusable
+            && let Some(parsed) = issued.parse()
+        {
+            self.install(stored, issued.clone(), &parsed).await?;
+            info!(
+                certificate = self.name,
+                "using a stored or imported certificate instead of ordering a new one"
+            );
+            return Ok(AttemptOutcome::Scheduled);
+        }
+        if record.order.is_none()
+            && !record.is_requested
+            && let Some(current) = &current
+            && record.issued.as_ref().is_some_and(|issued| issued.fits(current, &self.acme))
+            && let Some(seconds) =
+                renewal::seconds_until_next_check(environment, &self.acme, record, current).await
         {
             record.reset_failures();
-            record.next_step = wall_clock_s() + seconds;
-            return Ok(stored.save().await?);
+            record.next_step = environment.now() + seconds;
+            stored.save(environment).await?;
+            return Ok(AttemptOutcome::Scheduled);
         }
-        let all = self.acme.directories();
-        let directory = select_ca(&stored.record, &all, wall_clock_s());
-        let mut client = None;
-        let got = self.obtain_certificate(directory, current.as_ref(), &mut client, &mut stored).await;
-        let checked = got.and_then(|(chain, key)| {
-            self.validate_issued_certificate(
-                &chain,
-                &key,
-                client.as_ref().map_or_else(wall_clock_s, Client::now),
-            )
-            .map(|new| (new, chain, key))
-        });
-        let order = stored.record.order.clone();
-        match checked {
-            Ok((new, chain, key)) => {
-                let short_lived = count_short_lived_certificates(&stored.record, current.as_ref());
-                let issued = IssuedCertificate {
-                    chain,
-                    key,
-                    directory: Some(directory.to_string()),
-                    domains: self.acme.domains.clone(),
-                    at: wall_clock_s(),
-                    after_revision: stored.revision,
-                    short_lived,
-                };
-                // Store the new certificate, and clear the order, the failure counts and the retry time.
-                // Without a retry time, the next renewal check runs immediately and fetches the CA's
-                // suggested renewal time.
-                let (settings, renew_at) =
-                    (stored.record.settings.clone(), Some(renewal::due_at(&new, None)));
-                stored.record = Record { issued: Some(issued), settings, renew_at, ..Record::default() };
-                self.remove_txt_records(order).await;
-                stored.save().await?;
-                self.certificates.count_order_outcome(&self.name, true);
-                info!(certificate = self.name, %directory, "a certificate was issued");
+        let directory = self.retry_policy(current.as_ref()).select_ca(record);
+        match self.obtain_certificate(&directory, current.as_ref(), stored).await {
+            Err(failure) if failure.kind != FailureKind::NotSaved => {
+                self.save_failure(&directory, &failure, current.as_ref(), stored).await
             }
-            Err(failure) if failure.kind == FailureKind::NotSaved => return Err(failure),
-            Err(failure) => {
-                let retry_after = client.as_ref().and_then(Client::retry_after);
-                stored.record.order.take_if(|order| order.url.is_empty());
-                failure.record_and_reschedule(
-                    &mut stored.record,
-                    (directory, &all),
-                    retry_after,
-                    wall_clock_s(),
-                );
-                self.certificates.count_order_outcome(&self.name, false);
-                let retry_in_s = stored.record.next_step - wall_clock_s();
-                warn!(certificate = self.name, %directory, reason = failure.reason, retry_in_s, "certificate order failed; retrying later");
-                self.remove_txt_records(order.filter(|_| stored.record.order.is_none())).await;
-                stored.save().await?;
-            }
+            outcome => outcome,
         }
-        Ok(())
     }
 
-    async fn use_imported_certificate(
+    fn retry_policy<'a>(&'a self, current: Option<&'a ValidatedCertificate>) -> RetryPolicy<'a> {
+        RetryPolicy {
+            directories: self.acme.directories(),
+            current,
+            name: &self.name,
+            now: self.environment.now(),
+        }
+    }
+
+    async fn save_failure(
         &self,
-        ImportedCertificate { chain, key }: ImportedCertificate,
-        mut stored: StoredRecord,
-    ) -> Result<(), OrderFailure> {
-        let issued = IssuedCertificate {
-            chain,
-            key,
-            directory: None,
-            domains: Vec::new(),
-            at: wall_clock_s(),
-            after_revision: stored.revision,
-            short_lived: 0,
-        };
-        let Record { settings, order, .. } = std::mem::take(&mut stored.record);
-        stored.record = Record { issued: Some(issued), settings, ..Record::default() };
-        self.remove_txt_records(order).await;
-        stored.save().await?;
-        info!(certificate = self.name, "using an imported certificate instead of ordering a new one");
-        Ok(())
-    }
-
-    /// Removes the dns-01 TXT records of a finished ACME order. Call this while the order is still stored in
-    /// the cluster, so that the next leader can repeat the cleanup after a crash.
-    async fn remove_txt_records(&self, ended: Option<Order>) {
-        if let (Some(solver), Some(order)) = (&self.acme.dns, ended) {
-            self.dns01.clean_up(solver, &order.txt_records()).await;
+        directory: &Directory,
+        failure: &OrderFailure,
+        current: Option<&ValidatedCertificate>,
+        stored: &mut StoredRecord,
+    ) -> Result<AttemptOutcome, OrderFailure> {
+        let (record, policy) = (&mut stored.record, self.retry_policy(current));
+        policy.record_failure(record, &directory.to_string(), failure);
+        let retry_in_s = record.next_step - policy.now;
+        warn!(certificate = self.name, %directory, reason = failure.reason, retry_in_s, "certificate order failed; retrying later");
+        if record.order.is_none() || failure.kind == FailureKind::ChallengeNotPublished {
+            remove_txt_records(&self.dns01, record, policy.now).await;
         }
+        stored.save(&*self.environment).await?;
+        Ok(if failure.kind == FailureKind::Unavailable {
+            AttemptOutcome::CaUnavailable
+        } else {
+            AttemptOutcome::Failed
+        })
     }
 
-    /// Schedules an immediate attempt for the certificate if its ACME settings have changed or an operator
-    /// has requested a renewal.
-    async fn reschedule_if_reconfigured_or_renewal_requested(
+    /// Discards the pending order and all backoff if the ACME settings have changed or an operator has requested a renewal.
+    async fn restart_if_reconfigured_or_requested(
         &self,
         stored: &mut StoredRecord,
-    ) -> Result<(), OrderFailure> {
+    ) -> Result<(), SecretError> {
         let (record, settings) = (&mut stored.record, fingerprint(&self.acme));
-        if record.settings != settings {
-            let directories = self.acme.directories();
-            let ended = record.order.take_if(|order| {
-                order.domains != self.acme.domains
-                    || !directories.contains(&Directory::Url(order.directory.clone()))
-            });
-            self.remove_txt_records(ended).await;
-            record.reset_failures();
-            (record.settings, record.next_step) = (settings, 0);
-        }
-        let (secrets, name) = (self.certificates.secrets(), format!("{RENEWAL_REQUEST_PREFIX}{}", self.name));
-        let Some((revision, replaced)) = secrets.get(&name) else { return Ok(()) };
+        let request_name = format!("{RENEWAL_REQUEST_PREFIX}{}", self.name);
+        let request = self.environment.read(&request_name);
         // Ignore a renewal request for a certificate that has already been replaced.
-        if replaced == record.issued_fingerprint() {
-            (record.is_requested, record.next_step) = (true, 0);
-            stored.save().await?;
+        let is_requested =
+            request.as_ref().is_some_and(|(_, replaced)| *replaced == record.issued_fingerprint());
+        if is_requested || record.settings != settings {
+            record.reset_failures();
+            (record.settings, record.order, record.next_step) = (settings, None, 0);
+            remove_txt_records(&self.dns01, record, self.environment.now()).await;
         }
-        match secrets.remove(&name, Some(revision)).await {
-            // Ignore a conflict. It means that an operator has requested another renewal, which is handled
-            // the next time the certificate is checked.
-            Ok(()) | Err(SecretError::Conflict { .. }) => Ok(()),
-            Err(error) => Err(error.into()),
+        if is_requested {
+            record.is_requested = true;
+            stored.save(&*self.environment).await?;
+        }
+        let Some((revision, _)) = request else { return Ok(()) };
+        match self.environment.remove(&request_name, revision).await {
+            // A conflict means that an operator has requested another renewal, which the next attempt handles.
+            Err(SecretError::Conflict { .. }) => Ok(()),
+            removed => removed,
         }
     }
 
-    /// Returns whether the current certificate can be kept until its renewal time.
-    fn can_keep_certificate(&self, record: &Record, current: &ValidatedCertificate) -> bool {
-        let issuer = record.issued.as_ref().and_then(|issued| issued.directory.as_ref());
-        let is_named =
-            |issuer: &String| self.acme.directories().iter().any(|named| named.to_string() == *issuer);
-        // A certificate must be replaced if it lists a domain that has since been removed from the
-        // configuration.
-        let mut ordered = record.issued.iter().flat_map(|issued| &issued.domains);
-        let has_removed_domain = ordered.any(|domain| !self.acme.domains.contains(domain));
-        record.order.is_none()
-            && !record.is_requested
-            && self.acme.domains.iter().all(|domain| current.covers(domain))
-            && !has_removed_domain
-            && issuer.is_none_or(is_named)
-    }
-
-    /// Returns the seconds until the next renewal check, or `None` if the certificate must be renewed now.
-    async fn seconds_until_renewal_check(
+    /// Replaces the record's certificate. The next renewal check is due immediately, and fetches the CA's renewal information.
+    async fn install(
         &self,
-        record: &mut Record,
-        current: &ValidatedCertificate,
-    ) -> Option<i64> {
-        let issued = record.issued.as_ref()?;
-        let issuer = issued.directory.clone().unwrap_or_else(|| self.acme.directories()[0].to_string());
-        let is_rate_limited = is_rate_limited(record, &issuer, wall_clock_s());
-        let (mut advice, mut ca_now) = (None, wall_clock_s());
-        if issuer != Directory::Internal.to_string()
-            && !is_rate_limited
-            && let Ok(client) = Client::new(&issuer, &self.acme).await
+        stored: &mut StoredRecord,
+        issued: IssuedCertificate,
+        parsed: &ValidatedCertificate,
+    ) -> Result<(), SecretError> {
+        let record = &mut stored.record;
+        if let Some(old) =
+            record.issued.replace(IssuedCertificate { after_revision: stored.revision, ..issued })
         {
-            advice = renewal::fetch_renewal_advice(&client, current).await;
-            ca_now = client.now();
+            self.retain_if_useful(old, parsed).await?;
         }
-        let (window, refetch_after) =
-            advice.map_or((None, ARI_POLL_SECONDS_DEFAULT), |advice| (advice.window, advice.refetch_after));
-        let mut due_at = renewal::due_at(current, window);
-        if window.is_none() {
-            // The CA suggested no renewal window this time. Do not postpone the stored renewal time, because
-            // the CA may previously have requested an early renewal of a revoked certificate.
-            due_at = due_at.min(record.renew_at.unwrap_or(due_at));
-        }
-        if issuer == Directory::Internal.to_string() && current.not_before() > ca_now + CLOCK_SKEW_SECONDS_MAX
-        {
-            // The certificate is not valid yet, because the internal CA issued it on a node whose clock was
-            // ahead. Renew it now.
-            due_at = ca_now;
-        }
-        record.renew_at = Some(due_at);
-        // Enforce a growing minimum delay between issuance and renewal. Otherwise, a CA whose new
-        // certificates are immediately due for renewal would receive orders in a tight loop.
-        let rest = Some(issued.at + refused_order_backoff_seconds(issued.short_lived + 1) - wall_clock_s())
-            .filter(|rest| *rest <= ATTEMPT_DELAY_SECONDS_MAX);
-        let left = (due_at - ca_now).max(rest.unwrap_or(0));
-        (left > 0).then(|| left.min(refetch_after))
+        record.reset_failures();
+        (record.order, record.is_requested, record.advice_failures) = (None, false, 0);
+        (record.next_step, record.renew_at) = (0, Some(renewal::due_at(parsed, None)));
+        remove_txt_records(&self.dns01, record, self.environment.now()).await;
+        stored.save(&*self.environment).await
     }
 
-    /// Obtains a chain and its key in PEM. Stores the ACME client in `client`, so that the caller can read
-    /// the CA's clock and `Retry-After`.
+    /// Moves a replaced certificate to a record of its own if it is valid for a name for which its successor is not.
+    async fn retain_if_useful(
+        &self,
+        old: IssuedCertificate,
+        successor: &ValidatedCertificate,
+    ) -> Result<(), SecretError> {
+        let now = self.environment.now();
+        let is_useful = |old: ValidatedCertificate| {
+            old.is_valid_at(now)
+                && (!successor.is_valid_at(now) || old.covered_names().any(|name| !successor.covers(&name)))
+        };
+        if old.parse().is_some_and(is_useful)
+            && let Some(mut retained) = self.read_record(&format!("replaced/{:.32}", sha256_hex(&old.chain)))
+        {
+            retained.record.issued = Some(old);
+            retained.save(&*self.environment).await?;
+        }
+        Ok(())
+    }
+
     async fn obtain_certificate(
         &self,
         directory: &Directory,
         current: Option<&ValidatedCertificate>,
-        client: &mut Option<Client>,
         stored: &mut StoredRecord,
-    ) -> Result<(String, String), OrderFailure> {
-        let Directory::Url(url) = directory else {
-            return internal::issue(self.certificates.secrets(), &self.acme.domains).await;
-        };
-        let client = &*client.insert(Client::new(url, &self.acme).await?);
-        let tries = async {
-            for _ in 1..BAD_NONCE_TRIES_MAX {
-                match self.run_acme_order(client, current, stored).await {
-                    Err(failure) if failure.kind == FailureKind::BadNonce => {}
-                    ended => return ended,
-                }
+    ) -> Result<AttemptOutcome, OrderFailure> {
+        let environment = &*self.environment;
+        let (chain, key, ca_now) = match directory {
+            Directory::Internal => {
+                let (chain, key) = internal::issue(environment, &self.acme).await?;
+                (chain, key, environment.now())
             }
-            self.run_acme_order(client, current, stored).await
+            Directory::Url(url) => match self.order_from(url, current, stored).await? {
+                OrderProgress::Issued { chain, key, ca_now } => (chain, key, ca_now),
+                OrderProgress::Waiting { retry_after } => {
+                    self.retry_policy(current).schedule_poll(&mut stored.record, retry_after)?;
+                    stored.save(environment).await?;
+                    return Ok(AttemptOutcome::Scheduled);
+                }
+            },
         };
-        let time = ORDER_TIMEOUT + self.acme.dns.as_ref().map_or(Duration::ZERO, |dns| dns.wait);
-        let late = || format!("the CA has not finished the order within {} s", time.as_secs());
-        let ended = tokio::time::timeout(time, tries).await;
-        // A timed-out ACME order is resumed if this is the first failure, and abandoned otherwise, because a
-        // stuck order would take days to expire.
-        let kind = if stored.record.failures == 0 { FailureKind::Interrupted } else { FailureKind::Refused };
-        ended.map_err(|_| OrderFailure::new(kind, late()))?
+        let parsed = self.validate_issued_certificate(&chain, &key, ca_now)?;
+        let issued = IssuedCertificate {
+            chain,
+            key,
+            directory: Some(directory.to_string()),
+            domains: self.acme.domains.clone(),
+            at: environment.now(),
+            after_revision: stored.revision,
+            short_lived: renewal::count_short_lived_certificates(&stored.record, current),
+            profile: self.acme.profile.clone(),
+            preferred_chain: self.acme.preferred_chain.clone(),
+        };
+        self.install(stored, issued, &parsed).await?;
+        info!(certificate = self.name, %directory, "a certificate was issued");
+        Ok(AttemptOutcome::Issued)
     }
 
-    async fn run_acme_order(
+    /// Advances the order at the CA `url`, and starts over with a new account if the CA rejects the stored account.
+    async fn order_from(
         &self,
-        client: &Client,
+        url: &str,
         current: Option<&ValidatedCertificate>,
         stored: &mut StoredRecord,
-    ) -> Result<(String, String), OrderFailure> {
-        let secrets = self.certificates.secrets();
-        let directory_info = client.directory_info().await?;
-        let opened =
-            self.accounts.load_or_create_account(secrets, client, &directory_info, &self.acme).await?;
-        let issuer = stored.record.issued.as_ref().and_then(|issued| issued.directory.as_ref());
-        let replaced =
-            current.filter(|_| directory_info.renewal_info.is_some() && issuer == Some(&client.url));
+    ) -> Result<OrderProgress, OrderFailure> {
+        let client = Client::connect(&*self.environment, url, stored.record.failures).await?;
+        let slot = AccountSlot::new(&client, &self.acme);
+        let account = self.accounts.open(&slot, None).await?;
+        let progress = self.advance_order(&client, &account, current, stored).await;
+        let Err(failure) = &progress else { return progress };
+        let is_forced = stored.record.is_requested && stored.record.failures == 0;
+        if (!is_forced && slot.is_recent_replacement(&account)) || !slot.is_rejected(&account, failure).await
+        {
+            return progress;
+        }
+        warn!(
+            account = account.url,
+            reason = failure.reason,
+            "the CA rejects the ACME account; replacing it"
+        );
+        let account = self.accounts.open(&slot, Some(&account)).await?;
+        if stored.record.order.as_ref().is_some_and(|order| !order.url.is_empty()) {
+            // The pending order belongs to the rejected account, and must be counted as failed.
+            return progress;
+        }
+        self.advance_order(&client, &account, current, stored).await
+    }
+
+    async fn advance_order(
+        &self,
+        client: &Client<'_>,
+        account: &Account,
+        current: Option<&ValidatedCertificate>,
+        stored: &mut StoredRecord,
+    ) -> Result<OrderProgress, OrderFailure> {
+        let issuer = stored.record.issued.as_ref().and_then(|issued| issued.directory.as_deref());
+        // Every third attempt omits `replaces`, in case that is what the CA cannot handle.
+        let sends_replaces = client.directory.renewal_info.is_some()
+            && issuer == Some(client.url)
+            && stored.record.failures % 3 != 2;
         // Try one challenge type with every CA before moving on to the next type.
         let mut challenges = self.challenges.clone();
         let turn = stored.record.refusals as usize / self.acme.directories().len();
         challenges.rotate_left(turn % self.challenges.len().max(1));
-        let ordering = OrderContext {
-            certificates: &self.certificates,
+        let order = OrderContext {
             dns01: &self.dns01,
             name: &self.name,
             acme: &self.acme,
             client,
-            account: &opened.account,
+            account,
             challenges: &challenges,
-            replaces: replaced.and_then(renewal::ari_identifier),
-            is_urgent: current.is_some_and(|current| current.life_left() < 1.0 / 6.0),
+            replaces: current.filter(|_| sends_replaces).and_then(renewal::ari_identifier),
+            is_urgent: current
+                .is_some_and(|current| current.not_after() - client.now() < current.lifetime() / 6),
             stored,
         };
-        let ended = ordering.finish().await;
-        if ended.as_ref().is_err_and(|failure| failure.kind == FailureKind::NoAccount) {
-            opened.delete_credentials(secrets).await;
-        }
-        ended
+        order.advance().await
     }
 
     fn validate_issued_certificate(
@@ -344,28 +350,12 @@ impl Attempt {
     }
 }
 
-/// Selects the CA of the pending order. Without an order, rotates through the CAs and skips those that are
-/// rate limiting us.
-fn select_ca<'a>(record: &Record, all: &'a [Directory], now: i64) -> &'a Directory {
-    let ordered = record.order.as_ref().map(|order| Directory::Url(order.directory.clone()));
-    let turns = || all.iter().cycle().skip(record.failures as usize % all.len()).take(all.len());
-    let ordered = all.iter().find(|directory| Some(*directory) == ordered.as_ref());
-    let free = || turns().find(|directory| !is_rate_limited(record, &directory.to_string(), now));
-    ordered.or_else(free).unwrap_or(&all[0])
-}
-
-fn is_rate_limited(record: &Record, directory: &str, now: i64) -> bool {
-    record
-        .limited
-        .get(directory)
-        .is_some_and(|until| (now + 1..=now + ATTEMPT_DELAY_SECONDS_MAX).contains(until))
-}
-
-/// Counts the consecutive certificates, including the current one, that were due for renewal soon after
-/// issuance.
-fn count_short_lived_certificates(record: &Record, current: Option<&ValidatedCertificate>) -> u32 {
-    let (Some(issued), Some(current)) = (&record.issued, current) else { return 0 };
-    let soon = ATTEMPT_DELAY_SECONDS_MAX.min((current.not_after() - current.not_before()) / 4);
-    let was_due = record.renew_at.is_some_and(|due_at| due_at < issued.at + soon);
-    if was_due && !record.is_requested { issued.short_lived.saturating_add(1) } else { 0 }
+/// Removes the record's TXT records from DNS, and schedules a retry for those that remain.
+pub(super) async fn remove_txt_records(dns01: &Dns01, record: &mut Record, now: i64) {
+    dns01.clean_up(&mut record.txt_records).await;
+    record.cleanup_failures += 1;
+    record.cleanup_at = now + 2_i64.pow(record.cleanup_failures);
+    if record.txt_records.is_empty() || record.cleanup_failures >= CLEANUP_ATTEMPTS_MAX {
+        (record.txt_records, record.cleanup_failures, record.cleanup_at) = (Vec::new(), 0, 0);
+    }
 }

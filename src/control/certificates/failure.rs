@@ -1,69 +1,63 @@
-//! Classifies failed certificate attempts, adds advice for the operator, and schedules the retry.
-//!
-//! Text from a CA is truncated and stripped of control characters. The backoff keeps refused orders within
-//! Let's Encrypt's limit of five per hour.
+//! Classifies failed certificate attempts and adds advice for the operator.
 
 use std::fmt::Display;
 
-use instant_acme::{Error, Problem};
+use aws_lc_rs::error::Unspecified;
+use http::StatusCode;
 
-use super::record::{ATTEMPT_DELAY_SECONDS_MAX, Record};
-use crate::{
-    config::document::{Challenge, Directory},
-    control::secrets::SecretError,
-};
+use super::protocol::messages::Problem;
+use crate::{config::document::Challenge, control::secrets::SecretError};
 
-/// Backoff in seconds after each consecutive failure that counts against the CA's rate limits.
-const REFUSAL_BACKOFF_SECONDS: [i64; 8] = [5, 30, 180, 900, 3600, 7200, 14_400, 21_600];
-/// Maximum backoff in seconds after failures that do not count against the CA's rate limits. This backoff
-/// doubles from one second.
-const TRANSIENT_BACKOFF_SECONDS_MAX: i64 = 600;
-/// Seconds to wait after a rate limit error without `Retry-After`.
-const RATE_LIMIT_WAIT_SECONDS_DEFAULT: i64 = 3600;
-/// Number of failed attempts after which an order is abandoned in favour of the fallback CA.
-const FAILURES_BEFORE_FALLBACK_CA: u32 = 3;
-/// Maximum number of characters quoted from a CA's error.
-const CA_ERROR_CHARS_MAX: usize = 600;
+/// Maximum size of an error, which must fit into the certificate's record. Let's Encrypt's link for unpausing an account can have several KiB.
+const REASON_BYTES_MAX: usize = 12 << 10;
+/// Maximum number of characters quoted from a response that is not a problem document.
+const OTHER_BODY_CHARS_MAX: usize = 200;
 
 /// The cause of a failed attempt to obtain a certificate.
 #[derive(Debug)]
-pub(super) struct OrderFailure {
+pub(crate) struct OrderFailure {
     pub(super) kind: FailureKind,
     pub(super) reason: String,
+    /// The `Retry-After` of the CA's error response, in seconds.
+    pub(super) retry_after: Option<i64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailureKind {
-    /// The CA gave no usable response. The order can be resumed.
-    Interrupted,
-    /// The challenge response could not be published on a node or in DNS. A new order would fail in the same
-    /// way.
+    /// The CA's directory or a nonce could not be fetched. This reveals nothing about a pending order.
+    Unavailable,
+    /// A request got no usable response, and may have taken effect.
+    NoResponse,
+    /// The CA reported a temporary error.
+    ServerError,
+    /// The challenge response could not be published on a node or in DNS. A new order would fail in the same way.
     ChallengeNotPublished,
     /// The CA rejected the nonce. The request can be retried immediately.
     BadNonce,
     RateLimited,
-    /// The CA no longer recognizes the account, so its orders are lost too.
+    /// The CA does not recognize the account, so its orders are lost too.
     NoAccount,
+    /// The CA denied access, possibly because the account is deactivated.
+    Unauthorized,
     /// The order has failed permanently.
     Refused,
     /// The certificate's state could not be saved in the cluster. The retry starts from the last saved state.
     NotSaved,
 }
 
-/// Returns the backoff in seconds after `count` consecutive refused orders.
-pub(super) fn refused_order_backoff_seconds(count: u32) -> i64 {
-    REFUSAL_BACKOFF_SECONDS[(count.saturating_sub(1) as usize).min(REFUSAL_BACKOFF_SECONDS.len() - 1)]
-}
-
 impl OrderFailure {
+    /// Creates a failure whose reason is one line of bounded length.
     pub(super) fn new(kind: FailureKind, reason: impl Display) -> Self {
         let reason = reason.to_string();
-        let reason =
-            reason.chars().take(2 * CA_ERROR_CHARS_MAX).map(|c| if c.is_control() { ' ' } else { c });
-        Self { kind, reason: reason.collect() }
+        let chars = reason.char_indices().take_while(|(offset, _)| *offset < REASON_BYTES_MAX);
+        Self {
+            kind,
+            reason: chars.map(|(_, c)| if c.is_control() { ' ' } else { c }).collect(),
+            retry_after: None,
+        }
     }
 
-    pub(super) fn unreachable(reason: impl Display) -> Self {
+    pub(super) fn no_response(reason: impl Display) -> Self {
         let remedy = match reason.to_string() {
             message if message.contains("UnknownIssuer") => "set `ca_file` to the CA of its own certificate",
             message if message.starts_with("cannot read") => "correct `ca_file`, which every node needs",
@@ -72,19 +66,33 @@ impl OrderFailure {
             }
             _ => "check `directory`, and that the leader can reach it",
         };
-        Self::new(FailureKind::Interrupted, format!("the CA cannot be used: {reason}; {remedy}"))
+        Self::new(FailureKind::NoResponse, format!("the CA cannot be used: {reason}; {remedy}"))
     }
 
     pub(super) fn refused(reason: impl Display) -> Self {
         Self::new(FailureKind::Refused, reason)
     }
 
+    /// Reclassifies the failure of a request for the directory or a nonce.
+    pub(super) fn before_order(self) -> Self {
+        if self.kind == FailureKind::RateLimited {
+            self
+        } else {
+            Self { kind: FailureKind::Unavailable, ..self }
+        }
+    }
+
+    /// Returns whether repeating the request would fail in the same way.
+    pub(super) fn is_permanent(&self) -> bool {
+        matches!(self.kind, FailureKind::Refused | FailureKind::Unauthorized | FailureKind::NoAccount)
+    }
+
     /// Describes a challenge that the CA could not validate for `domain`.
     pub(super) fn from_challenge(problem: &Problem, challenge: Challenge, domain: &str) -> Self {
         let port = if challenge == Challenge::Http01 { 80 } else { 443 };
-        let remedy = match problem_type(problem) {
+        let remedy = match problem.kind() {
             kind if challenge == Challenge::Dns01 && kind != "caa" => {
-                "the CA does not see the record: check that `dns` changes the public zone, or raise `dns.wait`".to_owned()
+                "the CA does not see the record: check that `dns` changes the public zone, or set a longer `dns.wait`".to_owned()
             }
             "dns" => format!("give {domain} an address in DNS that leads to this cluster"),
             "connection" => {
@@ -95,75 +103,48 @@ impl OrderFailure {
                 "port {port} of {domain} leads to another machine or program: make it lead to this cluster"
             ),
         };
-        Self::refused(format!(
-            "{} failed for {domain}: {}; {remedy}",
-            challenge.name(),
-            format_acme_problem(problem)
-        ))
+        Self::refused(format!("{} failed for {domain}: {}; {remedy}", challenge.name(), quote(problem)))
     }
 
-    /// Records this failure and schedules the next attempt. `directory` is the CA that was tried, `all` lists
-    /// the configured CAs, and `retry_after` is the CA's `Retry-After` in seconds.
-    pub(super) fn record_and_reschedule(
-        &self,
-        record: &mut Record,
-        (directory, all): (&Directory, &[Directory]),
-        retry_after: Option<i64>,
-        now: i64,
-    ) {
-        record.failures = record.failures.saturating_add(1);
-        record.error = Some(format!("{directory}: {}", self.reason));
-        let keeps_order = match self.kind {
-            FailureKind::Refused | FailureKind::NoAccount => false,
-            FailureKind::ChallengeNotPublished => true,
-            _ => all.len() == 1 || record.failures < FAILURES_BEFORE_FALLBACK_CA,
+    /// Describes an error response of the CA.
+    pub(super) fn from_response(status: StatusCode, body: &[u8]) -> Self {
+        let by_status = match status.as_u16() {
+            401 | 403 => FailureKind::Unauthorized,
+            408 | 429 | 500.. => FailureKind::ServerError,
+            _ => FailureKind::Refused,
         };
-        let is_given_up =
-            record.order.take_if(|_| !keeps_order).is_some() && self.kind != FailureKind::NoAccount;
-        let pause = if self.kind == FailureKind::Refused || is_given_up {
-            record.refusals = record.refusals.saturating_add(1);
-            refused_order_backoff_seconds(record.refusals)
-        } else {
-            2_i64.saturating_pow(record.failures - 1).min(TRANSIENT_BACKOFF_SECONDS_MAX)
+        let Ok(problem) = serde_json::from_slice::<Problem>(body) else {
+            let body = String::from_utf8_lossy(body);
+            let reason = format!(
+                "the response status is {status}, with the body \"{:.OTHER_BODY_CHARS_MAX$}\"",
+                body.trim()
+            );
+            return Self { kind: by_status, ..Self::no_response(reason) };
         };
-        let limited_for = retry_after
-            .or((self.kind == FailureKind::RateLimited).then_some(RATE_LIMIT_WAIT_SECONDS_DEFAULT));
-        if let Some(seconds) = limited_for.filter(|_| self.kind != FailureKind::Refused) {
-            record.limited.insert(directory.to_string(), now + seconds.clamp(0, ATTEMPT_DELAY_SECONDS_MAX));
-        }
-        let free_at =
-            |directory: &Directory| record.limited.get(&directory.to_string()).copied().unwrap_or(0);
-        let free_at = match record.order {
-            Some(_) => free_at(directory),
-            None => all.iter().map(free_at).min().unwrap_or(0),
-        };
-        // Add jitter, so that certificates that failed together are not retried together.
-        record.next_step = free_at.max(now + pause + rand::random_range(0..=pause / 10));
-    }
-}
-
-impl From<Error> for OrderFailure {
-    fn from(error: Error) -> Self {
-        let problem = match error {
-            Error::Api(problem) => problem,
-            Error::Json(_) => return Self::unreachable("its response is not one of ACME"),
-            other => return Self::unreachable(other),
-        };
-        let (kind, remedy) = match problem_type(&problem) {
+        let (kind, remedy) = match problem.kind() {
             "badNonce" => (FailureKind::BadNonce, ""),
-            "rateLimited" => (FailureKind::RateLimited, "; it is tried again when the CA allows it"),
-            "accountDoesNotExist" => (FailureKind::NoAccount, "; a new account is made"),
+            // Let's Encrypt also uses this type with status 503 when it is briefly overloaded.
+            "rateLimited" if !status.is_server_error() => {
+                (FailureKind::RateLimited, "; it is tried again when the CA allows it")
+            }
+            "accountDoesNotExist" => (FailureKind::NoAccount, ""),
+            "unauthorized" => (FailureKind::Unauthorized, ""),
             "externalAccountRequired" => (FailureKind::Refused, "; set `account` as the CA gave it to you"),
             "invalidContact" | "unsupportedContact" => (FailureKind::Refused, "; correct `email`"),
+            "invalidProfile" => (FailureKind::Refused, "; correct `profile`"),
+            "badCSR" | "badPublicKey" => (FailureKind::Refused, "; the CA may require another `key_type`"),
             "rejectedIdentifier" => {
                 (FailureKind::Refused, "; for a name that is not public, set directory: internal")
             }
-            "serverInternal" | "orderNotReady" => (FailureKind::Interrupted, ""),
-            _ if problem.status.is_some_and(|status| status >= 500) => (FailureKind::Interrupted, ""),
-            _ => (FailureKind::Refused, ""),
+            "serverInternal" | "orderNotReady" => (FailureKind::ServerError, ""),
+            _ => (by_status, ""),
         };
-        Self::new(kind, format!("{}{remedy}", format_acme_problem(&problem)))
+        Self::new(kind, format!("{}{remedy}", quote(&problem)))
     }
+}
+
+pub(super) fn quote(problem: &Problem) -> String {
+    format!("the CA says {problem}")
 }
 
 impl From<SecretError> for OrderFailure {
@@ -178,85 +159,22 @@ impl From<rcgen::Error> for OrderFailure {
     }
 }
 
-/// Returns whether the problem reports a failed domain validation rather than a bad request.
-pub(super) fn is_validation_error(problem: &Problem) -> bool {
-    matches!(
-        problem_type(problem),
-        "connection" | "dns" | "tls" | "caa" | "incorrectResponse" | "unauthorized" | "rejectedIdentifier"
-    )
-}
-
-/// Returns the problem type without the prefix `urn:ietf:params:acme:error:`.
-fn problem_type(problem: &Problem) -> &str {
-    problem.r#type.as_deref().and_then(|urn| urn.rsplit(':').next()).unwrap_or_default()
-}
-
-fn format_acme_problem(problem: &Problem) -> String {
-    let details =
-        problem.detail.iter().chain(problem.subproblems.iter().filter_map(|sub| sub.detail.as_ref()));
-    let details = details.map(String::as_str).collect::<Vec<_>>().join("; ");
-    format!("the CA says \"{details:.CA_ERROR_CHARS_MAX$}\" ({:.40})", problem_type(problem))
+impl From<Unspecified> for OrderFailure {
+    fn from(_: Unspecified) -> Self {
+        Self::refused("cannot generate or use the key of the ACME account")
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Simulates 100 attempts that all fail with `kind`, and returns their times, starting at 0.
-    fn simulate_attempt_times(kind: FailureKind, retry_after: Option<i64>, all: &[Directory]) -> Vec<i64> {
-        let mut record = Record::default();
-        let attempt = |_| {
-            let now = record.next_step;
-            OrderFailure::new(kind, "no").record_and_reschedule(
-                &mut record,
-                (&all[0], all),
-                retry_after,
-                now,
-            );
-            now
-        };
-        (0..100).map(attempt).collect()
-    }
-
-    #[test]
-    fn refused_orders_are_retried_forever_at_most_five_times_per_hour() {
-        let at = simulate_attempt_times(FailureKind::Refused, None, &[Directory::Internal]);
-        assert!(at.windows(6).all(|six| six[5] - six[0] > 3600), "{at:?}");
-        assert!(at.windows(2).all(|two| two[1] - two[0] < 7 * 3600), "{at:?}");
-    }
-
-    #[test]
-    fn a_ca_that_is_down_is_tried_soon_and_then_every_ten_minutes() {
-        let at = simulate_attempt_times(FailureKind::Interrupted, None, &[Directory::Internal]);
-        assert_eq!(at[..4], [0, 1, 3, 7]);
-        assert!((600..=660).contains(&(at[99] - at[98])));
-    }
-
-    #[test]
-    fn a_rate_limit_is_waited_out_unless_there_is_another_ca() {
-        let both = [Directory::Url("a".into()), Directory::Url("b".into())];
-        assert_eq!(simulate_attempt_times(FailureKind::RateLimited, Some(5000), &both[..1])[1], 5000);
-        assert_eq!(
-            simulate_attempt_times(FailureKind::RateLimited, None, &both[..1])[1],
-            RATE_LIMIT_WAIT_SECONDS_DEFAULT
-        );
-        assert_eq!(
-            simulate_attempt_times(FailureKind::RateLimited, Some(i64::MAX), &both[..1])[1],
-            ATTEMPT_DELAY_SECONDS_MAX
-        );
-        assert_eq!(simulate_attempt_times(FailureKind::RateLimited, Some(5000), &both)[1], 1);
-    }
-
     #[test]
     fn ca_errors_are_reduced_to_one_bounded_line() {
-        let detail = Some(format!("a\n\u{1b}[2J{}", "é".repeat(100_000)));
-        let failure = OrderFailure::from(Error::Api(Problem {
-            r#type: None,
-            detail,
-            status: None,
-            subproblems: Vec::new(),
-        }));
+        let body =
+            serde_json::json!({ "detail": format!("a\n\u{1b}[2J{}", "é".repeat(100_000)) }).to_string();
+        let failure = OrderFailure::from_response(StatusCode::BAD_REQUEST, body.as_bytes());
         assert!(failure.reason.starts_with("the CA says \"a  [2Jé"), "{}", failure.reason);
-        assert!(failure.reason.chars().count() < 700);
+        assert!(failure.reason.len() <= REASON_BYTES_MAX + 1);
     }
 }

@@ -10,7 +10,12 @@ use rcgen::{
 use serde::{Deserialize, Serialize};
 use time::{Duration, OffsetDateTime};
 
-use super::failure::OrderFailure;
+use super::{
+    environment::{Environment, to_json},
+    failure::OrderFailure,
+    keys,
+};
+use crate::config::document::Acme;
 use crate::control::secrets::{SecretError, Secrets};
 
 /// The name of the secret that holds the root certificate and key.
@@ -33,15 +38,18 @@ struct Authority {
 
 /// Returns the root certificate in PEM, or `None` if the CA has not been used yet.
 pub(super) fn root_certificate_pem(secrets: &Secrets) -> Option<String> {
-    Authority::read(secrets).map(|authority| authority.root)
+    serde_json::from_slice::<Authority>(&secrets.get(CA_SECRET_NAME)?.1).ok().map(|authority| authority.root)
 }
 
-/// Issues a certificate for `domains`, and returns it with its key in PEM.
-pub(super) async fn issue(secrets: &Secrets, domains: &[String]) -> Result<(String, String), OrderFailure> {
-    let authority = Authority::load_or_create(secrets).await?;
+/// Issues a certificate for the configured domains, and returns it with its key in PEM.
+pub(super) async fn issue(
+    environment: &dyn Environment,
+    acme: &Acme,
+) -> Result<(String, String), OrderFailure> {
+    let authority = Authority::load_or_create(environment).await?;
     let issuer = Issuer::new(root_params(&authority.name), KeyPair::from_pem(&authority.key)?);
-    let key = KeyPair::generate()?;
-    let mut params = CertificateParams::new(domains)?;
+    let key = keys::generate(acme.key_type).await?;
+    let mut params = CertificateParams::new(acme.domains.clone())?;
     set_name_and_validity(&mut params, "gogate", CERTIFICATE_LIFETIME);
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -68,28 +76,21 @@ fn set_name_and_validity(params: &mut CertificateParams, name: &str, life: Durat
 }
 
 impl Authority {
-    fn read(secrets: &Secrets) -> Option<Self> {
-        serde_json::from_slice(&secrets.get(CA_SECRET_NAME)?.1).ok()
+    fn read(environment: &dyn Environment) -> Option<Self> {
+        serde_json::from_slice(&environment.read(CA_SECRET_NAME)?.1).ok()
     }
 
-    async fn load_or_create(secrets: &Secrets) -> Result<Self, OrderFailure> {
-        if let Some(authority) = Self::read(secrets) {
+    async fn load_or_create(environment: &dyn Environment) -> Result<Self, OrderFailure> {
+        if let Some(authority) = Self::read(environment) {
             return Ok(authority);
         }
         let (name, key) = (format!("gogate internal CA {:08x}", rand::random::<u32>()), KeyPair::generate()?);
         let new = Self { root: root_params(&name).self_signed(&key)?.pem(), key: key.serialize_pem(), name };
-        match secrets
-            .put(
-                CA_SECRET_NAME,
-                &serde_json::to_vec(&new).expect("JSON serialization cannot fail with string keys"),
-                Some(0),
-            )
-            .await
-        {
+        match environment.write(CA_SECRET_NAME, &to_json(&new), 0).await {
             Ok(_) => Ok(new),
             // Another task has stored a root certificate first, so use that root instead of the one generated
             // here.
-            Err(error @ SecretError::Conflict { .. }) => Self::read(secrets).ok_or_else(|| error.into()),
+            Err(error @ SecretError::Conflict { .. }) => Self::read(environment).ok_or_else(|| error.into()),
             Err(error) => Err(error.into()),
         }
     }

@@ -4,10 +4,17 @@
 //! is limited, and no two running orders share a domain. A certificate that is removed from the configuration
 //! is kept until it expires, so that a rollback needs no new order.
 
-use std::{collections::HashMap, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    net::SocketAddr,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
 use gogate_cluster::Cluster;
 use tokio::{
+    sync::watch,
     task::{AbortHandle, JoinSet},
     time::{Instant, MissedTickBehavior},
 };
@@ -16,29 +23,32 @@ use super::{
     account::Accounts,
     attempt::Attempt,
     dns01::Dns01,
-    imported,
-    record::{CERTIFICATE_RECORD_PREFIX, RENEWAL_REQUEST_PREFIX, StoredRecord, fingerprint},
+    handover, imported,
+    inventory::{CachedRecord, Inventory},
+    job,
+    node_environment::NodeEnvironment,
+    on_demand,
+    record::{CERTIFICATE_RECORD_PREFIX, RENEWAL_REQUEST_PREFIX, Record, fingerprint},
     serving::Certificates,
 };
 use crate::{
     clock::wall_clock_s,
-    config::{
-        certificates::ValidatedCertificate,
-        document::{Acme, Challenge, Listener},
-    },
+    config::document::{Acme, Challenge, Listener},
     proxy::{Proxy, RoutingTable},
 };
 
-/// Maximum number of certificates that are ordered or checked for renewal concurrently.
-const CONCURRENT_ATTEMPTS_MAX: usize = 16;
+/// Maximum number of running tasks that started less than `SLOW_TASK_AGE` ago.
+const RECENT_TASKS_MAX: usize = 16;
+/// A task of this age is waiting for a CA or for DNS. It no longer holds up other tasks, and a renewal request cancels it.
+const SLOW_TASK_AGE: Duration = Duration::from_secs(3);
+/// Maximum number of running tasks. Retries may use only half of them, so that failing certificates cannot block new ones.
+const TASKS_MAX: usize = 256;
 /// Interval for checking the leadership and which certificates are due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for deleting unused certificates.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a leader may lack the key that decrypts secrets before it transfers the leadership.
-const MISSING_ENCRYPTION_KEY_GRACE: Duration = Duration::from_secs(20);
-const LEADERSHIP_TRANSFER_BACKOFF: Duration = Duration::from_secs(600);
-const CLUSTER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an on-demand host may lack a valid certificate before it is deleted. Its next handshake starts over.
+const FAILING_ON_DEMAND_SECONDS_MAX: i64 = 24 * 3600;
 
 /// The scheduler for certificate orders. It runs on every node, but is idle except on the leader.
 pub struct Leader {
@@ -46,13 +56,32 @@ pub struct Leader {
     cluster: Cluster,
     proxy: Arc<Proxy>,
     accounts: Arc<Accounts>,
-    dns_commands: Vec<PathBuf>,
+    dns01: Dns01,
     tasks: JoinSet<()>,
-    /// The running tasks that order or renew a certificate, by certificate name.
-    running: HashMap<String, (Acme, AbortHandle)>,
+    /// The running tasks, by certificate name.
+    running: HashMap<String, RunningTask>,
+    /// The certificates that have been attempted or reported since this node became the leader.
+    visited: HashSet<String>,
+    /// Receives the name of each certificate whose CA this node could not use.
+    unavailable: watch::Sender<String>,
     swept_at: Instant,
-    /// The time at which to transfer the leadership. Set only while this node cannot decrypt secrets.
-    hands_over_at: Option<Instant>,
+}
+
+struct RunningTask {
+    /// The certificate's settings when the task started, or `None` if the certificate was no longer needed.
+    acme: Option<Acme>,
+    /// The revision of the renewal request that existed when the task started.
+    request: Option<u64>,
+    started_at: Instant,
+    handle: AbortHandle,
+}
+
+/// The order in which due certificates are attempted.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Priority {
+    Requested,
+    FirstAttempt,
+    Retry,
 }
 
 impl Leader {
@@ -64,184 +93,253 @@ impl Leader {
         proxy: Arc<Proxy>,
         dns_commands: Vec<PathBuf>,
     ) -> Self {
-        let (accounts, tasks, running) = Default::default();
+        let (accounts, tasks, running, visited, unavailable) = Default::default();
+        let mut dns01 = Dns01::default();
+        dns01.allowed_commands = dns_commands;
         Self {
             certificates,
             cluster,
             proxy,
             accounts,
-            dns_commands,
+            dns01,
             tasks,
             running,
+            visited,
+            unavailable,
             swept_at: Instant::now(),
-            hands_over_at: None,
         }
     }
 
-    /// Runs the scheduler forever. Dropping the future cancels the running attempts.
-    pub async fn run(mut self) {
+    /// Makes dns-01 use these resolvers instead of the system's, unless the list is empty.
+    #[must_use]
+    pub fn with_resolvers(mut self, resolvers: Vec<SocketAddr>) -> Self {
+        self.dns01.resolvers = resolvers;
+        self
+    }
+
+    /// Runs the scheduler and this node's approval of on-demand hosts forever. Dropping the future cancels the running attempts.
+    pub async fn run(self) {
+        let handover = handover::run(self.certificates.clone(), self.unavailable.subscribe());
+        let approvals = on_demand::run(self.certificates.clone());
+        tokio::join!(self.schedule(), handover, approvals);
+    }
+
+    async fn schedule(mut self) {
         let mut refreshes = self.certificates.subscribe_to_refreshes();
         let mut poll = tokio::time::interval(POLL_INTERVAL);
         poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            tokio::select! {
-                _ = poll.tick() => {}
-                Ok(()) = refreshes.changed() => {}
-                Some(ended) = self.tasks.join_next() => {
-                    if ended.is_err_and(|error| error.is_panic()) {
-                        // Pause after a panic, because the same attempt would otherwise restart in a tight
-                        // loop.
-                        tokio::time::sleep(CLEANUP_INTERVAL).await;
-                    }
+            let mut ended = tokio::select! {
+                _ = poll.tick() => None,
+                Ok(()) = refreshes.changed() => None,
+                Some(ended) = self.tasks.join_next() => Some(ended),
+            };
+            while let Some(result) = ended {
+                if result.is_err_and(|error| error.is_panic()) {
+                    // Pause after a panic, because the same attempt would otherwise restart in a tight loop.
+                    tokio::time::sleep(CLEANUP_INTERVAL).await;
                 }
+                ended = self.tasks.try_join_next();
             }
-            let table = self.proxy.table();
-            let current =
-                self.cluster.read(|state| state.documents().current().map(|current| current.version));
-            let leads = self.cluster.leads() && self.certificates.secrets().problem().is_none();
-            self.cancel_obsolete_attempts(leads.then_some(&*table));
-            self.transfer_leadership_if_key_missing(&table).await;
-            if leads && current == Some(table.version()) {
-                self.start_due_orders_and_renewals(&table);
-                if self.swept_at.elapsed() >= CLEANUP_INTERVAL {
-                    self.swept_at = Instant::now();
-                    self.delete_unused_certificates(&table).await;
-                    imported::remove_expired(self.certificates.secrets()).await;
-                }
+            if self.cluster.leads() && self.certificates.secrets().problem().is_none() {
+                self.lead().await;
+            } else {
+                self.tasks.abort_all();
+                self.running.clear();
+                self.visited.clear();
             }
         }
     }
 
-    /// Transfers the leadership if this node cannot decrypt the certificate records, because renewals would
-    /// otherwise stop unnoticed.
-    async fn transfer_leadership_if_key_missing(&mut self, table: &RoutingTable) {
-        let is_needed = table.routing.certificates.managed().next().is_some();
-        if !is_needed || self.certificates.secrets().problem().is_none() {
-            self.hands_over_at = None;
+    async fn lead(&mut self) {
+        let (table, inventory) = (self.proxy.table(), self.certificates.inventory());
+        let requests = self.certificates.secrets().names(RENEWAL_REQUEST_PREFIX);
+        let requests: HashMap<&str, u64> = requests
+            .iter()
+            .map(|(secret, revision)| (&secret[RENEWAL_REQUEST_PREFIX.len()..], *revision))
+            .collect();
+        self.cancel_obsolete_tasks(&table, &inventory, &requests);
+        if self.cluster.read(|state| state.documents().current().map(|current| current.version))
+            != Some(table.version())
+        {
             return;
         }
-        let at = *self.hands_over_at.get_or_insert_with(|| Instant::now() + MISSING_ENCRYPTION_KEY_GRACE);
-        if !self.cluster.leads() || Instant::now() < at {
-            return;
+        for (priority, _, name) in self.due_certificates(&table, &inventory, &requests) {
+            if !self.has_capacity(priority) {
+                break;
+            }
+            self.start_attempt(&table, &inventory, name, requests.get(name).copied());
         }
-        let status = self.cluster.status();
-        let to = self.cluster.read(|state| {
-            let holders = state.sealed().holders();
-            let mut others = status.members.iter().filter(|member| member.voter && member.id != status.node);
-            others
-                .find(|member| holders.get(&member.id).is_some_and(|holder| !holder.wraps.is_empty()))
-                .map(|member| member.id)
-        });
-        let Some(to) = to else { return };
-        tracing::warn!(
-            to,
-            "this node cannot decrypt the cluster's certificates, so another one is asked to lead and renew them"
-        );
-        let pause = if self.cluster.transfer_leader(Some(to), CLUSTER_CALL_TIMEOUT).await.is_ok() {
-            LEADERSHIP_TRANSFER_BACKOFF
-        } else {
-            CLEANUP_INTERVAL
-        };
-        self.hands_over_at = Some(Instant::now() + pause);
+        self.start_cleanups(&table, &inventory);
+        if self.swept_at.elapsed() >= CLEANUP_INTERVAL {
+            self.swept_at = Instant::now();
+            self.visited.retain(|name| inventory.0.contains_key(name));
+            self.delete_unused_certificates(&table, &inventory, &requests).await;
+            imported::remove_expired(self.certificates.secrets()).await;
+        }
+        tokio::time::sleep(inventory.pause_between_scans()).await;
     }
 
-    /// Cancels the running order of each certificate that has been removed from the routing table, or whose
-    /// ACME settings have changed.
-    fn cancel_obsolete_attempts(&mut self, table: Option<&RoutingTable>) {
-        let wanted: HashMap<_, _> =
-            table.iter().flat_map(|table| table.routing.certificates.managed()).collect();
-        self.running.retain(|name, (acme, task)| {
+    /// Cancels each task whose certificate has been removed or reconfigured, and each slow task that holds up a renewal request.
+    fn cancel_obsolete_tasks(
+        &mut self,
+        table: &RoutingTable,
+        inventory: &Inventory,
+        requests: &HashMap<&str, u64>,
+    ) {
+        self.running.retain(|name, task| {
+            let is_overtaken = task.acme.is_some()
+                && requests.get(name.as_str()).copied() > task.request
+                && task.started_at.elapsed() >= SLOW_TASK_AGE;
             let is_wanted =
-                !task.is_finished() && wanted.get(name.as_str()).is_some_and(|now| now.acme == *acme);
+                !task.handle.is_finished() && !is_overtaken && inventory.settings(table, name) == task.acme;
             if !is_wanted {
-                task.abort();
+                task.handle.abort();
             }
             is_wanted
         });
     }
 
-    fn start_due_orders_and_renewals(&mut self, table: &RoutingTable) {
-        let secrets = self.certificates.secrets();
-        for (name, managed) in table.routing.certificates.managed() {
-            if self.running.len() >= CONCURRENT_ATTEMPTS_MAX {
-                return;
-            }
-            let acme = &managed.acme;
-            let is_due = self.certificates.record(name).is_due(&fingerprint(acme), wall_clock_s());
-            if !is_due && secrets.revision(&format!("{RENEWAL_REQUEST_PREFIX}{name}")).is_none() {
-                continue;
-            }
-            // Do not order two certificates with a common domain at once, because the proxy can serve only
-            // one ACME challenge response per domain.
-            let overlaps =
-                |(other, _): &(Acme, _)| other.domains.iter().any(|domain| acme.domains.contains(domain));
-            if self.running.values().any(overlaps) {
-                continue;
-            }
-            let attempt = Attempt {
-                certificates: self.certificates.clone(),
-                accounts: Arc::clone(&self.accounts),
-                dns01: Dns01::new(self.dns_commands.clone()),
-                name: name.to_owned(),
-                acme: acme.clone(),
-                challenges: usable_challenge_types(acme, table.routing.listeners.values()),
-            };
-            let task = self.tasks.spawn(run_certificate_attempt(attempt, self.cluster.clone()));
-            self.running.insert(name.to_owned(), (acme.clone(), task));
-        }
+    fn has_capacity(&self, priority: Priority) -> bool {
+        let recent = self.running.values().filter(|task| task.started_at.elapsed() < SLOW_TASK_AGE);
+        recent.count() < RECENT_TASKS_MAX
+            && self.running.len() < if priority == Priority::Retry { TASKS_MAX / 2 } else { TASKS_MAX }
     }
 
-    /// Deletes the renewal requests and expired records of certificates that are no longer in the document.
-    async fn delete_unused_certificates(&self, table: &RoutingTable) {
-        let secrets = self.certificates.secrets();
-        let wanted: HashMap<_, _> = table.routing.certificates.managed().collect();
-        for (secret, revision) in
-            secrets.names(CERTIFICATE_RECORD_PREFIX).into_iter().chain(secrets.names(RENEWAL_REQUEST_PREFIX))
-        {
-            let name = secret.split_once('/').map_or("", |(_, name)| name);
-            if wanted.contains_key(name) {
-                continue;
-            }
-            let Some(StoredRecord { record, .. }) = StoredRecord::read(secrets, name) else { continue };
-            let issued =
-                record.issued.and_then(|issued| ValidatedCertificate::new(&issued.chain, &issued.key).ok());
-            let kept_until = issued.map_or(record.next_step, |issued| issued.not_after());
-            let is_over = secret.starts_with(RENEWAL_REQUEST_PREFIX) || kept_until < wall_clock_s();
-            if is_over && secrets.remove(&secret, Some(revision)).await.is_err() {
-                return;
-            }
-        }
-    }
-}
-
-async fn run_certificate_attempt(attempt: Attempt, cluster: Cluster) {
-    // Catch up with the Raft log before reading the certificate's state, because a new leader may not yet
-    // have applied its predecessor's writes.
-    let is_current = cluster.linearizable(CLUSTER_CALL_TIMEOUT).await.is_ok();
-    let stored =
-        is_current.then(|| StoredRecord::read(attempt.certificates.secrets(), &attempt.name)).flatten();
-    if let Some(stored) = stored {
-        let revision = stored.revision;
-        match attempt.run(stored).await {
-            Ok(()) => return attempt.certificates.refresh().await,
-            Err(failure) => {
+    /// Returns the priority, the scheduled time and the name of each due certificate, the most urgent first.
+    fn due_certificates<'a>(
+        &mut self,
+        table: &'a RoutingTable,
+        inventory: &'a Inventory,
+        requests: &HashMap<&str, u64>,
+    ) -> Vec<(Priority, i64, &'a str)> {
+        let certificates = &table.routing.certificates;
+        let shared = certificates.on_demand().map(fingerprint).unwrap_or_default();
+        let declared = certificates.managed().map(|(name, managed)| (name, fingerprint(&managed.acme)));
+        let on_demand = inventory.on_demand(table).into_iter().map(|(host, _)| (host, shared.clone()));
+        let (mut due, now) = (Vec::new(), wall_clock_s());
+        for (name, settings) in declared.chain(on_demand) {
+            let record = inventory.get(name).record;
+            if requests.contains_key(name) {
+                due.push((Priority::Requested, 0, name));
+            } else if record.is_due(&settings, now) || self.skips_backoff(name, &record) {
+                let is_retry =
+                    record.failures > 0 || record.order.as_ref().is_some_and(|order| !order.is_finalized);
+                due.push((
+                    if is_retry { Priority::Retry } else { Priority::FirstAttempt },
+                    record.next_step,
+                    name,
+                ));
+            } else if let Some(reason) = &record.error
+                && self.visited.insert(name.to_owned())
+            {
                 tracing::warn!(
-                    certificate = attempt.name,
-                    reason = failure.reason,
-                    "cannot save the state of a certificate order in the cluster; retrying"
+                    certificate = name,
+                    reason,
+                    retry_in_s = record.next_step - now,
+                    "the latest certificate order failed; retrying later"
                 );
             }
         }
-        let secret = format!("{CERTIFICATE_RECORD_PREFIX}{}", attempt.name);
-        if attempt.certificates.secrets().revision(&secret).unwrap_or(0) != revision {
-            // Saving the certificate's record conflicted with another write, probably by the previous leader.
-            // The cluster evidently accepts writes, so retry soon.
-            return tokio::time::sleep(POLL_INTERVAL).await;
+        due.sort_unstable();
+        due
+    }
+
+    /// A new leader retries each failed order once without backoff, because an operator may have restarted it after a repair.
+    fn skips_backoff(&self, name: &str, record: &Record) -> bool {
+        record.earliest_retry.is_some_and(|at| at <= wall_clock_s()) && !self.visited.contains(name)
+    }
+
+    fn start_attempt(
+        &mut self,
+        table: &RoutingTable,
+        inventory: &Inventory,
+        name: &str,
+        request: Option<u64>,
+    ) {
+        let Some(acme) = inventory.settings(table, name).filter(|_| !self.running.contains_key(name)) else {
+            return;
+        };
+        // Do not order two certificates with a common domain at once, because the proxy can serve only one challenge response per domain.
+        let mut busy = self.running.values().flat_map(|task| &task.acme).flat_map(|other| &other.domains);
+        if busy.any(|domain| acme.domains.contains(domain)) {
+            return;
+        }
+        self.dns01.remember(acme.dns.as_ref());
+        let environment = Arc::new(NodeEnvironment::new(&self.certificates, acme.ca_file.clone()));
+        let attempt = Attempt {
+            accounts: Arc::clone(&self.accounts),
+            dns01: self.dns01.clone(),
+            challenges: usable_challenge_types(&acme, table.routing.listeners.values()),
+            skips_backoff: self.skips_backoff(name, &inventory.get(name).record),
+            ..Attempt::new(environment, name.to_owned(), acme.clone())
+        };
+        self.visited.insert(name.to_owned());
+        let handle =
+            self.tasks.spawn(job::attempt(self.certificates.clone(), attempt, self.unavailable.clone()));
+        self.running.insert(
+            name.to_owned(),
+            RunningTask { acme: Some(acme), request, started_at: Instant::now(), handle },
+        );
+    }
+
+    /// Removes the TXT records of orders that have ended, or whose certificate is no longer needed.
+    fn start_cleanups(&mut self, table: &RoutingTable, inventory: &Inventory) {
+        for (name, CachedRecord { revision, record, .. }) in &inventory.0 {
+            if record.txt_records.is_empty()
+                || record.cleanup_at > wall_clock_s()
+                || self.running.contains_key(name)
+            {
+                continue;
+            }
+            let acme = inventory.settings(table, name);
+            if (acme.is_none() || record.order.is_none()) && self.has_capacity(Priority::Retry) {
+                self.dns01.remember(acme.as_ref().and_then(|acme| acme.dns.as_ref()));
+                let handle = self.tasks.spawn(job::clean_up(
+                    self.certificates.clone(),
+                    self.dns01.clone(),
+                    name.clone(),
+                    *revision,
+                ));
+                self.running.insert(
+                    name.clone(),
+                    RunningTask { acme, request: None, started_at: Instant::now(), handle },
+                );
+            }
         }
     }
-    // The retry time could not be saved in the certificate's record. Sleep here instead, so that retries do
-    // not flood the CA.
-    tokio::time::sleep(if is_current { CLEANUP_INTERVAL } else { POLL_INTERVAL }).await;
+
+    /// Deletes the renewal requests and expired records of certificates that are no longer needed.
+    async fn delete_unused_certificates(
+        &self,
+        table: &RoutingTable,
+        inventory: &Inventory,
+        requests: &HashMap<&str, u64>,
+    ) {
+        let (mut unused, now) = (Vec::new(), wall_clock_s());
+        for (name, revision) in requests.iter().filter(|(name, _)| inventory.settings(table, name).is_none())
+        {
+            unused.push((format!("{RENEWAL_REQUEST_PREFIX}{name}"), *revision));
+        }
+        for (name, CachedRecord { revision, record, certified }) in &inventory.0 {
+            let expiry = certified.as_ref().map(|certified| certified.not_after());
+            let kept_until = match inventory.settings(table, name) {
+                None => expiry.unwrap_or(record.next_step),
+                Some(Acme { on_demand: Some(_), .. }) => {
+                    expiry.max(record.approved_at).unwrap_or(now) + FAILING_ON_DEMAND_SECONDS_MAX
+                }
+                Some(_) => continue,
+            };
+            if *revision > 0 && kept_until < now && record.txt_records.is_empty() {
+                unused.push((format!("{CERTIFICATE_RECORD_PREFIX}{name}"), *revision));
+            }
+        }
+        for (secret, revision) in unused {
+            if self.certificates.secrets().remove(&secret, Some(revision)).await.is_err() {
+                return;
+            }
+        }
+    }
 }
 
 /// Returns the configured challenge type, or else the types that the listeners can answer, preferring ports

@@ -2,16 +2,22 @@
 //! failures.
 //!
 //! The record is a single secret, so that certificate, key and order change atomically. An operator's renewal
-//! request is a separate secret, so that it cannot conflict with the writes of an order.
+//! request is a separate secret, so that it cannot conflict with the writes of an order. Release 0.3.0 reads and writes the same records
+//! during an upgrade, so every newer field must have a usable default.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::dns01::TxtRecord;
+use super::{
+    dns01::TxtRecord,
+    environment::{Environment, to_json},
+    keys,
+};
 use crate::{
     config::{
-        document::{Acme, Challenge, DnsProvider, ExternalAccount},
+        certificates::ValidatedCertificate,
+        document::{Acme, DnsProvider, ExternalAccount},
         sha256_hex,
     },
     control::secrets::{SecretError, Secrets},
@@ -53,10 +59,28 @@ pub(super) struct Record {
     pub(super) next_step: i64,
     /// The planned renewal time, as of the latest check.
     pub(super) renew_at: Option<i64>,
+    /// The CA of the latest failed attempt.
+    pub(super) failed_directory: Option<String>,
+    /// After a failure, the earliest time at which a retry exceeds no rate limit.
+    pub(super) earliest_retry: Option<i64>,
+    /// The times at which the latest orders were abandoned, newest first.
+    pub(super) abandoned_at: Vec<i64>,
+    /// The number of abandoned orders for which the CA may have signed a certificate.
+    pub(super) uncollected: u32,
+    /// The number of consecutive failed requests for renewal information.
+    pub(super) advice_failures: u32,
+    /// The TXT records that may exist in DNS and must be removed when the order has ended.
+    pub(super) txt_records: Vec<TxtRecord>,
+    /// The number of consecutive failed attempts to remove `txt_records`.
+    pub(super) cleanup_failures: u32,
+    /// The time at which the removal of `txt_records` is retried.
+    pub(super) cleanup_at: i64,
+    /// The time at which the `ask` URL approved this name for an on-demand certificate.
+    pub(super) approved_at: Option<i64>,
 }
 
 /// A certificate with its key, both in PEM.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IssuedCertificate {
     pub(super) chain: String,
     pub(super) key: String,
@@ -71,10 +95,15 @@ pub(super) struct IssuedCertificate {
     pub(super) after_revision: u64,
     /// The number of consecutive earlier certificates that were due for renewal soon after issuance.
     pub(super) short_lived: u32,
+    /// The `profile` setting that the certificate was ordered with.
+    pub(super) profile: Option<String>,
+    /// The `preferred_chain` setting that the certificate was ordered with.
+    pub(super) preferred_chain: Option<String>,
 }
 
 /// A pending ACME order.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub(super) struct Order {
     pub(super) directory: String,
     /// The order's URL, which is empty until the order has been placed.
@@ -83,6 +112,12 @@ pub(super) struct Order {
     /// The private key of the ordered certificate, in PEM.
     pub(super) key: String,
     pub(super) answers: Vec<ChallengeAnswer>,
+    /// Whether the CA may have received the signing request.
+    pub(super) is_finalized: bool,
+    /// The time at which the leader began to poll the order at long intervals.
+    pub(super) waiting_since: Option<i64>,
+    /// The number of consecutive attempts that failed while this order was pending.
+    pub(super) errors: u32,
 }
 
 /// The response to an ACME challenge, which proves control of a domain.
@@ -97,7 +132,6 @@ pub(super) struct ChallengeAnswer {
 
 /// A certificate record with the revision at which it was read, for compare-and-swap writes.
 pub(super) struct StoredRecord {
-    secrets: Secrets,
     name: String,
     /// The secret's revision, or 0 if the record has never been saved.
     pub(super) revision: u64,
@@ -105,12 +139,46 @@ pub(super) struct StoredRecord {
 }
 
 /// Hashes all ACME settings, including keys, so that any change triggers a new attempt.
+///
+/// Settings that release 0.3.0 supports must have the hash that it stored. Otherwise an upgrade would discard pending orders and the
+/// CAs' rate limits.
 pub(super) fn fingerprint(acme: &Acme) -> String {
-    let dns_key = acme.dns.as_ref().and_then(|dns| match &dns.provider {
+    let Acme {
+        domains,
+        email,
+        directory,
+        fallback,
+        challenge,
+        dns,
+        ca_file,
+        account,
+        key_type,
+        profile,
+        preferred_chain,
+        on_demand,
+    } = acme;
+    // All on-demand certificates share one fingerprint, so that the leader need not compute thousands.
+    let domains = if on_demand.is_some() { &[][..] } else { &domains[..] };
+    let dns_key = dns.as_ref().and_then(|dns| match &dns.provider {
         DnsProvider::Server(server) => Some(server.key()),
+        DnsProvider::Cloudflare { token, .. } => Some(token.0.clone().into_bytes()),
+        DnsProvider::Route53 { access_key_id, secret_access_key, .. } => {
+            Some(format!("{} {}", access_key_id.0, secret_access_key.0).into_bytes())
+        }
         DnsProvider::Command(_) => None,
     });
-    sha256_hex(format!("{acme:?} {dns_key:?} {:?}", acme.account.as_ref().map(ExternalAccount::key)))
+    let dns = dns.as_ref().map_or("None".to_owned(), |dns| {
+        format!("Some(DnsSolver {{ provider: {:?}, wait: {:?} }})", dns.provider, dns.wait)
+    });
+    let newer = match (key_type, profile, preferred_chain) {
+        (None, None, None) => String::new(),
+        settings => format!(" {settings:?}"),
+    };
+    sha256_hex(format!(
+        "Acme {{ domains: {domains:?}, email: {email:?}, directory: {directory:?}, fallback: {fallback:?}, \
+         challenge: {challenge:?}, dns: {dns}, ca_file: {ca_file:?}, account: {account:?} }} {dns_key:?} {:?}{newer}",
+        account.as_ref().map(ExternalAccount::key)
+    ))
 }
 
 impl Record {
@@ -128,42 +196,72 @@ impl Record {
 
     pub(super) fn reset_failures(&mut self) {
         (self.failures, self.refusals, self.error) = (0, 0, None);
+        (self.failed_directory, self.earliest_retry, self.uncollected) = (None, None, 0);
         self.limited.clear();
+    }
+
+    /// Returns when the CA `directory` accepts requests again, which is `now` if it has not requested a pause.
+    pub(super) fn available_at(&self, directory: &str, now: i64) -> i64 {
+        let until = self.limited.get(directory).copied();
+        until.filter(|until| (now..=now + 2 * ATTEMPT_DELAY_SECONDS_MAX).contains(until)).unwrap_or(now)
+    }
+}
+
+impl IssuedCertificate {
+    pub(super) fn parse(&self) -> Option<ValidatedCertificate> {
+        ValidatedCertificate::new(&self.chain, &self.key).ok()
+    }
+
+    /// Returns whether this certificate, whose parsed form is `parsed`, satisfies the settings until its renewal time.
+    pub(super) fn fits(&self, parsed: &ValidatedCertificate, acme: &Acme) -> bool {
+        let was_ordered_alike = |issuer: &String| {
+            acme.directories().iter().any(|named| named.to_string() == *issuer)
+                && (&self.profile, &self.preferred_chain) == (&acme.profile, &acme.preferred_chain)
+        };
+        acme.domains.iter().all(|domain| parsed.covers(domain))
+            && self.domains.iter().all(|domain| acme.is_for(domain))
+            && (acme.key_type.is_none() || acme.key_type == keys::type_of(parsed))
+            && self.directory.as_ref().is_none_or(was_ordered_alike)
     }
 }
 
 impl Order {
-    /// Returns the TXT records for this order's dns-01 challenges.
-    pub(super) fn txt_records(&self) -> Vec<TxtRecord> {
-        let answers = self.answers.iter().filter(|answer| answer.challenge == Challenge::Dns01.name());
-        answers.map(|answer| TxtRecord::new(&answer.domain, &answer.key_authorization)).collect()
+    /// Describes the step that the CA is working on.
+    pub(super) fn activity(&self) -> &'static str {
+        if self.is_finalized { "signing the certificate" } else { "validating the domains" }
     }
 }
 
 impl StoredRecord {
-    /// Reads a record from this node's replica. Returns `None` if the record exists but cannot be decrypted
-    /// or parsed.
+    /// Reads a record from this node's replica. Returns `None` if the record exists but cannot be decrypted or parsed.
     pub(super) fn read(secrets: &Secrets, certificate: &str) -> Option<Self> {
+        let stored = Self::read_with(certificate, |name| secrets.get(name))?;
+        (stored.revision > 0 || secrets.revision(&stored.name).is_none()).then_some(stored)
+    }
+
+    /// Reads a record with a function that returns a secret. Returns `None` if the record cannot be parsed.
+    pub(super) fn read_with(
+        certificate: &str,
+        read: impl FnOnce(&str) -> Option<(u64, bytes::Bytes)>,
+    ) -> Option<Self> {
         let name = format!("{CERTIFICATE_RECORD_PREFIX}{certificate}");
-        let (revision, record) = match secrets.get(&name) {
+        let (revision, record) = match read(&name) {
             Some((revision, bytes)) => (revision, serde_json::from_slice(&bytes).ok()?),
-            None if secrets.revision(&name).is_some() => return None,
             None => (0, Record::default()),
         };
-        Some(Self { secrets: secrets.clone(), name, revision, record })
+        Some(Self { name, revision, record })
     }
 
     /// Writes the record. Fails with a conflict if another writer has changed it since it was read.
-    pub(super) async fn save(&mut self) -> Result<(), SecretError> {
-        let bytes =
-            serde_json::to_vec(&self.record).expect("JSON serialization cannot fail with string keys");
+    pub(super) async fn save(&mut self, environment: &dyn Environment) -> Result<(), SecretError> {
+        let bytes = to_json(&self.record);
         let mut tries = 0;
         loop {
             tries += 1;
-            let put = self.secrets.put(&self.name, &bytes, Some(self.revision)).await;
+            let put = environment.write(&self.name, &bytes, self.revision).await;
             // Check whether the record is already stored, because an earlier write with an unknown outcome
             // may have succeeded.
-            let is_there = || self.secrets.get(&self.name).filter(|(_, stored)| *stored == bytes);
+            let is_there = || environment.read(&self.name).filter(|(_, stored)| *stored == bytes);
             match put.or_else(|error| is_there().map(|(revision, _)| revision).ok_or(error)) {
                 Ok(revision) => {
                     self.revision = revision;

@@ -6,22 +6,24 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use gogate_cluster::Cluster;
+use gogate_cluster::{CertificateReport, Cluster};
 use parking_lot::Mutex;
 use prometheus::proto::MetricFamily;
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
 
 use super::{
     internal,
-    record::{CERTIFICATE_RECORD_PREFIX, RENEWAL_REQUEST_PREFIX, Record, StoredRecord},
+    inventory::{CachedRecord, Inventory, on_demand_template},
+    record::{CERTIFICATE_RECORD_PREFIX, ChallengeAnswer, RENEWAL_REQUEST_PREFIX, StoredRecord},
 };
 use crate::{
-    config::{
-        certificates::ValidatedCertificate,
-        document::{Acme, Challenge},
-    },
+    clock::wall_clock_s,
+    config::document::{Acme, Challenge},
     control::secrets::{SecretError, Secrets},
-    proxy::{ChallengeResponses, Proxy, RoutingTable},
+    proxy::{CertificateStore, ChallengeResponses, OnDemandRequest, Proxy, RoutingTable},
     telemetry::metrics,
 };
 
@@ -31,6 +33,9 @@ const NODE_REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Interval for polling the peers that have not yet received a new certificate or ACME challenge response.
 const NODE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Maximum number of handshakes whose request for an on-demand certificate has not been received yet.
+const ON_DEMAND_QUEUE_MAX: usize = 1024;
+
 /// This node's view of the certificates that the cluster manages. Cheap to clone.
 #[derive(Clone)]
 pub struct Certificates(Arc<Inner>);
@@ -39,22 +44,25 @@ struct Inner {
     secrets: Secrets,
     cluster: Cluster,
     proxy: Arc<Proxy>,
-    /// The stored state of each managed certificate in the most recently updated routing table, by
-    /// certificate name.
-    cached: Mutex<BTreeMap<String, CachedRecord>>,
+    /// The records as they were last installed in a routing table.
+    inventory: Mutex<Arc<Inventory>>,
     /// The numbers of failed and of successful certificate orders on this node, by certificate name.
     counts: Mutex<BTreeMap<String, [u64; 2]>>,
     /// Ensures that only one task at a time installs certificates in a routing table. It is an async mutex
     /// because it is held across an await.
-    update_lock: tokio::sync::Mutex<()>,
+    installed: tokio::sync::Mutex<ProxyData>,
     refreshes: watch::Sender<()>,
+    on_demand_queue: tokio::sync::Mutex<mpsc::Receiver<OnDemandRequest>>,
+    /// The number of decisions about new on-demand hosts on this node, by result.
+    on_demand_counts: Mutex<BTreeMap<&'static str, u64>>,
 }
 
-#[derive(Clone, Default)]
-struct CachedRecord {
-    revision: u64,
-    record: Arc<Record>,
-    certified: Option<Arc<ValidatedCertificate>>,
+/// The values that the proxy was last given. They are expensive to build, and are reused while their sources are unchanged.
+#[derive(Default)]
+struct ProxyData {
+    store: Arc<CertificateStore>,
+    answers: Vec<ChallengeAnswer>,
+    responses: Arc<ChallengeResponses>,
 }
 
 /// The status of a managed certificate. Times are Unix seconds.
@@ -88,8 +96,22 @@ impl Certificates {
     /// Creates an empty certificate cache, which [`Self::refresh`] fills.
     #[must_use]
     pub fn new(secrets: Secrets, cluster: Cluster, proxy: Arc<Proxy>) -> Self {
-        let (cached, counts, update_lock, refreshes) = Default::default();
-        Self(Arc::new(Inner { secrets, cluster, proxy, cached, counts, update_lock, refreshes }))
+        let (inventory, counts, refreshes, on_demand_counts) = Default::default();
+        let (requests, queue) = mpsc::channel(ON_DEMAND_QUEUE_MAX);
+        let mut store = CertificateStore::default();
+        store.requests = Some(requests);
+        let installed = ProxyData { store: Arc::new(store), ..ProxyData::default() }.into();
+        Self(Arc::new(Inner {
+            secrets,
+            cluster,
+            proxy,
+            inventory,
+            counts,
+            installed,
+            refreshes,
+            on_demand_queue: queue.into(),
+            on_demand_counts,
+        }))
     }
 
     /// Refreshes the proxy's certificates whenever a secret changes. Runs until the future is dropped.
@@ -97,6 +119,7 @@ impl Certificates {
         let mut changes = self.0.secrets.changes();
         loop {
             self.refresh().await;
+            tokio::time::sleep(self.inventory().pause_between_scans()).await;
             if changes.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -105,61 +128,49 @@ impl Certificates {
 
     /// Installs the recorded certificates in the active routing table.
     pub async fn refresh(&self) {
-        let _guard = self.0.update_lock.lock().await;
-        self.install_certificates(&self.0.proxy.table()).await;
+        let mut installed = self.0.installed.lock().await;
+        self.install_certificates(&self.0.proxy.table(), &mut installed).await;
         self.0.refreshes.send_replace(());
     }
 
     /// Installs the recorded certificates in a table that is about to be activated. Call [`Self::refresh`]
     /// after the activation.
     pub async fn prepare(&self, table: &RoutingTable) {
-        let _guard = self.0.update_lock.lock().await;
-        self.install_certificates(table).await;
+        let mut installed = self.0.installed.lock().await;
+        self.install_certificates(table, &mut installed).await;
     }
 
-    async fn install_certificates(&self, table: &RoutingTable) {
-        let certificates = &table.routing.certificates;
-        let before = self.0.cached.lock().clone();
-        let read = |name: &str| (name.to_owned(), self.reload_certificate_if_changed(name, before.get(name)));
-        let cached: BTreeMap<String, CachedRecord> =
-            certificates.managed().map(|(name, _)| read(name)).collect();
-        let revisions =
-            |all: &BTreeMap<String, CachedRecord>| all.values().map(|one| one.revision).collect::<Vec<_>>();
-        if revisions(&cached) != revisions(&before) {
+    async fn install_certificates(&self, table: &RoutingTable, installed: &mut ProxyData) {
+        let (certificates, before) = (&table.routing.certificates, self.inventory());
+        let inventory = before.reload(&self.0.secrets, table);
+        if !inventory.has_same_revisions(&before) {
             self.0.cluster.keep_applied().await;
         }
-        certificates
-            .answers
-            .store(Arc::new(collect_challenge_responses(cached.values().map(|one| &*one.record))));
-        for (name, managed) in certificates.managed() {
-            // `name` may be missing from `cached`, because a change to a certificate file during the await
-            // above can add an ACME-managed certificate.
-            let CachedRecord { certified, revision, .. } = cached.get(name).cloned().unwrap_or_default();
-            managed.show(certified, revision);
+        installed.update(&inventory, &before, table);
+        certificates.answers.store(Arc::clone(&installed.responses));
+        certificates.store.store(Arc::clone(&installed.store));
+        for (name, managed) in certificates.managed_or_superseded() {
+            let (CachedRecord { certified, revision, .. }, domains) =
+                (inventory.get(name), &managed.acme.domains);
+            let stored = || {
+                installed
+                    .store
+                    .best_for(domains.first()?, wall_clock_s())
+                    .filter(|stored| domains.iter().all(|domain| stored.covers(domain)))
+                    .cloned()
+            };
+            managed.show(certified.or_else(stored), revision);
         }
-        self.0.counts.lock().retain(|name, _| cached.contains_key(name));
-        *self.0.cached.lock() = cached;
+        self.0.counts.lock().retain(|name, _| certificates.get(name).is_some());
+        *self.0.inventory.lock() = Arc::new(inventory);
     }
 
-    fn reload_certificate_if_changed(&self, name: &str, before: Option<&CachedRecord>) -> CachedRecord {
-        let before = before.cloned().unwrap_or_default();
-        if self.0.secrets.revision(&format!("{CERTIFICATE_RECORD_PREFIX}{name}")).unwrap_or(0)
-            == before.revision
-        {
-            return before;
-        }
-        let Some(StoredRecord { revision, record, .. }) = StoredRecord::read(&self.0.secrets, name) else {
-            return before;
-        };
-        let certified = match &record.issued {
-            Some(issued) if record.issued != before.record.issued => {
-                ValidatedCertificate::new(&issued.chain, &issued.key).ok().map(Arc::new).or(before.certified)
-            }
-            // Keep serving the cached certificate if the stored one is unchanged, or if restoring a backup
-            // has removed it. The only alternative would be a self-signed certificate.
-            _ => before.certified,
-        };
-        CachedRecord { revision, record: Arc::new(record), certified }
+    pub(super) fn cluster(&self) -> &Cluster {
+        &self.0.cluster
+    }
+
+    pub(super) fn table(&self) -> Arc<RoutingTable> {
+        self.0.proxy.table()
     }
 
     pub(crate) fn secrets(&self) -> &Secrets {
@@ -171,9 +182,65 @@ impl Certificates {
         self.0.refreshes.subscribe()
     }
 
-    /// Returns the cached record of a certificate, or an empty record if it has not been read yet.
-    pub(super) fn record(&self, name: &str) -> Arc<Record> {
-        self.0.cached.lock().get(name).map(|cached| Arc::clone(&cached.record)).unwrap_or_default()
+    pub(super) fn inventory(&self) -> Arc<Inventory> {
+        Arc::clone(&self.0.inventory.lock())
+    }
+
+    /// Returns the revision of a certificate's record in this node's replica, or 0 if there is no record.
+    pub(super) fn stored_revision(&self, name: &str) -> u64 {
+        self.0.secrets.revision(&format!("{CERTIFICATE_RECORD_PREFIX}{name}")).unwrap_or(0)
+    }
+
+    /// Returns the inventory once it includes the latest record of `name` that this node has applied.
+    pub(super) async fn inventory_with(&self, name: &str) -> Arc<Inventory> {
+        let (mut refreshes, stored) = (self.subscribe_to_refreshes(), self.stored_revision(name));
+        // Prefer to wait for the refresh in `run`, which many concurrent orders can share.
+        let shared = async {
+            while self.inventory().get(name).revision < stored && refreshes.changed().await.is_ok() {}
+        };
+        if tokio::time::timeout(NODE_REPORT_TIMEOUT, shared).await.is_err() {
+            self.refresh().await;
+        }
+        self.inventory()
+    }
+
+    /// Returns the active settings of a certificate, or `None` if the cluster does not order or renew it.
+    pub(crate) fn settings(&self, name: &str) -> Option<Acme> {
+        self.inventory().settings(&self.table(), name)
+    }
+
+    /// Returns the settings of all on-demand certificates, by host.
+    pub(crate) fn on_demand_certificates(&self) -> Vec<(String, Acme)> {
+        let (inventory, table) = (self.inventory(), self.table());
+        inventory
+            .on_demand(&table)
+            .into_iter()
+            .filter_map(|(host, _)| Some((host.to_owned(), inventory.settings(&table, host)?)))
+            .collect()
+    }
+
+    /// Returns the state of an on-demand certificate on this node, or `None` if `name` is not an approved host.
+    pub(crate) fn on_demand_report(&self, name: &str) -> Option<CertificateReport> {
+        on_demand_template(&self.table(), name)?;
+        let CachedRecord { revision, record, certified } = self.inventory().get(name);
+        record.approved_at.map(|_| CertificateReport {
+            not_after: certified.map(|one| one.not_after()),
+            revision,
+            ..CertificateReport::default()
+        })
+    }
+
+    pub(super) async fn next_on_demand_request(&self) -> Option<OnDemandRequest> {
+        self.0.on_demand_queue.lock().await.recv().await
+    }
+
+    pub(super) fn count_on_demand_decision(&self, result: &'static str) {
+        *self.0.on_demand_counts.lock().entry(result).or_default() += 1;
+    }
+
+    /// Returns the chain and the private key of a certificate in PEM, or `None` if it has not been issued.
+    pub(crate) fn export(&self, name: &str) -> Option<(String, String)> {
+        StoredRecord::read(&self.0.secrets, name)?.record.issued.map(|issued| (issued.chain, issued.key))
     }
 
     pub(super) fn count_order_outcome(&self, name: &str, is_issued: bool) {
@@ -199,22 +266,24 @@ impl Certificates {
     /// Returns the reason why this node cannot decrypt the record of a managed certificate, if any.
     #[must_use]
     pub fn problem(&self, name: &str) -> Option<String> {
-        let is_ordered = self.0.cached.lock().contains_key(name);
+        let is_ordered = self.settings(name).is_some();
         self.0.secrets.problem().filter(|_| is_ordered)
     }
 
     /// Returns the status of the certificate `name` with respect to the settings `acme`.
     #[must_use]
     pub fn progress(&self, name: &str, acme: &Acme) -> Progress {
-        let before = self.0.cached.lock().get(name).cloned();
         let CachedRecord { revision, record, certified } =
-            self.reload_certificate_if_changed(name, before.as_ref());
+            self.inventory().get(name).reload(&self.0.secrets, name, self.stored_revision(name));
         let issuer = record.issued.as_ref().and_then(|issued| issued.directory.clone());
-        let is_issued = certified.is_some_and(|one| acme.domains.iter().all(|domain| one.covers(domain)))
-            && issuer
-                .as_ref()
-                .is_none_or(|issuer| acme.directories().iter().any(|named| named.to_string() == *issuer));
-        let next_attempt = match &record.error {
+        let is_issued = certified.is_some_and(|one| match &record.issued {
+            Some(issued) => issued.fits(&one, acme),
+            None => acme.domains.iter().all(|domain| one.covers(domain)),
+        });
+        let waiting = record.order.as_ref().filter(|order| order.waiting_since.is_some());
+        let waiting =
+            waiting.map(|order| format!("{}: the CA is still {}", order.directory, order.activity()));
+        let next_attempt = match record.error.as_ref().or(waiting.as_ref()) {
             Some(_) => Some(record.next_step).filter(|at| *at > 0),
             None => record.renew_at.filter(|_| is_issued),
         };
@@ -230,7 +299,7 @@ impl Certificates {
                 .as_ref()
                 .map_or(revision, |issued| issued.after_revision + 1)
                 .min(revision),
-            error: problem.or_else(|| record.error.clone()),
+            error: problem.or_else(|| record.error.clone()).or(waiting),
             next_attempt,
         }
     }
@@ -249,16 +318,20 @@ impl Certificates {
         };
         let (_, before) = read();
         let replaced = before.issued_fingerprint();
-        secrets.put(&format!("{RENEWAL_REQUEST_PREFIX}{name}"), replaced.as_bytes(), None).await?;
+        let request = format!("{RENEWAL_REQUEST_PREFIX}{name}");
+        secrets.put(&request, replaced.as_bytes(), None).await?;
         loop {
+            // The leader resets `next_step` before it removes the request, so a later retry time belongs to a new failure.
+            let has_begun = secrets.revision(&request).is_none();
             let (revision, record) = read();
             if record.issued_fingerprint() != replaced {
                 return Ok(Renewing::Done(revision));
             }
-            if let Some(error) =
-                record.error.filter(|_| record.is_requested && record.failures != before.failures)
-            {
+            if let Some(error) = record.error.filter(|_| has_begun && record.next_step > 0) {
                 return Ok(Renewing::Failed(error));
+            }
+            if before.approved_at.is_some() && record.approved_at.is_none() {
+                return Ok(Renewing::Failed("`on_demand.ask` no longer approves the host".into()));
             }
             changes.changed().await.map_err(|_| SecretError::Unknown("this node is stopping".into()))?;
         }
@@ -273,7 +346,50 @@ impl Certificates {
     /// Returns the ACME metrics for a Prometheus scrape.
     #[must_use]
     pub fn families(&self) -> Vec<MetricFamily> {
-        let (cached, counts) = (self.0.cached.lock().clone(), self.0.counts.lock().clone());
+        let (inventory, table) = (self.inventory(), self.table());
+        let mut families = self.document_families(&inventory, &table);
+        if table.routing.certificates.on_demand().is_some() {
+            families.extend(self.on_demand_families(&inventory, &table));
+        }
+        families
+    }
+
+    /// Returns totals for the on-demand certificates, because there may be too many for a series each.
+    fn on_demand_families(&self, inventory: &Inventory, table: &RoutingTable) -> Vec<MetricFamily> {
+        let (hosts, now) = (inventory.on_demand(table), wall_clock_s());
+        let state = |cached: &CachedRecord| match cached.record.error {
+            Some(_) => "failing",
+            None if cached.is_valid_at(now) => "active",
+            None => "pending",
+        };
+        let states = ["active", "pending", "failing"].map(|name| {
+            (vec![("state", name)], hosts.iter().filter(|(_, cached)| state(cached) == name).count() as f64)
+        });
+        let mut counts = self.0.on_demand_counts.lock().clone();
+        counts.entry("approved").or_default();
+        let decisions = counts.into_iter().map(|(result, count)| (vec![("result", result)], count));
+        vec![
+            metrics::gauge(
+                metrics::ACME_ON_DEMAND_CERTIFICATES,
+                "On-demand certificates of the cluster.",
+                states,
+            ),
+            metrics::counter(
+                metrics::ACME_ON_DEMAND_REQUESTS_TOTAL,
+                "Decisions of this node about new on-demand hosts.",
+                decisions,
+            ),
+        ]
+    }
+
+    fn document_families(&self, inventory: &Inventory, table: &RoutingTable) -> Vec<MetricFamily> {
+        let cached: BTreeMap<String, CachedRecord> = table
+            .routing
+            .certificates
+            .managed()
+            .map(|(name, _)| (name.to_owned(), inventory.get(name)))
+            .collect();
+        let counts = self.0.counts.lock().clone();
         if cached.is_empty() {
             return Vec::new();
         }
@@ -305,9 +421,28 @@ impl Certificates {
     }
 }
 
-fn collect_challenge_responses<'a>(records: impl Iterator<Item = &'a Record>) -> ChallengeResponses {
+impl ProxyData {
+    fn update(&mut self, inventory: &Inventory, before: &Inventory, table: &RoutingTable) {
+        if !inventory.has_same_store(before) {
+            let mut store = inventory.to_store();
+            store.requests.clone_from(&self.store.requests);
+            self.store = Arc::new(store);
+        }
+        let orders = inventory.0.iter().filter_map(|(name, one)| {
+            one.record.order.as_ref().filter(|_| {
+                one.record.approved_at.is_some() || table.routing.certificates.get(name).is_some()
+            })
+        });
+        let answers: Vec<ChallengeAnswer> = orders.flat_map(|order| &order.answers).cloned().collect();
+        if answers != self.answers {
+            (self.responses, self.answers) = (Arc::new(collect_challenge_responses(&answers)), answers);
+        }
+    }
+}
+
+fn collect_challenge_responses(pending: &[ChallengeAnswer]) -> ChallengeResponses {
     let mut answers = ChallengeResponses::default();
-    for answer in records.filter_map(|record| record.order.as_ref()).flat_map(|order| &order.answers) {
+    for answer in pending {
         if answer.challenge == Challenge::Http01.name() {
             answers.add_http(&answer.token, &answer.key_authorization);
         } else if answer.challenge == Challenge::TlsAlpn01.name()

@@ -8,17 +8,14 @@ use std::{io, net::IpAddr, rc::Rc, sync::Arc, time::Duration};
 use http::{HeaderValue, Version};
 use rustix::net::{Shutdown, shutdown};
 use tokio::{net::TcpStream, sync::Semaphore};
-use tokio_rustls::rustls::{self, Connection, ServerConfig, ServerConnection, server::Acceptor};
+use tokio_rustls::rustls::{self, Connection, ServerConnection, server::Acceptor};
 
 use crate::proxy::{
     downstream::postgres,
     exchange::record,
     head::headers::ClientTls,
     net::{io::Io, tls::TlsStream},
-    routing::{
-        listener_tls::ListenerTls,
-        managed::{ACME_TLS_ALPN_PROTOCOL, ChallengeResponses},
-    },
+    routing::{listener_tls::ListenerTls, managed::ACME_TLS_ALPN_PROTOCOL},
     worker::{Worker, error::ProxyError, listener_state::ListenerState},
 };
 
@@ -30,11 +27,14 @@ const HANDSHAKE_RECORD_TYPE: u8 = 0x16;
 /// How long input is discarded before a rejected connection is closed.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Limits on peeking at the ClientHello of an ACME validation: its size, the number of attempts, and their
+/// Limits on peeking at the ClientHello: its size, the number of attempts, and their
 /// interval.
 const CLIENT_HELLO_BYTES_MAX: usize = 8 << 10;
 const CLIENT_HELLO_PEEKS_MAX: usize = 50;
 const CLIENT_HELLO_PEEK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long a handshake waits for its on-demand certificate. The order continues after this timeout.
+const ON_DEMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Metric label values for the result of a handshake.
 pub(super) const RESULT_LABEL_OK: &str = "ok";
@@ -67,14 +67,23 @@ pub(crate) async fn accept(
     let deadline = worker.deadlines.add();
     deadline.mark_idle();
     let mut challenge_config = None;
-    if let Some(answers) = tls.acme_challenge_responses() {
-        let Some(found) =
-            deadline.run_with_timeout(time, Box::pin(acme_challenge_config(&tcp, &answers))).await
-        else {
+    if tls.inspects_client_hello() {
+        let Some(found) = deadline.run_with_timeout(time, Box::pin(peek_client_hello(&tcp))).await else {
             listener.count_handshake("", RESULT_LABEL_TIMEOUT);
             return None;
         };
-        challenge_config = found;
+        match found {
+            Some(PeekedHello { host, is_ca: true }) => challenge_config = tls.acme_challenge_config(&host),
+            Some(PeekedHello { host, is_ca: false }) => {
+                if let Some(issued) = tls.request_missing_certificate(&host)
+                    && deadline.run_with_timeout(ON_DEMAND_TIMEOUT, issued).await.is_none()
+                {
+                    listener.count_handshake("", RESULT_LABEL_TIMEOUT);
+                    return None;
+                }
+            }
+            None => {}
+        }
     }
     let is_ca = challenge_config.is_some();
     let session = ServerConnection::new(challenge_config.unwrap_or_else(|| tls.config())).ok()?;
@@ -123,9 +132,15 @@ pub(crate) async fn accept(
     Some(AcceptedTlsConnection { io: Io::Tls(Box::new(stream)), tls, is_http2 })
 }
 
-/// Peeks at the ClientHello and, if it validates a pending tls-alpn-01 challenge, returns the TLS
-/// configuration for that challenge.
-async fn acme_challenge_config(tcp: &TcpStream, answers: &ChallengeResponses) -> Option<Arc<ServerConfig>> {
+struct PeekedHello {
+    /// The SNI, in lower case.
+    host: String,
+    /// Whether the client validates a tls-alpn-01 challenge.
+    is_ca: bool,
+}
+
+/// Reads the ClientHello without consuming it. Returns `None` if it is malformed or has no SNI.
+async fn peek_client_hello(tcp: &TcpStream) -> Option<PeekedHello> {
     for _ in 0..CLIENT_HELLO_PEEKS_MAX {
         tcp.peek(&mut [0]).await.ok()?;
         let mut bytes = vec![0; CLIENT_HELLO_BYTES_MAX];
@@ -137,8 +152,8 @@ async fn acme_challenge_config(tcp: &TcpStream, answers: &ChallengeResponses) ->
         while !left.is_empty() && acceptor.read_tls(&mut left).ok()? > 0 {}
         if let Some(accepted) = acceptor.accept().ok()? {
             let hello = accepted.client_hello();
-            let is_ca = hello.alpn()?.eq([ACME_TLS_ALPN_PROTOCOL.as_bytes()]);
-            return answers.tls_alpn01_config(&hello.server_name().filter(|_| is_ca)?.to_ascii_lowercase());
+            let is_ca = hello.alpn().is_some_and(|offered| offered.eq([ACME_TLS_ALPN_PROTOCOL.as_bytes()]));
+            return Some(PeekedHello { host: hello.server_name()?.to_ascii_lowercase(), is_ca });
         }
         if length == CLIENT_HELLO_BYTES_MAX {
             return None;

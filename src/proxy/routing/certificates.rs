@@ -10,22 +10,30 @@ use std::{
 
 use arc_swap::ArcSwap;
 use prometheus::proto::MetricFamily;
+use tokio::sync::oneshot;
 use tokio_rustls::rustls::{
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
 };
 
 use crate::{
+    clock::wall_clock_s,
     config::{
         certificates::ValidatedCertificate,
-        document::{Certificate, Document, ListenerTls},
+        document::{Acme, Certificate, Document, ListenerTls},
     },
     proxy::{
         policy::refresher::{Refreshable, WatchedFiles},
-        routing::managed::{ChallengeResponses, ManagedCertificate},
+        routing::{
+            certificate_store::CertificateStore,
+            managed::{ChallengeResponses, ManagedCertificate},
+        },
     },
     telemetry::metrics,
 };
+
+/// How long before the expiry of an operator's own certificate a listener with `acme` orders replacements for its hosts.
+const TAKEOVER_SECONDS_MAX: i64 = 3 * 24 * 3600;
 
 /// The certificates of a document, by name.
 #[derive(Debug, Default)]
@@ -33,9 +41,13 @@ pub(crate) struct Certificates {
     all: BTreeMap<String, (Certificate, CertificateSource)>,
     /// The responses to pending ACME challenges, shared across documents.
     pub(crate) answers: Arc<ArcSwap<ChallengeResponses>>,
+    /// All certificates that the cluster has obtained, shared across documents.
+    pub(crate) store: Arc<ArcSwap<CertificateStore>>,
+    /// The name of a listener with `on_demand`, and the settings that all such listeners share.
+    on_demand: Option<(String, Acme)>,
     /// Maps a host to the TLS listener to which its plain HTTP requests are redirected.
     redirected: HashMap<String, String>,
-    /// Maps a host to the explicitly configured certificates of each listener that serves it.
+    /// Maps a host to the other certificates that each of its listeners could serve for it.
     others: HashMap<String, Vec<Arc<[CertificateSource]>>>,
 }
 
@@ -48,19 +60,27 @@ pub(crate) enum CertificateSource {
 }
 
 /// Selects among the certificates of one listener by SNI.
-#[derive(Debug, PartialEq)]
+#[derive(Debug)]
 pub(super) struct CertificateResolver {
     /// The explicitly configured certificates, starting with the default.
     named: Vec<CertificateSource>,
     /// The automatic certificates of route hosts. The key for `*.example.com` is `.example.com`.
     hosts: BTreeMap<String, CertificateSource>,
+    /// The first ACME certificate with an IP address, because clients that connect to an address send no SNI.
+    for_addresses: Option<CertificateSource>,
+    store: Arc<ArcSwap<CertificateStore>>,
+    is_on_demand: bool,
 }
 
 impl Certificates {
     /// Loads the certificates, reusing those that are unchanged from `previous`. An error holds the
     /// certificate's name and the reason.
     pub(super) fn compile(document: &Document, previous: &Self) -> Result<Self, (String, String)> {
-        let mut compiled = Self { answers: Arc::clone(&previous.answers), ..Self::default() };
+        let mut compiled = Self {
+            answers: Arc::clone(&previous.answers),
+            store: Arc::clone(&previous.store),
+            ..Self::default()
+        };
         for (name, certificate) in &document.certificates {
             let source = match previous.all.get(name).filter(|(known, _)| known == certificate) {
                 Some((_, source)) => source.clone(),
@@ -71,13 +91,22 @@ impl Certificates {
         for (name, listener) in &document.listeners {
             let Some(tls) = &listener.tls else { continue };
             let named: Arc<[CertificateSource]> = compiled.configured_certificates(tls).into();
+            if let Some(acme) = tls.acme.as_ref().filter(|acme| acme.on_demand.is_some())
+                && (compiled.on_demand.is_none() || listener.address.port() == 443)
+            {
+                compiled.on_demand = Some((name.clone(), Acme { domains: Vec::new(), ..acme.clone() }));
+            }
             for host in tls.hosts() {
                 let redirected = compiled.redirected.entry(host_lookup_key(host).to_owned());
                 let to = redirected.or_insert_with(|| name.clone());
                 if listener.address.port() == 443 {
                     to.clone_from(name);
                 }
-                compiled.others.entry(host.clone()).or_default().push(Arc::clone(&named));
+                let others = match compiled.wildcard_above(host, tls) {
+                    Some(wildcard) => named.iter().chain([wildcard]).cloned().collect(),
+                    None => Arc::clone(&named),
+                };
+                compiled.others.entry(host.clone()).or_default().push(others);
             }
         }
         Ok(compiled)
@@ -87,21 +116,47 @@ impl Certificates {
         self.all.get(name).map(|(_, source)| source)
     }
 
-    /// Returns whether the automatic certificate for a route's host is unnecessary, because every listener
-    /// has a configured certificate for that host.
-    pub(crate) fn is_superseded(&self, name: &str) -> bool {
-        let has_other =
-            |named: &Arc<[CertificateSource]>| named.iter().any(|source| source.covers_host(name));
-        matches!(self.all.get(name), Some((Certificate::Acme { is_of_route: true, .. }, _)))
-            && self.others.get(name).is_some_and(|listeners| listeners.iter().all(has_other))
+    /// Returns the certificate of the listener's wildcard route that covers `host`.
+    fn wildcard_above(&self, host: &str, tls: &ListenerTls) -> Option<&CertificateSource> {
+        let wildcard = format!("*{}", &host[host.find('.')?..]);
+        self.get(&wildcard).filter(|_| wildcard != host && tls.hosts().contains(&wildcard))
     }
 
-    /// Returns the ACME certificates that the cluster must order and renew.
+    /// Returns whether the automatic certificate for a route's host is unnecessary, because every listener has another certificate
+    /// for that host. A host that already has a certificate keeps renewing it until the other certificate is issued.
+    pub(crate) fn is_superseded(&self, name: &str) -> bool {
+        let Some(own) = self.get(name).and_then(CertificateSource::as_managed).filter(|own| own.is_of_route)
+        else {
+            return false;
+        };
+        let has_certificate = own.revision() > 0 && own.issued().is_some();
+        let replaces = |source: &CertificateSource| match source {
+            CertificateSource::Given(kept) => {
+                let given = kept.value();
+                given.covers(name) && given.seconds_left() > TAKEOVER_SECONDS_MAX.min(given.lifetime() / 10)
+            }
+            CertificateSource::Managed(other) => {
+                other.acme.is_for(name)
+                    && (!has_certificate || other.issued().is_some_and(|issued| issued.covers(name)))
+            }
+        };
+        self.others
+            .get(name)
+            .is_some_and(|listeners| listeners.iter().all(|others| others.iter().any(replaces)))
+    }
+
+    /// Returns the ACME certificates of the document that the cluster must order and renew.
     pub(crate) fn managed(&self) -> impl Iterator<Item = (&str, &Arc<ManagedCertificate>)> {
-        self.needed_certificates().filter_map(|(name, source)| match source {
-            CertificateSource::Managed(managed) => Some((name, managed)),
-            CertificateSource::Given(_) => None,
-        })
+        self.managed_or_superseded().filter(|(name, _)| !self.is_superseded(name))
+    }
+
+    pub(crate) fn managed_or_superseded(&self) -> impl Iterator<Item = (&str, &Arc<ManagedCertificate>)> {
+        self.all.iter().filter_map(|(name, (_, source))| Some((name.as_str(), source.as_managed()?)))
+    }
+
+    /// Returns the settings for on-demand certificates, without domains.
+    pub(crate) fn on_demand(&self) -> Option<&Acme> {
+        self.on_demand.as_ref().map(|(_, acme)| acme)
     }
 
     fn needed_certificates(&self) -> impl Iterator<Item = (&str, &CertificateSource)> {
@@ -111,14 +166,20 @@ impl Certificates {
 
     /// Whether requests of some host are redirected to HTTPS.
     pub(crate) fn has_https_redirects(&self) -> bool {
-        !self.redirected.is_empty()
+        !self.redirected.is_empty() || self.on_demand.is_some()
     }
 
     /// Returns the listener that serves `host` with an automatic certificate. `host` must be in lower case.
     pub(crate) fn https_listener_for_host(&self, host: &str) -> Option<&str> {
         // As in route matching, a wildcard matches any number of labels.
         let wildcard = || host.match_indices('.').find_map(|(dot, _)| self.redirected.get(&host[dot..]));
-        self.redirected.get(host).or_else(wildcard).map(String::as_str)
+        let on_demand = || {
+            self.on_demand
+                .as_ref()
+                .map(|(listener, _)| listener)
+                .filter(|_| self.store.load().approved_hosts.contains(host))
+        };
+        self.redirected.get(host).or_else(wildcard).or_else(on_demand).map(String::as_str)
     }
 
     /// Returns the non-fatal problems of the certificates, by name.
@@ -148,8 +209,15 @@ impl Certificates {
 
     pub(super) fn resolver(&self, tls: &ListenerTls) -> CertificateResolver {
         let host = |host: &String| Some((host_lookup_key(host).to_owned(), self.get(host)?.clone()));
+        let named = self.configured_certificates(tls);
+        let has_address = |source: &&CertificateSource| {
+            source.as_managed().is_some_and(|managed| managed.acme.first_address().is_some())
+        };
         CertificateResolver {
-            named: self.configured_certificates(tls),
+            for_addresses: named.iter().find(has_address).cloned(),
+            store: Arc::clone(&self.store),
+            is_on_demand: tls.acme.as_ref().is_some_and(|acme| acme.on_demand.is_some()),
+            named,
             hosts: tls.hosts().iter().filter_map(host).collect(),
         }
     }
@@ -177,7 +245,9 @@ impl CertificateSource {
                 WatchedFiles::open_all(Vec::new(), move |_| ValidatedCertificate::new(&cert, &key))
                     .map(Self::Given)
             }
-            Certificate::Acme { acme, .. } => Ok(Self::Managed(Arc::new(ManagedCertificate::new(acme)?))),
+            Certificate::Acme { acme, is_of_route } => {
+                Ok(Self::Managed(Arc::new(ManagedCertificate::new(acme, *is_of_route)?)))
+            }
         }
     }
 
@@ -214,11 +284,10 @@ impl CertificateSource {
         }
     }
 
-    /// Returns whether the certificate covers `host`, or will cover it once issued.
-    fn covers_host(&self, host: &str) -> bool {
+    pub(crate) fn as_managed(&self) -> Option<&Arc<ManagedCertificate>> {
         match self {
-            Self::Given(kept) => kept.value().covers(host),
-            Self::Managed(managed) => managed.acme.is_for(host),
+            Self::Given(_) => None,
+            Self::Managed(managed) => Some(managed),
         }
     }
 
@@ -242,31 +311,68 @@ impl PartialEq for CertificateSource {
     }
 }
 
+impl PartialEq for CertificateResolver {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.named, &self.hosts, self.is_on_demand) == (&other.named, &other.hosts, other.is_on_demand)
+            && Arc::ptr_eq(&self.store, &other.store)
+    }
+}
+
 impl CertificateResolver {
-    /// Returns the first certificate that covers `host`, or else the self-signed placeholder of a pending
-    /// ACME certificate.
-    fn find_for_host(&self, host: &str) -> Option<Arc<CertifiedKey>> {
-        let wildcard = host.find('.').and_then(|dot| self.hosts.get(&host[dot..]));
-        let mut all = self.named.iter().chain(self.hosts.get(host)).chain(wildcard);
-        if let Some(certified) =
-            all.clone().filter_map(CertificateSource::certified).find(|one| one.covers(host))
-        {
-            return Some(Arc::clone(&certified.key));
+    pub(super) fn is_on_demand(&self) -> bool {
+        self.is_on_demand
+    }
+
+    /// Requests an on-demand certificate if the listener has no certificate for `host`, and returns a receiver to wait on.
+    pub(super) fn request_if_missing(&self, host: &str) -> Option<oneshot::Receiver<()>> {
+        if !self.is_on_demand || self.find_for_host(host).is_some() {
+            return None;
         }
-        all.find_map(|source| match source {
-            CertificateSource::Managed(managed) if managed.acme.is_for(host) => {
-                Some(Arc::clone(&managed.placeholder))
-            }
-            CertificateSource::Managed(_) | CertificateSource::Given(_) => None,
-        })
+        self.store.load().request(host)
+    }
+
+    /// Returns the first valid certificate of the listener that covers `host`, or else the best stored certificate. If neither
+    /// exists, returns an invalid certificate or the self-signed placeholder of a pending ACME certificate.
+    fn find_for_host(&self, host: &str) -> Option<Arc<CertifiedKey>> {
+        let mut automatic =
+            [self.hosts.get(host), host.find('.').and_then(|dot| self.hosts.get(&host[dot..]))];
+        if automatic[0].and_then(CertificateSource::as_managed).is_some_and(|own| own.is_of_route) {
+            // The wildcard takes precedence, because the host's own certificate is no longer renewed.
+            automatic.reverse();
+        }
+        let all = self.named.iter().chain(automatic.into_iter().flatten());
+        let mut covering =
+            all.clone().filter_map(CertificateSource::certified).filter(|one| one.covers(host));
+        let now = wall_clock_s();
+        if let Some(valid) = covering.clone().find(|one| one.is_valid_at(now)) {
+            return Some(Arc::clone(&valid.key));
+        }
+        let managed = all.filter_map(CertificateSource::as_managed).find(|managed| managed.acme.is_for(host));
+        let store = self.store.load();
+        // A listener serves stored certificates only for its own hosts, so that it does not reveal those of other listeners.
+        let is_own = managed.is_some() || (self.is_on_demand && store.approved_hosts.contains(host));
+        let found = store.best_for(host, now).filter(|_| is_own).cloned().or_else(|| covering.next());
+        found
+            .map(|one| Arc::clone(&one.key))
+            .or_else(|| managed.map(|managed| Arc::clone(&managed.placeholder)))
+    }
+
+    /// Returns the listener's first certificate that has not expired, or else its first certificate.
+    fn default_source(&self) -> Option<&CertificateSource> {
+        let is_current = |source: &&CertificateSource| {
+            source.certified().is_none_or(|one| one.not_after() > wall_clock_s())
+        };
+        let first_host = self.hosts.values().next();
+        self.named.iter().chain(first_host).find(is_current).or(self.named.first()).or(first_host)
     }
 }
 
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let own = hello.server_name().and_then(|name| self.find_for_host(&name.to_ascii_lowercase()));
-        own.or_else(|| {
-            self.named.iter().chain(self.hosts.values()).next().map(CertificateSource::certified_key)
-        })
+        let own = match hello.server_name() {
+            Some(name) => self.find_for_host(&name.to_ascii_lowercase()),
+            None => self.for_addresses.as_ref().map(CertificateSource::certified_key),
+        };
+        own.or_else(|| self.default_source().map(CertificateSource::certified_key))
     }
 }

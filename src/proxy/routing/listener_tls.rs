@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use tokio::sync::oneshot;
 use tokio_rustls::rustls::ServerConfig;
 
 use crate::{
@@ -75,10 +76,19 @@ impl ListenerTls {
         self.ticket_scope.get_or_init(|| (Arc::clone(name), Arc::clone(keys)));
     }
 
-    /// Returns the ACME challenge responses, or `None` if no tls-alpn-01 challenge is pending.
-    pub(crate) fn acme_challenge_responses(&self) -> Option<Arc<ChallengeResponses>> {
-        let answers = self.answers.load();
-        answers.has_tls_alpn01_challenges().then(|| Arc::clone(&answers))
+    /// Returns whether the ClientHello must be inspected before the handshake, for tls-alpn-01 or on-demand certificates.
+    pub(crate) fn inspects_client_hello(&self) -> bool {
+        self.resolver.is_on_demand() || self.answers.load().has_tls_alpn01_challenges()
+    }
+
+    /// Returns the configuration that answers a pending tls-alpn-01 challenge for `host`.
+    pub(crate) fn acme_challenge_config(&self, host: &str) -> Option<Arc<ServerConfig>> {
+        self.answers.load().tls_alpn01_config(host)
+    }
+
+    /// Requests an on-demand certificate if `host` needs one. The receiver completes when the handshake should continue.
+    pub(crate) fn request_missing_certificate(&self, host: &str) -> Option<oneshot::Receiver<()>> {
+        self.resolver.request_if_missing(host)
     }
 
     /// Returns the current rustls configuration.

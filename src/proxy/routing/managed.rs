@@ -5,6 +5,7 @@
 
 use std::{
     collections::HashMap,
+    net::IpAddr,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -31,6 +32,8 @@ pub(crate) const ACME_TLS_ALPN_PROTOCOL: &str = "acme-tls/1";
 pub struct ManagedCertificate {
     /// The ACME settings from the document.
     pub acme: Acme,
+    /// Whether the certificate was derived from a route's host rather than declared.
+    pub(super) is_of_route: bool,
     pub(super) placeholder: Arc<CertifiedKey>,
     issued: ArcSwapOption<ValidatedCertificate>,
     revision: AtomicU64,
@@ -46,9 +49,10 @@ pub struct ChallengeResponses {
 }
 
 impl ManagedCertificate {
-    pub(super) fn new(acme: &Acme) -> Result<Self, String> {
+    pub(super) fn new(acme: &Acme, is_of_route: bool) -> Result<Self, String> {
         Ok(Self {
             acme: acme.clone(),
+            is_of_route,
             placeholder: self_signed::placeholder(&acme.domains)?,
             issued: ArcSwapOption::empty(),
             revision: AtomicU64::new(0),
@@ -96,7 +100,7 @@ impl ChallengeResponses {
     pub fn add_tls(&mut self, domain: &str, key_authorization: &str) -> Result<(), String> {
         let proof = SingleCertAndKey::from(self_signed::challenge(domain, key_authorization)?);
         let config = tls::listener(Arc::new(proof), None, false, &[ACME_TLS_ALPN_PROTOCOL]);
-        self.tls.insert(domain.to_owned(), config.map_err(|(problem, _)| problem)?);
+        self.tls.insert(validation_server_name(domain), config.map_err(|(problem, _)| problem)?);
         Ok(())
     }
 
@@ -110,5 +114,19 @@ impl ChallengeResponses {
 
     pub(crate) fn tls_alpn01_config(&self, domain: &str) -> Option<Arc<ServerConfig>> {
         self.tls.get(domain).cloned()
+    }
+}
+
+/// Returns the SNI with which a CA validates `domain`. For an IP address, that is its reverse DNS name (RFC 8738, section 6).
+fn validation_server_name(domain: &str) -> String {
+    match domain.parse() {
+        Ok(IpAddr::V4(ip)) => {
+            ip.octets().iter().fold("in-addr.arpa".to_owned(), |name, byte| format!("{byte}.{name}"))
+        }
+        Ok(IpAddr::V6(ip)) => ip
+            .octets()
+            .iter()
+            .fold("ip6.arpa".to_owned(), |name, byte| format!("{:x}.{:x}.{name}", byte & 0xf, byte >> 4)),
+        Err(_) => domain.to_owned(),
     }
 }

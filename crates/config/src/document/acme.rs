@@ -1,6 +1,6 @@
 //! `acme`: certificates that the cluster orders and renews by itself.
 
-use std::{fmt, net::IpAddr, path::PathBuf};
+use std::{fmt, net::IpAddr, path::PathBuf, time::Duration};
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use http::Uri;
@@ -9,9 +9,12 @@ use super::{
     super::{
         address::{self, HostPattern},
         field::{Field, Section},
-        kind::{FILE, fn_parser, keywords, list, nested_section, ok_or_report, text_schema, validated},
+        kind::{
+            DAY, FILE, duration_range, fn_parser, integer_range, keywords, list, nested_section,
+            ok_or_report, text_schema, validated,
+        },
         problem::{Refusal, shown},
-        table::{open, secret, section},
+        table::{open, secret, secret_query, section},
     },
     auth::Secret,
     dns01::{self, DnsSolver},
@@ -20,7 +23,7 @@ use super::{
 section! {
     /// How certificates are ordered from a CA.
     pub struct Acme => AcmeSpec {
-        /// The domain names that the certificate covers. In a listener's `acme` section, they come from the
+        /// The domain names and IP addresses that the certificate covers. In a listener's `acme` section, they come from the
         /// hosts of its routes instead.
         domains: Vec<String> = open(list("domains", fn_parser(parse_domain, text_schema)).unique()).or_empty(),
         /// The contact address for the account at the CA.
@@ -38,6 +41,27 @@ section! {
         ca_file: Option<PathBuf> = open(FILE),
         /// The external account that the CA requires.
         account: Option<ExternalAccount> = open(nested_section()),
+        /// The type of the certificate's key. New keys are `ecdsa-p256` by default.
+        key_type: Option<KeyType> as Option<String> = open(keywords(&KEY_TYPES)),
+        /// The certificate profile to request from the CA, such as `shortlived`.
+        profile: Option<String> = open(fn_parser(parse_name_at_ca, text_schema)),
+        /// The common name of the root to prefer if the CA offers several chains.
+        preferred_chain: Option<String> = open(fn_parser(parse_name_at_ca, text_schema)),
+        /// Orders a certificate at the first handshake for an approved name. Only for listeners.
+        on_demand: Option<OnDemand> = open(nested_section()),
+    }
+}
+
+section! {
+    /// The approval and rate limit of on-demand certificates.
+    pub struct OnDemand => OnDemandSpec {
+        /// A URL that receives `GET` with the query parameter `domain`, and approves the name with a 2xx status.
+        ask: String = secret_query(fn_parser(parse_ask_url, text_schema))
+            .required("add ask: with a URL that approves your customers' domains"),
+        /// Maximum number of new names that the cluster accepts within `per`.
+        rate: usize = open(integer_range(1, 1_000_000)).or("100"),
+        /// The period of `rate`.
+        per: Duration = open(duration_range(Duration::from_secs(1), DAY)).or("1m"),
     }
 }
 
@@ -72,6 +96,26 @@ pub enum Challenge {
     /// Validation by a DNS record (RFC 8555, section 8.4).
     Dns01,
 }
+
+/// The algorithm and size of a certificate's key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeyType {
+    /// ECDSA on the curve P-256.
+    EcdsaP256,
+    /// ECDSA on the curve P-384.
+    EcdsaP384,
+    /// RSA with 2048 bits.
+    Rsa2048,
+    /// RSA with 4096 bits.
+    Rsa4096,
+}
+
+const KEY_TYPES: [(&str, KeyType); 4] = [
+    ("ecdsa-p256", KeyType::EcdsaP256),
+    ("ecdsa-p384", KeyType::EcdsaP384),
+    ("rsa-2048", KeyType::Rsa2048),
+    ("rsa-4096", KeyType::Rsa4096),
+];
 
 const CHALLENGES: [(&str, Challenge); 3] =
     [("http-01", Challenge::Http01), ("tls-alpn-01", Challenge::TlsAlpn01), ("dns-01", Challenge::Dns01)];
@@ -109,9 +153,26 @@ impl Acme {
         self.domains.iter().any(is_it)
     }
 
+    /// Returns `domains` without the names that one of its wildcards covers, because CAs reject an order with such a redundant name.
+    #[must_use]
+    pub fn names_to_order(&self) -> Vec<String> {
+        let is_redundant = |domain: &str| {
+            domain
+                .split_once('.')
+                .is_some_and(|(label, parent)| label != "*" && self.domains.contains(&format!("*.{parent}")))
+        };
+        self.domains.iter().filter(|domain| !is_redundant(domain)).cloned().collect()
+    }
+
+    /// Returns the first IP address in `domains`.
+    #[must_use]
+    pub fn first_address(&self) -> Option<&String> {
+        self.domains.iter().find(|domain| domain.parse::<IpAddr>().is_ok())
+    }
+
     /// Returns a copy of these settings with `host` as the only domain.
     pub(super) fn for_host(&self, host: &str) -> Self {
-        Self { domains: vec![host.to_owned()], ..self.clone() }
+        Self { domains: vec![host.to_owned()], on_demand: None, ..self.clone() }
     }
 
     /// Returns the first wildcard domain that the configured challenge cannot validate.
@@ -123,7 +184,13 @@ impl Acme {
 }
 
 fn is_local_domain(domain: &str) -> bool {
-    !domain.contains('.') || LOCAL_DOMAIN_SUFFIXES.iter().any(|ending| domain.ends_with(ending))
+    match domain.parse() {
+        Ok(IpAddr::V4(ip)) => ip.is_loopback() || ip.is_private() || ip.is_link_local(),
+        Ok(IpAddr::V6(ip)) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
+        Err(_) => {
+            !domain.contains('.') || LOCAL_DOMAIN_SUFFIXES.iter().any(|ending| domain.ends_with(ending))
+        }
+    }
 }
 
 impl ExternalAccount {
@@ -172,6 +239,13 @@ pub(super) fn validate_certificate_acme(acme: Acme, section: &Section<'_>) -> Op
         field.problem(problem, Some("spread them over several certificates".into()));
     } else if let Some(domain) = acme.impossible_wildcard() {
         field.problem(format!("CAs issue for `{domain}` by dns-01 only"), Some(WILDCARD_DOMAIN_HINT.into()));
+    } else if let Some(address) = acme.first_address().filter(|_| acme.dns.is_some()) {
+        let suggestion = "move it to a certificate without `dns`";
+        field.problem(format!("dns-01 cannot validate the IP address `{address}`"), Some(suggestion.into()));
+    }
+    if let Some(field) = section.get("on_demand") {
+        field
+            .problem("only a listener orders on demand", Some("move it to the listener's `tls.acme`".into()));
     }
     Some(acme)
 }
@@ -196,7 +270,8 @@ fn resolve_dns_challenge(acme: Acme, section: &Section<'_>) -> Acme {
             );
         }
         (None, Some(Challenge::Dns01)) => {
-            let suggestion = "add dns: with `server`, `key_name` and `key`, or with `command`";
+            let suggestion =
+                "add dns: with `provider`, with `server`, `key_name` and `key`, or with `command`";
             section.field.problem("`dns` is missing", Some(suggestion.into()));
         }
         _ => {}
@@ -216,6 +291,9 @@ pub(super) fn certificate_domain_for_host(host: &HostPattern) -> Option<String> 
 
 fn parse_domain(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a domain such as shop.example.com")?;
+    if let Ok(address) = text.parse::<IpAddr>() {
+        return Some(address.to_string());
+    }
     let name = address::parse_host_pattern(text).ok().as_ref().and_then(certificate_domain_for_host);
     if name.is_none() {
         let suggestion = match text.is_ascii() {
@@ -225,6 +303,30 @@ fn parse_domain(field: &Field<'_>) -> Option<String> {
         field.problem(format!("`{}` is not a domain", shown(text)), Some(suggestion.into()));
     }
     name
+}
+
+fn parse_name_at_ca(field: &Field<'_>) -> Option<String> {
+    let text = field.text_as("a name that the CA documents")?;
+    if !(1..=256).contains(&text.len()) {
+        field
+            .problem("the name must have 1 to 256 bytes", Some("copy it from the CA's documentation".into()));
+        return None;
+    }
+    Some(text.to_owned())
+}
+
+fn parse_ask_url(field: &Field<'_>) -> Option<String> {
+    let text = field.text_as("a URL")?;
+    let is_usable = |url: Uri| {
+        matches!(url.scheme_str(), Some("http" | "https"))
+            && url.authority().is_some_and(|at| !at.as_str().contains('@'))
+    };
+    if text.contains('#') || !text.parse().is_ok_and(is_usable) {
+        let suggestion = "write one such as http://10.0.0.4:9000/allowed, without a user or a fragment";
+        field.problem("this is not a usable HTTP or HTTPS URL", Some(suggestion.into()));
+        return None;
+    }
+    Some(text.to_owned())
 }
 
 fn parse_email(field: &Field<'_>) -> Option<String> {

@@ -3,6 +3,7 @@
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use http::Uri;
 
 use super::{
     super::{
@@ -10,6 +11,7 @@ use super::{
         field::{Field, Section},
         kind::{FILE, duration_range, fn_parser, keywords, ok_or_report, text_schema},
         problem::shown,
+        spec_value::Credential,
         table::{open, secret, section},
     },
     auth::Secret,
@@ -18,6 +20,16 @@ use super::{
 section! {
     /// Settings for publishing dns-01 challenge records.
     pub(crate) struct DnsKeys => DnsSolverSpec {
+        /// The DNS provider whose API changes the records.
+        provider: Option<ProviderName> as Option<String> = open(keywords(&PROVIDERS).with_hint(|_| Some("write cloudflare or route53, or use `command` for another provider"))),
+        /// The API token for Cloudflare.
+        token: Option<Secret> as Option<Credential> = secret(fn_parser(parse_credential, text_schema)),
+        /// The id of the AWS access key for Route 53.
+        access_key_id: Option<Secret> as Option<Credential> = secret(fn_parser(parse_credential, text_schema)),
+        /// The secret of the AWS access key for Route 53.
+        secret_access_key: Option<Secret> as Option<Credential> = secret(fn_parser(parse_credential, text_schema)),
+        /// The base URL of the provider's API; by default its public API.
+        endpoint: Option<String> = open(fn_parser(parse_endpoint, text_schema)),
         /// The zone's primary name server, which takes updates (RFC 2136); port 53 by default.
         server: Option<String> = open(fn_parser(parse_name_server, text_schema)),
         /// The name of the TSIG key.
@@ -29,8 +41,8 @@ section! {
         /// A program to run instead of updating a server, with the arguments `present` or `cleanup`, the
         /// record name and its value. It must be listed in the node file's `acme.dns_commands`.
         command: Option<PathBuf> = open(FILE),
-        /// How long to wait for a new record to reach the zone's other name servers.
-        wait: Duration = open(duration_range(Duration::ZERO, PROPAGATION_WAIT_MAX)).or("30s"),
+        /// A fixed time to wait for a new record. By default the zone's name servers are queried until they have it.
+        wait: Option<Duration> = open(duration_range(Duration::ZERO, PROPAGATION_WAIT_MAX)),
     }
 }
 
@@ -41,6 +53,8 @@ pub struct DnsSolver {
     pub provider: DnsProvider,
     /// The propagation delay between an update and the CA's validation.
     pub wait: Duration,
+    /// Whether to query the zone's name servers for the record. `wait` then applies only if they cannot be reached.
+    pub checks_propagation: bool,
 }
 
 /// A mechanism for updating DNS records.
@@ -50,7 +64,45 @@ pub enum DnsProvider {
     Server(DnsServer),
     /// An external program supplied by the operator.
     Command(PathBuf),
+    /// Cloudflare's API.
+    Cloudflare {
+        /// The base URL, without a trailing slash.
+        endpoint: String,
+        /// The API token.
+        token: Secret,
+    },
+    /// The API of Amazon Route 53.
+    Route53 {
+        /// The base URL, without a trailing slash.
+        endpoint: String,
+        /// The id of the access key.
+        access_key_id: Secret,
+        /// The secret of the access key.
+        secret_access_key: Secret,
+    },
 }
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ProviderName {
+    Cloudflare,
+    Route53,
+}
+
+const PROVIDERS: [(&str, ProviderName); 2] =
+    [("cloudflare", ProviderName::Cloudflare), ("route53", ProviderName::Route53)];
+
+/// The keys that apply to only some mechanisms for updating records.
+const MECHANISM_KEYS: [&str; 9] = [
+    "token",
+    "access_key_id",
+    "secret_access_key",
+    "endpoint",
+    "server",
+    "key_name",
+    "key",
+    "algorithm",
+    "command",
+];
 
 /// A name server that takes signed updates.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,6 +133,7 @@ const ALGORITHMS: [(&str, TsigAlgorithm); 3] = [
     ("hmac-sha512", TsigAlgorithm::Sha512),
 ];
 
+const PROPAGATION_WAIT_DEFAULT: Duration = Duration::from_secs(30);
 const PROPAGATION_WAIT_MAX: Duration = Duration::from_secs(3600);
 
 impl DnsServer {
@@ -101,26 +154,102 @@ impl TsigAlgorithm {
 
 // === parsing and validation ===
 
-/// Builds the solver, which requires either `command` or a server with a TSIG key.
+/// Builds the solver, which requires a provider with its credentials, a command, or a server with a TSIG key.
 pub(super) fn build_dns_solver(keys: DnsKeys, section: &Section<'_>) -> Option<DnsSolver> {
-    let given = |key: &&str| section.get(key).is_some();
-    let provider = if given(&"command") {
-        for field in ["server", "key_name", "key", "algorithm"].iter().filter_map(|key| section.get(key)) {
-            field.problem(
-                "this key cannot be combined with `command`",
-                Some("remove it, or `command`".into()),
+    let endpoint = |default: &str| keys.endpoint.unwrap_or_else(|| default.to_owned());
+    let provider = match keys.provider {
+        Some(ProviderName::Cloudflare) => {
+            reject_other_keys(section, "provider: cloudflare", &["token", "endpoint"]);
+            require_keys(section, &["token"], "add token: \"${secret:cloudflare}\"");
+            DnsProvider::Cloudflare {
+                endpoint: endpoint("https://api.cloudflare.com/client/v4"),
+                token: keys.token?,
+            }
+        }
+        Some(ProviderName::Route53) => {
+            reject_other_keys(
+                section,
+                "provider: route53",
+                &["access_key_id", "secret_access_key", "endpoint"],
             );
+            require_keys(
+                section,
+                &["access_key_id", "secret_access_key"],
+                "add both parts of an AWS access key",
+            );
+            DnsProvider::Route53 {
+                endpoint: endpoint("https://route53.amazonaws.com"),
+                access_key_id: keys.access_key_id?,
+                secret_access_key: keys.secret_access_key?,
+            }
         }
-        DnsProvider::Command(keys.command?)
-    } else {
-        if let Some(missing) = ["server", "key_name", "key"].into_iter().find(|key| !given(key)) {
-            let suggestion = "set `server`, `key_name` and `key` for updates by RFC 2136, or `command`";
-            section.field.problem(format!("`{missing}` is missing"), Some(suggestion.into()));
+        None if section.get("provider").is_some() => return None,
+        None if section.get("command").is_some() => {
+            reject_other_keys(section, "command", &["command"]);
+            DnsProvider::Command(keys.command?)
         }
-        let (address, key_name, key) = (keys.server?, keys.key_name?, keys.key?);
-        DnsProvider::Server(DnsServer { address, key_name, key, algorithm: keys.algorithm })
+        None => {
+            let suggestion =
+                "set `server`, `key_name` and `key` for updates by RFC 2136, or `provider`, or `command`";
+            require_keys(section, &["server", "key_name", "key"], suggestion);
+            let (address, key_name, key) = (keys.server?, keys.key_name?, keys.key?);
+            reject_other_keys(section, "server", &["server", "key_name", "key", "algorithm"]);
+            DnsProvider::Server(DnsServer { address, key_name, key, algorithm: keys.algorithm })
+        }
     };
-    Some(DnsSolver { provider, wait: keys.wait })
+    Some(DnsSolver {
+        provider,
+        wait: keys.wait.unwrap_or(PROPAGATION_WAIT_DEFAULT),
+        checks_propagation: keys.wait.is_none(),
+    })
+}
+
+fn reject_other_keys(section: &Section<'_>, mechanism: &str, allowed: &[&str]) {
+    for field in MECHANISM_KEYS.iter().filter(|key| !allowed.contains(key)).filter_map(|key| section.get(key))
+    {
+        field.problem(
+            format!("this key cannot be combined with `{mechanism}`"),
+            Some(format!("remove it, or `{mechanism}`")),
+        );
+    }
+}
+
+fn require_keys(section: &Section<'_>, required: &[&str], suggestion: &str) {
+    if let Some(missing) = required.iter().find(|key| section.get(key).is_none()) {
+        section.field.problem(format!("`{missing}` is missing"), Some(suggestion.into()));
+    }
+}
+
+fn parse_credential(field: &Field<'_>) -> Option<Secret> {
+    let text = field.text_as("a credential of the DNS provider")?.trim();
+    if !(1..=1024).contains(&text.len()) || !text.bytes().all(|b| b.is_ascii_graphic()) {
+        field.problem(
+            "a credential has 1 to 1024 ASCII characters and no spaces",
+            Some("copy it as the provider shows it".into()),
+        );
+        return None;
+    }
+    Some(Secret(text.to_owned()))
+}
+
+fn parse_endpoint(field: &Field<'_>) -> Option<String> {
+    let text = field.text_as("a URL")?;
+    let is_loopback = |host: &str| {
+        host == "localhost"
+            || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+    };
+    let is_confidential = |url: Uri| match url.scheme_str() {
+        Some("http") => url.host().is_some_and(is_loopback),
+        scheme => scheme == Some("https"),
+    };
+    if text.contains(['@', '?', '#']) || !text.parse().is_ok_and(is_confidential) {
+        field.problem(
+            "this is not the base URL of an API",
+            Some("write https://HOST/PATH; http:// is allowed only on loopback".into()),
+        );
+        return None;
+    }
+    Some(text.trim_end_matches('/').to_owned())
 }
 
 fn parse_name_server(field: &Field<'_>) -> Option<String> {

@@ -23,6 +23,7 @@ pub(super) fn add_certificates(
     routes: &[Route],
     certificates: &mut BTreeMap<String, Certificate>,
 ) {
+    let mut on_demand: Option<Acme> = None;
     for (name, listener) in listeners {
         let is_http = listener.is_http();
         let Some(tls) = &mut listener.tls else { continue };
@@ -33,6 +34,12 @@ pub(super) fn add_certificates(
             let suggestion = "declare a certificate with `acme` and `domains`, and name it in `certificates`";
             field.problem("a listener without routes has no hosts to order for", Some(suggestion.into()));
             continue;
+        }
+        if acme.on_demand.is_some() && *on_demand.get_or_insert_with(|| acme.clone()) != *acme {
+            field.problem(
+                "another listener orders on demand in another way",
+                Some("give both the same `acme`".into()),
+            );
         }
         let routes = routes.iter().filter(|route| route.is_on(name));
         let has_others = !tls.certificates.is_empty();
@@ -61,6 +68,10 @@ fn acme_eligible_hosts<'a>(
     let named: BTreeSet<String> = named.filter_map(acme::certificate_domain_for_host).collect();
     let (impossible, hosts): (Vec<_>, Vec<_>) =
         named.into_iter().partition(|host| acme.for_host(host).impossible_wildcard().is_some());
+    if acme.on_demand.is_some() {
+        // The names below a wildcard, and those of routes without a host, are ordered on demand.
+        return hosts;
+    }
     for host in &impossible {
         let problem = format!("a route names `{host}`, for which CAs issue by dns-01 only");
         match has_others {

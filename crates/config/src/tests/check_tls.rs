@@ -119,7 +119,7 @@ fn invalid_acme_settings_are_rejected() {
         "certificates:
   a: { acme: {} }
   b: { acme: { domains: ['*.example.com'] } }
-  c: { acme: { domains: [a.example.com, 10.0.0.1] } }
+  c: { acme: { domains: [a.example.com, 10.0.0.0/8] } }
   d: { acme: { domains: [d], email: nobody } }
   e: { acme: { domains: [e], directory: 'http://ca.example.com/dir' } }
   f: { acme: { domains: [f], fallback: zerossl } }
@@ -135,7 +135,7 @@ routes:
 ",
         "f:2: certificates.a.acme: no domain is named (add domains: [shop.example.com])
 f:3: certificates.b.acme.domains: CAs issue for `*.example.com` by dns-01 only (set challenge: dns-01 and `dns`, or name each host)
-f:4: certificates.c.acme.domains[1]: `10.0.0.1` is not a domain (write shop.example.com or \"*.example.com\", without scheme and port)
+f:4: certificates.c.acme.domains[1]: `10.0.0.0/8` is not a domain (write shop.example.com or \"*.example.com\", without scheme and port)
 f:5: certificates.d.acme.email: `nobody` is not an email address (write one such as ops@example.com, or leave it out)
 f:6: certificates.e.acme.directory: a CA on another machine is reached by HTTPS (write https://, and set `ca_file` if the system does not trust it)
 f:7: certificates.f.acme.fallback: `zerossl` is not a CA (write letsencrypt, letsencrypt-staging, internal, or https://HOST/directory)
@@ -166,9 +166,9 @@ fn dns_01_needs_a_name_server_with_its_key_or_a_command() {
   d: { acme: { domains: [d], dns: { command: /bin/hook, server: ns1 } } }
   e: { acme: { domains: [e], dns: { server: ns1, key_name: a..b, key: '!' } } }
 ",
-        "f:2: certificates.a.acme: `dns` is missing (add dns: with `server`, `key_name` and `key`, or with `command`)
+        "f:2: certificates.a.acme: `dns` is missing (add dns: with `provider`, with `server`, `key_name` and `key`, or with `command`)
 f:3: certificates.b.acme.dns: http-01 has no use for it (remove it, or `challenge`)
-f:4: certificates.c.acme.dns: `key_name` is missing (set `server`, `key_name` and `key` for updates by RFC 2136, or `command`)
+f:4: certificates.c.acme.dns: `key_name` is missing (set `server`, `key_name` and `key` for updates by RFC 2136, or `provider`, or `command`)
 f:5: certificates.d.acme.dns.server: this key cannot be combined with `command` (remove it, or `command`)
 f:6: certificates.e.acme.dns.key_name: `a..b` is not the name of a key (write it like a domain, as the name server has it)
 f:6: certificates.e.acme.dns.key: the key is not in base64 (copy the `secret` from the name server's settings)",

@@ -1,7 +1,7 @@
 //! `/v1/certificates`: the certificates of the gateway document and their state on each node.
 //!
-//! Listing works without a quorum, because operators need the list when clients cannot connect. Responses
-//! never contain private keys.
+//! Listing works without a quorum, because operators need the list when clients cannot connect. Only
+//! an export returns a private key.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,7 +15,11 @@ use tokio::{
 
 use crate::{
     clock::wall_clock_s,
-    config::{Problem, check, document::Certificate, problem::shown},
+    config::{
+        Problem, check,
+        document::{Acme, Certificate},
+        problem::shown,
+    },
     control::{
         admin::{
             body::{Fields, read_body},
@@ -39,7 +43,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a JSON body with a certificate and its key.
-const BODY_BYTES_MAX: usize = 64 << 10;
+pub(crate) const BODY_BYTES_MAX: usize = 64 << 10;
 
 /// `GET /v1/certificates`
 pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::Certificate>, ApiError> {
@@ -53,17 +57,11 @@ pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::Certificate>, 
 
 /// `POST /v1/certificates`
 pub(crate) async fn import(Request { context, query, body, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let mut fields =
-        Fields::new(&read_body(body, BODY_BYTES_MAX, query.deadline()?).await?, &["cert", "key"])?;
-    let [chain, key] = ["cert", "key"].map(|key| fields.take_required_string(key).unwrap_or_default());
-    fields.into_result()?;
+    let [chain, key] =
+        required_strings(&read_body(body, BODY_BYTES_MAX, query.deadline()?).await?, ["cert", "key"])?;
     context.cluster.linearizable(query.timeout()?).await?;
     let imported = certificates::import(&context.secrets, &context.proxy.table(), chain, key).await;
-    let imported = imported.map_err(|error| match error {
-        ImportError::Unusable(problem) => ApiError::Invalid(vec![Problem::general(problem, None)]),
-        ImportError::Store(SecretError::Unknown(reason)) => ApiError::Unknown(reason),
-        ImportError::Store(error) => ApiError::Unavailable(error.to_string()),
-    })?;
+    let imported = imported.map_err(import_error)?;
     let about = api::ImportedCertificate {
         domains: imported.domains(),
         not_after: format_timestamp(imported.not_after()),
@@ -109,6 +107,63 @@ pub(crate) async fn renew(call: Invocation<'_>, name: String) -> Result<api::Cer
     }
     let renewed = certificate_states(context, BTreeMap::from([(name, certificate)]), REPORT_TIMEOUT).await;
     Ok(renewed.into_iter().next().unwrap_or_default())
+}
+
+/// `POST /v1/certificates/{name}/export`
+pub(crate) async fn export(call: Invocation<'_>, name: &str) -> Result<api::ExportedCertificate, ApiError> {
+    call.context.cluster.linearizable(call.timeout()).await?;
+    acme_settings(call.context, name)?;
+    let (cert, key) = call.context.certificates.export(name).ok_or_else(|| {
+        ApiError::Refused(format!(
+            "certificate `{name}` is not issued yet: `gogate certificate get {name}` shows why"
+        ))
+    })?;
+    Ok(api::ExportedCertificate { cert, key })
+}
+
+/// `GET /v1/acme-accounts`
+pub(crate) async fn list_accounts(call: Invocation<'_>) -> Result<Vec<api::AcmeAccount>, ApiError> {
+    call.ensure_consistent().await?;
+    Ok(certificates::list_accounts(&call.context.secrets))
+}
+
+/// `POST /v1/acme-accounts`
+pub(crate) async fn import_account(
+    call: Invocation<'_>,
+    certificate: &str,
+    key: &str,
+) -> Result<api::AcmeAccount, ApiError> {
+    let deadline = Instant::now() + call.requested_timeout.unwrap_or(RENEW_TIMEOUT);
+    call.context.cluster.linearizable(call.timeout()).await?;
+    let acme = acme_settings(call.context, certificate)?;
+    let imported =
+        timeout_at(deadline, certificates::import_account(&call.context.certificates, &acme, key)).await;
+    imported
+        .map_err(|_| ApiError::Unknown("the account was not confirmed in time: repeat the import".into()))?
+        .map_err(import_error)
+}
+
+/// Returns the active settings of a certificate that the cluster orders.
+fn acme_settings(context: &Context, name: &str) -> Result<Acme, ApiError> {
+    context.certificates.settings(name).ok_or_else(|| match context.proxy.table().routing.certificates.get(name) {
+        Some(_) => ApiError::Refused(format!("certificate `{name}` is not ordered by gogate: name one that `gogate certificate list` shows with the source `acme`")),
+        None => ApiError::NotFound(format!("the gateway document has no certificate `{}`", shown(name))),
+    })
+}
+
+/// Parses a JSON body that consists of two required strings.
+pub(crate) fn required_strings(body: &[u8], keys: [&str; 2]) -> Result<[String; 2], ApiError> {
+    let mut fields = Fields::new(body, &keys)?;
+    let values = keys.map(|key| fields.take_required_string(key).unwrap_or_default());
+    fields.into_result().map(|()| values)
+}
+
+fn import_error(error: ImportError) -> ApiError {
+    match error {
+        ImportError::Unusable(problem) => ApiError::Invalid(vec![Problem::general(problem, None)]),
+        ImportError::Store(SecretError::Unknown(reason)) => ApiError::Unknown(reason),
+        ImportError::Store(error) => ApiError::Unavailable(error.to_string()),
+    }
 }
 
 /// `GET /v1/internal-ca`
@@ -181,8 +236,8 @@ async fn certificate_states(
     certificate_states
 }
 
-/// Returns the certificates of the cluster's current document. This node's active document is not used,
-/// because an unreadable certificate may have kept the node on an older version.
+/// Returns the on-demand certificates and those of the cluster's current document. This node's active
+/// document is not used, because an unreadable certificate may have kept the node on an older version.
 async fn declared_certificates(context: &Context) -> Result<BTreeMap<String, Certificate>, ApiError> {
     /// Allows only one request at a time to parse the configuration, so that a flood of admin reads cannot
     /// take more than one core from the proxy.
@@ -198,6 +253,12 @@ async fn declared_certificates(context: &Context) -> Result<BTreeMap<String, Cer
     let (mut document, _) = read.await?.map_err(ApiError::Invalid)?;
     let table = context.proxy.table();
     document.certificates.retain(|name, _| !table.routing.certificates.is_superseded(name));
+    for (host, acme) in context.certificates.on_demand_certificates() {
+        document
+            .certificates
+            .entry(host)
+            .or_insert_with(|| Certificate::Acme { acme: Box::new(acme), is_of_route: true });
+    }
     Ok(document.certificates)
 }
 

@@ -437,6 +437,27 @@ pub static CALLS: &[Call] = &[
     .with_responses(&[json_success::<api::Certificate>(200, "Every node that responds serves the new one.")])
     .with_error_statuses(&[404, 409, 422, 504])
     .grpc(&["Certificates/Renew"], |call| Box::pin(grpc_adapters::renew_certificate(call))),
+    post("/v1/certificates/{name}/export", Some(Admin), |call| {
+        Box::pin(http_adapters::export_certificate(call))
+    })
+    .named("certificates", "exportCertificate", "Export an ACME certificate with its private key")
+    .with_parameters(&[path_parameter("name", "The name of the certificate."), TIMEOUT_PARAMETER])
+    .with_responses(&[json_success::<api::ExportedCertificate>(200, "The current certificate.")])
+    .with_error_statuses(&[404, 409])
+    .grpc(&["Certificates/Export"], |call| Box::pin(grpc_adapters::export_certificate(call))),
+    get("/v1/acme-accounts", Some(Read), |call| Box::pin(http_adapters::list_acme_accounts(call)))
+        .named("certificates", "listAcmeAccounts", "The cluster's accounts at CAs")
+        .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<Vec<api::AcmeAccount>>(200, "Without private keys.")])
+        .grpc(&["Certificates/ListAccounts"], |call| Box::pin(grpc_adapters::list_acme_accounts(call))),
+    post("/v1/acme-accounts", Some(Admin), |call| Box::pin(http_adapters::import_acme_account(call)))
+        .named("certificates", "importAcmeAccount", "Use an existing account at a CA")
+        .with_description("The node looks up the key at the CA. `timeout` is 60s by default.")
+        .with_parameters(&[TIMEOUT_PARAMETER])
+        .with_body(json_request_body::<api::AcmeAccountKey>())
+        .with_responses(&[json_success::<api::AcmeAccount>(200, "Later orders use this account.")])
+        .with_error_statuses(&[404, 409, 422, 504])
+        .grpc(&["Certificates/ImportAccount"], |call| Box::pin(grpc_adapters::import_acme_account(call))),
     get("/v1/internal-ca", Some(Read), |call| Box::pin(certificates::get_internal_ca_root(call)))
         .named("certificates", "getInternalCa", "The certificate of the cluster's own CA")
         .with_parameters(&[TIMEOUT_PARAMETER])

@@ -210,6 +210,24 @@ pub(super) async fn list_certificates(request: GrpcRequest<'_>) -> Result<Respon
     Ok(unary_reply(&v1::ListCertificatesReply { certificates }))
 }
 
+pub(super) async fn export_certificate(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ExportCertificateRequest { name } = request.decode_message()?;
+    Ok(unary_reply(&certificates::export(request.invocation_for_resource(&name)?, &name).await?.into_proto()))
+}
+
+pub(super) async fn list_acme_accounts(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ListAcmeAccountsRequest {} = request.decode_message()?;
+    let accounts = certificates::list_accounts(request.into_invocation()).await?.into_proto();
+    Ok(unary_reply(&v1::ListAcmeAccountsReply { accounts }))
+}
+
+pub(super) async fn import_acme_account(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ImportAcmeAccountRequest { certificate, key } = request.decode_message()?;
+    Ok(unary_reply(
+        &certificates::import_account(request.into_invocation(), &certificate, &key).await?.into_proto(),
+    ))
+}
+
 pub(super) async fn renew_certificate(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::RenewCertificateRequest { name } = request.decode_message()?;
     Ok(unary_reply(&certificates::renew(request.invocation_for_resource(&name)?, name).await?.into_proto()))

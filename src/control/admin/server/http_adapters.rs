@@ -182,6 +182,20 @@ pub(super) async fn list_certificates(request: Request<'_>) -> Result<Response, 
     ok_json(&certificates::list(request.invocation).await?)
 }
 
+pub(super) async fn export_certificate(request: Request<'_>) -> Result<Response, ApiError> {
+    ok_json(&certificates::export(request.invocation, &request.path_parameter()?).await?)
+}
+
+pub(super) async fn list_acme_accounts(request: Request<'_>) -> Result<Response, ApiError> {
+    ok_json(&certificates::list_accounts(request.invocation).await?)
+}
+
+pub(super) async fn import_acme_account(request: Request<'_>) -> Result<Response, ApiError> {
+    let body = read_body(request.body, certificates::BODY_BYTES_MAX, request.invocation.deadline).await?;
+    let [certificate, key] = certificates::required_strings(&body, ["certificate", "key"])?;
+    ok_json(&certificates::import_account(request.invocation, &certificate, &key).await?)
+}
+
 pub(super) async fn renew_certificate(request: Request<'_>) -> Result<Response, ApiError> {
     ok_json(&certificates::renew(request.invocation, request.path_parameter()?.into_owned()).await?)
 }

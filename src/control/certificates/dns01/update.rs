@@ -9,6 +9,7 @@ use aws_lc_rs::hmac;
 use simple_dns::{Packet, RCODE, header_buffer, rdata::RData};
 use tokio::time::timeout;
 
+use super::provider_api::name_and_parents;
 use crate::{
     clock::wall_clock_ms,
     config::document::{DnsServer, TsigAlgorithm},
@@ -17,9 +18,6 @@ use crate::{
 
 /// Timeout for one exchange with the name server.
 const DNS_EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Maximum length of a CNAME chain.
-const CNAME_CHAIN_MAX: usize = 8;
 
 const TXT_RECORD_TTL_SECONDS: u32 = 60;
 
@@ -38,15 +36,15 @@ const CLASS_ANY: u16 = 255;
 /// Adds the TXT record if `adds` is true, and deletes it otherwise.
 pub(super) async fn update_txt_record(
     server: &DnsServer,
+    zone: &str,
     name: &str,
     text: &str,
     adds: bool,
 ) -> Result<(), String> {
     let changed = async {
-        let (name, zone) = find_zone(server, name).await?;
         let (class, ttl_s) = if adds { (CLASS_IN, TXT_RECORD_TTL_SECONDS) } else { (CLASS_NONE, 0) };
-        let mut update = encode_soa_message(OPCODE_UPDATE, 1, &zone)?;
-        update.extend(encode_record(&name, TYPE_TXT, class, ttl_s, &encode_label(text)?)?);
+        let mut update = encode_soa_message(OPCODE_UPDATE, 1, zone)?;
+        update.extend(encode_record(name, TYPE_TXT, class, ttl_s, &encode_label(text)?)?);
         let response =
             send_dns_message(server, &append_tsig(update, server, wall_clock_ms() / 1000)?).await?;
         match header_buffer::rcode(&response).map_err(|error| error.to_string())? {
@@ -63,22 +61,40 @@ pub(super) async fn update_txt_record(
     changed.await.map_err(reason)
 }
 
-/// Follows CNAMEs from `name`, and returns the final name and its zone.
-async fn find_zone(server: &DnsServer, name: &str) -> Result<(String, String), String> {
-    let mut name = name.to_owned();
-    for _ in 0..CNAME_CHAIN_MAX {
-        let response = send_dns_message(server, &encode_soa_message(0, 0, &name)?).await?;
-        let response =
-            Packet::parse(&response).map_err(|error| format!("its response is malformed: {error}"))?;
-        let mut records = response.answers.iter().chain(&response.name_servers);
-        let first = records.find(|record| matches!(record.rdata, RData::CNAME(_) | RData::SOA(_)));
-        match first.map(|record| (&record.name, &record.rdata)) {
-            Some((_, RData::CNAME(alias))) => name = alias.to_string(),
-            Some((zone, _)) => return Ok((name, zone.to_string())),
-            None => return Err(format!("it has no zone for {name}: set `server` to the zone's primary")),
+/// A name server's knowledge of a name.
+pub(super) enum NameInfo {
+    /// The name is a CNAME for this target.
+    Alias(String),
+    /// The name belongs to this zone of the server.
+    InZone(String),
+    Foreign,
+}
+
+pub(super) async fn inspect(server: &DnsServer, name: &str) -> Result<NameInfo, String> {
+    let failed =
+        |reason: String| format!("cannot query the name server {} for {name}: {reason}", server.address);
+    let response =
+        send_dns_message(server, &encode_soa_message(0, 0, name).map_err(failed)?).await.map_err(failed)?;
+    let response =
+        Packet::parse(&response).map_err(|error| failed(format!("its response is malformed: {error}")))?;
+    let info = response.answers.iter().chain(&response.name_servers).find_map(|record| match &record.rdata {
+        RData::CNAME(target) => Some(NameInfo::Alias(target.to_string())),
+        RData::SOA(_) => Some(NameInfo::InZone(record.name.to_string())),
+        _ => None,
+    });
+    Ok(info.unwrap_or(NameInfo::Foreign))
+}
+
+/// Returns the server's zone that contains `name`. If a wildcard CNAME hides the zone, a parent name reveals it.
+pub(super) async fn find_zone(server: &DnsServer, name: &str) -> Result<Option<String>, String> {
+    for name in name_and_parents(name) {
+        match inspect(server, name).await? {
+            NameInfo::Alias(_) => {}
+            NameInfo::InZone(zone) => return Ok(Some(zone)),
+            NameInfo::Foreign => break,
         }
     }
-    Err("too many aliases".to_owned())
+    Ok(None)
 }
 
 async fn send_dns_message(server: &DnsServer, message: &[u8]) -> Result<Vec<u8>, String> {

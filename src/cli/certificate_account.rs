@@ -1,0 +1,92 @@
+//! `gogate certificate account`: lists and imports ACME accounts.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use clap::Subcommand;
+use gogate_api as api;
+use http::Method;
+use serde_json::{Value, json};
+
+use super::{
+    CliError, Format,
+    client::{Call, Client},
+    fetch::fetch,
+    output::{Table, or_dash, show, text_or_dash},
+};
+use crate::config::{self, saved_text::without_mark};
+
+const ACCOUNTS_PATH: &str = "/v1/acme-accounts";
+/// Client timeout for an import. It exceeds the node's own timeout, so that the node's error is received.
+const IMPORT_TIMEOUT: Duration = Duration::from_secs(70);
+
+#[derive(Subcommand)]
+pub(super) enum Account {
+    /// List the accounts with their URLs
+    List,
+    /// Use an existing account for a certificate and all others with the same CA and email address
+    Import {
+        /// The account's key: a PEM file, certbot's private_key.json, or Traefik's acme.json
+        file: PathBuf,
+        /// Certificate name in the gateway document
+        #[arg(long, value_name = "NAME")]
+        certificate: String,
+        /// Certificate resolver whose account to import, if acme.json has several
+        #[arg(long, value_name = "NAME")]
+        resolver: Option<String>,
+    },
+}
+
+impl Account {
+    pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
+        let (accounts, value): (Vec<api::AcmeAccount>, Value) = match self {
+            Self::List => fetch(client, &Call::get(ACCOUNTS_PATH)).await?,
+            Self::Import { file, certificate, resolver } => {
+                let key = read_key(&file, resolver.as_deref()).map_err(CliError::Failed)?;
+                let call = Call::new(Method::POST, ACCOUNTS_PATH)
+                    .json(&json!(api::AcmeAccountKey { certificate, key }))
+                    .repeatable();
+                let (account, value) = fetch(&client.with_timeout(IMPORT_TIMEOUT), &call).await?;
+                (vec![account], value)
+            }
+        };
+        show(output, &value, || {
+            let mut table = Table::new(&["DIRECTORY", "ACCOUNT", "EMAIL", "THUMBPRINT"]);
+            for account in accounts {
+                table.row([
+                    account.directory,
+                    text_or_dash(&account.url),
+                    or_dash(&account.email),
+                    account.thumbprint,
+                ]);
+            }
+            table
+        })
+    }
+}
+
+/// Extracts the account key from Traefik's `acme.json`. Any other file is returned as it is.
+fn read_key(file: &Path, resolver: Option<&str>) -> Result<String, String> {
+    let text = config::read(file).map_err(|problem| problem.in_file(&file.display().to_string()))?;
+    let root: Value = serde_json::from_str(without_mark(&text)).unwrap_or_default();
+    if !root.is_object() || root.get("kty").is_some() {
+        return Ok(text);
+    }
+    let resolvers = root
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(|(name, _)| resolver.is_none_or(|wanted| wanted == name.as_str()));
+    let keys: Vec<&str> = resolvers
+        .map(|(_, store)| store)
+        .chain([&root])
+        .filter_map(|store| store["Account"]["PrivateKey"].as_str())
+        .collect();
+    match keys[..] {
+        [key] => Ok(format!("-----BEGIN RSA PRIVATE KEY-----\n{key}\n-----END RSA PRIVATE KEY-----\n")),
+        [] => Err(format!("{}: no account key was found: check the file and --resolver", file.display())),
+        _ => Err(format!("{}: there are several accounts: select one with --resolver", file.display())),
+    }
+}
