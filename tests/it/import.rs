@@ -629,10 +629,36 @@ fn the_automatic_https_of_caddy_becomes_acme() {
     );
     let by_dns =
         ["wildcard.a.b: { acme: { domains: [\"*.a.b\"], challenge: dns-01 } }", "write `dns`", "!TOKEN"];
-    assert_translation(Format::Caddy, &site("*.a.b", "tls {\ndns cloudflare TOKEN\n}"), &by_dns);
+    assert_translation(Format::Caddy, &site("*.a.b", "tls {\ndns ovh TOKEN\n}"), &by_dns);
     // The route must name the plaintext listener; otherwise its requests would be redirected to HTTPS.
     assert_translation(Format::Caddy, &site("http://a.b, https://a.b", ""), &["listeners: [web, secure]"]);
     assert_translation(Format::Caddy, &site("https://10.0.0.1", ""), &["!acme"]);
+}
+
+#[test]
+fn key_type_chain_profile_provider_and_on_demand_are_translated_or_named() {
+    let site = |address: &str, tls: &str| format!("{address} {{\ntls {{\n{tls}\n}}\nreverse_proxy a:1\n}}\n");
+    let expected = ["key_type: rsa-2048", "provider: cloudflare", "\"${secret:cloudflare}\"", "!TOKEN"];
+    assert_translation(Format::Caddy, &site("*.a.b", "dns cloudflare TOKEN\nkey_type rsa2048"), &expected);
+    assert_translation(
+        Format::Caddy,
+        &site("a.b", "on_demand\nkey_type ed25519"),
+        &["add `on_demand", "key type ed25519"],
+    );
+    let options =
+        "{\non_demand_tls {\nask http://a:1/ask\n}\npreferred_chains {\nroot_common_name X1\n}\n}\n";
+    let expected = ["on_demand: { ask: \"http://a:1/ask\" }", "preferred_chain: X1"];
+    assert_translation(Format::Caddy, &[options, &site("https://", "on_demand")].concat(), &expected);
+    let routers =
+        traefik_config("routers: { r: { rule: 'Host(`a.b`)', service: s, tls: { certResolver: le } } }");
+    let resolver = "{ le: { acme: { keyType: EC384, preferredChain: X1, profile: shortlived } } }";
+    let document = import(
+        Format::Traefik,
+        &format!("{}\ncertificatesResolvers: {resolver}", routers.replace(":80'", ":443'")),
+    );
+    for text in ["key_type: ecdsa-p384", "preferred_chain: X1", "profile: shortlived"] {
+        assert!(document.contains(text), "{document}");
+    }
 }
 
 #[test]

@@ -18,6 +18,7 @@
 
 #![forbid(unsafe_code)]
 
+mod acme;
 mod caddy;
 mod cases;
 mod changes;

@@ -46,9 +46,6 @@ pub(super) type VirtualHosts = Vec<(MatchPriority, Condition, CandidateRoutes)>;
 
 pub(super) type MatchPriority = (usize, usize);
 
-/// The hint for ACME DNS challenges, whose provider settings are not translated.
-pub(super) const DNS_CHALLENGE_HINT: &str = "write `dns` beside `challenge: dns-01`";
-
 const CERTIFICATE_FILES_ADVICE: &str = "Certificates: the user `gogate` must be able to read their files on each node, and cannot read \
     /etc/letsencrypt. To have gogate renew them instead, see docs/https.md.";
 const CERTIFICATE_IMPORT_ADVICE: &str =
@@ -92,13 +89,28 @@ impl Listener {
             output.add_note(Note::new("acme", "email", &refused.problem));
             acme.email = None;
         }
+        if let Some(on_demand) = acme.on_demand.take() {
+            let is_same = self.adopt_acme_settings(&acme);
+            self.acme.get_or_insert_default().on_demand = Some(on_demand);
+            if !is_same {
+                let hint = "on-demand certificates use the listener's `acme`, which comes from another site";
+                output.add_note(Note::new("acme", "the TLS settings of the site with on_demand", hint));
+            }
+            return;
+        }
         let is_one = domains.len() == 1 && !first.starts_with('*');
-        if !is_one || *self.acme.get_or_insert_with(|| acme.clone()) != acme {
+        if !is_one || !self.adopt_acme_settings(&acme) {
             let value = certificate(AcmeSpec { domains: domains.to_vec(), ..acme });
             let name =
                 find_or_insert(&mut output.document.certificates, &first.replace('*', "wildcard"), value);
             self.certificates.extend((!self.certificates.contains(&name)).then_some(name));
         }
+    }
+
+    /// Makes `acme` the listener's settings if it has none. Returns whether they agree, apart from `on_demand`.
+    fn adopt_acme_settings(&mut self, acme: &AcmeSpec) -> bool {
+        let own = self.acme.get_or_insert_with(|| acme.clone());
+        *acme == AcmeSpec { on_demand: None, ..own.clone() }
     }
 
     /// Adds the listener to the document and returns its name.

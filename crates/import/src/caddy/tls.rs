@@ -3,13 +3,15 @@
 use std::net::IpAddr;
 
 use super::CaddyTranslator;
-use crate::{output::Note, routes::DNS_CHALLENGE_HINT, syntax::Directive, values::list_contains};
-use gogate_config::spec::{AcmeSpec, ExternalAccountSpec};
+use crate::{acme, output::Note, syntax::Directive, values::list_contains};
+use gogate_config::spec::{AcmeSpec, ExternalAccountSpec, OnDemandSpec};
 
 impl<'a> CaddyTranslator<'a> {
     /// Returns the ACME settings for a site's host, or `None` if Caddy orders no certificate or uses an
     /// unsupported issuer.
     pub(super) fn acme_settings_for_host(&mut self, site: &'a Directive, host: &str) -> Option<AcmeSpec> {
+        let common =
+            AcmeSpec { on_demand: self.on_demand(site), key_type: self.key_type(site), ..Default::default() };
         let own = |name| site.children_named("tls").flat_map(move |tls| tls.children_named(name)).next();
         let setting = |name, global| own(name).or_else(|| self.global_options_named(global).next());
         let word = site.children_named("tls").map(|tls| tls.argument(0)).find(|word| !word.is_empty());
@@ -17,15 +19,19 @@ impl<'a> CaddyTranslator<'a> {
         let is_off = self
             .global_options_named("auto_https")
             .any(|option| list_contains("off disable_certs", option.argument(0)));
-        let is_name = !host.is_empty() && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err();
+        let is_name = (!host.is_empty() || common.on_demand.is_some())
+            && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err();
         if is_off || !is_name || own("load").or(own("get_certificate")).is_some() {
             return None;
         }
         if [word, issuer].contains(&Some("internal"))
             || self.global_options_named("local_certs").next().is_some()
         {
-            return Some(AcmeSpec { directory: Some("internal".into()), ..Default::default() });
-        } else if issuer.is_some() {
+            return Some(AcmeSpec { directory: Some("internal".into()), ..common });
+        } else if let Some(issuer) = setting("issuer", "cert_issuer") {
+            // The note omits the issuer's arguments, because they may be credentials.
+            let hint = "write its CA, `profile` and `preferred_chain` under the listener's `acme`";
+            self.output.add_note(Note::new(&issuer.position, &issuer.name, hint));
             return None;
         }
         let text = |name, global| setting(name, global).map(|found| found.argument(0).to_owned());
@@ -39,18 +45,48 @@ impl<'a> CaddyTranslator<'a> {
             }
         });
         let dns = setting("dns", "acme_dns");
-        let acme = AcmeSpec {
+        let mut settings = AcmeSpec {
             email: word.filter(|word| word.contains('@')).map(str::to_owned).or(text("email", "email")),
             directory: text("ca", "acme_ca"),
             ca_file: text("ca_root", "acme_ca_root"),
             account,
             challenge: dns.map(|_| "dns-01".into()),
-            ..Default::default()
+            ..common
         };
         if let Some(dns) = dns {
-            // The note omits the arguments of the DNS directive, because they are credentials.
-            self.output.add_note(Note::new(&dns.position, &dns.name, DNS_CHALLENGE_HINT));
+            settings.dns = acme::dns_provider(&mut self.output, &dns.position, &dns.name, dns.argument(0));
         }
-        Some(acme)
+        settings.preferred_chain = self.preferred_chain();
+        Some(settings)
+    }
+
+    fn key_type(&mut self, site: &'a Directive) -> Option<String> {
+        let own = site.children_named("tls").find_map(|tls| tls.children_named("key_type").next());
+        let setting = own.or_else(|| self.global_options_named("key_type").next())?;
+        acme::key_type(&mut self.output, &setting.position, setting.argument(0))
+    }
+
+    fn preferred_chain(&mut self) -> Option<String> {
+        let setting = self.global_options_named("preferred_chains").next()?;
+        let root = setting.children_named("root_common_name").next();
+        if root.is_none_or(|root| root.arguments.len() != 1) {
+            self.output.add_note(setting.note("set `preferred_chain` to the common name of one root"));
+        }
+        root?.arguments.first().cloned()
+    }
+
+    fn on_demand(&mut self, site: &'a Directive) -> Option<OnDemandSpec> {
+        let setting = site.children_named("tls").find_map(|tls| tls.children_named("on_demand").next())?;
+        let options = self.global_options_named("on_demand_tls").next();
+        let option = |name| Some(options?.children_named(name).next()?.argument(0).to_owned());
+        let Some(ask) = option("ask").filter(|url| url.starts_with("http")) else {
+            self.output.add_note(setting.note("add `on_demand: { ask: URL }` to the listener's `acme`"));
+            return None;
+        };
+        Some(OnDemandSpec {
+            ask: Some(ask),
+            rate: option("burst").and_then(|burst| burst.parse().ok()),
+            per: option("interval"),
+        })
     }
 }

@@ -2,9 +2,10 @@
 
 use super::{TraefikTranslator, has_tls, rule, tree::Tree};
 use crate::{
+    acme::{dns_provider, key_type},
     cases::is_wildcard,
     output::Note,
-    routes::{DNS_CHALLENGE_HINT, Listener},
+    routes::Listener,
 };
 use gogate_config::spec::{AcmeSpec, ExternalAccountSpec};
 
@@ -30,17 +31,23 @@ impl TraefikTranslator<'_> {
             self.find_in_section("certificatesResolvers", name).and_then(|resolver| resolver.get("acme"));
         let text = |key| resolver?.text_at(key).map(str::to_owned);
         let dns = resolver.and_then(|resolver| resolver.get("dnsChallenge"));
-        let acme = AcmeSpec {
+        let mut acme = AcmeSpec {
             email: text("email"),
             directory: text("caServer"),
             ca_file: resolver.and_then(|resolver| resolver.items_at("caCertificates").into_iter().next()),
             account: text("eab.kid")
                 .map(|id| ExternalAccountSpec { key_id: Some(id), hmac: text("eab.hmacEncoded") }),
             challenge: dns.map(|_| "dns-01".into()),
+            profile: text("profile").filter(|name| !name.is_empty()),
+            preferred_chain: text("preferredChain").filter(|name| !name.is_empty()),
             ..Default::default()
         };
+        if let Some((resolver, name)) = resolver.zip(text("keyType")) {
+            acme.key_type = key_type(&mut self.output, &resolver.position, &name);
+        }
         if let Some(dns) = dns {
-            self.output.add_note(Note::new(&dns.position, "dnsChallenge", DNS_CHALLENGE_HINT));
+            let provider = dns.text_at("provider").unwrap_or_default();
+            acme.dns = dns_provider(&mut self.output, &dns.position, "dnsChallenge", provider);
         } else if resolver.is_none() {
             let hint = "it is in Traefik's static configuration: Let's Encrypt is assumed";
             self.output.add_note(Note::new(&self.root.position, &format!("certResolver {name}"), hint));
