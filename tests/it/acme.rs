@@ -1,5 +1,10 @@
 //! Tests ACME certificate orders against a CA that works, is down, stalls, misissues or applies rate limits.
 
+mod faults;
+mod on_demand;
+mod simulated_ca;
+mod store;
+
 use std::{
     io::Write,
     net::{SocketAddr, TcpStream},

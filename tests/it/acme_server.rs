@@ -85,7 +85,7 @@ pub struct Order {
 
 struct HttpResponse(u16, Vec<(&'static str, String)>, String);
 
-struct CsrPublicKey(Vec<u8>);
+pub struct CsrPublicKey(pub Vec<u8>);
 
 impl AcmeServer {
     pub fn start() -> Self {
@@ -164,11 +164,11 @@ fn serve(mut stream: &TcpStream, state: &Mutex<CaState>, root: &CertifiedIssuer<
     stream.write_all(format!("HTTP/1.1 {status} \r\n{fields}\r\n{headers}\r\n{body}").as_bytes()).ok()
 }
 
-fn decode_base64url(text: &Value) -> Vec<u8> {
+pub fn decode_base64url(text: &Value) -> Vec<u8> {
     BASE64_URL_SAFE_NO_PAD.decode(text.as_str().unwrap_or_default()).unwrap()
 }
 
-fn problem_document(status: u16, kind: &str) -> Value {
+pub fn problem_document(status: u16, kind: &str) -> Value {
     json!({ "type": format!("urn:ietf:params:acme:error:{kind}"), "detail": format!("it is {kind}"), "status": status })
 }
 

@@ -82,9 +82,13 @@ fn a_command_runs_only_where_the_node_file_allows_it() {
         fs::write(hook, format!("#!/bin/sh\necho \"$1 $2 ${{#3}}\" >> '{}'\n", calls.display())).unwrap();
         fs::set_permissions(hook, fs::Permissions::from_mode(0o700)).unwrap();
     }
+    let resolver = format!("dns: {{ servers: ['{}'] }}\n", name_server().0);
     let file = fs::read_to_string(cluster.file(0)).unwrap();
-    fs::write(cluster.file(0), format!("{file}acme: {{ dns_commands: ['{}'] }}\n", allowed.display()))
-        .unwrap();
+    fs::write(
+        cluster.file(0),
+        format!("{file}{resolver}acme: {{ dns_commands: ['{}'] }}\n", allowed.display()),
+    )
+    .unwrap();
     cluster.start_node(0);
     cluster.wait_until_ready();
     let error = order_and_await_state(&cluster, &format!("command: '{}'", other.display()), "failing");
