@@ -27,6 +27,7 @@ certificates:
   # Or in the document itself, which only administrators see whole:
   # shop: { cert: "-----BEGIN CERTIFICATE-----…", key: "-----BEGIN PRIVATE KEY-----…" }
   # Ordered and renewed by the cluster. A listener's `tls` takes the same `acme`, without `domains`, for the hosts of its routes.
+  # There, on_demand: { ask: URL } also orders for any other host that the URL approves.
   public:
     acme:
       domains: [example.com, www.example.com]
