@@ -15,9 +15,12 @@ function place({ host = '', path, path_prefix: prefix, path_regex: regex }) {
   return host + (path ?? `${(prefix ?? '').replace(/\/$/, '')}/*`);
 }
 
-function conditions({ methods, headers, query, listeners }) {
+function conditions({ methods, headers, query, listeners, host_regex: hostRegex, cookies = [], exclusions, priority }) {
   const named = (word, names) => names.length > 0 && `${word} ${names.join(', ')}`;
-  return [methods.join(', '), named('header', headers), named('query', query), named('on', listeners)].filter(Boolean).join('; ');
+  return [
+    hostRegex && `host ~ ${hostRegex}`, methods.join(', '), named('header', headers), named('query', query), named('cookie', cookies),
+    exclusions && `exclusions: ${exclusions}`, priority && `priority ${priority}`, named('on', listeners),
+  ].filter(Boolean).join('; ');
 }
 
 const service = (name) => link('services', { service: name }, name);

@@ -21,8 +21,8 @@
 #? GET http://www.wild.example.com/ = 200 10.0.0.2:9000 /
 #? GET http://admin.wild.example.com/
 #? GET http://loose.example.com/
-#? GET http://x.loose.example.com/ = 503
-#? GET http://pr-1.preview.example.com/ = 503
+#? GET http://x.loose.example.com/
+#? GET http://pr-1.preview.example.com/
 #? GET http://deny.example.com/admin.php = 503
 #? GET http://deny.example.com/x
 #? GET http://home.example.com/ = 503

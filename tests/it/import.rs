@@ -343,11 +343,16 @@ fn each_alternative_of_a_traefik_rule_becomes_a_route() {
         ("HostRegexp(`{name:[a-z0-9-]+}.a.b`)", ["host: \"*.a.b\", one_level: true }", "service: s"]),
         ("Host(`*.a.b`)", ["host: \"*.a.b\", one_level: true }", "service: s"]),
         ("HostRegexp(`^.+\\.a\\.b$`)", ["host: \"*.a.b\" }", "service: s"]),
-        ("HostRegexp(`^x[0-9]\\.a\\.b$`) && Path(`/a`)", ["host: \"*.a.b\", path: /a }", "status: 503"]),
         (
-            "Host(`a`) && !PathPrefix(`/b`)",
-            ["host: a, path_regex: \"/b.*\" }, respond: { status: 404", "host: a }"],
+            "HostRegexp(`^x[0-9]\\.a\\.b$`) && Path(`/a`)",
+            ["host: \"*.a.b\", path: /a, host_regex: ", "!status: 503"],
         ),
+        (
+            "HeaderRegexp(`A`, `^b+$`) && QueryRegexp(`c`, `d`)",
+            ["headers_regex: { A: ", "query_regex: { c: \".*(?:d).*\""],
+        ),
+        ("Path(`/u/{id:[0-9]{2}}`)", ["path_regex: \"/u/([0-9]{2})\"", "service: s"]),
+        ("Host(`a`) && !PathPrefix(`/b`)", ["host: a, not: [{ path_regex: \"/b.*\" }]", "!status: 404"]),
     ] {
         assert_translation(
             Format::Traefik,

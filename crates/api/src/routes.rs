@@ -18,6 +18,8 @@ responses! {
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         pub one_level: bool,
         #[serde(skip_serializing_if = "Option::is_none")]
+        pub host_regex: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
         pub path: Option<String>,
         #[serde(skip_serializing_if = "Option::is_none")]
         pub path_prefix: Option<String>,
@@ -28,6 +30,14 @@ responses! {
         pub headers: Vec<String>,
         /// The names of the query parameters that the route matches on.
         pub query: Vec<String>,
+        /// The names of the cookies that the route matches on.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub cookies: Vec<String>,
+        /// The number of items in `match.not`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub exclusions: Option<u64>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub priority: Option<u32>,
         /// The route's own policies and the policies that it inherits from its listeners.
         pub policies: Vec<String>,
         pub services: Vec<String>,

@@ -1,17 +1,36 @@
 //! The `discovery.docker` section of the node file, which configures the discovery of Docker containers.
 
+mod constraints;
+
 use std::{fmt, path::PathBuf};
 
+pub use self::constraints::Constraint;
 use super::{
     address,
     field::Field,
-    kind::{BOOLEAN, NAME, fn_parser, ok_or_report, text_schema},
+    kind::{BOOLEAN, NAME, fn_parser, list, ok_or_report, text_schema},
     problem::shown,
     table::{open, section},
 };
 
 /// Name suffix of the document entries and registry services generated from container labels.
 pub const ENDING: &str = ".docker";
+
+/// The name of the part that holds the entries generated from container labels.
+pub const PART: &str = "docker";
+
+/// The first storage format in which each node derives the routes of containers, outside the stored document.
+pub const DERIVED_ROUTES_SINCE: u8 = 7;
+
+/// The service of a TCP listener that names none. It has no endpoints, and a container's TCP router replaces it.
+pub const UNASSIGNED_SERVICE: &str = "unassigned.docker-listener";
+
+/// Returns whether a service or policy of this name can come from container labels, so that the gateway
+/// document may refer to it without declaring it.
+#[must_use]
+pub fn is_generated_name(name: &str) -> bool {
+    name.strip_suffix("-tcp").unwrap_or(name).ends_with(ENDING)
+}
 
 section! {
     /// Settings for discovering containers from a Docker engine.
@@ -24,6 +43,12 @@ section! {
         network: Option<String> = open(NAME),
         /// The matching rule for Traefik routers whose labels specify none, like Traefik's `defaultRule`.
         default_rule: String = open(fn_parser(parse_default_rule, text_schema)).or("Host(`{{ normalize .Name }}`)"),
+        /// Serves only the containers whose labels meet this expression, like Traefik's `constraints`.
+        constraints: Option<Constraint> = open(fn_parser(parse_constraints, text_schema)),
+        /// Serves routers without the labels `entrypoints` and `tls` on TLS listeners, too.
+        tls_by_default: bool = open(BOOLEAN).or("true"),
+        /// The networks whose container addresses every node can reach, in addition to those that gogate detects.
+        shared_networks: Vec<String> = open(list("names of networks", NAME)).or_empty(),
     }
 }
 
@@ -62,4 +87,8 @@ fn parse_docker_endpoint(field: &Field<'_>) -> Option<DockerEndpoint> {
 
 fn parse_default_rule(field: &Field<'_>) -> Option<String> {
     field.scalar_as("a rule of Traefik").map(str::to_owned)
+}
+
+fn parse_constraints(field: &Field<'_>) -> Option<Constraint> {
+    ok_or_report(field, Constraint::parse(field.scalar_as("an expression such as Label(`side`, `public`)")?))
 }

@@ -15,6 +15,8 @@ pub(crate) mod compress;
 mod consumer_access;
 pub(crate) mod cors;
 pub(crate) mod dns01;
+pub(crate) mod error_service;
+pub mod generated;
 pub(crate) mod health_check;
 mod hidden;
 mod hosts;
@@ -66,6 +68,7 @@ pub use self::{
     consumer_access::ConsumerAccess,
     cors::Cors,
     dns01::{DnsProvider, DnsServer, DnsSolver, TsigAlgorithm},
+    error_service::ErrorService,
     health_check::{HealthCheck, Probe},
     jwt::{HttpUrl, Jwt, JwtKeys, SkipPath},
     limits::Limits,
@@ -91,6 +94,7 @@ pub use self::{
 pub use super::{
     address::{HostPattern, IpNetwork, Origin},
     percent::decoded_fully,
+    value_regex::ValueRegex,
 };
 
 section! {
@@ -146,9 +150,10 @@ fn set_default_probe_hosts(Document { services, routes, .. }: &mut Document) {
 /// route uses. Generated services have no static endpoints.
 fn add_subset_services(services: &mut BTreeMap<String, Service>, named: subset::SubsetCollector) {
     for (name, subset) in named.subsets {
-        let Some(declared) = services.get(declared_name(&name)) else { continue };
+        // The service of a container need not be declared.
+        let declared = services.get(declared_name(&name)).cloned().unwrap_or_default();
         let subset = Some(subset.intersect(declared.subset.as_ref()));
-        services.insert(name, Service { subset, endpoints: Vec::new(), discover: None, ..declared.clone() });
+        services.insert(name, Service { subset, endpoints: Vec::new(), discover: None, ..declared });
     }
 }
 

@@ -5,7 +5,11 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use super::yaml::{self, Node, Value};
+use super::{
+    docker::{DERIVED_ROUTES_SINCE, UNASSIGNED_SERVICE},
+    document::{Document, generated::undeclared_reference},
+    yaml::{self, Node, Value},
+};
 
 /// The storage format version of release 0.1.0. Only a newly formed cluster has a lower version, until its
 /// leader raises the version.
@@ -98,12 +102,19 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 3] = [
             "policies.*.api_key.forward_plan",
             "policies.*.api_key.plans",
             "policies.*.cache",
+            "policies.*.error_service",
             "policies.*.jwt.consumer_claim",
             "policies.*.jwt.forward_metadata",
             "policies.*.jwt.forward_name",
             "policies.*.jwt.forward_plan",
             "policies.*.jwt.plans",
             "policies.*.oidc",
+            "routes.*.match.cookies",
+            "routes.*.match.headers_regex",
+            "routes.*.match.host_regex",
+            "routes.*.match.not",
+            "routes.*.match.priority",
+            "routes.*.match.query_regex",
         ],
     ),
 ];
@@ -126,6 +137,22 @@ pub fn check_key_formats(document: &str, current: &str, format: u8) -> Result<()
     Err(format!(
         "`{key}` requires the storage format {since}, and the cluster uses format {format}: upgrade every node and run \
          `gogate cluster upgrade --finish`, or remove the key"
+    ))
+}
+
+/// Checks that `document` leaves services and policies to containers only if the cluster's `format` allows that.
+///
+/// # Errors
+/// Names the first such reference, and what the operator can do.
+pub fn check_container_references(document: &Document, format: u8) -> Result<(), String> {
+    let is_restricted = (FIRST_RELEASED_FORMAT..DERIVED_ROUTES_SINCE).contains(&format);
+    let subject = match is_restricted.then(|| undeclared_reference(document)).flatten() {
+        None => return Ok(()),
+        Some(UNASSIGNED_SERVICE) => "a TCP listener without `service`".to_owned(),
+        Some(name) => format!("using `{name}` without declaring it"),
+    };
+    Err(format!(
+        "{subject} requires the storage format {DERIVED_ROUTES_SINCE}: upgrade every node and run `gogate cluster upgrade --finish`"
     ))
 }
 

@@ -56,6 +56,7 @@ mod spec_value;
 mod strict_json;
 mod table;
 pub mod tokens;
+mod value_regex;
 
 use table::Table;
 
@@ -63,7 +64,7 @@ pub use address::{masked_network, parse_ip_network, reach};
 pub use compare::diff_documents;
 pub use diff::diff;
 pub use field::{check_name, parse_duration, parse_size};
-pub use key_formats::check_key_formats;
+pub use key_formats::{check_container_references, check_key_formats};
 pub use merge::merge;
 pub use patch::patch_document;
 pub use problem::{Problem, Refusal};

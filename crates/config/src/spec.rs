@@ -30,6 +30,7 @@ pub use super::{
         compress::CompressSpec,
         cors::CorsSpec,
         dns01::DnsSolverSpec,
+        error_service::ErrorServiceSpec,
         health_check::HealthCheckSpec,
         jwt::JwtSpec,
         limits::LimitsSpec,
@@ -42,7 +43,7 @@ pub use super::{
         },
         retries::RetriesSpec,
         route::RouteSpec,
-        route_match::MatchSpec,
+        route_match::{ExclusionSpec, MatchSpec},
         service::{
             CircuitBreakerSpec, DiscoverSpec, EndpointSpec, OutlierSpec, PoolSpec, ServiceSpec, StickySpec,
             TimeoutsSpec,

@@ -15,6 +15,7 @@ use super::{
     policies::Policy,
 };
 use gogate_config::{
+    document::ValueRegex,
     path_regex, reach,
     spec::{RedirectSpec, RespondSpec},
 };
@@ -33,6 +34,8 @@ pub(super) struct Match {
     /// The allowed methods. An empty list matches any method.
     pub(super) methods: Vec<String>,
     pub(super) fields: Vec<HeaderOrQueryCondition>,
+    /// The matches whose requests are excluded. They have no exclusions of their own.
+    pub(super) not: Vec<Match>,
 }
 
 /// A condition on a header or query parameter: its kind, its name, and a value or `*` for any value.
@@ -42,6 +45,10 @@ type HeaderOrQueryCondition = (FieldKind, String, String);
 pub(super) enum FieldKind {
     Header,
     Query,
+    HeaderRegex,
+    QueryRegex,
+    /// An expression for the host. Its name is empty.
+    HostRegex,
 }
 
 /// A boolean condition on a request, as the original configuration states it.
@@ -235,7 +242,8 @@ impl Condition {
     /// Matches a header or query parameter that has `value`, or any value if `value` is `*`.
     pub(super) fn header_or_query(kind: FieldKind, name: &str, value: &str) -> Self {
         let fields = vec![(kind, name.to_owned(), value.to_owned())];
-        let is_name = kind == FieldKind::Query || name.parse::<HeaderName>().is_ok();
+        let is_name =
+            !matches!(kind, FieldKind::Header | FieldKind::HeaderRegex) || name.parse::<HeaderName>().is_ok();
         Self::if_satisfiable(is_name, Match { fields, ..Match::default() })
     }
 }
@@ -274,7 +282,7 @@ impl RouteOutcome {
 }
 
 impl Match {
-    fn intersect(&self, other: &Self) -> Intersection<Self> {
+    pub(super) fn intersect(&self, other: &Self) -> Intersection<Self> {
         let methods: Vec<String> = match (self.methods.as_slice(), other.methods.as_slice()) {
             ([], methods) | (methods, []) => methods.to_vec(),
             (one, other) => one.iter().filter(|method| other.contains(method)).cloned().collect(),
@@ -302,7 +310,44 @@ impl Match {
             }
         }
         fields.sort();
-        Intersection::Overlap(Self { host: host.clone(), path, methods, fields })
+        let mut both = Self { host: host.clone(), path, methods, fields, not: Vec::new() };
+        let not = other.not.iter().chain(self.not.iter().filter(|own| !other.not.contains(own)));
+        if not.clone().any(|excluded| excluded.covers(&both)) {
+            return Intersection::Empty;
+        }
+        both.not = not.cloned().collect();
+        Intersection::Overlap(both)
+    }
+
+    /// Narrows the match to `host`, which must be a subset of its own host pattern. Returns `None` if no request
+    /// for that host matches.
+    pub(super) fn for_host(&self, host: &str) -> Option<Self> {
+        let Intersection::Overlap(mut narrowed) =
+            self.intersect(&Self { host: host.to_owned(), ..Self::default() })
+        else {
+            return None;
+        };
+        let position = narrowed.fields.iter().position(|(kind, ..)| *kind == FieldKind::HostRegex);
+        if let Some(position) = position.filter(|_| !host.is_empty() && !is_wildcard(host)) {
+            let (.., regex) = narrowed.fields.remove(position);
+            ValueRegex::new(&regex, true).ok().filter(|regex| regex.is_match(host.as_bytes()))?;
+        }
+        Some(narrowed)
+    }
+
+    /// Returns the rank that gogate gives the route among those with the same host and path.
+    pub(super) fn specificity(&self) -> [usize; 5] {
+        use FieldKind::{Header, HeaderRegex, HostRegex, Query, QueryRegex};
+        let count =
+            |kinds: &[FieldKind]| self.fields.iter().filter(|(kind, ..)| kinds.contains(kind)).count();
+        let has_methods = !self.methods.is_empty();
+        [
+            count(&[HostRegex]),
+            has_methods.into(),
+            count(&[Header, HeaderRegex]),
+            count(&[Query, QueryRegex]),
+            self.not.len(),
+        ]
     }
 
     /// Returns whether this match includes every request that `other` matches.

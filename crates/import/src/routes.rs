@@ -20,8 +20,8 @@ use super::{
 use gogate_config::{
     document::{PathPattern, is_literal_path},
     spec::{
-        AcmeSpec, CertificateSpec, DocumentSpec, ListenerSpec, ListenerTlsSpec, Map, MatchSpec, PolicySpec,
-        RouteSpec, ServiceSpec,
+        AcmeSpec, CertificateSpec, DocumentSpec, ExclusionSpec, ListenerSpec, ListenerTlsSpec, Map,
+        MatchSpec, PolicySpec, RouteSpec, ServiceSpec,
     },
 };
 
@@ -195,7 +195,7 @@ fn split_by_host(cases: &[CandidateRoute]) -> Vec<(String, CandidateRoutes)> {
         let last = cases.iter().rposition(|case| case.when.host == *host).unwrap_or_default();
         let mut own: CandidateRoutes = Vec::new();
         for case in cases[..=last].iter().filter(|case| is_host_subset(host, &case.when.host)) {
-            let when = Match { host: host.clone(), ..case.when.clone() };
+            let Some(when) = case.when.for_host(host) else { continue };
             if !own.iter().any(|earlier| earlier.when.covers(&when)) {
                 own.push(CandidateRoute { when, then: case.then.clone() });
             }
@@ -240,7 +240,9 @@ fn path_patterns(cases: &[CandidateRoute], ignore_case: bool) -> Vec<PathPattern
         let earlier = || cases[..index].iter().zip(&written);
         let is_next = |own: &PathPattern| {
             earlier().all(|(CandidateRoute { when, .. }, path)| {
-                let is_equal = when.methods == case.when.methods && when.fields == case.when.fields;
+                let is_equal = when.methods == case.when.methods
+                    && when.fields == case.when.fields
+                    && when.not == case.when.not;
                 (path != own || !is_equal)
                     && (when.is_disjoint(&case.when)
                         || route_takes_precedence((when, path), (&case.when, own)))
@@ -280,11 +282,7 @@ fn route_takes_precedence(first: (&Match, &PathPattern), second: (&Match, &PathP
         PathPattern::Regex(_) => (1, 0),
         PathPattern::Any => (0, 0),
     };
-    let count = |when: &Match, kind| when.fields.iter().filter(|(own, ..)| *own == kind).count();
-    let conditions = |when: &Match| {
-        (!when.methods.is_empty(), count(when, FieldKind::Header), count(when, FieldKind::Query))
-    };
-    class(first.1) > class(second.1) || first.1 == second.1 && conditions(first.0) >= conditions(second.0)
+    class(first.1) > class(second.1) || first.1 == second.1 && first.0.specificity() >= second.0.specificity()
 }
 
 fn pattern_text(path: &PathPattern) -> &str {
@@ -322,10 +320,53 @@ fn match_spec(when: Match, path: PathPattern) -> MatchSpec {
         PathPattern::Regex(text) => spec.path_regex = Some(text),
     }
     for (kind, name, value) in when.fields {
-        let fields = if kind == FieldKind::Header { &mut spec.headers } else { &mut spec.query };
-        fields.insert(name, value);
+        match kind {
+            FieldKind::Header => spec.headers.insert(name, value),
+            FieldKind::Query => spec.query.insert(name, value),
+            FieldKind::HeaderRegex => spec.headers_regex.insert(name, value),
+            FieldKind::QueryRegex => spec.query_regex.insert(name, value),
+            FieldKind::HostRegex => spec.host_regex.replace(value),
+        };
     }
+    spec.not = when.not.into_iter().map(exclusion_spec).collect();
     spec
+}
+
+fn exclusion_spec(excluded: Match) -> ExclusionSpec {
+    let path = match &excluded.path {
+        Path::Any => PathPattern::Any,
+        Path::Exact(text) if is_literal_path(text) => PathPattern::Exact(text.clone()),
+        path => PathPattern::Regex(path.regex()),
+    };
+    let MatchSpec {
+        host,
+        one_level,
+        host_regex,
+        path,
+        path_prefix,
+        path_regex,
+        methods,
+        headers,
+        query,
+        headers_regex,
+        query_regex,
+        cookies,
+        ..
+    } = match_spec(excluded, path);
+    ExclusionSpec {
+        host,
+        one_level,
+        host_regex,
+        path,
+        path_prefix,
+        path_regex,
+        methods,
+        headers,
+        query,
+        headers_regex,
+        query_regex,
+        cookies,
+    }
 }
 
 /// Builds the route for an outcome and declares its inline policies. Also returns the indexes of the route's external policies.

@@ -11,6 +11,7 @@ mod buffer;
 mod caching;
 pub(super) mod client;
 pub(super) mod context;
+mod error_page;
 pub(super) mod explain;
 pub(super) mod find_listener;
 pub(super) mod find_route;
@@ -110,6 +111,10 @@ pub(crate) async fn respond(
         // A WebSocket request over HTTP/2 got an ordinary 2xx response instead of an upgrade. Return an
         // error, because the client would treat any 2xx as an open WebSocket (RFC 8441, section 5).
         outcome = Err(ProxyError::UpstreamMalformed);
+    }
+    if let Some(page) = context.policies.as_mut().and_then(|policies| policies.take_error_page_request()) {
+        let replaced = Box::pin(error_page::replace_error(page, outcome, client, &view, &mut context, parts));
+        outcome = replaced.await;
     }
     context.respond(client, outcome, parts)
 }

@@ -52,7 +52,7 @@ pub(crate) struct Compiler<'a> {
     pub(super) document: &'a Document,
     pub(super) resources: &'a PolicyResources,
     /// The index of each service in the table's upstreams.
-    services: &'a HashMap<Arc<str>, usize>,
+    pub(super) services: &'a HashMap<Arc<str>, usize>,
     previous: &'a PolicyCounters,
     memory: PolicyCounters,
     /// A cache of compiled policies, keyed by the list of policy names, so that routes with the same list

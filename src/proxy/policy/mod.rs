@@ -21,6 +21,7 @@ mod consumer;
 mod cors;
 mod credential;
 mod error_pages;
+mod error_service;
 mod explain;
 mod forward_auth;
 mod headers;
@@ -61,7 +62,7 @@ pub(crate) use self::{
     redaction::CredentialRedactor,
     resources::{PolicyLoadError, PolicyResources},
     route_policies::{ResponsePolicies, RoutePolicies},
-    step::PolicyInput,
+    step::{ErrorPageRequest, PolicyInput},
 };
 
 /// Defines the order of policies as a list of match arms. It generates `add_steps`, which builds a route's
@@ -155,6 +156,10 @@ policy_order! { |document, route, name, kind|
         route.policies.after_auth.push(compress::request_step());
     },
     ErrorPages(_) => route.policies.error_pages = route.compiler.resources.error_pages_of(name),
+    ErrorService(settings) => {
+        let upstream = route.compiler.services.get(settings.service.as_str());
+        route.policies.after_auth.extend(upstream.map(|upstream| error_service::request_step(settings, *upstream)));
+    },
 }
 
 fn is_keyed_by_identity(document: &Document, budget: &str) -> bool {

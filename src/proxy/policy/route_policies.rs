@@ -24,7 +24,7 @@ use crate::{
             rate_limit::{self, RateLimit},
             request_id,
             rewrite::Rewrite,
-            step::{PolicyInput, PolicyState, RequestStep, ResponseStep, StepResult},
+            step::{ErrorPageRequest, PolicyInput, PolicyState, RequestStep, ResponseStep, StepResult},
         },
         worker::{error::ProxyError, metrics::WorkerMetrics},
     },
@@ -305,6 +305,10 @@ impl ResponsePolicies {
         if let Some(pages) = &self.policies.error_pages {
             pages.replace(response, error, request_id);
         }
+    }
+
+    pub(crate) fn take_error_page_request(&mut self) -> Option<Box<ErrorPageRequest>> {
+        self.state.error_page.take()
     }
 
     /// Applies the response policies to the headers of an endpoint's or the gateway's response.

@@ -10,8 +10,10 @@ use std::{
 };
 
 use gogate_consumers::QuotaDecision;
+use http::{HeaderMap, HeaderValue, Method, Uri, request::Parts};
 use http::{HeaderMap, HeaderValue, Uri, request::Parts};
 
+use crate::config::document::ErrorService;
 use crate::proxy::{
     framing::local_body::LocalResponse,
     head::path::PathInterpretations,
@@ -84,6 +86,8 @@ pub(super) struct PlanDecisions {
     pub(super) rate: Option<Decision>,
     /// The quota's decision, and the seconds until the quota is reset.
     pub(super) quota: Option<(QuotaDecision, u64)>,
+    /// Set if the route has `error_service` and its other policies have admitted the request.
+    pub(super) error_page: Option<Box<ErrorPageRequest>>,
 }
 
 impl PolicyState {
@@ -95,6 +99,17 @@ impl PolicyState {
         }
         Ok(None)
     }
+}
+
+/// The data that is needed to fetch an error page after the request's head has been freed.
+#[derive(Debug)]
+pub(crate) struct ErrorPageRequest {
+    pub(super) settings: Arc<ErrorService>,
+    /// The index of the service in the table's upstreams.
+    pub(crate) upstream: usize,
+    pub(crate) method: Method,
+    /// The headers that select the format and language of the page. They include no credentials.
+    pub(crate) headers: HeaderMap,
 }
 
 /// A `max_in_flight` permit, which is released on drop.

@@ -45,6 +45,7 @@ pub fn find_auth_bypasses(document: &Document) -> Vec<Problem> {
             HostPattern::Any | HostPattern::Wildcard(_) => None,
         })
         .collect();
+    let has_priorities = document.routes.iter().any(|route| route.matches.priority > 0);
     let mut warnings = BTreeMap::new();
     let mut left = PROBE_REQUESTS_MAX;
     for (listener, settings) in document.listeners.iter().filter(|(_, listener)| listener.is_http()) {
@@ -63,7 +64,7 @@ pub fn find_auth_bypasses(document: &Document) -> Vec<Problem> {
             if !guarded[position] || !guard.is_on(listener) || warnings.contains_key(&position) {
                 continue;
             }
-            for request in bypass_probe_requests(guard, &hosts).into_iter().take(left) {
+            for request in bypass_probe_requests(guard, &hosts, has_priorities).into_iter().take(left) {
                 left -= 1;
                 let ProbeRequest { host, path, method, remedy } = &request;
                 let headers = HeaderMap::new();
@@ -161,7 +162,11 @@ fn find_lone_unauthenticated_routes(
 
 /// Generates requests that almost match the protected route `guard`, but differ in a detail such as the
 /// method, path or host.
-fn bypass_probe_requests(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<ProbeRequest> {
+fn bypass_probe_requests(
+    guard: &Route,
+    hosts: &BTreeSet<&String>,
+    has_priorities: bool,
+) -> Vec<ProbeRequest> {
     let matches = &guard.matches;
     let (path, is_exact) = match &matches.path {
         PathPattern::Exact(path) => (path, true),
@@ -198,6 +203,17 @@ fn bypass_probe_requests(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<ProbeR
         let remedy = "clients choose what they send: leave `headers` and `query` out to guard every request";
         all.push(left(&own, path, &method, remedy.into()));
     }
+    if !matches.cookies.is_empty() {
+        all.push(left(
+            &own,
+            path,
+            &method,
+            "clients choose their cookies: leave `cookies` out to guard every request".into(),
+        ));
+    }
+    if has_priorities && matches.host_regex.is_none() {
+        all.push(left(&own, path, &method, "give this route a higher `priority`".into()));
+    }
     let is_covered = |host: &str| match &matches.host {
         HostPattern::Any => true,
         HostPattern::Exact(_) => false,
@@ -206,7 +222,11 @@ fn bypass_probe_requests(guard: &Route, hosts: &BTreeSet<&String>) -> Vec<ProbeR
             labels.is_some_and(|labels| !(matches.one_level && labels.contains('.')))
         }
     };
-    for host in hosts.iter().filter(|host| is_covered(host)).take(PROBED_HOSTS_PER_ROUTE_MAX) {
+    let fits_regex =
+        |host: &str| matches.host_regex.as_ref().is_none_or(|regex| regex.is_match(host.as_bytes()));
+    for host in
+        hosts.iter().filter(|host| is_covered(host) && fits_regex(host)).take(PROBED_HOSTS_PER_ROUTE_MAX)
+    {
         let remedy = format!("a route with a host comes first: add the same route with `host: {host}`");
         all.push(left(host, path, &method, remedy));
     }

@@ -4,10 +4,10 @@
 
 use std::sync::Arc;
 
-use http::HeaderValue;
+use http::{HeaderMap, HeaderValue};
 
 use crate::{
-    config::document::Route,
+    config::document::{Match, Route},
     proxy::{
         head::origin::{headers_listed_in_preflight, headers_needing_preflight},
         policy::{Compiler, RoutePolicies, oidc::LoginEndpoints},
@@ -25,6 +25,8 @@ pub(crate) struct ListenerRoutes {
     /// that follows it.
     pub(crate) has_uncertain_preflights: bool,
     pub(crate) login: LoginEndpoints,
+    /// Whether a route depends on cookies or excludes headers. A CORS preflight is routed as if it had neither.
+    has_unannounced_conditions: bool,
 }
 
 impl ListenerRoutes {
@@ -39,9 +41,16 @@ impl ListenerRoutes {
     ) -> Self {
         let compile = |route: &'a Route| route.is_on(listener).then(|| compiler.compile(route, inherited))?;
         let policies: Box<[_]> = routes.iter().map(compile).collect();
+        let has_cors = policies.iter().flatten().any(|policies| policies.handles_preflights());
+        let any_route = |test: fn(&Match) -> bool| {
+            has_cors && routes.iter().any(|route| route.is_on(listener) && test(&route.matches))
+        };
+        let has_unannounced_conditions = any_route(|matches| {
+            !matches.cookies.is_empty()
+                || matches.not.iter().any(|not| !not.cookies.is_empty() || !not.headers.is_empty())
+        });
         let has_uncertain_preflights =
-            policies.iter().flatten().any(|policies| policies.handles_preflights())
-                && routes.iter().any(|route| route.is_on(listener) && !route.matches.headers.is_empty());
+            has_unannounced_conditions || any_route(|matches| !matches.headers.is_empty());
         let mut login = LoginEndpoints::default();
         for (route, policies) in routes.iter().zip(&policies) {
             policies
@@ -49,7 +58,7 @@ impl ListenerRoutes {
                 .flat_map(|policies| &policies.oidc)
                 .for_each(|policy| login.add(&route.matches.host, policy));
         }
-        Self { index, policies, has_uncertain_preflights, login }
+        Self { index, policies, has_uncertain_preflights, login, has_unannounced_conditions }
     }
 
     /// Returns the policies of the route at this position in the document.
@@ -109,12 +118,17 @@ impl ListenerRoutes {
             return false;
         }
         let may_take = |position| self.handles_preflights(position);
-        let found = self.index.find_by_header_names(
-            request,
-            PreflightHeaders { names: &headers_needing_preflight(request.headers), may_take: &may_take },
-        );
-        found.is_some_and(|(other, is_by_name)| {
-            self.handles_preflights(other) && (is_by_name || other != position)
-        })
+        let names = headers_needing_preflight(request.headers);
+        let matches_other_route = |request: &MatchRequest<'_>| {
+            let found = self
+                .index
+                .find_by_header_names(request, PreflightHeaders { names: &names, may_take: &may_take });
+            found.is_some_and(|(other, is_by_name)| {
+                self.handles_preflights(other) && (is_by_name || other != position)
+            })
+        };
+        matches_other_route(request)
+            || self.has_unannounced_conditions
+                && matches_other_route(&MatchRequest { headers: &HeaderMap::new(), ..*request })
     }
 }

@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::{
     config::{
-        document::{HostPattern, Match, PathPattern, Route, Wanted},
+        document::{HostPattern, Match, PathPattern, Route, ValueRegex, Wanted},
         problem::shown,
     },
     proxy::routing::route_match::{LookupResult, MatchRequest, RouteIndex},
@@ -43,6 +43,10 @@ enum Condition<'a> {
     Header(&'a (String, Wanted)),
     Query(&'a (String, Wanted)),
     Methods(&'a [String]),
+    HostRegex(&'a ValueRegex),
+    Cookie(&'a (String, Wanted)),
+    /// An item of `match.not`, with its index.
+    Exclusion(usize, &'a Match),
 }
 
 /// Lists the routes that came closest to handling the request, except the selected route `taken_by`. Matching
@@ -92,11 +96,15 @@ pub(crate) fn rejected(
 
 /// Returns the route's conditions that the request fails, the most significant first.
 fn unmet_conditions<'a>(route: &'a Route, listener: &str, request: &MatchRequest<'_>) -> Vec<Condition<'a>> {
-    let Match { host, one_level, path, methods, headers, query } = &route.matches;
+    let Match { host, one_level, path, methods, headers, query, host_regex, cookies, not, priority: _ } =
+        &route.matches;
     let mut conditions =
         vec![Condition::Listeners(route), Condition::Host(host, *one_level), Condition::Path(path)];
+    conditions.extend(host_regex.iter().map(Condition::HostRegex));
     conditions.extend(headers.iter().map(Condition::Header));
     conditions.extend(query.iter().map(Condition::Query));
+    conditions.extend(cookies.iter().map(Condition::Cookie));
+    conditions.extend(not.iter().enumerate().map(|(index, excluded)| Condition::Exclusion(index, excluded)));
     conditions.push(Condition::Methods(methods));
     conditions.retain(|condition| !condition.is_met(listener, request));
     conditions
@@ -105,15 +113,21 @@ fn unmet_conditions<'a>(route: &'a Route, listener: &str, request: &MatchRequest
 /// Returns the reason why `first` takes precedence over `second` when both match.
 fn precedence_reason(first: &Match, second: &Match, request: &MatchRequest<'_>) -> &'static str {
     type CopyConditionFn = fn(&mut Match, &Match);
-    let steps: [(CopyConditionFn, &str); 5] = [
+    let steps: [(CopyConditionFn, &str); 8] = [
+        (|part, whole| part.priority = whole.priority, "its priority is higher"),
         (
             |part, whole| (part.host, part.one_level) = (whole.host.clone(), whole.one_level),
             "its host is more specific",
         ),
         (|part, whole| part.path.clone_from(&whole.path), "its path is more specific"),
+        (|part, whole| part.host_regex.clone_from(&whole.host_regex), "it has a host_regex"),
         (|part, whole| part.methods.clone_from(&whole.methods), "it asks for a method"),
         (|part, whole| part.headers.clone_from(&whole.headers), "it asks for more headers"),
         (|part, whole| part.query.clone_from(&whole.query), "it asks for more query parameters"),
+        (
+            |part, whole| (part.cookies, part.not) = (whole.cookies.clone(), whole.not.clone()),
+            "it has more cookie conditions and exclusions",
+        ),
     ];
     let (mut one, mut other) = (Match::default(), Match::default());
     for (add, reason) in steps {
@@ -162,6 +176,9 @@ impl Condition<'_> {
             Self::Header(header) => alone.headers.push((*header).clone()),
             Self::Query(parameter) => alone.query.push((*parameter).clone()),
             Self::Methods(methods) => alone.methods.extend_from_slice(methods),
+            Self::HostRegex(regex) => alone.host_regex = Some((*regex).clone()),
+            Self::Cookie(cookie) => alone.cookies.push((*cookie).clone()),
+            Self::Exclusion(_, excluded) => alone.not.push((*excluded).clone()),
         }
         alone == Match::default()
             || RouteIndex::from_match_conditions([(0, &alone)])
@@ -172,11 +189,11 @@ impl Condition<'_> {
     /// severe than a wrong method.
     fn mismatch_severity(&self) -> u8 {
         match self {
-            Self::Methods(_) => 0,
+            Self::Methods(_) | Self::Exclusion(..) => 0,
             Self::Query(_) => 1,
-            Self::Header(_) => 2,
+            Self::Header(_) | Self::Cookie(_) => 2,
             Self::Path(_) => 3,
-            Self::Host(..) => 4,
+            Self::Host(..) | Self::HostRegex(_) => 4,
             Self::Listeners(_) => 5,
         }
     }
@@ -212,6 +229,12 @@ impl Condition<'_> {
                 let present = (name.clone(), Wanted::Present);
                 describe_unmet_condition("query parameter", name, is_there(Condition::Query(&present)))
             }
+            Self::Cookie((name, _)) => {
+                let present = (name.clone(), Wanted::Present);
+                describe_unmet_condition("cookie", name, is_there(Condition::Cookie(&present)))
+            }
+            Self::HostRegex(own) => format!("its host_regex {} does not match {host}", shown(own.as_str())),
+            Self::Exclusion(index, _) => format!("match.not[{index}] excludes the request"),
             Self::Methods(methods) => {
                 format!("it takes {}, not {}", shown(&methods.join(", ")), shown(request.method.as_str()))
             }

@@ -2,16 +2,18 @@
 //!
 //! Precedence is decided in this order (see docs/reference/routes.md):
 //!
-//! 1. Host: exact, then the longest wildcard (`one_level` wins a tie), then no host.
-//! 2. Path: exact, then the longest prefix, then regular expressions in order, then no path.
-//! 3. A method condition, then more header conditions, then more query conditions.
-//! 4. The order in the document.
+//! 1. The highest `priority`.
+//! 2. Host: exact, then the longest wildcard (`one_level` wins a tie), then no host.
+//! 3. Path: exact, then the longest prefix, then regular expressions in order, then no path.
+//! 4. The other conditions, as ranked by [`Match::specificity`].
+//! 5. The order in the document.
 //!
 //! If a route's method, headers or query do not match, the search continues, also with less specific hosts.
 //!
 //! The cost of a lookup depends on the length of the request and not on the number of routes. Hosts and path
 //! segments are hashed, the expressions of a host form one automaton, and many routes on one path are hashed
-//! by one of their conditions. Only [`RouteIndex::find_by_header_names`] scans the routes of a path. Keys come from
+//! by one of their conditions. The routes of one host and path are scanned only for CORS preflights, if they have
+//! a priority, or if they differ only in expressions, cookies or exclusions. Keys come from
 //! the operator and hashes are seeded, so clients cannot cause collisions.
 
 use std::{borrow::Cow, cmp::Reverse, hash::BuildHasher, sync::Arc};
@@ -21,10 +23,13 @@ use http::{HeaderMap, HeaderName, Method};
 
 use crate::{
     config::{
-        document::{HostPattern, Match, PathPattern, Route, Wanted},
+        document::{HostPattern, Match, PathPattern, Route, ValueRegex, Wanted},
         path_regex::{Automaton, BuildError},
     },
-    proxy::head::query::{decode_to_bytes, decoded, parameters},
+    proxy::head::{
+        cookie,
+        query::{decode_to_bytes, decoded, parameters},
+    },
 };
 
 /// The routes of one listener, indexed by host and path.
@@ -36,6 +41,8 @@ pub(crate) struct RouteIndex {
     /// Wildcard hosts with `one_level`, keyed by the suffix after `*.`.
     one_level_hosts: HashMap<Box<str>, PathIndex>,
     any_host: PathIndex,
+    /// The routes with a `priority`. They have their own index, because all matches among them must be compared.
+    prioritized: Option<Box<RouteIndex>>,
 }
 
 /// The parts of a request that routes match on.
@@ -127,7 +134,7 @@ struct CandidateRoutes {
 #[derive(Debug)]
 struct CandidateRoute {
     route: usize,
-    /// `None` if the route has no method, header or query conditions.
+    /// `None` if the route has only a host and a path.
     conditions: Option<Box<Conditions>>,
 }
 
@@ -137,6 +144,18 @@ struct Conditions {
     methods: Box<[Method]>,
     headers: Box<[(HeaderName, Wanted)]>,
     query: Box<[(Box<str>, Wanted)]>,
+    specificity: [usize; 5],
+    priority: u32,
+    filters: Option<Box<Filters>>,
+}
+
+/// The conditions that few routes have, and that no index covers.
+#[derive(Debug)]
+struct Filters {
+    host: Option<ValueRegex>,
+    cookies: Vec<(String, Wanted)>,
+    /// The items of `match.not`.
+    excluded: RouteIndex,
 }
 
 /// Indexes candidate routes by one header or query condition each.
@@ -171,6 +190,8 @@ struct RouteSearch<'a> {
     /// Whether a header condition was matched by name only, because a CORS preflight carries no header
     /// values.
     is_by_name: bool,
+    /// The priority and index of the best matching route so far, among the routes with a priority.
+    highest: Option<(u32, usize)>,
 }
 
 /// Maximum number of routes on one path that are scanned linearly. Longer lists get a hash index.
@@ -188,6 +209,16 @@ impl RouteIndex {
     pub(crate) fn from_match_conditions<'a>(
         routes: impl IntoIterator<Item = (usize, &'a Match)>,
     ) -> Result<RouteIndex, BuildError> {
+        let (prioritized, others): (Vec<_>, Vec<_>) =
+            routes.into_iter().partition(|(_, matches)| matches.priority > 0);
+        let mut index = Self::by_host_and_path(others)?;
+        if !prioritized.is_empty() {
+            index.prioritized = Some(Box::new(Self::by_host_and_path(prioritized)?));
+        }
+        Ok(index)
+    }
+
+    fn by_host_and_path(routes: Vec<(usize, &Match)>) -> Result<RouteIndex, BuildError> {
         let mut index = RouteIndex::default();
         for (position, matches) in routes {
             let paths = match &matches.host {
@@ -206,7 +237,7 @@ impl RouteIndex {
             };
             candidates
                 .list
-                .push(CandidateRoute { route: position, conditions: Conditions::compile(matches) });
+                .push(CandidateRoute { route: position, conditions: Conditions::compile(matches)? });
         }
         let hosts = [&mut index.exact_hosts, &mut index.one_level_hosts, &mut index.wildcard_hosts];
         let hosts = hosts.into_iter().flat_map(HashMap::values_mut);
@@ -215,9 +246,14 @@ impl RouteIndex {
     }
 
     pub(crate) fn find(&self, request: &MatchRequest<'_>) -> LookupResult {
-        let mut search =
-            RouteSearch { request, other_methods: Vec::new(), announced: None, is_by_name: false };
-        match self.find_by_host(&mut search) {
+        let mut search = RouteSearch {
+            request,
+            other_methods: Vec::new(),
+            announced: None,
+            is_by_name: false,
+            highest: None,
+        };
+        match self.find_best(&mut search) {
             Some(route) => LookupResult::Route(route),
             None if search.other_methods.is_empty() => LookupResult::Nothing,
             None => {
@@ -235,13 +271,26 @@ impl RouteIndex {
         announced: PreflightHeaders<'_>,
     ) -> Option<(usize, bool)> {
         let announced = Some(announced).filter(|announced| !announced.names.is_empty());
-        let mut search = RouteSearch { request, other_methods: Vec::new(), announced, is_by_name: false };
-        self.find_by_host(&mut search).map(|route| (route, search.is_by_name))
+        let mut search =
+            RouteSearch { request, other_methods: Vec::new(), announced, is_by_name: false, highest: None };
+        self.find_best(&mut search).map(|route| (route, search.is_by_name))
     }
 
     /// Returns whether any route has exactly this host, ignoring wildcards.
     pub(crate) fn has_host(&self, host: &str) -> bool {
         self.exact_hosts.contains_key(&*host.to_ascii_lowercase())
+            || self.prioritized.as_ref().is_some_and(|index| index.has_host(host))
+    }
+
+    #[inline]
+    fn find_best(&self, search: &mut RouteSearch<'_>) -> Option<usize> {
+        if let Some(prioritized) = &self.prioritized {
+            prioritized.find_by_host(search);
+            if let Some((_, route)) = search.highest {
+                return Some(route);
+            }
+        }
+        self.find_by_host(search)
     }
 
     fn find_by_host(&self, search: &mut RouteSearch<'_>) -> Option<usize> {
@@ -416,7 +465,10 @@ impl CandidateRoutes {
     fn finish_building(&mut self) {
         // The sort is stable, so that document order breaks ties.
         self.list.sort_by_key(|candidate| Reverse(candidate.specificity()));
-        if self.list.len() > LINEAR_SCAN_MAX {
+        // The hash index visits routes out of order, which would break ties between equal priorities wrongly.
+        let has_priority =
+            |route: &CandidateRoute| route.conditions.as_ref().is_some_and(|own| own.priority > 0);
+        if self.list.len() > LINEAR_SCAN_MAX && !self.list.iter().any(has_priority) {
             self.by_condition = Some(Box::new(ConditionIndex::from_candidates(&self.list)));
         }
     }
@@ -424,24 +476,42 @@ impl CandidateRoutes {
 
 impl CandidateRoute {
     /// Returns the specificity of the route's conditions. A higher rank takes precedence.
-    fn specificity(&self) -> (bool, usize, usize) {
-        self.conditions.as_ref().map_or((false, 0, 0), |conditions| {
-            (!conditions.methods.is_empty(), conditions.headers.len(), conditions.query.len())
-        })
+    fn specificity(&self) -> [usize; 5] {
+        self.conditions.as_ref().map_or([0; 5], |conditions| conditions.specificity)
+    }
+}
+
+impl Filters {
+    fn compile(Match { host_regex, cookies, not, .. }: &Match) -> Result<Option<Box<Self>>, BuildError> {
+        if host_regex.is_none() && cookies.is_empty() && not.is_empty() {
+            return Ok(None);
+        }
+        let excluded = RouteIndex::from_match_conditions(not.iter().enumerate())?;
+        Ok(Some(Box::new(Self { host: host_regex.clone(), cookies: cookies.clone(), excluded })))
+    }
+
+    #[inline(never)]
+    fn accept(&self, request: &MatchRequest<'_>) -> bool {
+        let has_cookie = |(name, wanted): &(String, Wanted)| {
+            cookie::value(request.headers, name).is_some_and(|value| wanted.accepts(value))
+        };
+        self.host.as_ref().is_none_or(|regex| regex.is_match(request.host.as_bytes()))
+            && self.cookies.iter().all(has_cookie)
+            && !matches!(self.excluded.find(request), LookupResult::Route(_))
     }
 }
 
 impl Conditions {
     /// Compiles the conditions, if there are any. Validation has already rejected invalid methods and header
     /// names.
-    fn compile(matches: &Match) -> Option<Box<Conditions>> {
-        if matches.methods.is_empty() && matches.headers.is_empty() && matches.query.is_empty() {
-            return None;
+    fn compile(matches: &Match) -> Result<Option<Box<Conditions>>, BuildError> {
+        if !matches.has_conditions() && matches.priority == 0 {
+            return Ok(None);
         }
         let methods = matches.methods.iter();
         let headers = matches.headers.iter();
         let query = matches.query.iter();
-        Some(Box::new(Conditions {
+        Ok(Some(Box::new(Conditions {
             methods: methods.filter_map(|name| Method::from_bytes(name.as_bytes()).ok()).collect(),
             headers: headers
                 .filter_map(|(name, wanted)| {
@@ -449,7 +519,10 @@ impl Conditions {
                 })
                 .collect(),
             query: query.map(|(name, wanted)| (name.as_str().into(), wanted.clone())).collect(),
-        }))
+            specificity: matches.specificity(),
+            priority: matches.priority,
+            filters: Filters::compile(matches)?,
+        })))
     }
 
     /// Returns the most selective condition, preferring a value match to a presence check.
@@ -457,7 +530,7 @@ impl Conditions {
         let headers =
             self.headers.iter().map(|(name, wanted)| (ConditionKind::Header, name.as_str(), wanted));
         let query = self.query.iter().map(|(name, wanted)| (ConditionKind::Query, &**name, wanted));
-        headers.chain(query).min_by_key(|(_, _, wanted)| **wanted == Wanted::Present)
+        headers.chain(query).min_by_key(|(_, _, wanted)| required_value(wanted).is_none())
     }
 }
 
@@ -481,7 +554,11 @@ impl ConditionIndex {
         };
         let entry = table.entry(
             hash(kind, name, wanted),
-            |known| known.kind == kind && *known.name == *name && known.wanted == *wanted,
+            |known| {
+                known.kind == kind
+                    && *known.name == *name
+                    && required_value(&known.wanted) == required_value(wanted)
+            },
             |known| hash(known.kind, &known.name, &known.wanted),
         );
         let new = || Condition { kind, name: name.into(), wanted: wanted.clone(), positions: Vec::new() };
@@ -508,7 +585,7 @@ impl ConditionIndex {
 
 fn required_value(wanted: &Wanted) -> Option<&[u8]> {
     match wanted {
-        Wanted::Present => None,
+        Wanted::Present | Wanted::Regex(_) => None,
         Wanted::Value(value) => Some(value.as_bytes()),
     }
 }
@@ -563,12 +640,21 @@ impl RouteSearch<'_> {
         };
         if !conditions.headers.iter().all(|(name, wanted)| is_met(name, wanted))
             || !conditions.query.iter().all(|(name, wanted)| has_parameter(request.query, name, wanted))
+            || conditions.filters.as_ref().is_some_and(|filters| !filters.accept(request))
         {
             return false;
         }
         if conditions.methods.is_empty() || conditions.methods.contains(request.method) {
-            self.is_by_name = is_by_name;
-            return true;
+            if conditions.priority == 0 {
+                self.is_by_name = is_by_name;
+                return true;
+            }
+            // Continue the search, because a less specific route may have a higher priority.
+            if self.highest.is_none_or(|(highest, _)| conditions.priority > highest) {
+                self.highest = Some((conditions.priority, candidate.route));
+                self.is_by_name = is_by_name;
+            }
+            return false;
         }
         for method in &conditions.methods {
             if !self.other_methods.contains(method) {
@@ -584,6 +670,7 @@ fn has_header(headers: &HeaderMap, name: &HeaderName, wanted: &Wanted) -> bool {
     match wanted {
         Wanted::Present => headers.contains_key(name),
         Wanted::Value(value) => headers.get_all(name).iter().any(|field| field == value),
+        Wanted::Regex(regex) => headers.get_all(name).iter().any(|field| regex.is_match(field.as_bytes())),
     }
 }
 
@@ -594,6 +681,7 @@ fn has_parameter(query: Option<&str>, name: &str, wanted: &Wanted) -> bool {
             && match wanted {
                 Wanted::Present => true,
                 Wanted::Value(wanted) => decoded(value).eq(wanted.bytes()),
+                Wanted::Regex(regex) => regex.is_match(&decode_to_bytes(value)),
             }
     })
 }

@@ -96,7 +96,7 @@ fn parse_probe_host(field: &Field<'_>) -> Option<String> {
 }
 
 /// Parses the probe's path, which is sent without normalization.
-fn parse_probe_path(field: &Field<'_>) -> Option<String> {
+pub(super) fn parse_probe_path(field: &Field<'_>) -> Option<String> {
     let text = field.scalar_as("a path such as /healthz")?;
     let good = text.starts_with('/') && text.bytes().all(|b| b.is_ascii_graphic() && b != b'#');
     if !good {
@@ -108,7 +108,7 @@ fn parse_probe_path(field: &Field<'_>) -> Option<String> {
 }
 
 /// Parses a status code such as `200` or a range such as `300-399`.
-fn parse_status_codes(field: &Field<'_>) -> Option<RangeInclusive<u16>> {
+pub(super) fn parse_status_codes(field: &Field<'_>) -> Option<RangeInclusive<u16>> {
     let text = field.scalar().unwrap_or_default();
     let (from, to) = text.split_once('-').unwrap_or((text, text));
     let code = |text: &str| text.trim().parse::<u16>().ok().filter(|code| (100..=599).contains(code));
@@ -123,7 +123,7 @@ fn parse_status_codes(field: &Field<'_>) -> Option<RangeInclusive<u16>> {
     }
 }
 
-fn status_codes_schema() -> Value {
+pub(super) fn status_codes_schema() -> Value {
     json!({
         "type": ["integer", "string"],
         "minimum": 100,

@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::{
-    super::{field::Field, path_regex},
+    super::{field::Field, path_regex, value_regex::ValueRegex},
     route_match::{Hosts, Match, PathPattern, Wanted},
 };
 
@@ -34,6 +34,9 @@ struct MatchKey<'a> {
     methods: Vec<&'a String>,
     headers: &'a [(String, Wanted)],
     query: &'a [(String, Wanted)],
+    host_regex: Option<&'a ValueRegex>,
+    cookies: &'a [(String, Wanted)],
+    not: &'a [Match],
 }
 
 type RouteIndexesByHostAndPath<'a> = HashMap<(Hosts<'a>, &'a PathPattern), Vec<usize>>;
@@ -121,8 +124,8 @@ fn covers_listeners(one: &Route<'_>, other: &Route<'_>, listeners: usize) -> boo
         || (!other.listeners.is_empty() && other.listeners.iter().all(|name| one.listeners.contains(name)))
 }
 
-/// Returns whether every request that meets the method, header and query conditions of `other` also meets
-/// those of `one`.
+/// Returns whether every request that meets the conditions of `other` also meets those of `one`, ignoring
+/// `host` and the path.
 fn covers_conditions(one: &Match, other: &Match) -> bool {
     let includes = |one: &[(String, Wanted)], other: &[(String, Wanted)]| {
         one.iter().all(|(name, wanted)| {
@@ -134,7 +137,12 @@ fn covers_conditions(one: &Match, other: &Match) -> bool {
     };
     let has_methods = one.methods.is_empty()
         || (!other.methods.is_empty() && other.methods.iter().all(|method| one.methods.contains(method)));
-    has_methods && includes(&one.headers, &other.headers) && includes(&one.query, &other.query)
+    has_methods
+        && includes(&one.headers, &other.headers)
+        && includes(&one.query, &other.query)
+        && includes(&one.cookies, &other.cookies)
+        && (one.host_regex.is_none() || one.host_regex == other.host_regex)
+        && one.not.iter().all(|excluded| other.not.contains(excluded))
 }
 
 /// Returns whether the router tries route `one` before route `other`. The path of `one` must be among the
@@ -144,11 +152,11 @@ fn route_takes_precedence(
     (other_place, other): (usize, &Route<'_>),
     by_path: &RouteIndexesByHostAndPath<'_>,
 ) -> bool {
+    if one.matches.priority != other.matches.priority {
+        return one.matches.priority > other.matches.priority;
+    }
     if one.matches.path == other.matches.path {
-        let rank = |route: &Route<'_>| {
-            let Match { methods, headers, query, .. } = route.matches;
-            Reverse((!methods.is_empty(), headers.len(), query.len()))
-        };
+        let rank = |route: &Route<'_>| Reverse(route.matches.specificity());
         return (rank(one), place) < (rank(other), other_place);
     }
     // The router tries path regexes in document order, so find the first route that uses the same regex.
@@ -167,14 +175,16 @@ impl<'a> MatchKey<'a> {
             names.sort_unstable();
             names
         };
-        let Match { path, methods, headers, query, .. } = route.matches;
-        let is_every_path = matches!(path, PathPattern::Prefix(path) if path == "/");
+        let Match { path, methods, headers, query, host_regex, cookies, not, .. } = route.matches;
         Self {
             // Naming all listeners is equivalent to omitting the list.
             listeners: if route.listeners.len() == listeners { Vec::new() } else { sorted(route.listeners) },
             hosts: route.matches.hosts(),
-            path: if is_every_path { &EVERY_PATH } else { path },
+            path: if path.is_any() { &EVERY_PATH } else { path },
             methods: sorted(methods),
+            host_regex: host_regex.as_ref(),
+            cookies,
+            not,
             headers,
             query,
         }

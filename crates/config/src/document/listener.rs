@@ -295,8 +295,9 @@ fn resolve_protocol(
     match keys.protocol {
         ProtocolKeyword::Tcp if service.is_none() => {
             let suggestion = "add service: with the name of one under `services`";
-            section.field.problem("`service` is missing", Some(suggestion.into()));
-            None
+            let problem = "`service` is missing, so connections are closed unless a container's TCP router uses this listener";
+            section.field.warning(problem, Some(suggestion.into()));
+            Some(Protocol::Tcp { service: crate::docker::UNASSIGNED_SERVICE.into() })
         }
         ProtocolKeyword::Tcp => Some(Protocol::Tcp { service: declared()? }),
         ProtocolKeyword::TlsPassthrough if service.is_none() && sni.is_none() => {

@@ -44,9 +44,10 @@ pub(super) fn check_route_ownership(routes: &[Route<'_>]) -> bool {
         let part = owning_part_name(route.field);
         let path = if route.matches.path == PathPattern::Any { &everything } else { &route.matches.path };
         let others = taken.entry((&route.matches.host, path)).or_default();
+        let has_same_hosts = |other: &Route<'_>| other.matches.host_regex == route.matches.host_regex;
         let meets = |other: &Route<'_>| {
             let is_common = route.listeners.iter().any(|name| other.listeners.contains(name));
-            is_common || route.listeners.is_empty() || other.listeners.is_empty()
+            (is_common || route.listeners.is_empty() || other.listeners.is_empty()) && has_same_hosts(other)
         };
         if let Some((_, other)) = others.iter().find(|(owner, other)| *owner != part && meets(other)) {
             // Report the conflict at the route that the caller submitted. Routes of the stored document have
@@ -59,7 +60,9 @@ pub(super) fn check_route_ownership(routes: &[Route<'_>]) -> bool {
             );
             new.field.problem(problem, Some("match another host or path".into()));
             is_good = false;
-        } else if !others.iter().any(|(owner, other)| *owner == part && other.listeners == route.listeners) {
+        } else if !others.iter().any(|(owner, other)| {
+            *owner == part && other.listeners == route.listeners && has_same_hosts(other)
+        }) {
             others.push((part, route));
         }
     }

@@ -27,6 +27,7 @@ use super::{
     compress::{Compress, fill_compression_defaults},
     consumer_access::ConsumerAccess,
     cors::{Cors, validate_cors},
+    error_service::ErrorService,
     jwt::{Jwt, validate_jwt_policy},
     oidc::{Oidc, validate_oidc_policy},
     ownership::{OWNER_NAME_PARSER, SHARED_FLAG_PARSER},
@@ -85,6 +86,8 @@ section! {
         grpc_web: bool = open(BOOLEAN).or_empty(),
         /// Custom error pages for browsers, by status code or range, such as `"502"` or `"500-599"`.
         error_pages: Vec<ErrorPage> as Map<ErrorPageSpec> = open(fn_parser(parse_error_pages, error_pages_schema).with_named_sections::<ErrorPageKeys>()).or_empty(),
+        /// Replaces error responses with pages from another service.
+        error_service: Option<ErrorService> = open(nested_section()),
         /// The name of the team's part of the document that owns this policy; `default` if omitted.
         part: () as Option<String> = open(OWNER_NAME_PARSER).or_empty(),
         /// Allows other teams, whose tokens are restricted to their own part of the document, to use this
@@ -239,6 +242,8 @@ pub enum PolicyKind {
     HttpsOnly,
     /// Serves custom error pages to browsers.
     ErrorPages(Vec<ErrorPage>),
+    /// Replaces error responses with pages from another service.
+    ErrorService(ErrorService),
 }
 
 /// A custom page for error responses that the gateway generates.
@@ -296,6 +301,7 @@ impl PolicyKind {
             Self::GrpcWeb => "grpc_web",
             Self::HttpsOnly => "https_only",
             Self::ErrorPages(_) => "error_pages",
+            Self::ErrorService(_) => "error_service",
         }
     }
 
@@ -434,6 +440,9 @@ fn parse_policy(
     if let (Some(auth), Some(field)) = (&keys.forward_auth, inside("forward_auth", "service")) {
         check_service_reference(&field, auth.service.clone(), services);
     }
+    if let (Some(pages), Some(field)) = (&keys.error_service, inside("error_service", "service")) {
+        check_service_reference(&field, pages.service.clone(), services);
+    }
     let kinds = [
         keys.request_id.map(PolicyKind::RequestId),
         keys.ip_allow.map(PolicyKind::IpAllow),
@@ -459,6 +468,7 @@ fn parse_policy(
         keys.grpc_web.then_some(PolicyKind::GrpcWeb),
         keys.https_only.then_some(PolicyKind::HttpsOnly),
         Some(keys.error_pages).filter(|pages| !pages.is_empty()).map(PolicyKind::ErrorPages),
+        keys.error_service.map(PolicyKind::ErrorService),
     ];
     let kinds: Vec<PolicyKind> = kinds.into_iter().flatten().collect();
     if kinds.is_empty() && field.report.len() == before {

@@ -252,7 +252,9 @@ fn parse_route_listeners(field: &Field<'_>, declared: &BTreeMap<String, Listener
 fn check_redirect_loop(item: &Field<'_>, route: &Route) {
     let Action::Redirect(redirect) = &route.action else { return };
     let exact = match &route.matches.path {
-        PathPattern::Exact(path) if route.matches.query.is_empty() => Some(path.as_str()),
+        PathPattern::Exact(path) if route.matches.query.is_empty() && route.matches.not.is_empty() => {
+            Some(path.as_str())
+        }
         _ => None,
     };
     // Only a route without policies is certain to loop, because a policy may rewrite the path before the

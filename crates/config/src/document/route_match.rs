@@ -3,39 +3,76 @@
 use super::{
     super::{
         address::{self, HostPattern},
-        field::Field,
+        field::{Field, Section},
         kind::{
-            BOOLEAN, FnParser, fn_parser, list, ok_or_report, path_schema, string_map_schema, text_schema,
+            BOOLEAN, FnParser, IntegerRange, ValueParser, deferred, fn_parser, integer_range, list,
+            nested_section, ok_or_report, path_schema, string_map_schema, text_schema,
         },
         path_regex,
         problem::{Refusal, shown},
         table::{Map, Table, open, secret_fields, section},
+        value_regex::ValueRegex,
     },
     values::is_http_token,
 };
 
-section! {
-    /// The settings under `match`, as written in the gateway document.
-    pub(crate) struct MatchKeys: Default => MatchSpec {
-        /// The host to match: `api.example.com`, or `*.example.com` for all its subdomains.
-        host: HostPattern as Option<String> = open(fn_parser(parse_host_pattern, text_schema)).or_empty(),
-        /// Limits the `*` in `host` to one label, so that it matches `a.example.com` but not
-        /// `a.b.example.com`.
-        one_level: bool = open(BOOLEAN).or("false"),
-        /// Matches exactly this path.
-        path: Option<String> = open(UNVALIDATED_PATH),
-        /// Matches this path and everything below it.
-        path_prefix: Option<String> = open(UNVALIDATED_PATH),
-        /// A regular expression for the whole path.
-        path_regex: Option<String> = open(fn_parser(parse_path_regex, text_schema)),
-        /// The methods to match, in upper case; by default any.
-        methods: Vec<String> = open(list("methods", fn_parser(parse_method, text_schema)).unique()).or_empty(),
-        /// Header fields and their values, or `"*"` for any value.
-        headers: Vec<(String, Wanted)> as Map<String> = secret_fields(fn_parser(|field| parse_conditions(field, parse_header_name, validate_header_value), string_map_schema)).or_empty(),
-        /// Query parameters and their values, or `"*"` for any value.
-        query: Vec<(String, Wanted)> as Map<String> = secret_fields(fn_parser(|field| parse_conditions(field, parse_parameter_name, validate_parameter_value), string_map_schema)).or_empty(),
+/// Declares a section with the keys that `match` and the items of `match.not` have in common.
+macro_rules! conditions_section {
+    ({ $($head:tt)+ } $($more:tt)*) => {
+        section! {
+            $($head)+ {
+                /// The host to match: `api.example.com`, or `*.example.com` for all its subdomains.
+                host: HostPattern as Option<String> = open(fn_parser(parse_host_pattern, text_schema)).or_empty(),
+                /// Limits the `*` in `host` to one label, so that it matches `a.example.com` but not
+                /// `a.b.example.com`.
+                one_level: bool = open(BOOLEAN).or("false"),
+                /// A regular expression for the whole host, without the port. It ignores case.
+                host_regex: Option<ValueRegex> as Option<String> = open(fn_parser(|field| parse_value_regex(field, true), text_schema)),
+                /// Matches exactly this path.
+                path: Option<String> = open(UNVALIDATED_PATH),
+                /// Matches this path and everything below it.
+                path_prefix: Option<String> = open(UNVALIDATED_PATH),
+                /// A regular expression for the whole path.
+                path_regex: Option<String> = open(fn_parser(parse_path_regex, text_schema)),
+                /// The methods to match, in upper case; by default any.
+                methods: Vec<String> = open(list("methods", fn_parser(parse_method, text_schema)).unique()).or_empty(),
+                /// Header fields and their values, or `"*"` for any value.
+                headers: Vec<(String, Wanted)> as Map<String> = secret_fields(fn_parser(|field| parse_conditions(field, parse_header_name, parse_header_value), string_map_schema)).or_empty(),
+                /// Query parameters and their values, or `"*"` for any value.
+                query: Vec<(String, Wanted)> as Map<String> = secret_fields(fn_parser(|field| parse_conditions(field, parse_parameter_name, parse_parameter_value), string_map_schema)).or_empty(),
+                /// Header fields, each with a regular expression for its whole value.
+                headers_regex: Vec<(String, Wanted)> as Map<String> = secret_fields(fn_parser(|field| parse_conditions(field, parse_header_name, parse_wanted_regex), string_map_schema)).or_empty(),
+                /// Query parameters, each with a regular expression for its whole decoded value.
+                query_regex: Vec<(String, Wanted)> as Map<String> = secret_fields(fn_parser(|field| parse_conditions(field, parse_parameter_name, parse_wanted_regex), string_map_schema)).or_empty(),
+                /// Cookies and their values, or `"*"` for any value.
+                cookies: Vec<(String, Wanted)> as Map<String> = secret_fields(fn_parser(|field| parse_conditions(field, parse_cookie_name, parse_header_value), string_map_schema)).or_empty(),
+                $($more)*
+            }
+        }
+    };
+}
+
+conditions_section! {
+    {
+        /// The conditions in an item of `match.not`.
+        struct ConditionKeys => ExclusionSpec
     }
 }
+
+conditions_section! {
+    {
+        /// The settings under `match`, as written in the gateway document.
+        pub(crate) struct MatchKeys: Default => MatchSpec
+    }
+    /// Excludes the requests that meet all conditions of one of these items.
+    not: () as Vec<ExclusionSpec> = open(deferred(list("sets of conditions", nested_section::<ConditionKeys>()))).or_empty(),
+    /// Among matching routes, the highest priority wins, however specific the others are.
+    priority: u32 = open(PRIORITY).or("0"),
+}
+
+const PRIORITY: IntegerRange = integer_range(0, 2_000_000_000);
+/// Maximum number of items in `match.not`.
+const EXCLUSIONS_MAX: usize = 64;
 
 /// Reads a path without validating it, because validation depends on the route's `allow_encoded_slash`.
 const UNVALIDATED_PATH: FnParser<String> =
@@ -49,7 +86,7 @@ const CONDITIONS_MAX: usize = 16;
 const CONDITION_BYTES_MAX: usize = 4 << 10;
 
 /// The conditions that a request must meet to match a route.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Match {
     /// The host to match.
     pub host: HostPattern,
@@ -63,6 +100,14 @@ pub struct Match {
     pub headers: Vec<(String, Wanted)>,
     /// Query conditions by decoded parameter name, all of which must hold.
     pub query: Vec<(String, Wanted)>,
+    /// An expression that the host must match in addition to `host`.
+    pub host_regex: Option<ValueRegex>,
+    /// Cookie conditions by name, all of which must hold.
+    pub cookies: Vec<(String, Wanted)>,
+    /// A request that satisfies one of these does not match.
+    pub not: Vec<Match>,
+    /// A higher priority takes precedence over every other criterion.
+    pub priority: u32,
 }
 
 /// A host pattern, and whether its wildcard matches only one DNS label.
@@ -75,6 +120,8 @@ pub enum Wanted {
     Present,
     /// Matches exactly this value.
     Value(String),
+    /// Matches the values that this expression matches.
+    Regex(ValueRegex),
 }
 
 /// Which path a route serves.
@@ -98,13 +145,84 @@ impl Match {
     pub fn hosts(&self) -> Hosts<'_> {
         (&self.host, self.one_level)
     }
+
+    /// Ranks routes that have the same host, path and priority. The highest rank takes precedence.
+    #[must_use]
+    pub fn specificity(&self) -> [usize; 5] {
+        let (has_regex, has_methods) = (self.host_regex.is_some(), !self.methods.is_empty());
+        [
+            has_regex.into(),
+            has_methods.into(),
+            self.headers.len(),
+            self.query.len(),
+            self.cookies.len() + self.not.len(),
+        ]
+    }
+
+    /// Returns whether there are conditions other than `host` and the path.
+    #[must_use]
+    pub fn has_conditions(&self) -> bool {
+        self.specificity() != [0; 5]
+    }
+
+    /// Returns whether every request for a matching `host` matches.
+    #[must_use]
+    pub fn is_catch_all(&self) -> bool {
+        self.path.is_any() && !self.has_conditions()
+    }
+}
+
+impl PathPattern {
+    /// Returns whether the pattern is absent or the prefix `/`.
+    pub(super) fn is_any(&self) -> bool {
+        matches!(self, Self::Any) || matches!(self, Self::Prefix(path) if path == "/")
+    }
+}
+
+impl Wanted {
+    /// Returns whether `value` meets the condition.
+    #[must_use]
+    pub fn accepts(&self, value: &[u8]) -> bool {
+        match self {
+            Self::Present => true,
+            Self::Value(wanted) => wanted.as_bytes() == value,
+            Self::Regex(regex) => regex.is_match(value),
+        }
+    }
 }
 
 // === parsing and validation ===
 
 pub(super) fn parse_route_match(field: &Field<'_>, allow_encoded_slash: bool) -> Option<Match> {
     let section = field.section(MatchKeys::keys())?;
-    let keys = MatchKeys::read(&section)?;
+    let not =
+        section.get("not").and_then(|field| parse_exclusions(field, allow_encoded_slash)).unwrap_or_default();
+    let priority: u32 = section.get("priority").and_then(|field| PRIORITY.read(field)).unwrap_or(0);
+    Some(Match { not, priority, ..parse_condition_keys(&section, allow_encoded_slash)? })
+}
+
+fn parse_exclusions(field: &Field<'_>, allow_encoded_slash: bool) -> Option<Vec<Match>> {
+    let items = field.list("sets of conditions")?;
+    if items.len() > EXCLUSIONS_MAX {
+        field.problem(format!("{} items are more than {EXCLUSIONS_MAX}", items.len()), None);
+        return None;
+    }
+    let parse = |item: &Field<'_>| {
+        let section = item.section(ConditionKeys::keys())?;
+        let excluded = parse_condition_keys(&section, allow_encoded_slash)?;
+        if section.has_no_problems() && excluded.host == HostPattern::Any && excluded.is_catch_all() {
+            item.problem(
+                "this item excludes every request",
+                Some("add a condition, or remove the item".into()),
+            );
+        }
+        Some(excluded)
+    };
+    Some(items.iter().filter_map(parse).collect())
+}
+
+fn parse_condition_keys(section: &Section<'_>, allow_encoded_slash: bool) -> Option<Match> {
+    let keys = ConditionKeys::read(section)?;
     let written: Vec<&str> =
         ["path", "path_prefix", "path_regex"].into_iter().filter(|key| section.get(key).is_some()).collect();
     if let [first, second, ..] = written[..] {
@@ -147,8 +265,11 @@ pub(super) fn parse_route_match(field: &Field<'_>, allow_encoded_slash: bool) ->
         one_level: keys.one_level,
         path: path.unwrap_or_default(),
         methods: keys.methods,
-        headers: keys.headers,
-        query: keys.query,
+        headers: keys.headers.into_iter().chain(keys.headers_regex).collect(),
+        query: keys.query.into_iter().chain(keys.query_regex).collect(),
+        host_regex: keys.host_regex,
+        cookies: keys.cookies,
+        ..Match::default()
     })
 }
 
@@ -218,7 +339,7 @@ fn diagnose_path_pattern_syntax(text: &str) -> Option<(String, String)> {
 fn parse_conditions(
     field: &Field<'_>,
     name: fn(&str) -> Result<String, Refusal>,
-    value: fn(&str) -> Result<(), Refusal>,
+    value: fn(&Field<'_>) -> Option<Wanted>,
 ) -> Option<Vec<(String, Wanted)>> {
     let mut conditions: Vec<(String, Wanted)> = Vec::new();
     let pairs = field.string_keyed_entries("a mapping from names to values")?;
@@ -228,19 +349,44 @@ fn parse_conditions(
     }
     for (key, field) in pairs {
         let Some(name) = ok_or_report(&field, name(key)) else { continue };
-        let Some(text) = field.text_as("a value, or \"*\" for any") else { continue };
-        if ok_or_report(&field, value(text)).is_none() {
-            continue;
-        }
+        let Some(wanted) = value(&field) else { continue };
         if conditions.iter().any(|(known, _)| *known == name) {
             field.problem(format!("`{}` is here twice", shown(&name)), Some("keep one of them".into()));
             continue;
         }
-        let wanted = if text == "*" { Wanted::Present } else { Wanted::Value(text.to_owned()) };
         conditions.push((name, wanted));
     }
     conditions.sort();
     Some(conditions)
+}
+
+fn parse_wanted_value(field: &Field<'_>, validate: fn(&str) -> Result<(), Refusal>) -> Option<Wanted> {
+    let text = field.text_as("a value, or \"*\" for any")?;
+    ok_or_report(field, validate(text))?;
+    Some(if text == "*" { Wanted::Present } else { Wanted::Value(text.to_owned()) })
+}
+
+fn parse_header_value(field: &Field<'_>) -> Option<Wanted> {
+    parse_wanted_value(field, validate_header_value)
+}
+
+fn parse_parameter_value(field: &Field<'_>) -> Option<Wanted> {
+    parse_wanted_value(field, validate_parameter_value)
+}
+
+fn parse_wanted_regex(field: &Field<'_>) -> Option<Wanted> {
+    parse_value_regex(field, false).map(Wanted::Regex)
+}
+
+fn parse_value_regex(field: &Field<'_>, ignore_case: bool) -> Option<ValueRegex> {
+    ok_or_report(field, ValueRegex::new(field.text_as("a regular expression")?, ignore_case))
+}
+
+fn parse_cookie_name(name: &str) -> Result<String, Refusal> {
+    if is_http_token(name) && name.len() <= CONDITION_BYTES_MAX {
+        return Ok(name.to_owned());
+    }
+    Err((format!("`{}` is not the name of a cookie", shown(name)), None))
 }
 
 fn parse_header_name(name: &str) -> Result<String, Refusal> {

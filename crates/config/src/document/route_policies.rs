@@ -99,12 +99,17 @@ pub(super) fn parse_route_policies(
     (names(own), names(without))
 }
 
+/// Returns the effects of a policy. Those of a container's policy are unknown while the document is parsed.
+fn kinds_of<'a>(name: &str, declared: &'a PoliciesByName) -> &'a [PolicyKind] {
+    declared.get(name).map_or(&[], |policy| &policy.kinds)
+}
+
 /// Parses a list of policy names, and reports undeclared and duplicate names.
 fn parse_policy_names<'a>(field: &Field<'a>, declared: &PoliciesByName) -> Vec<(Field<'a>, &'a str)> {
     let mut items: Vec<(Field<'a>, &str)> = Vec::new();
     for item in POLICY_NAME_LIST.items(field).unwrap_or_default() {
         let Some(name) = item.name() else { continue };
-        if !declared.contains_key(name) {
+        if !declared.contains_key(name) && !crate::docker::is_generated_name(name) {
             report_undeclared_name(&item, "policy", name, declared, "declare it under `policies`");
         } else if items.iter().any(|(_, known)| *known == name) {
             item.problem(format!("`{name}` is in the list already"), Some("remove it".into()));
@@ -127,7 +132,7 @@ impl<'a> ConflictChecker<'a> {
         let leave_out = |(other, listener): (&str, Option<&str>)| {
             listener.map(|listener| format!("listener `{listener}` has it: add without: [{other}]"))
         };
-        for kind in &declared[name].kinds {
+        for kind in kinds_of(name, declared) {
             let same = if kind.adds_up() { None } else { self.kinds.insert(kind.name(), (name, listener)) };
             let places = kind.ways(name, declared).flat_map(|(_, way)| way.credential_places());
             let fields: Vec<HeaderName> = places.filter_map(|place| place.field()).collect();
@@ -169,7 +174,7 @@ impl<'a> ConflictChecker<'a> {
 
 fn suggest_any_of(one: &str, other: &str, declared: &PoliciesByName) -> String {
     let has_members =
-        |name: &str| declared[name].kinds.iter().any(|kind| matches!(kind, PolicyKind::AnyOf(_)));
+        |name: &str| kinds_of(name, declared).iter().any(|kind| matches!(kind, PolicyKind::AnyOf(_)));
     if has_members(one) || has_members(other) {
         return "name one policy, whose any_of lists all the alternatives".to_owned();
     }

@@ -422,7 +422,7 @@ pub(super) fn check_service_reference(
     name: String,
     declared: &BTreeMap<String, Service>,
 ) -> Option<String> {
-    if declared.contains_key(&name) {
+    if declared.contains_key(&name) || crate::docker::is_generated_name(&name) {
         return Some(name);
     }
     let declare = format!(

@@ -101,6 +101,11 @@ fn percent_encode_label(label: &str) -> String {
 }
 
 impl Subset {
+    /// Returns the subset of the instances with this metadata entry.
+    pub(super) fn with_metadata(key: &str, value: &str) -> Self {
+        Self { tags: BTreeSet::new(), metadata: BTreeSet::from([(key.to_owned(), value.to_owned())]) }
+    }
+
     /// Returns whether an instance with these tags and metadata belongs to the subset.
     #[must_use]
     pub fn has(&self, tags: &[String], metadata: &BTreeMap<String, String>) -> bool {

@@ -41,6 +41,8 @@ pub struct Limited {
     pub registered: BTreeSet<String>,
     /// Pairs of service name and address, from registrations and DNS lookups.
     pub addresses: Vec<(String, String)>,
+    /// The hosts of containers.
+    pub container_hosts: Vec<HostPattern>,
     /// Returns the reason if unprivileged callers may not use an address as an upstream.
     pub forbidden: Box<Reason>,
 }
@@ -185,7 +187,23 @@ impl<'a> ProposedChange<'a> {
             let entry: &'a DocumentEntry = after.get(&(section, name))?;
             Some(entry.owner()).filter(|owner| *owner != part)
         };
-        let mut hosts = HashMap::new();
+        // A container that shares a host with this part must not lock the part out of its own routes.
+        let own_routes = before.values().filter(|entry| entry.section == "routes" && entry.owner() == part);
+        let own_hosts: Vec<_> = own_routes
+            .filter_map(|entry| {
+                crate::address::parse_host_pattern(
+                    merge::yaml_to_json(&entry.node)["match"]["host"].as_str()?,
+                )
+                .ok()
+            })
+            .collect();
+        let is_foreign = |host: &&HostPattern| !own_hosts.iter().any(|own| host_pattern_covers(own, host));
+        let mut hosts: HashMap<_, _> = limited
+            .container_hosts
+            .iter()
+            .filter(is_foreign)
+            .map(|host| (host, crate::docker::PART))
+            .collect();
         for route in &document.routes {
             let policies = route.policies.iter().filter_map(|name| document.policies.get(name));
             let has_guard = policies.flat_map(|policy| &policy.kinds).any(PolicyKind::restricts_access);
@@ -236,6 +254,9 @@ impl<'a> ProposedChange<'a> {
     /// Rejects a reference to another team's entry unless that entry has `shared: true`.
     fn check_reference(&self, section: &str, name: &str, refusals: &mut PermissionViolations) {
         let entry = self.after.get(&(section, name));
+        if entry.is_none() && crate::docker::is_generated_name(name) {
+            refusals.push((format!("use `{name}` of the part `docker`"), ASK_ADMINISTRATOR_HINT));
+        }
         if let Some(entry) = entry.filter(|entry| entry.owner() != self.part && !entry.is_shared()) {
             let suggestion = match section {
                 "budgets" => "use a shared policy that spends it",
@@ -248,6 +269,10 @@ impl<'a> ProposedChange<'a> {
 
     fn check_route(&self, route: &Route, refusals: &mut PermissionViolations) {
         refusals.extend(self.host_violation(&route.matches.host));
+        // A wildcard with a priority would take the requests of hosts that other parts add below it later.
+        if route.matches.priority > 0 && matches!(route.matches.host, HostPattern::Wildcard(_)) {
+            refusals.push(("give a `priority` to a wildcard host".into(), ASK_ADMINISTRATOR_HINT));
+        }
         for service in route.services() {
             self.check_reference("services", declared_name(service), refusals);
         }
@@ -377,6 +402,7 @@ impl<'a> ProposedChange<'a> {
             }
             match kind {
                 PolicyKind::ForwardAuth(auth) => self.check_reference("services", &auth.service, refusals),
+                PolicyKind::ErrorService(pages) => self.check_reference("services", &pages.service, refusals),
                 PolicyKind::AnyOf(members) => {
                     members.iter().for_each(|name| self.check_reference("policies", name, refusals));
                 }

@@ -60,7 +60,6 @@ fn listener_keys_must_suit_the_protocol() {
   e: { address: '127.0.0.1:5', service: a, sni: { x: a } }
 ",
         "f:3: listeners.a.protocol: expected `http`, `tcp` or `tls_passthrough`, found `tpc` (did you mean `tcp`?)
-         f:4: listeners.b: `service` is missing (add service: with the name of one under `services`)
          f:5: listeners.c.service: there is no service `c` (did you mean `a`?)
          f:5: listeners.c.sni: only a `tls_passthrough` listener reads the name that a TLS client asks for (add protocol: tls_passthrough, or remove it)
          f:6: listeners.d: neither `sni` nor `service` is there (add sni: with host names and their services, service: for all others, or both)

@@ -41,6 +41,7 @@ fn replace_errors(whole: &str, part: &str, text: &str, rights: &Rights) -> Strin
 fn shop_token_rights(keys: &str) -> Rights {
     let entry = format!("tokens: [{{ name: t, certificate: t, role: write, part: shop, {keys} }}]");
     Rights::Limited(Box::new(Limited {
+        container_hosts: Vec::new(),
         grant: tokens::parse(&entry).unwrap().remove(0).part.unwrap(),
         registered: ["billing".to_owned()].into(),
         addresses: vec![("billing".into(), "10.0.0.7:80".into()), ("blog[v2]".into(), "10.0.0.8:80".into())],

@@ -4,7 +4,7 @@
 use super::{TraefikTranslator, qualified_name, redirect, redirect_to_scheme, rule, tree::Tree};
 use crate::{
     cases::{
-        CandidateRoutes, Condition, FieldKind, Match, RouteOutcome, branch_on_condition, fail_closed,
+        Action, CandidateRoutes, Condition, FieldKind, Match, RouteOutcome, branch_on_condition, fail_closed,
         for_all_requests, is_wildcard, prepend_policy,
     },
     changes::{PathRewrite, prepend_rewrite_to_routes, replace_path},
@@ -18,7 +18,7 @@ use crate::{
 };
 use gogate_config::{
     path_regex::is_grouped,
-    spec::{BudgetSpec, CorsSpec, ForwardAuthSpec, Map, PolicySpec, Size},
+    spec::{BudgetSpec, CorsSpec, ErrorServiceSpec, ForwardAuthSpec, Map, PolicySpec, Shorthand, Size},
 };
 
 /// The maximum number of middlewares per router, after chains are expanded.
@@ -53,11 +53,23 @@ impl TraefikTranslator<'_> {
                 }
                 // Record `chain` middlewares too, so that a chain that includes itself reaches the length
                 // limit instead of looping forever.
-                found.push((full.split('@').next().unwrap_or(&full).to_owned(), kind, options));
+                found.push((full.clone(), kind, options));
             }
         }
         let router = RouterContext { rule: router.text_at("rule").unwrap_or_default(), is_tls };
-        found.iter().rev().fold(service, |cases, (name, kind, options)| {
+        let mut has_error_service = false;
+        found.iter().rev().fold(service, |cases, (full, kind, options)| {
+            let name = full.split('@').next().unwrap_or(full);
+            // A route can have only one `error_service`, so further `errors` middlewares get a note.
+            if kind.eq_ignore_ascii_case("errors")
+                && !has_error_service
+                && let Some(service) = options.text_at("service")
+                && let Some(RouteOutcome { action: Action::Service(service), .. }) =
+                    self.declare_service(&qualified_name(service, full))
+            {
+                has_error_service = true;
+                return prepend_policy(&Policy::new(name, error_service_policy(options, service)), cases);
+            }
             apply_middleware(&mut self.output, (name, kind, options), router, cases)
         })
     }
@@ -102,7 +114,9 @@ pub(super) fn apply_middleware(
             output.add_note(note(""));
             return cases;
         }
-        "headers" if options.get("allowedHosts").is_none() => {
+        // With `hostsProxyHeaders`, Traefik compares `allowedHosts` with a header instead of the host.
+        "headers" if options.get("allowedHosts").is_none() || options.get("hostsProxyHeaders").is_none() => {
+            cases = restrict_hosts(&options.items_at("allowedHosts"), cases);
             cases = branch_on_condition(
                 &cors_preflight_condition(options),
                 for_all_requests(RouteOutcome::status(200)),
@@ -120,6 +134,16 @@ pub(super) fn apply_middleware(
                 normalize_networks(&options.items_at("sourceRange")).filter(|ranges| !ranges.is_empty());
             ranges.map(|ranges| PolicySpec { ip_allow: Some(ranges), ..Default::default() })
         }
+        "inflightreq"
+            if options
+                .fields_at("sourceCriterion")
+                .iter()
+                .all(|(key, _)| key.eq_ignore_ascii_case("requestHost")) =>
+        {
+            let limit = options.number_at("amount").map(Shorthand::Short);
+            limit.map(|limit| PolicySpec { max_in_flight: Some(limit), ..Default::default() })
+        }
+        "grpcweb" => Some(grpc_web_policy(options)),
         "compress" => Some(compression_policy()),
         "buffering" => {
             let limit = options.number_at("maxRequestBodyBytes");
@@ -132,6 +156,41 @@ pub(super) fn apply_middleware(
         Some(policy) => prepend_policy(&Policy::new(name, policy), cases),
         None => fail_closed(note("")),
     }
+}
+
+/// Translates `allowedHosts`. Traefik responds to other hosts with 500.
+fn restrict_hosts(allowed: &[String], cases: CandidateRoutes) -> CandidateRoutes {
+    if allowed.is_empty() {
+        return cases;
+    }
+    let is_allowed = Condition::matches_any_value(allowed, |host| {
+        // Traefik compares the names literally. Routes ignore the port.
+        let name = host.split(':').next().unwrap_or(host);
+        if is_wildcard(name) { Condition::constant(false) } else { Condition::host(name) }
+    });
+    branch_on_condition(&is_allowed, cases, for_all_requests(RouteOutcome::status(500)))
+}
+
+fn grpc_web_policy(options: &Tree) -> PolicySpec {
+    let allowed_origins = options.items_at("allowOrigins");
+    let exposed_headers = ["grpc-status", "grpc-message"].map(str::to_owned).into();
+    let cors = (!allowed_origins.is_empty()).then(|| CorsSpec {
+        allowed_origins,
+        exposed_headers,
+        ..Default::default()
+    });
+    PolicySpec { grpc_web: Some(true), cors, ..Default::default() }
+}
+
+pub(super) fn error_service_policy(options: &Tree, service: String) -> PolicySpec {
+    let query = options
+        .text_at("query")
+        .unwrap_or_default()
+        .replace("{originalStatus}", "{status}")
+        .replace("{url}", "");
+    let path = Some(format!("/{}", query.trim_start_matches('/')));
+    let pages = ErrorServiceSpec { service: Some(service), path, statuses: options.items_at("status") };
+    PolicySpec { error_service: Some(pages), ..Default::default() }
 }
 
 /// Declares the rate limit of a `rateLimit` middleware and returns its name. All routers share that limit,

@@ -4,8 +4,10 @@
 //! policies and redirects, and `tls` configures certificates. An unknown middleware or matcher makes its
 //! router fail closed.
 
+mod alternatives;
 pub(super) mod compose;
 mod middlewares;
+mod patterns;
 pub mod routers;
 mod rule;
 mod tls;

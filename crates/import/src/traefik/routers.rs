@@ -4,12 +4,16 @@ use std::collections::BTreeMap;
 
 use super::{
     STICKY_COOKIE,
-    middlewares::{self, MIDDLEWARES_PER_ROUTER_MAX, RouterContext, forward_auth_headers},
+    middlewares::{
+        self, MIDDLEWARES_PER_ROUTER_MAX, RouterContext, error_service_policy, forward_auth_headers,
+    },
     rule,
     tree::Tree,
 };
 use crate::{
-    cases::{Action, CandidateRoutes, RouteOutcome, fail_closed, for_all_requests, prepend_policy},
+    cases::{
+        Action, CandidateRoutes, Condition, RouteOutcome, fail_closed, for_all_requests, prepend_policy,
+    },
     output::{Note, Translation},
     policies::Policy,
     routes::{VirtualHosts, add_routes},
@@ -59,6 +63,8 @@ pub enum Step {
     Middleware(Middleware),
     /// A `forwardAuth` middleware, with the service and path to call in place of its `address` option.
     ForwardAuth(Middleware, Service, String),
+    /// An `errors` middleware, with the service to call in place of its `service` option.
+    Errors(Middleware, Service),
     /// The name of a policy that is declared outside the translated document.
     Policy(String),
 }
@@ -77,6 +83,16 @@ pub struct Middleware {
 /// Translates routers into routes, services, policies and budgets. Every route names its listeners, but no listener is declared.
 #[must_use]
 pub fn translate_routers(routers: &[Router]) -> Translation {
+    translate_with_parser(routers, |rule| rule::parse(rule, ""))
+}
+
+/// Like [`translate_routers`], but for a cluster that accepts only the `match` keys of release 0.3. A rule that needs newer keys fails closed.
+#[must_use]
+pub fn translate_routers_to_basic_matches(routers: &[Router]) -> Translation {
+    translate_with_parser(routers, rule::parse_for_basic_matches)
+}
+
+fn translate_with_parser(routers: &[Router], parse_rule: fn(&str) -> Condition) -> Translation {
     let mut output = Translation::default();
     let mut listeners: BTreeMap<String, VirtualHosts> = BTreeMap::new();
     for (index, router) in routers.iter().enumerate() {
@@ -95,7 +111,7 @@ pub fn translate_routers(routers: &[Router]) -> Translation {
             if router.target != Target::NotFound {
                 cases.iter_mut().for_each(|case| case.then.router = Some(index));
             }
-            let site = ((router.priority, 0), rule::parse(rule, ""), cases);
+            let site = ((router.priority, 0), parse_rule(rule), cases);
             listeners.entry(listener.clone()).or_default().push(site);
         }
     }
@@ -138,6 +154,12 @@ fn build_forwarding_routes(
                 let mut auth = forward_auth_headers(&Tree::from_options(options));
                 (auth.service, auth.path) = (Some(service.name.clone()), Some(path.clone()));
                 let policy = PolicySpec { forward_auth: Some(auth), ..Default::default() };
+                prepend_policy(&Policy::new(name, policy), cases)
+            }
+            Step::Errors(Middleware { name, options, .. }, service) => {
+                let spec = service.to_spec(service_with_max_timeout())?;
+                output.document.services.entry(service.name.clone()).or_insert(spec);
+                let policy = error_service_policy(&Tree::from_options(options), service.name.clone());
                 prepend_policy(&Policy::new(name, policy), cases)
             }
             Step::Policy(name) => prepend_policy(&Policy::External(name.clone()), cases),

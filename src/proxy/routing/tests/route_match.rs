@@ -60,6 +60,7 @@ fn route_from_spec(written: &RouteSpec) -> Route {
             methods: written.methods.iter().map(|&name| name.to_owned()).collect(),
             headers: conditions(written.headers),
             query: conditions(written.query),
+            ..Match::default()
         },
         action: Action::Service(String::new()),
         mirror: None,
