@@ -10,12 +10,13 @@
 mod activation;
 mod changes;
 pub mod compile;
+mod containers;
 mod degraded_config;
 mod endpoints;
 pub(super) mod published;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
@@ -30,6 +31,7 @@ use self::{
         PreparedDocument, reject_removal_of_plans_in_use, reject_settings_newer_than_storage_format,
     },
     changes::{DocumentChanges, PendingChanges, RETRY_INTERVAL, follow_state_changes, retry_timer},
+    containers::{ContainerRoutes, ExtendedTable, labels_changed},
     degraded_config::{FailedPart, PrepareError},
     endpoints::Endpoints,
 };
@@ -37,14 +39,14 @@ use super::{
     certificates::Certificates,
     limits::leases::FirstLeases,
     secrets::stored::{ENFORCEMENT_TOPIC, StoredSecrets},
-    sources::dns::Discovery,
+    sources::{dns::Discovery, docker::derived::DerivedRoutes},
 };
 use crate::{
     config::{
-        check,
+        check, check_container_references,
         document::{Document, SecretReferences},
     },
-    proxy::{Proxy, RoutingTable},
+    proxy::{Proxy, Reserved, RoutingTable},
 };
 
 /// Maximum delay before retrying a configuration that failed to load. The delay grows with the compile time,
@@ -67,6 +69,7 @@ pub struct Publisher {
     discovery: Discovery,
     certificates: Certificates,
     endpoints: Arc<Endpoints>,
+    containers: Option<ContainerRoutes>,
     /// The compiled gateway document that awaits activation, if this node can run it.
     ready: Option<PreparedDocument>,
     /// The time of the next attempt to load the active configuration, or `None` if it was loaded completely.
@@ -121,10 +124,20 @@ impl Publisher {
             first_leases,
             discovery,
             certificates,
+            containers: None,
             ready: None,
             retries_at: None,
             warned: BTreeMap::new(),
         }
+    }
+
+    /// Makes the publisher serve the routes of Docker containers, too.
+    pub(crate) fn with_containers(mut self, routes: DerivedRoutes) -> Self {
+        let (cluster, proxy, discovery) = (self.cluster.clone(), self.proxy.clone(), self.discovery.clone());
+        self.endpoints.restrict_to(routes.machine().clone());
+        self.containers =
+            Some(ContainerRoutes { routes, cluster, proxy, discovery, active: None, engine: None });
+        self
     }
 
     /// Publishes the current state and then every change, until the cluster shuts down. Failures are retried,
@@ -161,6 +174,7 @@ impl Publisher {
             tokio::select! {
                 _ = follower.join_next() => return,
                 () = pending.added.notified() => work = pending.take(),
+                () = labels_changed(self.containers.as_mut()) => {}
                 _ = retry.tick() => {
                     self.update_node_addresses();
                     self.log_new_certificate_warnings();
@@ -172,7 +186,41 @@ impl Publisher {
                 Some(dry_run) = dry_runs.recv(), if self.ready.is_none() => self.dry_run(dry_run).await,
             }
             self.process_document_changes(work).await;
+            if let Err(why) = self.update_container_routes().await
+                && let Some(containers) = &self.containers
+            {
+                containers.routes.report_activation(Some(why));
+            }
         }
+    }
+
+    /// Publishes the active document again if the routes of containers have changed.
+    async fn update_container_routes(&mut self) -> Result<(), String> {
+        let Some(containers) = &mut self.containers else { return Ok(()) };
+        let engine = containers.routes.machine().engine();
+        if engine != containers.engine {
+            containers.engine = engine;
+            self.endpoints.publish_all().await;
+        }
+        if !containers.routes.refresh() || self.published.version() == 0 {
+            containers.routes.confirm();
+            return Ok(());
+        }
+        let Some(base) = containers.active.clone() else {
+            // The first container requires parsing the document again, which a pending retry does anyway.
+            self.process_document_changes(DocumentChanges {
+                active: self.retries_at.is_none(),
+                staged: false,
+            })
+            .await;
+            return Ok(());
+        };
+        let ExtendedTable { table, services, part } = containers.recompile(&base).await?;
+        self.first_leases.wait(&table, &self.proxy.table(), false).await;
+        self.swap_table(table, Reserved::default(), services).await.map_err(|error| error.to_string())?;
+        self.published.set_generated(part);
+        self.certificates.refresh().await;
+        Ok(())
     }
 
     /// Updates the proxy's list of the cluster nodes' own addresses. The list is polled, because it can
@@ -267,6 +315,8 @@ impl Publisher {
         )
         .await?;
         reject_removal_of_plans_in_use(&self.cluster, &prepared.document)?;
+        check_container_references(&prepared.document, self.cluster.read(|state| state.format()))
+            .map_err(PrepareError::Whole)?;
         Ok(prepared)
     }
 
@@ -344,8 +394,10 @@ impl Publisher {
             &current.content,
         );
         let (ready, failed) = prepared.await?;
+        let has_new_labels = self.containers.as_mut().is_some_and(|containers| containers.routes.refresh());
         if self.published.version() == current.version
             && self.published.failed_parts() == failed
+            && !has_new_labels
             && self.secrets_in_use == ready.document.secrets
         {
             return Ok(());
@@ -382,14 +434,34 @@ impl Publisher {
         self.activate(ready, version).await
     }
 
-    async fn activate(&mut self, ready: PreparedDocument, version: &Version) -> Result<(), PrepareError> {
+    async fn swap_table(
+        &mut self,
+        table: RoutingTable,
+        reserved: Reserved,
+        services: BTreeSet<String>,
+    ) -> Result<(), PrepareError> {
+        self.certificates.prepare(&table).await;
+        let services = Arc::new(services);
+        self.endpoints.activate(table, reserved, services.clone()).await.map_err(PrepareError::Listener)?;
+        *self.published.services.lock() = services;
+        if let Some(containers) = &mut self.containers {
+            containers.routes.confirm();
+        }
+        Ok(())
+    }
+
+    async fn activate(&mut self, mut ready: PreparedDocument, version: &Version) -> Result<(), PrepareError> {
+        let (base, part) = match &mut self.containers {
+            Some(containers) => containers.extend(&mut ready, &version.content).await.unzip(),
+            None => (None, None),
+        };
         self.first_leases.wait(&ready.table, &self.proxy.table(), false).await;
         self.cluster.keep_applied().await;
-        self.certificates.prepare(&ready.table).await;
-        let services = Arc::new(ready.services);
-        let put = self.endpoints.activate(ready.table, ready.reserved, services.clone());
-        put.await.map_err(PrepareError::Listener)?;
-        *self.published.services.lock() = services;
+        self.swap_table(ready.table, ready.reserved, ready.services).await?;
+        self.published.set_generated(part.unwrap_or_default());
+        if let Some(containers) = &mut self.containers {
+            containers.active = base;
+        }
         self.published.version.store(version.version, Ordering::Release);
         self.secrets_in_use = ready.document.secrets;
         self.certificates.refresh().await;

@@ -31,7 +31,7 @@ use crate::{
         publish::{ActiveConfigStatus, Publisher},
         secrets::{self, KeyFiles, Secrets, tickets},
         sessions,
-        sources::Sources,
+        sources::{Sources, docker::derived::DerivedRoutes},
         watch::Watches,
     },
     proxy::Proxy,
@@ -123,7 +123,9 @@ impl ControlPlane {
             discovery.clone(),
             certificates.clone(),
         );
-        components.start("publish", publisher.run(cluster.changes()));
+        let containers =
+            DerivedRoutes::new(config.name.clone(), cluster.clone(), secrets.clone(), status.clone());
+        components.start("publish", publisher.with_containers(containers).run(cluster.changes()));
         // Subscribe to state changes before reading the current index, so that watchers miss no change. A
         // change that happens between the two steps is still delivered only once.
         let changes = cluster.changes();

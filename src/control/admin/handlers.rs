@@ -13,6 +13,7 @@ mod containers;
 pub(crate) mod disabled;
 mod dry_run;
 pub(crate) mod explain;
+mod generated_part;
 pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod instances;

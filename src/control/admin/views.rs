@@ -23,8 +23,8 @@ const NODE_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// recently used response is evicted.
 const CACHED_ENDPOINT_QUERIES_MAX: usize = 8;
 
-/// The number and hash of a document version, and its routes as JSON.
-type CachedRoutes = ((u64, String), Bytes);
+/// The number and hash of a document version, the revision of the containers' routes, and all routes as JSON.
+type CachedRoutes = ((u64, String, u64), Bytes);
 
 /// Caches of the nodes' latest reports. The `Bytes` values are serialized response bodies.
 #[derive(Debug, Default)]

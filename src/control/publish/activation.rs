@@ -164,7 +164,7 @@ async fn parse_stored_document(
 }
 
 /// Compiles a document on a blocking thread, and then waits briefly for DNS to resolve its new host names.
-async fn compile_and_resolve_hosts(
+pub(super) async fn compile_and_resolve_hosts(
     cluster: &Cluster,
     discovery: &Discovery,
     version: u64,

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gogate_cluster::state::Registry;
+use gogate_cluster::state::{Instance, Registry};
 
 use super::degraded_config::{PrepareError, remove_entries_without_secrets, remove_failed_component};
 use crate::{
@@ -27,18 +27,35 @@ pub fn registered<'a>(
     names: impl IntoIterator<Item = &'a String>,
     subset_of: impl Fn(&str) -> Option<&'a Subset>,
 ) -> BTreeMap<String, Vec<Endpoint>> {
+    reachable(registry, names, subset_of, &|_| true)
+}
+
+/// Like [`registered`], but omits the instances that `can_reach` rejects.
+pub(super) fn reachable<'a>(
+    registry: &Registry,
+    names: impl IntoIterator<Item = &'a String>,
+    subset_of: impl Fn(&str) -> Option<&'a Subset>,
+    can_reach: &dyn Fn(&Instance) -> bool,
+) -> BTreeMap<String, Vec<Endpoint>> {
     names
         .into_iter()
-        .map(|name| (name.clone(), registered_service_endpoints(registry, name, subset_of(name))))
+        .map(|name| (name.clone(), registered_service_endpoints(registry, name, subset_of(name), can_reach)))
         .collect()
 }
 
 /// Returns the registered endpoints of a service, sorted by address. Instances with the same address become
 /// one endpoint.
-fn registered_service_endpoints(registry: &Registry, name: &str, subset: Option<&Subset>) -> Vec<Endpoint> {
+fn registered_service_endpoints(
+    registry: &Registry,
+    name: &str,
+    subset: Option<&Subset>,
+    can_reach: &dyn Fn(&Instance) -> bool,
+) -> Vec<Endpoint> {
     let mut endpoints: BTreeMap<&str, (u32, bool, u64)> = BTreeMap::new();
     for (instance, checked) in registry.endpoints_of(declared_name(name)) {
-        if subset.is_some_and(|subset| !subset.has(&instance.tags, &instance.metadata)) {
+        if !can_reach(instance)
+            || subset.is_some_and(|subset| !subset.has(&instance.tags, &instance.metadata))
+        {
             continue;
         }
         let (weight, is_checked, epoch) = endpoints.entry(&instance.address).or_insert((0, true, 0));

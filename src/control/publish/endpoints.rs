@@ -4,7 +4,11 @@
 //! the endpoints that exist when it is activated, and takes those of unchanged services from the previous
 //! table.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use gogate_cluster::{
     Cluster,
@@ -14,7 +18,7 @@ use tokio::sync::Mutex;
 
 use super::compile;
 use crate::{
-    control::sources::dns::Discovery,
+    control::sources::{dns::Discovery, docker::derived::Machine},
     proxy::{Proxy, PublishError, Reserved, RoutingTable},
 };
 
@@ -22,6 +26,7 @@ pub(super) struct Endpoints {
     cluster: Cluster,
     proxy: Arc<Proxy>,
     discovery: Discovery,
+    machine: OnceLock<Machine>,
     /// The services of the active table. The lock is held from reading the registry until the table is
     /// swapped, so that older endpoints cannot overwrite newer ones.
     services: Mutex<Arc<BTreeSet<String>>>,
@@ -83,7 +88,20 @@ fn service_and_subset_names<'a>(
 
 impl Endpoints {
     pub(super) fn new(cluster: Cluster, proxy: Arc<Proxy>, discovery: Discovery) -> Self {
-        Self { cluster, proxy, discovery, services: Mutex::default() }
+        Self { cluster, proxy, discovery, machine: OnceLock::new(), services: Mutex::default() }
+    }
+
+    /// Excludes the instances whose addresses are not valid on `machine`.
+    pub(super) fn restrict_to(&self, machine: Machine) {
+        self.machine.get_or_init(|| machine);
+    }
+
+    fn can_reach(&self, instance: &Instance) -> bool {
+        self.machine.get().is_none_or(|machine| machine.can_reach(instance))
+    }
+
+    pub(super) async fn publish_all(&self) {
+        self.publish(ChangedServices { all: true, ..ChangedServices::default() }).await;
     }
 
     /// Updates the endpoints of the changed services. Returns `false` if the active table uses none of them.
@@ -113,7 +131,12 @@ impl Endpoints {
             return false;
         }
         let registered = self.cluster.read(|state| {
-            compile::registered(state.registry(), services.iter().copied(), |name| before.subset_of(name))
+            compile::reachable(
+                state.registry(),
+                services.iter().copied(),
+                |name| before.subset_of(name),
+                &|instance| self.can_reach(instance),
+            )
         });
         let change = |table: RoutingTable| {
             let table = table.with_names(self.discovery.names());
@@ -140,9 +163,11 @@ impl Endpoints {
         let before = self.proxy.table();
         let changed: Vec<&String> =
             services.iter().filter(|name| table.differs_from(&before, name)).collect();
-        let registered = self
-            .cluster
-            .read(|state| compile::registered(state.registry(), changed, |name| table.subset_of(name)));
+        let registered = self.cluster.read(|state| {
+            compile::reachable(state.registry(), changed, |name| table.subset_of(name), &|instance| {
+                self.can_reach(instance)
+            })
+        });
         let table = table.with_names(self.discovery.names()).following(&before, &registered);
         self.proxy.publish_reserved(table, reserved).await?;
         *active = services;

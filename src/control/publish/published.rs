@@ -13,7 +13,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::degraded_config::FailedPart;
-use crate::{config::document::Document, proxy::Proxy};
+use crate::{
+    config::document::{Document, generated::GeneratedPart},
+    proxy::Proxy,
+};
 
 /// The status of this node's configuration, as reported by `/readyz`, `/metrics` and the admin API.
 #[derive(Debug, Default)]
@@ -24,6 +27,7 @@ pub struct ActiveConfigStatus {
     pub(super) failed_parts: Mutex<Vec<FailedPart>>,
     pub(super) services: Mutex<Arc<BTreeSet<String>>>,
     pub(super) expirations: AtomicU64,
+    generated: Mutex<(u64, Arc<GeneratedPart>)>,
     /// The last document that this node proposed, cached to avoid parsing it again when it is staged.
     proposed: Mutex<Option<(Arc<str>, Document)>>,
 }
@@ -83,6 +87,21 @@ impl ActiveConfigStatus {
     #[must_use]
     pub fn services(&self) -> Arc<BTreeSet<String>> {
         self.services.lock().clone()
+    }
+
+    /// Returns the entries that this node has derived from container labels and added to the running document.
+    pub(crate) fn generated(&self) -> Arc<GeneratedPart> {
+        self.generated_with_revision().1
+    }
+
+    /// Like [`Self::generated`], but also returns a number that changes whenever the entries are replaced.
+    pub(crate) fn generated_with_revision(&self) -> (u64, Arc<GeneratedPart>) {
+        self.generated.lock().clone()
+    }
+
+    pub(super) fn set_generated(&self, part: Arc<GeneratedPart>) {
+        let mut generated = self.generated.lock();
+        *generated = (generated.0 + 1, part);
     }
 
     /// Caches the parsed form of a document that is about to be proposed, so that the publisher need not

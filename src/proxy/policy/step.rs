@@ -11,7 +11,6 @@ use std::{
 
 use gogate_consumers::QuotaDecision;
 use http::{HeaderMap, HeaderValue, Method, Uri, request::Parts};
-use http::{HeaderMap, HeaderValue, Uri, request::Parts};
 
 use crate::config::document::ErrorService;
 use crate::proxy::{
@@ -75,6 +74,8 @@ pub(super) struct PolicyState {
     /// The rate limit decisions to report to the client, each with the index of its limit on the route.
     pub(super) decisions: Vec<(usize, Decision)>,
     pub(super) in_flight: Vec<InFlightPermit>,
+    /// Set if the route has `error_service` and its other policies have admitted the request.
+    pub(super) error_page: Option<Box<ErrorPageRequest>>,
     pub(super) plan: Option<PlanDecisions>,
 }
 
@@ -86,8 +87,6 @@ pub(super) struct PlanDecisions {
     pub(super) rate: Option<Decision>,
     /// The quota's decision, and the seconds until the quota is reset.
     pub(super) quota: Option<(QuotaDecision, u64)>,
-    /// Set if the route has `error_service` and its other policies have admitted the request.
-    pub(super) error_page: Option<Box<ErrorPageRequest>>,
 }
 
 impl PolicyState {

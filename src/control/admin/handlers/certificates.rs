@@ -251,6 +251,7 @@ async fn declared_certificates(context: &Context) -> Result<BTreeMap<String, Cer
         check::stored_document(&current.content)
     });
     let (mut document, _) = read.await?.map_err(ApiError::Invalid)?;
+    context.published.generated().add_to(&mut document);
     let table = context.proxy.table();
     document.certificates.retain(|name, _| !table.routing.certificates.is_superseded(name));
     for (host, acme) in context.certificates.on_demand_certificates() {

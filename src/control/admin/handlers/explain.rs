@@ -42,14 +42,22 @@ pub(crate) async fn explain(Request { context, query, .. }: Request<'_>) -> Resu
     let permit =
         permit.map_err(|_| ApiError::Unavailable("another request is being explained: try again".into()))?;
     let (proxy, secrets) = (context.proxy.clone(), context.stored_secrets());
+    let generated = context.published.generated();
     let explained = run_on_blocking_thread("the request could not be explained", move || {
         let _permit = permit.expect("the semaphore is never closed");
-        let (document, _) = check::stored_document(&stored.content).map_err(ApiError::Invalid)?;
-        let table = if version == running.version() {
+        let (mut document, _) = check::stored_document(&stored.content).map_err(ApiError::Invalid)?;
+        generated.add_to(&mut document);
+        // The routes of containers may have changed since the running table was read.
+        let names = document.routes.iter().map(|route| route.name.as_str());
+        let has_same_routes = names.eq(running.routing.routes.iter().map(|route| &*route.name));
+        let is_running = version == running.version() && (has_same_routes || generated.is_empty());
+        let table = if is_running {
             running
         } else {
             // Only the table gets the stored secrets, so that the explanation cannot quote one.
-            compile_table(version, &secrets.resolve(&stored.content).map_err(ApiError::Invalid)?.0)?
+            let (mut resolved, _) = secrets.resolve(&stored.content).map_err(ApiError::Invalid)?;
+            generated.add_to(&mut resolved);
+            compile_table(version, &resolved)?
         };
         proxy.explain(&document, &table, &request, listener.as_deref()).map_err(ApiError::Malformed)
     });

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use super::{
     config::{DocumentText, roll_back_document, stage_document, version_not_found, wait_for_activation},
     dry_run::dry_run,
+    generated_part,
     review::{Proposal, is_reviewer, review},
     secret_use,
 };
@@ -71,7 +72,7 @@ pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::NamedPart>, Ap
         let (at, by) = (rfc3339(version.at_ms), version.by.clone());
         api::NamedPart { name, version: version.version, at, by, entries: entries as u64 }
     });
-    Ok(parts.collect())
+    Ok(generated_part::add_to_list(call.context, parts.collect()))
 }
 
 /// `GET /v1/config/parts/{part}`
@@ -87,6 +88,11 @@ pub(crate) async fn get(
         caller.check_may_read_secrets()?;
     }
     call.ensure_consistent().await?;
+    let version = context.published.version();
+    if wanted.is_none_or(|wanted| wanted == version) && generated_part::is_generated(context, &part) {
+        let content = generated_part::text(context, secrets).await?.into();
+        return Ok(DocumentText { content, version, has_secrets: secrets });
+    }
     let mut versions = stored_versions(context);
     if let Some(wanted) = wanted {
         versions.retain(|versions| versions.version <= wanted);
@@ -190,7 +196,13 @@ fn caller_write_rights(context: &Context, caller: &Caller) -> Rights {
     }
     let proxy = context.proxy.clone();
     let forbidden = Box::new(move |address: &str| proxy.forbidden().reason(address));
-    Rights::Limited(Box::new(Limited { grant, registered, addresses, forbidden }))
+    Rights::Limited(Box::new(Limited {
+        grant,
+        registered,
+        addresses,
+        container_hosts: generated_part::hosts(context),
+        forbidden,
+    }))
 }
 
 fn api_error(error: ReplaceError) -> ApiError {
@@ -292,7 +304,11 @@ impl PartChange {
                 context.published.will_run(content.clone(), document);
                 Ok(content)
             }
-            None if matches!(self.text, PartSource::Removed) => Err(part_not_found_error(&self.part)),
+            None if matches!(self.text, PartSource::Removed)
+                && !generated_part::is_generated(context, &self.part) =>
+            {
+                Err(part_not_found_error(&self.part))
+            }
             None if current.is_empty() => {
                 Err(ApiError::Invalid(vec![Problem::general("the part has no entries", None)]))
             }

@@ -29,12 +29,14 @@ pub(crate) async fn list(Request { context, .. }: Request<'_>) -> Result<Respons
     };
     // The cache key includes the hash, because a restore can give the same version number to a different
     // document.
-    let identity = (current.version, current.sha256.clone());
+    let (generation, generated) = context.published.generated_with_revision();
+    let identity = (current.version, current.sha256.clone(), generation);
     if let Some((_, json)) = cache.as_ref().filter(|(key, _)| *key == identity) {
         return Ok(response::json_text(json.clone()));
     }
     let read = run_on_blocking_thread("the routes could not be read", move || -> Result<Bytes, ApiError> {
-        let (document, _) = check::stored_document(&current.content).map_err(ApiError::Invalid)?;
+        let (mut document, _) = check::stored_document(&current.content).map_err(ApiError::Invalid)?;
+        generated.add_to(&mut document);
         let json = routes_json(current.version, &document);
         *cache = Some((identity, json.clone()));
         Ok(json)
@@ -65,6 +67,10 @@ fn to_api_route(route: &Route, document: &Document) -> api::Route {
         methods: matches.methods.clone(),
         headers: names(&matches.headers),
         query: names(&matches.query),
+        host_regex: matches.host_regex.as_ref().map(|regex| regex.as_str().to_owned()),
+        cookies: names(&matches.cookies),
+        exclusions: (!matches.not.is_empty()).then_some(matches.not.len() as u64),
+        priority: (matches.priority > 0).then_some(matches.priority),
         policies,
         ..api::Route::default()
     };

@@ -2,9 +2,12 @@
 //! applies when several containers define the same router, service or middleware.
 //!
 //! A label set is all the routing labels of one container, identified by their hash (digest). Containers with
-//! identical labels share one [`Entry`]. In a conflict, running containers win over stopped containers, and
-//! then older labels win over newer labels, so that a new container cannot break working routes. Within one
-//! Docker Compose service the newer labels win, so that a redeployment takes effect.
+//! identical labels share one [`Entry`]. In a conflict, older labels win over newer labels as long as their
+//! container runs or may restart, so that a new container cannot break working routes. Within one Docker
+//! Compose service the newer labels win once they are healthy, so that a redeployment takes effect.
+//!
+//! Containers that run on different machines and have different rules never conflict, because each machine
+//! would have its own Traefik.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,17 +18,20 @@ use std::{
 use gogate_cluster::{Cluster, state::State};
 
 use super::{
-    labels::Labels,
+    labels::{Labels, Middleware},
     names::{self, document_name},
     records::{self, Record},
 };
-use crate::control::secrets::Secrets;
+use crate::{config::docker::DERIVED_ROUTES_SINCE, control::secrets::Secrets};
 
 #[derive(Debug, Default)]
 pub(super) struct LabelCatalog {
     /// Container labels are kept in the cluster's secret store. This is the store's revision at the last
     /// successful refresh.
     revision: u64,
+    /// Whether the cluster's storage format lets each node derive the routes. Until then, labels must be
+    /// interpreted as the nodes of the previous release interpret them.
+    pub(super) derives_routes: bool,
     /// Maps the name of each secret that contains container labels to the secret's revision and the size of
     /// the labels in bytes.
     stored: BTreeMap<Arc<str>, (u64, usize)>,
@@ -41,6 +47,7 @@ pub(super) struct LabelCatalog {
 pub(super) struct Entry {
     pub(super) digest: String,
     pub(super) labels: Arc<Labels>,
+    pub(super) rules_hash: String,
     /// Each Docker engine's copy of these container labels, as (storage revision, record), keyed by engine
     /// id. The map is never empty.
     pub(super) records: BTreeMap<String, (u64, Record)>,
@@ -50,6 +57,8 @@ pub(super) struct Entry {
 pub(super) enum DefinitionKind {
     Router,
     Middleware,
+    /// A middleware's name together with its options.
+    MiddlewareVariant,
     Service,
     /// A router's matching rule, such as ``Host(`example.com`)``.
     Rule,
@@ -73,7 +82,12 @@ fn defined_names(labels: &Labels) -> impl Iterator<Item = (DefinitionKind, Strin
         .flat_map(|(name, router)| [(DefinitionKind::Router, name), (DefinitionKind::Rule, &router.rule)]);
     let middlewares = labels.middlewares.keys().map(|name| (DefinitionKind::Middleware, name));
     let services = labels.services.keys().map(|name| (DefinitionKind::Service, name));
-    routers.chain(middlewares).chain(services).map(|(kind, name)| (kind, name.clone()))
+    let variants = labels.middlewares.iter().map(middleware_variant);
+    routers.chain(middlewares).chain(services).map(|(kind, name)| (kind, name.clone())).chain(variants)
+}
+
+fn middleware_variant((name, middleware): (&String, &Middleware)) -> (DefinitionKind, String) {
+    (DefinitionKind::MiddlewareVariant, format!("{name} {middleware:?}"))
 }
 
 /// Normalizes a Traefik-style reference to a service or middleware: `NAME`, `NAME@docker` or `NAME@swarm`.
@@ -95,6 +109,11 @@ impl LabelCatalog {
         secrets: &Secrets,
         changed: &mut LabelChanges,
     ) -> Result<(), String> {
+        if !self.derives_routes && cluster.read(State::format) >= DERIVED_ROUTES_SINCE {
+            self.derives_routes = true;
+            changed.digests.extend(self.entries.keys().cloned());
+            changed.needs_route_rebuild |= !self.entries.is_empty();
+        }
         let (revision, names) =
             cluster.read(|state| (state.sealed().revision(), self.changed_label_secret_names(state)));
         for name in names {
@@ -151,7 +170,12 @@ impl LabelCatalog {
             loaded.as_ref().map(|(revision, record)| (*revision, records::digest_and_size(&record.labels).1));
         if let Some((revision, record)) = loaded {
             let labels = record.labels.clone();
-            let new = || Entry { digest: digest.to_owned(), labels, records: BTreeMap::new() };
+            let new = || Entry {
+                digest: digest.to_owned(),
+                rules_hash: labels.rules_hash(),
+                labels,
+                records: BTreeMap::new(),
+            };
             let entry = self.entries.entry(digest.to_owned()).or_insert_with(new);
             entry.records.insert(engine.to_owned(), (revision, record));
             for key in defined_names(&entry.labels) {
@@ -194,15 +218,18 @@ impl LabelCatalog {
         labels: &Labels,
         changed: &mut LabelChanges,
     ) {
+        let count = |key: &(DefinitionKind, String)| self.defining_digests.get(key).map_or(0, BTreeSet::len);
+        let has_other_variant = |own: (&String, &Middleware)| {
+            count(&(DefinitionKind::Middleware, own.0.clone())) != count(&middleware_variant(own))
+        };
+        changed.needs_route_rebuild |= labels.middlewares.iter().any(has_other_variant);
         for (kind, name) in defined_names(labels) {
+            if matches!(kind, DefinitionKind::Middleware | DefinitionKind::MiddlewareVariant) {
+                continue;
+            }
             for other in self.entries_defining(kind, &name).filter(|other| other.digest != digest) {
-                if kind == DefinitionKind::Middleware {
-                    changed.needs_route_rebuild |=
-                        other.labels.middlewares.get(&name) != labels.middlewares.get(&name);
-                } else {
-                    changed.needs_route_rebuild = true;
-                    changed.digests.insert(other.digest.clone());
-                }
+                changed.needs_route_rebuild = true;
+                changed.digests.insert(other.digest.clone());
             }
         }
     }
@@ -252,12 +279,51 @@ impl LabelCatalog {
     }
 
     /// Chooses whose labels apply when several containers define the router, service or middleware `name`.
-    /// Prefers running containers, and then the oldest labels, except that the newest labels win within one
-    /// Docker Compose service.
+    /// The result may run on any machine; see [`Self::definition_for`].
     pub(super) fn winning_definition(&self, kind: DefinitionKind, name: &str) -> Option<&Entry> {
-        let candidates = self.entries_defining(kind, name);
-        let first = candidates.clone().min_by_key(|entry| (!entry.is_present(), entry.since_ms()))?;
-        Some(first.newest_of_same_compose_service(candidates))
+        self.winner_among(self.entries_defining(kind, name), kind, name)
+    }
+
+    fn winner_among<'a>(
+        &self,
+        candidates: impl Iterator<Item = &'a Entry> + Clone,
+        kind: DefinitionKind,
+        name: &str,
+    ) -> Option<&'a Entry> {
+        let first = candidates.clone().min_by_key(|entry| (!entry.holds_names(), entry.since_ms()))?;
+        let related = candidates.filter(|other| self.share_names(first, other));
+        let winner = first.newest_of_same_compose_service(related.clone());
+        if winner.is_serving() {
+            return Some(winner);
+        }
+        let substitutes =
+            related.filter(|other| other.is_serving() && other.has_same_definition(winner, kind, name));
+        Some(substitutes.min_by_key(|other| other.since_ms()).unwrap_or(winner))
+    }
+
+    /// Returns the labels that define `name` for `entry`. That is the cluster-wide `winner`, unless the winner
+    /// belongs to another machine and the machine of `entry` has its own definition.
+    pub(super) fn definition_for<'a>(
+        &'a self,
+        entry: &Entry,
+        winner: &'a Entry,
+        kind: DefinitionKind,
+        name: &str,
+    ) -> &'a Entry {
+        let is_equivalent =
+            kind == DefinitionKind::Middleware && entry.has_same_definition(winner, kind, name);
+        if is_equivalent || self.share_names(entry, winner) {
+            return winner;
+        }
+        let related = self.entries_defining(kind, name).filter(|other| self.share_names(entry, other));
+        self.winner_among(related, kind, name).unwrap_or(winner)
+    }
+
+    /// Returns whether equal names in two sets of labels refer to the same router, service or middleware.
+    pub(super) fn share_names(&self, one: &Entry, other: &Entry) -> bool {
+        !self.derives_routes
+            || one.rules_hash == other.rules_hash
+            || one.records.keys().any(|engine| other.records.contains_key(engine))
     }
 
     /// Returns the container labels that define the middleware `name`, for use by other containers that only
@@ -275,7 +341,8 @@ impl LabelCatalog {
     pub(super) fn services_blocked_by_conflicts(&self, entry: &Entry) -> BTreeSet<String> {
         let Labels { routers, services, .. } = &*entry.labels;
         let rival = |kind, name: &str| {
-            self.winning_definition(kind, name).filter(|winner| !winner.is_same_compose_service(entry))
+            let winner = self.definition_for(entry, self.winning_definition(kind, name)?, kind, name);
+            (!winner.is_same_compose_service(entry)).then_some(winner)
         };
         let by_service = services.iter().filter(|(name, own)| {
             rival(DefinitionKind::Service, name)
@@ -304,8 +371,28 @@ impl Entry {
         self.records.values().map(|(_, record)| record.since_ms).min().unwrap_or(0)
     }
 
-    fn conflict_precedence(&self) -> (u64, bool) {
-        (self.since_ms(), self.is_present())
+    /// Returns whether a container with these labels can receive requests.
+    pub(super) fn is_serving(&self) -> bool {
+        self.records.values().any(|(_, record)| record.is_serving())
+    }
+
+    pub(super) fn holds_names(&self) -> bool {
+        self.records.values().any(|(_, record)| record.is_present || record.may_restart)
+    }
+
+    /// Returns the age of the labels, and the other properties that decide conflicts.
+    fn conflict_precedence(&self) -> (u64, (bool, bool, bool, usize)) {
+        (self.since_ms(), (self.holds_names(), self.is_present(), self.is_serving(), self.records.len()))
+    }
+
+    fn has_same_definition(&self, other: &Self, kind: DefinitionKind, name: &str) -> bool {
+        let (own, other) = (&self.labels, &other.labels);
+        match kind {
+            DefinitionKind::Router => own.routers.get(name) == other.routers.get(name),
+            DefinitionKind::Middleware => own.middlewares.get(name) == other.middlewares.get(name),
+            DefinitionKind::Service => own.services.get(name) == other.services.get(name),
+            DefinitionKind::Rule | DefinitionKind::MiddlewareVariant => true,
+        }
     }
 
     /// Returns the name of a container with these labels, preferring one that is running.
@@ -320,10 +407,12 @@ impl Entry {
             || self.labels.compose.is_some() && self.labels.compose == other.labels.compose
     }
 
-    /// Returns the labels of the latest deployment of this Docker Compose service. Running containers are
-    /// preferred to stopped containers.
+    /// Returns the labels of the latest deployment of this Docker Compose service. Healthy containers are
+    /// preferred, and then running containers.
     fn newest_of_same_compose_service<'a>(&'a self, all: impl Iterator<Item = &'a Self>) -> &'a Self {
         let versions = all.filter(|other| other.is_same_compose_service(self));
-        versions.max_by_key(|other| (other.is_present(), other.since_ms())).unwrap_or(self)
+        versions
+            .max_by_key(|other| (other.is_serving(), other.is_present(), other.since_ms()))
+            .unwrap_or(self)
     }
 }

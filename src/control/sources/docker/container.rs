@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
+use serde::Deserialize;
 use serde_json::Value;
 
 /// Docker's default number of seconds between the stop signal and SIGKILL.
@@ -23,6 +24,10 @@ const SIGNAL_NUMBERS: [(&str, &str); 8] = [
 pub(super) struct Container {
     pub(super) id: String,
     pub(super) name: String,
+    pub(super) hostname: String,
+    /// The names under which Docker's DNS resolves the container, other than its own name.
+    pub(super) aliases: Vec<String>,
+    pub(super) has_health_check: bool,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) is_running: bool,
     /// Whether the container is not paused, and its health status is neither `starting` nor `unhealthy`.
@@ -38,8 +43,21 @@ pub(super) struct Container {
     stop_signal: String,
 }
 
+/// A container in the engine's list (`GET /containers/json`).
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct ContainerSummary {
+    pub(super) id: String,
+    #[serde(default)]
+    names: Value,
+    #[serde(default)]
+    status: Value,
+    #[serde(default)]
+    network_settings: Value,
+}
+
 /// A container's attachment to a Docker network.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Network {
     pub(super) address: IpAddr,
     pub(super) gateway: Option<IpAddr>,
@@ -82,11 +100,17 @@ impl Container {
                 array_items(bindings).filter_map(binding).collect(),
             ))
         });
+        let aliases =
+            object_fields(&settings["Networks"]).flat_map(|(_, network)| array_items(&network["Aliases"]));
+        let aliases = aliases.chain([&config["Labels"]["com.docker.compose.service"]]);
         let is_running = state["Running"].as_bool().unwrap_or(state["Status"] == "running");
         let stop_timeout = config["StopTimeout"].as_u64().unwrap_or(STOP_TIMEOUT_SECONDS);
         Self {
             id: id.to_owned(),
             name: str_or_empty(&json["Name"]).trim_start_matches('/').to_owned(),
+            hostname: str_or_empty(&config["Hostname"]).to_owned(),
+            aliases: aliases.filter_map(Value::as_str).map(str::to_owned).collect(),
+            has_health_check: !str_or_empty(&state["Health"]["Status"]).is_empty(),
             labels: labels.collect(),
             is_running: is_running && state["Restarting"] != true,
             is_healthy: state["Paused"] != true
@@ -104,9 +128,43 @@ impl Container {
         self.labels.get(key).map(String::as_str)
     }
 
+    /// Returns the port to use if no label names one, which is the lowest exposed port.
+    pub(super) fn default_port(&self) -> Option<u16> {
+        self.ports.keys().next().copied()
+    }
+
+    pub(super) fn compose_service(&self) -> Option<(&str, &str)> {
+        self.label("com.docker.compose.project").zip(self.label("com.docker.compose.service"))
+    }
+
+    pub(super) fn uses_swarm(&self) -> bool {
+        self.labels
+            .keys()
+            .any(|key| key.starts_with("com.docker.swarm.") || key.starts_with("traefik.swarm."))
+    }
+
+    /// Returns whether the engine's list suggests that the container has changed since it was inspected.
+    pub(super) fn may_differ_from(&self, listed: &ContainerSummary) -> bool {
+        let status = str_or_empty(&listed.status);
+        let is_healthy =
+            !["(health: starting)", "(unhealthy)", "(Paused)"].iter().any(|text| status.contains(text));
+        // Podman does not list the health of a container.
+        let is_health_unlisted = self.has_health_check && !status.contains("health");
+        let networks = &listed.network_settings["Networks"];
+        let addresses: BTreeMap<_, _> = object_fields(networks)
+            .filter_map(|(name, network)| Some((name, Network::from_json(network)?.address)))
+            .collect();
+        let has_moved = networks.is_object()
+            && !addresses.into_iter().eq(self.networks.iter().map(|(name, own)| (name, own.address)));
+        let is_renamed = listed.names.is_array()
+            && !array_items(&listed.names)
+                .any(|name| str_or_empty(name).trim_start_matches('/') == self.name);
+        is_healthy != self.is_healthy || is_health_unlisted || has_moved || is_renamed
+    }
+
     /// Returns whether `signal` stops the container. Other signals usually make it reload or reopen files.
     pub(super) fn is_stop_signal(&self, signal: &str) -> bool {
-        ["", "9", "15", signal_number(&self.stop_signal)].contains(&signal_number(signal))
+        ["9", "15", signal_number(&self.stop_signal)].contains(&signal_number(signal))
     }
 
     /// Returns whether the container shares the host's loopback interface.

@@ -3,12 +3,13 @@
 //! It requires only `/containers` and `/events`, which socket proxies allow. Every response except the event
 //! stream is limited in time and size.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
+use futures_util::future::join_all;
 use http::{Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -18,12 +19,17 @@ use tokio::{
     time::timeout,
 };
 
-use super::{container::Container, names::short_hash};
+use super::{
+    container::{Container, ContainerSummary},
+    names::short_hash,
+};
 use crate::{config::docker::DockerEndpoint, http_client::send_over};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response, enough to list 10,000 containers with many labels.
 const BODY_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of concurrent "inspect container" requests to the Docker API.
+const CONCURRENT_INSPECTIONS_MAX: usize = 8;
 /// Maximum size of a response head.
 const RESPONSE_HEAD_BYTES_MAX: usize = 408 << 10;
 /// Maximum size of one event, which includes the container's labels.
@@ -35,7 +41,15 @@ const EVENT_QUEUE_CAPACITY: usize = 4096;
 const EVENTS_PATH: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
 
 #[derive(Debug)]
-pub(super) struct Engine(pub(super) DockerEndpoint);
+pub(super) struct Engine {
+    endpoint: DockerEndpoint,
+    /// The API version as a path prefix, such as `/v1.52`. It is empty if the engine reports no version.
+    version_prefix: String,
+    /// An id that is the same on all nodes. It includes the engine's name, because cloned machines share Docker's
+    /// id. If a socket proxy blocks `/info`, the id is derived from the node's name.
+    pub(super) id: String,
+    pub(super) is_in_swarm: bool,
+}
 
 #[derive(Debug)]
 pub(super) struct Event {
@@ -60,31 +74,78 @@ pub(super) struct Events {
 }
 
 impl Engine {
-    /// Returns an id for the engine that is the same on all nodes. It includes the engine's name, because
-    /// cloned machines share Docker's id. If a socket proxy blocks `/info`, the id is derived from the node's
-    /// name.
-    pub(super) async fn fetch_engine_id(&self, node: &str) -> Result<String, String> {
-        match self.get_json::<Value>("/info").await? {
-            Ok(info) if info["ID"].is_string() => Ok(short_hash(&format!("{} {}", info["ID"], info["Name"]))),
-            Err(status) if !matches!(status.as_u16(), 401 | 403..=405) => Err(format!("GET /info: {status}")),
-            Ok(_) | Err(_) => Ok(short_hash(node)),
+    /// Determines the engine's API version and identity. `node` is the name of this node.
+    pub(super) async fn connect(endpoint: DockerEndpoint, node: &str) -> Result<Self, String> {
+        let mut engine =
+            Self { endpoint, version_prefix: String::new(), id: short_hash(node), is_in_swarm: false };
+        engine.version_prefix = engine.fetch_version_prefix().await?;
+        match engine.get_json::<Value>("/info").await? {
+            Ok(info) if info["ID"].is_string() => {
+                engine.id = short_hash(&format!("{} {}", info["ID"], info["Name"]));
+                engine.is_in_swarm = info["Swarm"]["LocalNodeState"] == "active";
+            }
+            Err(status) if !is_blocked(status) => return Err(format!("GET /info: {status}")),
+            Ok(_) | Err(_) => {}
         }
+        Ok(engine)
     }
 
-    /// Returns the ids of the running containers.
-    pub(super) async fn list_running_container_ids(&self) -> Result<Vec<String>, String> {
-        #[derive(Deserialize)]
-        struct ContainerSummary {
-            #[serde(rename = "Id")]
-            id: String,
+    /// Reads the API version from the header that Docker adds to every response, even to one that rejects the
+    /// requested version. The second path is for socket proxies that block `/_ping`.
+    async fn fetch_version_prefix(&self) -> Result<String, String> {
+        for path in ["/_ping", "/v1.44/version"] {
+            let mut tasks = JoinSet::new();
+            let response = timeout(REQUEST_TIMEOUT, self.get(path, &mut tasks)).await;
+            let response = response.map_err(|_| format!("GET {path}: no response in time"))??;
+            let version = response.headers().get("api-version").and_then(|value| value.to_str().ok());
+            if let Some(minor) = version.and_then(|version| version.strip_prefix("1.")?.parse::<u16>().ok()) {
+                return Ok(format!("/v1.{minor}"));
+            }
         }
-        let listed = self.get_json::<Vec<ContainerSummary>>("/containers/json").await?;
-        let listed = listed.map_err(|status| format!("GET /containers/json: {status}"))?;
-        Ok(listed.into_iter().map(|listed| listed.id).collect())
+        Ok(String::new())
+    }
+
+    pub(super) async fn list_running_containers(&self) -> Result<Vec<ContainerSummary>, String> {
+        self.get_json("/containers/json").await?.map_err(|status| format!("GET /containers/json: {status}"))
+    }
+
+    /// Returns the names of the networks whose addresses are unique across machines, or none if a socket proxy
+    /// blocks `/networks`.
+    pub(super) async fn list_multi_host_networks(&self) -> Result<Vec<String>, String> {
+        let networks = match self.get_json::<Vec<Value>>("/networks").await? {
+            Err(status) if !is_blocked(status) => return Err(format!("GET /networks: {status}")),
+            listed => listed.unwrap_or_default(),
+        };
+        let spans_hosts =
+            |network: &&Value| matches!(network["Driver"].as_str(), Some("overlay" | "macvlan" | "ipvlan"));
+        Ok(networks
+            .iter()
+            .filter(spans_hosts)
+            .filter_map(|network| network["Name"].as_str().map(str::to_owned))
+            .collect())
+    }
+
+    /// Fetches the details of containers from Docker. Returns the details by container id (`None` if it
+    /// does not exist), and the ids for which the request failed.
+    pub(super) async fn inspect_containers(
+        &self,
+        ids: Vec<String>,
+    ) -> (Vec<(String, Option<Container>)>, BTreeSet<String>) {
+        let (mut read, mut failed_inspections) = (Vec::new(), BTreeSet::new());
+        for ids in ids.chunks(CONCURRENT_INSPECTIONS_MAX) {
+            let calls: Vec<_> = ids.iter().map(|id| self.inspect(id)).collect();
+            for (found, id) in join_all(calls).await.into_iter().zip(ids) {
+                match found {
+                    Ok(found) => read.push((id.clone(), found)),
+                    Err(_) => failed_inspections.extend([id.clone()]),
+                }
+            }
+        }
+        (read, failed_inspections)
     }
 
     /// Inspects a container. Returns `None` if it does not exist.
-    pub(super) async fn inspect(&self, id: &str) -> Result<Option<Container>, String> {
+    async fn inspect(&self, id: &str) -> Result<Option<Container>, String> {
         let Some(mut container) = self.fetch_container(id).await? else { return Ok(None) };
         if let Some(other) = container.network_mode.strip_prefix("container:")
             && let Some(other) = self.fetch_container(other).await?
@@ -143,7 +204,8 @@ impl Engine {
     /// Sends a GET request on a new connection, which is closed when `tasks` is dropped.
     async fn get(&self, path: &str, tasks: &mut JoinSet<()>) -> Result<Response<Incoming>, String> {
         let failed = |error: std::io::Error| error.to_string();
-        match &self.0 {
+        let path = &format!("{}{path}", self.version_prefix);
+        match &self.endpoint {
             DockerEndpoint::Unix(file) => {
                 send(UnixStream::connect(file).await.map_err(failed)?, "docker", path, tasks).await
             }
@@ -152,6 +214,11 @@ impl Engine {
             }
         }
     }
+}
+
+/// Returns whether `status` is one with which socket proxies refuse a path.
+fn is_blocked(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 401 | 403..=405)
 }
 
 async fn send(
@@ -196,8 +263,11 @@ impl Event {
         }
         let kind = match action.split(':').next()? {
             "start" | "restart" => EventKind::Started,
-            "kill" => EventKind::Signalled(attribute("signal").unwrap_or_default().to_owned()),
-            "die" | "stop" | "destroy" => EventKind::Ended,
+            // Podman names no signal, so only an inspection shows whether the container stops.
+            "kill" => attribute("signal")
+                .filter(|signal| !signal.is_empty())
+                .map_or(EventKind::Changed, |signal| EventKind::Signalled(signal.to_owned())),
+            "die" | "died" | "stop" | "destroy" | "remove" => EventKind::Ended,
             "health_status" | "pause" | "unpause" | "rename" => EventKind::Changed,
             _ => return None,
         };

@@ -17,17 +17,19 @@ pub(super) enum OptionSupport {
 type SupportedAndIgnoredOptions = (&'static str, &'static str);
 
 const SERVICE_OPTIONS: SupportedAndIgnoredOptions = (
-    "server.port server.scheme passhostheader sticky sticky.cookie sticky.cookie.name healthcheck.path \
-     healthcheck.interval healthcheck.hostname",
+    "server.port server.scheme server.weight passhostheader sticky sticky.cookie sticky.cookie.name \
+     sticky.cookie.secure sticky.cookie.samesite sticky.cookie.maxage sticky.cookie.httponly healthcheck.path \
+     healthcheck.interval healthcheck.timeout healthcheck.hostname healthcheck.status healthcheck.headers.* \
+     healthcheck.port healthcheck.scheme healthcheck.mode healthcheck.method",
     "sticky.cookie.* healthcheck.* passivehealthcheck.* responseforwarding.* serverstransport strategy \
-     server.weight server.preservepath",
+     server.preservepath",
 );
 
 const HEADERS_MIDDLEWARE_OPTIONS: SupportedAndIgnoredOptions = (
     "customrequestheaders.* customresponseheaders.* stsseconds stsincludesubdomains stspreload framedeny \
      contenttypenosniff browserxssfilter customframeoptionsvalue contentsecuritypolicy referrerpolicy \
      permissionspolicy accesscontrolalloworiginlist accesscontrolallowmethods accesscontrolallowheaders \
-     accesscontrolexposeheaders accesscontrolallowcredentials",
+     accesscontrolexposeheaders accesscontrolallowcredentials allowedhosts",
     "forcestsheader accesscontrolmaxage addvaryheader featurepolicy custombrowserxssvalue publickey \
      contentsecuritypolicyreportonly hostsproxyheaders isdevelopment ssl*",
 );
@@ -40,7 +42,7 @@ const OPTIONS_BY_MIDDLEWARE: &[(&str, SupportedAndIgnoredOptions)] = &[
     ("circuitbreaker", ("", "*")),
     ("compress", ("", "*")),
     ("contenttype", ("", "*")),
-    ("errors", ("", "*")),
+    ("errors", ("status service query", "*")),
     (
         "forwardauth",
         (
@@ -49,7 +51,9 @@ const OPTIONS_BY_MIDDLEWARE: &[(&str, SupportedAndIgnoredOptions)] = &[
              headerfield tls.insecureskipverify",
         ),
     ),
+    ("grpcweb", ("alloworigins", "")),
     ("headers", HEADERS_MIDDLEWARE_OPTIONS),
+    ("inflightreq", ("amount sourcecriterion.requesthost", "")),
     ("ipallowlist", ("sourcerange", "rejectstatuscode")),
     ("ipwhitelist", ("sourcerange", "")),
     (
@@ -68,7 +72,7 @@ const OPTIONS_BY_MIDDLEWARE: &[(&str, SupportedAndIgnoredOptions)] = &[
     ("stripprefixregex", ("regex", "")),
 ];
 
-/// The middlewares that are accepted but have no effect.
+/// The middlewares that are accepted but have no effect. `errors` takes effect only if its service is resolved.
 pub(super) const NO_OP_MIDDLEWARES: [&str; 4] = ["circuitbreaker", "contenttype", "errors", "retry"];
 
 /// The middlewares that restrict access.

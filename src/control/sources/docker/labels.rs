@@ -13,8 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     container::Container,
+    default_rule::{expand_default_rule_template, normalize_like_traefik},
     known::{self, OptionSupport},
     names::{self, document_name},
+    service_options::{self, is_true},
 };
 use crate::config::{docker::DockerConfig, reach};
 
@@ -36,6 +38,9 @@ pub(super) struct Labels {
     /// The TCP routers, by name.
     pub(super) streams: BTreeMap<String, Router>,
     pub(super) notices: BTreeSet<String>,
+    /// Whether a service has a `server.weight`. The weight itself belongs to the instance.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) has_weights: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +54,12 @@ pub(super) struct Router {
     pub(super) priority: i64,
     pub(super) tls: Tls,
     pub(super) is_closed: bool,
+    /// Whether a TCP router forwards TLS without decrypting it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_passthrough: bool,
+    /// Whether the node that read the labels has `tls_by_default: false`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_plain_by_default: bool,
 }
 
 /// Whether a router applies to TLS listeners, plaintext listeners or both.
@@ -58,7 +69,7 @@ pub(super) enum Tls {
     #[default]
     Unsaid,
     Only,
-    /// Plaintext only, which is the setting for the default router of a container without router labels.
+    /// The default router of a container without router labels. It uses TLS only if its host is a domain name.
     Never,
     /// The router applies to TLS and plaintext listeners, like a route that lists no `listeners`.
     Either,
@@ -82,8 +93,12 @@ pub(super) struct ParsedLabels {
     pub(super) labels: Labels,
     /// The registry services that the container joins, each with its port if a label specifies one.
     pub(super) ports: BTreeMap<String, Option<u16>>,
+    /// The container's weight in each registry service for which a label specifies one.
+    pub(super) weights: BTreeMap<String, u16>,
     /// The address of each authentication service that a `forwardAuth` middleware calls, by service name.
     pub(super) logins: BTreeMap<String, String>,
+    /// The addresses in `logins` that may name a container. HTTPS is excluded, because TLS needs the name.
+    pub(super) auth_hosts: BTreeSet<String>,
     pub(super) network: Option<String>,
 }
 
@@ -102,6 +117,9 @@ struct LabelParser {
 
 /// Parses a container's labels. Returns `None` if the container is not exposed through the gateway.
 pub(super) fn parse_container_labels(container: &Container, config: &DockerConfig) -> Option<ParsedLabels> {
+    if config.constraints.as_ref().is_some_and(|constraints| !constraints.accepts(&container.labels)) {
+        return None;
+    }
     let mut parser = LabelParser { shares_loopback: container.shares_loopback(), ..LabelParser::default() };
     let (mut is_enabled, mut has_labels) = (None, false);
     for (key, value) in &container.labels {
@@ -121,10 +139,6 @@ pub(super) fn parse_container_labels(container: &Container, config: &DockerConfi
     (is_enabled && (has_labels || can_serve)).then(|| parser.apply_defaults(container, config))
 }
 
-fn is_true(value: &str) -> bool {
-    matches!(value.to_ascii_lowercase().as_str(), "true" | "t" | "1")
-}
-
 pub(super) fn split_list(value: &str) -> Vec<String> {
     value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect()
 }
@@ -139,33 +153,6 @@ pub(super) fn split_auth_url(url: &str) -> Option<(&str, &str, &str)> {
 
 fn parse_port(value: &str) -> Option<u16> {
     value.parse().ok().filter(|port| *port > 0)
-}
-
-/// Replaces runs of non-alphanumeric characters with `-`, like Traefik's `normalize` template function.
-fn normalize_like_traefik(name: &str) -> String {
-    let words = name.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
-    words.collect::<Vec<_>>().join("-")
-}
-
-/// Expands the template of the default rule. Returns `None` if the template uses anything but names and
-/// labels.
-fn expand_default_rule_template(template: &str, container: &Container, name: &str) -> Option<String> {
-    let (mut rule, mut rest) = (String::new(), template);
-    while let Some((before, after)) = rest.split_once("{{") {
-        let (expression, after) = after.split_once("}}")?;
-        let words = expression.split([' ', '|', '(', ')']).filter(|word| !word.is_empty());
-        let (normalize, words): (Vec<&str>, Vec<&str>) = words.partition(|word| *word == "normalize");
-        let value = match words[..] {
-            [".Name"] => name,
-            [".ContainerName"] => container.name.as_str(),
-            ["index", ".Labels", key] => container.label(key.trim_matches('"')).unwrap_or_default(),
-            _ => return None,
-        };
-        rule.push_str(before);
-        rule.push_str(&if normalize.is_empty() { value.to_owned() } else { normalize_like_traefik(value) });
-        rest = after;
-    }
-    Some(rule + rest)
 }
 
 impl LabelParser {
@@ -207,6 +194,7 @@ impl LabelParser {
             }
             ["tcp", "routers", name, option] => {
                 let router = self.reading.labels.streams.entry(document_name(name)).or_default();
+                router.is_passthrough |= option == "tls.passthrough" && is_true(value);
                 let is_known = option == "tls.passthrough"
                     || option != "middlewares" && router.set_option(option, value) != OptionSupport::Unknown;
                 self.closes_tcp |= !is_known
@@ -297,6 +285,9 @@ impl LabelParser {
         let service = names::auth_service_name(&format!("{scheme}://{address}"), self.shares_loopback);
         let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
         let url = format!("{scheme}://{service}:1{}{query}", url.path());
+        if scheme == "http" && !is_loopback && !host.contains(['.', ':']) {
+            self.reading.auth_hosts.insert(address.clone());
+        }
         self.reading.logins.insert(service, address);
         Some(url)
     }
@@ -306,9 +297,14 @@ impl LabelParser {
         let treatment = match option {
             "server.port" if parse_port(value).is_none() => OptionSupport::Unknown,
             "server.scheme" if !matches!(value, "http" | "https" | "h2c") => OptionSupport::Unknown,
-            "passhostheader" if !is_true(value) => OptionSupport::LeftOut,
+            "server.weight" if value.parse::<u16>().is_err() => OptionSupport::Unknown,
+            "passhostheader" | "sticky.cookie.httponly" if !is_true(value) => OptionSupport::LeftOut,
             _ => known::classify_service_option(option),
         };
+        if option == "serverstransport" {
+            let service = names::http_service_name(name);
+            self.add_notice(format!("if its certificate is self-signed, declare `{service}: {{ tls: {{ verify: false }} }}` under `services`"));
+        }
         let is_closed = self.warn_if_label_unsupported(key, treatment, "the routers with its service");
         let service = self.reading.labels.services.entry(name.to_owned()).or_default();
         service.is_closed |= is_closed;
@@ -318,22 +314,45 @@ impl LabelParser {
                 self.reading.ports.insert(names::http_service_name(name), parse_port(value));
             }
             "passhostheader" => {}
-            // The health check targets another port or protocol. Disable it, because probing the service's
-            // own port would fail.
-            "healthcheck.port" | "healthcheck.scheme" | "healthcheck.mode" => {
-                service.options.insert("healthcheck.elsewhere".to_owned(), String::new());
+            "server.weight" => {
+                self.reading
+                    .weights
+                    .extend(value.parse().ok().map(|weight| (names::http_service_name(name), weight)));
+                self.reading.labels.has_weights = true;
             }
             _ if treatment == OptionSupport::Translated => {
                 service.options.insert(option.to_owned(), value.to_owned());
+            }
+            // In Traefik, any cookie option enables sticky sessions.
+            _ if option.starts_with("sticky.cookie.") => {
+                service.options.entry("sticky.cookie".to_owned()).or_insert_with(|| "true".to_owned());
             }
             _ => {}
         }
     }
 
+    /// Disables the health checks that gogate would send differently than the labels specify, because they could
+    /// fail for a healthy container.
+    fn disable_unsupported_health_checks(&mut self, container: &Container) {
+        let ParsedLabels { labels, ports, .. } = &mut self.reading;
+        let mut notices = Vec::new();
+        for (name, service) in &mut labels.services {
+            let port =
+                ports.get(&names::http_service_name(name)).copied().flatten().or(container.default_port());
+            if let Some(option) =
+                service_options::disable_unsupported_health_check(&mut service.options, port)
+            {
+                notices.push(format!(
+                    "service `{name}` has no health check, because this `{option}` is not supported"
+                ));
+            }
+        }
+        notices.into_iter().for_each(|text| self.add_notice(text));
+    }
+
     /// Adds the default routers, services, rule and network that the labels omit.
     fn apply_defaults(mut self, container: &Container, config: &DockerConfig) -> ParsedLabels {
-        let compose = container.label("com.docker.compose.project");
-        let compose = compose.zip(container.label("com.docker.compose.service"));
+        let compose = container.compose_service();
         let name =
             compose.map_or(container.name.clone(), |(project, service)| format!("{service}_{project}"));
         let labels = &mut self.reading.labels;
@@ -347,6 +366,10 @@ impl LabelParser {
             self.apply_http_defaults(&own, &rule.unwrap_or_else(|| config.default_rule.clone()), container);
         }
         self.apply_tcp_defaults(&own);
+        self.disable_unsupported_health_checks(container);
+        for router in self.reading.labels.routers.values_mut() {
+            router.is_plain_by_default = !config.tls_by_default;
+        }
         if container.is_gateway {
             self.reading.ports.clear();
             self.warn_of_routers_targeting_gateway();
@@ -425,6 +448,15 @@ impl LabelParser {
             router.service = only.cloned().unwrap_or_default();
         }
         ports.extend(self.tcp_ports.iter().map(|(name, port)| (names::tcp_service_name(name), *port)));
+    }
+}
+
+impl Labels {
+    /// Returns a hash of the rules of all routers, which identifies the requests that the container is meant for.
+    pub(super) fn rules_hash(&self) -> String {
+        let rules: BTreeSet<&str> =
+            self.routers.values().chain(self.streams.values()).map(|router| router.rule.as_str()).collect();
+        names::short_hash(&Vec::from_iter(rules).join("\n"))
     }
 }
 

@@ -7,7 +7,7 @@ use crate::config::{docker::ENDING, sha256_hex};
 
 /// The name of the section of the gateway configuration (a named part) that holds the routes generated from
 /// container labels.
-pub(super) const DOCUMENT_PART_NAME: &str = "docker";
+pub(super) const DOCUMENT_PART_NAME: &str = crate::config::docker::PART;
 
 /// The prefix of every instance ID that Docker discovery registers.
 pub(super) const INSTANCE_ID_PREFIX: &str = "docker-";
@@ -16,6 +16,10 @@ pub(super) const INSTANCE_ID_PREFIX: &str = "docker-";
 pub(super) const ENGINE_METADATA_KEY: &str = "docker_engine";
 /// The metadata key for an instance's kind of address: [`ADDRESS_KIND_PUBLISHED`], [`ADDRESS_KIND_NETWORK`] or [`ADDRESS_KIND_FORWARD_AUTH`].
 pub(super) const ADDRESS_KIND_METADATA_KEY: &str = "docker_address";
+/// The metadata key for the hash of the rules of an instance's container.
+pub(super) const RULES_METADATA_KEY: &str = "docker_rules";
+/// The metadata key that marks an address as valid on one machine only. Its value is the name of a node there.
+pub(super) const LOCAL_TO_METADATA_KEY: &str = "docker_local_to";
 /// Marks an address that is a published port on the host.
 pub(super) const ADDRESS_KIND_PUBLISHED: &str = "published";
 /// Marks an address on a container network, which the engine may reassign to another container.

@@ -104,9 +104,11 @@ impl OrphanCleaner {
         for engine in engines {
             let is_overdue = self.engines.entry(engine.clone()).or_insert_with(Instant::now).elapsed()
                 >= NODE_RESTART_GRACE_PERIOD;
-            let (published, others): (Vec<_>, Vec<_>) = registered_instances_of_engine(cluster, &engine)
-                .into_iter()
-                .partition(|instance| address_kind(instance) == names::ADDRESS_KIND_PUBLISHED);
+            let (published, others): (Vec<_>, Vec<_>) =
+                registered_instances_of_engine(cluster, &engine).into_iter().partition(|instance| {
+                    address_kind(instance) == names::ADDRESS_KIND_PUBLISHED
+                        && !instance.metadata.contains_key(names::LOCAL_TO_METADATA_KEY)
+                });
             let mut gone = self.find_unreachable_instances(&published, &was_unreachable).await;
             let is_needed = |instance: &Instance| {
                 address_kind(instance) == names::ADDRESS_KIND_FORWARD_AUTH && !published.is_empty()

@@ -9,18 +9,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    labels::Service,
-    names::{document_name, noop_service_name},
-    routers::{Action, Router},
+    assembly::{Assembler, host_of},
+    routers::{Action, Router, ServiceTarget},
     status::Notice,
     surroundings::OtherDocumentParts,
-    translation::{RouteOrigin, Translation, Translator, fail_closed_reasons},
+    translation::{Translation, Translator, fail_closed_reasons},
 };
-use crate::config::{
-    docker::ENDING,
-    parse_duration,
-    spec::{DocumentSpec, HealthCheckSpec, Map, RespondSpec, RouteSpec},
-};
+use crate::config::spec::{DocumentSpec, RouteSpec};
 
 /// The maximum number of matchers, such as `Host(...)`, in a Traefik rule. It bounds the translation time,
 /// because every combination of `||` alternatives is expanded.
@@ -59,20 +54,21 @@ pub(super) struct Builder<'b> {
     pub(super) surroundings: &'b OtherDocumentParts,
     pub(super) verdicts: &'b InvalidRouterActions,
     pub(super) notices: &'b mut BTreeSet<Notice>,
+    /// Whether the routes are added to the parsed document instead of being stored. Only then can they share a
+    /// host with the routes of other parts.
+    pub(super) derives_routes: bool,
 }
 
-#[derive(Default)]
-struct GeneratedConfig {
-    document: DocumentSpec,
-    route_names: BTreeSet<String>,
+/// The generated entries for one exact host, or for all wildcards and routers without a host.
+pub(super) struct HostGroup {
+    pub(super) host: Option<String>,
+    pub(super) spec: DocumentSpec,
+    /// The digests of the labels whose routers compete for the host.
+    pub(super) digests: BTreeSet<String>,
 }
 
 pub(super) fn router_key(router: &Router<'_>) -> (String, String) {
     (router.entry.digest.clone(), router.name.to_owned())
-}
-
-fn host_of(route: &RouteSpec) -> Option<&str> {
-    route.r#match.as_ref()?.host.as_deref()
 }
 
 fn exact_host_of(route: &RouteSpec) -> Option<&str> {
@@ -85,18 +81,9 @@ fn belong_to_same_container(one: &Router<'_>, other: &Router<'_>) -> bool {
     one.entry.digest == other.entry.digest && one.name != other.name
 }
 
-/// Returns candidate names for a generated route, policy or rate limit, in order of preference.
-fn candidate_names<'n>(name: &'n str, other: &'n str) -> impl Iterator<Item = String> + 'n {
-    let longer = (1..).map(move |number| match number {
-        1 => format!("{}-{}{ENDING}", document_name(name), document_name(other)),
-        _ => format!("{}-{}-{number}{ENDING}", document_name(name), document_name(other)),
-    });
-    [format!("{}{ENDING}", document_name(name))].into_iter().chain(longer)
-}
-
 impl Builder<'_> {
-    /// Translates the containers' routers into gateway configuration, and returns it as JSON text.
-    pub(super) fn build(&mut self, routers: &[Router<'_>]) -> String {
+    /// Translates the containers' routers into gateway configuration.
+    pub(super) fn build(&mut self, routers: &[Router<'_>]) -> Vec<HostGroup> {
         let routers = self.validate_each_router(routers);
         let mut by_host: BTreeMap<Option<&str>, BTreeSet<usize>> = BTreeMap::new();
         let wide: Vec<usize> = (0..routers.len()).filter(|index| routers[*index].1.has_wildcard).collect();
@@ -112,25 +99,54 @@ impl Builder<'_> {
                 }
             }
         }
-        let mut part = GeneratedConfig::default();
+        let (mut assembler, mut groups) = (Assembler::default(), Vec::with_capacity(by_host.len()));
         for (host, indexes) in by_host {
             let routers: Vec<&Router<'_>> = indexes.into_iter().map(|index| &routers[index].0).collect();
             let translated = self.translator.translate(&routers);
             self.report_conflicts(&translated, &routers);
             let routes = translated.document.routes.iter().zip(&translated.origins);
+            let mut spec = DocumentSpec::default();
             for (route, origin) in routes.filter(|(route, _)| exact_host_of(route) == host) {
-                let router = origin.router.map(|index| routers[index]);
-                part.add_route(route.clone(), origin, router, &translated.document);
+                let mut route = route.clone();
+                route.listeners.retain(|listener| {
+                    host.is_none_or(|host| self.part_taking_host(host, listener).is_none())
+                });
+                if !route.listeners.is_empty() {
+                    let router = origin.router.map(|index| routers[index]);
+                    assembler.add_route(&mut spec, route, origin, router, &translated.document);
+                }
             }
+            let digests = routers.iter().map(|router| router.entry.digest.clone()).collect();
+            groups.push(HostGroup { host: host.map(str::to_owned), spec, digests });
         }
-        part.into_json_text(self.surroundings)
+        groups
+    }
+
+    fn part_taking_host(&self, host: &str, listener: &str) -> Option<&str> {
+        match self.derives_routes {
+            true => self.surroundings.part_taking_whole_host(host, listener),
+            false => self.surroundings.part_owning_host(host, false),
+        }
     }
 
     fn may_use_host(&mut self, host: &str, router: &Router<'_>) -> bool {
-        let Some(part) = self.surroundings.part_owning_host(host) else { return true };
-        self.notices
-            .insert(router.notice(&format!("is not served for {host}: the part `{part}` has this host")));
-        false
+        let owners: Option<Vec<&str>> =
+            router.listeners.iter().map(|(listener, _)| self.part_taking_host(host, listener)).collect();
+        let (is_allowed, text) = match (
+            owners.as_ref().and_then(|all| all.first()),
+            self.surroundings.part_naming_host(host),
+        ) {
+            (Some(part), _) => (false, format!("is not served for {host}: the part `{part}` has this host")),
+            (None, Some(part)) => (
+                true,
+                format!(
+                    "receives only the remaining requests for {host}: the part `{part}` has this host, too"
+                ),
+            ),
+            (None, None) => return true,
+        };
+        self.notices.insert(router.notice(&text));
+        is_allowed
     }
 
     /// Validates each router on its own. A router with a problem is dropped, made to deny its requests, or
@@ -196,14 +212,16 @@ impl Builder<'_> {
     fn matched_hosts(&mut self, router: &Router<'_>) -> Result<HostCoverage, String> {
         let rule = &router.definition.rule;
         let count = |text: &str| rule.matches(text).count();
-        let alternatives = count("||") + count("!") + count(",");
+        // With `match.not`, only a negated group produces alternatives.
+        let negations = count(if self.derives_routes { "!(" } else { "!" });
+        let alternatives = count("||") + negations + count(",");
         let too_large = || "its rule has too many alternatives: divide it among several routers".to_owned();
         if count("(") + count(",") > MATCHERS_PER_RULE_MAX
             || alternatives.min(count("&&")) > ALTERNATIONS_PER_RULE_MAX
         {
             return Err(too_large());
         }
-        let action = Action::Forward { service: noop_service_name(), declared: None, steps: Vec::new() };
+        let action = Action::Forward { service: ServiceTarget::noop(), steps: Vec::new() };
         let bare =
             Router { listeners: vec![("", false)], priority: LOWEST_PRIORITY, action, ..router.clone() };
         let translated = self.translator.translate(&[&bare]);
@@ -225,7 +243,7 @@ impl Builder<'_> {
             // labels. Omitting only this route is not enough, because the router would still hide
             // lower-priority routers during translation.
             if let Some(wildcard) = host_of(route).filter(|host| host.starts_with('*'))
-                && let Some(part) = self.surroundings.part_owning_host(wildcard)
+                && let Some(part) = self.surroundings.part_owning_host(wildcard, self.derives_routes)
             {
                 return Err(format!("the part `{part}` has this host: {wildcard}, or one below it"));
             }
@@ -256,100 +274,4 @@ impl Builder<'_> {
             self.notices.insert(newest.notice(&text));
         }
     }
-}
-
-impl GeneratedConfig {
-    /// Adds a route generated from container labels, and copies the services, policies and rate limits that
-    /// it uses from `source`.
-    fn add_route(
-        &mut self,
-        mut route: RouteSpec,
-        origin: &RouteOrigin,
-        router: Option<&Router<'_>>,
-        source: &DocumentSpec,
-    ) {
-        let router_name = router.map_or("others", |router| router.name);
-        let name = candidate_names(router_name, host_of(&route).unwrap_or("any"))
-            .find(|name| self.route_names.insert(name.clone()));
-        route.name = name;
-        if route.service.take_if(|service| *service == noop_service_name()).is_some() {
-            // Respond with 418, like Traefik's `noop@internal` service. The status is set only after
-            // translation, because the translator would strip the policies, such as `forwardAuth`, from a
-            // route that always returns an error.
-            route.respond = Some(RespondSpec { status: Some(418), ..Default::default() });
-        } else if let Some(service) = &route.service
-            && let Some(Router { action: Action::Forward { declared: Some(declared), .. }, .. }) = router
-        {
-            let mut spec = source.services[service].clone();
-            spec.health_check = health_check_from_labels(declared);
-            self.document.services.insert(service.clone(), spec);
-        }
-        for (index, name) in route.policies.iter_mut().enumerate() {
-            if !origin.external_policies.contains(&index) {
-                *name = self.copy_policy(name, router_name, source);
-            }
-        }
-        self.document.routes.push(route);
-    }
-
-    /// Copies a policy, with its rate limit and authentication service, from `source` into the generated
-    /// configuration. Returns the name of the copy.
-    fn copy_policy(&mut self, name: &str, router: &str, source: &DocumentSpec) -> String {
-        let mut policy = source.policies[name].clone();
-        if let Some(budget) = policy.rate_limit.as_mut().and_then(|limit| limit.budget.as_mut()) {
-            *budget = insert_under_unique_name(
-                &mut self.document.budgets,
-                budget,
-                router,
-                source.budgets[&*budget].clone(),
-            );
-        }
-        if let Some(service) = policy.forward_auth.as_ref().and_then(|auth| auth.service.as_ref()) {
-            self.document.services.insert(service.clone(), source.services[service].clone());
-        }
-        insert_under_unique_name(&mut self.document.policies, name, router, policy)
-    }
-
-    /// Serializes the generated configuration. Previously generated services, policies and rate limits are
-    /// retained if the rest of the gateway configuration still refers to them.
-    fn into_json_text(self, surroundings: &OtherDocumentParts) -> String {
-        let mut part = self.document.to_json();
-        for ((section, name), value) in &surroundings.used {
-            if part[section][name].is_null() {
-                part[section][name] = value.clone();
-            }
-        }
-        format!("{part:#}")
-    }
-}
-
-/// Inserts a value under the first candidate name that is unused or already holds an equal value, and returns that name.
-fn insert_under_unique_name<T: PartialEq>(
-    section: &mut Map<T>,
-    hint: &str,
-    router: &str,
-    value: T,
-) -> String {
-    let fits = |name: &String| section.get(name).is_none_or(|existing| *existing == value);
-    let name = candidate_names(hint, router).find(fits).unwrap_or_default();
-    section.insert(name.clone(), value);
-    name
-}
-
-fn health_check_from_labels(service: &Service) -> Option<HealthCheckSpec> {
-    let option = |key: &str| service.options.get(key).cloned();
-    let path = option("healthcheck.path").filter(|_| option("healthcheck.elsewhere").is_none())?;
-    let interval = option("healthcheck.interval").and_then(|text| parse_duration(&text).ok());
-    let seconds = interval.map_or(30, |interval| interval.as_secs().clamp(1, 3600));
-    Some(HealthCheckSpec {
-        path: Some(path),
-        host: option("healthcheck.hostname"),
-        expect: vec!["200-399".into()],
-        interval: Some(format!("{seconds}s")),
-        timeout: Some(format!("{}s", seconds.min(5))),
-        // As in Traefik, a single probe changes the health state.
-        unhealthy_after: Some(1),
-        healthy_after: Some(1),
-        ..Default::default()
-    })
 }

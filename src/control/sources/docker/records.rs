@@ -14,6 +14,9 @@ pub(super) const SECRET_NAME_PREFIX: &str = "docker/";
 /// built.
 const APPLIED_LABEL_REVISION_SECRET_NAME: &str = "docker-routed";
 
+/// The topic under which each node confirms the revision of the labels from which its active routes were derived.
+pub(super) const ENFORCEMENT_TOPIC: &str = "docker labels";
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) labels: Arc<Labels>,
@@ -24,6 +27,18 @@ pub(super) struct Record {
     pub(super) since_ms: u64,
     /// Whether a container with these labels is running.
     pub(super) is_present: bool,
+    /// Whether all running containers with these labels are starting, unhealthy or not registered yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_waiting: bool,
+    /// Whether a stopped container with these labels may start again, and therefore keeps its names.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) may_restart: bool,
+}
+
+impl Record {
+    pub(super) fn is_serving(&self) -> bool {
+        self.is_present && !self.is_waiting
+    }
 }
 
 /// Returns the digest of the labels and their serialized size in bytes.

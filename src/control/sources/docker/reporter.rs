@@ -9,6 +9,7 @@
 //! Several nodes may watch the same engine. Each node writes only missing data, and corrects another node's
 //! writes only every few seconds, so that two nodes that disagree cannot flood the cluster with writes.
 
+mod instances;
 mod wanted;
 
 use std::{
@@ -27,7 +28,10 @@ use gogate_cluster::{
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::info;
 
-use self::wanted::{DesiredInstance, DesiredState};
+use self::{
+    instances::{DesiredInstance, InstanceBuilder},
+    wanted::{DesiredState, SWARM_MESSAGE},
+};
 use super::{
     address::NodeLocation,
     catalog::{LabelCatalog, LabelChanges},
@@ -50,10 +54,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval for comparing the running containers with the instances and labels that the cluster stores.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
 /// How often all running containers are listed, in case a Docker event was missed.
-const CONTAINER_LIST_INTERVAL: Duration = Duration::from_secs(30);
+const CONTAINER_LIST_INTERVAL: Duration = Duration::from_secs(15);
 const CLUSTER_READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent "inspect container" requests to the Docker API.
-const CONCURRENT_INSPECTIONS_MAX: usize = 8;
 /// Limits on the container labels that the cluster stores: (number of label sets, total bytes). Labels share
 /// the secret store with TLS certificates, so they may fill only a quarter of it.
 const LABEL_SET_COUNT_AND_BYTES_MAX: (usize, usize) = (5000, 8 << 20);
@@ -66,9 +68,8 @@ const LABEL_STORAGE_FULL_MESSAGE: &str =
 pub struct Reporter {
     sink: Sink,
     config: DockerConfig,
-    engine: Engine,
     node: String,
-    /// This machine's host name. Inside a container, it is a prefix of the container id.
+    /// This machine's host name. Inside a container, it is a prefix of the container id or its `hostname`.
     host: String,
     /// The address at which other cluster nodes reach this node, or `None` on a standalone node.
     advertise: Option<String>,
@@ -77,7 +78,7 @@ pub struct Reporter {
 /// The state kept during one connection to Docker's event stream.
 struct EngineSession<'a> {
     reporter: &'a Reporter,
-    engine_id: String,
+    engine: Engine,
     wanted: DesiredState<'a>,
     catalog: LabelCatalog,
     /// The ids of the containers whose details must be fetched from Docker again.
@@ -105,7 +106,7 @@ impl Reporter {
         let config = node.docker.clone()?;
         Some(Self {
             sink,
-            engine: Engine(config.endpoint.clone()),
+
             config,
             node: node.name.clone(),
             host: node.host.clone(),
@@ -136,12 +137,12 @@ impl Reporter {
     }
 
     async fn watch_engine(&self, stopping: &mut BTreeMap<String, Instant>) -> Result<Infallible, String> {
-        let engine_id = self.engine.fetch_engine_id(&self.node).await?;
-        self.sink.status.set_engine(&engine_id);
+        let engine = Engine::connect(self.config.endpoint.clone(), &self.node).await?;
+        self.sink.status.set_engine(&engine.id);
         // Subscribe to events before listing the containers, so that no change is missed.
-        let mut events = self.engine.subscribe_to_events().await?;
+        let mut events = engine.subscribe_to_events().await?;
         let mut secrets = self.sink.secrets.changes();
-        let mut session = EngineSession::from_running_containers(self, engine_id, stopping).await?;
+        let mut session = EngineSession::from_running_containers(self, engine, stopping).await?;
         let mut ticks = tokio::time::interval(RETRY_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut repaired, mut listed) = (None::<Instant>, Instant::now());
@@ -175,39 +176,34 @@ impl Reporter {
         }
     }
 
-    /// Fetches the details of containers from Docker. Returns the details by container id (`None` if not
-    /// running), and the ids for which the request failed.
-    async fn inspect_containers(
+    async fn detect_node_location(
         &self,
-        ids: Vec<String>,
-    ) -> (Vec<(String, Option<Container>)>, BTreeSet<String>) {
-        let (mut read, mut failed_inspections) = (Vec::new(), BTreeSet::new());
-        for ids in ids.chunks(CONCURRENT_INSPECTIONS_MAX) {
-            let calls: Vec<_> = ids.iter().map(|id| self.engine.inspect(id)).collect();
-            for (found, id) in join_all(calls).await.into_iter().zip(ids) {
-                match found {
-                    Ok(found) => read.push((id.clone(), found.filter(|container| container.is_running))),
-                    Err(_) => failed_inspections.extend([id.clone()]),
-                }
-            }
-        }
-        (read, failed_inspections)
-    }
-
-    async fn detect_node_location(&self, containers: &[Container]) -> Result<NodeLocation, String> {
+        engine: &Engine,
+        containers: &[Container],
+    ) -> Result<NodeLocation, String> {
         let mut advertised = None;
         if let Some(address) = &self.advertise {
             let found = tokio::net::lookup_host(address.as_str()).await;
             let mut found = found.map_err(|error| format!("peer.advertise: {error}"))?;
             advertised = found.next().map(|address| address.ip());
         }
-        let is_own = |container: &&Container| {
-            let mut addresses = container.networks.values().map(|network| network.address);
-            self.host.len() >= 12 && container.id.starts_with(&self.host)
-                || addresses.any(|address| Some(address) == advertised && !address.is_loopback())
-        };
-        let networks = containers.iter().find(is_own).map(|own| own.networks.clone());
-        Ok(NodeLocation { advertised, networks: networks.unwrap_or_default() })
+        let mut location = NodeLocation { advertised, ..NodeLocation::default() };
+        let own = containers.iter().find(|container| location.is_own_container(&self.host, container));
+        location.networks = own.map(|own| own.networks.clone()).unwrap_or_default();
+        self.with_shared_networks(engine, location).await
+    }
+
+    async fn with_shared_networks(
+        &self,
+        engine: &Engine,
+        mut location: NodeLocation,
+    ) -> Result<NodeLocation, String> {
+        if location.may_have_remote_peers() {
+            let detected = engine.list_multi_host_networks().await?;
+            location.shared_networks =
+                detected.into_iter().chain(self.config.shared_networks.clone()).collect();
+        }
+        Ok(location)
     }
 
     fn registered_instance(&self, id: &str) -> Option<Arc<Instance>> {
@@ -218,15 +214,22 @@ impl Reporter {
 impl<'a> EngineSession<'a> {
     async fn from_running_containers(
         reporter: &'a Reporter,
-        engine_id: String,
+        engine: Engine,
         stopping: &'a mut BTreeMap<String, Instant>,
     ) -> Result<Self, String> {
-        let (read, failed_inspections) =
-            reporter.inspect_containers(reporter.engine.list_running_container_ids().await?).await;
-        let containers: Vec<Container> = read.into_iter().filter_map(|(_, found)| found).collect();
-        let location = reporter.detect_node_location(&containers).await?;
+        let ids = engine.list_running_containers().await?.into_iter().map(|listed| listed.id).collect();
+        let (read, failed_inspections) = engine.inspect_containers(ids).await;
+        let containers: Vec<Container> = read
+            .into_iter()
+            .filter_map(|(_, found)| found)
+            .filter(|container| container.is_running)
+            .collect();
+        let location = reporter.detect_node_location(&engine, &containers).await?;
         info!(endpoint = %reporter.config.endpoint, containers = containers.len(), "connected to the Docker engine; watching its containers");
-        let mut wanted = DesiredState::new(&reporter.config, engine_id.clone(), location);
+        let mut wanted = DesiredState::new(
+            &reporter.config,
+            InstanceBuilder::new(engine.id.clone(), reporter.node.clone(), location),
+        );
         containers
             .into_iter()
             .filter(|container| !stopping.contains_key(&container.id))
@@ -235,7 +238,7 @@ impl<'a> EngineSession<'a> {
         let catalog = LabelCatalog::default();
         let mut session = Self {
             reporter,
-            engine_id,
+            engine,
             wanted,
             catalog,
             changed,
@@ -276,7 +279,7 @@ impl<'a> EngineSession<'a> {
             EventKind::Ended => 2 * RETRY_INTERVAL,
         };
         self.stopping.insert(id.clone(), Instant::now() + time);
-        self.wanted.remove(id);
+        self.wanted.stop(id);
     }
 
     /// Queues another inspection for containers whose inspection failed or whose stop timeout has passed.
@@ -291,28 +294,45 @@ impl<'a> EngineSession<'a> {
         let mut ids = mem::take(&mut self.changed);
         self.failed_inspections.retain(|id| !ids.contains(id));
         ids.retain(|id| !self.stopping.contains_key(id));
-        let (read, failed_inspections) = self.reporter.inspect_containers(ids.into_iter().collect()).await;
+        let (read, failed_inspections) = self.engine.inspect_containers(ids.into_iter().collect()).await;
         self.failed_inspections.extend(failed_inspections);
         for (id, found) in read {
             match found {
-                Some(container) => self.wanted.insert(container),
-                None => self.wanted.remove(&id),
+                Some(container) if container.is_running => {
+                    if self.wanted.location().is_own_container(&self.reporter.host, &container) {
+                        let location = NodeLocation {
+                            networks: container.networks.clone(),
+                            ..self.wanted.location().clone()
+                        };
+                        self.wanted.set_location(location);
+                    }
+                    self.wanted.insert(container);
+                }
+                Some(_) => self.wanted.stop(&id),
+                None => self.wanted.destroy(&id),
             }
         }
     }
 
     async fn reconcile_with_container_list(&mut self) -> Result<(), String> {
-        let listed: BTreeSet<String> =
-            self.reporter.engine.list_running_container_ids().await?.into_iter().collect();
-        self.changed
-            .extend(listed.symmetric_difference(&self.wanted.container_ids().cloned().collect()).cloned());
+        let mut unlisted: BTreeSet<String> = self.wanted.container_ids().cloned().collect();
+        for listed in self.engine.list_running_containers().await? {
+            unlisted.remove(&listed.id);
+            if self.wanted.container(&listed.id).is_none_or(|known| known.may_differ_from(&listed)) {
+                self.changed.insert(listed.id);
+            }
+        }
+        self.changed.extend(unlisted);
+        let location =
+            self.reporter.with_shared_networks(&self.engine, self.wanted.location().clone()).await?;
+        self.wanted.set_location(location);
         Ok(())
     }
 
     /// Compares this Docker engine's running containers with the instances and labels that the cluster
     /// stores, and queues the corrections.
     fn reconcile_with_cluster(&mut self) {
-        let start = names::engine_instance_id_prefix(&self.engine_id);
+        let start = names::engine_instance_id_prefix(&self.engine.id);
         let registered: BTreeSet<Arc<str>> = self.reporter.sink.cluster.read(|state| {
             state.registry().with_id_prefix(&start).map(|instance| instance.id.clone()).collect()
         });
@@ -321,12 +341,12 @@ impl<'a> EngineSession<'a> {
         // Docker that it still runs before registering it again.
         self.changed.extend(lacking);
         for id in self.failed_inspections.iter().chain(&self.changed) {
-            let start = names::container_instance_id_prefix(&self.engine_id, id);
+            let start = names::container_instance_id_prefix(&self.engine.id, id);
             surplus.retain(|instance| !instance.starts_with(&start));
         }
         self.wanted.pending.obsolete.extend(surplus);
         let _ = self.reload_stored_labels();
-        let stored = self.catalog.entries().filter(|entry| entry.records.contains_key(&self.engine_id));
+        let stored = self.catalog.entries().filter(|entry| entry.records.contains_key(&self.engine.id));
         // If any container could not be inspected, do not mark stored labels as unused, because that
         // container may still have them.
         let stored = stored.map(|entry| &entry.digest).filter(|_| self.failed_inspections.is_empty());
@@ -348,10 +368,19 @@ impl<'a> EngineSession<'a> {
     }
 
     fn allow_registration_if_labels_stored(&mut self, digest: &str) {
-        let entry = self.catalog.get(digest).filter(|entry| entry.records.contains_key(&self.engine_id));
+        let entry = self.catalog.get(digest).filter(|entry| entry.records.contains_key(&self.engine.id));
         match entry {
             Some(entry) => {
                 let until = self.catalog.latest_revision_sharing_service(entry);
+                // The routers of a waiting container yield to those of the other containers in its service, which may
+                // lack its authentication. It must therefore be reported as healthy before it is registered.
+                if until.is_some() && entry.records[&self.engine.id].1.is_waiting {
+                    self.wanted.suspend_registration(digest);
+                    if self.wanted.has_healthy_container(digest, false) {
+                        self.wanted.pending.digests.insert(digest.into());
+                    }
+                    return;
+                }
                 let is_routed = until.is_none_or(|revision| {
                     revision <= records::load_label_revision_of_active_routes(&self.reporter.sink.secrets)
                 });
@@ -373,15 +402,28 @@ impl<'a> EngineSession<'a> {
     /// record and the revision to overwrite (0 for a first write), or `None` if no write is needed.
     fn label_set_to_store(&self, digest: &str) -> Option<(Record, u64)> {
         let entry = self.catalog.get(digest);
-        let stored = entry.and_then(|entry| entry.records.get(&self.engine_id));
+        let stored = entry.and_then(|entry| entry.records.get(&self.engine.id));
+        // Routers take requests from other containers only after registration, so that no request finds an empty service.
+        let must_be_registered = !stored.is_some_and(|(_, stored)| stored.is_serving())
+            && entry.is_none_or(|entry| self.catalog.latest_revision_sharing_service(entry).is_none());
+        let is_tracked = self.catalog.derives_routes;
         let record = match (self.wanted.labels(digest), stored) {
             (Some((labels, container)), _) => Record {
                 labels: labels.clone(),
                 container: container.to_owned(),
                 since_ms: entry.map_or_else(wall_clock_ms, |entry| entry.since_ms()),
                 is_present: true,
+                is_waiting: is_tracked && !self.wanted.has_healthy_container(digest, must_be_registered),
+                may_restart: false,
             },
-            (None, Some((_, stored))) => Record { is_present: false, ..stored.clone() },
+            (None, Some((_, stored))) => Record {
+                is_present: false,
+                is_waiting: false,
+                may_restart: is_tracked
+                    && (stored.is_present || stored.may_restart)
+                    && self.wanted.may_restart(digest),
+                ..stored.clone()
+            },
             (None, None) => return None,
         };
         let revision = stored.map_or(0, |(revision, _)| *revision);
@@ -391,6 +433,7 @@ impl<'a> EngineSession<'a> {
     /// Writes the queued container registrations, deregistrations and labels to the cluster. Failed writes
     /// stay queued for a retry.
     async fn flush_pending_changes(&mut self) {
+        self.wanted.refresh();
         let failure = match self.reload_stored_labels() {
             Ok(()) if self.wanted.pending.is_empty() => None,
             _ => self.write_changes_to_cluster().await.err(),
@@ -401,9 +444,11 @@ impl<'a> EngineSession<'a> {
         let lasting = lasting
             .map(|why| Notice::new("", format!("cannot write container changes to the cluster: {why}")));
         self.failure = failure;
-        self.reporter
-            .sink
-            .report(WARNING_SOURCE_NAME, self.wanted.notices().cloned().chain(lasting).collect());
+        let swarm = self.engine.is_in_swarm.then(|| Notice::new("", SWARM_MESSAGE));
+        self.reporter.sink.report(
+            WARNING_SOURCE_NAME,
+            self.wanted.notices().cloned().chain(lasting).chain(swarm).collect(),
+        );
     }
 
     async fn write_changes_to_cluster(&mut self) -> Result<(), String> {
@@ -419,12 +464,13 @@ impl<'a> EngineSession<'a> {
         let instances = self.wanted.pending_instances().filter(|desired| {
             reporter
                 .registered_instance(&desired.registration.id)
-                .is_none_or(|existing| existing.address != desired.registration.address)
+                .is_none_or(|existing| !desired.is_registered_as(&existing))
         });
         let commands = instances.map(DesiredInstance::registration_command).collect();
         reporter.sink.update_instances(commands).await?;
-        self.wanted.pending.containers.clear();
-        stored
+        self.wanted.confirm_registrations();
+        stored?;
+        self.store_pending_label_sets().await
     }
 
     async fn deregister_obsolete_instances(&mut self) -> Result<(), String> {
@@ -453,7 +499,7 @@ impl<'a> EngineSession<'a> {
                 }
                 (count, bytes) = (count + 1, bytes + size);
             }
-            writes.push((records::label_secret_name(&self.engine_id, &digest), record, revision, digest));
+            writes.push((records::label_secret_name(&self.engine.id, &digest), record, revision, digest));
         }
         let (secrets, mut result) = (&self.reporter.sink.secrets, Ok(()));
         for writes in writes.chunks(CONCURRENT_WRITES_MAX) {

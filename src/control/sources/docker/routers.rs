@@ -12,11 +12,12 @@ use std::{
 
 use super::{
     catalog::{DefinitionKind, Entry, LabelCatalog, name_in_docker_provider},
+    entry_points::{ImplicitTls, select_listeners},
     known,
     labels::{self, Middleware, Service, Tls},
     names,
     status::Notice,
-    surroundings::{Listener, OtherDocumentParts},
+    surroundings::OtherDocumentParts,
 };
 
 /// The maximum number of middlewares per router, including chains.
@@ -38,21 +39,34 @@ pub(super) struct Router<'a> {
 
 #[derive(Debug, Clone)]
 pub(super) enum Action<'a> {
-    Forward {
-        /// The name of the service in the gateway document.
-        service: String,
-        /// The service's labels, or `None` if the service is configured outside of container labels or is
-        /// Traefik's `noop@internal`.
-        declared: Option<&'a Service>,
-        steps: Vec<Step<'a>>,
-    },
+    Forward { service: ServiceTarget<'a>, steps: Vec<Step<'a>> },
     NotFound,
     Closed,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct ServiceTarget<'a> {
+    /// The name of the service in the gateway document.
+    pub(super) name: String,
+    /// The service's labels, or `None` if the service is configured outside of container labels or is
+    /// Traefik's `noop@internal`.
+    pub(super) declared: Option<&'a Service>,
+    /// The rules hash of the instances to use, if unrelated containers on another machine have the same service name.
+    pub(super) rules_hash: Option<&'a str>,
+    pub(super) has_weights: bool,
+}
+
+impl ServiceTarget<'_> {
+    pub(super) fn noop() -> Self {
+        Self { name: names::noop_service_name(), ..Self::default() }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Step<'a> {
     Middleware(String, &'a Middleware),
+    /// An `errors` middleware with the service that has its pages.
+    Errors(String, &'a Middleware, ServiceTarget<'a>),
     /// The name of a gateway policy that is configured outside of container labels.
     Policy(String),
 }
@@ -85,13 +99,6 @@ pub(super) fn resolve_all_routers<'a>(
             let mut report = |text: String| messages.push(format!("router `{name}` {text}"));
             routers.extend(resolver.resolve_router(entry, name, definition, &mut report));
         }
-        messages.extend(
-            entry
-                .labels
-                .streams
-                .iter()
-                .filter_map(|(name, definition)| resolver.tcp_router_notice(name, definition)),
-        );
         notices.extend(messages.into_iter().map(|text| Notice::new(entry.container(), text)));
     }
     routers
@@ -106,14 +113,17 @@ impl Router<'_> {
 impl Step<'_> {
     fn name(&self) -> &str {
         match self {
-            Self::Middleware(name, _) | Self::Policy(name) => name,
+            Self::Middleware(name, _) | Self::Errors(name, ..) | Self::Policy(name) => name,
         }
     }
 }
 
 impl<'a> RouterResolver<'a> {
-    fn winning_definition(&self, kind: DefinitionKind, name: &str) -> Option<&'a Entry> {
-        self.cached_definition((kind, name.to_owned(), false), || self.catalog.winning_definition(kind, name))
+    fn winning_definition(&self, entry: &Entry, kind: DefinitionKind, name: &str) -> Option<&'a Entry> {
+        let winner = self.cached_definition((kind, name.to_owned(), false), || {
+            self.catalog.winning_definition(kind, name)
+        })?;
+        Some(self.catalog.definition_for(entry, winner, kind, name))
     }
 
     fn middleware_owner(&self, name: &str) -> Option<&'a Entry> {
@@ -137,7 +147,7 @@ impl<'a> RouterResolver<'a> {
         definition: &'a labels::Router,
         report: &mut dyn FnMut(String),
     ) -> Option<Router<'a>> {
-        let winner = self.winning_definition(DefinitionKind::Router, name)?;
+        let winner = self.winning_definition(entry, DefinitionKind::Router, name)?;
         let is_own = winner.digest == entry.digest;
         let is_rival =
             !winner.is_same_compose_service(entry) && winner.labels.routers.get(name) != Some(definition);
@@ -146,7 +156,8 @@ impl<'a> RouterResolver<'a> {
         {
             return None;
         }
-        let listeners = self.select_listeners(definition, report);
+        let listeners =
+            select_listeners(self.surroundings, definition, self.implicit_tls(entry, definition), report);
         if listeners.is_empty() {
             return None;
         }
@@ -161,6 +172,7 @@ impl<'a> RouterResolver<'a> {
         let length = i64::try_from(definition.rule.len()).unwrap_or(0);
         let priority = if definition.priority == 0 { length } else { definition.priority };
         let priority = priority.clamp(-(1 << 40), 1 << 40).abs_diff(-(1 << 41));
+        let priority = if self.is_on_standby(entry, definition) { priority } else { priority + (1 << 42) };
         // If another container's router of the same name takes precedence, give this router a low priority.
         // The exception is a router with middlewares and a different rule, because a broader router could
         // then take its requests and bypass those middlewares.
@@ -181,48 +193,37 @@ impl<'a> RouterResolver<'a> {
             && others.any(|other| other.is_present() && other.labels.routers.values().any(is_same))
     }
 
-    fn select_listeners(
-        &self,
-        definition: &labels::Router,
-        report: &mut dyn FnMut(String),
-    ) -> Vec<(&'a str, bool)> {
-        let all = &self.surroundings.listeners;
-        let is_named =
-            |name: &str| definition.entry_points.iter().any(|point| point.eq_ignore_ascii_case(name));
-        let unknown = definition
-            .entry_points
-            .iter()
-            .filter(|point| !all.keys().any(|name| name.eq_ignore_ascii_case(point)));
-        let unknown: Vec<&String> = unknown.collect();
-        for point in &unknown {
-            report(format!("names the entry point `{point}`: the document has no such listener for HTTP"));
+    /// Returns whether a router ranks below all routers of healthy containers, because none of its own containers
+    /// can receive requests. It then responds only to the requests that no other router matches.
+    fn is_on_standby(&self, entry: &'a Entry, definition: &labels::Router) -> bool {
+        if !self.catalog.derives_routes || entry.is_serving() {
+            return false;
         }
-        let has_plain = all.values().any(|listener| !listener.is_tls && !listener.redirects);
-        let has_acme = all.values().any(|listener| listener.has_acme);
-        let names_none = definition.entry_points.is_empty();
-        // Select the listeners that match the router's `tls` label. A router without that label uses a TLS
-        // listener only if it names the listener or no plaintext listener serves requests. This approximates
-        // Traefik, where an entry point can enable TLS for all its routers.
-        let fits = |listener: &Listener| match definition.tls {
-            Tls::Only => listener.is_tls,
-            Tls::Never => !listener.is_tls,
-            Tls::Unsaid => !listener.is_tls || !names_none || !has_plain,
-            Tls::Either => listener.is_tls || !has_acme,
-        };
-        let selected = all.iter().filter(|(name, listener)| (names_none || is_named(name)) && fits(listener));
-        let selected: Vec<(&'a String, &Listener)> = selected.collect();
-        if selected.is_empty() && unknown.is_empty() && definition.tls == Tls::Only {
-            report("is not served: it needs a listener with `tls`".to_owned());
+        let is_served = |kind, name: &str| self.catalog.entries_defining(kind, name).any(Entry::is_serving);
+        let own_service = name_in_docker_provider(&definition.service)
+            .filter(|name| entry.labels.services.contains_key(name));
+        let is_only_provider = own_service.is_some_and(|name| !is_served(DefinitionKind::Service, &name));
+        // A protected router keeps its rank if a broader router could otherwise expose the protected requests.
+        !self.is_protected(entry, definition)
+            || is_served(DefinitionKind::Rule, &definition.rule)
+            || entry.is_present() && is_only_provider
+    }
+
+    fn is_protected(&self, entry: &'a Entry, definition: &labels::Router) -> bool {
+        let steps = self.resolve_middlewares(entry, definition).ok();
+        definition.is_closed || steps.is_none_or(|steps| steps.iter().any(|step| self.restricts_access(step)))
+    }
+
+    fn implicit_tls(&self, entry: &'a Entry, definition: &labels::Router) -> ImplicitTls {
+        if !self.catalog.derives_routes {
+            return ImplicitTls::WithoutPlainListener;
         }
-        if definition.tls == Tls::Unsaid
-            && names_none
-            && has_plain
-            && all.values().any(|listener| listener.is_tls)
-        {
-            report("is served without TLS only: name its `entrypoints`, or add the label `tls`".to_owned());
-        }
-        let open = selected.into_iter().filter(|(_, listener)| !listener.redirects);
-        open.map(|(name, listener)| (name.as_str(), listener.is_tls)).collect()
+        // If a container has separate routers for TLS, its other routers must not bypass their middlewares.
+        let has_tls_router = entry.labels.routers.values().any(|other| other.tls == Tls::Only);
+        let is_plain = definition.is_plain_by_default
+            || has_tls_router && !self.is_protected(entry, definition)
+            || definition.tls == Tls::Never && !definition.rule.contains('.');
+        if is_plain { ImplicitTls::Never } else { ImplicitTls::Always }
     }
 
     /// Resolves a router's service and middlewares, or returns the reason why the router must fail closed.
@@ -241,9 +242,9 @@ impl<'a> RouterResolver<'a> {
             report("responds with 404: it names no service, and the container has several".to_owned());
             return Ok(Action::NotFound);
         }
-        let steps = self.resolve_middlewares(entry, definition)?;
+        let mut steps = self.resolve_middlewares(entry, definition)?;
         if definition.service == "noop@internal" {
-            return Ok(Action::Forward { service: names::noop_service_name(), declared: None, steps });
+            return Ok(Action::Forward { service: ServiceTarget::noop(), steps });
         } else if definition.service.ends_with("@internal") {
             report(
                 "responds with 404: it is for Traefik's own pages, and gogate's are at `admin.listen`"
@@ -251,29 +252,78 @@ impl<'a> RouterResolver<'a> {
             );
             return Ok(Action::NotFound);
         }
-        let of_labels = name_in_docker_provider(&definition.service)
-            .and_then(|name| Some((self.winning_definition(DefinitionKind::Service, &name)?, name)));
-        let (service, declared) = match of_labels {
-            // Deny the requests of a stopped container's router if containers with different labels now
-            // provide its service, because they did not define this route.
-            Some((owner, name))
-                if !entry.is_present() && owner.is_present() && entry.labels.services.contains_key(&name) =>
-            {
-                return Ok(Action::Closed);
-            }
-            Some((owner, name)) => {
-                (names::http_service_name(&name), Some(self.permitted_service(entry, owner, &name, &steps)?))
-            }
-            None => {
-                let name = definition.service.rsplit_once('@').map(|(name, _)| name);
-                let name = name.filter(|name| self.surroundings.services.contains(*name));
-                let missing = || format!("no container and no part has the service `{}`", definition.service);
-                (name.ok_or_else(missing)?.to_owned(), None)
-            }
+        let Some(service) = self.resolve_service(entry, &definition.service, &steps, listeners)? else {
+            return Ok(Action::Closed);
         };
-        self.check_auth_bypass(&service, &steps, listeners)?;
-        let declared = declared.filter(|_| !self.surroundings.services.contains(&service));
-        Ok(Action::Forward { service, declared, steps })
+        self.resolve_error_service(entry, &mut steps, listeners, report);
+        Ok(Action::Forward { service, steps })
+    }
+
+    /// Resolves a reference to a service. Returns `None` if the container has stopped and containers with different
+    /// labels now provide its service, because they did not define this route.
+    fn resolve_service(
+        &self,
+        entry: &'a Entry,
+        reference: &str,
+        steps: &[Step<'_>],
+        listeners: &[(&str, bool)],
+    ) -> Result<Option<ServiceTarget<'a>>, String> {
+        let of_labels = name_in_docker_provider(reference)
+            .and_then(|name| Some((self.winning_definition(entry, DefinitionKind::Service, &name)?, name)));
+        let mut target = if let Some((owner, name)) = of_labels {
+            let is_provider = entry.labels.services.contains_key(&name);
+            if is_provider && !entry.is_present() && owner.is_present() {
+                return Ok(None);
+            }
+            let provider = if is_provider { entry } else { owner };
+            let mut namesakes = self.catalog.entries_defining(DefinitionKind::Service, &name);
+            let is_ambiguous = namesakes.clone().any(|other| !self.catalog.share_names(provider, other));
+            ServiceTarget {
+                name: names::http_service_name(&name),
+                declared: Some(self.permitted_service(entry, owner, &name, steps)?),
+                rules_hash: is_ambiguous.then_some(provider.rules_hash.as_str()),
+                has_weights: namesakes.any(|other| other.labels.has_weights),
+            }
+        } else {
+            let name = reference
+                .rsplit_once('@')
+                .map(|(name, _)| name)
+                .filter(|name| self.surroundings.services.contains(*name));
+            let missing = || format!("no container and no part has the service `{reference}`");
+            ServiceTarget { name: name.ok_or_else(missing)?.to_owned(), ..ServiceTarget::default() }
+        };
+        self.check_auth_bypass(&target.name, steps, listeners)?;
+        target.declared = target.declared.filter(|_| !self.surroundings.services.contains(&target.name));
+        Ok(Some(target))
+    }
+
+    /// Adds a step for the router's first usable `errors` middleware. A label chooses the path of the pages, so
+    /// their service is subject to the same checks as the service of a router.
+    fn resolve_error_service(
+        &self,
+        entry: &'a Entry,
+        steps: &mut Vec<Step<'a>>,
+        listeners: &[(&str, bool)],
+        report: &mut dyn FnMut(String),
+    ) {
+        let mut resolved = None;
+        for step in steps.iter() {
+            let Step::Middleware(name, middleware) = step else { continue };
+            let Some(options) = middleware.kinds.get("errors") else { continue };
+            let service = match options.get("service").filter(|_| options.contains_key("status")) {
+                _ if !self.catalog.derives_routes => Err("the cluster's upgrade is not finished".to_owned()),
+                _ if resolved.is_some() => Err("a router can have only one `errors` middleware".to_owned()),
+                None => Err("it needs `service` and `status`".to_owned()),
+                Some(service) => self.resolve_service(entry, service, steps, listeners),
+            };
+            match service {
+                Ok(service) => {
+                    resolved = service.map(|service| Step::Errors(name.clone(), middleware, service))
+                }
+                Err(why) => report(format!("is served without the middleware `{name}`: {why}")),
+            }
+        }
+        steps.extend(resolved);
     }
 
     /// Returns the service `name` from the container labels `owner`. Fails if a router from the labels
@@ -323,6 +373,7 @@ impl<'a> RouterResolver<'a> {
             Step::Middleware(_, own) => {
                 own.kinds.keys().any(|kind| known::ACCESS_CONTROL_MIDDLEWARES.contains(&kind.as_str()))
             }
+            Step::Errors(..) => false,
             Step::Policy(name) => self.surroundings.policies.get(name) == Some(&true),
         }
     }
@@ -382,13 +433,16 @@ impl<'a> RouterResolver<'a> {
         if let Some(policy) =
             policy.filter(|policy| !is_of_labels && self.surroundings.policies.contains_key(*policy))
         {
+            if self.surroundings.puts_stored_secret_in_header(policy) {
+                return Err(format!("the policy `{policy}` puts a stored secret into a header"));
+            }
             return Ok(Step::Policy(policy.to_owned()));
         }
         let missing =
             || format!("no container has the middleware `{reference}`, and no part a policy for it");
         let name = name.ok_or_else(missing)?;
         let holder = match own {
-            Some(_) => self.winning_definition(DefinitionKind::Middleware, &name),
+            Some(_) => self.winning_definition(entry, DefinitionKind::Middleware, &name),
             None => self.middleware_owner(&name),
         };
         let holder = holder.ok_or_else(missing)?;
@@ -399,24 +453,5 @@ impl<'a> RouterResolver<'a> {
             return Err(format!("a label of the middleware `{name}` is not understood"));
         }
         Ok(Step::Middleware(name, middleware))
-    }
-
-    /// Returns a warning for a Traefik TCP router unless a listener already forwards to its service, because
-    /// labels cannot create TCP listeners.
-    fn tcp_router_notice(&self, name: &str, definition: &labels::Router) -> Option<String> {
-        let Some(service) =
-            name_in_docker_provider(&definition.service).filter(|_| !definition.service.is_empty())
-        else {
-            return Some(format!("TCP router `{name}` is not served: name one of the container's services"));
-        };
-        let service = names::tcp_service_name(&service);
-        let is_served = self.surroundings.streams.values().any(|services| services.contains(&service));
-        let point = definition.entry_points.first().map_or("for it", String::as_str);
-        (!is_served).then(|| {
-            format!(
-                "TCP router `{name}` is not served: declare `{service}: {{}}` under `services`, and name it as `service` \
-                 or in `sni` of the listener {point}"
-            )
-        })
     }
 }

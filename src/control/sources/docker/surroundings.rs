@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use super::names::DOCUMENT_PART_NAME;
 use crate::config::{
     self, Problem, check,
-    docker::ENDING,
-    document::{Document, HostPattern, PathPattern, PolicyKind, Route, declared_name, default_listeners},
+    docker::{ENDING, UNASSIGNED_SERVICE},
+    document::{Document, HostPattern, PolicyKind, Route, declared_name, default_listeners},
 };
 
 /// The configuration sections, other than `routes`, in which container labels can create entries.
@@ -17,6 +17,12 @@ const GENERATED_CONFIG_SECTIONS: [&str; 3] = ["services", "policies", "budgets"]
 
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct OtherDocumentParts {
+    /// The parsed document without generated entries.
+    pub(super) document: Document,
+    /// The names of the generated routes that the stored document contains.
+    pub(super) generated_routes: BTreeSet<String>,
+    /// The TCP listeners that name no service, and whether each terminates TLS.
+    pub(super) unassigned_listeners: BTreeMap<String, bool>,
     /// The HTTP listeners, by name.
     pub(super) listeners: BTreeMap<String, Listener>,
     /// The non-HTTP listeners, each with the services that it forwards to.
@@ -56,16 +62,14 @@ struct Host {
     part: String,
     /// Whether a route matches every request for this host, so that none falls through to a wildcard.
     is_whole: bool,
+    /// The listeners on which a route takes every request for this host. A wildcard counts only if it restricts
+    /// access, because it is otherwise a fallback.
+    exclusive_listeners: BTreeSet<String>,
 }
 
-fn is_catch_all(route: &Route) -> bool {
-    let matches = &route.matches;
-    let is_any_path = match &matches.path {
-        PathPattern::Any => true,
-        PathPattern::Prefix(path) => path == "/",
-        PathPattern::Exact(_) | PathPattern::Regex(_) => false,
-    };
-    is_any_path && matches.methods.is_empty() && matches.headers.is_empty() && matches.query.is_empty()
+/// Returns whether an entry of the stored document was generated from container labels.
+fn is_generated(name: &str, entry: &Value) -> bool {
+    entry["part"] == DOCUMENT_PART_NAME && name.contains(ENDING)
 }
 
 /// Collects the strings in `value` that may name a service, policy or rate limit generated from container
@@ -91,10 +95,10 @@ impl OtherDocumentParts {
             return Ok(own);
         }
         let first = |problems: Vec<Problem>| problems.first().map(Problem::message).unwrap_or_default();
-        let (document, _) = check::stored_document(whole).map_err(first)?;
+        let (mut document, _) = check::stored_document(whole).map_err(first)?;
         let json = config::merge(whole, &json!({})).map_err(|problem| problem.message())?;
         let json: Value = serde_json::from_str(&json).map_err(|error| error.to_string())?;
-        let is_theirs = |section: &str, name: &str| json[section][name]["part"] != DOCUMENT_PART_NAME;
+        let is_theirs = |section: &str, name: &str| !is_generated(name, &json[section][name]);
         own.add_listeners(&document);
         own.services = document
             .services
@@ -111,10 +115,12 @@ impl OtherDocumentParts {
             }
         }
         let written = json["routes"].as_array().into_iter().flatten();
-        for (route, written) in
-            document.routes.iter().zip(written).filter(|(_, one)| one["part"] != DOCUMENT_PART_NAME)
-        {
-            own.add_route(route, written, &document);
+        for (route, written) in document.routes.iter().zip(written) {
+            if is_generated(&route.name, written) {
+                own.generated_routes.insert(route.name.clone());
+            } else {
+                own.add_route(route, written, &document);
+            }
         }
         let routes = json["routes"].as_array().into_iter().flatten();
         let routes = routes.map(|route| (route["name"].as_str().unwrap_or_default(), route));
@@ -123,6 +129,11 @@ impl OtherDocumentParts {
         own.has_foreign_part =
             entries.any(|(name, entry)| entry["part"] == DOCUMENT_PART_NAME && !name.contains(ENDING));
         own.add_referenced_entries(&json);
+        document.routes.retain(|route| !own.generated_routes.contains(&route.name));
+        document.services.retain(|name, _| is_theirs("services", name));
+        document.policies.retain(|name, _| is_theirs("policies", name));
+        document.budgets.retain(|name, _| is_theirs("budgets", name));
+        own.document = document;
         Ok(own)
     }
 
@@ -134,6 +145,9 @@ impl OtherDocumentParts {
                 self.listeners
                     .insert(name.clone(), Listener { is_tls, has_acme, redirects: false, policies });
             } else {
+                if listener.services().any(|service| service == UNASSIGNED_SERVICE) {
+                    self.unassigned_listeners.insert(name.clone(), listener.tls.is_some());
+                }
                 self.streams.insert(name.clone(), listener.services().cloned().collect());
                 self.reserved.extend(listener.services().cloned());
             }
@@ -144,13 +158,13 @@ impl OtherDocumentParts {
         let is_to_https =
             written["redirect"]["to"].as_str().is_some_and(|to| to.starts_with("https://{host}"));
         let has_guard = |name: &&String| {
-            document.policies.get(*name).is_some_and(|one| one.kinds.iter().any(PolicyKind::restricts_access))
+            document.policies.get(*name).is_none_or(|one| one.kinds.iter().any(PolicyKind::restricts_access))
         };
         for (_, listener) in self.listeners.iter_mut().filter(|(name, _)| route.is_on(name)) {
             listener.redirects |= is_to_https
                 && !listener.is_tls
                 && route.matches.host == HostPattern::Any
-                && is_catch_all(route);
+                && route.matches.is_catch_all();
             for service in route.services() {
                 let guards = route.policies_with(&listener.policies).filter(has_guard).cloned();
                 self.guards.entry(declared_name(service).to_owned()).or_default().extend(guards);
@@ -162,8 +176,16 @@ impl OtherDocumentParts {
             HostPattern::Wildcard(suffix) => format!("*.{suffix}"),
         };
         let part = written["part"].as_str().unwrap_or("default").to_owned();
-        self.hosts.entry(host).or_insert(Host { part, is_whole: false }).is_whole |=
-            is_catch_all(route) && !route.matches.one_level;
+        let is_fallback = host.starts_with('*') && !route.policies.iter().any(|name| has_guard(&name));
+        let own = self.hosts.entry(host).or_insert(Host {
+            part,
+            is_whole: false,
+            exclusive_listeners: BTreeSet::new(),
+        });
+        own.is_whole |= route.matches.is_catch_all() && !route.matches.one_level;
+        if route.matches.is_catch_all() && !is_fallback {
+            own.exclusive_listeners.extend(self.listeners.keys().filter(|name| route.is_on(name)).cloned());
+        }
     }
 
     fn add_referenced_entries(&mut self, json: &Value) {
@@ -183,15 +205,41 @@ impl OtherDocumentParts {
         }
     }
 
-    /// Returns the name of the configuration part whose routes would lose requests if a container added a
-    /// route for this host or wildcard.
-    pub(super) fn part_owning_host(&self, host: &str) -> Option<&str> {
-        let above = host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..]));
-        let mut names = [host.to_owned()].into_iter().chain(above);
+    /// Returns whether a container could read a stored secret by applying this policy to its own router.
+    pub(super) fn puts_stored_secret_in_header(&self, policy: &str) -> bool {
+        let mut kinds = self.document.policies.get(policy).into_iter().flat_map(|policy| &policy.kinds);
+        self.document.secrets.is_sent_by("policies", policy)
+            && kinds
+                .any(|kind| matches!(kind, PolicyKind::RequestHeaders(_) | PolicyKind::ResponseHeaders(_)))
+    }
+
+    /// Returns the document's entries for this host or wildcard and for the wildcards above it.
+    fn covering_hosts<'a>(&'a self, host: &str) -> impl Iterator<Item = &'a Host> {
+        let above = host.match_indices('.').map(move |(at, _)| format!("*{}", &host[at..]));
+        [host.to_owned()].into_iter().chain(above).filter_map(|name| self.hosts.get(&name))
+    }
+
+    /// Returns the part whose routes leave no request for `host` on `listener` to containers.
+    pub(super) fn part_taking_whole_host(&self, host: &str, listener: &str) -> Option<&str> {
+        self.covering_hosts(host)
+            .find(|own| own.exclusive_listeners.contains(listener))
+            .map(|own| own.part.as_str())
+    }
+
+    /// Returns the part that has a route for exactly this host or wildcard.
+    pub(super) fn part_naming_host(&self, host: &str) -> Option<&str> {
+        self.hosts.get(host).map(|own| own.part.as_str())
+    }
+
+    /// Returns the part whose routes overlap this host or wildcard. With `ignores_fallbacks`, a wider wildcard
+    /// counts only if it restricts access to all its paths.
+    pub(super) fn part_owning_host(&self, host: &str, ignores_fallbacks: bool) -> Option<&str> {
+        let above =
+            self.covering_hosts(host).find(|own| !ignores_fallbacks || !own.exclusive_listeners.is_empty());
         let below = || {
             let suffix = host.strip_prefix('*')?;
             self.hosts.iter().find(|(name, own)| name.ends_with(suffix) && !own.is_whole).map(|(_, own)| own)
         };
-        names.find_map(|name| self.hosts.get(&name)).or_else(below).map(|own| own.part.as_str())
+        self.hosts.get(host).or(above).or_else(below).map(|own| own.part.as_str())
     }
 }

@@ -9,9 +9,12 @@ use std::{collections::HashMap, mem, sync::Arc};
 use super::{
     known,
     labels::{Options, split_auth_url},
-    routers::{Action, Router, Step},
+    routers::{Action, Router, ServiceTarget, Step},
+    service_options::sticky_cookie_name,
 };
-use crate::import::routers::{self as traefik, Target, translate_routers};
+use crate::import::routers::{
+    self as traefik, Target, translate_routers, translate_routers_to_basic_matches,
+};
 
 pub(super) use crate::import::{RouteOrigin, Translation};
 
@@ -19,11 +22,18 @@ pub(super) use crate::import::{RouteOrigin, Translation};
 /// container routes.
 #[derive(Debug, Default)]
 pub(super) struct Translator {
+    /// Whether the routes may use every key of `match`. Routes in the stored document may not, because nodes of
+    /// the previous release read them.
+    uses_all_keys: bool,
     previous: HashMap<Vec<traefik::Router>, Arc<Translation>>,
     current: HashMap<Vec<traefik::Router>, Arc<Translation>>,
 }
 
 impl Translator {
+    pub(super) fn with_all_keys() -> Self {
+        Self { uses_all_keys: true, ..Self::default() }
+    }
+
     /// Evicts the translations that the last rebuild of the container routes did not use. Call it before each
     /// rebuild.
     pub(super) fn evict_unused_translations(&mut self) {
@@ -31,9 +41,11 @@ impl Translator {
     }
 
     pub(super) fn translate(&mut self, routers: &[&Router<'_>]) -> Arc<Translation> {
+        let translate =
+            if self.uses_all_keys { translate_routers } else { translate_routers_to_basic_matches };
         let entry = self.current.entry(routers.iter().copied().map(convert_router).collect());
         Arc::clone(entry.or_insert_with_key(|routers| {
-            self.previous.remove(routers).unwrap_or_else(|| Arc::new(translate_routers(routers)))
+            self.previous.remove(routers).unwrap_or_else(|| Arc::new(translate(routers)))
         }))
     }
 }
@@ -48,10 +60,9 @@ fn convert_router(router: &Router<'_>) -> traefik::Router {
     let target = match &router.action {
         Action::Closed => Target::Unavailable,
         Action::NotFound => Target::NotFound,
-        Action::Forward { service, declared, steps } => Target::Forward(
-            convert_service(service, declared.map(|declared| &declared.options)),
-            steps.iter().flat_map(convert_step).collect(),
-        ),
+        Action::Forward { service, steps } => {
+            Target::Forward(convert_service(service), steps.iter().flat_map(convert_step).collect())
+        }
     };
     traefik::Router {
         rule: router.definition.rule.clone(),
@@ -61,19 +72,26 @@ fn convert_router(router: &Router<'_>) -> traefik::Router {
     }
 }
 
-fn convert_service(name: &str, options: Option<&Options>) -> traefik::Service {
-    let option = |key: &str| options?.get(key).cloned();
-    let is_sticky = option("sticky.cookie").or(option("sticky")).is_some_and(|value| value != "false");
+fn convert_service(service: &ServiceTarget<'_>) -> traefik::Service {
+    let options = service.declared.map(|declared| &declared.options);
     traefik::Service {
-        name: name.to_owned(),
-        scheme: option("server.scheme").unwrap_or_else(|| "http".into()),
-        sticky_cookie: option("sticky.cookie.name").or(is_sticky.then(String::new)),
+        name: service.name.clone(),
+        scheme: options
+            .and_then(|options| options.get("server.scheme"))
+            .map_or("http", String::as_str)
+            .to_owned(),
+        sticky_cookie: options.and_then(sticky_cookie_name),
     }
 }
 
 fn convert_step(step: &Step<'_>) -> Vec<traefik::Step> {
     match step {
         Step::Policy(name) => vec![traefik::Step::Policy(name.clone())],
+        Step::Errors(name, middleware, service) => {
+            let options = middleware.kinds.get("errors").cloned().unwrap_or_default();
+            let middleware = traefik::Middleware { name: name.clone(), kind: "errors".into(), options };
+            vec![traefik::Step::Errors(middleware, convert_service(service))]
+        }
         Step::Middleware(name, middleware) => {
             let is_active = |kind: &str| kind != "chain" && !known::NO_OP_MIDDLEWARES.contains(&kind);
             let active = middleware.kinds.iter().filter(|(kind, _)| is_active(kind));

@@ -1,10 +1,10 @@
-//! Generates routes from Docker container labels, and writes them to the `docker` part of the gateway
-//! configuration. Only the Raft leader does this.
+//! The leader's duties for container routes.
 //!
-//! The routes depend only on the stored labels and the rest of the configuration, so every leader generates
-//! the same routes and restores them if they are overwritten. If labels define an invalid router, that router
-//! denies all requests and the other routers keep working. Routes are kept for 30 s after their last
-//! container stops.
+//! The leader deletes stored labels 30 s after their last container stops, confirms to the reporters that all
+//! nodes have updated their routes, and creates the first document if containers need one.
+//!
+//! While the cluster's storage format is too old for nodes to derive the routes, the leader also writes
+//! the routes to the part `docker` of the gateway document. It removes them after the upgrade.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,26 +19,20 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::{
-    catalog::{LabelCatalog, LabelChanges},
+    catalog::LabelChanges,
+    generator::{ContainerRouteGenerator, stored_part_text},
     names::DOCUMENT_PART_NAME,
-    part::{self, Builder, InvalidRouterAction, InvalidRouterActions},
     records,
-    routers::{self, Router},
     status::{Notice, Status, query_sources_of_members},
     surroundings::OtherDocumentParts,
-    translation::Translator,
 };
 use crate::{
     config::{
-        Problem,
         docker::ENDING,
-        named_parts::{Rights, text_of_part},
+        named_parts::{DEFAULT_PART, text_of_part},
     },
     control::{
-        named_parts::{self, ReplaceError},
-        publish::ActiveConfigStatus,
-        secrets::Secrets,
-        sources::source::Sink,
+        named_parts::ReplaceError, publish::ActiveConfigStatus, secrets::Secrets, sources::source::Sink,
     },
 };
 
@@ -49,13 +43,15 @@ const STOPPED_CONTAINER_GRACE: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Retry interval after the routes generated from container labels were rejected.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Limit on invalid routers in one container's labels. Above the limit, the container's remaining routers are
-/// skipped without validation.
-const INVALID_ROUTERS_PER_CONTAINER_MAX: usize = 3;
 const CONCURRENT_REMOVALS_MAX: usize = 256;
 const WARNING_SOURCE_NAME: &str = "docker labels";
+const AUTHOR: &str = "labels of containers";
+/// How long the leader waits for the nodes to update their routes before it attends to its other duties again.
+const ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The first document of a cluster that has only containers. It provides the default listener.
+const INITIAL_DOCUMENT: &str = "# The routes of containers: gogate config get --part docker\nservices: {}\n";
 
-/// The task that writes the routes generated from container labels to the gateway configuration. It runs on
+/// The task that expires stored container labels and prepares the gateway document for their routes. It runs on
 /// every node, but acts only on the leader.
 pub struct Writer {
     /// The cluster whose gateway configuration receives the generated routes.
@@ -78,6 +74,10 @@ pub(super) struct ContainerRouteWriter {
 #[derive(Default)]
 struct LeaderState {
     planner: ContainerRouteGenerator,
+    /// The configuration text most recently generated from container labels.
+    text: Arc<str>,
+    /// The document version that is known to contain no generated routes.
+    clean_version: Option<u64>,
     changed: LabelChanges,
     /// The gateway configuration version for which the container routes were last generated. If the current
     /// version differs, the routes are regenerated.
@@ -104,21 +104,8 @@ struct LeaderState {
     not_before: Option<Instant>,
 }
 
-/// Generates routes from the stored container labels. Generation is CPU-intensive, so it runs in
-/// `spawn_blocking`.
-#[derive(Default)]
-struct ContainerRouteGenerator {
-    catalog: LabelCatalog,
-    surroundings: OtherDocumentParts,
-    translator: Translator,
-    verdicts: InvalidRouterActions,
-    /// The configuration text most recently generated from container labels.
-    text: Arc<str>,
-    notices: BTreeSet<Notice>,
-}
-
 impl Writer {
-    /// Keeps the container routes in the gateway document up to date while this node is the leader. Runs
+    /// Performs these duties while this node is the leader. Runs
     /// until dropped.
     pub async fn run(self) {
         let Self { cluster, published, secrets, status } = self;
@@ -181,12 +168,14 @@ impl ContainerRouteWriter {
                 if term.waiting_since.get_or_insert_with(Instant::now).elapsed() > RETRY_INTERVAL {
                     self.sink.report(WARNING_SOURCE_NAME, BTreeSet::from([Notice::new("", text)]));
                 }
+            } else if term.planner.catalog.derives_routes {
+                self.prepare_document(term, version, whole).await?;
             } else {
                 self.rebuild_container_routes(term, version, whole).await?;
             }
         }
         if term.version.is_some() && !term.changed.needs_route_rebuild {
-            if term.must_announce_route_update {
+            if term.must_announce_route_update && self.wait_for_routes(term).await {
                 term.must_announce_route_update = !records::store_label_revision_of_active_routes(
                     &self.sink.secrets,
                     term.planner.catalog.revision(),
@@ -195,6 +184,56 @@ impl ContainerRouteWriter {
             }
             self.remove_expired_label_records(term).await;
         }
+        Ok(())
+    }
+
+    /// Waits until every live node has derived its routes from the current labels. Returns `false` on timeout.
+    async fn wait_for_routes(&self, term: &LeaderState) -> bool {
+        let catalog = &term.planner.catalog;
+        let enforced = self.sink.cluster.wait_until_enforced(records::ENFORCEMENT_TOPIC, catalog.revision());
+        !catalog.derives_routes || tokio::time::timeout(ENFORCEMENT_TIMEOUT, enforced).await.is_ok()
+    }
+
+    /// Ensures that there is a document to which the nodes can add their derived routes, and that it contains no
+    /// generated routes.
+    async fn prepare_document(
+        &self,
+        term: &mut LeaderState,
+        version: u64,
+        whole: Arc<str>,
+    ) -> Result<(), String> {
+        (term.version, term.changed) = (None, LabelChanges::default());
+        term.planner.notices.clear();
+        self.sink.report(WARNING_SOURCE_NAME, BTreeSet::new());
+        if version == 0 {
+            let make = |current: &str| match current {
+                "" => INITIAL_DOCUMENT.to_owned(),
+                _ => text_of_part(current, DEFAULT_PART).map(|own| own.into_owned()).unwrap_or_default(),
+            };
+            return match self.sink.replace_part(DEFAULT_PART, AUTHOR, make).await {
+                Ok(_) | Err(ReplaceError::Unavailable(_)) => Ok(()),
+                Err(error) => Err(error.to_string()),
+            };
+        }
+        if term.clean_version != Some(version) && whole.contains(ENDING) {
+            let text = whole.clone();
+            let parts = tokio::task::spawn_blocking(move || OtherDocumentParts::from_document(&text));
+            let parts = parts.await.map_err(|error| error.to_string())??;
+            if !parts.generated_routes.is_empty()
+                && !parts.has_foreign_part
+                && !mem::take(&mut term.is_invalid)
+            {
+                return self
+                    .submit_container_routes(
+                        term,
+                        version,
+                        whole,
+                        stored_part_text(Vec::new(), &parts).into(),
+                    )
+                    .await;
+            }
+        }
+        (term.version, term.clean_version) = (Some(version), Some(version));
         Ok(())
     }
 
@@ -215,10 +254,10 @@ impl ContainerRouteWriter {
         version: u64,
         whole: Arc<str>,
     ) -> Result<(), String> {
-        let is_known = term.version.take() == Some(version) && !term.planner.text.is_empty();
+        let is_known = term.version.take() == Some(version) && !term.text.is_empty();
         let LabelChanges { has_removals, .. } = mem::take(&mut term.changed);
         let (mut planner, is_invalid) = (mem::take(&mut term.planner), mem::take(&mut term.is_invalid));
-        let (before, base) = (planner.text.clone(), whole.clone());
+        let (before, base) = (term.text.clone(), whole.clone());
         let planned = tokio::task::spawn_blocking(move || {
             if has_removals {
                 // Validate the rejected routers again, because the container labels that they conflicted with
@@ -226,13 +265,13 @@ impl ContainerRouteWriter {
                 planner.verdicts.clear();
             }
             let read = if is_known { Ok(()) } else { planner.load_surrounding_config(&base) };
-            let planned = read.and_then(|()| planner.build_docker_part(is_invalid.then_some(&*base)));
+            let planned = read.and_then(|()| planner.build_stored_part(is_invalid.then_some(&*base)));
             (planner, planned)
         });
         let (planner, planned) = planned.await.map_err(|error| error.to_string())?;
         term.planner = planner;
-        planned?;
-        let text = term.planner.text.clone();
+        term.text = planned?.into();
+        let text = term.text.clone();
         let is_unused = term.planner.catalog.label_set_count_and_bytes().0 == 0
             && term.planner.surroundings.has_foreign_part;
         if is_known && text == before || is_unused {
@@ -266,7 +305,7 @@ impl ContainerRouteWriter {
             stale.send_replace(true);
             text_of_part(current, DOCUMENT_PART_NAME).map(|own| own.into_owned()).unwrap_or_default()
         };
-        match self.sink.replace_part(DOCUMENT_PART_NAME, "labels of containers", make).await {
+        match self.sink.replace_part(DOCUMENT_PART_NAME, AUTHOR, make).await {
             _ if *is_stale.borrow() => {}
             Ok(replaced) if replaced.changed => {
                 info!(
@@ -325,68 +364,5 @@ impl LeaderState {
                 );
             }
         }
-    }
-}
-
-impl ContainerRouteGenerator {
-    fn load_surrounding_config(&mut self, whole: &str) -> Result<(), String> {
-        let surroundings = OtherDocumentParts::from_document(whole)?;
-        if surroundings != self.surroundings {
-            self.verdicts.clear();
-        }
-        self.surroundings = surroundings;
-        Ok(())
-    }
-
-    /// Generates configuration text for all routers that container labels define.
-    ///
-    /// If the previous attempt failed validation, pass the current gateway configuration as `rejected_by`. A
-    /// binary search then finds the invalid routers, which are set to deny all requests or are omitted.
-    fn build_docker_part(&mut self, rejected_by: Option<&str>) -> Result<(), String> {
-        let Self { catalog, surroundings, translator, verdicts, .. } = self;
-        let mut notices = BTreeSet::new();
-        let routers = routers::resolve_all_routers(catalog, surroundings, &mut notices);
-        translator.evict_unused_translations();
-        // The lower bound of the binary search for an invalid router: `routers[..valid]` passes validation.
-        let mut valid = 0;
-        while let Some(whole) = rejected_by {
-            let mut problem = |routers: &[Router<'_>]| {
-                let notices = &mut BTreeSet::new();
-                let text = Builder { translator, surroundings, verdicts, notices }.build(routers);
-                let problems = named_parts::merged(whole, DOCUMENT_PART_NAME, &text, &Rights::All).err()?;
-                problems.into_iter().next().map(|Problem { problem, .. }| problem)
-            };
-            let Some(mut why) = problem(&routers) else { break };
-            let mut invalid = routers.len();
-            while valid + 1 < invalid {
-                let middle = valid.midpoint(invalid);
-                match problem(&routers[..middle]) {
-                    Some(found) => (invalid, why) = (middle, found),
-                    None => valid = middle,
-                }
-            }
-            let Some(key) = routers.get(valid).map(part::router_key) else { return Err(why) };
-            let verdict = match verdicts.remove(&key) {
-                None => InvalidRouterAction::Closed(why),
-                Some(InvalidRouterAction::Closed(_)) => InvalidRouterAction::LeftOut(why),
-                // Validation still fails although this router is already omitted, so the router is not the
-                // cause. Give up.
-                Some(InvalidRouterAction::LeftOut(_)) => return Err(why),
-            };
-            // Skip the remaining routers of a container that has too many invalid routers, because each
-            // binary search validates the whole configuration several times.
-            if verdicts.keys().filter(|(digest, _)| *digest == key.0).count()
-                >= INVALID_ROUTERS_PER_CONTAINER_MAX
-            {
-                let why = "the document refuses several routers of this container";
-                for other in routers[valid..].iter().filter(|other| other.entry.digest == key.0) {
-                    verdicts.insert(part::router_key(other), InvalidRouterAction::LeftOut(why.to_owned()));
-                }
-            }
-            verdicts.insert(key, verdict);
-        }
-        let text = Builder { translator, surroundings, verdicts, notices: &mut notices }.build(&routers);
-        (self.text, self.notices) = (text.into(), notices);
-        Ok(())
     }
 }

@@ -6,18 +6,20 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     sync::Arc,
+    time::{Duration, Instant},
 };
 
-use gogate_cluster::state::{Command, Registrar, Registration};
+use super::instances::{DesiredInstance, InstanceBuilder};
 
 use crate::{
     config::docker::DockerConfig,
     control::sources::docker::{
         address::NodeLocation,
         container::Container,
-        labels::{self, Labels, ParsedLabels},
-        names, records,
+        labels::{self, Labels},
+        records,
         status::Notice,
     },
 };
@@ -25,12 +27,20 @@ use crate::{
 /// Maximum size of the routing labels of one container.
 const LABEL_BYTES_MAX: usize = 32 << 10;
 const LABELS_TOO_LARGE_MESSAGE: &str = "the container is left out: its labels have more than 32 KiB";
+pub(super) const SWARM_MESSAGE: &str = "Docker Swarm is not supported: gogate reads the labels of containers, but not `deploy.labels` of services";
+
+/// How long a stopped container is remembered. The leader deletes its stored labels sooner, which releases its names.
+const STOPPED_CONTAINER_MEMORY: Duration = Duration::from_secs(60);
+/// How long a deleted container keeps its names, because Docker Compose deletes it before it starts the successor.
+const COMPOSE_RECREATION_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct DesiredState<'a> {
     config: &'a DockerConfig,
-    engine_id: String,
-    location: NodeLocation,
+    addresses: InstanceBuilder,
+    /// The containers that have stopped recently, by id.
+    stopped: BTreeMap<String, StoppedContainer>,
+    has_changed_containers: bool,
     /// The running containers, by id.
     containers: BTreeMap<String, RunningContainer>,
     /// The groups of containers with equal labels, by label digest.
@@ -50,21 +60,24 @@ pub(super) struct PendingChanges {
     pub(super) obsolete: BTreeSet<Arc<str>>,
 }
 
-/// An instance that should be registered.
-#[derive(Debug)]
-pub(super) struct DesiredInstance {
-    pub(super) registration: Registration,
-    /// Whether the address comes from an untrusted label, and must be checked against the forbidden
-    /// addresses.
-    is_checked: bool,
-}
-
 #[derive(Debug)]
 struct RunningContainer {
     container: Container,
     /// The digest of the container's labels, or `None` if the gateway ignores the container.
     digest: Option<String>,
     instances: Vec<DesiredInstance>,
+    is_registered: bool,
+    /// The `HOST:PORT` of each `forwardAuth` address that may name another container.
+    auth_hosts: BTreeSet<String>,
+}
+
+#[derive(Debug)]
+struct StoppedContainer {
+    name: String,
+    digest: String,
+    is_of_compose: bool,
+    /// The time at which the container's labels lose their names.
+    until: Instant,
 }
 
 /// The containers with equal labels.
@@ -84,23 +97,19 @@ impl PendingChanges {
     }
 }
 
-impl DesiredInstance {
-    pub(super) fn registration_command(&self) -> Command {
-        let registration = self.registration.clone();
-        if !self.is_checked {
-            return Command::Register(registration);
-        }
-        let (instances_max, bytes_max) = (u64::MAX, u64::MAX);
-        let registrar =
-            Registrar { name: "docker labels".into(), instances_max, bytes_max, is_checked: true };
-        Command::RegisterLimited { registration, registrar }
-    }
-}
-
 impl<'a> DesiredState<'a> {
-    pub(super) fn new(config: &'a DockerConfig, engine_id: String, location: NodeLocation) -> Self {
+    pub(super) fn new(config: &'a DockerConfig, addresses: InstanceBuilder) -> Self {
         let (containers, groups, notices, pending) = Default::default();
-        Self { config, engine_id, location, containers, groups, notices, pending }
+        Self {
+            config,
+            addresses,
+            stopped: BTreeMap::new(),
+            has_changed_containers: false,
+            containers,
+            groups,
+            notices,
+            pending,
+        }
     }
 
     /// Adds a running container, or replaces its previous entry.
@@ -110,13 +119,18 @@ impl<'a> DesiredState<'a> {
             self.containers.get(&id).and_then(|previous| self.groups.get(previous.digest.as_ref()?));
         let previous = previous.map(|group| (group.labels.clone(), group.withheld.clone()));
         self.remove(&id);
+        self.release_names(|stopped| stopped.name == container.name);
+        self.has_changed_containers = true;
+        let mut auth_hosts = BTreeSet::new();
         let (mut notices, mut instances, mut digest) = (Vec::new(), Vec::new(), None);
+        notices.extend(container.uses_swarm().then(|| Notice::new(&container.name, SWARM_MESSAGE)));
         if let Some(reading) = labels::parse_container_labels(&container, self.config) {
             let (own, bytes) = records::digest_and_size(&reading.labels);
             if bytes > LABEL_BYTES_MAX {
                 notices.push(Notice::new(&container.name, LABELS_TOO_LARGE_MESSAGE));
             } else {
-                instances = self.build_container_instances(&container, &reading, &mut notices);
+                instances = self.addresses.build(&container, &reading, &mut notices);
+                auth_hosts = reading.auth_hosts;
                 let withheld =
                     previous.filter(|(labels, _)| **labels == reading.labels).and_then(|previous| previous.1);
                 let new =
@@ -130,15 +144,19 @@ impl<'a> DesiredState<'a> {
         if !notices.is_empty() {
             self.notices.insert(id.clone(), notices);
         }
-        self.containers.insert(id.clone(), RunningContainer { container, digest, instances });
+        self.containers.insert(
+            id.clone(),
+            RunningContainer { container, digest, instances, is_registered: false, auth_hosts },
+        );
         self.queue_instances(&id);
     }
 
-    pub(super) fn remove(&mut self, id: &str) {
-        let Some(RunningContainer { container, digest, instances }) = self.containers.remove(id) else {
+    fn remove(&mut self, id: &str) {
+        let Some(RunningContainer { container, digest, instances, .. }) = self.containers.remove(id) else {
             return;
         };
         self.notices.remove(id);
+        self.has_changed_containers = true;
         self.pending.containers.remove(id);
         self.pending.obsolete.extend(instances.into_iter().map(|desired| desired.registration.id));
         let Some(digest) = digest else { return };
@@ -152,65 +170,96 @@ impl<'a> DesiredState<'a> {
         self.pending.digests.insert(digest);
     }
 
-    fn build_container_instances(
-        &self,
-        container: &Container,
-        reading: &ParsedLabels,
-        notices: &mut Vec<Notice>,
-    ) -> Vec<DesiredInstance> {
-        let start = names::container_instance_id_prefix(&self.engine_id, &container.id);
-        let desired = |service: &str, address: String, reached_by: &str| {
-            let metadata = [
-                ("container", container.name.as_str()),
-                (names::ENGINE_METADATA_KEY, self.engine_id.as_str()),
-                (names::ADDRESS_KIND_METADATA_KEY, reached_by),
-            ];
-            let registration = Registration {
-                id: format!("{start}{service}").into(),
-                name: service.into(),
-                address,
-                ttl_ms: 0,
-                weight: 1,
-                metadata: metadata
-                    .iter()
-                    .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
-                    .collect(),
-                tags: Vec::new(),
+    /// Removes a container that has stopped or is stopping. Its labels keep their names in case it restarts.
+    pub(super) fn stop(&mut self, id: &str) {
+        if let Some(RunningContainer { container, digest: Some(digest), .. }) = self.containers.get(id) {
+            let stopped = StoppedContainer {
+                name: container.name.clone(),
+                digest: digest.clone(),
+                is_of_compose: container.compose_service().is_some(),
+                until: Instant::now() + STOPPED_CONTAINER_MEMORY,
             };
-            DesiredInstance {
-                registration,
-                is_checked: reached_by == names::ADDRESS_KIND_FORWARD_AUTH && !container.shares_loopback(),
-            }
-        };
-        let logins = reading
-            .logins
-            .iter()
-            .map(|(name, address)| desired(name, address.clone(), names::ADDRESS_KIND_FORWARD_AUTH));
-        let mut instances: Vec<DesiredInstance> = logins.collect();
-        for (service, port) in &reading.ports {
-            let mut report = |text: &str| notices.push(Notice::new(&container.name, text));
-            let Some(port) = port.or(container.ports.keys().next().copied()) else {
-                report(
-                    "the container exposes no port: name one with the label `gogate.port` or `….loadbalancer.server.port`",
-                );
-                continue;
-            };
-            let Some(reached) = self.location.reachable_address(container, port, reading.network.as_deref())
-            else {
-                report("the container has no address: add it to a network, or publish its port");
-                continue;
-            };
-            reached.warning.into_iter().for_each(report);
-            if container.is_healthy {
-                let reached_by = if reached.is_published {
-                    names::ADDRESS_KIND_PUBLISHED
-                } else {
-                    names::ADDRESS_KIND_NETWORK
-                };
-                instances.push(desired(service, reached.address.to_string(), reached_by));
+            self.stopped.insert(id.to_owned(), stopped);
+        }
+        self.remove(id);
+    }
+
+    /// Removes a container that no longer exists.
+    pub(super) fn destroy(&mut self, id: &str) {
+        self.stop(id);
+        if let Some(stopped) = self.stopped.get_mut(id) {
+            let delay = if stopped.is_of_compose { COMPOSE_RECREATION_TIME } else { Duration::ZERO };
+            stopped.until = stopped.until.min(Instant::now() + delay);
+        }
+    }
+
+    fn release_names(&mut self, is_due: impl Fn(&StoppedContainer) -> bool) {
+        let due = self.stopped.values().filter(|stopped| is_due(stopped));
+        self.pending.digests.extend(due.map(|stopped| stopped.digest.clone()));
+        self.stopped.retain(|_, stopped| !is_due(stopped));
+    }
+
+    pub(super) fn may_restart(&self, digest: &str) -> bool {
+        self.stopped.values().any(|stopped| stopped.digest == digest)
+    }
+
+    pub(super) fn location(&self) -> &NodeLocation {
+        &self.addresses.location
+    }
+
+    /// Chooses all addresses again if the node's networks have changed.
+    pub(super) fn set_location(&mut self, location: NodeLocation) {
+        if location != self.addresses.location {
+            self.addresses.location = location;
+            self.reinsert(|_| true);
+        }
+    }
+
+    /// Updates the state that depends on the time or on several containers.
+    pub(super) fn refresh(&mut self) {
+        let now = Instant::now();
+        self.release_names(|stopped| stopped.until <= now);
+        if !mem::take(&mut self.has_changed_containers) {
+            return;
+        }
+        let names = self.containers.values().flat_map(|running| &running.auth_hosts).collect();
+        let containers = self.containers.values().map(|running| &running.container);
+        if self.addresses.resolve_auth_hosts(names, &containers, self.config.network.as_deref()) {
+            self.reinsert(|running| !running.auth_hosts.is_empty());
+        }
+    }
+
+    fn reinsert(&mut self, filter: fn(&RunningContainer) -> bool) {
+        let selected = self.containers.values().filter(|running| filter(running));
+        let containers: Vec<Container> = selected.map(|running| running.container.clone()).collect();
+        containers.into_iter().for_each(|container| self.insert(container));
+    }
+
+    /// Records that the pending instances have been registered.
+    pub(super) fn confirm_registrations(&mut self) {
+        for id in mem::take(&mut self.pending.containers) {
+            if let Some(RunningContainer { digest: Some(digest), is_registered, .. }) =
+                self.containers.get_mut(&id)
+                && self.groups.get(&*digest).is_some_and(|group| group.withheld.is_some())
+            {
+                *is_registered = true;
+                self.pending.digests.insert(digest.clone());
             }
         }
-        instances
+    }
+
+    /// Returns whether a container with these labels is healthy and, if that is required, registered.
+    pub(super) fn has_healthy_container(&self, digest: &str, must_be_registered: bool) -> bool {
+        let ids = self.groups.get(digest).into_iter().flat_map(|group| &group.containers);
+        let mut all = ids.filter_map(|(_, id)| self.containers.get(id));
+        all.any(|running| running.container.is_healthy && (running.is_registered || !must_be_registered))
+    }
+
+    /// Stops registering the containers with these labels until [`Self::allow_registration`] is called.
+    pub(super) fn suspend_registration(&mut self, digest: &str) {
+        if let Some(group) = self.groups.get_mut(digest) {
+            group.withheld = None;
+        }
     }
 
     /// Allows the containers with the label set `digest` to be registered in all their services except those

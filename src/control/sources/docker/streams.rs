@@ -1,0 +1,112 @@
+//! Assigns the TCP routers of containers to the TCP listeners that name no service.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeSet, HashMap},
+};
+
+use super::{
+    catalog::{Entry, LabelCatalog, name_in_docker_provider},
+    labels::{Router, Tls},
+    names,
+    status::Notice,
+    surroundings::OtherDocumentParts,
+};
+use crate::config::{
+    document::{HostPattern, generated::StreamRoute},
+    reach,
+};
+
+/// Resolves all TCP routers. If several routers want the same connections, containers that run or may restart
+/// win, then the higher priority, and then the older labels.
+pub(super) fn resolve_streams(
+    catalog: &LabelCatalog,
+    surroundings: &OtherDocumentParts,
+    notices: &mut BTreeSet<Notice>,
+) -> Vec<StreamRoute> {
+    let routers = catalog
+        .entries()
+        .flat_map(|entry| entry.labels.streams.iter().map(move |(name, router)| (entry, name, router)));
+    let mut routers: Vec<(&Entry, &String, &Router)> = routers.collect();
+    routers
+        .sort_by_key(|(entry, _, router)| (!entry.holds_names(), Reverse(router.priority), entry.since_ms()));
+    let (mut streams, mut owners) = (Vec::new(), HashMap::new());
+    for (entry, name, router) in &routers {
+        let mut report = |why: &str| {
+            notices
+                .insert(Notice::new(entry.container(), format!("TCP router `{name}` is not served: {why}")));
+        };
+        let is_ambiguous = routers
+            .iter()
+            .any(|(other, _, theirs)| theirs.service == router.service && !catalog.share_names(entry, other));
+        for mut stream in stream_routes(router, surroundings).map_err(|why| report(&why)).unwrap_or_default()
+        {
+            stream.instances = is_ambiguous.then(|| (names::RULES_METADATA_KEY, entry.rules_hash.clone()));
+            let key = (stream.listener.clone(), stream.server_name.clone());
+            match owners.get(&key) {
+                None => {
+                    owners.insert(key, (entry.container(), stream.service.clone()));
+                    streams.push(stream);
+                }
+                Some((_, service)) if *service == stream.service => {}
+                Some((owner, _)) => report(&format!(
+                    "container {owner} has the same rule on the listener {}",
+                    stream.listener
+                )),
+            }
+        }
+    }
+    streams
+}
+
+fn stream_routes(router: &Router, surroundings: &OtherDocumentParts) -> Result<Vec<StreamRoute>, String> {
+    let service = name_in_docker_provider(&router.service).filter(|_| !router.service.is_empty());
+    let service = names::tcp_service_name(&service.ok_or("name one of the container's services")?);
+    if surroundings.streams.values().any(|services| services.contains(&service)) {
+        return Ok(Vec::new());
+    }
+    let by_hand = format!("or name `{service}` as `service` or in `sni` of a listener");
+    let hosts = server_names(&router.rule)
+        .ok_or_else(|| format!("use only `HostSNI` and `||` in its rule, {by_hand}"))?;
+    if !router.is_passthrough && hosts != [HostPattern::Any] {
+        return Err(format!("a server name in its rule requires `tls.passthrough`: use `*`, {by_hand}"));
+    }
+    let terminates_tls = router.tls == Tls::Only && !router.is_passthrough;
+    let is_named = |name: &str| {
+        router.entry_points.is_empty()
+            || router.entry_points.iter().any(|point| point.eq_ignore_ascii_case(name))
+    };
+    let mut streams = Vec::new();
+    for (listener, is_tls) in &surroundings.unassigned_listeners {
+        if is_named(listener) && *is_tls == terminates_tls {
+            streams.extend(hosts.iter().map(|host| StreamRoute {
+                listener: listener.clone(),
+                server_name: host.clone(),
+                service: service.clone(),
+                instances: None,
+            }));
+        }
+    }
+    if streams.is_empty() {
+        let point = router.entry_points.first().map_or("for it", String::as_str);
+        let tls = if terminates_tls { ", `tls`" } else { "" };
+        return Err(format!(
+            "declare a listener {point} with `protocol: tcp`{tls} and no `service`, {by_hand}"
+        ));
+    }
+    Ok(streams)
+}
+
+/// Parses a rule that consists of `HostSNI` alternatives. Returns `None` for any other rule.
+fn server_names(rule: &str) -> Option<Vec<HostPattern>> {
+    let mut hosts = Vec::new();
+    for matcher in rule.to_ascii_lowercase().split("||") {
+        for argument in matcher.trim().strip_prefix("hostsni(")?.strip_suffix(')')?.split(',') {
+            hosts.push(match argument.trim().trim_matches(['`', '"']) {
+                "*" => HostPattern::Any,
+                name => reach(&format!("{name}:1")).ok().map(|_| HostPattern::Exact(name.to_owned()))?,
+            });
+        }
+    }
+    Some(hosts)
+}
