@@ -18,7 +18,7 @@ const SHOP_LABELS: &str = "traefik.http.routers.shop.rule=Host(`shop.test`)\n\
                     traefik.http.services.shop.loadbalancer.passhostheader=true";
 
 /// Starts one node per engine, each with `document` as its gateway file.
-fn start_cluster(engines: &[&TestEngine], document: &str) -> TestCluster {
+pub(crate) fn start_cluster(engines: &[&TestEngine], document: &str) -> TestCluster {
     let mut cluster = TestCluster::prepare(engines.len());
     let file = cluster.dir.path().join("gateway.yaml");
     fs::write(&file, format!("forwarded: false\n{document}")).unwrap();
@@ -36,7 +36,7 @@ fn start_cluster(engines: &[&TestEngine], document: &str) -> TestCluster {
 }
 
 /// Requests `url` and returns the name of the responding service, or the status code if it is not 200.
-fn responder_or_status(web: SocketAddr, url: &str) -> String {
+pub(crate) fn responder_or_status(web: SocketAddr, url: &str) -> String {
     let (host, path) = url.split_at(url.find('/').unwrap());
     match call(web, "GET", path, &[("Host", host)], "") {
         Ok(response) if response.status == 200 => response.text(),
@@ -48,7 +48,7 @@ fn responder_or_status(web: SocketAddr, url: &str) -> String {
 /// Waits until several consecutive requests to `url` get the `expected` response, which shows that no stale
 /// endpoint still receives traffic.
 #[track_caller]
-fn expect_response(cluster: &TestCluster, node: usize, url: &str, expected: &str) {
+pub(crate) fn expect_response(cluster: &TestCluster, node: usize, url: &str, expected: &str) {
     eventually(TIMEOUT, &format!("{url} gets {expected}"), || {
         (0..4)
             .map(|_| responder_or_status(cluster.web(node), url))
@@ -57,19 +57,19 @@ fn expect_response(cluster: &TestCluster, node: usize, url: &str, expected: &str
     });
 }
 
-fn get_admin_json(cluster: &TestCluster, node: usize, path: &str) -> Value {
+pub(crate) fn get_admin_json(cluster: &TestCluster, node: usize, path: &str) -> Value {
     eventually(TIMEOUT, path, || match get(cluster.admin(node), path) {
         Ok(response) if response.status == 200 => Ok(response.json()),
         other => Err(format!("{other:?}")),
     })
 }
 
-fn config_version(cluster: &TestCluster) -> Value {
+pub(crate) fn config_version(cluster: &TestCluster) -> Value {
     get_admin_json(cluster, 0, "/v1/config/status")["version"].clone()
 }
 
 #[track_caller]
-fn expect_notice(cluster: &TestCluster, container: &str, text: &str) {
+pub(crate) fn expect_notice(cluster: &TestCluster, container: &str, text: &str) {
     eventually(TIMEOUT, &format!("a notice of {container:?} has {text:?}"), || {
         let notices = get_admin_json(cluster, 0, "/v1/config/status")["containers"].clone();
         let is_it =
@@ -83,7 +83,7 @@ fn expect_notice(cluster: &TestCluster, container: &str, text: &str) {
 }
 
 #[track_caller]
-fn expect_instances(cluster: &TestCluster, node: usize, count: usize) {
+pub(crate) fn expect_instances(cluster: &TestCluster, node: usize, count: usize) {
     eventually(TIMEOUT, &format!("there are {count} instances"), || {
         let all = cluster.instances(node)?;
         if all.len() == count { Ok(()) } else { Err(format!("{all:?}")) }
@@ -127,7 +127,8 @@ fn labels_make_routes_and_containers_without_any_get_the_default_rule() {
         expect_response(&cluster, 0, url, expected);
     }
     let shown = get_admin_json(&cluster, 0, "/v1/services").to_string()
-        + &get(cluster.admin(0), "/v1/config").unwrap().text();
+        + &get(cluster.admin(0), "/v1/config").unwrap().text()
+        + &get(cluster.admin(0), "/v1/config/parts/docker").unwrap().text();
     assert!(!shown.contains("$2a$") && !shown.contains("gateway"), "{shown}");
 }
 
@@ -237,7 +238,7 @@ fn labels_cannot_read_files_take_over_hosts_or_bypass_authentication() {
     fs::write(&users, ADA_CREDENTIALS).unwrap();
     let file = format!("R.middlewares=m\ntraefik.http.middlewares.m.basicauth.usersfile={}", users.display());
     let url = format!("traefik.http.services.url.loadbalancer.server.url=http://{}", shop.address);
-    let half = "traefik.http.routers.staff.rule=PathPrefix(`/admin`) && HeaderRegexp(`a`, `b`)\n\
+    let half = "traefik.http.routers.staff.rule=PathPrefix(`/admin`) && FutureMatcher(`a`, `b`)\n\
                 traefik.http.routers.staff.middlewares=auth";
     // Each case has a container name, its labels, a URL, the expected response and the expected notice.
     let cases = [
@@ -274,10 +275,10 @@ fn labels_cannot_read_files_take_over_hosts_or_bypass_authentication() {
         ("broken", "R.rule=Host(`\nR.priority=999", "nobody.test/", "404", "rule is not understood"),
         (
             "partly",
-            "R.rule=Host(`blog.test`) && HeaderRegexp(`a`, `b`)",
+            "R.rule=Host(`blog.test`) && FutureMatcher(`a`, `b`)",
             "blog.test/",
             "shop",
-            "HeaderRegexp",
+            "FutureMatcher",
         ),
         ("hidden", "R.rule=PathPrefix(`/all/x`)", "nobody.test/all/x", "shop", "no request reaches"),
         ("half", half, "half.test/admin", "503", "without its middlewares"),
@@ -462,7 +463,7 @@ fn a_published_port_stays_routed_after_its_node_dies_until_it_refuses_connection
     cluster.kill(2);
     near.run(container("other", first.address, "gogate.host=other.test"));
     expect_response(&cluster, 1, "other.test/", "first");
-    assert_ne!(config_version(&cluster), before);
+    assert_eq!(config_version(&cluster), before);
     expect_response(&cluster, 0, "shop.test/", "second");
     drop(second);
     expect_instances(&cluster, 0, 1);

@@ -91,6 +91,12 @@ impl TestEngine {
         self.emit_event(id, "kill", signal);
     }
 
+    /// Stops a container without deleting it.
+    pub fn stop(&self, id: &str) {
+        self.state().containers.get_mut(id).unwrap()["State"]["Running"] = false.into();
+        self.emit_event(id, "die", "");
+    }
+
     pub fn remove(&self, id: &str) {
         self.state().containers.remove(id);
         self.emit_event(id, "die", "");
@@ -133,8 +139,10 @@ fn respond(mut stream: UnixStream, state: &Mutex<MockDockerState>) {
         return;
     };
     let mut state = state.lock().unwrap();
-    let (status, body) = match path {
+    // Like common socket proxies, refuse paths without an API version.
+    let (status, body) = match path.strip_prefix("/v1.50").unwrap_or_default() {
         _ if state.is_down => return,
+        "" => (if path == "/_ping" { 200 } else { 403 }, json!({})),
         "/events" => {
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n");
             return state.watchers.push(stream);
@@ -144,11 +152,15 @@ fn respond(mut stream: UnixStream, state: &Mutex<MockDockerState>) {
         "/containers/json" => (200, state.containers.keys().map(|id| json!({ "Id": id })).collect()),
         _ => {
             state.inspections += 1;
-            let found = path.split('/').nth(2).and_then(|id| state.containers.get(id));
+            let found = path.split('/').nth(3).and_then(|id| state.containers.get(id));
             found.map_or((404, json!({})), |found| (200, found.clone()))
         }
     };
     drop(state);
     let body = body.to_string();
-    let _ = write!(stream, "HTTP/1.1 {status} -\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    let _ = write!(
+        stream,
+        "HTTP/1.1 {status} -\r\napi-version: 1.50\r\ncontent-length: {}\r\n\r\n{body}",
+        body.len()
+    );
 }

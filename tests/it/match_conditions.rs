@@ -1,0 +1,68 @@
+//! Tests of regular expressions, cookies, exclusions and priorities in a route's `match`.
+
+use gogate::config::check;
+
+use crate::harness::{TestCluster, call, get};
+
+const ROUTES: &str = r"routes:
+- { name: rest, respond: { body: rest } }
+- { name: preview, match: { host_regex: 'pr-[0-9]+\.test' }, respond: { body: preview } }
+- { name: site, match: { host: a.test, not: [{ path_prefix: /api }, { path: /x, query: { y: '*' } }] }, respond: { body: site } }
+- { name: mobile, match: { host: a.test, headers_regex: { x-device: 'phone|tablet' } }, respond: { body: mobile } }
+- { name: item, match: { host: a.test, query_regex: { id: '[0-9]+' } }, respond: { body: item } }
+- { name: beta, match: { host: a.test, cookies: { beta: 'yes' }, priority: 1 }, respond: { body: beta } }
+- { name: status, match: { path: /status, priority: 2 }, respond: { body: status } }
+";
+
+#[test]
+fn requests_are_routed_and_explained_by_all_conditions() {
+    let cluster = TestCluster::start(1);
+    let applied = call(cluster.admin(0), "PUT", "/v1/config?timeout=60s", &[], ROUTES).unwrap();
+    assert_eq!(applied.status, 200, "{}", applied.text());
+    let none = ("X-Other", "1");
+    for (host, target, header, expected) in [
+        ("PR-12.test:80", "/", none, "preview"),
+        ("pr-12.test.evil", "/", none, "rest"),
+        ("a.test", "/x", none, "site"),
+        ("a.test", "/x?y", none, "rest"),
+        ("a.test", "/%61pi/1", none, "rest"),
+        ("a.test", "/", ("X-Device", "tablet"), "mobile"),
+        ("a.test", "/", ("X-Device", "phones"), "site"),
+        ("a.test", "/?id=%31", none, "item"),
+        ("a.test", "/?id=1x", none, "site"),
+        ("a.test", "/?id=1", ("Cookie", "a=b; beta=yes"), "beta"),
+        ("a.test", "/", ("Cookie", "xbeta=yes"), "site"),
+        ("a.test", "/status", ("Cookie", "beta=yes"), "status"),
+    ] {
+        let response = call(cluster.web(0), "GET", target, &[("Host", host), header], "").unwrap();
+        assert_eq!(response.text(), expected, "{host}{target} {header:?}");
+    }
+    for (path, reason) in [
+        ("/status", "its priority is higher"),
+        ("/api", "match.not[0] excludes"),
+        ("/", "requires the cookie beta"),
+        ("/", "its host_regex"),
+    ] {
+        let explained =
+            get(cluster.admin(0), &format!("/v1/explain?url=http://a.test{path}")).unwrap().text();
+        assert!(explained.contains(reason), "{explained}");
+    }
+}
+
+#[test]
+fn invalid_conditions_are_refused() {
+    for (conditions, expected) in [
+        ("host_regex: 'a)|(b'", "not a regular expression"),
+        ("not: [{}]", "excludes every request"),
+        ("not: [{ path: /a, priority: 1 }]", "priority"),
+        ("cookies: { 'a b': c }", "not the name of a cookie"),
+        ("priority: -1", "match.priority"),
+        ("priority: 1", "no request reaches this route"),
+    ] {
+        let text = format!(
+            "routes:\n- {{ name: a, match: {{ {conditions} }}, respond: {{}} }}\n- {{ name: b, match: {{ methods: [GET] }}, respond: {{}} }}"
+        );
+        let message = check::document(&text).unwrap_err()[0].message();
+        assert!(message.contains(expected), "{conditions}: {message}");
+    }
+}
