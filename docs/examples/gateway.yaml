@@ -102,6 +102,16 @@ routes:
     match: { host: api.example.com, path_regex: "/files/[0-9a-f]+/.+" }
     allow_encoded_slash: true
     service: api
+  - name: previews
+    match:
+      host_regex: 'pr-[0-9]+\.example\.com'
+      headers_regex: { user-agent: ".*Mobile.*" }
+      query_regex: { build: "[0-9]+" }
+      cookies: { beta: "yes" }
+      not: [{ path_prefix: /admin }]
+      priority: 10
+    service: api
+    policies: [branded]
   - name: carts
     match: { host: "*.shop.example.com", one_level: true, path_prefix: /cart }
     service: cart
@@ -184,6 +194,7 @@ policies:
   fair-use: { rate_limit: { budget: free }, max_in_flight: 1000 }
   uploads: { body_limit: 100MB, buffer: { request: 1MiB } }
   traced: { request_id: { header: X-Correlation-ID, trust: proxies } }
+  branded: { error_service: { service: api, path: "/errors/{status}.html", statuses: [404, 500-599] } }
   pages: { error_pages: { "500-599": { file: /etc/gogate/sorry.html, content_type: text/html } } }
   small: { compress: { codings: [zstd, br, gzip], min_bytes: 1KiB, types: [text/*, application/json] } }
   tidy:
