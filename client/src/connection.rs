@@ -3,13 +3,13 @@
 //! hyper's connection future is polled together with the call and is not spawned, so no task outlives the
 //! call.
 
-use std::{pin::Pin, time::Duration};
+use std::{convert::Infallible, pin::Pin, time::Duration};
 
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::Full;
 use hyper::{
-    body::Incoming,
+    body::{Body, Incoming},
     client::conn::http1::{self, SendRequest},
 };
 use hyper_util::rt::TokioIo;
@@ -23,13 +23,13 @@ use super::tls::Tls;
 /// Timeout for the TCP connection, and separately for the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) struct Connection {
-    sender: SendRequest<Full<Bytes>>,
+pub(super) struct Connection<B = Full<Bytes>> {
+    sender: SendRequest<B>,
     /// hyper's connection future, which performs the I/O, or `None` once the connection has closed.
     driver: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
-impl Connection {
+impl<B: Body<Data = Bytes, Error = Infallible> + Send + 'static> Connection<B> {
     /// Connects to `node`, a `HOST:PORT`.
     pub(super) async fn open(node: &str, tls: Option<&Tls>) -> Result<Self, String> {
         let stream = match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(node)).await {
@@ -57,7 +57,7 @@ impl Connection {
     }
 
     /// Sends the request and returns as soon as the response headers have arrived.
-    pub(super) async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, String> {
+    pub(super) async fn send(&mut self, request: Request<B>) -> Result<Response<Incoming>, String> {
         let response = self.sender.send_request(request);
         await_while_polling_connection(&mut self.driver, response).await.map_err(|error| error.to_string())
     }

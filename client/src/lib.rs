@@ -16,6 +16,7 @@
 mod connection;
 mod registration;
 mod tls;
+mod transfer;
 mod watch;
 
 use std::{
@@ -37,6 +38,7 @@ use serde::Deserialize;
 use self::{connection::Connection, tls::Tls};
 
 pub use registration::{Instance, Registration};
+pub use transfer::Download;
 pub use watch::{Event, Watch};
 
 // Re-export the runtime and the crates whose types appear in this API, so that users need no other
