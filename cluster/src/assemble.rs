@@ -18,8 +18,13 @@ use crate::{
     budgets::asks::LeaseDemands,
     config::Timers,
     consensus::{
-        admission::NodeAdmission, batch::Batcher, election::Election, group::RaftGroup,
-        leadership::LeaderHeartbeatTask, reads::ReadBatcher,
+        admission::NodeAdmission,
+        batch::Batcher,
+        election::Election,
+        group::RaftGroup,
+        leadership::LeaderHeartbeatTask,
+        reads::ReadBatcher,
+        site_contents::{SITE_CONTENTS_TOPIC, SiteContentsCheck},
     },
     error::StartError,
     membership::{
@@ -36,6 +41,7 @@ use crate::{
         inbox::{HeartbeatInbox, UncommittedHeartbeats},
         leader::LeaderDuties,
         readiness::ConfigReadiness,
+        topics::Topics,
     },
     platform::ThreadExitReceiver,
     raft::{RaftHandle, RaftLog, Replica, StateMachine},
@@ -124,12 +130,16 @@ pub(crate) async fn open_node(
         timers: timers.clone(),
         unreachable: Arc::<Notify>::default(),
     };
+    let topics: Arc<Topics> = before.map_or_else(Arc::default, |before| before.topics.clone());
+    let local_topics = topics.clone();
+    let local_revision = Box::new(move || local_topics.enforced_revision(SITE_CONTENTS_TOPIC));
     let admission = NodeAdmission::new(
         profile.clone(),
         group.clone(),
         replica.clone(),
         proposer.clone(),
         timers.replacement,
+        SiteContentsCheck { group: group.clone(), replica: replica.clone(), local_revision },
     );
     let admission = Arc::new(admission);
     let duties = LeaderDuties::new(
@@ -160,7 +170,7 @@ pub(crate) async fn open_node(
         report: before.map_or_else(Arc::default, |before| before.report.clone()),
         certificates: before.map_or_else(Arc::default, |before| before.certificates.clone()),
         observe: before.map_or_else(Arc::default, |before| before.observe.clone()),
-        topics: before.map_or_else(Arc::default, |before| before.topics.clone()),
+        topics,
         budgets: before.map_or_else(Arc::default, |before| before.budgets.clone()),
         readiness: before.map_or_else(|| Arc::new(ConfigReadiness::new()), |before| before.readiness.clone()),
         committed,

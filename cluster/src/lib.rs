@@ -73,6 +73,7 @@ pub use budgets::division::{LeaseDemand, divide, grants};
 pub use budgets::owners::Spent;
 pub use config::{ClusterConfig, Timers};
 pub use consensus::batch::COMMAND_BYTES_MAX;
+pub use consensus::site_contents::SITE_CONTENTS_TOPIC;
 pub use error::{ManageError, ProposeError, ReadError, RecordError, StartError};
 pub use gogate_proto::v1::CertificateReport;
 pub use handle::{Changes, Cluster, SealedChanges};
@@ -84,6 +85,7 @@ pub use node::readiness::DryRun;
 pub use node::status::{BudgetReport, Member, MemberReport, Status};
 pub use raft::{Survivor, check_owner, has_other_members, owner_of, recover, survivor};
 pub use secret::PeerSecret;
+pub use storage::SITES_DIRECTORY;
 pub use tls::{PeerTls, certificate_is_for};
 
 /// The build version that appears in messages and in the cluster status.

@@ -26,6 +26,7 @@ use crate::{
         batch::Proposer,
         group::{Leader, RaftGroup},
         pending_joins::PendingJoins,
+        site_contents::SiteContentsCheck,
     },
     profile::NodeProfile,
     raft::{Membership, PeerLink, Replica},
@@ -60,6 +61,7 @@ pub(crate) struct NodeAdmission {
     /// Serializes membership changes.
     membership_lock: Mutex<()>,
     pending_joins: PendingJoins,
+    pub(crate) site_contents: SiteContentsCheck,
 }
 
 /// The reason why a join request did not succeed.
@@ -89,6 +91,7 @@ impl NodeAdmission {
         replica: Arc<Replica>,
         proposer: Proposer,
         replacement: Duration,
+        site_contents: SiteContentsCheck,
     ) -> Self {
         Self {
             profile,
@@ -98,6 +101,7 @@ impl NodeAdmission {
             replacement,
             membership_lock: Mutex::new(()),
             pending_joins: PendingJoins::default(),
+            site_contents,
         }
     }
 
@@ -449,6 +453,7 @@ impl NodeAdmission {
         };
         let mut wanted: BTreeSet<_> = voters.iter().copied().filter(|voter| !same_name(voter)).collect();
         wanted.insert(id);
+        self.site_contents.require_majority(&wanted).await?;
         let replaced: Vec<_> = voters.difference(&wanted).collect();
         self.group.core.change_voters(wanted.clone()).await?;
         tracing::info!(node = id, name, ?replaced, "node promoted to voter");

@@ -9,3 +9,4 @@ pub(super) mod group;
 pub(super) mod leadership;
 mod pending_joins;
 pub(super) mod reads;
+pub(super) mod site_contents;

@@ -596,6 +596,22 @@ async fn promote_learner(node: &Node, id: NodeId, deadline: Instant) -> Result<N
     }
 }
 
+/// Waits until a majority of `voters` has the published sites. Half of the time is left for the change itself.
+async fn wait_for_site_contents(
+    node: &Node,
+    voters: &BTreeSet<NodeId>,
+    deadline: Instant,
+) -> Result<(), ManageError> {
+    let until = deadline - deadline.saturating_duration_since(Instant::now()) / 2;
+    while let Err(problem) = node.admission.site_contents.require_majority(voters).await {
+        if Instant::now() >= until {
+            return Err(ManageError::NotDone(problem));
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+    Ok(())
+}
+
 async fn remove_member(node: &Node, id: NodeId, deadline: Instant) -> Result<NodeId, ManageError> {
     let Some(_one_at_a_time) = node.admission.lock_membership_with_deadline(deadline).await else {
         return Err(change_in_progress_error());
@@ -624,6 +640,7 @@ async fn remove_member(node: &Node, id: NodeId, deadline: Instant) -> Result<Nod
                 describe_nodes(&membership, left.difference(&alive).copied())
             )));
         }
+        wait_for_site_contents(node, &left, deadline).await?;
     }
     let mut commands = vec![Command::RetireNode { node: id }];
     // If the replicated state does not list the node yet, add it before marking it as removed. This can

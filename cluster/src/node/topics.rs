@@ -41,6 +41,10 @@ impl Topics {
         self.enforced.send_if_modified(|enforced| enforced.insert(topic, revision) != Some(revision));
     }
 
+    pub(crate) fn enforced_revision(&self, topic: &str) -> u64 {
+        self.enforced.borrow().get(topic).copied().unwrap_or(0)
+    }
+
     /// Returns whether this node enforces `revision` within [`ENFORCEMENT_POLL_WAIT`].
     pub(crate) async fn poll_enforced(&self, topic: &str, revision: u64) -> bool {
         let mut enforced = self.enforced.subscribe();

@@ -35,6 +35,7 @@ pub(crate) use identity::new_uuid;
 pub use identity::{ConfirmedMove, Identity};
 pub use log::{LogStore, Meta};
 pub use memory::MemoryLog;
+pub use os_files::SITES_DIRECTORY;
 pub use snapshot::{Snapshot, Snapshots};
 
 pub use self::sled::SledLog;

@@ -17,6 +17,9 @@ use super::{
     files::{DirectoryLock, Files, OpenFile, TemporaryDirectory},
 };
 
+/// The subdirectory of the data directory that holds the contents of published sites.
+pub const SITES_DIRECTORY: &str = "sites";
+
 pub(super) struct OsFiles;
 
 /// An open directory on which this process holds the lock.
@@ -95,6 +98,10 @@ impl Files for OsFiles {
     fn copy_directory(&self, from: &Path, to: &Path) -> io::Result<()> {
         for entry in fs::read_dir(from)? {
             let entry = entry?;
+            // The copy may be in memory, and sites are read from the original directory.
+            if entry.file_name() == SITES_DIRECTORY {
+                continue;
+            }
             let (from, to) = (entry.path(), to.join(entry.file_name()));
             if from.is_dir() {
                 fs::create_dir(&to)?;
