@@ -5,6 +5,7 @@
 //! only through `gogate_client`, and use the environment variables that `main` passes in.
 
 mod backends;
+mod backup_file;
 mod ban;
 mod budget;
 mod cache;
@@ -35,6 +36,7 @@ mod sample;
 mod secret;
 mod serve;
 mod service;
+mod site;
 mod stop;
 mod token;
 mod top;
@@ -154,6 +156,9 @@ enum Command {
     /// List, renew and import TLS certificates
     #[command(subcommand)]
     Certificate(certificate::Certificate),
+    /// Publish static sites to all nodes
+    #[command(subcommand)]
+    Site(site::Site),
     /// Show the cluster and manage its nodes
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -280,6 +285,7 @@ impl Cli {
             Command::Failures(failures) => block_on(failures.run(&client()?, output))?,
             Command::Top => block_on(top::run(&client()?, output, &environment))?,
             Command::Certificate(certificate) => block_on(certificate.run(&client()?, output))?,
+            Command::Site(site) => block_on(site.run(&client()?, output))?,
             Command::Cluster(cluster) => block_on(cluster.run(&client()?, output))?,
             Command::Token(token) => token.run(output, &environment)?,
             Command::Completions { shell } => {

@@ -28,7 +28,7 @@ use std::{
     fs::File,
     io,
     net::{SocketAddr, TcpListener},
-    path::PathBuf,
+    path::{Path, PathBuf},
     pin::pin,
     sync::Arc,
     thread,
@@ -332,6 +332,7 @@ impl Node {
         if let Some(bytes) = config.cache_memory {
             proxy.set_cache_memory(bytes);
         }
+        proxy.files().protected.store(Arc::new(protected_paths(&config, &data_dir)));
         proxy.take_over(sockets);
         let metering = Arc::new(Metering::new(cluster.clone(), proxy.enforcer().clone()));
         let usage = UsageSpool { metering, directory: config.data_dir.clone() };
@@ -358,6 +359,12 @@ impl Node {
         plane.start(predecessor, files, api, &mut control)?;
         Ok(Some(Self { cluster, proxy, drain, sockets: own, control, data }))
     }
+}
+
+/// Returns the paths that no `files` route may serve, because they contain this node's secrets.
+fn protected_paths(config: &NodeConfig, data_dir: &Path) -> Vec<PathBuf> {
+    let credentials = config.credential_files().into_iter().filter_map(|(_, file)| file);
+    credentials.chain(config.gateway_file.clone()).chain([data_dir.to_owned()]).collect()
 }
 
 /// Starts the access log and the trace exporter, and returns their handles for the proxy workers.

@@ -1,8 +1,6 @@
 //! `gogate cluster`: status, membership changes, backups, recovery and upgrades.
 
 use std::{
-    fs::File,
-    io::Read,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -15,9 +13,10 @@ use serde_json::{Value, json};
 
 use super::{
     CliError, Format,
+    backup_file::{self, BackupStart},
     client::{Call, Client},
-    fetch::{fetch, get},
-    output::{Table, cell, or_dash, print, replace, show, write},
+    fetch::{fetch, get, parse},
+    output::{Table, cell, or_dash, print, show},
 };
 use crate::node::offline;
 
@@ -327,9 +326,9 @@ const BACKUP_EXCLUSIONS_NOTICE: &str = "note: a backup lacks node files, the fil
 
 async fn backup(client: &Client, output: Format, file: &Path, stale: bool) -> Result<(), CliError> {
     let call = Call::get(if stale { "/v1/cluster/backup?stale" } else { "/v1/cluster/backup" });
-    let reply = client.with_timeout(BACKUP_TIMEOUT).call(&call).await?;
-    let unsound = |problem| CliError::Failed(format!("the response is not a valid backup: {problem}"));
-    let summary = offline::inspect(&reply.body).map_err(unsound)?;
+    let download = client.with_timeout(BACKUP_TIMEOUT).download(&call).await?;
+    let saved = backup_file::save(download, file).await;
+    let summary = saved.map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))?;
     eprintln!("{BACKUP_EXCLUSIONS_NOTICE}");
     if summary["secrets"] != 0 {
         eprintln!("{ENCRYPTION_KEY_NOTICE}");
@@ -341,9 +340,8 @@ async fn backup(client: &Client, output: Format, file: &Path, stale: bool) -> Re
             cell(&summary["cluster"]),
             summary["index"]
         );
-        return write(&reply.body).map(drop);
+        return Ok(());
     }
-    replace(file, &reply.body).map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))?;
     show(output, &summary, || backup_table(&summary))
 }
 
@@ -355,13 +353,9 @@ async fn restore(
     without_secrets: bool,
 ) -> Result<(), CliError> {
     let failed = |problem: String| CliError::Failed(format!("{}: {problem}", file.display()));
-    let mut bytes = Vec::new();
-    let read = match file == Path::new("-") {
-        true => std::io::stdin().read_to_end(&mut bytes),
-        false => File::open(file).and_then(|mut file| file.read_to_end(&mut bytes)),
-    };
-    read.map_err(|error| failed(error.to_string()))?;
-    let summary = offline::inspect(&bytes).map_err(failed)?;
+    let mut chunks = backup_file::open(file).map_err(|error| failed(error.to_string()))?;
+    let start = BackupStart::read(&mut chunks).map_err(|error| failed(error.to_string()))?;
+    let summary = start.inspect().map_err(failed)?;
     eprintln!(
         "{} bytes of cluster {}, index {}",
         summary["bytes"],
@@ -374,9 +368,15 @@ async fn restore(
         Method::POST,
         format!("/v1/cluster/restore?timeout={RESTORE_SERVER_TIMEOUT}{force}{without}"),
     );
-    call.body = bytes.into();
     call.headers.push((http::header::CONTENT_TYPE, "application/octet-stream".into()));
-    let (api::Restored { nodes, .. }, value) = fetch(&client.with_timeout(BACKUP_TIMEOUT), &call).await?;
+    let client = client.with_timeout(BACKUP_TIMEOUT);
+    let reply = if start.has_sites() {
+        client.upload(&call, std::iter::once(Ok(start.0.into())).chain(chunks)).await?
+    } else {
+        client.call(&Call { body: start.0.into(), ..call }).await?
+    };
+    let value = reply.json()?;
+    let api::Restored { nodes, .. } = parse(&value)?;
     eprintln!("{BACKUP_EXCLUSIONS_NOTICE}");
     for (node, state) in nodes {
         eprintln!("{node}: {state}");

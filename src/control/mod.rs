@@ -33,6 +33,7 @@ mod resolver;
 mod search;
 pub mod secrets;
 pub(crate) mod sessions;
+pub mod sites;
 pub mod sources;
 pub(crate) mod usage_spool;
 pub mod watch;

@@ -31,6 +31,7 @@ use crate::{
         publish::{ActiveConfigStatus, Publisher},
         secrets::{self, KeyFiles, Secrets, tickets},
         sessions,
+        sites::{self, Sites},
         sources::{Sources, docker::derived::DerivedRoutes},
         watch::Watches,
     },
@@ -112,6 +113,9 @@ impl ControlPlane {
             Leader::new(certificates.clone(), cluster.clone(), proxy.clone(), config.dns_commands.clone())
                 .with_resolvers(config.dns_servers.clone());
         components.start("orders", leader.run());
+        let sites = Sites::new(cluster.clone(), &config.data_dir);
+        components
+            .start("sites", sites::sync::task(sites.clone(), proxy.files().clone(), has_caught_up.clone()));
         let first_leases = Arc::new(FirstLeases::default());
         let Sources { tasks, discovery, status, file_error } =
             Sources::new(&config, cluster.clone(), published.clone(), secrets.clone(), hangup);
@@ -161,6 +165,8 @@ impl ControlPlane {
             cluster_name,
             node: config.name,
             data_dir: config.data_dir,
+            file_roots: config.file_roots,
+            sites,
             cluster,
             proxy,
             published,

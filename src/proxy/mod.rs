@@ -32,6 +32,7 @@
 mod cache;
 mod downstream;
 mod exchange;
+mod files;
 mod framing;
 mod head;
 mod limiter;
@@ -94,6 +95,7 @@ pub use self::routing::auth_bypass::ways_round;
 pub(crate) use self::routing::certificate_store::{CertificateStore, OnDemandRequest};
 pub(crate) use self::{
     cache::purge::Purge,
+    files::{site::ServedSite, sources::FileSources},
     head::grpc::parse_timeout as grpc_timeout,
     limiter::client_rates::ClientRates,
     policy::{oidc, plan_period_unit},
@@ -223,6 +225,7 @@ impl Proxy {
         let shared = Arc::new(NodeState {
             table: ArcSwap::from_pointee(RoutingTable::default()),
             connections: Arc::default(),
+            files: Arc::default(),
             cache: OnceLock::new(),
             enforcer: Arc::new(Enforcer::new(Clock { at: Instant::now(), unix_ms: wall_clock_ms() })),
             passwords: PasswordVerifier::default(),
@@ -429,6 +432,11 @@ impl Proxy {
     #[must_use]
     pub fn enforcer(&self) -> &Arc<Enforcer> {
         &self.shared.enforcer
+    }
+
+    /// Returns the published sites and the protected paths that `files` routes use.
+    pub(crate) fn files(&self) -> &Arc<FileSources> {
+        &self.shared.files
     }
 
     /// Returns the active routing table.

@@ -34,6 +34,8 @@ pub const ACME_LIFE_LEFT_RATIO: &str = "gogate_acme_life_left_ratio";
 pub const ACME_ON_DEMAND_CERTIFICATES: &str = "gogate_acme_on_demand_certificates";
 /// The decisions about new on-demand hosts, by result.
 pub const ACME_ON_DEMAND_REQUESTS_TOTAL: &str = "gogate_acme_on_demand_requests_total";
+/// The version of a published site that this node serves; by site.
+pub const SITE_VERSION: &str = "gogate_site_version";
 /// Responses; by route, service, method and code.
 pub const REQUESTS_TOTAL: &str = "gogate_requests_total";
 /// Time from the request head to the end of the response, or to the start of a stream; by route and service.

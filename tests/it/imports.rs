@@ -21,7 +21,7 @@ struct ModuleImports {
 }
 
 /// The layers (directories) of `src/proxy`, lowest first.
-const LAYERS: [&str; 11] = [
+const LAYERS: [&str; 12] = [
     "worker",
     "net",
     "framing",
@@ -30,6 +30,7 @@ const LAYERS: [&str; 11] = [
     "cache",
     "policy",
     "upstream",
+    "files",
     "routing",
     "exchange",
     "downstream",

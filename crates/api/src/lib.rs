@@ -30,10 +30,11 @@ mod routes;
 pub mod schema;
 mod secrets;
 mod services;
+mod sites;
 mod traffic;
 
 pub use self::{
     backends::*, bans::*, budgets::*, cache::*, certificates::*, cluster::*, config::*, consumers::*,
     json::from_json, login::*, node::*, problem::*, proto::IntoProto, routes::*, secrets::*, services::*,
-    traffic::*,
+    sites::*, traffic::*,
 };

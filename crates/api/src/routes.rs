@@ -44,6 +44,9 @@ responses! {
         /// The status of the route's redirect or fixed response.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub status: Option<u16>,
+        /// The origin of the route's static files, such as `site shop` or `directory /srv/www`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub files: Option<String>,
     }
 
     /// The routing decision for a hypothetical request.

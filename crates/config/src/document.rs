@@ -16,6 +16,7 @@ mod consumer_access;
 pub(crate) mod cors;
 pub(crate) mod dns01;
 pub(crate) mod error_service;
+pub(crate) mod files;
 pub mod generated;
 pub(crate) mod health_check;
 mod hidden;
@@ -69,6 +70,7 @@ pub use self::{
     cors::Cors,
     dns01::{DnsProvider, DnsServer, DnsSolver, TsigAlgorithm},
     error_service::ErrorService,
+    files::{FileSource, Files, is_servable_path},
     health_check::{HealthCheck, Probe},
     jwt::{HttpUrl, Jwt, JwtKeys, SkipPath},
     limits::Limits,

@@ -74,6 +74,8 @@ pub struct NodeConfig {
     pub docker: Option<DockerConfig>,
     /// The programs that the node may run for dns-01 challenges.
     pub dns_commands: Vec<PathBuf>,
+    /// The directories that callers without the role `admin` may serve.
+    pub file_roots: Vec<PathBuf>,
     /// How long a stopping node keeps accepting connections after it reports not ready.
     pub drain_wait: Duration,
     /// How long in-flight requests may take to finish after `drain_wait`.
@@ -117,6 +119,24 @@ impl NodeConfig {
         self.admin_tokens_file.is_some() && self.admin_tls.is_none() && !self.is_admin_on_loopback()
     }
 
+    /// Returns the keys that name files with this node's credentials, each with its file if it is set.
+    #[must_use]
+    pub fn credential_files(&self) -> Vec<(&'static str, Option<PathBuf>)> {
+        let key = |tls: &Option<TlsFiles>| tls.as_ref().map(|tls| tls.key.clone());
+        vec![
+            ("admin.tokens_file", self.admin_tokens_file.clone()),
+            (
+                "admin.oidc.client_secret_file",
+                self.admin_oidc.as_ref().and_then(|oidc| oidc.client_secret_file.clone()),
+            ),
+            ("admin.tls.key", key(&self.admin_tls)),
+            ("peer.secret_file", self.peer_secret_file.clone()),
+            ("peer.tls.key", key(&self.peer_tls)),
+            ("secrets.key_file", self.secrets.key_file.clone()),
+            ("secrets.old_key_file", self.secrets.old_key_file.clone()),
+        ]
+    }
+
     /// Returns the startup warnings about unencrypted tokens and file permissions.
     #[must_use]
     pub fn warnings(&self) -> Vec<Problem> {
@@ -129,19 +149,7 @@ impl NodeConfig {
             let problem = "missing: admin.listen is not loopback, so tokens are sent unencrypted";
             warnings.push(at("admin.tls", problem.into(), Some("add admin.tls with cert and key".into())));
         }
-        let key = |tls: &Option<TlsFiles>| tls.as_ref().map(|tls| tls.key.clone());
-        for (path, file) in [
-            ("admin.tokens_file", self.admin_tokens_file.clone()),
-            (
-                "admin.oidc.client_secret_file",
-                self.admin_oidc.as_ref().and_then(|oidc| oidc.client_secret_file.clone()),
-            ),
-            ("admin.tls.key", key(&self.admin_tls)),
-            ("peer.secret_file", self.peer_secret_file.clone()),
-            ("peer.tls.key", key(&self.peer_tls)),
-            ("secrets.key_file", self.secrets.key_file.clone()),
-            ("secrets.old_key_file", self.secrets.old_key_file.clone()),
-        ] {
+        for (path, file) in self.credential_files() {
             let open = file.as_deref().and_then(permissions::open_file);
             warnings.extend(open.map(|problem| at(path, problem, None)));
         }

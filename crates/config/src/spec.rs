@@ -31,6 +31,7 @@ pub use super::{
         cors::CorsSpec,
         dns01::DnsSolverSpec,
         error_service::ErrorServiceSpec,
+        files::FilesSpec,
         health_check::HealthCheckSpec,
         jwt::JwtSpec,
         limits::LimitsSpec,

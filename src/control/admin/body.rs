@@ -67,7 +67,21 @@ fn memory_limit_kib() -> u32 {
 
 /// Reads a body of at most `limit` bytes before `deadline`. Fails if concurrent bodies exhaust their shared
 /// memory limit. A single body may exceed the shared limit, but then no other body can be read.
-pub(crate) async fn read_body(body: Incoming, limit: usize, deadline: Instant) -> Result<Bytes, ApiError> {
+pub(crate) async fn read_body(
+    mut body: Incoming,
+    limit: usize,
+    deadline: Instant,
+) -> Result<Bytes, ApiError> {
+    read_body_until(&mut body, limit, deadline, |_| false).await
+}
+
+/// Like [`read_body`], but returns as soon as the bytes read so far satisfy `is_enough`.
+pub(crate) async fn read_body_until(
+    body: &mut Incoming,
+    limit: usize,
+    deadline: Instant,
+    is_enough: fn(&[u8]) -> bool,
+) -> Result<Bytes, ApiError> {
     static BODY_MEMORY_KIB_PERMITS: LazyLock<Semaphore> =
         LazyLock::new(|| Semaphore::new(memory_limit_kib() as usize));
     let full =
@@ -95,6 +109,9 @@ pub(crate) async fn read_body(body: Incoming, limit: usize, deadline: Instant) -
         let kib = u32::try_from(read.len().div_ceil(1024)).unwrap_or(u32::MAX).min(memory_limit_kib());
         let more = kib.saturating_sub(u32::try_from(reserved.num_permits()).unwrap_or(u32::MAX));
         reserved.merge(BODY_MEMORY_KIB_PERMITS.try_acquire_many(more).map_err(full)?);
+        if is_enough(&read) {
+            return Ok(read.freeze());
+        }
     }
 }
 

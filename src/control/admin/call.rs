@@ -274,6 +274,8 @@ impl Call {
             // Some tokens may change only one named part of the configuration. Let them call these two paths,
             // whose handlers check the part's name. The next arm denies them every other write.
             _ if ["/v1/config/parts/{part}", "/v1/config/rollback"].contains(path) => Ok(()),
+            // The handlers of sites check the part to which a site belongs.
+            _ if self.tag == "sites" => Ok(()),
             Some(role) if *role != Role::Read => caller.check_may_change_part(None),
             _ => Ok(()),
         }

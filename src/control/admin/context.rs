@@ -21,6 +21,7 @@ use crate::{
         heartbeats::Heartbeats,
         publish::ActiveConfigStatus,
         secrets::{Secrets, stored::StoredSecrets},
+        sites::Sites,
         watch::Watches,
     },
     proxy::Proxy,
@@ -35,6 +36,10 @@ pub struct Context {
     pub node: String,
     /// The directory of this node's store.
     pub data_dir: PathBuf,
+    /// The directories that callers without the role `admin` may serve.
+    pub file_roots: Vec<PathBuf>,
+    /// This node's copy of the published sites.
+    pub sites: Sites,
     /// The handle for reading and changing the replicated state.
     pub cluster: Cluster,
     /// The data plane.

@@ -19,6 +19,7 @@ use crate::{
     config::problem::{Problem, shown},
     control::{
         compile::THIS_NODE,
+        sites::switch::SwitchError,
         watch::{LEADERLESS_MAX, Refused},
     },
 };
@@ -303,6 +304,16 @@ impl From<RecordError> for ApiError {
         match error {
             RecordError::Refused(refusal) => Refusal::Record(refusal).into(),
             RecordError::Propose(error) => error.into(),
+        }
+    }
+}
+
+impl From<SwitchError> for ApiError {
+    fn from(error: SwitchError) -> Self {
+        match error {
+            SwitchError::Record(error) => error.into(),
+            SwitchError::NotSwitched(_) => Self::Unavailable(error.to_string()),
+            SwitchError::NotDurable(_) => Self::Unknown(error.to_string()),
         }
     }
 }

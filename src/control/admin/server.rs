@@ -15,6 +15,7 @@ mod http_adapters;
 pub mod openapi;
 mod rate;
 mod secret_adapters;
+mod site_adapters;
 mod slot;
 
 use http::{HeaderValue, Method, Request, StatusCode, Version, header, request::Parts};

@@ -21,7 +21,9 @@ use hyper::ext::ReasonPhrase;
 use crate::{
     config::document::Limits,
     proxy::{
-        downstream::{http2, large::box_pin_in_place, linger::Linger, permit::Permit},
+        downstream::{
+            http2, large::box_pin_in_place, linger::Linger, permit::Permit, sendfile::send_file_response,
+        },
         exchange::{
             client::Client,
             reader::{ClientBody, Reader},
@@ -186,6 +188,13 @@ async fn handle_request(
         write_response_head(&mut out, &head, body.lines.take(), &request, end, stays_open, &buffers.date);
         Rc::from(&out[..])
     };
+    if body.as_sendable_file().is_some() && end != BodyDelimiter::Head && matches!(reader.io, Io::Tcp(_)) {
+        drop(head);
+        return match Box::pin(send_file_response(client, reader.io.tcp(), bytes, body)).await {
+            Some(()) => action_after_complete_response(reader, stays_open),
+            None => ActionAfterResponse::Close,
+        };
+    }
     let idle_timeout = body.client_read_timeout();
     let body = match end {
         BodyDelimiter::Head => None,
@@ -220,9 +229,16 @@ async fn handle_request(
     match tunnel {
         _ if !is_sent => ActionAfterResponse::Close,
         Some(tunnel) => ActionAfterResponse::Tunnel(tunnel),
-        None if stays_open => ActionAfterResponse::Request,
-        None if reader.has_pending_input() => ActionAfterResponse::Linger,
-        None => ActionAfterResponse::Close,
+        None => action_after_complete_response(reader, stays_open),
+    }
+}
+
+#[inline]
+fn action_after_complete_response(reader: &Reader, stays_open: bool) -> ActionAfterResponse {
+    match stays_open {
+        true => ActionAfterResponse::Request,
+        false if reader.has_pending_input() => ActionAfterResponse::Linger,
+        false => ActionAfterResponse::Close,
     }
 }
 

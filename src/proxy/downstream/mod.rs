@@ -10,6 +10,7 @@ pub(super) mod listener;
 pub(super) mod permit;
 mod postgres;
 mod rapid_reset;
+mod sendfile;
 pub(super) mod tcp;
 pub(super) mod thread;
 pub(super) mod tls;

@@ -122,7 +122,8 @@ impl WorkerHandle {
             drop(ready_sender.send(Ok(())));
             let new = || Worker::new(number, access_log.as_ref(), traces.as_ref());
             run(&runtime, new, shared, receiver);
-            drop(runtime);
+            // Do not wait for blocking threads, because a file system may hang.
+            runtime.shutdown_background();
             // Signal that the thread has exited. Sending fails harmlessly if the `WorkerHandle` was dropped.
             let _ = ended_sender.send(());
         })?;
@@ -300,6 +301,7 @@ impl WorkerThread {
         let is_short = self.server.worker.is_short.take();
         memory::warn_if_scarce();
         self.server.worker.metrics.sweep(now);
+        self.server.files.sweep(now);
         for upstream in &self.server.view().upstreams {
             for pool in upstream.endpoints().iter().filter_map(|endpoint| endpoint.pool()) {
                 pool.sweep(&upstream.plan.service.pool, now, is_short);

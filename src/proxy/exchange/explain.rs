@@ -235,6 +235,11 @@ impl Explanation {
             Action::Split(split) => {
                 self.service = split.sticky_service(&table.upstreams, request.headers).map(service);
             }
+            Action::Files(_) => {
+                let detail = "the route serves a file, if it exists";
+                self.response =
+                    Some(OwnResponse { status: 200, reason: None, detail, allow: None, location: None });
+            }
             Action::Local(action) => {
                 let response = action.respond(request)?;
                 let location =

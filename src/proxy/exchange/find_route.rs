@@ -110,8 +110,8 @@ impl<'a> Target<'a> {
         if has_forward_auth && splits_names && self.encoded_slash {
             return Err(AMBIGUOUS_PATH_ERROR);
         }
-        let is_rewritten =
-            has_forward_auth || route.is_some_and(|route| matches!(route.action, Action::Local(_)));
+        let is_rewritten = has_forward_auth
+            || route.is_some_and(|route| matches!(route.action, Action::Local(_) | Action::Files(_)));
         let as_written = readings(written)?;
         if as_written.all_interpretations_satisfy(written, is_same) {
             let index = found?;

@@ -62,6 +62,7 @@ use crate::{
             routed::RoutedRequest,
             upload::Upload,
         },
+        files::request::FileRequest,
         framing::local_body::LocalBody,
         head::{
             grpc,
@@ -161,6 +162,18 @@ async fn run_request_pipeline(
             let scheme = if is_https(&parts.headers) { "https" } else { "http" };
             let request = ActionRequest { headers: &parts.headers, uri: &request.uri, scheme };
             return action.respond(&request).map(Outcome::Local);
+        }
+        Action::Files(route) => {
+            let request = FileRequest {
+                route,
+                head: parts,
+                path: request.uri.path(),
+                is_for_page: context.prefers_html,
+                now: context.record.started,
+                sources: &client.server.node.files,
+                cache: &client.server.files,
+            };
+            return Box::pin(request.respond()).await.map(Outcome::File);
         }
         Action::Send(branch) => branch,
         Action::Split(split) => {

@@ -46,6 +46,8 @@ pub(super) enum Outcome {
     Upgraded(response::Parts, UpgradedConnection),
     /// A route action or a policy has generated the response.
     Local(LocalResponse),
+    /// The response of a `files` route, which may be compressed.
+    File(LocalResponse),
 }
 
 /// An endpoint's response whose body has not been read yet.
@@ -68,7 +70,7 @@ impl Outcome {
             Self::Endpoint(endpoint) => &mut endpoint.head.headers,
             Self::Upgraded(head, _) | Self::Filling(head, _) => &mut head.headers,
             Self::Cached(response) => response.headers_mut(),
-            Self::Local(response) => response.headers_mut(),
+            Self::Local(response) | Self::File(response) => response.headers_mut(),
         }
     }
 
@@ -77,7 +79,7 @@ impl Outcome {
             Self::Endpoint(endpoint) => endpoint.head.status,
             Self::Upgraded(head, _) | Self::Filling(head, _) => head.status,
             Self::Cached(response) => response.status(),
-            Self::Local(response) => response.status(),
+            Self::Local(response) | Self::File(response) => response.status(),
         }
     }
 }
@@ -100,9 +102,12 @@ impl RequestContext {
                 self.respond_from_endpoint(client, endpoint)
             }
             Ok(Outcome::Filling(head, body)) => self.respond_while_filling(client, head, body),
-            Ok(Outcome::Cached(response)) => self.respond_from_cache(client, response),
+            Ok(Outcome::Cached(response)) => {
+                self.respond_with_stored_content(client, response.map(LocalBody::Full))
+            }
             Ok(Outcome::Upgraded(head, opened)) => return self.switch_protocols(client, head, opened),
             Ok(Outcome::Local(response)) => self.respond_from_action_or_policy(client, response),
+            Ok(Outcome::File(response)) => self.respond_with_stored_content(client, response),
             Err(error) => self.respond_with_error(client, &error, request),
         };
         if close {
@@ -159,20 +164,18 @@ impl RequestContext {
     }
 
     #[inline(never)]
-    fn respond_from_cache(
+    fn respond_with_stored_content(
         mut self,
         client: &Rc<Client>,
-        response: Response<Bytes>,
+        response: LocalResponse,
     ) -> Response<Box<ResponseBody>> {
         let (mut head, body) = response.into_parts();
         self.record.record_local_response(head.status);
         if let Some(policies) = &self.policies {
             policies.apply_response_policies(&mut head.headers);
         }
-        let length = Some(body.len() as u64);
-        self.respond_compressed(head, length, |context| {
-            ResponseBody::from_local_body(LocalBody::Full(body), client, context)
-        })
+        let length = body.length();
+        self.respond_compressed(head, length, |context| ResponseBody::from_local_body(body, client, context))
     }
 
     /// Builds a response, and compresses its body if the route has `compress`.

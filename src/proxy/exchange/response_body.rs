@@ -27,6 +27,7 @@ use crate::proxy::{
     },
     framing::{field_lines::FieldLines, local_body::LocalBody, response::ResponsePart},
     head::{grpc, headers},
+    net::file_body::FileBody,
     policy::{Compressor, ResponsePolicies, recovery},
     upstream::outgoing::ResponseError,
     worker::{
@@ -58,6 +59,7 @@ pub(crate) struct ResponseBody {
 #[derive(Debug)]
 enum BodySource {
     Full(Option<Bytes>),
+    File(Box<FileBody>),
     Stream(UnsyncBoxBody<Bytes, std::io::Error>),
     /// An endpoint's body. `exchange` becomes `None` when the body is complete.
     Endpoint {
@@ -104,6 +106,7 @@ impl ResponseBody {
     ) -> Box<Self> {
         let content = match body {
             LocalBody::Full(bytes) => BodySource::Full(Some(bytes)),
+            LocalBody::File(file) => BodySource::File(file),
             LocalBody::Stream(stream) => BodySource::Stream(stream),
         };
         Self::new(content, client, Some(context.record), context.policies)
@@ -154,6 +157,16 @@ impl ResponseBody {
     pub(crate) fn with_compressor(mut self: Box<Self>, compressor: Compressor) -> Box<Self> {
         self.compressor = Some(Box::new(compressor));
         self
+    }
+
+    /// Returns the file of this body if it can be sent with `sendfile`, and the record that counts its bytes.
+    pub(crate) fn as_sendable_file(&mut self) -> Option<(&mut FileBody, &mut Record)> {
+        match &mut self.content {
+            BodySource::File(file) if file.supports_sendfile() && self.compressor.is_none() => {
+                Some((&mut **file, self.record.as_mut()?))
+            }
+            _ => None,
+        }
     }
 
     /// Returns how long the client may go without reading any of the body.
@@ -286,6 +299,12 @@ impl ResponseBody {
             BodySource::Full(content) => {
                 return Poll::Ready(content.take().map(|bytes| Ok(Frame::data(bytes))));
             }
+            BodySource::File(file) => {
+                return match file.poll_chunk(cx) {
+                    Poll::Ready(Some(Err(error))) => this.abort_on_source_error(cx, error.kind()),
+                    chunk => chunk.map_ok(Frame::data),
+                };
+            }
             BodySource::Stream(stream) => {
                 return match Pin::new(stream).poll_frame(cx) {
                     Poll::Ready(Some(Err(error))) => this.abort_on_source_error(cx, error.kind()),
@@ -381,6 +400,7 @@ impl Body for ResponseBody {
         }
         match &self.content {
             BodySource::Full(content) => content.as_ref().is_none_or(Bytes::is_empty),
+            BodySource::File(file) => file.bytes_left() == 0,
             BodySource::Stream(stream) => stream.is_end_stream(),
             BodySource::Endpoint { exchange, .. } => {
                 exchange.as_ref().is_none_or(|exchange| exchange.pooled.data_left() == Some(0))
@@ -396,6 +416,7 @@ impl Body for ResponseBody {
         }
         match &self.content {
             BodySource::Full(content) => SizeHint::with_exact(content.as_ref().map_or(0, Bytes::len) as u64),
+            BodySource::File(file) => SizeHint::with_exact(file.bytes_left()),
             BodySource::Stream(stream) => stream.size_hint(),
             BodySource::Endpoint { exchange, .. } => {
                 let left = exchange.as_ref().map_or(Some(0), |exchange| exchange.pooled.data_left());

@@ -124,7 +124,8 @@ impl<'a> RoutedRequest<'a> {
         self.is_plain = !trusted
             && self.policies.is_none()
             && self.ambiguity.is_none()
-            && forwards_without_reading_headers(self.route, view);
+            && (forwards_without_reading_headers(self.route, view)
+                || matches!(self.route.action, Action::Files(_)));
         if self.is_plain {
             headers::sanitize_request_headers(&mut parts.headers, &context.request_id, false);
         } else {

@@ -15,6 +15,7 @@ use gogate_consumers::Enforcer;
 
 use crate::proxy::{
     cache::store::ResponseCache,
+    files::{lookup_cache::LookupCache, sources::FileSources},
     policy::{
         PasswordCache, PasswordVerifier,
         oidc::{SessionCache, SessionContext, Sessions},
@@ -37,6 +38,7 @@ pub(crate) struct NodeState {
     pub(crate) forbidden: Arc<ForbiddenAddresses>,
     /// The consumers and bans, and the count of admitted requests.
     pub(crate) enforcer: Arc<Enforcer>,
+    pub(crate) files: Arc<FileSources>,
 }
 
 #[derive(Debug)]
@@ -46,6 +48,7 @@ pub(crate) struct Server {
     /// This worker's cache of recently verified passwords.
     pub(crate) verified: PasswordCache,
     verified_sessions: SessionCache,
+    pub(crate) files: LookupCache,
     view: RefCell<Rc<View>>,
 }
 
@@ -67,6 +70,7 @@ impl Server {
             node,
             verified: PasswordCache::new(),
             verified_sessions: SessionCache::default(),
+            files: LookupCache::default(),
             view: RefCell::new(Rc::new(view)),
         })
     }

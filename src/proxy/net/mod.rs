@@ -3,6 +3,7 @@
 //! [`io::Io`] hides whether a connection is encrypted. Buffers, timers and counters are borrowed from the worker, so that
 //! an idle connection holds little memory.
 
+pub(super) mod file_body;
 pub(super) mod io;
 pub(super) mod quic;
 pub(super) mod relay;

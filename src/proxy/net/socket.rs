@@ -5,6 +5,7 @@
 //! `WouldBlock`. No event is lost, because the I/O driver runs on the same thread.
 
 use std::{
+    fs::File,
     future::Future,
     io::{self, ErrorKind, IoSlice},
     os::fd::AsFd,
@@ -171,14 +172,24 @@ pub(crate) fn poll_write_last(
     Poll::Ready(Ok(written))
 }
 
-/// Writes with `MSG_MORE`, so that the kernel sends the data and the following FIN in one packet. The caller
-/// must shut down the write half immediately.
+/// Writes with `MSG_MORE`, so that the kernel sends the data in one packet with what follows. The caller
+/// must write more or shut down the write half immediately.
 pub(crate) fn poll_write_corked(
     tcp: &TcpStream,
     cx: &mut Context<'_>,
     bytes: &[u8],
 ) -> Poll<io::Result<usize>> {
     poll_send(tcp, cx, bytes, SendFlags::MORE)
+}
+
+/// Sends up to `count` bytes of `file` without copying them, and advances `offset`.
+pub(crate) fn try_sendfile(
+    tcp: &TcpStream,
+    file: &File,
+    offset: &mut u64,
+    count: usize,
+) -> io::Result<usize> {
+    tcp.try_io(Interest::WRITABLE, || Ok(rustix::fs::sendfile(tcp, file, Some(offset), count)?))
 }
 
 fn poll_send(

@@ -92,7 +92,7 @@ pub(super) fn negotiate_content_coding(policy: &Compress, request: &HeaderMap) -
 }
 
 /// Returns a coding's q-value from `Accept-Encoding` in thousandths, or 0 if it is not acceptable.
-fn accept_encoding_quality(name: &str, request: &HeaderMap) -> u16 {
+pub(crate) fn accept_encoding_quality(name: &str, request: &HeaderMap) -> u16 {
     let mut any = 0;
     for value in request.get_all(header::ACCEPT_ENCODING) {
         for item in value.as_bytes().split(|byte| *byte == b',') {

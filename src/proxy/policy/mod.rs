@@ -49,7 +49,7 @@ pub(crate) use self::{
     authenticator::{AuthFailure, Verifiers},
     cache::CachePolicy,
     compiler::{Compiler, PolicyCounters},
-    compress::Compressor,
+    compress::{Compressor, accept_encoding_quality},
     consumer::Sender,
     cors::is_preflight,
     credential::remove_reserved_headers,

@@ -555,7 +555,7 @@ impl Routing {
         for route in &self.routes {
             let split = match &route.action {
                 Action::Split(split) => Some(&split.round_robin),
-                Action::Send(_) | Action::Local(_) => None,
+                Action::Send(_) | Action::Local(_) | Action::Files(_) => None,
             };
             let mirror = route.mirror.as_ref().map(|mirror| &mirror.round_robin);
             if split.is_some() || mirror.is_some() {

@@ -18,6 +18,10 @@ pub(crate) enum ProxyError {
     Malformed(&'static str),
     /// No route matches the request.
     NoRoute,
+    /// The requested file does not exist or must not be served.
+    NoFile,
+    /// The files of a route cannot be read, for the given reason.
+    FilesUnavailable(&'static str),
     /// The request has no valid credentials.
     Unauthorized(Box<AuthChallenges>),
     /// The forward-auth service denied the request and supplied a response.
@@ -233,6 +237,10 @@ impl ProxyError {
             Self::Malformed(why) => closing(row(400, "malformed", "http_request_error", Client, why)),
             Self::NoRoute => {
                 row(404, "no_route", "destination_not_found", Client, "no route matches this request")
+            }
+            Self::NoFile => row(404, "no_file", "destination_not_found", Client, "there is no such file"),
+            Self::FilesUnavailable(why) => {
+                row(503, "files_unavailable", "destination_unavailable", Gateway, why)
             }
             Self::Unauthorized(challenge) => {
                 row(401, "unauthorized", "http_request_denied", Client, challenge.reason)

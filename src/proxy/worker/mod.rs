@@ -8,6 +8,7 @@ pub(super) mod buffers;
 pub(super) mod copying;
 pub(super) mod deadline;
 pub(super) mod descriptors;
+pub(super) mod disk;
 pub(super) mod error;
 pub(super) mod failures;
 pub(super) mod gone;

@@ -1,4 +1,4 @@
-//! Route actions: forwarding, splitting, redirecting and fixed responses.
+//! Route actions: forwarding, splitting, redirecting, fixed responses and files.
 
 use std::collections::BTreeMap;
 
@@ -14,6 +14,7 @@ use super::{
         problem::{Refusal, shown},
         table::{Table, open, secret_fields, section},
     },
+    files::Files,
     service::{Service, check_service_reference},
     subset::{self, SUBSET, Subset},
     values::is_http_token,
@@ -74,7 +75,7 @@ pub(super) const TRAFFIC_SPLIT_PARSER: List<NestedSection<Share, Share>> = list(
 .not_empty("the list is empty", "write [{ service: NAME, weight: 95 }, { service: OTHER, weight: 5 }]");
 
 const REDIRECT_STATUS_CODES: [u16; 5] = [301, 302, 303, 307, 308];
-const ACTION_KEYS: [&str; 4] = ["service", "split", "redirect", "respond"];
+const ACTION_KEYS: [&str; 5] = ["service", "split", "redirect", "respond", "files"];
 const SPLIT_SERVICES_MAX: usize = 64;
 /// Maximum length of a split's round-robin cycle, which is the sum of the weights divided by their greatest
 /// common divisor.
@@ -95,6 +96,8 @@ pub enum Action {
     Redirect(Redirect),
     /// Sends a fixed response.
     Respond(Respond),
+    /// Serves static files.
+    Files(Box<Files>),
     /// Rejects every request, because a dependency of the route failed on this node. Documents cannot specify
     /// this action.
     Unavailable,
@@ -123,7 +126,7 @@ impl Action {
     pub fn status(&self) -> Option<u16> {
         match self {
             Self::Redirect(Redirect { status, .. }) | Self::Respond(Respond { status, .. }) => Some(*status),
-            Self::Service(_) | Self::Split(_) | Self::Unavailable => None,
+            Self::Service(_) | Self::Split(_) | Self::Files(_) | Self::Unavailable => None,
         }
     }
 
@@ -132,7 +135,7 @@ impl Action {
         let (one, several) = match self {
             Self::Service(service) => (Some(service), &[][..]),
             Self::Split(shares) => (None, &shares[..]),
-            Self::Redirect(_) | Self::Respond(_) | Self::Unavailable => (None, &[][..]),
+            Self::Redirect(_) | Self::Respond(_) | Self::Files(_) | Self::Unavailable => (None, &[][..]),
         };
         one.into_iter().chain(several.iter().map(|share| &share.service))
     }
@@ -157,6 +160,7 @@ pub(super) fn parse_route_action(
     service: Option<String>,
     redirect: Option<Redirect>,
     respond: Option<Respond>,
+    files: Option<Files>,
     declared: &BTreeMap<String, Service>,
 ) -> Option<Action> {
     let written: Vec<&str> = ACTION_KEYS.into_iter().filter(|key| section.get(key).is_some()).collect();
@@ -173,6 +177,12 @@ pub(super) fn parse_route_action(
     }
     if let Some(field) = section.get("split") {
         return parse_traffic_split(field, declared).map(Action::Split);
+    }
+    if let Some(mut files) = files {
+        if let Some(part) = section.get("part").and_then(|field| field.name()) {
+            files.part = part.into();
+        }
+        return Some(Action::Files(Box::new(files)));
     }
     let redirect = redirect.map(Action::Redirect).or(respond.map(Action::Respond));
     redirect.or_else(|| {
@@ -263,7 +273,7 @@ pub(super) fn check_mirror(
     action: Option<&Action>,
     declared: &BTreeMap<String, Service>,
 ) {
-    if let Some(Action::Redirect(_) | Action::Respond(_)) = action {
+    if let Some(Action::Redirect(_) | Action::Respond(_) | Action::Files(_)) = action {
         let problem = "the route sends nothing to a service, so there is nothing to mirror";
         field.problem(problem, Some("remove `mirror`".into()));
     }

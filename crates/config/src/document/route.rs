@@ -16,6 +16,7 @@ use super::{
         table::{Table, open, section},
     },
     action::{self, Action, Mirror, Redirect, Respond, TRAFFIC_SPLIT_PARSER},
+    files::{self, Files},
     hidden,
     listener::{Listener, inherited_policy_lists},
     ownership::{self, OWNER_NAME_PARSER},
@@ -47,6 +48,8 @@ section! {
         redirect: Option<Redirect> = open(nested_section()),
         /// Responds without a service.
         respond: Option<Respond> = open(validated(action::validate_fixed_response)),
+        /// Serves a directory or a published site.
+        files: Option<Files> as Option<files::FilesSpec> = open(validated(files::validate_files)),
         /// Sends a copy of requests to another service.
         mirror: Option<Mirror> = open(nested_section()),
         /// Names of policies that apply.
@@ -198,7 +201,8 @@ fn build_route(
     services: &BTreeMap<String, Service>,
     policies: &BTreeMap<String, Policy>,
 ) -> Option<Route> {
-    let action = action::parse_route_action(section, keys.service, keys.redirect, keys.respond, services);
+    let action =
+        action::parse_route_action(section, keys.service, keys.redirect, keys.respond, keys.files, services);
     if let Some(field) = section.get("mirror") {
         action::check_mirror(field, keys.mirror.as_ref(), action.as_ref(), services);
     }

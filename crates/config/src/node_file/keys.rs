@@ -47,6 +47,8 @@ section! {
         discovery: Discovery = open(nested_section()).or_empty(),
         /// The programs that this node may run for ACME dns-01 challenges.
         acme: Acme = open(nested_section()).or_empty(),
+        /// Static files.
+        files: Files = open(nested_section()).or_empty(),
         /// Graceful shutdown.
         drain: Drain = open(nested_section()).or_empty(),
         /// The log and the access log.
@@ -195,6 +197,14 @@ section! {
     pub(crate) struct Discovery: Default {
         /// Serves the containers of a Docker engine by their labels.
         docker: Option<DockerConfig> = open(nested_section()),
+    }
+}
+
+section! {
+    /// The `files` section.
+    pub(crate) struct Files: Default {
+        /// The directories at or below which callers without the role `admin` may set a route's `files.root`.
+        roots: Vec<PathBuf> = open(list("directories", FILE)).or_empty(),
     }
 }
 

@@ -11,12 +11,12 @@ use http::{HeaderValue, StatusCode, header};
 use http_body_util::Full;
 use tokio::time::Instant;
 
-use super::config::wait_for_node_states;
+use super::{config::wait_for_node_states, site_contents};
 use crate::{
     clock::wall_clock_ms,
     control::{
         admin::{
-            body::read_body,
+            body::read_body_until,
             call::Request,
             error::ApiError,
             invocation::Invocation,
@@ -26,6 +26,7 @@ use crate::{
         },
         backup,
     },
+    site::backup_header::BackupHeader,
 };
 
 /// How long a completed restore waits for the nodes to activate the restored document.
@@ -34,11 +35,14 @@ const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// `GET /v1/cluster/backup`
 pub(crate) async fn backup(Request { context, invocation, .. }: Request<'_>) -> Result<Response, ApiError> {
     invocation.ensure_consistent().await?;
-    let contents = context.cluster.backup(wall_clock_ms());
+    let (contents, sites) = site_contents::back_up(context).await?;
     let index = contents.index;
     let name = format!("{}-{index}.gogate-backup", context.cluster_name);
     let bytes = run_on_blocking_thread("the backup could not be encoded", move || contents.encode()).await?;
-    let mut response: Response = Response::new(Full::new(bytes).into());
+    let mut response = match sites {
+        Some(pack) => site_contents::backup_response(bytes, pack),
+        None => Response::new(Full::new(bytes).into()),
+    };
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(CHANGE_INDEX_HEADER, HeaderValue::from(index));
@@ -49,15 +53,30 @@ pub(crate) async fn backup(Request { context, invocation, .. }: Request<'_>) -> 
 }
 
 /// `POST /v1/cluster/restore`
-pub(crate) async fn restore(Request { context, query, body, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let (deadline, force) = (query.deadline()?, query.flag("force")?);
+pub(crate) async fn restore(
+    Request { context, query, mut body, .. }: Request<'_>,
+) -> Result<Response, ApiError> {
+    let (mut deadline, force) = (query.deadline()?, query.flag("force")?);
     let without_secrets = query.flag("without_secrets")?;
-    let bytes = read_body(body, backup::BYTES_MAX, deadline).await?;
+    let start =
+        read_body_until(&mut body, backup::BYTES_MAX, deadline, |read| BackupHeader::split(read).is_some())
+            .await?;
+    let (bytes, sites) = match BackupHeader::split(&start) {
+        Some((header, state, pack)) => (start.slice_ref(state), Some((header, start.slice_ref(pack)))),
+        None => (start, None),
+    };
     let decoded =
         run_on_blocking_thread("the backup could not be read", move || Backup::decode(&bytes)).await?;
-    let mut contents = decoded.map_err(|problem| {
+    let invalid = |problem: String| {
         ApiError::Malformed(format!("the body is not a valid backup: {problem}; nothing was changed"))
-    })?;
+    };
+    let mut contents = decoded.map_err(invalid)?;
+    let has_sites = sites.is_some();
+    if let Some((header, first_chunk)) = sites {
+        let size = site_contents::receive_pack(context, first_chunk, &mut body, header.pack_bytes).await?;
+        header.check_pack_size(size).map_err(invalid)?;
+        deadline = query.deadline()?;
+    }
     if let Some(sealed) = contents.sealed.take()
         && !without_secrets
     {
@@ -71,6 +90,9 @@ pub(crate) async fn restore(Request { context, query, body, .. }: Request<'_>) -
     contents.index = contents.index.max(wall_clock_ms() * 1000);
     let (instances, versions) = (contents.instances.len(), contents.versions.len());
     let index = context.cluster.restore(contents, force, time_left(deadline)).await?;
+    if has_sites {
+        context.sites.wait_for_restored(deadline).await?;
+    }
     let version = context.cluster.read(|state| state.documents().current_version());
     // Report whether each node can run the restored configuration, because it may refer to files that the
     // backup does not contain.

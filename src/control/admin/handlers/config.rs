@@ -16,7 +16,7 @@ use http::{HeaderValue, StatusCode, header};
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
-    containers, dry_run,
+    containers, dry_run, file_access,
     review::{Proposal, is_reviewer, review},
     secret_use,
     services::outcome_to_error,
@@ -180,6 +180,7 @@ async fn put_document(
     });
     let (content, document): (Arc<str>, _) = with_parts.await?.map_err(ApiError::Invalid)?;
     secret_use::check(context, caller, &content).await?;
+    file_access::check(context, caller, &content).await?;
     if dry_run {
         return dry_run::dry_run(context, &content, expected, deadline).await;
     }
@@ -308,6 +309,7 @@ pub(crate) async fn roll_back_document(
     context.cluster.linearizable(time_left(deadline)).await?;
     if let Some(old) = context.cluster.read(|state| state.documents().get(to).cloned()) {
         secret_use::check(context, caller, &old.content).await?;
+        file_access::check(context, caller, &old.content).await?;
     }
     let by = format!("{caller} at {}, rollback to {to}", context.node);
     let command = Command::RollbackDocument { to, expected, by, at_ms: wall_clock_ms() };

@@ -56,7 +56,8 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
     let failed_parts = context.published.failed_parts();
     let has_better_peer =
         !failed_parts.is_empty() && peer_runs_complete_document(context, conditions.version).await;
-    let is_ready = conditions.are_met() && !has_better_peer;
+    let is_loading_sites = context.sites.is_loading();
+    let is_ready = conditions.are_met() && !has_better_peer && !is_loading_sites;
     let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     if !query.flag("verbose")? {
         return Ok(text(status, if is_ready { "ok\n" } else { "not ready\n" }));
@@ -105,6 +106,9 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
             (_, error) => format!("version {version} runs, not {error}"),
         },
     );
+    if is_loading_sites {
+        line(false, "sites", "this node is fetching the published sites");
+    }
     if !file_error.is_empty() {
         line(false, "gateway.file", &file_error);
     }

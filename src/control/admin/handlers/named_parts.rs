@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{
     config::{DocumentText, roll_back_document, stage_document, version_not_found, wait_for_activation},
     dry_run::dry_run,
-    generated_part,
+    file_access, generated_part,
     review::{Proposal, is_reviewer, review},
     secret_use,
 };
@@ -301,6 +301,7 @@ impl PartChange {
         match made {
             Some(MergedDocument { content, document }) => {
                 secret_use::check(context, caller, &content).await?;
+                file_access::check(context, caller, &content).await?;
                 context.published.will_run(content.clone(), document);
                 Ok(content)
             }

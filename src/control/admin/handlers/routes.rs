@@ -11,7 +11,7 @@ use gogate_api as api;
 use crate::{
     config::{
         check,
-        document::{Document, HostPattern, PathPattern, Route, Wanted},
+        document::{Action, Document, HostPattern, PathPattern, Route, Wanted},
     },
     control::admin::{
         call::Request,
@@ -87,5 +87,8 @@ fn to_api_route(route: &Route, document: &Document) -> api::Route {
     }
     summary.services = route.action.services().cloned().collect();
     summary.status = route.action.status();
+    if let Action::Files(files) = &route.action {
+        summary.files = Some(files.source.to_string());
+    }
     summary
 }

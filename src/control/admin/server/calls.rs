@@ -11,7 +11,7 @@ use gogate_api::{
 };
 use http::Method;
 
-use super::{consumers, grpc_adapters, http_adapters, openapi, secret_adapters};
+use super::{consumers, grpc_adapters, http_adapters, openapi, secret_adapters, site_adapters};
 use crate::{
     config::tokens::Role::{Admin, Read, Register, Write},
     control::admin::{
@@ -22,7 +22,7 @@ use crate::{
         error::ApiError,
         handlers::{
             backends, backup, certificates, config, console, explain, health, history, login, members,
-            metrics, observed, routes, services, stats,
+            metrics, observed, routes, services, sites, stats,
         },
         query::{
             DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, MESSAGE, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER,
@@ -46,6 +46,11 @@ const PART_NAME: Parameter =
         .with_schema(r#"{ "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$" }"#);
 const SECRET_NAME: Parameter =
     path_parameter("name", "The name, as in `${secret:NAME}`.").with_schema(PART_NAME.schema);
+const SITE_NAME: Parameter = path_parameter("name", "The name of the site.");
+const SITE_PART: Parameter = string_parameter(
+    "part",
+    "The part to which the site belongs; by default its present part, or the token's.",
+);
 const SERVICE_NAME_FILTER: Parameter = string_parameter("name", "Filter by service.");
 
 const DOCUMENT_BODY: RequestBody = RequestBody {
@@ -475,6 +480,51 @@ pub static CALLS: &[Call] = &[
         .with_headers(UNREACHED_HEADERS)])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Cache/Purge"], |call| Box::pin(grpc_adapters::purge_cache(call))),
+    get("/v1/sites", Some(Read), |call| Box::pin(site_adapters::http_list(call)))
+        .named("sites", "listSites", "The published sites")
+        .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_responses(&[json_success::<Vec<api::Site>>(200, "The sites, sorted by name.")])
+        .grpc(&["Sites/List"], |call| Box::pin(site_adapters::grpc_list(call))),
+    post("/v1/sites/{name}/missing", Some(Write), |call| Box::pin(sites::find_missing(call)))
+        .named("sites", "findMissingContents", "Find the files of a site that this node lacks")
+        .with_parameters(&[SITE_NAME, SITE_PART, TIMEOUT_PARAMETER])
+        .with_body(json_request_body::<api::SiteManifest>())
+        .with_responses(&[json_success::<api::MissingContents>(200, "The contents to upload.")])
+        .with_error_statuses(&[409, 422]),
+    post("/v1/sites/{name}/contents", Some(Write), |call| Box::pin(sites::upload(call)))
+        .named("sites", "uploadContents", "Upload files of a site to this node")
+        .with_description("Send each file as its SHA-256 (32 bytes), size (8 bytes, big-endian) and content.")
+        .with_parameters(&[SITE_NAME, TIMEOUT_PARAMETER])
+        .with_body(RequestBody {
+            content_types: &["application/octet-stream"],
+            ..json_request_body::<Binary>()
+        })
+        .with_responses(&[empty_success(204, "The files can be published at this node for an hour.")]),
+    put("/v1/sites/{name}", Some(Write), |call| Box::pin(sites::publish(call)))
+        .named("sites", "publishSite", "Publish uploaded files as a version of a site")
+        .with_description("The call is idempotent. It fails with 412 if this node lacks a file.")
+        .with_parameters(&[SITE_NAME, SITE_PART, TIMEOUT_PARAMETER])
+        .with_body(json_request_body::<api::SiteManifest>())
+        .with_responses(&[json_success::<api::Site>(200, "Every live node serves the version.")
+            .with_headers(UNREACHED_HEADERS)])
+        .with_error_statuses(&[409, 412, 422, 504]),
+    post("/v1/sites/{name}/rollback", Some(Write), |call| Box::pin(site_adapters::http_roll_back(call)))
+        .named("sites", "rollBackSite", "Return to an earlier version of a site")
+        .with_parameters(&[
+            SITE_NAME,
+            integer_parameter("version", "By default, the version that the current one replaced."),
+            TIMEOUT_PARAMETER,
+        ])
+        .with_responses(&[json_success::<api::Site>(200, "Every live node serves the version.")
+            .with_headers(UNREACHED_HEADERS)])
+        .with_error_statuses(&[404, 409, 504])
+        .grpc(&["Sites/Rollback"], |call| Box::pin(site_adapters::grpc_roll_back(call))),
+    delete("/v1/sites/{name}", Some(Write), |call| Box::pin(site_adapters::http_delete(call)))
+        .named("sites", "deleteSite", "Delete a site that no route serves")
+        .with_parameters(&[SITE_NAME, TIMEOUT_PARAMETER])
+        .with_responses(&[empty_success(204, "The site was deleted.").with_headers(UNREACHED_HEADERS)])
+        .with_error_statuses(&[404, 409, 504])
+        .grpc(&["Sites/Delete"], |call| Box::pin(site_adapters::grpc_delete(call))),
     get("/v1/stats", Some(Read), |call| Box::pin(observed::get_cluster_stats(call)))
         .named("traffic", "getStats", "The traffic of the whole cluster")
         .with_description(

@@ -82,6 +82,7 @@ pub fn describe(calls: &[Call], version: &str) -> Value {
             { "name": "consumers", "description": "The role `consumers` may make these calls and no others. `write` includes it." },
             { "name": "bans" },
             { "name": "services" }, { "name": "config" }, { "name": "budgets" }, { "name": "certificates" },
+            { "name": "sites" },
             { "name": "cluster" }, { "name": "node", "description": "About the node that is called." },
         ],
         "paths": paths,

@@ -16,7 +16,7 @@ use http::HeaderName;
 use self::{local::LocalAction, service::ServiceTarget, split::Split};
 use crate::{
     config::document::{self, Retries, Route},
-    proxy::routing::weighted_round_robin::WeightedRoundRobin,
+    proxy::{files::route::FileRoute, routing::weighted_round_robin::WeightedRoundRobin},
 };
 
 #[derive(Debug)]
@@ -43,6 +43,7 @@ pub(crate) enum Action {
     Send(ServiceTarget),
     Split(Split),
     Local(Box<dyn LocalAction>),
+    Files(Arc<FileRoute>),
 }
 
 /// Sends a copy of a percentage of requests to another service.
@@ -85,6 +86,10 @@ impl RouteCompiler<'_> {
             document::Action::Redirect(redirect) => self.compile_local_action(&name, redirect.clone()),
             document::Action::Respond(respond) => {
                 self.compile_local_action(&name, respond::FixedResponse::new(respond))
+            }
+            document::Action::Files(files) => {
+                self.allocate_metrics_index(&name, "".into());
+                Action::Files(Arc::new(FileRoute::new(files)))
             }
             document::Action::Unavailable => self.compile_local_action(&name, local::UnavailableAction),
         };

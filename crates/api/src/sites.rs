@@ -1,0 +1,48 @@
+//! Published sites: `/v1/sites`.
+
+use crate::macros::{requests, responses};
+
+requests! {
+    /// The files of one version of a site.
+    #[derive(serde::Deserialize)]
+    pub struct SiteManifest {
+        pub files: Vec<SiteFile>,
+    }
+
+    #[derive(serde::Deserialize)]
+    pub struct SiteFile {
+        /// The path below the site's root, without a leading slash.
+        pub path: String,
+        /// The SHA-256 hash of the content, in hexadecimal.
+        pub sha256: String,
+        pub size: u64,
+    }
+}
+
+responses! {
+    /// A published site.
+    pub struct Site => v1::Site {
+        pub name: String,
+        /// The part of the gateway document to which the site belongs.
+        pub part: String,
+        /// The version that is served, or 0 if the first publication has not finished.
+        pub version: u64,
+        /// The stored versions, newest first.
+        pub versions: Vec<SiteVersion>,
+    }
+
+    pub struct SiteVersion => v1::SiteVersion {
+        pub version: u64,
+        pub files: u64,
+        /// The total size of the files in bytes.
+        pub size: u64,
+        #[schemars(extend("format" = "date-time"))]
+        pub at: String,
+        pub by: String,
+    }
+
+    pub struct MissingContents {
+        /// The SHA-256 hashes of the contents that must be uploaded to this node.
+        pub missing: Vec<String>,
+    }
+}

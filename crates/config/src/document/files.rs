@@ -1,0 +1,111 @@
+//! The `files` action, which serves a directory or a published site.
+
+use std::{fmt, path::PathBuf};
+
+use super::{
+    super::{
+        field::{Field, Section},
+        kind::{BOOLEAN, NAME, fn_parser, list, path_schema, text_schema},
+        problem::shown,
+        table::{open, section},
+    },
+    ownership::DEFAULT_PART,
+};
+
+const INDEX_NAMES_MAX: usize = 16;
+
+section! {
+    /// Settings for serving static files.
+    pub(crate) struct FilesKeys => FilesSpec {
+        /// The directory to serve, on every node. It may be a symbolic link.
+        root: Option<PathBuf> = open(fn_parser(parse_root, text_schema)),
+        /// The name of a published site to serve instead of a directory.
+        site: Option<String> = open(NAME),
+        /// The file names to try for a directory; by default `index.html`.
+        index: Option<Vec<String>> = open(list("file names", fn_parser(parse_index_name, text_schema))),
+        /// The file to serve if a requested page does not exist, such as `/index.html`.
+        fallback: Option<String> = open(fn_parser(parse_fallback, path_schema)),
+        /// Lists directories that have no index file.
+        browse: bool = open(BOOLEAN).or("false"),
+    }
+}
+
+/// The validated settings of a `files` action.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Files {
+    /// The origin of the files.
+    pub source: FileSource,
+    /// The file names to try for a directory, in order.
+    pub index: Vec<String>,
+    /// The path of the file that replaces missing pages. It begins with a slash and is not percent-encoded.
+    pub fallback: Option<String>,
+    /// Whether directories without an index file are listed.
+    pub browse: bool,
+    /// The part of the document that owns the route.
+    pub part: String,
+}
+
+/// The origin of a route's files.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum FileSource {
+    /// A directory on each node.
+    Root(PathBuf),
+    /// The published site with this name.
+    Site(String),
+}
+
+impl fmt::Display for FileSource {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Root(root) => write!(formatter, "directory {}", root.display()),
+            Self::Site(name) => write!(formatter, "site {name}"),
+        }
+    }
+}
+
+/// Returns whether a path relative to the root may be served. It must have no empty segment, no NUL, and no
+/// segment that begins with a dot, except for `.well-known`.
+#[must_use]
+pub fn is_servable_path(path: &[u8]) -> bool {
+    let is_visible = |name: &[u8]| name == b".well-known" || name.first().is_some_and(|first| *first != b'.');
+    !path.contains(&0) && path.split(|byte| *byte == b'/').all(is_visible)
+}
+
+pub(super) fn validate_files(keys: FilesKeys, section: &Section<'_>) -> Option<Files> {
+    if section.get("root").is_some() == section.get("site").is_some() {
+        let suggestion = "write root: /srv/www for a directory, or site: NAME for a published site";
+        section.field.problem("exactly one of `root` and `site` is required", Some(suggestion.into()));
+        return None;
+    }
+    let index = keys.index.unwrap_or_else(|| vec!["index.html".into()]);
+    if index.len() > INDEX_NAMES_MAX {
+        section.field.problem(format!("`index` has more than {INDEX_NAMES_MAX} names"), None);
+    }
+    let source = keys.root.map(FileSource::Root).or(keys.site.map(FileSource::Site))?;
+    Some(Files { source, index, fallback: keys.fallback, browse: keys.browse, part: DEFAULT_PART.into() })
+}
+
+fn parse_root(field: &Field<'_>) -> Option<PathBuf> {
+    parse_text(field, "the path of a directory", |text| !text.contains('\0')).map(PathBuf::from)
+}
+
+fn parse_index_name(field: &Field<'_>) -> Option<String> {
+    parse_text(field, "a file name without a slash or a leading dot, such as index.html", |text| {
+        !text.contains('/') && is_servable_path(text.as_bytes())
+    })
+}
+
+fn parse_fallback(field: &Field<'_>) -> Option<String> {
+    parse_text(field, "the path of a visible file below the root, such as /index.html", |text| {
+        text.strip_prefix('/').is_some_and(|path| is_servable_path(path.as_bytes()))
+    })
+}
+
+fn parse_text(field: &Field<'_>, expected: &'static str, is_valid: fn(&str) -> bool) -> Option<String> {
+    let text = field.text_as(expected)?;
+    if !is_valid(text) {
+        field.problem(format!("`{}` is not {expected}", shown(text)), None);
+        return None;
+    }
+    Some(text.to_owned())
+}

@@ -1,0 +1,217 @@
+//! `/v1/sites`: publishes, lists, rolls back and deletes sites.
+
+use bytes::Bytes;
+use gogate_api as api;
+use gogate_cluster::state::Table;
+use http::StatusCode;
+
+use super::{
+    file_access::file_routes,
+    site_contents::{receive_pack, store_error},
+};
+use crate::{
+    clock::wall_clock_ms,
+    config::{
+        Problem, check_name,
+        document::{DEFAULT_PART, FileSource},
+        problem::shown,
+    },
+    control::{
+        admin::{
+            body::read_body,
+            call::Request,
+            error::ApiError,
+            invocation::Invocation,
+            query::time_left,
+            response::{Response, json, no_content, with_unreached_header},
+            time::rfc3339,
+            work::run_on_blocking_thread,
+        },
+        sites::{
+            record::{Publication, SiteRecord},
+            switch::SwitchOutcome,
+        },
+    },
+    site::{manifest::Manifest, pack::SITE_PACK_BYTES_MAX},
+};
+
+const MANIFEST_BYTES_MAX: usize = 16 << 20;
+const SITES_MAX: usize = 256;
+
+/// `GET /v1/sites`
+pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::Site>, ApiError> {
+    call.ensure_consistent().await?;
+    let records = call.context.cluster.read(SiteRecord::read_all);
+    Ok(records.into_iter().map(|(name, record)| to_api_site(&name, record)).collect())
+}
+
+/// `POST /v1/sites/{name}/missing`
+pub(crate) async fn find_missing(request: Request<'_>) -> Result<Response, ApiError> {
+    let store = &request.context.sites.store;
+    record_to_publish(request.invocation, &request.path_parameter()?, request.query.text("part")?.as_deref())
+        .await?;
+    let manifest = read_manifest(request).await?;
+    let missing =
+        store.run(move |store| Ok(store.reserve(&manifest.contents()))).await.map_err(store_error)?;
+    let missing = missing.into_iter().map(|content| content.hash.into()).collect();
+    Ok(json(StatusCode::OK, &api::MissingContents { missing }))
+}
+
+/// `POST /v1/sites/{name}/contents`
+pub(crate) async fn upload(mut request: Request<'_>) -> Result<Response, ApiError> {
+    writable_record(request.invocation, &request.path_parameter()?).await?;
+    receive_pack(request.context, Bytes::new(), &mut request.body, SITE_PACK_BYTES_MAX).await?;
+    Ok(no_content())
+}
+
+/// `PUT /v1/sites/{name}`
+pub(crate) async fn publish(request: Request<'_>) -> Result<Response, ApiError> {
+    let (call, name) = (request.invocation, request.path_parameter()?);
+    let Invocation { context, caller, deadline, .. } = call;
+    let mut record = record_to_publish(call, &name, request.query.text("part")?.as_deref()).await?;
+    let manifest = read_manifest(request).await?;
+    let (files, size) = (manifest.files().len() as u64, manifest.size());
+    let stored = context.sites.store.run(move |store| {
+        store.reserve(&manifest.contents()).is_empty().then(|| store.write_manifest(&manifest)).transpose()
+    });
+    let manifest = stored.await.map_err(store_error)?.ok_or_else(|| ApiError::Stale {
+        current: record.current.unwrap_or(0),
+        detail: format!(
+            "{} lacks some of the files: upload them to this node first; nothing was changed",
+            context.node
+        ),
+    })?;
+    let by = format!("{caller} at {}", context.node);
+    let number = record.add(Publication { manifest, files, size, at_ms: wall_clock_ms(), by });
+    let SwitchOutcome { record, unreached } = context.sites.switch(&name, record, number, deadline).await?;
+    Ok(with_unreached_header(json(StatusCode::OK, &to_api_site(&name, record)), &unreached))
+}
+
+/// `POST /v1/sites/{name}/rollback`. Also returns the names of the nodes that did not confirm the change.
+pub(crate) async fn roll_back(
+    call: Invocation<'_>,
+    name: &str,
+    version: Option<u64>,
+) -> Result<(api::Site, Vec<String>), ApiError> {
+    let record = writable_record(call, name).await?.ok_or_else(|| not_found(name))?;
+    let is_stored = |number: &u64| record.versions.get(number).is_some_and(|version| version.was_current);
+    let number = version.or(record.rollback_target()).filter(is_stored).ok_or_else(|| {
+        let wanted = version.map_or("earlier version".into(), |number| format!("version {number}"));
+        ApiError::NotFound(format!(
+            "the site `{name}` has no {wanted}: `gogate site list {name}` shows its versions"
+        ))
+    })?;
+    let SwitchOutcome { record, unreached } =
+        call.context.sites.switch(name, record, number, call.deadline).await?;
+    Ok((to_api_site(name, record), unreached))
+}
+
+/// `DELETE /v1/sites/{name}`. Returns the names of the nodes that did not confirm the change.
+pub(crate) async fn delete(call: Invocation<'_>, name: &str) -> Result<Vec<String>, ApiError> {
+    let record = writable_record(call, name).await?.ok_or_else(|| not_found(name))?;
+    if let Some((route, _)) = routes_serving(call, name).await?.first() {
+        return Err(ApiError::Refused(format!(
+            "route `{route}` serves the site `{name}`: remove the route first; nothing was changed"
+        )));
+    }
+    Ok(call.context.sites.remove(name, &record, call.deadline).await?)
+}
+
+fn not_found(name: &str) -> ApiError {
+    ApiError::NotFound(format!("there is no site `{name}`: `gogate site list` shows the sites"))
+}
+
+fn validate_name(kind: &str, name: &str) -> Result<(), ApiError> {
+    check_name(name).map_err(|rule| {
+        ApiError::Malformed(format!("`{}` cannot be the name of a {kind}: {rule}", shown(name)))
+    })
+}
+
+/// Reads the record of a site, if it exists, and checks that the caller may change it.
+async fn writable_record(call: Invocation<'_>, name: &str) -> Result<Option<SiteRecord>, ApiError> {
+    validate_name("site", name)?;
+    call.context.cluster.linearizable(time_left(call.deadline)).await?;
+    let record = call.context.cluster.read(|state| SiteRecord::read(state, name));
+    if let Some(record) = &record {
+        call.caller.check_may_change_part(Some(&record.part))?;
+    }
+    Ok(record)
+}
+
+/// Returns the existing or new record to which the caller may add a version, assigned to `part` if that is given.
+async fn record_to_publish(
+    call: Invocation<'_>,
+    name: &str,
+    part: Option<&str>,
+) -> Result<SiteRecord, ApiError> {
+    let own_part = call.caller.part_grant().map(|grant| grant.name.as_str());
+    let mut record = match writable_record(call, name).await? {
+        Some(record) => record,
+        None => new_record(call, name, part.or(own_part).unwrap_or(DEFAULT_PART)).await?,
+    };
+    if let Some(part) = part {
+        validate_name("part", part)?;
+        call.caller.check_may_change_part(Some(part))?;
+        record.part = part.into();
+    }
+    Ok(record)
+}
+
+async fn new_record(call: Invocation<'_>, name: &str, part: &str) -> Result<SiteRecord, ApiError> {
+    if call.context.cluster.read(|state| state.records().count(Table::Sites)) >= SITES_MAX {
+        return Err(ApiError::Refused(format!(
+            "a cluster can have at most {SITES_MAX} sites: delete one first"
+        )));
+    }
+    // A route may name a site before it exists. A team must neither supply nor receive another team's files that way.
+    let is_limited = call.caller.part_grant().is_some();
+    let routes = routes_serving(call, name).await?;
+    match routes.iter().find(|(_, owner)| owner != part && (is_limited || owner != DEFAULT_PART)) {
+        Some((route, owner)) => Err(ApiError::Refused(format!(
+            "route `{route}` of the part `{owner}` already names the site `{name}`: publish it with `--part {owner}`, or choose another name"
+        ))),
+        None => Ok(SiteRecord::new(part.into())),
+    }
+}
+
+/// Returns the name and the part of each route that serves a site.
+async fn routes_serving(call: Invocation<'_>, site: &str) -> Result<Vec<(String, String)>, ApiError> {
+    let Some(current) = call.context.cluster.read(|state| state.documents().current().cloned()) else {
+        return Ok(Vec::new());
+    };
+    let routes =
+        run_on_blocking_thread("the routes could not be read", move || file_routes(&current.content))
+            .await??;
+    let source = FileSource::Site(site.into());
+    Ok(routes
+        .into_iter()
+        .filter(|(_, files)| files.source == source)
+        .map(|(route, files)| (route, files.part))
+        .collect())
+}
+
+async fn read_manifest(request: Request<'_>) -> Result<Manifest, ApiError> {
+    let body = read_body(request.body, MANIFEST_BYTES_MAX, request.invocation.deadline).await?;
+    let parsed = run_on_blocking_thread("the manifest could not be read", move || {
+        let submitted = serde_json::from_slice(&body)
+            .map_err(|error| ApiError::Malformed(format!("the body is not a manifest: {error}")))?;
+        Manifest::new(submitted).map_err(|problem| {
+            ApiError::Invalid(vec![Problem { path: "files".into(), ..Problem::general(problem, None) }])
+        })
+    });
+    parsed.await?
+}
+
+fn to_api_site(name: &str, record: SiteRecord) -> api::Site {
+    let published = record.versions.into_iter().rev().filter(|(_, version)| version.was_current);
+    let versions = published.map(|(number, version)| {
+        let Publication { files, size, at_ms, by, .. } = version.publication;
+        api::SiteVersion { version: number, files, size, at: rfc3339(at_ms), by }
+    });
+    api::Site {
+        name: name.into(),
+        part: record.part,
+        version: record.current.unwrap_or(0),
+        versions: versions.collect(),
+    }
+}

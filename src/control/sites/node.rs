@@ -1,0 +1,66 @@
+//! The state of the published sites on this node.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    sync::Arc,
+};
+
+use gogate_cluster::{Cluster, SITES_DIRECTORY};
+use parking_lot::Mutex;
+use prometheus::proto::MetricFamily;
+
+use super::{record::SiteRecord, store::ContentStore};
+use crate::{site::manifest::Content, telemetry::metrics};
+
+/// A handle to this node's copy of the published sites. Cloning is cheap.
+#[derive(Clone)]
+pub struct Sites {
+    pub(super) cluster: Cluster,
+    pub(crate) store: ContentStore,
+    pub(super) status: Arc<Mutex<SyncStatus>>,
+}
+
+/// The result of the latest synchronization of the store with the replicated records.
+#[derive(Default)]
+pub(super) struct SyncStatus {
+    pub(super) revision: u64,
+    /// The manifests whose files are all on this node's disk.
+    pub(super) complete: BTreeSet<Content>,
+    pub(super) served_versions: BTreeMap<Arc<str>, u64>,
+    /// The number of bytes fetched from other nodes, by which a publisher sees that this node makes progress.
+    pub(super) fetched_bytes: u64,
+    /// Whether a synchronization has ended since this node caught up with its cluster.
+    pub(super) has_caught_up: bool,
+}
+
+impl Sites {
+    /// Creates the handle for the sites in `data_dir`.
+    #[must_use]
+    pub fn new(cluster: Cluster, data_dir: &Path) -> Self {
+        Self { cluster, store: ContentStore::new(data_dir.join(SITES_DIRECTORY)), status: Arc::default() }
+    }
+
+    /// Returns whether this node has just started and cannot serve some site yet. This ends after the first
+    /// attempt to fetch the sites, so that one lost site does not take the other routes out of service.
+    pub(crate) fn is_loading(&self) -> bool {
+        if self.status.lock().has_caught_up || self.cluster.leader().is_none() {
+            return false;
+        }
+        let records = self.cluster.read(SiteRecord::read_all);
+        let status = self.status.lock();
+        records.iter().any(|(name, record)| record.current.as_ref() != status.served_versions.get(name))
+    }
+
+    pub(crate) fn metric_family(&self) -> Option<MetricFamily> {
+        let served = self.status.lock().served_versions.clone();
+        let samples = served.iter().map(|(name, version)| (vec![("site", &**name)], *version as f64));
+        (!served.is_empty()).then(|| {
+            metrics::gauge(
+                metrics::SITE_VERSION,
+                "The version of a published site that this node serves.",
+                samples,
+            )
+        })
+    }
+}

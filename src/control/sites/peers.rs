@@ -1,0 +1,135 @@
+//! The calls by which nodes find and copy the contents of sites.
+
+use std::{io, time::Duration};
+
+use bytes::Bytes;
+use gogate_cluster::{Member, state::NodeId};
+use serde::{Deserialize, Serialize};
+
+use super::node::Sites;
+use crate::site::{manifest::Content, pack::pack_size};
+
+const PROGRESS_TOPIC: &str = "site-progress";
+const READ_TOPIC: &str = "site-read";
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Limits the size of a read request, which repeats the list of contents for every chunk.
+const CONTENTS_PER_PACK: usize = 64;
+
+/// Queries whether a node has stored `manifests` and serves the sites as of `revision`.
+#[derive(Serialize, Deserialize)]
+pub(super) struct ProgressRequest {
+    pub(super) manifests: Vec<Content>,
+    pub(super) revision: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Progress {
+    Complete,
+    Incomplete { fetched_bytes: u64 },
+}
+
+/// Requests the chunk at `offset` of the pack of `contents`. The reply is empty if the node lacks a file.
+#[derive(Serialize, Deserialize)]
+struct ReadRequest {
+    contents: Vec<Content>,
+    offset: u64,
+}
+
+fn encode(message: &impl Serialize) -> Bytes {
+    serde_json::to_vec(message).expect("messages consist of strings and numbers").into()
+}
+
+impl Sites {
+    pub(super) fn serve_peers(&self) {
+        let status = self.status.clone();
+        self.cluster.serve_calls(PROGRESS_TOPIC, move |request| {
+            let status = status.lock();
+            let is_complete = serde_json::from_slice::<ProgressRequest>(&request).is_ok_and(|request| {
+                request.revision <= status.revision
+                    && request.manifests.iter().all(|manifest| status.complete.contains(manifest))
+            });
+            let incomplete = Progress::Incomplete { fetched_bytes: status.fetched_bytes };
+            std::future::ready(encode(&if is_complete { Progress::Complete } else { incomplete }))
+        });
+        let store = self.store.clone();
+        self.cluster.serve_calls(READ_TOPIC, move |request| {
+            let store = store.clone();
+            async move {
+                let read = store.run(move |store| {
+                    let ReadRequest { contents, offset } = serde_json::from_slice(&request)?;
+                    store.pack_encoder(contents, offset).next().transpose()
+                });
+                read.await.ok().flatten().unwrap_or_default()
+            }
+        });
+    }
+
+    /// Returns every member with its progress, or with `None` if it does not respond.
+    pub(super) async fn query_progress(&self, request: &ProgressRequest) -> Vec<(Member, Option<Progress>)> {
+        let replies = self.cluster.call_live_members(PROGRESS_TOPIC, encode(request), PROGRESS_TIMEOUT).await;
+        replies
+            .into_iter()
+            .map(|(member, reply)| (member, reply.and_then(|reply| serde_json::from_slice(&reply).ok())))
+            .collect()
+    }
+
+    /// Fetches whatever this node lacks of a manifest and its files.
+    pub(super) async fn fetch_version(&self, manifest: Content) -> io::Result<()> {
+        let mut members =
+            self.query_progress(&ProgressRequest { manifests: vec![manifest], revision: 0 }).await;
+        members.retain(|(member, progress)| progress.is_some() && member.id != self.cluster.node_id());
+        // The node that received the upload has the files even before it reports them.
+        members.sort_by_cached_key(|(_, progress)| {
+            (*progress != Some(Progress::Complete), rand::random::<u32>())
+        });
+        let mut failure = io::Error::other("no other node responds");
+        for (member, _) in members {
+            match self.fetch_version_from(member.id, manifest).await {
+                Ok(()) => return Ok(()),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+
+    /// Returns the contents of `manifest` that this node lacks. Fails if it lacks the manifest itself.
+    pub(super) async fn missing_contents(&self, manifest: Content) -> io::Result<Vec<Content>> {
+        let missing = self.store.run(move |store| {
+            Ok(store
+                .read_manifest(manifest)?
+                .contents()
+                .into_iter()
+                .filter(|content| !store.contains(*content))
+                .collect())
+        });
+        missing.await
+    }
+
+    async fn fetch_version_from(&self, member: NodeId, manifest: Content) -> io::Result<()> {
+        if self.missing_contents(manifest).await.is_err() {
+            self.fetch_pack(member, &[manifest]).await?;
+        }
+        for contents in self.missing_contents(manifest).await?.chunks(CONTENTS_PER_PACK) {
+            self.fetch_pack(member, contents).await?;
+        }
+        Ok(())
+    }
+
+    async fn fetch_pack(&self, member: NodeId, contents: &[Content]) -> io::Result<()> {
+        let (size, mut writer) = (pack_size(contents.iter().copied()), self.store.pack_writer());
+        let mut request = ReadRequest { contents: contents.to_vec(), offset: 0 };
+        while request.offset < size {
+            let reply = self.cluster.call_member(member, READ_TOPIC, encode(&request), READ_TIMEOUT).await;
+            let chunk = reply.filter(|chunk| !chunk.is_empty());
+            let chunk =
+                chunk.ok_or_else(|| io::Error::other(format!("node {member} did not send the files")))?;
+            let length = chunk.len() as u64;
+            writer = writer.write(chunk).await?;
+            request.offset += length;
+            self.status.lock().fetched_bytes += length;
+        }
+        writer.finish()
+    }
+}

@@ -1,0 +1,109 @@
+//! Opens files below a root directory, and nothing else.
+//!
+//! A path is resolved first, so that the rules apply to the target of its symbolic links. The resolved path is
+//! then opened one component at a time without following links, so that a concurrent change cannot redirect it.
+
+use std::{
+    collections::BTreeSet,
+    ffi::OsStr,
+    fs::{self, File, Metadata},
+    io::{self, ErrorKind},
+    os::unix::{ffi::OsStrExt, fs::MetadataExt},
+    path::{Path, PathBuf},
+};
+
+use rustix::{
+    fs::{Mode, OFlags, open, openat},
+    io::Errno,
+};
+
+use super::tree::{FileTree, LISTED_NAMES_MAX, TreeEntry, TreeFile, join};
+use crate::config::document::is_servable_path;
+
+/// A root directory at one moment. If the root is a link, all calls see the same target.
+pub(super) struct DirectoryTree {
+    root: PathBuf,
+    /// The device and inode numbers of the protected paths, which also identify hard links and bind mounts.
+    protected: Vec<(u64, u64)>,
+}
+
+fn identity(metadata: &Metadata) -> (u64, u64) {
+    (metadata.dev(), metadata.ino())
+}
+
+impl DirectoryTree {
+    pub(super) fn new(root: &Path, protected: &[PathBuf]) -> io::Result<Self> {
+        let protected =
+            protected.iter().filter_map(|path| Some(identity(&fs::metadata(path).ok()?))).collect();
+        Ok(Self { root: root.canonicalize()?, protected })
+    }
+
+    fn resolve_and_open(&self, path: &[u8]) -> io::Result<TreeEntry> {
+        let resolved = self.root.join(OsStr::from_bytes(path)).canonicalize()?;
+        let below_root = resolved.strip_prefix(&self.root).map(|path| path.as_os_str().as_bytes());
+        if !below_root.is_ok_and(|path| path.is_empty() || is_servable_path(path)) {
+            return Err(ErrorKind::NotFound.into());
+        }
+        let mut directory = File::from(open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?);
+        let mut names = resolved.iter().skip(1);
+        while let Some(name) = names.next() {
+            // `O_PATH` does not open the file itself, which could have side effects on a FIFO or a device.
+            let (child, metadata) = self.open_child(&directory, name, OFlags::PATH)?;
+            if metadata.is_file() && names.next().is_none() && resolved != self.root {
+                let (file, _) =
+                    self.open_child(&directory, name, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY)?;
+                return Ok(TreeEntry::File(TreeFile { file, hash: None, other_version: None }));
+            } else if !metadata.is_dir() {
+                return Err(ErrorKind::NotFound.into());
+            }
+            directory = child;
+        }
+        Ok(TreeEntry::Directory)
+    }
+
+    /// Opens a regular file or a directory that is not protected.
+    fn open_child(&self, directory: &File, name: &OsStr, flags: OFlags) -> io::Result<(File, Metadata)> {
+        let child =
+            File::from(openat(directory, name, flags | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+        let metadata = child.metadata()?;
+        if self.protected.contains(&identity(&metadata)) || !(metadata.is_file() || metadata.is_dir()) {
+            return Err(ErrorKind::NotFound.into());
+        }
+        Ok((child, metadata))
+    }
+}
+
+/// Returns whether `error` is caused by the requested path, and not by a failure of the disk or the node.
+fn is_caused_by_path(error: &io::Error) -> bool {
+    error.kind() == ErrorKind::NotFound
+        || matches!(
+            Errno::from_io_error(error),
+            Some(Errno::NOTDIR | Errno::LOOP | Errno::NAMETOOLONG | Errno::ACCESS)
+        )
+}
+
+impl FileTree for DirectoryTree {
+    fn open(&self, path: &[u8]) -> io::Result<Option<TreeEntry>> {
+        match self.resolve_and_open(path) {
+            Err(error) if is_caused_by_path(&error) => Ok(None),
+            entry => entry.map(Some),
+        }
+    }
+
+    fn list(&self, path: &[u8]) -> io::Result<BTreeSet<Vec<u8>>> {
+        let mut names = BTreeSet::new();
+        for entry in fs::read_dir(self.root.join(OsStr::from_bytes(path)))? {
+            let mut name = entry?.file_name().as_bytes().to_vec();
+            match self.open(&join(path, &name))?.filter(|_| is_servable_path(&name)) {
+                Some(TreeEntry::Directory) => name.push(b'/'),
+                Some(TreeEntry::File(_)) => {}
+                None => continue,
+            }
+            names.insert(name);
+            if names.len() > LISTED_NAMES_MAX {
+                break;
+            }
+        }
+        Ok(names)
+    }
+}

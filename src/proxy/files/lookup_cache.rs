@@ -1,0 +1,90 @@
+//! A worker's recent file lookups, so that a popular file is served without a lock or another thread.
+
+use std::{
+    cell::{Cell, RefCell},
+    mem,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use hashbrown::HashMap;
+
+use super::route::Resource;
+use crate::proxy::worker::{descriptors::Descriptors, memory};
+
+/// The age at which one request repeats a lookup, while other requests still use the old result.
+const REFRESH_AGE: Duration = Duration::from_millis(500);
+
+/// The age from which a result is not served.
+const AGE_MAX: Duration = Duration::from_secs(1);
+
+/// How long a result is retained, so that the next lookup does not have to hash an unchanged file.
+const RETENTION: Duration = Duration::from_secs(10);
+
+const WEIGHT_MAX: usize = 16 << 20;
+
+/// The estimated memory of an entry or of a representation's headers.
+const OVERHEAD_BYTES: usize = 1 << 10;
+
+/// The ids of a route and of the site that it serves, if any.
+pub(super) type TreeId = (u64, Option<u64>);
+
+#[derive(Debug, Default)]
+pub(crate) struct LookupCache {
+    trees: RefCell<HashMap<TreeId, HashMap<Box<str>, CacheEntry>>>,
+    weight: Cell<usize>,
+}
+
+#[derive(Debug)]
+struct CacheEntry {
+    resource: Arc<Resource>,
+    looked_up_at: Instant,
+    is_refreshing: bool,
+    weight: usize,
+}
+
+fn are_resources_scarce() -> bool {
+    Descriptors::are_scarce() || memory::is_half_of_limit_used()
+}
+
+impl LookupCache {
+    /// Returns the last result for `path`, and whether the caller may serve it without another lookup.
+    pub(super) fn get(&self, tree: TreeId, path: &str, now: Instant) -> Option<(Arc<Resource>, bool)> {
+        let mut trees = self.trees.borrow_mut();
+        let entry = trees.get_mut(&tree)?.get_mut(path)?;
+        let age = now.saturating_duration_since(entry.looked_up_at);
+        let is_fresh = age < REFRESH_AGE || age < AGE_MAX && mem::replace(&mut entry.is_refreshing, true);
+        Some((Arc::clone(&entry.resource), is_fresh))
+    }
+
+    /// Replaces the result for `path`. A full cache admits no new paths, so that a crawler cannot displace
+    /// popular files.
+    pub(super) fn insert(&self, tree: TreeId, path: &str, resource: &Arc<Resource>, looked_up_at: Instant) {
+        let mut trees = self.trees.borrow_mut();
+        let entries = trees.entry(tree).or_default();
+        self.weight.set(self.weight.get() - entries.remove(path).map_or(0, |old| old.weight));
+        let contents: usize = resource.representations.iter().map(|one| one.weight() + OVERHEAD_BYTES).sum();
+        let weight = contents + path.len() + OVERHEAD_BYTES;
+        // Clients can request any number of missing paths, so those get only a share of the cache.
+        let weight_max = if contents == 0 { WEIGHT_MAX / 4 } else { WEIGHT_MAX };
+        if self.weight.get() + weight <= weight_max && !are_resources_scarce() {
+            self.weight.set(self.weight.get() + weight);
+            entries.insert(
+                path.into(),
+                CacheEntry { resource: Arc::clone(resource), looked_up_at, is_refreshing: false, weight },
+            );
+        }
+    }
+
+    /// Drops old results, which closes their files.
+    pub(crate) fn sweep(&self, now: Instant) {
+        let retention =
+            if are_resources_scarce() || self.weight.get() > WEIGHT_MAX / 2 { AGE_MAX } else { RETENTION };
+        let mut trees = self.trees.borrow_mut();
+        trees.retain(|_, entries| {
+            entries.retain(|_, entry| now < entry.looked_up_at + retention);
+            !entries.is_empty()
+        });
+        self.weight.set(trees.values().flat_map(HashMap::values).map(|entry| entry.weight).sum());
+    }
+}

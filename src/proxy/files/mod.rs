@@ -1,0 +1,16 @@
+//! The `files` action, which serves a directory or a published site.
+//!
+//! A `request` first consults its worker's `lookup_cache`. After a miss, the `route` resolves the path on
+//! another thread in a `tree`, which is a `directory` or a `site`, and loads each `representation` of the file.
+
+mod conditions;
+mod directory;
+mod listing;
+pub(super) mod lookup_cache;
+mod media_type;
+mod representation;
+pub(super) mod request;
+pub(super) mod route;
+pub(super) mod site;
+pub(super) mod sources;
+mod tree;

@@ -1,0 +1,234 @@
+//! One encoding of a file, with its prepared response headers.
+
+use std::{
+    fs::Metadata,
+    io::{self, Read},
+    ops::Range,
+    os::unix::fs::MetadataExt,
+    sync::Arc,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request::Parts};
+use httpdate::HttpDate;
+
+use super::{
+    conditions::{Selection, Validators},
+    media_type::HTML,
+    tree::TreeFile,
+};
+use crate::{
+    clock::wall_clock_s,
+    config::document::Coding,
+    proxy::{
+        framing::local_body::{LocalBody, LocalResponse},
+        net::file_body::{FileBody, OpenFile},
+        worker::{disk::DiskQueue, memory::UsedMemory},
+    },
+    site::manifest::{Content, ContentHash},
+};
+
+/// Files up to this size are held in memory, so that the head and the body take one system call.
+const BUFFERED_BYTES_MAX: u64 = 32 << 10;
+
+/// The entity tag of a file up to this size is the hash of its content.
+const HASHED_BYTES_MAX: u64 = 8 << 20;
+
+/// The coarsest resolution of file times. A file that is younger could change again without getting a new time.
+const TIME_RESOLUTION_S: i64 = 2;
+
+#[derive(Debug)]
+pub(super) struct Representation {
+    pub(super) coding: Option<Coding>,
+    pub(super) headers: HeaderMap,
+    validators: Validators,
+    size: u64,
+    storage: Storage,
+    /// The metadata for which the entity tag is valid, or `None` if the file is too young to rely on that.
+    stamp: Option<FileStamp>,
+}
+
+#[derive(Debug)]
+enum Storage {
+    Memory(Bytes),
+    Disk(Arc<OpenFile>),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct FileStamp {
+    inode: (u64, u64),
+    size: u64,
+    changed: (i64, i64),
+}
+
+/// A buffer that counts against the node's memory limit until its last response has been sent.
+struct AccountedBuffer {
+    bytes: Vec<u8>,
+    _memory: UsedMemory,
+}
+
+impl AsRef<[u8]> for AccountedBuffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Representation {
+    /// Reads a file, and therefore blocks. An unchanged file reuses its entity tag from `previous`.
+    pub(super) fn load(
+        TreeFile { file, hash, .. }: TreeFile,
+        media_type: &'static str,
+        coding: Option<Coding>,
+        previous: &[Self],
+        disk: &DiskQueue,
+    ) -> io::Result<Self> {
+        let metadata = file.metadata()?;
+        let (size, stamp) = (metadata.len(), FileStamp::new(&metadata));
+        // The files of a site have a different time on each node.
+        let modified = modification_date(&metadata).filter(|_| hash.is_none());
+        if size <= BUFFERED_BYTES_MAX {
+            let mut bytes = Vec::with_capacity(size as usize);
+            file.take(size).read_to_end(&mut bytes)?;
+            return Ok(Self::from_bytes(bytes, media_type, coding, modified));
+        }
+        let etag = match (
+            hash,
+            previous.iter().find(|old| stamp.is_some() && old.stamp == stamp && old.coding == coding),
+        ) {
+            (Some(hash), _) => content_etag(hash),
+            (None, Some(unchanged)) => unchanged.validators.etag.clone(),
+            (None, None) if size <= HASHED_BYTES_MAX => {
+                content_etag(Content::from_reader((&file).take(size))?.hash)
+            }
+            (None, None) => {
+                let time = if modified.is_some() {
+                    (metadata.mtime(), metadata.mtime_nsec())
+                } else {
+                    (metadata.ctime(), metadata.ctime_nsec())
+                };
+                ascii_value(format!(
+                    "\"{:x}.{:x}-{size:x}{}\"",
+                    time.0,
+                    time.1,
+                    coding.map_or("", Coding::name)
+                ))
+            }
+        };
+        let storage = Storage::Disk(Arc::new(OpenFile::new(file, disk.clone())));
+        Ok(Self { stamp, ..Self::new(storage, size, Validators { etag, modified }, media_type, coding) })
+    }
+
+    pub(super) fn from_bytes(
+        bytes: Vec<u8>,
+        media_type: &'static str,
+        coding: Option<Coding>,
+        modified: Option<HttpDate>,
+    ) -> Self {
+        let Content { hash, size } = Content::from_bytes(&bytes);
+        let buffer = AccountedBuffer { _memory: UsedMemory::new(bytes.capacity()), bytes };
+        let validators = Validators { etag: content_etag(hash), modified };
+        Self::new(Storage::Memory(Bytes::from_owner(buffer)), size, validators, media_type, coding)
+    }
+
+    fn new(
+        storage: Storage,
+        size: u64,
+        validators: Validators,
+        media_type: &'static str,
+        coding: Option<Coding>,
+    ) -> Self {
+        let mut headers = HeaderMap::new();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
+        headers.insert(header::CONTENT_LENGTH, size.into());
+        headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
+        headers.insert(header::ETAG, validators.etag.clone());
+        if let Some(modified) = validators.modified {
+            headers.insert(header::LAST_MODIFIED, ascii_value(modified.to_string()));
+        }
+        if let Some(coding) = coding {
+            headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static(coding.name()));
+        }
+        if media_type == HTML {
+            // Otherwise, browsers estimate a lifetime and keep a page whose scripts a release has removed.
+            headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        }
+        Self { coding, headers, validators, size, storage, stamp: None }
+    }
+
+    /// Returns the cost of caching this value in bytes. An open file counts like the largest buffered file.
+    pub(super) fn weight(&self) -> usize {
+        match &self.storage {
+            Storage::Memory(bytes) => bytes.len(),
+            Storage::Disk(_) => BUFFERED_BYTES_MAX as usize,
+        }
+    }
+
+    pub(super) fn respond(&self, request: &Parts) -> LocalResponse {
+        let size = self.size;
+        match self.validators.select(request, size) {
+            Selection::Whole => self.response_with_range(0..size),
+            Selection::Partial(Range { start, end }) => {
+                let mut response = self.response_with_range(start..end);
+                *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+                let headers = response.headers_mut();
+                headers.insert(header::CONTENT_LENGTH, (end - start).into());
+                headers
+                    .insert(header::CONTENT_RANGE, ascii_value(format!("bytes {start}-{}/{size}", end - 1)));
+                response
+            }
+            Selection::NotModified => self.response_without_content(StatusCode::NOT_MODIFIED),
+            Selection::PreconditionFailed => self.response_without_content(StatusCode::PRECONDITION_FAILED),
+            Selection::RangeNotSatisfiable => {
+                let mut response = self.response_without_content(StatusCode::RANGE_NOT_SATISFIABLE);
+                response.headers_mut().insert(header::CONTENT_RANGE, ascii_value(format!("bytes */{size}")));
+                response
+            }
+        }
+    }
+
+    fn response_with_range(&self, range: Range<u64>) -> LocalResponse {
+        let mut response = Response::new(match &self.storage {
+            Storage::Memory(bytes) => LocalBody::Full(bytes.slice(range.start as usize..range.end as usize)),
+            Storage::Disk(file) => LocalBody::File(Box::new(FileBody::new(Arc::clone(file), range))),
+        });
+        *response.headers_mut() = self.headers.clone();
+        response
+    }
+
+    fn response_without_content(&self, status: StatusCode) -> LocalResponse {
+        let mut response = Response::new(LocalBody::Full(Bytes::new()));
+        *response.status_mut() = status;
+        for name in [header::ETAG, header::VARY, header::CACHE_CONTROL] {
+            if let Some(value) = self.headers.get(&name) {
+                response.headers_mut().insert(name, value.clone());
+            }
+        }
+        response
+    }
+}
+
+impl FileStamp {
+    fn new(metadata: &Metadata) -> Option<Self> {
+        (metadata.ctime() < wall_clock_s() - TIME_RESOLUTION_S).then(|| Self {
+            inode: (metadata.dev(), metadata.ino()),
+            size: metadata.len(),
+            changed: (metadata.ctime(), metadata.ctime_nsec()),
+        })
+    }
+}
+
+/// Returns `None` for the times 0 and 1, which reproducible builds give to all files.
+fn modification_date(metadata: &Metadata) -> Option<HttpDate> {
+    let seconds = u64::try_from(metadata.mtime().min(wall_clock_s())).ok().filter(|seconds| *seconds > 1)?;
+    Some((UNIX_EPOCH + Duration::from_secs(seconds)).into())
+}
+
+/// Uses only half of the hash, because the whole hash would let another site include the content.
+fn content_etag(hash: ContentHash) -> HeaderValue {
+    ascii_value(format!("\"{:.32}\"", hash.to_string()))
+}
+
+fn ascii_value(text: String) -> HeaderValue {
+    HeaderValue::try_from(text).expect("numbers and dates are valid in a header")
+}

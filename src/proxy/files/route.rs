@@ -1,0 +1,132 @@
+//! Resolves a path to a file, an index file or a listing. The lookups block, so workers do not run them.
+
+use std::io;
+
+use http::{HeaderMap, HeaderValue, header};
+use percent_encoding::percent_decode_str;
+
+use super::{
+    listing, media_type,
+    representation::Representation,
+    tree::{FileTree, TreeEntry, TreeFile, join},
+};
+use crate::{
+    config::document::{Coding, Files, is_servable_path},
+    proxy::{policy::accept_encoding_quality, worker::disk::DiskQueue},
+};
+
+/// The extensions of precompressed files. If a client accepts several equally, the last is preferred.
+const PRECOMPRESSED: [(Coding, &str); 3] =
+    [(Coding::Gzip, ".gz"), (Coding::Zstd, ".zst"), (Coding::Brotli, ".br")];
+
+/// A compiled `files` action.
+#[derive(Debug)]
+pub(crate) struct FileRoute {
+    /// Distinguishes this route from all others in the workers' caches.
+    pub(super) id: u64,
+    pub(super) settings: Files,
+    /// The percent-encoded path of the fallback file.
+    pub(super) fallback: Option<String>,
+    pub(super) disk: DiskQueue,
+}
+
+/// The result of looking up a path.
+#[derive(Debug, Default)]
+pub(super) struct Resource {
+    /// The unencoded file followed by its precompressed variants. The list is empty if nothing was found.
+    pub(super) representations: Vec<Representation>,
+    /// Whether the path names a directory, which its index file or its listing represents.
+    pub(super) is_directory: bool,
+    /// Whether the file is absent from the current version of its site.
+    pub(super) is_from_other_version: bool,
+}
+
+/// Decodes a request's path into the path of a tree. Returns `None` if the path must not be served.
+pub(super) fn decode_path(path: &str) -> Option<Vec<u8>> {
+    // Routing does not treat an encoded slash as a separator, so it could bypass the route of a subdirectory.
+    let path = path.strip_prefix('/').filter(|path| !path.contains("%2F") && !path.contains("%2f"))?;
+    let decoded: Vec<u8> = percent_decode_str(path.strip_suffix('/').unwrap_or(path)).collect();
+    (decoded.is_empty() || is_servable_path(&decoded)).then_some(decoded)
+}
+
+impl FileRoute {
+    pub(crate) fn new(settings: &Files) -> Self {
+        let fallback = settings.fallback.as_ref().map(|path| listing::encode_path(path.as_bytes()));
+        Self { id: rand::random(), settings: settings.clone(), fallback, disk: DiskQueue::new() }
+    }
+
+    /// Looks up a decoded path. `previous` is the result of an earlier lookup of the same path.
+    pub(super) fn look_up(
+        &self,
+        tree: &dyn FileTree,
+        path: &[u8],
+        previous: &Resource,
+    ) -> io::Result<Resource> {
+        match tree.open(path)? {
+            None => Ok(Resource::default()),
+            Some(TreeEntry::File(file)) => self.load_file(tree, path, file, previous),
+            Some(TreeEntry::Directory) => {
+                Ok(Resource { is_directory: true, ..self.load_directory(tree, path, previous)? })
+            }
+        }
+    }
+
+    fn load_directory(&self, tree: &dyn FileTree, path: &[u8], previous: &Resource) -> io::Result<Resource> {
+        for name in &self.settings.index {
+            let path = join(path, name.as_bytes());
+            if let Some(TreeEntry::File(file @ TreeFile { other_version: None, .. })) = tree.open(&path)? {
+                return self.load_file(tree, &path, file, previous);
+            }
+        }
+        let mut resource = Resource::default();
+        if self.settings.browse {
+            let page = listing::render(path, &tree.list(path)?);
+            resource.representations.push(Representation::from_bytes(
+                page.into(),
+                media_type::HTML,
+                None,
+                None,
+            ));
+        }
+        Ok(resource)
+    }
+
+    fn load_file(
+        &self,
+        tree: &dyn FileTree,
+        path: &[u8],
+        file: TreeFile,
+        previous: &Resource,
+    ) -> io::Result<Resource> {
+        let (media_type, version) = (media_type::for_path(path), file.other_version);
+        let load = |file, coding| {
+            Representation::load(file, media_type, coding, &previous.representations, &self.disk)
+        };
+        let mut representations = vec![load(file, None)?];
+        for (coding, extension) in PRECOMPRESSED {
+            if let Some(TreeEntry::File(variant)) = tree.open(&[path, extension.as_bytes()].concat())?
+                && variant.other_version == version
+            {
+                representations.push(load(variant, Some(coding))?);
+            }
+        }
+        if representations.len() > 1 {
+            for representation in &mut representations {
+                representation.headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
+            }
+        }
+        Ok(Resource { representations, is_directory: false, is_from_other_version: version.is_some() })
+    }
+}
+
+impl Resource {
+    /// Selects the representation that the client prefers. Returns `None` if the lookup found nothing.
+    pub(super) fn negotiate(&self, request: &HeaderMap) -> Option<&Representation> {
+        let (unencoded, variants) = self.representations.split_first()?;
+        let rated = variants
+            .iter()
+            .filter_map(|variant| Some((accept_encoding_quality(variant.coding?.name(), request), variant)));
+        let best = rated.filter(|(quality, _)| *quality > 0).max_by_key(|(quality, _)| *quality);
+        Some(best.map_or(unencoded, |(_, variant)| variant))
+    }
+}

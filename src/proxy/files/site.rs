@@ -1,0 +1,67 @@
+//! The paths of a published site, which refer to files that are named by their content hash.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io,
+    path::PathBuf,
+};
+
+use super::tree::{FileTree, LISTED_NAMES_MAX, TreeEntry, TreeFile, join};
+use crate::site::manifest::{ContentHash, FILES_MAX, Manifest};
+
+/// Maximum number of paths that are served from versions other than the current one.
+const OTHER_PATHS_MAX: usize = 4 * FILES_MAX;
+
+/// The files of a site that this node serves.
+#[derive(Debug)]
+pub(crate) struct ServedSite {
+    /// Distinguishes this value from earlier ones in the workers' caches.
+    pub(super) id: u64,
+    directory: PathBuf,
+    current: BTreeMap<Vec<u8>, ContentHash>,
+    /// The paths that only other versions have, each with its version.
+    others: BTreeMap<Vec<u8>, (ContentHash, u64)>,
+}
+
+impl ServedSite {
+    /// Creates a site whose contents are in `directory`.
+    pub(crate) fn new(directory: PathBuf, current: &Manifest) -> Self {
+        let current = current.files().map(|(path, content)| (path.into(), content.hash)).collect();
+        Self { id: rand::random(), directory, current, others: BTreeMap::new() }
+    }
+
+    /// Adds the paths that the site lacks so far, for browsers that have loaded a page of `version`.
+    pub(crate) fn add_other_version(&mut self, version: u64, manifest: &Manifest) {
+        for (path, content) in manifest.files() {
+            if self.others.len() < OTHER_PATHS_MAX && !self.current.contains_key(path.as_bytes()) {
+                self.others.entry(path.into()).or_insert((content.hash, version));
+            }
+        }
+    }
+
+    /// Iterates over the current paths below `directory`, relative to that directory.
+    fn paths_below(&self, directory: &[u8]) -> impl Iterator<Item = &[u8]> {
+        let prefix = join(directory, b"");
+        self.current.range(prefix.clone()..).map_while(move |(path, _)| path.strip_prefix(&prefix[..]))
+    }
+}
+
+impl FileTree for ServedSite {
+    fn open(&self, path: &[u8]) -> io::Result<Option<TreeEntry>> {
+        let (hash, other_version) = match (self.current.get(path), self.others.get(path)) {
+            (Some(hash), _) => (*hash, None),
+            _ if self.paths_below(path).next().is_some() => return Ok(Some(TreeEntry::Directory)),
+            (None, Some((hash, version))) => (*hash, Some(*version)),
+            (None, None) => return Ok(None),
+        };
+        let file = File::open(hash.path_in(&self.directory))?;
+        Ok(Some(TreeEntry::File(TreeFile { file, hash: Some(hash), other_version })))
+    }
+
+    fn list(&self, path: &[u8]) -> io::Result<BTreeSet<Vec<u8>>> {
+        let names =
+            self.paths_below(path).filter_map(|path| path.split_inclusive(|byte| *byte == b'/').next());
+        Ok(names.collect::<BTreeSet<_>>().into_iter().take(LISTED_NAMES_MAX + 1).map(Vec::from).collect())
+    }
+}

@@ -1,0 +1,18 @@
+//! The node-wide state of `files` routes, which the control plane supplies.
+
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
+
+use arc_swap::ArcSwap;
+use tokio::sync::watch;
+
+use super::site::ServedSite;
+
+#[derive(Debug, Default)]
+pub(crate) struct FileSources {
+    /// The files and directories that no route may serve.
+    pub(crate) protected: ArcSwap<Vec<PathBuf>>,
+    /// The published sites by name.
+    pub(crate) sites: ArcSwap<BTreeMap<Arc<str>, Arc<ServedSite>>>,
+    /// Whether the node has just started and may lack versions of sites that other nodes already serve.
+    pub(crate) is_catching_up: watch::Sender<bool>,
+}

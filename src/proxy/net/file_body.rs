@@ -1,0 +1,188 @@
+//! Streams a range of an open file without waiting for the disk.
+//!
+//! A worker reads with `RWF_NOWAIT`, and repeats the read on another thread if the data is not in the page
+//! cache. `sendfile` has no such flag, so it is used only for ranges that another thread has just loaded.
+
+use std::{
+    fmt,
+    fs::File,
+    io::{self, ErrorKind, IoSliceMut},
+    ops::Range,
+    os::unix::fs::FileExt,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use rustix::{
+    fs::sendfile,
+    io::{ReadWriteFlags, preadv2},
+};
+use tokio::{net::TcpStream, runtime::Handle};
+
+use crate::proxy::{
+    net::socket,
+    worker::{
+        descriptors::UsedDescriptors,
+        disk::DiskQueue,
+        memory::{self, UsedMemory},
+    },
+};
+
+const CHUNK_BYTES_MAX: usize = 128 << 10;
+
+/// The size of the range that is loaded into the page cache ahead of `sendfile`.
+const PREFETCH_BYTES: u64 = 2 << 20;
+
+/// How long a loaded range is assumed to stay in the page cache.
+const PREFETCH_VALIDITY: Duration = Duration::from_secs(2);
+
+/// A file that concurrent responses share.
+#[derive(Debug)]
+pub(crate) struct OpenFile {
+    file: Option<File>,
+    disk: DiskQueue,
+    /// The start of the file, or `None` if its file system may block even for cached data.
+    prefetched: Option<PrefetchedRange>,
+    /// The mutex is never locked. It only allows the guard to be shared between threads.
+    _descriptor: Mutex<UsedDescriptors>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct PrefetchedRange {
+    end: u64,
+    valid_until: Instant,
+}
+
+/// The unsent range of a file.
+pub(crate) struct FileBody {
+    source: Arc<OpenFile>,
+    range: Range<u64>,
+    prefetched: Option<PrefetchedRange>,
+    pending_read: Option<BoxFuture<'static, io::Result<Vec<u8>>>>,
+    chunk_memory: UsedMemory,
+}
+
+impl OpenFile {
+    /// Loads the start of `file` into the page cache, and therefore blocks.
+    pub(crate) fn new(file: File, disk: DiskQueue) -> Self {
+        let read_first_byte = || file.read_at(&mut [0], 0).and_then(|_| read_cached(&file, &mut [0], 0));
+        let prefetched = read_first_byte().and_then(|_| prefetch(&file, 0..PREFETCH_BYTES)).ok();
+        Self { file: Some(file), disk, prefetched, _descriptor: Mutex::new(UsedDescriptors::new(1)) }
+    }
+
+    fn file(&self) -> &File {
+        self.file.as_ref().expect("the file is taken only on drop")
+    }
+}
+
+impl Drop for OpenFile {
+    /// Closes the file on another thread, because closing a deleted or remote file waits for the disk.
+    fn drop(&mut self) {
+        if let (Some(file), Ok(runtime)) = (self.file.take(), Handle::try_current()) {
+            runtime.spawn_blocking(move || drop(file));
+        }
+    }
+}
+
+fn read_cached(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+    Ok(preadv2(file, &mut [IoSliceMut::new(buffer)], offset, ReadWriteFlags::NOWAIT)?)
+}
+
+/// Loads a range into the page cache. Sending it to `/dev/null` waits for the disk, but copies nothing.
+fn prefetch(file: &File, Range { mut start, end }: Range<u64>) -> io::Result<PrefetchedRange> {
+    let sink = File::options().write(true).open("/dev/null")?;
+    while start < end {
+        let count = (end - start) as usize;
+        if sendfile(&sink, file, Some(&mut start), count)? == 0 {
+            break;
+        }
+    }
+    Ok(PrefetchedRange { end, valid_until: Instant::now() + PREFETCH_VALIDITY })
+}
+
+impl FileBody {
+    pub(crate) fn new(source: Arc<OpenFile>, range: Range<u64>) -> Self {
+        Self {
+            prefetched: source.prefetched,
+            source,
+            range,
+            pending_read: None,
+            chunk_memory: UsedMemory::default(),
+        }
+    }
+
+    pub(crate) fn bytes_left(&self) -> u64 {
+        self.range.end - self.range.start
+    }
+
+    /// Reads the next chunk. Fails if the file has been truncated.
+    pub(crate) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
+        if self.range.is_empty() {
+            return Poll::Ready(None);
+        }
+        let chunk = ready!(self.poll_read(cx))?;
+        self.range.start += chunk.len() as u64;
+        Poll::Ready(Some(Ok(chunk.into())))
+    }
+
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Vec<u8>>> {
+        loop {
+            if let Some(pending) = &mut self.pending_read {
+                let read = ready!(pending.as_mut().poll(cx));
+                self.pending_read = None;
+                return Poll::Ready(read);
+            }
+            let size = self.bytes_left().min(CHUNK_BYTES_MAX.min(memory::read_bytes_max()) as u64) as usize;
+            self.chunk_memory.resize(size);
+            let (mut chunk, offset) = (vec![0; size], self.range.start);
+            if let Ok(read @ 1..) = read_cached(self.source.file(), &mut chunk, offset) {
+                chunk.truncate(read);
+                return Poll::Ready(Ok(chunk));
+            }
+            let source = Arc::clone(&self.source);
+            let read = move || source.file().read_exact_at(&mut chunk, offset).map(|()| chunk);
+            self.pending_read = Some(Box::pin(self.source.disk.clone().run(read)));
+        }
+    }
+
+    pub(crate) fn supports_sendfile(&self) -> bool {
+        self.prefetched.is_some()
+    }
+
+    /// Sends the next bytes with `sendfile`, and returns their number.
+    pub(crate) async fn send_to(&mut self, tcp: &TcpStream) -> io::Result<usize> {
+        loop {
+            tcp.writable().await?;
+            let count = (self.prefetched_end().await?.min(self.range.end) - self.range.start) as usize;
+            match socket::try_sendfile(tcp, self.source.file(), &mut self.range.start, count) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
+                sent => return sent,
+            }
+        }
+    }
+
+    /// Returns the offset up to which the next bytes are in the page cache, and loads them if necessary.
+    async fn prefetched_end(&mut self) -> io::Result<u64> {
+        let Range { start, end } = self.range;
+        if let Some(range) =
+            self.prefetched.filter(|range| start < range.end && Instant::now() < range.valid_until)
+        {
+            return Ok(range.end);
+        }
+        let source = Arc::clone(&self.source);
+        let load = move || prefetch(source.file(), start..end.min(start + PREFETCH_BYTES));
+        let range = Box::pin(self.source.disk.clone().run(load)).await?;
+        Ok(self.prefetched.insert(range).end)
+    }
+}
+
+impl fmt::Debug for FileBody {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("FileBody").field("range", &self.range).finish_non_exhaustive()
+    }
+}

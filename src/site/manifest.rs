@@ -1,0 +1,142 @@
+//! The manifest of a site's version, which maps paths to contents, and the limits of a version.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    io::{self, Read},
+    path::{Path, PathBuf},
+};
+
+use aws_lc_rs::digest::{Context, SHA256};
+use gogate_api as api;
+use serde::{Deserialize, Serialize};
+
+use crate::config::{document::is_servable_path, problem::shown};
+
+/// Maximum total size of the files of one version.
+pub(crate) const SITE_BYTES_MAX: u64 = 1 << 30;
+pub(crate) const FILES_MAX: usize = 50_000;
+const PATH_BYTES_MAX: usize = 1024;
+
+/// A SHA-256 hash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub(crate) struct ContentHash(pub(super) [u8; 32]);
+
+/// Identifies the bytes of a file or of a manifest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Content {
+    pub(crate) hash: ContentHash,
+    pub(crate) size: u64,
+}
+
+/// The files of one version. Nodes store it as JSON, under its hash like any other content.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    files: BTreeMap<String, Content>,
+}
+
+impl ContentHash {
+    pub(super) fn finish(hasher: Context) -> Self {
+        Self(hasher.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
+    }
+
+    /// Returns the path of the content in a node's store.
+    pub(crate) fn path_in(self, directory: &Path) -> PathBuf {
+        directory.join(self.to_string())
+    }
+}
+
+impl fmt::Display for ContentHash {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(formatter, "{byte:02x}"))
+    }
+}
+
+impl From<ContentHash> for String {
+    fn from(hash: ContentHash) -> Self {
+        hash.to_string()
+    }
+}
+
+impl TryFrom<String> for ContentHash {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let digit = |digit: &u8| char::from(*digit).to_digit(16);
+        let byte = |pair: &[u8]| u8::try_from(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?).ok();
+        let bytes: Option<Vec<u8>> = text.as_bytes().chunks(2).map(byte).collect();
+        let hash = bytes.and_then(|bytes| bytes.try_into().ok()).map(Self);
+        hash.ok_or_else(|| format!("`{}` is not a SHA-256 hash in hexadecimal", shown(&text)))
+    }
+}
+
+impl Content {
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
+        let mut hasher = Context::new(&SHA256);
+        hasher.update(bytes);
+        Self { hash: ContentHash::finish(hasher), size: bytes.len() as u64 }
+    }
+
+    pub(crate) fn from_reader(mut reader: impl Read) -> io::Result<Self> {
+        let (mut hasher, mut size, mut buffer) = (Context::new(&SHA256), 0, vec![0; 64 << 10]);
+        loop {
+            let read = reader.read(&mut buffer)?;
+            if read == 0 {
+                return Ok(Self { hash: ContentHash::finish(hasher), size });
+            }
+            hasher.update(&buffer[..read]);
+            size += read as u64;
+        }
+    }
+}
+
+/// Checks the number and the total size of a version's files.
+pub(crate) fn check_limits(files: usize, bytes: u64) -> Result<(), String> {
+    if files > FILES_MAX {
+        return Err(format!("a site can have at most {FILES_MAX} files: serve more with `files.root`"));
+    }
+    if bytes > SITE_BYTES_MAX {
+        return Err(format!(
+            "a site can have at most {} MiB: serve more with `files.root`",
+            SITE_BYTES_MAX >> 20
+        ));
+    }
+    Ok(())
+}
+
+impl Manifest {
+    /// Validates the manifest that a caller has submitted.
+    pub(crate) fn new(submitted: api::SiteManifest) -> Result<Self, String> {
+        let mut files = BTreeMap::new();
+        for api::SiteFile { path, sha256, size } in submitted.files {
+            if path.len() > PATH_BYTES_MAX || !is_servable_path(path.as_bytes()) {
+                return Err(format!(
+                    "`{}` is not a relative path of at most {PATH_BYTES_MAX} bytes without dot files",
+                    shown(&path)
+                ));
+            }
+            if files.contains_key(&path) {
+                return Err(format!("`{}` is listed twice", shown(&path)));
+            }
+            files.insert(path, Content { hash: sha256.try_into()?, size });
+        }
+        if files.is_empty() {
+            return Err("a site requires at least one file".into());
+        }
+        let manifest = Self { files };
+        check_limits(manifest.files.len(), manifest.size()).map(|()| manifest)
+    }
+
+    pub(crate) fn files(&self) -> impl ExactSizeIterator<Item = (&str, Content)> {
+        self.files.iter().map(|(path, content)| (path.as_str(), *content))
+    }
+
+    pub(crate) fn contents(&self) -> BTreeSet<Content> {
+        self.files.values().copied().collect()
+    }
+
+    pub(crate) fn size(&self) -> u64 {
+        self.files.values().map(|content| content.size).fold(0, u64::saturating_add)
+    }
+}
