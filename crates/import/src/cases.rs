@@ -17,7 +17,7 @@ use super::{
 use gogate_config::{
     document::ValueRegex,
     path_regex, reach,
-    spec::{RedirectSpec, RespondSpec},
+    spec::{FilesSpec, RedirectSpec, RespondSpec},
 };
 
 /// The maximum number of cases (candidate routes) in a list. A longer list is replaced by a single 503
@@ -72,6 +72,7 @@ pub(super) enum Action {
     Service(String),
     Redirect(RedirectSpec),
     Respond(RespondSpec),
+    Files(Box<FilesSpec>),
 }
 
 #[derive(Debug, Clone, PartialEq)]

@@ -22,6 +22,7 @@ mod acme;
 mod caddy;
 mod cases;
 mod changes;
+mod files;
 mod nginx;
 mod output;
 mod paths;
@@ -61,10 +62,6 @@ pub enum Format {
     /// Compose files with labels for Traefik
     Compose,
 }
-
-/// The hint for routes that respond with 503 because the imported configuration serves static files, which
-/// gogate cannot do.
-const STATIC_FILES_HINT: &str = "gogate serves no files: write the `service` of a file server";
 
 /// Translates configuration files into a typed gateway document.
 ///

@@ -375,6 +375,7 @@ fn route_spec(name: &str, outcome: &RouteOutcome, declared: &mut Map<PolicySpec>
     match outcome.action.clone() {
         Action::Service(service) => route.service = Some(service),
         Action::Redirect(redirect) => route.redirect = Some(redirect),
+        Action::Files(files) => route.files = Some(*files),
         Action::Respond(mut respond) => {
             respond.body.take_if(|body| body.is_empty());
             route.respond = Some(respond);

@@ -40,14 +40,17 @@ pub(super) fn split_off_matcher<'a>(
         path: None,
     };
     match first.get(..1) {
+        _ if directive.name == "try_files" => MatchedDirective { arguments, ..unconditional },
         _ if first == "*" => unconditional,
-        // The only argument of `rewrite /to` is the new path, not a matcher.
-        Some("/") if directive.name != "rewrite" || !rest.is_empty() => MatchedDirective {
-            condition: translate_path_pattern(first, &directive.note("")),
-            has_matcher: true,
-            path: Some(first),
-            ..unconditional
-        },
+        // The only argument of `rewrite /to` or `root /srv` is a path, not a matcher.
+        Some("/") if !matches!(directive.name.as_str(), "rewrite" | "root") || !rest.is_empty() => {
+            MatchedDirective {
+                condition: translate_path_pattern(first, &directive.note("")),
+                has_matcher: true,
+                path: Some(first),
+                ..unconditional
+            }
+        }
         Some("@") => {
             let definition = blocks.iter().rev().copied().flatten().find(|other| other.name == first);
             let condition = definition.map(|one| translate_matcher_set(&one.arguments, one));

@@ -4,6 +4,7 @@
 //! creates services, and `tls` configures certificates. An unknown directive makes the requests that it
 //! matches fail closed.
 
+mod files;
 mod matchers;
 mod proxy;
 mod steps;

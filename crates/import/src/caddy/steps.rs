@@ -5,6 +5,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 
 use super::{
     CaddyTranslator,
+    files::{apply_root, apply_try_files, translate_file_server},
     matchers::{MatchedDirective, split_off_matcher},
 };
 use crate::{
@@ -13,6 +14,7 @@ use crate::{
         prepend_policy,
     },
     changes::{PathRewrite, prepend_rewrite_to_routes, replace_path},
+    files::{FASTCGI_HINT, FILES_ADVICE},
     paths::Path,
     policies::{HeaderChanges, Policy, basic_auth_for_realm, body_limit_policy, compression_policy},
     syntax::Directive,
@@ -22,11 +24,11 @@ use gogate_config::spec::{PolicySpec, Size};
 
 /// The order in which Caddy runs its built-in directives. Unlisted directives, such as those of plugins, are
 /// sorted first.
-pub(super) const DIRECTIVE_ORDER: &str = "header copy_response_headers request_body redir method rewrite uri try_files \
+pub(super) const DIRECTIVE_ORDER: &str = "root header copy_response_headers request_body redir method rewrite uri try_files \
     basicauth basic_auth forward_auth request_header encode intercept templates invoke handle route abort error \
     copy_response respond metrics reverse_proxy php_fastcgi file_server acme_server";
 /// Directives that are skipped, because they change neither requests nor responses.
-const IGNORED_DIRECTIVES: &str = "bind fs log log_ map push root skip_log timeouts tls tracing vars";
+const IGNORED_DIRECTIVES: &str = "bind fs log log_ map push skip_log timeouts tls tracing vars";
 /// The maximum number of directives evaluated per import, because nested conditions multiply the work.
 const EVALUATED_DIRECTIVES_MAX: usize = 20_000;
 
@@ -69,10 +71,10 @@ impl<'a> CaddyTranslator<'a> {
             }
         }
         while let Some(last) = steps.last() {
-            // Among consecutive `handle` or `rewrite` directives, only the first match applies.
+            // Among consecutive `handle`, `rewrite` or `root` directives, only the first match applies.
             let kind = directive_sort_name(last);
             let is_other = |step: &MatchedDirective<'_>| {
-                directive_sort_name(step) != kind || !matches!(kind, "handle" | "rewrite")
+                directive_sort_name(step) != kind || !matches!(kind, "handle" | "rewrite" | "root")
             };
             let others = steps[..steps.len() - 1].iter().rposition(is_other).map_or(0, |other| other + 1);
             let begin = if is_other(last) { steps.len() - 1 } else { others };
@@ -123,9 +125,16 @@ impl<'a> CaddyTranslator<'a> {
                     code.filter(|code| (400..600).contains(code)).unwrap_or(403),
                 ));
             }
-            "file_server" | "php_fastcgi" => return fail_closed(directive.note(crate::STATIC_FILES_HINT)),
+            "php_fastcgi" => return fail_closed(directive.note(FASTCGI_HINT)),
+            // With `fs`, the root does not refer to the local disk.
+            "file_server" if blocks.iter().copied().flatten().all(|other| other.name != "fs") => {
+                self.output.advice.insert(FILES_ADVICE);
+                return for_all_requests(translate_file_server(directive));
+            }
+            "root" => return apply_root(directive, value, after),
             // `try_files` needs no translation if every request is rejected afterwards anyway.
             "try_files" if after.iter().all(|case| case.then.is_rejection()) => return after,
+            "try_files" => return apply_try_files(directive, after),
             "uri" if value == "strip_prefix" => {
                 let prefix = format!("/{}", arguments.get(1).map_or("", String::as_str).trim_matches('/'));
                 let inside = prepend_rewrite_to_routes(

@@ -8,12 +8,10 @@ use super::{
     scope::Scope,
 };
 use crate::{
-    STATIC_FILES_HINT,
     cases::{
         CandidateRoutes, Condition, RouteOutcome, branch_on_condition, fail_closed, for_all_requests,
         prepend_policy,
     },
-    output::Note,
     paths::Path,
     policies::Policy,
     syntax::Directive,
@@ -291,7 +289,7 @@ impl<'a> NginxTranslator<'a> {
             Ok(policies) => policies,
             Err(outcome) => return for_all_requests(*outcome),
         };
-        // gogate serves no files, so `try_files … @name` always falls back to the named location. The access
+        // A route has one action, so `try_files … @name` sends all requests to the named location. The access
         // rules of both locations apply. `try_files` is not inherited.
         let files = scope.blocks.last().and_then(|own| own.iter().find(|one| one.name == "try_files"));
         let last = files.and_then(|files| files.arguments.last()).map_or("", String::as_str);
@@ -303,8 +301,7 @@ impl<'a> NginxTranslator<'a> {
             let cases = self.translate_location(named, &server, &RegexLocations::new());
             return policies.iter().rev().fold(cases, |cases, policy| prepend_policy(policy, cases));
         }
-        let text = format!("{} {}", location.name, location.arguments.join(" "));
-        fail_closed(Note::new(&location.position, text.trim(), STATIC_FILES_HINT))
+        self.translate_files(location, scope, files, policies).map_or_else(fail_closed, for_all_requests)
     }
 }
 

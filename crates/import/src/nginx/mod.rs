@@ -7,6 +7,7 @@ mod cache;
 mod conditions;
 mod content;
 mod directives;
+mod files;
 mod locations;
 mod scope;
 

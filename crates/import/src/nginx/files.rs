@@ -1,0 +1,119 @@
+//! Translates `root`, `alias`, `index`, `autoindex` and `try_files`.
+
+use gogate_config::spec::FilesSpec;
+
+use super::{NginxTranslator, scope::Scope};
+use crate::{
+    cases::{Action, RouteOutcome},
+    changes::{PathRewrite, prepend_rewrite_to_outcome, replace_path},
+    files::{FASTCGI_HINT, FILES_ADVICE, TRY_FILES_HINT, is_html_file, parse_try_files},
+    output::Note,
+    policies::{Policy, compression_policy},
+    syntax::Directive,
+    values::{list_contains, percent_encode_path},
+};
+
+const ROOT_HINT: &str = "write `files` with an absolute `root`";
+
+impl<'a> NginxTranslator<'a> {
+    /// Translates a location that serves files. `policies` are its access rules.
+    pub(super) fn translate_files(
+        &mut self,
+        location: &Directive,
+        scope: &Scope<'a>,
+        try_files: Option<&Directive>,
+        mut policies: Vec<Policy>,
+    ) -> Result<RouteOutcome, Note> {
+        let handlers = ["fastcgi_pass", "uwsgi_pass", "scgi_pass"];
+        if let Some(handler) = handlers.iter().find_map(|name| scope.find_in_location(name)) {
+            return Err(handler.note(FASTCGI_HINT));
+        }
+        let text = format!("{} {}", location.name, location.arguments.join(" "));
+        let no_root = || Note::new(&location.position, text.trim(), ROOT_HINT);
+        let (root, rewrite) = find_root(location, scope).ok_or_else(no_root)?;
+        let fallback = match try_files {
+            Some(directive) => find_fallback(directive, location, scope, rewrite.as_ref())
+                .map_err(|hint| directive.note(hint))?,
+            None => None,
+        };
+        let browse = (scope.directive_value("autoindex") == Some("on")).then_some(true);
+        let files = FilesSpec { root: Some(root), index: index_names(scope)?, fallback, browse, site: None };
+        policies.extend(self.response_header_policy(scope));
+        let gzip = scope.directive_value("gzip").filter(|gzip| *gzip == "on");
+        policies.extend(gzip.map(|_| Policy::new("gzip", compression_policy())));
+        self.output.advice.insert(FILES_ADVICE);
+        let outcome = RouteOutcome { policies, ..RouteOutcome::new(Action::Files(Box::new(files))) };
+        rewrite.iter().try_fold(outcome, prepend_rewrite_to_outcome).ok_or_else(no_root)
+    }
+}
+
+fn matched_path(location: &Directive) -> &str {
+    location.arguments.last().map_or("", String::as_str)
+}
+
+/// Returns the directory of the innermost `root` or `alias`, and the rewrite that maps paths into it.
+fn find_root(location: &Directive, scope: &Scope<'_>) -> Option<(String, Option<PathRewrite>)> {
+    let directive =
+        scope.blocks.iter().rev().copied().flatten().find(|one| one.name == "root" || one.name == "alias")?;
+    let root = scope.expand_variables(directive.argument(0)).filter(|root| root.starts_with('/'))?;
+    if directive.name == "root" {
+        return Some((root, scope.rewrite.as_ref().map(|(regex, with)| replace_path(regex, with))));
+    }
+    // An inherited alias replaces the prefix of an enclosing location, which is not known here.
+    location.children_named("alias").next().filter(|_| scope.rewrite.is_none())?;
+    let prefix = matched_path(location).trim_end_matches('/');
+    // A location such as `/favicon.ico` is an alias for a single file.
+    let is_file = matched_path(location).rsplit('/').next()?.trim_start_matches('.').contains('.');
+    match location.argument(0) {
+        modifier if modifier.starts_with(['~', '@']) => None,
+        modifier if modifier == "=" || is_file => {
+            let (directory, name) = root.split_at(root.rfind('/')?);
+            Some((directory.into(), Some(replace_path("^.*$", &percent_encode_path(name)))))
+        }
+        _ => {
+            Some((root, (!prefix.is_empty()).then(|| PathRewrite::StripPrefix(percent_encode_path(prefix)))))
+        }
+    }
+}
+
+fn index_names(scope: &Scope<'_>) -> Result<Option<Vec<String>>, Note> {
+    let mut names = Vec::new();
+    for directive in scope.directives_named("index") {
+        if !directive.arguments.iter().all(|name| is_html_file(name)) {
+            return Err(directive.note(FASTCGI_HINT));
+        }
+        names.extend(directive.arguments.iter().cloned());
+    }
+    Ok(Some(names).filter(|names| !names.is_empty() && *names != ["index.html"]))
+}
+
+/// Returns the fallback of `try_files` as a path below the root. nginx selects a location for the fallback
+/// again, so the fallback must not belong to a location with other content or access rules.
+fn find_fallback(
+    try_files: &Directive,
+    location: &Directive,
+    scope: &Scope<'_>,
+    rewrite: Option<&PathRewrite>,
+) -> Result<Option<String>, &'static str> {
+    let Some(fallback) = parse_try_files(&try_files.arguments, &["$uri"])? else { return Ok(None) };
+    let own_path = matched_path(location);
+    let takes_over = |other: &Directive| {
+        let path = matched_path(other);
+        let is_selected = match other.argument(0) {
+            "~" | "~*" => path.contains("htm"),
+            _ => path.len() > own_path.len() && fallback.starts_with(path),
+        };
+        let only_sets_headers =
+            other.children().iter().all(|one| list_contains("add_header expires", &one.name));
+        other.name == "location" && is_selected && !only_sets_headers
+    };
+    if !fallback.starts_with(own_path) || scope.blocks.iter().copied().flatten().any(takes_over) {
+        return Err("the fallback belongs to another location");
+    }
+    let below_root = match rewrite {
+        None => Some(fallback),
+        Some(PathRewrite::StripPrefix(prefix)) => fallback.strip_prefix(prefix.as_str()),
+        Some(_) => None,
+    };
+    below_root.map(|path| Some(path.into())).ok_or(TRY_FILES_HINT)
+}
