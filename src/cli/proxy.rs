@@ -27,8 +27,11 @@ pub(super) struct Proxy {
     #[arg(long, required = true, value_name = "DOMAIN")]
     from: Vec<String>,
     /// Upstream address: HOST:PORT, :PORT, or a URL without a path; can be repeated
-    #[arg(long, required = true, value_name = "ADDRESS")]
+    #[arg(long, required_unless_present = "files", value_name = "ADDRESS")]
     to: Vec<String>,
+    /// Directory to serve, whose index.html replaces missing pages; with --to, the upstream receives only /api
+    #[arg(long, value_name = "DIR", value_parser = existing_directory)]
+    files: Option<String>,
     /// Contact email address for the ACME account
     #[arg(long)]
     email: Option<String>,
@@ -77,7 +80,16 @@ impl Proxy {
             })?;
         let port = if self.https.port() == 443 { String::new() } else { format!(":{}", self.https.port()) };
         for domain in &self.from {
-            eprintln!("https://{domain}{port} -> {}", self.to.join(", "));
+            if let Some(root) = &self.files {
+                eprintln!("https://{domain}{port} -> {root}");
+            }
+            if !self.to.is_empty() {
+                eprintln!(
+                    "https://{domain}{port}{} -> {}",
+                    self.upstream_prefix().unwrap_or_default(),
+                    self.to.join(", ")
+                );
+            }
         }
         eprintln!(
             "certificates are kept in {}; `gogate certificate list` shows them",
@@ -91,6 +103,31 @@ impl Proxy {
         }
         (config.gateway_file, config.gateway_watch) = (Some(file), true);
         serve::run(config, false, None)
+    }
+
+    /// Returns the path prefix of the requests that the upstream receives, or `None` if it receives all.
+    fn upstream_prefix(&self) -> Option<&'static str> {
+        self.files.is_some().then_some("/api")
+    }
+
+    fn generate_routes(&self) -> Vec<Value> {
+        let mut routes = Vec::new();
+        for (number, host) in (1..).zip(&self.from) {
+            let mut conditions = json!({ "host": host });
+            if let Some(root) = &self.files {
+                let files = json!({ "root": root, "fallback": "/index.html" });
+                routes
+                    .push(json!({ "name": format!("files-{number}"), "match": conditions, "files": files }));
+            }
+            if let Some(prefix) = self.upstream_prefix() {
+                conditions["path_prefix"] = prefix.into();
+            }
+            if !self.to.is_empty() {
+                routes
+                    .push(json!({ "name": format!("from-{number}"), "match": conditions, "service": "to" }));
+            }
+        }
+        routes
     }
 
     /// Generates the gateway document as YAML and validates it.
@@ -114,17 +151,14 @@ impl Proxy {
             (true, false) => service["tls"] = json!({}),
             (false, _) => {}
         }
-        let route = |(number, host): (usize, &String)| {
-            let name = format!("from-{number}");
-            json!({ "name": name, "match": { "host": host }, "service": "to" })
-        };
+        let services = if self.to.is_empty() { json!({}) } else { json!({ "to": service }) };
         let text = output::yaml(&json!({
             "listeners": {
                 "http": { "address": self.http.to_string() },
                 "https": { "address": self.https.to_string(), "tls": { "acme": acme } },
             },
-            "services": { "to": service },
-            "routes": (1..).zip(&self.from).map(route).collect::<Vec<_>>(),
+            "services": services,
+            "routes": self.generate_routes(),
         }));
         let document = check::document(&text).map_err(|problems| {
             let flag = |path: &str| match path.rsplit('.').next().unwrap_or_default() {
@@ -163,6 +197,12 @@ fn lock_directory_and_write_document(folder: &Path, file: &Path, document: &str)
 
 fn uses_internal_ca(certificate: &Certificate) -> bool {
     matches!(certificate, Certificate::Acme { acme, .. } if acme.directories().contains(&Directory::Internal))
+}
+
+/// Makes the path of a directory absolute. Links are not resolved, so that a release can switch them.
+fn existing_directory(text: &str) -> Result<String, String> {
+    let path = std::path::absolute(text).ok().filter(|path| path.is_dir());
+    path.and_then(|path| path.to_str().map(str::to_owned)).ok_or_else(|| "there is no such directory".into())
 }
 
 /// Parses a `--to` value into `(uses_tls, "host:port")`.
