@@ -245,6 +245,10 @@ impl Cluster {
                 let command = Box::new(Box::pin(self.upload_if_large(*command, deadline)).await?);
                 Ok(Command::Once { key, fingerprint, command })
             }
+            Command::Rollout { step, command } => {
+                let command = Box::new(Box::pin(self.upload_if_large(*command, deadline)).await?);
+                Ok(Command::Rollout { step, command })
+            }
             other => Ok(other),
         }
     }

@@ -228,6 +228,8 @@ fn estimated_size(command: &Command) -> usize {
             Command::ActivateDocument { .. } => 0,
             Command::RefuseDocument { reason, .. } => reason.len(),
             Command::Once { key, command, .. } => key.len() + estimated_size(command),
+            Command::Rollout { step, command } => codec::encode(step).len() + estimated_size(command),
+            Command::EndTrial(decision) => decision.reason.len(),
             Command::RetireNode { .. } | Command::RaiseFormat { .. } => 0,
             Command::Lease(grants) => grants.iter().map(rate_limit_grant_size).sum(),
             Command::Seal(change) => match change {

@@ -13,8 +13,10 @@ use super::{
     budget::Grant,
     check::{CheckStatus, Checks, NewCheck},
     consul::{ConsulDetails, ConsulDetailsList, ProbeOptions},
+    decision::Decision,
     held::HoldReason,
     records::{RecordRefusal, RecordWrite},
+    trials::{TrialRefusal, TrialTerms},
     types::{Instance, NodeId, Version},
 };
 
@@ -155,6 +157,15 @@ pub enum Command {
     WriteRecords(Vec<RecordWrite>),
     /// Changes consumers, their usage, or bans.
     Consumers(ConsumerChange),
+    /// Executes a command and, if it succeeds, records a step of a rollout in the same entry.
+    Rollout {
+        /// The step to record.
+        step: RolloutStep,
+        /// The command that stages a document or writes a canary's progress.
+        command: Box<Command>,
+    },
+    /// Ends the trial of a version without changing the document.
+    EndTrial(Decision),
     /// Like `Deregister`, but also increments a counter. Upgrade tests use it as a command of a future
     /// release.
     #[cfg(feature = "next-format")]
@@ -224,6 +235,17 @@ pub enum CheckChange {
     },
     /// Like `Add`, but stores the probe's `options`.
     AddWithOptions { id: Arc<str>, registrar: Option<Registrar>, check: NewCheck, options: ProbeOptions },
+}
+
+/// The meaning of the command that [`Command::Rollout`] wraps.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RolloutStep {
+    /// The staged document goes on trial when it is activated.
+    BeginTrial(TrialTerms),
+    /// The staged document reverts a version on trial. The trial ends when that document is activated.
+    Revert(Decision),
+    /// The written record is a canary's new progress.
+    DecideCanary(Decision),
 }
 
 /// One step of restoring a backup.
@@ -561,4 +583,7 @@ pub enum Refusal {
     /// A change of consumers or bans was refused.
     #[error(transparent)]
     Consumer(ConsumerRefusal),
+    /// A trial cannot begin or end.
+    #[error(transparent)]
+    Trial(TrialRefusal),
 }

@@ -15,6 +15,7 @@ mod config;
 mod consul;
 mod consumers;
 mod contents;
+mod decision;
 mod format;
 mod held;
 mod lineage;
@@ -23,9 +24,11 @@ mod once;
 mod records;
 mod registry;
 mod restore;
+mod rollout_commands;
 mod sealed;
 #[cfg(test)]
 mod tests;
+mod trials;
 mod types;
 mod uploads;
 
@@ -42,7 +45,7 @@ pub use check::{
 pub use clock::{ELAPSED_MS_MAX, LogClock, TICK_PERIOD};
 pub use command::{
     CheckChange, Command, Heartbeat, NewDocument, NewNode, Outcome, Refusal, Registrar, Registration,
-    RestoreStep, Seal,
+    RestoreStep, RolloutStep, Seal,
 };
 pub use config::{ActivationStatus, Documents, HISTORY};
 pub use consul::{
@@ -50,6 +53,7 @@ pub use consul::{
 };
 pub use consumers::CONSUMERS_SINCE;
 pub(crate) use contents::DocumentHashes;
+pub use decision::{Cause, Decision, Verdict};
 pub use format::{FORMAT, OLDEST, SEALED_SINCE};
 use gogate_consumers::ConsumerState;
 pub(crate) use held::InstanceHolds;
@@ -60,6 +64,7 @@ pub use records::{RECORDS_SINCE, Record, RecordRefusal, RecordWrite, Records, Ta
 pub use registry::{EXPIRY_GRACE_MS, InstanceHealth, Registry, SPREAD_MIN, SPREAD_TICKS};
 pub use sealed::{KeyHolder, Sealed, SealedBackup, SealedValue};
 use serde::{Deserialize, Serialize};
+pub use trials::{ROLLOUTS_SINCE, Rollouts, Trial, TrialRefusal, TrialTerms};
 pub use types::{Instance, NodeId, Version};
 pub use uploads::PART_BYTES;
 
@@ -91,6 +96,9 @@ pub struct State {
     /// The nodes' shares of cluster-wide rate limits. Snapshots include them since storage format 4.
     #[serde(skip)]
     budgets: Budgets,
+    /// The versions on trial and the recent decisions, stored since storage format 7.
+    #[serde(skip)]
+    rollouts: Rollouts,
     /// The rolling hash of the log, computed and stored since storage format 6.
     #[serde(skip)]
     chain: LogHash,
@@ -143,6 +151,8 @@ pub struct StateSnapshot {
     budgets: Budgets,
     #[serde(skip)]
     held: InstanceHolds,
+    #[serde(skip)]
+    rollouts: Rollouts,
     #[serde(skip)]
     chain: LogHash,
     #[serde(skip)]
@@ -302,12 +312,28 @@ impl State {
             Command::ActivateDocument { version } => {
                 let activated = self.documents.activate(version);
                 self.record_document_hashes();
-                self.record_activation_decision(activated, version, ChangeKind::Document(version), changes)
+                self.record_activation_decision(
+                    activated,
+                    version,
+                    ChangeKind::Document(version),
+                    now_ms,
+                    changes,
+                )
             }
             Command::RefuseDocument { version, reason } => {
                 let refused = self.documents.refuse(version, reason);
-                self.record_activation_decision(refused, version, ChangeKind::Refused(version), changes)
+                self.record_activation_decision(
+                    refused,
+                    version,
+                    ChangeKind::Refused(version),
+                    now_ms,
+                    changes,
+                )
             }
+            Command::Rollout { step, command } => {
+                self.apply_rollout_step(step, *command, since_tick_ms, changes)
+            }
+            Command::EndTrial(decision) => self.end_trial(decision),
             Command::Once { key, fingerprint, command } => {
                 if let Some(cached) = self.outcomes.get(&key, fingerprint) {
                     return restore_metadata_and_tags(cached, *command);
@@ -475,12 +501,14 @@ impl State {
         result: Result<(), Refusal>,
         version: u64,
         kind: ChangeKind,
+        now_ms: u64,
         changes: &mut Vec<Change>,
     ) -> Outcome {
         match result {
             Err(refusal) => Outcome::Refused(refusal),
             Ok(()) => {
                 self.record_change(kind, changes);
+                self.update_trials(version, now_ms);
                 Outcome::Documented { version, changed: true }
             }
         }
@@ -565,6 +593,7 @@ impl State {
                 self.consumers.finish_restore();
                 self.records.finish_restore();
                 self.record_change(ChangeKind::Reset, changes);
+                self.rollouts.on_restore(self.index);
                 self.restores.mark_finished(restore, self.index);
                 Outcome::Restored { index: self.index }
             }
@@ -609,6 +638,7 @@ impl State {
             restores,
             format,
             budgets,
+            rollouts,
             chain,
             lineage,
             legacy_loopback,
@@ -631,6 +661,7 @@ impl State {
             format: *format,
             budgets: budgets.clone(),
             held,
+            rollouts: rollouts.clone(),
             chain: *chain,
             lineage: lineage.clone(),
             legacy_loopback: legacy_loopback.clone(),
@@ -816,6 +847,10 @@ impl StateSnapshot {
 
     pub(crate) fn consul_details(&self) -> [ConsulDetailsList; 2] {
         [self.registry.consul_details(), self.restores.consul_details()]
+    }
+
+    pub(crate) fn rollouts(&self) -> &Rollouts {
+        &self.rollouts
     }
 
     pub(crate) fn instance_holds(&self) -> &InstanceHolds {

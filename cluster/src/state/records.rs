@@ -33,6 +33,8 @@ pub enum Table {
     Sites,
     /// The state of single sign-on sessions.
     Sessions,
+    /// The progress of canaries, by route.
+    Canaries,
 }
 
 /// A stored value.
@@ -96,7 +98,7 @@ impl Table {
     #[must_use]
     pub fn bytes_max(self) -> u64 {
         match self {
-            Self::VersionNotes | Self::CachePurges | Self::Sites => 8 << 20,
+            Self::VersionNotes | Self::CachePurges | Self::Sites | Self::Canaries => 8 << 20,
             Self::GeneratedParts | Self::Sessions => 32 << 20,
         }
     }
@@ -104,7 +106,7 @@ impl Table {
     /// Returns whether backups include the table. A restore leaves the other tables as they are.
     fn is_backed_up(self) -> bool {
         match self {
-            Self::VersionNotes | Self::GeneratedParts | Self::Sites => true,
+            Self::VersionNotes | Self::GeneratedParts | Self::Sites | Self::Canaries => true,
             Self::CachePurges | Self::Sessions => false,
         }
     }
@@ -118,6 +120,7 @@ impl fmt::Display for Table {
             Self::CachePurges => "cache purges",
             Self::Sites => "site versions",
             Self::Sessions => "sessions",
+            Self::Canaries => "canaries",
         })
     }
 }

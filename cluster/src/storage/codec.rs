@@ -197,6 +197,11 @@ const SNAPSHOT_SECTIONS: &[SnapshotSection] = &[
         write: |state, bytes| append_encoded(bytes, state.consumers()),
         read: |state, bytes| read_section(state, bytes, State::with_consumers),
     },
+    SnapshotSection {
+        since: 7,
+        write: |state, bytes| append_encoded(bytes, state.rollouts()),
+        read: |state, bytes| read_section(state, bytes, State::with_rollouts),
+    },
     #[cfg(feature = "next-format")]
     SnapshotSection {
         since: 8,

@@ -348,7 +348,7 @@ impl From<Refusal> for ApiError {
             Refusal::UnknownInstance { .. } | Refusal::UnknownVersion { .. } => Self::NotFound(detail),
             Refusal::StaleDocument { current, .. } => Self::Stale { current, detail },
             Refusal::RegistryFull { .. } | Refusal::UploadGone => Self::Unavailable(detail),
-            Refusal::Replaced { .. } | Refusal::Record(_) => Self::Refused(detail),
+            Refusal::Replaced { .. } | Refusal::Record(_) | Refusal::Trial(_) => Self::Refused(detail),
             Refusal::Consumer(refusal) => refusal.into(),
             Refusal::Staging { .. } => Self::Conflict { detail, nodes: BTreeMap::new() },
             Refusal::TooManyInstances { .. } | Refusal::TooManyBytes { .. } => Self::NotAllowed { detail },
