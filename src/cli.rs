@@ -9,6 +9,7 @@ mod backup_file;
 mod ban;
 mod budget;
 mod cache;
+mod canary;
 mod certificate;
 mod certificate_account;
 mod certificate_export;
@@ -27,6 +28,7 @@ mod document_file;
 mod explain;
 mod failures;
 mod fetch;
+mod impact;
 mod import;
 mod output;
 mod probe;
@@ -40,6 +42,7 @@ mod site;
 mod stop;
 mod token;
 mod top;
+mod trial;
 
 use std::{collections::BTreeMap, ffi::OsString, path::PathBuf, process::ExitCode};
 
@@ -136,6 +139,9 @@ enum Command {
     /// Ban clients on all nodes
     #[command(subcommand)]
     Ban(ban::Ban),
+    /// Show, promote, abort and retry canaries
+    #[command(subcommand)]
+    Canary(canary::Canary),
     /// Show the cluster-wide rate limits
     #[command(subcommand)]
     Budget(budget::Budget),
@@ -276,6 +282,7 @@ impl Cli {
             Command::Service(service) => block_on(service.run(&client()?, output))?,
             Command::Consumer(consumer) => block_on(consumer.run(&client()?, output))?,
             Command::Ban(ban) => block_on(ban.run(&client()?, output))?,
+            Command::Canary(canary) => block_on(canary.run(&client()?, output))?,
             Command::Budget(budget) => block_on(budget.run(&client()?, output))?,
             Command::Cache(cache) => block_on(cache.run(&client()?, output))?,
             Command::Explain(explain) => block_on(explain.run(&client()?, output))?,

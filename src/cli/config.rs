@@ -15,7 +15,9 @@ use super::{
     config_diff::Diff,
     document_file::{self, VariableOptions, parse_part_name},
     fetch::{self, fetch, parse},
+    impact,
     output::{Table, or_dash, print, printable, show, text_or_dash},
+    trial::{self, Confirm, TrialOptions},
 };
 use crate::{
     config::{
@@ -66,6 +68,10 @@ pub(super) enum Config {
         #[command(flatten)]
         options: FileOptions,
     },
+    /// Keep a version that was applied with --confirm-within or --watch
+    Confirm(Confirm),
+    /// Show the versions on trial, and recent decisions about versions and canaries
+    Trials,
     /// List the parts of the document
     Parts,
     /// Remove a part of the document, with all its entries
@@ -112,6 +118,8 @@ pub(super) struct FileOptions {
     variables: VariableOptions,
     #[command(flatten)]
     change: ChangeOptions,
+    #[command(flatten)]
+    trial: TrialOptions,
 }
 
 /// The portion of the document that an applied file replaces.
@@ -146,6 +154,8 @@ impl Config {
                 let scope = part.as_deref().map_or(ApplyScope::ByFile, ApplyScope::Part);
                 apply(client, output, (file, options), scope, dry_run, if_version).await
             }
+            Self::Confirm(confirm) => confirm.run(client, output).await,
+            Self::Trials => trial::list(client, output).await,
             Self::Parts => {
                 let (parts, value) =
                     fetch::<Vec<api::NamedPart>>(client, &Call::get("/v1/config/parts")).await?;
@@ -247,6 +257,7 @@ async fn print_version_history(
     let (versions, value) =
         fetch::<Vec<api::Version>>(client, &Call::get(format!("/v1/config/versions?stale={stale}{part}")))
             .await?;
+    let decisions = versions.iter().flat_map(|version| version.decisions.clone()).collect();
     show(output, &value, || {
         let mut table = Table::new(&["VERSION", "AT", "BY", "SIZE", "SHA256", "MESSAGE"]);
         for api::Version { version, at, by, size, sha256, message, .. } in versions {
@@ -261,7 +272,8 @@ async fn print_version_history(
             ]);
         }
         table
-    })
+    })?;
+    trial::print_decisions(output, decisions)
 }
 
 /// Returns the API path of the named part of the gateway document, or of the whole document if `part` is
@@ -312,11 +324,11 @@ async fn apply(
     options.change.confirm_removals(&current, &content, dry_run)?;
     let changes =
         before.zip(RedactedDocument::parse(&content)).map(|(old, new)| old.summarize_changes_to(&new));
-    let value = match put_document(client, part, &content, &options.change, dry_run, if_version).await {
+    let value = match put_document(client, part, &content, &options, dry_run, if_version).await {
         // The node runs an older release that cannot update one part of the document, so replace the whole
         // document instead.
         Err(client::Error::Refused { status: 404, .. }) if part == Some(DEFAULT_PART) => {
-            put_document(client, None, &content, &options.change, dry_run, if_version).await
+            put_document(client, None, &content, &options, dry_run, if_version).await
         }
         value => value,
     }?;
@@ -324,19 +336,17 @@ async fn apply(
     if !dry_run {
         warn_about_certificate_problems(client).await;
     }
-    match changes.filter(|changes| output == Format::Table && !changes.is_empty()) {
-        Some(changes) => {
-            print(&format!("{}\n", changes.lines().map(printable).collect::<Vec<_>>().join("\n")))
-        }
-        None => Ok(()),
+    if let Some(changes) = changes.filter(|changes| output == Format::Table && !changes.is_empty()) {
+        print(&format!("{}\n", changes.lines().map(printable).collect::<Vec<_>>().join("\n")))?;
     }
+    options.trial.follow(client, &value).await
 }
 
 async fn put_document(
     client: &Client,
     part: Option<&str>,
     content: &str,
-    change: &ChangeOptions,
+    options: &FileOptions,
     dry_run: bool,
     if_version: Option<u64>,
 ) -> Result<Value, client::Error> {
@@ -352,7 +362,9 @@ async fn put_document(
     call.headers.push((header::CONTENT_TYPE, "application/yaml".into()));
     call.body = content.to_owned().into();
     if !dry_run {
-        return submit_change(client, &change.add_message(call), if_version).await;
+        options.trial.add_to(&mut call);
+        impact::request_with(&mut call);
+        return submit_change(client, &options.change.add_message(call), if_version).await;
     }
     let call = if_version.into_iter().fold(call.repeatable(), Call::if_version);
     client.call(&call).await?.json()
@@ -461,7 +473,7 @@ fn print_apply_result(output: Format, value: &Value) -> Result<(), CliError> {
     if output != Format::Table {
         return show(output, value, || Table::new(&[]));
     }
-    let api::Applied { version, dry_run, changed, nodes, .. } = parse(value)?;
+    let api::Applied { version, dry_run, changed, nodes, impact, .. } = parse(value)?;
     let mut report = match (dry_run, changed) {
         (true, true) if version == 0 => "valid; it would be the first version; nothing was changed\n".into(),
         (true, true) => format!("valid; it would replace version {version}; nothing was changed\n"),
@@ -471,6 +483,9 @@ fn print_apply_result(output: Format, value: &Value) -> Result<(), CliError> {
     };
     for (node, running) in nodes {
         report.push_str(&format!("  {node}: {running}\n"));
+    }
+    if changed {
+        report.push_str(&impact::describe(impact));
     }
     print(&report)
 }

@@ -7,7 +7,7 @@ use super::{
     CliError,
     client::{self, Call, Client},
     document_file::{self, VariableOptions, parse_part_name},
-    fetch,
+    fetch, impact,
     output::print,
 };
 use crate::config::{
@@ -64,13 +64,18 @@ impl Diff {
         let variables = self.variables.load()?;
         let mut sides =
             [self.load(client, old, &variables).await?, self.load(client, new, &variables).await?];
+        let impact = match old {
+            None if !stale => impact::describe_file(client, self.part.as_deref(), &sides[1].text).await,
+            _ => String::new(),
+        };
         self.narrow_to_part(&mut sides)?;
         if sides.iter().any(|side| side.is_version && has_redacted_secrets(&side.text)) {
             eprintln!("note: inline secrets were not compared, because that requires the role admin");
         }
         let [old, new] = &sides;
         let difference = config::diff_documents((&old.label, &old.text), (&new.label, &new.text));
-        print(&difference.map_err(|problem| CliError::Failed(problem.to_string()))?)
+        print(&difference.map_err(|problem| CliError::Failed(problem.to_string()))?)?;
+        print(&impact)
     }
 
     async fn load(

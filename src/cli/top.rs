@@ -117,6 +117,8 @@ async fn fetch_snapshot(
             stats: get(client, "/v1/stats").await?,
             cluster: get(client, "/v1/cluster").await?,
             backends,
+            // A node of an older release does not have this call.
+            rollouts: get(client, "/v1/rollouts?stale").await.unwrap_or_default(),
             failures: if extra_data == ExtraData::Failures {
                 Some(get(client, FAILURES_PATH).await?)
             } else {

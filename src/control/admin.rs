@@ -18,6 +18,7 @@ pub mod redacted;
 pub(crate) mod response;
 pub(crate) mod server;
 mod time;
+mod trial_options;
 pub mod views;
 pub(crate) mod work;
 

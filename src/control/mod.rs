@@ -30,6 +30,7 @@ pub mod named_parts;
 pub mod observation;
 pub mod publish;
 mod resolver;
+pub mod rollouts;
 mod search;
 pub mod secrets;
 pub(crate) mod sessions;

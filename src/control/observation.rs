@@ -64,6 +64,9 @@ pub struct RequestStatistics {
     pub rate: f64,
     /// 5xx responses per second within the measurement window.
     pub error_rate: f64,
+    /// 4xx responses per second within the measurement window.
+    #[serde(default)]
+    pub client_error_rate: f64,
     /// Request durations within the measurement window, or since the node started if there is no window.
     pub durations: Histogram,
     /// The number of requests by cache result since the node started.
@@ -372,6 +375,11 @@ impl RequestCounters {
             cache: self.cache.clone(),
             rate: counter_rate_per_second(count(&self.codes, 0), old(0), window),
             error_rate: counter_rate_per_second(count(&self.codes, 500), old(500), window),
+            client_error_rate: counter_rate_per_second(
+                count(&self.codes, 400) - count(&self.codes, 500),
+                old(400) - old(500),
+                window,
+            ),
             durations: before.map_or(self.durations, |before| self.durations.since(&before.durations)),
         }
     }
@@ -394,6 +402,7 @@ impl RequestStatistics {
         }
         self.rate += more.rate;
         self.error_rate += more.error_rate;
+        self.client_error_rate += more.client_error_rate;
         self.durations.add(&more.durations);
     }
 }

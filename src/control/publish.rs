@@ -441,6 +441,7 @@ impl Publisher {
         services: BTreeSet<String>,
     ) -> Result<(), PrepareError> {
         self.certificates.prepare(&table).await;
+        self.published.recorder.before_activation(&self.cluster, &self.proxy, &table).await;
         let services = Arc::new(services);
         self.endpoints.activate(table, reserved, services.clone()).await.map_err(PrepareError::Listener)?;
         *self.published.services.lock() = services;

@@ -29,6 +29,7 @@ use crate::{
         },
         observation::Observer,
         publish::{ActiveConfigStatus, Publisher},
+        rollouts,
         secrets::{self, KeyFiles, Secrets, tickets},
         sessions,
         sites::{self, Sites},
@@ -137,6 +138,9 @@ impl ControlPlane {
         components.start("watches", notify_watchers(cluster.clone(), watches.clone(), changes));
         components.start("history", Observer::start(proxy.clone(), status, &cluster).keep_history());
         components.start("cache purges", cache_purges::apply_purges(cluster.clone(), proxy.clone()));
+        rollouts::impact::serve_samples(&cluster, proxy.clone());
+        components.start("outcomes", published.recorder.clone().run(cluster.clone(), proxy.clone()));
+        components.start("rollouts", rollouts::controller::run(cluster.clone(), published.outlines.clone()));
         components.start("drain", drain.clone().run());
         let weight = u32::try_from(config.workers).unwrap_or(1);
         let (question_sender, questions) = mpsc::channel(owners::OWNER_QUEUE);

@@ -85,6 +85,7 @@ use crate::{
         access_log,
         failures::FailedRequest,
         metrics::{TASKS, gauge},
+        outcomes::RouteOutcomes,
         traces,
         traffic::Traffic,
     },
@@ -117,6 +118,12 @@ pub use self::{
         names::{Names, ResolvedAddress},
     },
     worker::{activity::Activity, descriptors::Descriptors, memory::memory_max},
+};
+pub(crate) use self::{
+    exchange::explain::split_shares,
+    policy::steps_in_execution_order,
+    routing::replay::{Replay, ReplayResult},
+    worker::samples::RequestSample,
 };
 
 /// Deprecated name of [`ForbiddenAddresses`].
@@ -503,6 +510,20 @@ impl Proxy {
         let table = self.table();
         let upstream = table.upstreams.iter().find(|upstream| *upstream.name == *service)?;
         Some(upstream.endpoints[upstream.index_of_address(address)?].state.readiness(&upstream.service))
+    }
+
+    /// Returns the outcomes of the requests since the previous call. A route may appear once for each worker.
+    pub(crate) async fn take_outcomes(&self) -> Vec<RouteOutcomes> {
+        let mut outcomes = Vec::new();
+        self.query_workers(Command::Outcomes, |own| outcomes.extend(own)).await;
+        outcomes
+    }
+
+    /// Returns the workers' samples of recent requests.
+    pub(crate) async fn request_samples(&self) -> Vec<RequestSample> {
+        let mut samples = Vec::new();
+        self.query_workers(Command::Samples, |own| samples.extend(own)).await;
+        samples
     }
 
     /// Sends a command to each worker and passes the replies to `take`. Skips a worker that has exited or

@@ -131,6 +131,12 @@ pub const RAFT_COMMIT_SECONDS: &str = "gogate_raft_commit_seconds";
 pub const RAFT_FSYNC_SECONDS: &str = "gogate_raft_fsync_seconds";
 /// Total size of the files in the data directory.
 pub const STORE_BYTES: &str = "gogate_store_bytes";
+/// Decisions about versions on trial and canaries; by verdict and cause.
+pub const ROLLOUT_DECISIONS_TOTAL: &str = "gogate_rollout_decisions_total";
+/// Versions that await a confirmation or whose errors are watched.
+pub const CONFIG_TRIALS: &str = "gogate_config_trials";
+/// The percentage of a route's requests that its canary receives; by route.
+pub const CANARY_PERCENT: &str = "gogate_canary_percent";
 /// Log entries that a peer is behind; by peer.
 pub const RAFT_PEER_LAG: &str = "gogate_raft_peer_lag";
 /// Logins, refreshes and logouts with OpenID Connect; by event.

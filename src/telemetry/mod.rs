@@ -10,6 +10,7 @@ mod log_format;
 pub mod log_writer;
 mod loss_reports;
 pub mod metrics;
+pub mod outcomes;
 pub mod traces;
 pub mod traffic;
 

@@ -76,6 +76,8 @@ mod proxy_upstream;
 mod released;
 mod released_client;
 mod resilience;
+mod rollout_analysis;
+mod rollouts;
 mod routing;
 mod secrets;
 mod security;

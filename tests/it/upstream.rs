@@ -399,6 +399,7 @@ pub fn route(name: &str, path: PathPattern, methods: &[&str]) -> Route {
         matches: Match { path, methods, ..Match::default() },
         action: Action::Service("service".to_owned()),
         mirror: None,
+        canary: None,
         allow_encoded_slash: false,
         policies: Vec::new(),
         without: Vec::new(),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     macros::{requests, responses},
+    rollouts::{Decision, Impact},
     schema::NAME_PATTERN,
 };
 
@@ -29,6 +30,9 @@ responses! {
         /// The activation status of the gateway document, by node.
         #[serde(skip_serializing_if = "BTreeMap::is_empty")]
         pub nodes: BTreeMap<String, String>,
+        /// The effect on recent requests, in a dry run.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub impact: Option<Impact>,
     }
 
     /// A stored version of the document.
@@ -39,6 +43,9 @@ responses! {
         pub by: String,
         /// The size in bytes.
         pub size: u64,
+        /// The decisions about this version's trial, and about canaries while this version was active.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub decisions: Vec<Decision>,
         /// The SHA-256 hash of the document as this caller receives it, after any redaction of secrets.
         pub sha256: String,
         pub current: bool,

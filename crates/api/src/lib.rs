@@ -26,6 +26,7 @@ mod macros;
 mod node;
 mod problem;
 mod proto;
+mod rollouts;
 mod routes;
 pub mod schema;
 mod secrets;
@@ -35,6 +36,6 @@ mod traffic;
 
 pub use self::{
     backends::*, bans::*, budgets::*, cache::*, certificates::*, cluster::*, config::*, consumers::*,
-    json::from_json, login::*, node::*, problem::*, proto::IntoProto, routes::*, secrets::*, services::*,
-    sites::*, traffic::*,
+    json::from_json, login::*, node::*, problem::*, proto::IntoProto, rollouts::*, routes::*, secrets::*,
+    services::*, sites::*, traffic::*,
 };

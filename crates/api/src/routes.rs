@@ -7,6 +7,20 @@ responses! {
         /// The version of the document, or 0 if there is no document.
         pub version: u64,
         pub routes: Vec<Route>,
+        pub listeners: Vec<Listener>,
+    }
+
+    pub struct Listener {
+        pub name: String,
+        /// The address in the document. A node's own settings may override it.
+        pub address: String,
+        #[schemars(extend("enum" = ["http", "tcp", "tls_passthrough"]))]
+        pub protocol: String,
+        /// Whether the listener terminates TLS.
+        pub tls: bool,
+        pub policies: Vec<String>,
+        /// The services of a listener for TCP streams.
+        pub services: Vec<String>,
     }
 
     pub struct Route {
@@ -41,6 +55,11 @@ responses! {
         /// The route's own policies and the policies that it inherits from its listeners.
         pub policies: Vec<String>,
         pub services: Vec<String>,
+        /// The steps of the policies, in execution order.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub steps: Vec<PolicyStep>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub split: Vec<SplitShare>,
         /// The status of the route's redirect or fixed response.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub status: Option<u16>,

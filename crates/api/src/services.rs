@@ -116,13 +116,15 @@ responses! {
         /// The time at which this node applied the change.
         #[schemars(extend("format" = "date-time"))]
         pub at: String,
-        #[schemars(extend("enum" = ["registered", "updated", "deregistered", "expired", "config"]))]
+        #[schemars(extend("enum" = ["registered", "updated", "deregistered", "expired", "config", "decision"]))]
         pub event: String,
         /// The version of the document, if the event is `config`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub version: Option<u64>,
         #[serde(skip_serializing_if = "Option::is_none")]
         pub instance: Option<InstanceSummary>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub decision: Option<crate::rollouts::Decision>,
     }
 
     #[schemars(inline)]

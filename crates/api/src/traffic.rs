@@ -25,6 +25,8 @@ responses! {
         pub rate: f64,
         /// 5xx responses per second within the window.
         pub error_rate: f64,
+        /// 4xx responses per second within the window.
+        pub client_error_rate: f64,
         #[schemars(with = "Codes")]
         pub codes: BTreeMap<String, u64>,
         pub latency_ms: Latencies,
@@ -113,6 +115,8 @@ responses! {
         pub period_ms: u64,
         pub rate: Vec<f64>,
         pub error_rate: Vec<f64>,
+        /// 4xx responses per second.
+        pub client_error_rate: Vec<f64>,
         pub p95_ms: Vec<Option<f64>>,
         #[schemars(with = "Vec<f64>")]
         pub connections: Vec<u64>,

@@ -11,6 +11,7 @@ pub(crate) mod auth;
 mod balance;
 pub(crate) mod budget;
 pub(crate) mod cache;
+pub(crate) mod canary;
 pub(crate) mod compress;
 mod consumer_access;
 pub(crate) mod cors;
@@ -65,6 +66,7 @@ pub use self::{
     balance::{Balance, HashOn},
     budget::{Budget, BudgetKey, BudgetScope, OnPartition},
     cache::Cache,
+    canary::{Canary, LatencyIncrease, Percentage},
     compress::{Coding, Compress},
     consumer_access::ConsumerAccess,
     cors::Cors,
@@ -134,7 +136,7 @@ fn set_default_probe_hosts(Document { services, routes, .. }: &mut Document) {
     let mut hosts: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for route in routes.iter() {
         if let HostPattern::Exact(host) = &route.matches.host {
-            route.action.services().for_each(|service| {
+            route.responding_services().for_each(|service| {
                 hosts.entry(declared_name(service)).or_default().insert(host);
             });
         }
@@ -183,6 +185,8 @@ pub(super) fn parse_sections(top: &Section<'_>) -> Option<Document> {
     identity::reserve_identity_headers(&mut document.routes, &document.listeners, &document.policies);
     set_default_probe_hosts(&mut document);
     add_subset_services(&mut document.services, subsets);
+    let canaries = document.routes.iter().map(|route| (&route.action, route.canary.as_deref()));
+    canary::inherit_sticky_sessions(canaries, &mut document.services);
     document.certificates =
         certificates.into_iter().filter_map(|(name, certificate)| Some((name, certificate?))).collect();
     hosts::add_certificates(top, &mut document.listeners, &document.routes, &mut document.certificates);

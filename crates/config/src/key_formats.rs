@@ -116,6 +116,7 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 3] = [
             "routes.*.match.priority",
             "routes.*.match.query_regex",
             "routes.*.files",
+            "routes.*.canary",
         ],
     ),
 ];

@@ -63,7 +63,7 @@ use table::Table;
 pub use address::{masked_network, parse_ip_network, reach};
 pub use compare::diff_documents;
 pub use diff::diff;
-pub use field::{check_name, parse_duration, parse_size};
+pub use field::{check_name, format_duration, parse_duration, parse_size};
 pub use key_formats::{check_container_references, check_key_formats};
 pub use merge::merge;
 pub use patch::patch_document;

@@ -27,6 +27,7 @@ pub use super::{
         auth::{ApiKeyItemSpec, ApiKeySpec, BasicAuthSpec, ForwardAuthSpec},
         budget::BudgetSpec,
         cache::CacheSpec,
+        canary::CanarySpec,
         compress::CompressSpec,
         cors::CorsSpec,
         dns01::DnsSolverSpec,

@@ -11,7 +11,7 @@ use super::{
     row::{Column, View, format_milliseconds, format_percent, format_rate},
     state::{TABS, TopState},
 };
-use crate::cli::output::printable;
+use crate::cli::{output::printable, trial::describe_regression};
 
 /// Fraction of failed requests at which the summary reports a problem.
 const ERROR_RATIO_MAX: f64 = 0.01;
@@ -35,16 +35,20 @@ const HELP: &[&str] = &[
     "REQ/S, ERR/S (5xx) and latencies cover the last ten seconds on all",
     "nodes; TOTAL counts since startup. The top line shows the slowest node's",
     "p99. OK means that all nodes respond, there is a leader, all endpoints are",
-    "up, every route has an endpoint, and fewer than 1 % of the requests fail.",
+    "up, every route has an endpoint, fewer than 1 % of the requests fail, and no",
+    "errors jumped after a recent change.",
 ];
 
 /// Renders the whole screen for the given terminal size.
 pub(super) fn draw((width, height): (u16, u16), state: &TopState, styles: Styles) -> Vec<String> {
-    let (height, available) = (usize::from(height), usize::from(height.saturating_sub(3)));
+    let (height, alert) = (usize::from(height), render_regression(width, state, styles));
+    let available = height.saturating_sub(3 + alert.len());
     let (list, selected) = state.visible_rows_and_selection();
     let has_more = list.rows.len() >= available;
     let position = if has_more { format!("{}/{}", selected + 1, list.rows.len()) } else { String::new() };
-    let mut lines = vec![render_summary(width, state, styles), render_tabs(width, state, &position)];
+    let mut lines = vec![render_summary(width, state, styles)];
+    lines.extend(alert);
+    lines.push(render_tabs(width, state, &position));
     if state.is_help {
         lines.extend(HELP.iter().take(available).map(|line| unstyled_line(width, line)));
     } else if let (None, Some(problem)) = (&state.snapshot, &state.problem) {
@@ -96,6 +100,17 @@ fn render_summary(width: u16, state: &TopState, styles: Styles) -> String {
     line.finish()
 }
 
+/// Renders the latest jump of errors after a change, with the command that undoes the change.
+fn render_regression(width: u16, state: &TopState, styles: Styles) -> Vec<String> {
+    let regression = state.snapshot.as_ref().and_then(|snapshot| snapshot.rollouts.regressions.first());
+    let render = |text: String| {
+        let mut line = Line::new(width, PLAIN);
+        line.write(&printable(&text), styles.problem_style());
+        line.finish()
+    };
+    regression.into_iter().flat_map(describe_regression).map(render).collect()
+}
+
 /// Returns the health indicators of the summary line as `(text, is_problem)`.
 fn health_indicators(snapshot: &Snapshot) -> Vec<(String, bool)> {
     let nodes = &snapshot.cluster.nodes;
@@ -124,7 +139,13 @@ fn health_indicators(snapshot: &Snapshot) -> Vec<(String, bool)> {
         (format!("p99 {}", p99.map_or_else(|| "-".into(), format_milliseconds)), false),
         (format!("{healthy}/{count} endpoints"), healthy < count),
     ];
-    indicators.into_iter().chain(empty).collect()
+    let client_errors: f64 = totals().map(|totals| totals.client_error_rate).sum();
+    let client_errors =
+        (client_errors > 0.0).then(|| (format!("{} 4xx", format_percent(client_errors / requests)), false));
+    let regression = snapshot.rollouts.regressions.first();
+    let regression =
+        regression.map(|regression| (format!("errors since version {}", regression.version), true));
+    regression.into_iter().chain(indicators).chain(empty).chain(client_errors).collect()
 }
 
 /// Renders the tab bar, or breadcrumbs in a detail view. The scroll position and the time of the snapshot

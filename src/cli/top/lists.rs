@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gogate_api::{
-    Backends, Cluster, ClusterNode, Endpoint, EndpointState, FailedRequest, Failures, RouteServiceStats,
-    RouteStats, Service, Stats, Totals,
+    Backends, Cluster, ClusterNode, Endpoint, EndpointState, FailedRequest, Failures, Rollouts,
+    RouteServiceStats, RouteStats, Service, Stats, Totals,
 };
 
 use super::row::{
@@ -22,6 +22,7 @@ pub(super) struct Snapshot {
     pub(super) stats: Stats,
     pub(super) cluster: Cluster,
     pub(super) backends: Backends,
+    pub(super) rollouts: Rollouts,
     /// Recent failed requests, or `None` if the current view did not need them.
     pub(super) failures: Option<Failures>,
 }

@@ -58,10 +58,11 @@ pub(super) struct SortKeys {
 pub(super) const NO_ROUTE_LABEL: &str = "(no name, or no route)";
 
 /// The traffic columns shared by the route, service, endpoint and node views.
-pub(super) const TRAFFIC_COLUMNS: [Column; 6] = [
+pub(super) const TRAFFIC_COLUMNS: [Column; 7] = [
     Column::Number("REQ/S"),
     Column::Number("ERR/S"),
     Column::Number("P99"),
+    Column::Number("4XX/S"),
     Column::Number("P95"),
     Column::Number("P50"),
     Column::Number("TOTAL"),
@@ -148,7 +149,8 @@ impl Row {
         self.sort_keys = SortKeys { rate: totals.rate, errors: totals.error_rate, p99: p99.unwrap_or(0.0) };
         let errors = Cell::from(format_rate(totals.error_rate)).highlighted_if(totals.error_rate > 0.0);
         self.cells.extend([format_rate(totals.rate).into(), errors]);
-        self.cells.extend([p99, p95, p50].map(|latency| Cell::from(&latency.map(format_milliseconds))));
+        let [p99, p95, p50] = [p99, p95, p50].map(|latency| Cell::from(&latency.map(format_milliseconds)));
+        self.cells.extend([p99, format_rate(totals.client_error_rate).into(), p95, p50]);
         self.cells.push(format_count(totals.requests).into());
         self
     }

@@ -82,6 +82,7 @@ fn degraded_cluster() -> Snapshot {
     });
     Snapshot {
         at: "22:01:05Z".into(),
+        rollouts: gogate_api::Rollouts::default(),
         stats: serde_json::from_value(stats).unwrap(),
         cluster: serde_json::from_value(cluster).unwrap(),
         backends: serde_json::from_value(json!({ "services": [{ "name": "api", "endpoints": endpoints }] }))
@@ -239,4 +240,15 @@ fn q_and_control_c_quit_but_q_in_the_filter_does_not() {
     assert!(!state.handle_key(Key::Control('c')));
     press_keys(&mut state, "\n");
     assert!(!state.handle_key(Key::Character('q')));
+}
+
+#[test]
+fn a_regression_is_shown_with_the_command_that_undoes_it() {
+    let mut snapshot = degraded_cluster();
+    let regression = json!({ "version": 7, "previous": 6, "reason": "route `api`: 404 rose" });
+    snapshot.rollouts.regressions.push(serde_json::from_value(regression).unwrap());
+    assert_shows(
+        &state_with(snapshot),
+        &["PROBLEM  errors since version 7", "404 rose", "config rollback 6", "4XX/S"],
+    );
 }

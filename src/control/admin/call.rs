@@ -17,6 +17,7 @@ use super::{
     query::{Parameter, Query},
     response::Response,
     server::auth::Caller,
+    trial_options::TrialOptions,
 };
 use crate::{config::percent::decode_strict, config::tokens::Role};
 
@@ -271,11 +272,12 @@ impl Call {
                 Err(caller
                     .permission_denied_error(&format!("{method} {path} requires the role {}", role.word())))
             }
-            // Some tokens may change only one named part of the configuration. Let them call these two paths,
+            // Some tokens may change only one named part of the configuration. Let them call these paths,
             // whose handlers check the part's name. The next arm denies them every other write.
             _ if ["/v1/config/parts/{part}", "/v1/config/rollback"].contains(path) => Ok(()),
             // The handlers of sites check the part to which a site belongs.
             _ if self.tag == "sites" => Ok(()),
+            _ if *path == "/v1/config/confirm" || path.starts_with("/v1/canaries/") => Ok(()),
             Some(role) if *role != Role::Read => caller.check_may_change_part(None),
             _ => Ok(()),
         }
@@ -297,6 +299,7 @@ impl Call {
         let query = Query::new(head.uri.query(), self.parameters)?;
         let timeout = query.get("timeout")?.map(|_| query.timeout()).transpose()?;
         let invocation = Invocation::new(context, caller, head, timeout).with_stale(query.flag("stale")?);
+        let invocation = invocation.with_trial(TrialOptions::from_query(&query)?);
         (self.handler)(Request { context, caller, head, query, body, invocation, call: self }).await
     }
 }

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::{
     context::Context, error::ApiError, once::IdempotencyKey, query::TIMEOUT_DEFAULT, server::auth::Caller,
+    trial_options::TrialOptions,
 };
 
 /// An authorized admin API request, with the options that HTTP and gRPC have in common, such as the deadline.
@@ -26,6 +27,8 @@ pub(crate) struct Invocation<'a> {
     /// The configuration version that a gRPC request expects to be current. It takes precedence over
     /// `If-Match`.
     pub(crate) if_version: Option<u64>,
+    /// The conditions under which a change of the document is reverted.
+    pub(crate) trial: TrialOptions,
 }
 
 impl<'a> Invocation<'a> {
@@ -36,7 +39,16 @@ impl<'a> Invocation<'a> {
         requested_timeout: Option<Duration>,
     ) -> Self {
         let deadline = Instant::now() + requested_timeout.unwrap_or(TIMEOUT_DEFAULT);
-        Self { context, caller, head, requested_timeout, deadline, stale: false, if_version: None }
+        Self {
+            context,
+            caller,
+            head,
+            requested_timeout,
+            deadline,
+            stale: false,
+            if_version: None,
+            trial: TrialOptions::default(),
+        }
     }
 
     pub(crate) fn with_stale(self, stale: bool) -> Self {
@@ -45,6 +57,10 @@ impl<'a> Invocation<'a> {
 
     pub(crate) fn with_if_version(self, if_version: Option<u64>) -> Self {
         Self { if_version, ..self }
+    }
+
+    pub(crate) fn with_trial(self, trial: TrialOptions) -> Self {
+        Self { trial, ..self }
     }
 
     pub(crate) fn timeout(&self) -> Duration {

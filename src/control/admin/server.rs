@@ -14,6 +14,7 @@ pub mod hosts;
 mod http_adapters;
 pub mod openapi;
 mod rate;
+mod rollout_calls;
 mod secret_adapters;
 mod site_adapters;
 mod slot;

@@ -13,6 +13,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::response::json_bytes;
 use crate::{
     control::observation::{FAILURES, Fresh, endpoints::Selection},
+    control::rollouts::measurements::Measurements,
     telemetry::failures::FailedRequest,
 };
 
@@ -32,6 +33,7 @@ pub struct Views {
     failures: Fresh<NodeReports<Vec<FailedRequest>>>,
     backends: Mutex<VecDeque<(Selection, Arc<Fresh<Bytes>>)>>,
     pub(crate) traffic: Fresh<Bytes>,
+    pub(crate) measurements: Fresh<Measurements>,
     pub(crate) history: Fresh<Bytes>,
     pub(crate) routes: Arc<tokio::sync::Mutex<Option<CachedRoutes>>>,
 }

@@ -23,6 +23,9 @@ pub struct Sample {
     pub rate: f64,
     /// 5xx responses per second.
     pub error_rate: f64,
+    /// 4xx responses per second.
+    #[serde(default)]
+    pub client_error_rate: f64,
     /// The durations of the requests in this period.
     pub durations: Histogram,
     /// The number of open connections at the end of the period.
@@ -48,6 +51,8 @@ impl History {
     pub(super) fn add(&mut self, now: Activity, passed: Duration) {
         let durations = now.durations.since(&self.before.durations);
         let mut sample = Sample { durations, connections: now.connections, ..Sample::default() };
+        sample.client_error_rate =
+            counter_rate_per_second(now.client_errors, self.before.client_errors, passed);
         for (route, [requests, errors]) in &now.routes {
             let [requests_before, errors_before] = self.before.routes.get(route).copied().unwrap_or_default();
             let own = counter_rate_per_second(*requests, requests_before, passed);

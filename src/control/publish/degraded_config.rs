@@ -166,6 +166,7 @@ fn remove_service(document: &mut Document, name: &str) {
         if route.mirror.as_ref().is_some_and(|mirror| mirror.service == name) {
             route.mirror = None;
         }
+        route.canary.take_if(|canary| canary.service == name);
         if route.services().any(|service| service == name) {
             route.refuse_all();
         }

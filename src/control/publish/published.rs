@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use super::degraded_config::FailedPart;
 use crate::{
     config::document::{Document, generated::GeneratedPart},
+    control::rollouts::{outline::OutlineCache, recorder::Recorder},
     proxy::Proxy,
 };
 
@@ -23,6 +24,9 @@ use crate::{
 pub struct ActiveConfigStatus {
     pub(super) version: AtomicU64,
     pub(super) once: watch::Sender<bool>,
+    /// Counts the responses before and after each activation.
+    pub(crate) recorder: Arc<Recorder>,
+    pub(crate) outlines: Arc<OutlineCache>,
     pub(super) error: Mutex<String>,
     pub(super) failed_parts: Mutex<Vec<FailedPart>>,
     pub(super) services: Mutex<Arc<BTreeSet<String>>>,

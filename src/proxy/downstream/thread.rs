@@ -31,13 +31,14 @@ use crate::{
             bans::BanWatch,
             server::{NodeState, Server},
         },
+        head::grpc,
         upstream::backends::ENDPOINT_METRIC_SERIES_MAX,
         worker::{
             Worker, activity::Activity, deadline::TICK, gone::RetainedMetrics, listener_state::ListenerState,
-            memory,
+            memory, samples::RequestSample,
         },
     },
-    telemetry::{access_log, failures::FailedRequest, traces, traffic::Traffic},
+    telemetry::{access_log, failures::FailedRequest, outcomes::RouteOutcomes, traces, traffic::Traffic},
 };
 
 /// Capacity of a worker's command channel. The control plane waits while it is full.
@@ -86,6 +87,10 @@ pub(crate) enum Command {
     Failures(oneshot::Sender<Vec<FailedRequest>>),
     /// Return the number of requests and streams that are open to this endpoint address.
     InFlight(Box<str>, oneshot::Sender<u64>),
+    /// Return the outcomes of the requests since the previous such command.
+    Outcomes(oneshot::Sender<Vec<RouteOutcomes>>),
+    /// Return the sample of recent requests.
+    Samples(oneshot::Sender<Vec<RequestSample>>),
     /// Return duplicates of the listening sockets.
     Sockets(oneshot::Sender<Vec<StdListener>>),
     /// Stop accepting, and exit when all connections have closed or the deadline passes.
@@ -235,6 +240,14 @@ impl WorkerThread {
                 let _ =
                     reply.send(view.upstreams.iter().map(|upstream| upstream.in_flight_to(&address)).sum());
             }
+            Command::Outcomes(reply) => {
+                // This command arrives every second, so the sampler needs no timer of its own.
+                self.server.worker.sampler.expire(Instant::now());
+                let _ = reply.send(self.take_outcomes());
+            }
+            Command::Samples(reply) => {
+                let _ = reply.send(self.server.worker.sampler.samples());
+            }
             Command::Sockets(reply) => {
                 let _ = reply.send(self.duplicate_listening_sockets());
             }
@@ -310,6 +323,12 @@ impl WorkerThread {
         self.listeners
             .borrow_mut()
             .retain(|_, listener| listener.open.is_some() || listener.state.connection_counts().1 > 0);
+    }
+
+    fn take_outcomes(&self) -> Vec<RouteOutcomes> {
+        let view = self.server.view();
+        let routes = view.metrics.iter().chain([&self.server.worker.unrouted]);
+        routes.filter_map(|metrics| metrics.take_outcomes(grpc::is_server_error)).collect()
     }
 
     fn traffic_totals(&self) -> Activity {

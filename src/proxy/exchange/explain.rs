@@ -232,6 +232,12 @@ impl Explanation {
         let service = |branch: &ServiceTarget| table.upstreams[branch.upstream].name.to_string();
         match &route.action {
             Action::Send(branch) => self.service = Some(service(branch)),
+            Action::Canary(split) => {
+                self.service = split.fixed_service(&table.upstreams, request.headers).map(service);
+                let percent = f64::from(split.percent(&table.upstreams));
+                let sides = [(&split.stable, 100.0 - percent), (&split.canary, percent)];
+                self.split = sides.map(|(side, percent)| Share { service: service(side), percent }).into();
+            }
             Action::Split(split) => {
                 self.service = split.sticky_service(&table.upstreams, request.headers).map(service);
             }
@@ -278,7 +284,7 @@ fn server_name(url: &Uri) -> Option<String> {
     (!is_address).then(|| host.to_ascii_lowercase())
 }
 
-fn split_shares(action: &document::Action) -> Vec<Share> {
+pub(crate) fn split_shares(action: &document::Action) -> Vec<Share> {
     let document::Action::Split(shares) = action else { return Vec::new() };
     let sum: f64 = shares.iter().map(|share| f64::from(share.weight)).sum();
     let percent = |weight: u32| (f64::from(weight) * 1000.0 / sum).round() / 10.0;

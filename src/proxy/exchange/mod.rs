@@ -176,6 +176,11 @@ async fn run_request_pipeline(
             return Box::pin(request.respond()).await.map(Outcome::File);
         }
         Action::Send(branch) => branch,
+        Action::Canary(split) => {
+            let branch = split.select(&view.table.upstreams, &parts.headers);
+            context.record.metrics = Rc::clone(&view.metrics[branch.counted]);
+            branch
+        }
         Action::Split(split) => {
             let branch = split.select(&view.table.upstreams, &parts.headers);
             context.record.metrics = Rc::clone(&view.metrics[branch.counted]);

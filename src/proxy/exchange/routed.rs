@@ -9,7 +9,7 @@ use crate::proxy::{
     exchange::{
         client::Client,
         context::RequestContext,
-        find_route::{PreflightAmbiguity, RouteMatch, Target, request_host},
+        find_route::{PreflightAmbiguity, RouteMatch, Target, preflight_method, request_host},
         reader::ClientBody,
         upgrade::{self, UpgradeRequest},
     },
@@ -22,6 +22,7 @@ use crate::proxy::{
     policy::{self, RoutePolicies},
     routing::{
         action::{Action, CompiledRoute},
+        listener_routes::ListenerRoutes,
         view::View,
     },
     worker::error::ProxyError,
@@ -66,6 +67,9 @@ impl<'a> RoutedRequest<'a> {
         let host = request_host(parts);
         let target = Target::from_request(parts, host.as_ref())?;
         let routes = view.table.routes(client.listener.id).ok_or(ProxyError::NoRoute)?;
+        if client.worker.sampler.is_due() {
+            sample_request(client, view, routes, &target, parts);
+        }
         let RouteMatch { index, uri, readings, ambiguity } = target.route(routing, routes)?;
         let (route, policies) = (&routing.routes[index], routes.policies(index));
         context.record.metrics = Rc::clone(&view.metrics[route.counted]);
@@ -152,6 +156,15 @@ impl<'a> RoutedRequest<'a> {
         }
         Ok(())
     }
+}
+
+#[cold]
+fn sample_request(client: &Client, view: &View, routes: &ListenerRoutes, target: &Target<'_>, parts: &Parts) {
+    // A CORS preflight is sampled with the method that it announces, because that method decides its route.
+    let method = preflight_method(parts).unwrap_or_else(|| parts.method.clone());
+    let (listener, request) = (client.listener.name.borrow(), target.route_query(&method));
+    let sample = view.table.routing.sampled_conditions.sample(&listener, &routes.index, &request);
+    client.worker.sampler.add(sample, client.worker.random());
 }
 
 /// Returns whether a route forwards to one service without needing the headers for balancing or mirroring.

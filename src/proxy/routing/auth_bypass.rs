@@ -100,7 +100,7 @@ fn route_warning(position: usize, problem: String, suggestion: String) -> Proble
     Problem { path: format!("routes[{position}]"), ..Problem::general(problem, Some(suggestion)) }
 }
 
-fn has_policy(
+pub(super) fn has_policy(
     document: &Document,
     route: &Route,
     inherited: &[String],
@@ -110,7 +110,7 @@ fn has_policy(
     policies.flat_map(|policy| &policy.kinds).any(predicate)
 }
 
-fn requires_authentication(kind: &PolicyKind) -> bool {
+pub(super) fn requires_authentication(kind: &PolicyKind) -> bool {
     match kind {
         PolicyKind::Jwt(jwt) => !jwt.optional,
         PolicyKind::ApiKey(_)

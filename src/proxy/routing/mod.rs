@@ -9,6 +9,7 @@ pub(super) mod listener_routes;
 pub(super) mod listener_tls;
 pub(super) mod managed;
 pub(super) mod rejected;
+pub(super) mod replay;
 pub(super) mod route_match;
 pub(super) mod table;
 pub(super) mod tickets;

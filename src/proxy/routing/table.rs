@@ -25,10 +25,11 @@ use crate::{
             plan_limit_names, refresher::Refreshable,
         },
         routing::{
-            action::{Action, CompiledRoute, PreviousRoundRobins, RouteCompiler},
+            action::{Action, CompiledRoute, PreviousRoundRobins, RouteCompiler, canary::CanarySplit},
             certificates::Certificates,
             listener_routes::ListenerRoutes,
             listener_tls::{self, ListenerTls},
+            replay::SampledConditions,
             route_match::RouteIndex,
         },
         upstream::{names::Names, plan::Upstream, transport::ServiceTls},
@@ -63,6 +64,8 @@ pub(crate) struct Routing {
     /// The compiled settings of each listener, by name.
     compiled: HashMap<Box<str>, Arc<CompiledListener>>,
     pub(crate) routes: Vec<CompiledRoute>,
+    canaries: Vec<Arc<CanarySplit>>,
+    pub(crate) sampled_conditions: SampledConditions,
     /// The route and service labels of the request metrics. The service is empty for requests that have none.
     pub(crate) counted: Vec<(Arc<str>, Arc<str>)>,
     /// The names of the rate limit budgets, which are used as metric labels.
@@ -390,6 +393,10 @@ impl RoutingTable {
         self.version
     }
 
+    pub(crate) fn canaries(&self) -> &[Arc<CanarySplit>] {
+        &self.routing.canaries
+    }
+
     /// Associates the ids of the open listeners with their routes and settings.
     pub(crate) fn assign_listener_ids<'a>(&mut self, listeners: impl Iterator<Item = (u64, &'a str)>) {
         let (mut indexes, mut served) = (HashMap::new(), HashMap::new());
@@ -481,6 +488,8 @@ impl Routing {
             listeners: document.listeners.clone(),
             indexes,
             compiled,
+            canaries: routes.iter().filter_map(CompiledRoute::canary).collect(),
+            sampled_conditions: SampledConditions::new(&document.routes),
             routes,
             counted,
             asked: forward_auth_services(document),
@@ -555,7 +564,7 @@ impl Routing {
         for route in &self.routes {
             let split = match &route.action {
                 Action::Split(split) => Some(&split.round_robin),
-                Action::Send(_) | Action::Local(_) | Action::Files(_) => None,
+                Action::Send(_) | Action::Canary(_) | Action::Local(_) | Action::Files(_) => None,
             };
             let mirror = route.mirror.as_ref().map(|mirror| &mirror.round_robin);
             if split.is_some() || mirror.is_some() {

@@ -13,6 +13,8 @@ use crate::telemetry::histogram::Histogram;
 pub struct Activity {
     /// The numbers of all requests and of 5xx responses since startup, for each route with traffic.
     pub routes: HashMap<Arc<str>, [u64; 2]>,
+    /// The number of 4xx responses of all routes since startup.
+    pub client_errors: u64,
     /// The request durations of all routes.
     pub durations: Histogram,
     /// The number of open client connections.
@@ -34,6 +36,7 @@ impl Activity {
             self.count(route, counts);
         }
         self.durations.add(&other.durations);
+        self.client_errors += other.client_errors;
         self.connections += other.connections;
         for (budget, keys) in other.refusals {
             let sums = self.refusals.entry(budget).or_default();

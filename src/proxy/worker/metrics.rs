@@ -21,6 +21,7 @@ use super::{
 use crate::telemetry::{
     histogram::{Histogram, StreamDurations},
     metrics::OTHER,
+    outcomes::{Outcomes, RouteOutcomes},
     traffic::{Bytes, RequestLabels, RequestTotals, Traffic},
 };
 
@@ -90,6 +91,8 @@ pub(crate) struct RouteMetrics {
     durations: RefCell<Histogram>,
     /// The durations of WebSockets and other streams, allocated lazily because few routes have any.
     streams: RefCell<Option<Box<StreamDurations>>>,
+    /// The totals at the last call of `take_outcomes`, allocated only for routes with traffic.
+    taken: RefCell<Option<Box<Outcomes>>>,
 }
 
 impl Counter {
@@ -302,6 +305,7 @@ impl RouteMetrics {
             cache: RefCell::default(),
             grpc: RefCell::default(),
             streams: RefCell::default(),
+            taken: RefCell::default(),
             durations: RefCell::default(),
         }
     }
@@ -330,8 +334,10 @@ impl RouteMetrics {
     pub(crate) fn add_to(&self, activity: &mut Activity) {
         let responses = self.responses.borrow();
         if !responses.is_empty() {
-            let from = |least| responses.iter().filter(|(_, code, _)| *code >= least).map(|own| own.2).sum();
+            let from =
+                |least| responses.iter().filter(|(_, code, _)| *code >= least).map(|own| own.2).sum::<u64>();
             activity.count(Arc::clone(&self.route), [from(0), from(500)]);
+            activity.client_errors += from(400) - from(500);
             activity.durations.add(&self.durations.borrow());
         }
     }
@@ -342,6 +348,25 @@ impl RouteMetrics {
             Some((_, count)) => *count += 1,
             None => cache.push((result, 1)),
         }
+    }
+
+    /// Returns the outcomes since the previous call, or `None` if there were no requests. `is_failed_call`
+    /// classifies a gRPC status.
+    pub(crate) fn take_outcomes(&self, is_failed_call: fn(u8) -> bool) -> Option<RouteOutcomes> {
+        let (responses, grpc) = (self.responses.borrow(), self.grpc.borrow());
+        if responses.is_empty() {
+            return None;
+        }
+        let mut totals = Outcomes { durations: *self.durations.borrow(), ..Outcomes::default() };
+        responses.iter().for_each(|(_, status, count)| totals.counts.record(*status, *count));
+        let failed_calls = grpc.iter().filter(|(status, _)| is_failed_call(*status));
+        totals.counts.include_failed_calls(failed_calls.map(|(_, count)| count).sum());
+        let before = std::mem::replace(&mut **self.taken.borrow_mut().get_or_insert_default(), totals);
+        (totals.counts != before.counts).then(|| RouteOutcomes {
+            route: Arc::clone(&self.route),
+            service: Arc::clone(&self.service),
+            outcomes: totals.since(&before),
+        })
     }
 
     /// Counts a gRPC call by its status.

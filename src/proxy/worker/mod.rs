@@ -19,6 +19,7 @@ pub(super) mod memory;
 pub(super) mod metrics;
 pub(super) mod refused;
 pub(super) mod reuse;
+pub(super) mod samples;
 
 use std::{cell::Cell, rc::Rc};
 
@@ -30,6 +31,7 @@ use crate::{
         failures::RecentFailures,
         handshakes::TlsHandshakeLimiter,
         metrics::{RouteMetrics, WorkerMetrics},
+        samples::RequestSampler,
     },
     telemetry::{access_log, traces},
 };
@@ -42,6 +44,7 @@ pub(crate) struct Worker {
     pub(crate) deadlines: WorkerTimers,
     pub(crate) metrics: WorkerMetrics,
     pub(crate) failures: RecentFailures,
+    pub(crate) sampler: RequestSampler,
     /// This worker's access log buffer, or `None` if the access log is disabled.
     pub(crate) access_log: Option<access_log::Lines>,
     /// This worker's buffer of trace spans, or `None` if tracing is disabled.
@@ -74,6 +77,7 @@ impl Worker {
             deadlines: WorkerTimers::new(),
             metrics: WorkerMetrics::default(),
             failures: RecentFailures::new(),
+            sampler: RequestSampler::new(),
             access_log: access_log.map(access_log::Handle::lines),
             spans: traces.map(traces::Handle::spans),
             copying: RelayBuffers::new(),

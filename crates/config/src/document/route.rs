@@ -16,6 +16,7 @@ use super::{
         table::{Table, open, section},
     },
     action::{self, Action, Mirror, Redirect, Respond, TRAFFIC_SPLIT_PARSER},
+    canary::{Canary, resolve_canary},
     files::{self, Files},
     hidden,
     listener::{Listener, inherited_policy_lists},
@@ -52,6 +53,8 @@ section! {
         files: Option<Files> as Option<files::FilesSpec> = open(validated(files::validate_files)),
         /// Sends a copy of requests to another service.
         mirror: Option<Mirror> = open(nested_section()),
+        /// Shifts requests from `service` to a new service step by step, while the cluster compares the two.
+        canary: Option<Canary> = open(nested_section()),
         /// Names of policies that apply.
         policies: () as Vec<String> = open(deferred(POLICY_NAME_LIST)).or_empty(),
         /// Listener policies from which this route is exempt.
@@ -86,6 +89,8 @@ pub struct Route {
     pub action: Action,
     /// Copies a share of the requests to another service.
     pub mirror: Option<Mirror>,
+    /// The service that gradually replaces the service of `action`.
+    pub canary: Option<Box<Canary>>,
     /// Whether a path with an encoded slash is accepted.
     pub allow_encoded_slash: bool,
     /// The names of the route's own policies. The proxy applies policy kinds in a fixed order.
@@ -121,13 +126,19 @@ impl Route {
     /// Returns the services to which the route forwards or mirrors requests.
     pub fn services(&self) -> impl Iterator<Item = &String> {
         let mirror = self.mirror.as_ref().map(|mirror| &mirror.service);
-        self.action.services().chain(mirror)
+        self.responding_services().chain(mirror)
+    }
+
+    /// Returns the services whose responses the route's clients can receive.
+    pub fn responding_services(&self) -> impl Iterator<Item = &String> {
+        self.action.services().chain(self.canary.as_ref().map(|canary| &canary.service))
     }
 
     /// Makes the route reject every request that it matches, and removes its policies and mirror.
     pub fn refuse_all(&mut self) {
         self.action = Action::Unavailable;
         self.mirror = None;
+        self.canary = None;
         self.policies.clear();
     }
 }
@@ -167,6 +178,9 @@ pub(super) fn parse_routes(
         let mut route = build_route(keys, &section, listeners, &everywhere, services, policies);
         if let Some(route) = &mut route {
             action::resolve_subset_services(&mut route.action, subset.as_ref(), &section, subsets);
+            if let Some(canary) = &mut route.canary {
+                resolve_canary(canary, &route.action, &section, services, subsets);
+            }
         }
         // Skip conflict checks for an invalid route, because its match may be incomplete.
         if item.report.len() != before {
@@ -218,6 +232,7 @@ fn build_route(
         matches: matches.unwrap_or_default(),
         action: action?,
         mirror: keys.mirror,
+        canary: keys.canary.map(Box::new),
         allow_encoded_slash,
         policies,
         without,

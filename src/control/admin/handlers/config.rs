@@ -16,10 +16,12 @@ use http::{HeaderValue, StatusCode, header};
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
-    containers, dry_run, file_access,
+    containers, dry_run, file_access, impact,
     review::{Proposal, is_reviewer, review},
+    rollouts::decisions_about,
     secret_use,
     services::outcome_to_error,
+    trials,
     version_messages::message_of,
 };
 use crate::{
@@ -116,25 +118,17 @@ pub(crate) async fn schema(_: Request<'_>) -> Result<Response, ApiError> {
 
 /// `PUT /v1/config`
 pub(crate) async fn put(call: Invocation<'_>, body: &[u8], dry_run: bool) -> Result<api::Applied, ApiError> {
-    let Invocation { context, caller, deadline, .. } = call;
     if is_reviewer(call) {
         return review(call, Proposal::Document, body, dry_run).await;
     }
     let expected = call.expected_version()?;
     let content: Arc<str> = config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into();
     let once = call.idempotency_key(body)?;
-    if content.contains(config::MARK) {
+    if content.contains(config::MARK) || call.trial.is_requested() {
         let whole = move |current: &str| Ok(config::keep_secrets(&content, current).into_owned());
-        return update_document(context, caller, expected, once, dry_run, deadline, whole).await;
+        return update_document(call, expected, once, dry_run, whole).await;
     }
-    put_document(
-        context,
-        caller,
-        DocumentUpdate { content, expected, once, changes: None },
-        dry_run,
-        deadline,
-    )
-    .await
+    put_document(call, DocumentUpdate { content, expected, once, changes: None }, dry_run).await
 }
 
 /// A document to apply, with its precondition and idempotency key.
@@ -147,13 +141,12 @@ struct DocumentUpdate {
 }
 
 async fn put_document(
-    context: &Context,
-    caller: &Caller,
+    call: Invocation<'_>,
     new: DocumentUpdate,
     dry_run: bool,
-    deadline: Instant,
 ) -> Result<api::Applied, ApiError> {
     const VALIDATION_PANIC_MESSAGE: &str = "the document could not be checked";
+    let Invocation { context, caller, deadline, .. } = call;
     let DocumentUpdate { content, expected, once, changes } = new;
     let check = move |content: &str| match &changes {
         Some(current) => compile::check_change(content, &current.content),
@@ -182,17 +175,15 @@ async fn put_document(
     secret_use::check(context, caller, &content).await?;
     file_access::check(context, caller, &content).await?;
     if dry_run {
-        return dry_run::dry_run(context, &content, expected, deadline).await;
+        return dry_run::dry_run(call, &content, expected).await;
     }
     context.published.will_run(content.clone(), document);
     let by = format!("{caller} at {}", context.node);
-    let command = Command::PutDocument(NewDocument { expected, content, by, at_ms: wall_clock_ms() });
-    wait_for_activation(
-        context,
-        stage_document(context, IdempotencyKey::wrap_command(once, command), deadline).await?,
-        deadline,
-    )
-    .await
+    let impact = impact::preview_if_requested(call, &content).await;
+    let command =
+        trials::staging_command(call, NewDocument { expected, content, by, at_ms: wall_clock_ms() }).await?;
+    let outcome = stage_document(context, IdempotencyKey::wrap_command(once, command), deadline).await?;
+    Ok(api::Applied { impact, ..wait_for_activation(context, outcome, deadline).await? })
 }
 
 pub(crate) fn version_not_found(version: u64) -> ApiError {
@@ -208,7 +199,6 @@ pub(crate) async fn patch(
     body: &[u8],
     dry_run: bool,
 ) -> Result<api::Applied, ApiError> {
-    let Invocation { context, caller, deadline, .. } = call;
     if is_reviewer(call) {
         return review(call, Proposal::Patch, body, dry_run).await;
     }
@@ -219,20 +209,19 @@ pub(crate) async fn patch(
         let merged = config::patch_document(current, &patch)?;
         Ok(config::keep_secrets(&merged, current).into_owned())
     };
-    update_document(context, caller, given, once, dry_run, deadline, merged).await
+    update_document(call, given, once, dry_run, merged).await
 }
 
 /// Applies the document that `make` derives from the current version. Retries after a concurrent change,
 /// unless the caller specified a version (`given`) or an idempotency key.
 async fn update_document(
-    context: &Context,
-    caller: &Caller,
+    call: Invocation<'_>,
     given: Option<u64>,
     mut once: Option<IdempotencyKey>,
     dry_run: bool,
-    deadline: Instant,
     make: impl Fn(&str) -> Result<String, Problem> + Send + Sync + 'static,
 ) -> Result<api::Applied, ApiError> {
+    let Invocation { context, deadline, .. } = call;
     let make = Arc::new(make);
     loop {
         context.cluster.linearizable(time_left(deadline)).await?;
@@ -252,7 +241,7 @@ async fn update_document(
         let expected = Some(given.unwrap_or(version));
         let new = DocumentUpdate { content: made.into(), expected, once: once.take(), changes };
         let keyed = new.once.is_some();
-        match put_document(context, caller, new, dry_run, deadline).await {
+        match put_document(call, new, dry_run).await {
             // Another write changed the configuration first, so try again. A request with an idempotency key
             // is not retried, because the cluster would replay the stored conflict.
             Err(ApiError::Stale { .. }) if given.is_none() && !keyed && Instant::now() < deadline => {}
@@ -348,7 +337,17 @@ pub(crate) async fn list_versions(
         let (at, by, size) = (rfc3339(version.at_ms), version.by.clone(), version.content.len() as u64);
         let message = context.cluster.read(|state| message_of(state, version));
         let version = version.version;
-        list.push(api::Version { version, at, by, size, sha256, current: version == current, message });
+        let decisions = context.cluster.read(|state| decisions_about(state, version));
+        list.push(api::Version {
+            version,
+            at,
+            by,
+            size,
+            decisions,
+            sha256,
+            current: version == current,
+            message,
+        });
     }
     Ok(list)
 }
@@ -431,7 +430,7 @@ pub(crate) async fn wait_for_activation(
         );
         return Err(ApiError::NotYet { detail, version, nodes: describe_states(nodes) });
     }
-    Ok(api::Applied { version, dry_run: false, changed: staged, nodes: describe_states(nodes) })
+    Ok(api::Applied { version, dry_run: false, changed: staged, nodes: describe_states(nodes), impact: None })
 }
 
 /// Proposes a document, waiting and retrying while another document is being activated.

@@ -9,15 +9,16 @@ use gogate_api as api;
 use gogate_cluster::state::Refusal;
 use tokio::{sync::Semaphore, time::Instant};
 
-use crate::control::admin::{context::Context, error::ApiError, query::time_left};
+use super::impact;
+use crate::control::admin::{context::Context, error::ApiError, invocation::Invocation, query::time_left};
 
 /// Checks that all nodes could run `content`, and that the current version equals `expected`, if given.
 pub(crate) async fn dry_run(
-    context: &Context,
+    call: Invocation<'_>,
     content: &Arc<str>,
     expected: Option<u64>,
-    deadline: Instant,
 ) -> Result<api::Applied, ApiError> {
+    let Invocation { context, deadline, .. } = call;
     context.cluster.linearizable(time_left(deadline)).await?;
     let (version, changed) = context.cluster.read(|state| {
         let current = state.documents().current();
@@ -27,8 +28,11 @@ pub(crate) async fn dry_run(
     if let Some(expected) = expected.filter(|expected| *expected != version) {
         return Err(Refusal::StaleDocument { current: version, expected }.into());
     }
-    let nodes = if changed { check_on_all_nodes(context, content, deadline).await? } else { BTreeMap::new() };
-    Ok(api::Applied { version, dry_run: true, changed, nodes })
+    let nodes = async {
+        if changed { check_on_all_nodes(context, content, deadline).await } else { Ok(BTreeMap::new()) }
+    };
+    let (nodes, impact) = tokio::join!(nodes, impact::preview(call, content));
+    Ok(api::Applied { version, dry_run: true, changed, nodes: nodes?, impact })
 }
 
 /// Has every node check the document. Returns each node's result, or an error if any node refuses the

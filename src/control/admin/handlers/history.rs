@@ -8,7 +8,7 @@ use bytes::Bytes;
 use gogate_api as api;
 use http::StatusCode;
 
-use super::observed::round_to_thousandths;
+use super::{observed::round_to_thousandths, rollouts::decision_events};
 use crate::control::{
     admin::{
         call::Request,
@@ -46,6 +46,7 @@ fn sum_samples(nodes: &NodeReports<Vec<Sample>>) -> api::StatsHistory {
             let sum = &mut sums[index];
             sum.rate += sample.rate;
             sum.error_rate += sample.error_rate;
+            sum.client_error_rate += sample.client_error_rate;
             sum.connections += sample.connections;
             sum.durations.add(&sample.durations);
             for (route, rate) in &sample.routes {
@@ -66,6 +67,7 @@ fn sum_samples(nodes: &NodeReports<Vec<Sample>>) -> api::StatsHistory {
         period_ms: PERIOD.as_secs() * 1000,
         rate: sums.iter().map(|sum| round_to_thousandths(sum.rate)).collect(),
         error_rate: sums.iter().map(|sum| round_to_thousandths(sum.error_rate)).collect(),
+        client_error_rate: sums.iter().map(|sum| round_to_thousandths(sum.client_error_rate)).collect(),
         p95_ms: sums.iter().map(p95_ms).collect(),
         connections: sums.iter().map(|sum| sum.connections).collect(),
         routes: routes.collect(),
@@ -79,6 +81,7 @@ pub(crate) async fn list_recent_events(Request { context, .. }: Request<'_>) -> 
         index: event.index,
         at: rfc3339(event.at_ms),
         event: event.kind.name().into(),
+        decision: None,
         version: if let EventKind::Config(version) = event.kind { Some(version) } else { None },
         instance: event.instance().map(|instance| api::InstanceSummary {
             id: instance.id.to_string(),
@@ -86,6 +89,9 @@ pub(crate) async fn list_recent_events(Request { context, .. }: Request<'_>) -> 
             address: instance.address.clone(),
         }),
     };
-    let events: Vec<_> = context.watches.latest(EVENTS_MAX).iter().map(describe).collect();
+    let mut events = context.cluster.read(decision_events);
+    events.extend(context.watches.latest(EVENTS_MAX).iter().map(describe));
+    events.sort_by_key(|event| std::cmp::Reverse(event.index));
+    events.truncate(EVENTS_MAX);
     Ok(response::json(StatusCode::OK, &events))
 }

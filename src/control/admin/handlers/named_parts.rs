@@ -6,15 +6,15 @@
 use std::sync::Arc;
 
 use gogate_api as api;
-use gogate_cluster::state::{Command, NewDocument, Outcome, Refusal, Version};
+use gogate_cluster::state::{NewDocument, Outcome, Refusal, Version};
 use tokio::time::Instant;
 
 use super::{
     config::{DocumentText, roll_back_document, stage_document, version_not_found, wait_for_activation},
     dry_run::dry_run,
-    file_access, generated_part,
+    file_access, generated_part, impact,
     review::{Proposal, is_reviewer, review},
-    secret_use,
+    secret_use, trials,
 };
 use crate::{
     clock::wall_clock_ms,
@@ -113,7 +113,7 @@ pub(crate) async fn put(
     body: &[u8],
     is_dry_run: bool,
 ) -> Result<api::Applied, ApiError> {
-    let Invocation { context, caller, deadline, .. } = call;
+    let Invocation { deadline, .. } = call;
     if is_reviewer(call) {
         return review(call, Proposal::Part(part.to_string()), body, is_dry_run).await;
     }
@@ -121,7 +121,7 @@ pub(crate) async fn put(
     let text =
         PartSource::Submitted(config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into());
     let once = call.idempotency_key(body)?;
-    PartChange { part, text, if_match, once, is_dry_run, deadline }.apply(context, caller).await
+    PartChange { part, text, if_match, once, is_dry_run, deadline }.apply(call).await
 }
 
 /// `DELETE /v1/config/parts/{part}`
@@ -130,15 +130,13 @@ pub(crate) async fn delete(
     part: &str,
     is_dry_run: bool,
 ) -> Result<api::Applied, ApiError> {
-    let Invocation { context, caller, deadline, .. } = call;
+    let Invocation { caller, deadline, .. } = call;
     let WritablePart(part) = WritablePart::new(caller, part)?;
     if &*part == DEFAULT_PART {
         return Err(ApiError::Refused(format!("the part `{DEFAULT_PART}` cannot be removed: replace it")));
     }
     let (if_match, once) = (call.expected_version()?, call.idempotency_key(&[])?);
-    PartChange { part, text: PartSource::Removed, if_match, once, is_dry_run, deadline }
-        .apply(context, caller)
-        .await
+    PartChange { part, text: PartSource::Removed, if_match, once, is_dry_run, deadline }.apply(call).await
 }
 
 /// `POST /v1/config/rollback`. Rolls back one part or the whole document.
@@ -160,7 +158,7 @@ pub(crate) async fn rollback(
         .read(|state| state.documents().get(to).cloned())
         .ok_or_else(|| version_not_found(to))?;
     PartChange { part, text: PartSource::FromVersion(old), if_match, once, is_dry_run: false, deadline }
-        .apply(context, caller)
+        .apply(call)
         .await
 }
 
@@ -228,8 +226,8 @@ impl PartChange {
     /// Each attempt uses its own idempotency key, derived from the caller's key, because the cluster would
     /// replay the stored conflict for a reused key. If the client repeats the request, it derives the same
     /// keys and so receives the original result.
-    async fn apply(self, context: &Context, caller: &Caller) -> Result<api::Applied, ApiError> {
-        let deadline = self.deadline;
+    async fn apply(self, call: Invocation<'_>) -> Result<api::Applied, ApiError> {
+        let Invocation { context, caller, deadline, .. } = call;
         let by = match &self.text {
             PartSource::FromVersion(old) => {
                 format!("{caller} at {}, rollback of {} to {}", context.node, self.part, old.version)
@@ -256,15 +254,13 @@ impl PartChange {
             };
             if self.is_dry_run {
                 drop(guard);
-                return dry_run(context, &content, None, deadline).await;
+                return dry_run(call, &content, None).await;
             }
             let expected = Some(if refused.is_some() { NONEXISTENT_VERSION } else { base.version() });
-            let command = Command::PutDocument(NewDocument {
-                expected,
-                content,
-                by: by.clone(),
-                at_ms: wall_clock_ms(),
-            });
+            let impact =
+                if refused.is_none() { impact::preview_if_requested(call, &content).await } else { None };
+            let document = NewDocument { expected, content, by: by.clone(), at_ms: wall_clock_ms() };
+            let command = trials::staging_command(call, document).await?;
             let once = self.once.as_ref().map(|once| once.for_attempt(attempt));
             let outcome =
                 stage_document(context, IdempotencyKey::wrap_command(once, command), deadline).await?;
@@ -274,7 +270,12 @@ impl PartChange {
                     return Err(refused.unwrap_or_else(|| self.precondition_error(current)));
                 }
                 Outcome::Refused(Refusal::StaleDocument { .. }) => attempt += 1,
-                outcome => return wait_for_activation(context, outcome, deadline).await,
+                outcome => {
+                    return Ok(api::Applied {
+                        impact,
+                        ..wait_for_activation(context, outcome, deadline).await?
+                    });
+                }
             }
         }
     }

@@ -156,6 +156,7 @@ fn to_request_totals(flow: &RequestStatistics) -> api::Totals {
         requests: flow.requests(),
         rate: round_to_thousandths(flow.rate),
         error_rate: round_to_thousandths(flow.error_rate),
+        client_error_rate: round_to_thousandths(flow.client_error_rate),
         codes: flow.codes.iter().map(|(code, count)| (code.to_string(), *count)).collect(),
         latency_ms: api::Latencies { p50: latency_ms(0.5), p95: latency_ms(0.95), p99: latency_ms(0.99) },
     }

@@ -11,7 +11,7 @@ use gogate_api as api;
 use crate::{
     config::{
         check,
-        document::{Action, Document, HostPattern, PathPattern, Route, Wanted},
+        document::{Action, Document, HostPattern, Listener, PathPattern, Protocol, Route, Wanted},
     },
     control::admin::{
         call::Request,
@@ -19,6 +19,7 @@ use crate::{
         response::{self, Response},
         work::run_on_blocking_thread,
     },
+    proxy::{split_shares, steps_in_execution_order},
 };
 
 /// `GET /v1/routes`
@@ -46,7 +47,8 @@ pub(crate) async fn list(Request { context, .. }: Request<'_>) -> Result<Respons
 
 fn routes_json(version: u64, document: &Document) -> Bytes {
     let routes = document.routes.iter().map(|own| to_api_route(own, document)).collect();
-    response::json_bytes(&api::Routes { version, routes }).into()
+    let listeners = document.listeners.iter().map(to_api_listener).collect();
+    response::json_bytes(&api::Routes { version, routes, listeners }).into()
 }
 
 fn to_api_route(route: &Route, document: &Document) -> api::Route {
@@ -85,10 +87,45 @@ fn to_api_route(route: &Route, document: &Document) -> api::Route {
         PathPattern::Prefix(prefix) => summary.path_prefix = Some(prefix.clone()),
         PathPattern::Regex(regex) => summary.path_regex = Some(regex.clone()),
     }
-    summary.services = route.action.services().cloned().collect();
+    summary.services = route.responding_services().cloned().collect();
+    let shares = split_shares(&route.action).into_iter();
+    summary.split =
+        shares.map(|share| api::SplitShare { service: share.service, percent: share.percent }).collect();
+    summary.steps = policy_steps(route, document, &summary.policies);
     summary.status = route.action.status();
     if let Action::Files(files) = &route.action {
         summary.files = Some(files.source.to_string());
     }
     summary
+}
+
+/// Returns the steps of `policies`, which are those of the route and of all its listeners.
+fn policy_steps(route: &Route, document: &Document, policies: &[String]) -> Vec<api::PolicyStep> {
+    let inherited: Vec<String> =
+        policies.iter().filter(|name| !route.policies.contains(name)).cloned().collect();
+    let steps = steps_in_execution_order(document, route, &inherited).into_iter();
+    steps
+        .map(|step| api::PolicyStep {
+            policy: step.policy,
+            kind: step.kind.into(),
+            from: step.from.into(),
+            members: step.members,
+        })
+        .collect()
+}
+
+fn to_api_listener((name, listener): (&String, &Listener)) -> api::Listener {
+    let protocol = match listener.protocol {
+        Protocol::Http => "http",
+        Protocol::Tcp { .. } => "tcp",
+        Protocol::TlsPassthrough { .. } => "tls_passthrough",
+    };
+    api::Listener {
+        name: name.clone(),
+        address: listener.address.to_string(),
+        protocol: protocol.into(),
+        tls: listener.tls.is_some(),
+        policies: listener.policies.clone(),
+        services: listener.services().cloned().collect(),
+    }
 }

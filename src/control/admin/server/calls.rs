@@ -11,7 +11,9 @@ use gogate_api::{
 };
 use http::Method;
 
-use super::{consumers, grpc_adapters, http_adapters, openapi, secret_adapters, site_adapters};
+use super::{
+    consumers, grpc_adapters, http_adapters, openapi, rollout_calls, secret_adapters, site_adapters,
+};
 use crate::{
     config::tokens::Role::{Admin, Read, Register, Write},
     control::admin::{
@@ -29,6 +31,7 @@ use crate::{
             boolean_parameter, duration_parameter, header_parameter, integer_parameter, path_parameter,
             repeatable_string_parameter, string_parameter,
         },
+        trial_options::{CONFIRM_WITHIN, IMPACT, WATCH},
     },
 };
 
@@ -257,7 +260,16 @@ pub static CALLS: &[Call] = &[
             "Its JSON Schema is at `/v1/config/schema`. It takes effect on all nodes or on none. A \
              secret that is `***` is kept.",
         )
-        .with_parameters(&[DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE])
+        .with_parameters(&[
+            DRY_RUN,
+            TIMEOUT_PARAMETER,
+            IF_MATCH,
+            IDEMPOTENCY_KEY,
+            MESSAGE,
+            CONFIRM_WITHIN,
+            WATCH,
+            IMPACT,
+        ])
         .with_body(DOCUMENT_BODY)
         .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
             .with_headers(VERSION_HEADERS)])
@@ -266,7 +278,16 @@ pub static CALLS: &[Call] = &[
     patch("/v1/config", Some(Write), |call| Box::pin(http_adapters::patch_document(call)))
         .named("config", "patchDocument", "Change some keys of the gateway document")
         .with_description("A JSON merge patch (RFC 7396): null removes a key, a list is replaced as a whole.")
-        .with_parameters(&[DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE])
+        .with_parameters(&[
+            DRY_RUN,
+            TIMEOUT_PARAMETER,
+            IF_MATCH,
+            IDEMPOTENCY_KEY,
+            MESSAGE,
+            CONFIRM_WITHIN,
+            WATCH,
+            IMPACT,
+        ])
         .with_body(MERGE_PATCH_BODY)
         .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
             .with_headers(VERSION_HEADERS)])
@@ -299,7 +320,17 @@ pub static CALLS: &[Call] = &[
         .with_description(
             "Other parts stay as they are. `If-Match` takes any version since which this part is unchanged.",
         )
-        .with_parameters(&[PART_NAME, DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE])
+        .with_parameters(&[
+            PART_NAME,
+            DRY_RUN,
+            TIMEOUT_PARAMETER,
+            IF_MATCH,
+            IDEMPOTENCY_KEY,
+            MESSAGE,
+            CONFIRM_WITHIN,
+            WATCH,
+            IMPACT,
+        ])
         .with_body(DOCUMENT_BODY)
         .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
             .with_headers(VERSION_HEADERS)])
@@ -307,7 +338,17 @@ pub static CALLS: &[Call] = &[
         .grpc(&["Config/ApplyPart"], |call| Box::pin(grpc_adapters::apply_config_part(call))),
     delete("/v1/config/parts/{part}", Some(Write), |call| Box::pin(http_adapters::remove_config_part(call)))
         .named("config", "removePart", "Remove one part of the gateway document")
-        .with_parameters(&[PART_NAME, DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE])
+        .with_parameters(&[
+            PART_NAME,
+            DRY_RUN,
+            TIMEOUT_PARAMETER,
+            IF_MATCH,
+            IDEMPOTENCY_KEY,
+            MESSAGE,
+            CONFIRM_WITHIN,
+            WATCH,
+            IMPACT,
+        ])
         .with_responses(&[json_success::<api::Applied>(200, "Removed on every reachable node.")
             .with_headers(VERSION_HEADERS)])
         .with_error_statuses(&[404, 409, 422, 504])
@@ -378,6 +419,12 @@ pub static CALLS: &[Call] = &[
         .with_responses(&[json_success::<api::DocumentStatus>(200, "The result for each node.")])
         .with_error_statuses(&[504])
         .grpc(&["Config/Status"], |call| Box::pin(grpc_adapters::document_status(call))),
+    rollout_calls::CONFIRM,
+    rollout_calls::GET_ROLLOUTS,
+    rollout_calls::LIST_CANARIES,
+    rollout_calls::PROMOTE_CANARY,
+    rollout_calls::ABORT_CANARY,
+    rollout_calls::RETRY_CANARY,
     post("/v1/config/rollback", Some(Write), |call| Box::pin(http_adapters::roll_back_config(call)))
         .named("config", "rollBack", "Apply an earlier version again")
         .with_parameters(&[TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE])

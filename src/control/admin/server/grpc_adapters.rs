@@ -24,6 +24,7 @@ use crate::control::{
             watch,
         },
         response::{Response, json_bytes, with_index_header, with_version_headers},
+        trial_options::TrialOptions,
     },
     watch::Form,
 };
@@ -109,15 +110,17 @@ pub(super) async fn get_document(request: GrpcRequest<'_>) -> Result<Response, A
 }
 
 pub(super) async fn apply_document(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ApplyConfigRequest { content, dry_run, if_version, message } = request.decode_message()?;
-    let call = request.into_invocation().with_if_version(if_version);
+    let v1::ApplyConfigRequest { content, dry_run, if_version, message, trial } = request.decode_message()?;
+    let call =
+        request.into_invocation().with_if_version(if_version).with_trial(TrialOptions::from_proto(trial)?);
     let change = config::put(call, check_size(&content, config::BODY_BYTES_MAX)?, dry_run);
     with_message(call, &message, change).await.map(config_applied_reply)
 }
 
 pub(super) async fn patch_document(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::PatchConfigRequest { content, dry_run, if_version, message } = request.decode_message()?;
-    let call = request.into_invocation().with_if_version(if_version);
+    let v1::PatchConfigRequest { content, dry_run, if_version, message, trial } = request.decode_message()?;
+    let call =
+        request.into_invocation().with_if_version(if_version).with_trial(TrialOptions::from_proto(trial)?);
     let change = config::patch(call, check_size(&content, config::BODY_BYTES_MAX)?, dry_run);
     with_message(call, &message, change).await.map(config_applied_reply)
 }
@@ -135,16 +138,23 @@ pub(super) async fn get_config_part(request: GrpcRequest<'_>) -> Result<Response
 }
 
 pub(super) async fn apply_config_part(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ApplyPartRequest { part, content, dry_run, if_version, message } = request.decode_message()?;
-    let call = request.invocation_for_resource(&part)?.with_if_version(if_version);
+    let v1::ApplyPartRequest { part, content, dry_run, if_version, message, trial } =
+        request.decode_message()?;
+    let call = request
+        .invocation_for_resource(&part)?
+        .with_if_version(if_version)
+        .with_trial(TrialOptions::from_proto(trial)?);
     let part = WritablePart::new(call.caller, &part)?;
     let change = named_parts::put(call, part, check_size(&content, config::BODY_BYTES_MAX)?, dry_run);
     with_message(call, &message, change).await.map(config_applied_reply)
 }
 
 pub(super) async fn remove_config_part(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::RemovePartRequest { part, dry_run, if_version, message } = request.decode_message()?;
-    let call = request.invocation_for_resource(&part)?.with_if_version(if_version);
+    let v1::RemovePartRequest { part, dry_run, if_version, message, trial } = request.decode_message()?;
+    let call = request
+        .invocation_for_resource(&part)?
+        .with_if_version(if_version)
+        .with_trial(TrialOptions::from_proto(trial)?);
     let change = named_parts::delete(call, &part, dry_run);
     with_message(call, &message, change).await.map(config_applied_reply)
 }

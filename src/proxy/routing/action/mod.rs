@@ -3,6 +3,7 @@
 //! Each action is a module here and an arm in [`RouteCompiler::compile`]. An action that needs no service implements
 //! [`LocalAction`]. The counters of splits and mirrors are carried over from the previous table.
 
+pub(crate) mod canary;
 pub(crate) mod local;
 mod redirect;
 mod respond;
@@ -13,7 +14,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use http::HeaderName;
 
-use self::{local::LocalAction, service::ServiceTarget, split::Split};
+use self::{canary::CanarySplit, local::LocalAction, service::ServiceTarget, split::Split};
 use crate::{
     config::document::{self, Retries, Route},
     proxy::{files::route::FileRoute, routing::weighted_round_robin::WeightedRoundRobin},
@@ -42,6 +43,7 @@ pub(crate) struct CompiledRoute {
 pub(crate) enum Action {
     Send(ServiceTarget),
     Split(Split),
+    Canary(Arc<CanarySplit>),
     Local(Box<dyn LocalAction>),
     Files(Arc<FileRoute>),
 }
@@ -70,13 +72,26 @@ pub(crate) struct RouteCompiler<'a> {
     pub(crate) counted: Vec<(Arc<str>, Arc<str>)>,
 }
 
+impl CompiledRoute {
+    pub(crate) fn canary(&self) -> Option<Arc<CanarySplit>> {
+        if let Action::Canary(split) = &self.action { Some(Arc::clone(split)) } else { None }
+    }
+}
+
 impl RouteCompiler<'_> {
     pub(crate) fn compile(&mut self, route: &Route) -> CompiledRoute {
         let name: Arc<str> = route.name.as_str().into();
         let previous = self.previous.get(&*name).copied().unwrap_or_default();
         let counted = self.counted.len();
         let action = match &route.action {
-            document::Action::Service(service) => Action::Send(self.compile_service_target(&name, service)),
+            document::Action::Service(service) => match &route.canary {
+                None => Action::Send(self.compile_service_target(&name, service)),
+                Some(canary) => {
+                    self.allocate_metrics_index(&name, "".into());
+                    let target = |service: &str| self.compile_service_target(&name, service);
+                    Action::Canary(Arc::new(CanarySplit::new(&name, service, canary, target)))
+                }
+            },
             document::Action::Split(shares) => {
                 self.allocate_metrics_index(&name, "".into());
                 Action::Split(Split::new(shares, previous.split, |share| {

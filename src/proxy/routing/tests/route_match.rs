@@ -64,6 +64,7 @@ fn route_from_spec(written: &RouteSpec) -> Route {
         },
         action: Action::Service(String::new()),
         mirror: None,
+        canary: None,
         policies: Vec::new(),
         without: Vec::new(),
         reserved_fields: [].into(),

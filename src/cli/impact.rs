@@ -1,0 +1,55 @@
+//! Shows the effect of a document on recent requests, for `gogate config apply` and `gogate config diff`.
+
+use gogate_api as api;
+use http::{HeaderName, Method, header};
+
+use super::{
+    client::{Call, Client},
+    fetch::fetch,
+    output::printable,
+};
+use crate::config::named_parts::{DEFAULT_PART, has_named_parts};
+
+/// Maximum number of differences that are printed. `--output json` has all of them.
+const PRINTED_CHANGES_MAX: usize = 10;
+
+/// Makes a change of the document report its impact, as a dry run does.
+pub(super) fn request_with(call: &mut Call) {
+    call.headers.push((HeaderName::from_static("x-gogate-impact"), "true".into()));
+}
+
+/// Returns the impact as lines of text. There are none if no request was sampled.
+pub(super) fn describe(impact: Option<api::Impact>) -> String {
+    let Some(api::Impact { sampled: sampled @ 1.., changed, untested_routes, missing }) = impact else {
+        return String::new();
+    };
+    let mut lines: Vec<String> =
+        changed.iter().take(PRINTED_CHANGES_MAX).map(|change| change.summary.clone()).collect();
+    if changed.is_empty() {
+        lines.push(format!("none of {sampled} sampled requests would be routed differently"));
+    } else if changed.len() > lines.len() {
+        lines.push(format!("and {} smaller differences", changed.len() - lines.len()));
+    }
+    if !untested_routes.is_empty() {
+        lines.push(format!(
+            "assuming that no request meets the new conditions of {}",
+            untested_routes.join(", ")
+        ));
+    }
+    if !missing.is_empty() {
+        lines.push(format!("without the requests of {}, which did not respond", missing.join(", ")));
+    }
+    lines.iter().map(|line| format!("impact: {}\n", printable(line))).collect()
+}
+
+/// Returns the impact of applying the file `content`. The text is empty if the dry run fails, because a diff
+/// is also useful for an invalid file or without a quorum.
+pub(super) async fn describe_file(client: &Client, part: Option<&str>, content: &str) -> String {
+    let part = part.or((!has_named_parts(content)).then_some(DEFAULT_PART));
+    let scope = part.map(|part| format!("/parts/{part}")).unwrap_or_default();
+    let mut call = Call::new(Method::PUT, format!("/v1/config{scope}?dry_run&timeout=3s"));
+    call.headers.push((header::CONTENT_TYPE, "application/yaml".into()));
+    call.body = content.to_owned().into();
+    let applied = fetch::<api::Applied>(client, &call).await;
+    describe(applied.ok().and_then(|(applied, _)| applied.impact).filter(|impact| !impact.changed.is_empty()))
+}

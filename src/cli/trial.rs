@@ -1,0 +1,201 @@
+//! `gogate config apply --confirm-within` and `--watch`, `gogate config confirm` and `gogate config trials`.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use gogate_api as api;
+use http::Method;
+use serde_json::Value;
+
+use super::{
+    CliError, Format,
+    client::{Call, Client, encode},
+    fetch::{fetch, get, parse},
+    output::{Table, or_dash, print, printable, show, text_or_dash},
+};
+use crate::config::{format_duration, parse_duration};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a watch is followed without a response, for example during an election or a restart.
+const OUTAGE_MAX: Duration = Duration::from_secs(60);
+
+const PRINTED_DECISIONS_MAX: usize = 20;
+
+#[derive(Args, Default, Clone, Copy)]
+pub(super) struct TrialOptions {
+    /// Revert the change unless `gogate config confirm` follows within this time, such as 5m
+    #[arg(long, value_name = "DURATION", value_parser = parse_trial_duration)]
+    confirm_within: Option<Duration>,
+    /// Compare the errors with those before the change for this long; if they rise, revert and exit with 1
+    #[arg(long, value_name = "DURATION", value_parser = parse_trial_duration)]
+    watch: Option<Duration>,
+}
+
+#[derive(Args)]
+pub(super) struct Confirm {
+    /// Version to confirm [default: the only version on trial]
+    version: Option<u64>,
+    /// Confirm the version that changed this part
+    #[arg(long, value_name = "NAME")]
+    part: Option<String>,
+}
+
+fn parse_trial_duration(text: &str) -> Result<Duration, &'static str> {
+    let duration = parse_duration(text).ok().filter(|duration| (1..=24 * 3600).contains(&duration.as_secs()));
+    duration.ok_or("expected a duration from 1s to 24h, such as 5m")
+}
+
+impl TrialOptions {
+    /// Adds the options to the query of a call that changes the document.
+    pub(super) fn add_to(self, call: &mut Call) {
+        for (name, duration) in [("confirm_within", self.confirm_within), ("watch", self.watch)] {
+            let separator = if call.path.contains('?') { '&' } else { '?' };
+            call.path
+                .extend(duration.map(|duration| format!("{separator}{name}={}ms", duration.as_millis())));
+        }
+    }
+
+    /// Follows the trial of an applied change. Progress goes to stderr, so that stdout stays valid JSON or YAML.
+    pub(super) async fn follow(self, client: &Client, applied: &Value) -> Result<(), CliError> {
+        let api::Applied { version, dry_run, changed, .. } = parse(applied)?;
+        if dry_run || self.confirm_within.or(self.watch).is_none() {
+            return Ok(());
+        }
+        if !changed {
+            eprintln!("warning: the document was active already, so this command did not put it on trial");
+            return Ok(());
+        }
+        if let Some(limit) = self.confirm_within.map(format_duration) {
+            eprintln!(
+                "run `gogate config confirm {version}` within {limit}, or the cluster reverts the change"
+            );
+        }
+        if self.watch.is_some() { follow_watch(client, version).await } else { Ok(()) }
+    }
+}
+
+async fn follow_watch(client: &Client, version: u64) -> Result<(), CliError> {
+    let unknown = |why: &str| {
+        CliError::Unknown(format!("{why}; `gogate config trials` shows whether version {version} stayed"))
+    };
+    let mut responded_at = Instant::now();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let api::Rollouts { trials, decisions, .. } = match get(client, "/v1/rollouts").await {
+            Ok(rollouts) => rollouts,
+            Err(_) if responded_at.elapsed() < OUTAGE_MAX => continue,
+            Err(error) => return Err(unknown(&error.to_string())),
+        };
+        responded_at = Instant::now();
+        if let Some(decision) =
+            decisions.iter().find(|decision| decision.version == version && decision.route.is_none())
+        {
+            return report_result(client, decision).await;
+        }
+        let trial = trials
+            .iter()
+            .find(|trial| trial.version == version)
+            .ok_or_else(|| unknown("the trial has ended"))?;
+        eprintln!(
+            "watching, {} left: {}",
+            seconds_or_dash(trial.watch_left_ms),
+            printable(&trial.comparison)
+        );
+        if trial.watch_left_ms == Some(0) && trial.confirm_left_ms > Some(0) && !trial.reverting {
+            eprintln!(
+                "the errors did not rise; version {version} still needs `gogate config confirm {version}`"
+            );
+            return Ok(());
+        }
+    }
+}
+
+async fn report_result(client: &Client, decision: &api::Decision) -> Result<(), CliError> {
+    let result = printable(&format!(
+        "version {} {}: {}",
+        decision.version,
+        decision.verdict.replace('_', " "),
+        decision.reason
+    ));
+    if decision.verdict == "accepted" {
+        eprintln!("{result}");
+        return Ok(());
+    }
+    // Wait for the nodes, so that the caller's next request is served by the restored version. The result of
+    // the watch is the same if that fails.
+    let _ =
+        client.call(&Call::get(format!("/v1/config/status?wait={}&timeout=3s", decision.version + 1))).await;
+    Err(CliError::Failed(result))
+}
+
+impl Confirm {
+    pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
+        let version = self.version.map(|version| format!("&version={version}")).unwrap_or_default();
+        let path = format!("/v1/config/confirm?part={}{version}", encode(&self.part.unwrap_or_default()));
+        let (api::Confirmation { version }, json) =
+            fetch(client, &Call::new(Method::POST, path).once()).await?;
+        match output {
+            Format::Table => print(&format!("version {version} is confirmed\n")),
+            Format::Json | Format::Yaml => show(output, &json, || Table::new(&[])),
+        }
+    }
+}
+
+/// `gogate config trials`
+pub(super) async fn list(client: &Client, output: Format) -> Result<(), CliError> {
+    let (api::Rollouts { trials, regressions, decisions }, json) =
+        fetch(client, &Call::get("/v1/rollouts")).await?;
+    show(output, &json, || {
+        let mut table =
+            Table::new(&["VERSION", "PREVIOUS", "PARTS", "CONFIRM WITHIN", "WATCH", "COMPARISON"]);
+        for trial in trials {
+            let [confirm, watch] = [trial.confirm_left_ms, trial.watch_left_ms].map(seconds_or_dash);
+            let comparison = text_or_dash(if trial.reverting { "reverting" } else { &trial.comparison });
+            table.row([
+                trial.version.to_string(),
+                trial.previous.to_string(),
+                trial.parts.join(","),
+                confirm,
+                watch,
+                comparison,
+            ]);
+        }
+        table
+    })?;
+    for regression in &regressions {
+        eprintln!("warning: {}", printable(&describe_regression(regression).join("; ")));
+    }
+    print_decisions(output, decisions)
+}
+
+/// Returns a line with the figures of a regression, and a line with the command that undoes it.
+pub(super) fn describe_regression(
+    api::Regression { version, previous, part, reason, .. }: &api::Regression,
+) -> [String; 2] {
+    let part = part.as_ref().map(|part| format!(" --part {part}")).unwrap_or_default();
+    [reason.clone(), format!("to undo version {version}: gogate config rollback {previous}{part}")]
+}
+
+/// Prints the newest decisions as an additional table. JSON and YAML output already include them.
+pub(super) fn print_decisions(output: Format, decisions: Vec<api::Decision>) -> Result<(), CliError> {
+    if output != Format::Table || decisions.is_empty() {
+        return Ok(());
+    }
+    print("\n")?;
+    show(output, &Value::Null, || {
+        let mut table = Table::new(&["AT", "SUBJECT", "DECISION", "REASON"]);
+        for api::Decision { at, version, route, verdict, reason, .. } in
+            decisions.into_iter().take(PRINTED_DECISIONS_MAX)
+        {
+            let subject =
+                route.map_or_else(|| format!("version {version}"), |route| format!("canary of {route}"));
+            table.row([at, subject, verdict, reason]);
+        }
+        table
+    })
+}
+
+fn seconds_or_dash(ms: Option<u64>) -> String {
+    or_dash(&ms.map(|ms| format!("{}s", ms.div_ceil(1000))))
+}

@@ -1,0 +1,50 @@
+//! Adds the impact preview to the response of a dry run or a change.
+
+use std::sync::Arc;
+
+use gogate_api as api;
+use tokio::sync::Semaphore;
+
+use crate::{
+    config::{check, named_parts::Entries, tokens::Role},
+    control::{
+        admin::{invocation::Invocation, trial_options::IMPACT},
+        rollouts::impact::ClusterSamples,
+    },
+};
+
+/// Returns the preview for a change that is not a dry run, if the caller has requested it.
+pub(super) async fn preview_if_requested(call: Invocation<'_>, content: &Arc<str>) -> Option<api::Impact> {
+    call.head.headers.get(IMPACT.name).filter(|value| *value == "true")?;
+    preview(call, content).await
+}
+
+/// Returns the effect of the valid document `content` on recent requests, or `None` if it cannot be determined
+/// in time. A missing preview never fails the call.
+pub(super) async fn preview(call: Invocation<'_>, content: &Arc<str>) -> Option<api::Impact> {
+    /// A preview holds the samples of all nodes and two parsed documents.
+    static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
+    let Invocation { context, caller, deadline, .. } = call;
+    let Some(current) = context.cluster.read(|state| state.documents().current().cloned()) else {
+        return Some(api::Impact::default());
+    };
+    let permit = tokio::time::timeout_at(deadline, CONCURRENCY_LIMIT.acquire()).await.ok()?;
+    let (samples, content) = (ClusterSamples::gather(&context.cluster).await, content.clone());
+    let (may_write, team) =
+        (caller.role() >= Role::Write, caller.part_grant().map(|grant| grant.name.clone()));
+    let preview = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        let parse = |text: &str| check::stored_document(text).ok().map(|(document, _)| document);
+        let team = team.map(|team| (team, Entries::parse(&current.content).unwrap_or_default()));
+        // Ownership is taken from the current document, so that a team cannot see the paths of other requests
+        // by proposing a route for them.
+        let shows_example = |route: Option<&str>| {
+            let is_own = |(team, entries): &(String, Entries)| {
+                route.and_then(|route| entries.owner("routes", route)) == Some(team.as_str())
+            };
+            may_write && team.as_ref().is_none_or(is_own)
+        };
+        Some(samples.preview(&parse(&current.content)?, &parse(&content)?, shows_example))
+    });
+    preview.await.ok().flatten()
+}

@@ -1,0 +1,18 @@
+//! Changes that check themselves: the impact preview, versions on trial, and canaries.
+//!
+//! Every node counts the outcomes of its requests (`recorder`). The leader sums these counts, tests them, and
+//! proposes its decisions (`controller`). Each decision is conditional on the replicated state that it was
+//! derived from, so it is harmless if a deposed leader or an operator decides at the same time.
+//!
+//! The public modules are pure functions of counts, so that tests can run them in simulated time.
+
+pub(crate) mod canaries;
+pub mod canary_analysis;
+pub mod change_analysis;
+pub(crate) mod controller;
+pub(crate) mod impact;
+pub(crate) mod measurements;
+pub(crate) mod outline;
+pub(crate) mod recorder;
+mod statistics;
+pub(crate) mod trials;

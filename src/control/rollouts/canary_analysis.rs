@@ -1,0 +1,118 @@
+//! Decides from the measurements of one step whether a canary fails, passes or needs more time.
+
+use std::time::Duration;
+
+use gogate_cluster::state::Cause;
+use serde::{Deserialize, Serialize};
+
+use super::statistics::{is_clearly_worse, share_of_total, tolerance};
+use crate::{
+    config::document::{Canary, LatencyIncrease},
+    telemetry::outcomes::{ErrorClass, Outcomes},
+};
+
+/// The number of requests that each service needs before a step can pass or latencies are compared.
+const STEP_REQUESTS_MIN: u64 = 30;
+
+/// The number of requests that the canary needs in its last step, because no comparison follows a promotion.
+const PROMOTION_REQUESTS_MIN: u64 = 100;
+
+/// A relative latency limit always allows this many seconds, because smaller differences are often noise.
+const LATENCY_ALLOWANCE_MIN: f64 = 0.01;
+
+/// The number of standard errors by which the mean latency must exceed its limit.
+const SIGNIFICANT_STANDARD_ERRORS: f64 = 4.0;
+
+/// Latency does not fail a step this early, because the canary may still be filling its caches and pools.
+const WARM_UP: Duration = Duration::from_secs(10);
+
+/// The requests of a canary's current step.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct StepMeasurements {
+    /// The requests that the stable service received.
+    pub stable: Outcomes,
+    /// The requests that the canary received.
+    pub canary: Outcomes,
+    /// How long the canary has had endpoints during this step.
+    pub elapsed: Duration,
+    /// Whether the canary has endpoints now.
+    pub has_endpoints: bool,
+}
+
+/// The result of judging a step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StepResult {
+    /// More time or more requests are needed.
+    Pending,
+    /// The canary is within its limits.
+    Passed,
+    /// The canary is significantly beyond a limit.
+    Failed(Cause),
+}
+
+impl StepMeasurements {
+    /// Adds the measurements of another node.
+    pub(super) fn add(&mut self, other: &Self) {
+        self.stable.add(&other.stable);
+        self.canary.add(&other.canary);
+        self.elapsed = self.elapsed.max(other.elapsed);
+        self.has_endpoints |= other.has_endpoints;
+    }
+
+    /// Judges the step with the zero-based number `step`, and returns the result with its reason.
+    #[must_use]
+    pub fn judge(&self, settings: &Canary, step: usize) -> (StepResult, String) {
+        let (stable, canary) = (&self.stable.counts, &self.canary.counts);
+        let allowed = |class| tolerance(class, settings.max_error_increase.fraction());
+        let classes = || ErrorClass::ALL.into_iter();
+        if let Some(class) = classes().find(|class| is_clearly_worse(stable, canary, *class, allowed(*class)))
+        {
+            return (StepResult::Failed(Cause::Errors), format!("more errors: {}", self.figures(class)));
+        }
+        let suspect = classes().find(|class| canary.share(*class) > stable.share(*class) + allowed(*class));
+        let figures = self.figures(suspect.unwrap_or(ErrorClass::Server));
+        let is_comparable = stable.total.min(canary.total) >= STEP_REQUESTS_MIN;
+        let (excess, standard_error) = self.excess_latency(settings.max_latency_increase);
+        let is_warm = self.elapsed >= WARM_UP.min(settings.interval);
+        if is_comparable && is_warm && excess > SIGNIFICANT_STANDARD_ERRORS * standard_error {
+            return (StepResult::Failed(Cause::Latency), format!("higher latency: {figures}"));
+        }
+        let is_last = step + 1 >= settings.steps.len();
+        let waiting = if !self.has_endpoints {
+            return (
+                StepResult::Pending,
+                format!("waiting: `{}` has no healthy endpoints", settings.service),
+            );
+        } else if !is_comparable || (is_last && canary.total < PROMOTION_REQUESTS_MIN) {
+            "waiting for more requests".to_owned()
+        } else if self.elapsed < settings.interval {
+            format!("{} s left in this step", (settings.interval - self.elapsed).as_secs() + 1)
+        } else if suspect.is_some() || excess > 0.0 {
+            "waiting, because the canary may be worse".to_owned()
+        } else {
+            return (StepResult::Passed, figures);
+        };
+        (StepResult::Pending, format!("{waiting}: {figures}"))
+    }
+
+    /// Returns by how many seconds the canary's mean latency exceeds its limit, and the standard error of that
+    /// difference as in Welch's test.
+    fn excess_latency(&self, allowed: LatencyIncrease) -> (f64, f64) {
+        let (stable, canary) = (&self.stable.durations, &self.canary.durations);
+        let allowance = match allowed {
+            LatencyIncrease::Relative(increase) => {
+                (stable.mean() * increase.fraction()).max(LATENCY_ALLOWANCE_MIN)
+            }
+            LatencyIncrease::Absolute(increase) => increase.as_secs_f64(),
+        };
+        (canary.mean() - stable.mean() - allowance, stable.standard_error().hypot(canary.standard_error()))
+    }
+
+    fn figures(&self, class: ErrorClass) -> String {
+        let [canary, stable] = [&self.canary, &self.stable].map(|side| {
+            let (share, mean_ms) = (share_of_total(&side.counts, class), side.durations.mean() * 1e3);
+            format!("{} in {share} requests, mean {mean_ms:.1} ms", class.name())
+        });
+        format!("canary {canary}; stable {stable}")
+    }
+}

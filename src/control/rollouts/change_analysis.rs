@@ -1,0 +1,236 @@
+//! Compares the responses after a change of the document with those before it.
+//!
+//! Each route is compared with itself, so that a busy route does not hide a quiet one, and more requests to a
+//! route that was failing already do not count against the change.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+
+use super::statistics::{
+    CLIENT_ERROR_TOLERANCE, SIGNIFICANT_EVIDENCE, evidence_of_difference, is_clearly_worse, percent,
+    share_of_total, tolerance,
+};
+use crate::telemetry::outcomes::{ErrorClass, ResponseCounts};
+
+/// The tolerated increase of a route's share of 5xx.
+const SERVER_ERROR_TOLERANCE: f64 = 0.01;
+
+/// The tolerated share of errors on a route that had no requests before the change.
+const NEW_TRAFFIC_TOLERANCE: f64 = 0.5;
+
+/// A route without earlier requests is compared with this many successful requests.
+const ASSUMED_REQUESTS: u64 = 1000;
+
+/// Maximum number of routes in [`TrafficCounts`]. The busiest routes are retained.
+const ROUTES_MAX: usize = 1000;
+
+/// The baseline covers this many intervals with requests, and ignores intervals older than the given number.
+const BASELINE_INTERVALS: usize = 60;
+const BASELINE_AGE_MAX: u64 = 900;
+
+/// The responses of a period.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct TrafficCounts {
+    routes: BTreeMap<Arc<str>, ResponseCounts>,
+    /// Counts all requests, with those that matched no route as 404.
+    routing: ResponseCounts,
+}
+
+/// The responses of the recent intervals of about a second.
+#[derive(Debug, Default)]
+pub struct RecentTraffic {
+    /// The intervals that had requests, oldest first, each with its number.
+    intervals: VecDeque<(u64, TrafficCounts)>,
+    count: u64,
+}
+
+/// The routes for which a change is responsible.
+#[derive(Debug, Default)]
+pub struct ChangeScope {
+    /// The routes to judge, or `None` for all routes.
+    pub routes: Option<BTreeSet<String>>,
+    /// The routes that the change removed, or whose conditions it changed.
+    pub rematched: BTreeSet<String>,
+}
+
+/// A significant increase of errors.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ErrorJump {
+    /// The affected route, or `None` for requests that match no route.
+    pub route: Option<Arc<str>>,
+    /// A description with the figures.
+    pub reason: String,
+}
+
+impl TrafficCounts {
+    /// Adds responses of `route`, which is empty for requests that matched no route.
+    pub fn record(&mut self, route: &Arc<str>, counts: &ResponseCounts) {
+        // Requests without a route also get 405 or 421, so all of them count regardless of their status.
+        self.routing.record(if route.is_empty() { 404 } else { 200 }, counts.total);
+        if !route.is_empty() {
+            self.routes.entry(route.clone()).or_default().add(counts);
+        }
+    }
+
+    /// Adds the responses of another period or node.
+    pub fn add(&mut self, other: &Self) {
+        self.routing.add(&other.routing);
+        for (route, counts) in &other.routes {
+            self.routes.entry(route.clone()).or_default().add(counts);
+        }
+        self.retain_busiest();
+    }
+
+    /// Returns whether any response is in an [`ErrorClass`].
+    pub(crate) fn has_errors(&self) -> bool {
+        let mut all = self.routes.values().chain([&self.routing]);
+        all.any(|counts| ErrorClass::ALL.into_iter().any(|class| counts.errors(class) > 0))
+    }
+
+    fn retain_busiest(&mut self) {
+        if self.routes.len() > ROUTES_MAX {
+            let mut routes: Vec<_> = std::mem::take(&mut self.routes).into_iter().collect();
+            routes.sort_by_key(|(_, counts)| Reverse(counts.total));
+            self.routes = routes.into_iter().take(ROUTES_MAX).collect();
+        }
+    }
+}
+
+impl RecentTraffic {
+    /// Appends the responses of one interval.
+    pub fn push(&mut self, mut interval: TrafficCounts) {
+        self.count += 1;
+        self.intervals.retain(|(number, _)| self.count - number < BASELINE_AGE_MAX);
+        if interval.routing.total > 0 {
+            interval.retain_busiest();
+            self.intervals.push_back((self.count, interval));
+        }
+        if self.intervals.len() > BASELINE_INTERVALS {
+            self.intervals.pop_front();
+        }
+    }
+
+    /// Returns the responses that represent the present behaviour of each route. `latest` is the
+    /// interval that has not ended yet.
+    #[must_use]
+    pub fn baseline(&self, latest: &TrafficCounts) -> TrafficCounts {
+        let intervals = || self.intervals.iter().map(|(_, interval)| interval).chain([latest]);
+        let mut series: BTreeMap<&Arc<str>, Vec<ResponseCounts>> = BTreeMap::new();
+        for (route, counts) in intervals().flat_map(|interval| &interval.routes) {
+            series.entry(route).or_default().push(*counts);
+        }
+        let routing: Vec<_> = intervals().map(|interval| interval.routing).collect();
+        let routes = series.into_iter().map(|(route, series)| (route.clone(), since_last_shift(&series)));
+        let mut baseline = TrafficCounts { routes: routes.collect(), routing: since_last_shift(&routing) };
+        baseline.retain_busiest();
+        baseline
+    }
+}
+
+/// Sums a series from its last significant shift of an error share. An average over the whole series would
+/// dilute an outage that began shortly before a change, and the change would then be blamed for the outage.
+fn since_last_shift(series: &[ResponseCounts]) -> ResponseCounts {
+    let all: ResponseCounts = series.iter().sum();
+    // Every position is a candidate, so the best position needs more evidence than a single test does.
+    let mut best = SIGNIFICANT_EVIDENCE + (series.len().max(1) as f64).ln();
+    let (mut earlier, mut shift) = (ResponseCounts::default(), None);
+    for position in 1..series.len() {
+        earlier.add(&series[position - 1]);
+        let evidence = evidence_of_difference(&earlier, &all.without(&earlier));
+        if evidence > best {
+            (best, shift) = (evidence, Some(position));
+        }
+    }
+    shift.map_or(all, |position| since_last_shift(&series[position..]))
+}
+
+impl ChangeScope {
+    /// Returns the significant increases of errors from `before` to `after`.
+    #[must_use]
+    pub fn find_jumps(&self, before: &TrafficCounts, after: &TrafficCounts) -> Vec<ErrorJump> {
+        let rematched: ResponseCounts =
+            self.rematched.iter().filter_map(|route| before.routes.get(route.as_str())).sum();
+        let of_route = |(route, new): (&Arc<str>, &ResponseCounts)| {
+            let figures = match before.routes.get(route) {
+                Some(old) => describe_jump(old, new),
+                // The route may have been dropped from the baseline, so its earlier errors are unknown.
+                None if before.routes.len() >= ROUTES_MAX => None,
+                // A new route probably receives the requests of the routes that it replaces.
+                None if rematched.total > 0 => describe_jump(&rematched, new),
+                None => describe_failing_new_traffic(new),
+            }?;
+            Some(ErrorJump { route: Some(route.clone()), reason: format!("route `{route}`: {figures}") })
+        };
+        let lost = lost_requests(&rematched, &before.routing, &after.routing);
+        self.routes_in(after).filter_map(of_route).chain(lost).collect()
+    }
+
+    /// Describes the responses of all judged routes together, before and after the change.
+    #[must_use]
+    pub fn summarize(&self, before: &TrafficCounts, after: &TrafficCounts) -> String {
+        let [old, new]: [ResponseCounts; 2] =
+            [before, after].map(|traffic| self.routes_in(traffic).map(|(_, counts)| counts).sum());
+        let shares = ErrorClass::ALL.map(|class| {
+            format!("{} {} → {}", class.name(), percent(old.share(class)), percent(new.share(class)))
+        });
+        format!("{} requests before, {} after: {}", old.total, new.total, shares.join(", "))
+    }
+
+    fn routes_in<'a>(
+        &self,
+        traffic: &'a TrafficCounts,
+    ) -> impl Iterator<Item = (&'a Arc<str>, &'a ResponseCounts)> {
+        traffic
+            .routes
+            .iter()
+            .filter(|(route, _)| self.routes.as_ref().is_none_or(|own| own.contains(&***route)))
+    }
+}
+
+fn describe_jump(old: &ResponseCounts, new: &ResponseCounts) -> Option<String> {
+    let has_jumped =
+        |class: &ErrorClass| is_clearly_worse(old, new, *class, tolerance(*class, SERVER_ERROR_TOLERANCE));
+    let class = ErrorClass::ALL.into_iter().find(has_jumped)?;
+    Some(format!(
+        "{} rose from {} requests to {}",
+        class.name(),
+        share_of_total(old, class),
+        share_of_total(new, class)
+    ))
+}
+
+fn describe_failing_new_traffic(new: &ResponseCounts) -> Option<String> {
+    let mut assumed = ResponseCounts::default();
+    assumed.record(200, ASSUMED_REQUESTS);
+    let class = ErrorClass::ALL
+        .into_iter()
+        .find(|class| is_clearly_worse(&assumed, new, *class, NEW_TRAFFIC_TOLERANCE))?;
+    Some(format!(
+        "{} in {} requests, and it had no requests before",
+        class.name(),
+        share_of_total(new, class)
+    ))
+}
+
+/// Detects that the requests of the `rematched` routes match no route any more. Without such routes, the
+/// change cannot be the cause of unmatched requests.
+fn lost_requests(
+    rematched: &ResponseCounts,
+    old: &ResponseCounts,
+    new: &ResponseCounts,
+) -> Option<ErrorJump> {
+    let class = ErrorClass::NotFound;
+    let affected = (rematched.total as f64 / old.total.max(1) as f64).min(1.0);
+    (rematched.total > 0 && is_clearly_worse(old, new, class, affected * CLIENT_ERROR_TOLERANCE)).then(|| {
+        let (old, new) = (share_of_total(old, class), share_of_total(new, class));
+        ErrorJump {
+            route: None,
+            reason: format!("404 for lack of a route rose from {old} requests to {new}"),
+        }
+    })
+}

@@ -1,0 +1,142 @@
+//! The impact preview, which routes the request samples of all nodes through the active and a new document.
+
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use gogate_api as api;
+use gogate_cluster::{Cluster, Member};
+
+use super::statistics::percent;
+use crate::{
+    config::document::Document,
+    proxy::{Proxy, Replay, ReplayResult, RequestSample},
+};
+
+const SAMPLES_TOPIC: &str = "request-samples";
+const SAMPLES_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of samples that one node reports.
+const NODE_SAMPLES_MAX: usize = 2048;
+
+/// Maximum number of differences, and of untested routes, in a preview.
+const ROWS_MAX: usize = 100;
+
+/// The encoded samples of each member, or `None` for a member that did not respond.
+pub(crate) struct ClusterSamples(Vec<(Member, Option<Bytes>)>);
+
+/// Lets all nodes request this node's samples.
+pub(crate) fn serve_samples(cluster: &Cluster, proxy: Arc<Proxy>) {
+    cluster.serve_calls(SAMPLES_TOPIC, move |_| {
+        let proxy = proxy.clone();
+        async move {
+            let mut samples = proxy.request_samples().await;
+            let encoded = tokio::task::spawn_blocking(move || {
+                while samples.len() > NODE_SAMPLES_MAX {
+                    RequestSample::halve(&mut samples);
+                }
+                serde_json::to_vec(&samples).unwrap_or_default()
+            });
+            Bytes::from(encoded.await.unwrap_or_default())
+        }
+    });
+}
+
+impl ClusterSamples {
+    pub(crate) async fn gather(cluster: &Cluster) -> Self {
+        Self(cluster.call_live_members(SAMPLES_TOPIC, Bytes::new(), SAMPLES_TIMEOUT).await)
+    }
+
+    /// Returns the differences between the two documents. `shows_example` receives a request's current route,
+    /// and decides whether the caller may see its path. Call this function on a blocking thread.
+    pub(crate) fn preview(
+        self,
+        current: &Document,
+        new: &Document,
+        shows_example: impl Fn(Option<&str>) -> bool,
+    ) -> api::Impact {
+        let (samples, missing) = self.decode();
+        let (before, after) = (Replay::new(current), Replay::new(new));
+        let mut groups: BTreeMap<_, (u64, &RequestSample)> = BTreeMap::new();
+        for sample in &samples {
+            let [from, to] = [&before, &after].map(|replay| describe(&replay.route(sample, current)));
+            if from != to {
+                groups.entry((from, to)).or_insert((0, sample)).0 += sample.weight;
+            }
+        }
+        let mut groups = Vec::from_iter(groups);
+        groups.sort_by_key(|((from, to), (weight, _))| Reverse((loses_authentication(from, to), *weight)));
+        let total: u64 = samples.iter().map(|sample| sample.weight).sum();
+        let changed = groups.into_iter().take(ROWS_MAX).map(|((from, to), (weight, sample))| {
+            let example =
+                shows_example(from.route.as_deref()).then(|| format!("{} {}", sample.method, sample.path));
+            let share = weight as f64 / total.max(1) as f64;
+            let summary = summarize(&from, &to, share, example.as_deref());
+            api::ImpactChange { from, to, share, example, summary }
+        });
+        let untested_routes = after.untested_routes(current).into_iter().take(ROWS_MAX).collect();
+        api::Impact { sampled: samples.len() as u64, changed: changed.collect(), untested_routes, missing }
+    }
+
+    /// Returns all samples, and the names of the nodes that sent none.
+    fn decode(self) -> (Vec<RequestSample>, Vec<String>) {
+        let (mut samples, mut missing) = (Vec::new(), Vec::new());
+        for (member, json) in self.0 {
+            match json.and_then(|json| serde_json::from_slice::<Vec<RequestSample>>(&json).ok()) {
+                Some(own) => samples.extend(own),
+                None => missing.push(member.name),
+            }
+        }
+        (samples, missing)
+    }
+}
+
+fn describe(result: &ReplayResult<'_>) -> api::RequestHandling {
+    match result {
+        ReplayResult::Route { route, is_authenticated } => {
+            let mut services: Vec<&str> = route.action.services().map(String::as_str).collect();
+            services.sort_unstable();
+            api::RequestHandling {
+                route: Some(route.name.clone()),
+                service: (!services.is_empty()).then(|| services.join(", ")),
+                status: route.action.status().map(u32::from),
+                authenticated: *is_authenticated,
+            }
+        }
+        ReplayResult::Refusal(status) => {
+            api::RequestHandling { status: Some(status.as_u16().into()), ..Default::default() }
+        }
+        ReplayResult::NoListener => api::RequestHandling::default(),
+    }
+}
+
+fn loses_authentication(from: &api::RequestHandling, to: &api::RequestHandling) -> bool {
+    from.authenticated && !to.authenticated && to.route.is_some()
+}
+
+fn summarize(
+    from: &api::RequestHandling,
+    to: &api::RequestHandling,
+    share: f64,
+    example: Option<&str>,
+) -> String {
+    let mut effects = Vec::new();
+    effects.extend(
+        to.route.as_ref().filter(|_| to.route != from.route).map(|route| format!("match route `{route}`")),
+    );
+    if (&to.service, to.status) != (&from.service, from.status) || to.route.is_none() {
+        effects.push(match (&to.service, to.status, &to.route) {
+            (Some(service), ..) => format!("go to service `{service}`"),
+            (None, Some(status), _) => format!("get {status}"),
+            (None, None, Some(_)) => "be served by the gateway itself".into(),
+            (None, None, None) => "find no listener on their port".into(),
+        });
+    }
+    if loses_authentication(from, to) {
+        effects.push("no longer need authentication".into());
+    } else if to.authenticated && !from.authenticated {
+        effects.push("need authentication".into());
+    }
+    let origin = from.route.as_ref().map_or_else(|| "no route".into(), |route| format!("route `{route}`"));
+    let example = example.map(|example| format!(", for example {example}")).unwrap_or_default();
+    format!("{} of recent requests ({origin}) would {}{example}", percent(share), effects.join(" and "))
+}

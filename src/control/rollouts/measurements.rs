@@ -1,0 +1,86 @@
+//! The measurements that nodes report to each other, and their sum over the cluster.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use gogate_cluster::Cluster;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    canaries::{ActiveCanary, StepId},
+    canary_analysis::StepMeasurements,
+    change_analysis::TrafficCounts,
+};
+
+pub(super) const MEASUREMENTS_TOPIC: &str = "rollout-measurements";
+
+const REPORT_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// The measurements of one node.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(super) struct NodeMeasurements {
+    /// The present behaviour of each route.
+    pub(super) baseline: TrafficCounts,
+    /// The responses since each watched version became active, by version.
+    pub(super) watches: BTreeMap<u64, TrafficCounts>,
+    /// The responses around the latest activations, by version.
+    pub(super) changes: BTreeMap<u64, ChangeMeasurements>,
+    /// The current step of each running canary, by route.
+    pub(super) steps: BTreeMap<Arc<str>, (StepId, StepMeasurements)>,
+}
+
+/// The responses shortly before and after the activation of a version.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ChangeMeasurements {
+    pub(crate) before: TrafficCounts,
+    pub(crate) after: TrafficCounts,
+    pub(super) age: Duration,
+}
+
+/// The measurements of all nodes that responded. A missing node only makes the samples smaller.
+#[derive(Debug, Default)]
+pub(crate) struct Measurements(Vec<NodeMeasurements>);
+
+impl Measurements {
+    pub(crate) async fn gather(cluster: &Cluster) -> Self {
+        let replies = cluster.call_live_members(MEASUREMENTS_TOPIC, Bytes::new(), REPORT_TIMEOUT).await;
+        let parse = move || {
+            Self(replies.into_iter().filter_map(|(_, json)| serde_json::from_slice(&json?).ok()).collect())
+        };
+        tokio::task::spawn_blocking(parse).await.unwrap_or_default()
+    }
+
+    pub(crate) fn baseline(&self) -> TrafficCounts {
+        sum(self.0.iter().map(|node| &node.baseline))
+    }
+
+    pub(crate) fn since_watched(&self, version: u64) -> TrafficCounts {
+        sum(self.0.iter().filter_map(|node| node.watches.get(&version)))
+    }
+
+    pub(crate) fn changes(&self) -> BTreeMap<u64, ChangeMeasurements> {
+        let mut changes: BTreeMap<u64, ChangeMeasurements> = BTreeMap::new();
+        for (version, change) in self.0.iter().flat_map(|node| &node.changes) {
+            let sum = changes.entry(*version).or_default();
+            sum.before.add(&change.before);
+            sum.after.add(&change.after);
+        }
+        changes
+    }
+
+    pub(crate) fn current_step(&self, canary: &ActiveCanary) -> StepMeasurements {
+        let mut sum = StepMeasurements::default();
+        for (id, step) in self.0.iter().filter_map(|node| node.steps.get(canary.route.as_str())) {
+            if *id == canary.step_id {
+                sum.add(step);
+            }
+        }
+        sum
+    }
+}
+
+fn sum<'a>(all: impl Iterator<Item = &'a TrafficCounts>) -> TrafficCounts {
+    let mut sum = TrafficCounts::default();
+    all.for_each(|counts| sum.add(counts));
+    sum
+}

@@ -1,0 +1,141 @@
+//! The facts about a document version that rollouts need, and a cache of them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+};
+
+use gogate_cluster::state::Version;
+use serde_json::json;
+use tokio::{sync::Mutex, task::spawn_blocking};
+
+use super::change_analysis::ChangeScope;
+use crate::config::{
+    self, check,
+    document::Canary,
+    named_parts::{DEFAULT_PART, Entries},
+};
+
+/// The cache has room for the previous versions of all trials, and for the latest versions.
+const CACHED_OUTLINES_MAX: usize = 24;
+
+/// The parts, routes and canaries of a document.
+#[derive(Debug, Default)]
+pub(crate) struct Outline {
+    /// The hash of each part's content, regardless of formatting.
+    parts: BTreeMap<String, [u8; 32]>,
+    routes: BTreeMap<String, RouteOutline>,
+    /// The canaries by route name.
+    pub(crate) canaries: BTreeMap<String, CanaryDefinition>,
+}
+
+#[derive(Debug)]
+struct RouteOutline {
+    part: String,
+    /// The hash of the settings that decide which requests the route receives.
+    conditions: [u8; 32],
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct CanaryDefinition {
+    pub(crate) settings: Canary,
+    pub(crate) stable: String,
+    pub(crate) fingerprint: String,
+}
+
+/// The recently used outlines by document hash, most recent first.
+#[derive(Debug, Default)]
+pub(crate) struct OutlineCache(Mutex<VecDeque<(String, Arc<Outline>)>>);
+
+/// Returns `false` if a document certainly has no canary, which saves parsing most documents. A key can also
+/// be spelled with escape sequences.
+pub(crate) fn may_have_canaries(content: &str) -> bool {
+    ["canary", "\\u", "\\U", "\\x"].iter().any(|text| content.contains(text))
+}
+
+impl Outline {
+    /// Parses a valid document. Call it on a blocking thread, because a large document is slow to parse.
+    pub(crate) fn parse(content: &str) -> Self {
+        let (entries, mut outline) = (Entries::parse(content).unwrap_or_default(), Self::default());
+        for part in entries.parts().into_keys() {
+            let own = entries.json_of(part);
+            outline.parts.insert(part.to_owned(), config::sha256(own.to_string()));
+            for route in own["routes"].as_array().into_iter().flatten() {
+                let name = route["name"].as_str().map_or_else(|| route["name"].to_string(), str::to_owned);
+                let conditions = config::sha256(json!([route["match"], route["listeners"]]).to_string());
+                outline.routes.insert(name, RouteOutline { part: part.to_owned(), conditions });
+            }
+        }
+        let parsed = may_have_canaries(content).then(|| check::stored_document(content).ok()).flatten();
+        for route in parsed.into_iter().flat_map(|(document, _)| document.routes) {
+            let (Some(settings), Some(stable)) = (route.canary, route.action.services().next().cloned())
+            else {
+                continue;
+            };
+            let fingerprint = settings.fingerprint(&stable);
+            outline
+                .canaries
+                .insert(route.name, CanaryDefinition { settings: *settings, stable, fingerprint });
+        }
+        outline
+    }
+
+    /// Returns the hash of a part, which is all zeros if the part does not exist.
+    pub(crate) fn part_hash(&self, part: &str) -> [u8; 32] {
+        self.parts.get(part).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn is_divided(&self) -> bool {
+        self.parts.keys().any(|part| part != DEFAULT_PART)
+    }
+
+    pub(crate) fn has_part(&self, part: &str) -> bool {
+        self.parts.contains_key(part)
+    }
+
+    pub(crate) fn owner_of_route(&self, route: &str) -> Option<&str> {
+        self.routes.get(route).map(|route| route.part.as_str())
+    }
+
+    /// Returns the names of the parts that were added, changed or removed since `previous`.
+    pub(crate) fn changed_parts(&self, previous: &Self) -> BTreeSet<String> {
+        let all = self.parts.keys().chain(previous.parts.keys());
+        all.filter(|part| self.part_hash(part) != previous.part_hash(part)).cloned().collect()
+    }
+
+    /// Returns the routes for which the change of `parts` since `previous` is responsible.
+    ///
+    /// The default part holds the listeners and shared settings. It is therefore also responsible for the routes
+    /// of every other part that has not changed.
+    pub(crate) fn scope_of_change(&self, previous: &Self, parts: &BTreeSet<String>) -> ChangeScope {
+        let is_judged = |part: &str| {
+            parts.contains(part)
+                || (parts.contains(DEFAULT_PART) && self.part_hash(part) == previous.part_hash(part))
+        };
+        let judged = self.routes.iter().chain(&previous.routes).filter(|(_, route)| is_judged(&route.part));
+        let rematched = previous.routes.iter().filter(|(name, old)| {
+            parts.contains(&old.part)
+                && self.routes.get(*name).is_none_or(|new| new.conditions != old.conditions)
+        });
+        ChangeScope {
+            routes: Some(judged.map(|(name, _)| name.clone()).collect()),
+            rematched: rematched.map(|(name, _)| name.clone()).collect(),
+        }
+    }
+}
+
+impl OutlineCache {
+    /// Returns the outline of `version`, or `None` if the node is shutting down.
+    pub(crate) async fn get(&self, version: &Version) -> Option<Arc<Outline>> {
+        let mut cache = self.0.lock().await;
+        let position = cache.iter().position(|(sha256, _)| *sha256 == version.sha256);
+        let content = version.content.clone();
+        let outline = match position.and_then(|position| cache.remove(position)) {
+            Some((_, outline)) => outline,
+            None => Arc::new(spawn_blocking(move || Outline::parse(&content)).await.ok()?),
+        };
+        cache.push_front((version.sha256.clone(), outline.clone()));
+        cache.truncate(CACHED_OUTLINES_MAX);
+        Some(outline)
+    }
+}

@@ -1,0 +1,58 @@
+//! The statistical tests that compare two sets of responses.
+
+use crate::telemetry::outcomes::{ErrorClass, ResponseCounts};
+
+/// The log-likelihood ratio above which a difference is significant. It equals about 3.5 standard deviations,
+/// which is stricter than usual because the tests are repeated every second.
+pub(super) const SIGNIFICANT_EVIDENCE: f64 = 6.0;
+
+/// Fewer errors than this never cause a decision.
+const ERRORS_MIN: u64 = 5;
+
+/// The tolerated increase of the share of 404, 401 or 403. It is large, because clients cause these too.
+pub(super) const CLIENT_ERROR_TOLERANCE: f64 = 0.1;
+
+/// Returns the tolerated increase for `class`, given the tolerance for server errors.
+pub(super) fn tolerance(class: ErrorClass, server_errors: f64) -> f64 {
+    if class == ErrorClass::Server { server_errors } else { CLIENT_ERROR_TOLERANCE.max(server_errors) }
+}
+
+/// Returns whether the share of `class` in `new` significantly exceeds its share in `old` plus `tolerance`.
+pub(super) fn is_clearly_worse(
+    old: &ResponseCounts,
+    new: &ResponseCounts,
+    class: ErrorClass,
+    tolerance: f64,
+) -> bool {
+    let reduced = new.share(class) - tolerance;
+    new.errors(class) >= ERRORS_MIN
+        && reduced > old.share(class)
+        && log_likelihood_ratio([(old.share(class), old.total), (reduced, new.total)]) >= SIGNIFICANT_EVIDENCE
+}
+
+/// Returns the evidence that the two sets differ in the share of any class, in either direction.
+pub(super) fn evidence_of_difference(a: &ResponseCounts, b: &ResponseCounts) -> f64 {
+    let evidence = |class| log_likelihood_ratio([(a.share(class), a.total), (b.share(class), b.total)]);
+    ErrorClass::ALL.into_iter().map(evidence).fold(0.0, f64::max)
+}
+
+/// Returns half the statistic of a G-test for two groups, each given as a share and a size. Unlike the normal
+/// approximation, this test stays usable when errors are rare or the groups differ much in size.
+fn log_likelihood_ratio(groups: [(f64, u64); 2]) -> f64 {
+    let [(a, a_size), (b, b_size)] = groups.map(|(share, size)| (share, size as f64));
+    let pooled = (a * a_size + b * b_size) / (a_size + b_size).max(1.0);
+    let term = |share: f64| if share > 0.0 { share * share.ln() } else { 0.0 };
+    let log_likelihood = |share: f64| term(share) + term(1.0 - share);
+    a_size * log_likelihood(a) + b_size * log_likelihood(b) - (a_size + b_size) * log_likelihood(pooled)
+}
+
+/// Formats a fraction as a percentage, such as `0.4 %` or `31 %`.
+pub(super) fn percent(share: f64) -> String {
+    let decimals = usize::from(share > 0.0 && share < 0.0995);
+    format!("{:.decimals$} %", share * 100.0)
+}
+
+/// Formats the share of `class` with its sample size, such as `31 % of 420`.
+pub(super) fn share_of_total(counts: &ResponseCounts, class: ErrorClass) -> String {
+    format!("{} of {}", percent(counts.share(class)), counts.total)
+}

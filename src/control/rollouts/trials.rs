@@ -1,0 +1,172 @@
+//! Relates the versions on trial to the active document, judges them, and builds their reverts.
+//!
+//! A trial covers the parts that its version changed, for as long as no later version changes them again.
+//! Changes of other parts neither end the trial nor are undone by its revert.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use gogate_cluster::{
+    Cluster,
+    state::{Cause, Command, Decision, NewDocument, RolloutStep, Trial, Verdict, Version},
+};
+
+use super::{
+    change_analysis::{ChangeScope, TrafficCounts},
+    measurements::Measurements,
+    outline::{Outline, OutlineCache},
+};
+use crate::{
+    clock::wall_clock_ms,
+    config::{
+        Problem, format_duration,
+        named_parts::{Rights, replace_part, text_of_part},
+    },
+};
+
+/// A trial together with the version that is active now.
+pub(crate) struct ActiveTrial {
+    pub(crate) trial: Trial,
+    /// The parts that still have the content of the version on trial.
+    pub(crate) parts: BTreeSet<String>,
+    /// The time on the replicated clock.
+    pub(crate) now_ms: u64,
+    current: Arc<Version>,
+    outline: Arc<Outline>,
+    previous_outline: Arc<Outline>,
+}
+
+/// Returns the trials in progress according to this node's state.
+pub(crate) async fn active_trials(cluster: &Cluster, outlines: &OutlineCache) -> Vec<ActiveTrial> {
+    let (trials, current, now_ms): (Vec<Trial>, _, _) = cluster.read(|state| {
+        (
+            state.rollouts().trials().cloned().collect(),
+            state.documents().current().cloned(),
+            state.trial_clock_ms(),
+        )
+    });
+    let mut active = Vec::new();
+    for trial in trials {
+        if let Some(current) = current.clone()
+            && let Some(outline) = outlines.get(&current).await
+            && let Some(previous_outline) = outlines.get(&trial.previous).await
+        {
+            let unchanged = trial.terms.parts.iter().filter(|(part, hash)| outline.part_hash(part) == **hash);
+            let parts = unchanged.map(|(part, _)| part.clone()).collect();
+            active.push(ActiveTrial { trial, parts, now_ms, current, outline, previous_outline });
+        }
+    }
+    active
+}
+
+impl ActiveTrial {
+    /// Returns the decision that ends the trial if later versions have replaced all of its parts.
+    pub(crate) fn supersession(&self) -> Option<Decision> {
+        let reason = || format!("version {} replaced it", self.current.version);
+        self.parts.is_empty().then(|| self.decision(Verdict::Superseded, Cause::Operator, reason()))
+    }
+
+    /// Returns the decision that is due now, if any.
+    pub(super) fn judge(&self, measurements: &Measurements) -> Option<Decision> {
+        let trial = &self.trial;
+        if trial.is_reverting() {
+            let retry = trial.revert_to_retry(self.now_ms)?;
+            return self.supersession().or_else(|| Some(retry.clone()));
+        }
+        self.supersession()
+            .or_else(|| self.missed_confirmation())
+            .or_else(|| self.result_of_watch(measurements))
+    }
+
+    fn missed_confirmation(&self) -> Option<Decision> {
+        let limit = format_duration(Duration::from_millis(self.trial.terms.confirm_within_ms?));
+        (self.trial.confirmation_left_ms(self.now_ms)? == 0).then(|| {
+            self.decision(
+                Verdict::Reverted,
+                Cause::Unconfirmed,
+                format!("it was not confirmed within {limit}"),
+            )
+        })
+    }
+
+    fn result_of_watch(&self, measurements: &Measurements) -> Option<Decision> {
+        let is_over = self.trial.watch_left_ms(self.now_ms)? == 0;
+        if is_over && self.trial.terms.confirm_within_ms.is_some() {
+            return None;
+        }
+        let jumps =
+            self.scope().find_jumps(&self.baseline(), &measurements.since_watched(self.trial.version));
+        match jumps.into_iter().next() {
+            Some(jump) => Some(self.decision(Verdict::Reverted, Cause::Errors, jump.reason)),
+            None => is_over
+                .then(|| self.decision(Verdict::Accepted, Cause::Healthy, self.comparison(measurements))),
+        }
+    }
+
+    /// Describes the responses before and after the change.
+    pub(crate) fn comparison(&self, measurements: &Measurements) -> String {
+        self.scope().summarize(&self.baseline(), &measurements.since_watched(self.trial.version))
+    }
+
+    /// Returns the command that carries out `decision`. Call it on a blocking thread, because a revert may
+    /// have to merge and validate a large document.
+    pub(super) fn command_for(&self, decision: Decision) -> Command {
+        if decision.verdict != Verdict::Reverted {
+            return Command::EndTrial(decision);
+        }
+        let content = match self.reverted_content() {
+            Ok(content) => content,
+            Err(problem) => return Command::EndTrial(decision.into_failed_revert(&problem.message())),
+        };
+        let (version, previous) = (self.trial.version, self.trial.previous.version);
+        let by = format!("automatic revert of version {version} to {previous}: {}", decision.reason);
+        let document =
+            NewDocument { expected: Some(self.current.version), content, by, at_ms: wall_clock_ms() };
+        Command::Rollout {
+            step: RolloutStep::Revert(decision),
+            command: Box::new(Command::PutDocument(document)),
+        }
+    }
+
+    fn reverted_content(&self) -> Result<Arc<str>, Problem> {
+        let previous = &self.trial.previous.content;
+        if self.outline.changed_parts(&self.previous_outline).is_subset(&self.parts) {
+            return Ok(previous.clone());
+        }
+        // Parts can refer to each other, so a part that cannot be restored yet is tried again after the others.
+        let (mut content, mut pending) = (self.current.content.to_string(), Vec::from_iter(&self.parts));
+        loop {
+            let (attempted, mut problem) = (pending.len(), None);
+            for part in std::mem::take(&mut pending) {
+                let text = if self.previous_outline.has_part(part) {
+                    text_of_part(previous, part)?
+                } else {
+                    "".into()
+                };
+                match replace_part(&content, part, &text, &Rights::All) {
+                    Ok(replaced) => content = replaced.map_or(content, |(whole, _)| whole),
+                    Err(problems) => {
+                        pending.push(part);
+                        problem = problems.into_iter().next();
+                    }
+                }
+            }
+            match problem {
+                None => return Ok(content.into()),
+                Some(problem) if pending.len() == attempted => return Err(problem),
+                Some(_) => {}
+            }
+        }
+    }
+
+    fn scope(&self) -> ChangeScope {
+        self.outline.scope_of_change(&self.previous_outline, &self.parts)
+    }
+
+    fn baseline(&self) -> TrafficCounts {
+        serde_json::from_slice(&self.trial.terms.baseline).unwrap_or_default()
+    }
+
+    fn decision(&self, verdict: Verdict, cause: Cause, reason: String) -> Decision {
+        Decision { version: self.trial.version, route: None, verdict, cause, reason, at_ms: wall_clock_ms() }
+    }
+}

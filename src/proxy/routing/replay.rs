@@ -1,0 +1,198 @@
+//! Samples requests without their header and query values, and routes the samples through another document.
+//!
+//! A sample records the ids of the conditions that its request met. For a replay, each condition of the
+//! document is replaced by a test for a placeholder that is named after the condition's id, and the request is
+//! rebuilt from these placeholders. The real route index then finds the route, with its usual precedence.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    hash::{DefaultHasher, Hash, Hasher},
+};
+
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+
+use crate::{
+    config::document::{Document, Match, Route, Wanted},
+    proxy::{
+        routing::{
+            auth_bypass::{has_policy, requires_authentication},
+            route_match::{LookupResult, MatchRequest, RouteIndex},
+        },
+        worker::samples::RequestSample,
+    },
+};
+
+/// Maximum number of conditions that are tested for each sample, in addition to those of its own route.
+const TESTED_CONDITIONS_MAX: usize = 128;
+
+/// Maximum number of characters stored of a sample's method, host and path.
+const SAMPLED_CHARS_MAX: usize = 256;
+
+type ConditionList = fn(&mut Match) -> &mut Vec<(String, Wanted)>;
+
+/// The lists of conditions that depend on values which a sample must not contain.
+const VALUE_CONDITIONS: &[ConditionList] = &[|matches| &mut matches.headers, |matches| &mut matches.query];
+
+/// The header and query conditions of a routing table, prepared for sampling.
+#[derive(Debug, Default)]
+pub(crate) struct SampledConditions {
+    /// An index with a single condition, by the id of that condition.
+    tested: BTreeMap<u64, RouteIndex>,
+    /// The ids of the conditions that each route requires, by route index.
+    required: HashMap<usize, Vec<u64>>,
+}
+
+/// A document whose routes can be looked up for samples.
+pub(crate) struct Replay<'a> {
+    document: &'a Document,
+    indexes: BTreeMap<&'a str, RouteIndex>,
+}
+
+/// The way in which a document would handle a sampled request.
+pub(crate) enum ReplayResult<'a> {
+    Route { route: &'a Route, is_authenticated: bool },
+    Refusal(StatusCode),
+    NoListener,
+}
+
+fn condition_id(list: usize, condition: &(String, Wanted)) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    (list, condition).hash(&mut hasher);
+    hasher.finish()
+}
+
+fn placeholder_name(id: u64) -> String {
+    format!("c{id:x}")
+}
+
+/// Returns each value condition that `matches` requires as a `Match` of its own, with the condition's id.
+fn required_conditions(matches: &Match) -> Vec<(u64, Match)> {
+    let (mut matches, mut conditions) = (matches.clone(), Vec::new());
+    for (position, list) in VALUE_CONDITIONS.iter().enumerate() {
+        for condition in std::mem::take(list(&mut matches)) {
+            let (id, mut single) = (condition_id(position, &condition), Match::default());
+            list(&mut single).push(condition);
+            conditions.push((id, single));
+        }
+    }
+    conditions
+}
+
+fn with_placeholders(matches: &Match) -> Match {
+    let mut matches = matches.clone();
+    for (position, list) in VALUE_CONDITIONS.iter().enumerate() {
+        for condition in list(&mut matches) {
+            *condition = (placeholder_name(condition_id(position, condition)), Wanted::Present);
+        }
+    }
+    matches
+}
+
+fn truncated(text: &str) -> Box<str> {
+    text.char_indices().nth(SAMPLED_CHARS_MAX).map_or(text, |(end, _)| &text[..end]).into()
+}
+
+impl SampledConditions {
+    pub(crate) fn new(routes: &[Route]) -> Self {
+        let mut all = Self::default();
+        for (position, route) in routes.iter().enumerate() {
+            for (id, single) in required_conditions(&route.matches) {
+                all.required.entry(position).or_default().push(id);
+                if all.tested.len() < TESTED_CONDITIONS_MAX && !all.tested.contains_key(&id) {
+                    all.tested
+                        .extend(RouteIndex::from_match_conditions([(0, &single)]).map(|index| (id, index)));
+                }
+            }
+        }
+        all
+    }
+
+    /// Returns the sample of a request to the listener with these `routes`.
+    pub(crate) fn sample(
+        &self,
+        listener: &str,
+        routes: &RouteIndex,
+        request: &MatchRequest<'_>,
+    ) -> RequestSample {
+        let met = self.tested.iter().filter(|(_, index)| index.find(request) == LookupResult::Route(0));
+        let mut conditions: BTreeSet<u64> = met.map(|(id, _)| *id).collect();
+        if self.tested.len() == TESTED_CONDITIONS_MAX
+            && let LookupResult::Route(position) = routes.find(request)
+        {
+            conditions.extend(self.required.get(&position).into_iter().flatten());
+        }
+        RequestSample {
+            listener: listener.into(),
+            method: truncated(request.method.as_str()),
+            host: truncated(request.host),
+            path: truncated(request.path),
+            conditions: conditions.into_iter().collect(),
+            weight: 1,
+        }
+    }
+}
+
+impl<'a> Replay<'a> {
+    pub(crate) fn new(document: &'a Document) -> Self {
+        let matches: Vec<Match> =
+            document.routes.iter().map(|route| with_placeholders(&route.matches)).collect();
+        let listeners = document.listeners.iter().filter(|(_, listener)| listener.is_http());
+        let indexes = listeners.filter_map(|(name, _)| {
+            let served =
+                matches.iter().enumerate().filter(|(position, _)| document.routes[*position].is_on(name));
+            Some((name.as_str(), RouteIndex::from_match_conditions(served).ok()?))
+        });
+        Self { document, indexes: indexes.collect() }
+    }
+
+    /// Returns the names of the routes with a value condition that the `sampled` document does not have.
+    pub(crate) fn untested_routes(&self, sampled: &Document) -> Vec<String> {
+        let ids = |route: &Route| required_conditions(&route.matches).into_iter().map(|(id, _)| id);
+        let known: BTreeSet<u64> = sampled.routes.iter().flat_map(ids).collect();
+        let untested = self.document.routes.iter().filter(|route| ids(route).any(|id| !known.contains(&id)));
+        untested.map(|route| route.name.clone()).collect()
+    }
+
+    /// Routes a sample that was taken while the document `sampled` was active.
+    pub(crate) fn route(&self, sample: &RequestSample, sampled: &Document) -> ReplayResult<'a> {
+        let Some((listener, index)) = self.listener_for(&sample.listener, sampled) else {
+            return ReplayResult::NoListener;
+        };
+        let names: Vec<String> = sample.conditions.iter().copied().map(placeholder_name).collect();
+        let header = |name: &String| Some((HeaderName::try_from(name).ok()?, HeaderValue::from_static("1")));
+        let headers: HeaderMap = names.iter().filter_map(header).collect();
+        let pairs: Vec<String> = names.iter().map(|name| format!("{name}=1")).collect();
+        let (query, method) =
+            (pairs.join("&"), Method::from_bytes(sample.method.as_bytes()).unwrap_or_default());
+        let (host, path) = (&*sample.host, &*sample.path);
+        match index.find(&MatchRequest {
+            host,
+            path,
+            query: Some(&query),
+            method: &method,
+            headers: &headers,
+        }) {
+            LookupResult::Route(position) => {
+                let (route, inherited) =
+                    (&self.document.routes[position], &self.document.listeners[listener].policies);
+                let is_authenticated = has_policy(self.document, route, inherited, requires_authentication);
+                ReplayResult::Route { route, is_authenticated }
+            }
+            LookupResult::OtherMethods(_) => ReplayResult::Refusal(StatusCode::METHOD_NOT_ALLOWED),
+            LookupResult::Nothing
+                if !index.has_host(host) && self.indexes.values().any(|other| other.has_host(host)) =>
+            {
+                ReplayResult::Refusal(StatusCode::MISDIRECTED_REQUEST)
+            }
+            LookupResult::Nothing => ReplayResult::Refusal(StatusCode::NOT_FOUND),
+        }
+    }
+
+    /// Finds a listener by its port, because clients do not notice a new name, but do notice a new port.
+    fn listener_for(&self, name: &str, sampled: &Document) -> Option<(&'a str, &RouteIndex)> {
+        let port = sampled.listeners.get(name)?.address.port();
+        let all = self.indexes.iter().map(|(own, index)| (*own, index));
+        all.filter(|(own, _)| self.document.listeners[*own].address.port() == port)
+            .max_by_key(|(own, _)| *own == name)
+    }
+}

@@ -1,0 +1,171 @@
+//! Runs the statistical tests of canaries and watches in simulated time, with seeded random traffic.
+
+use std::{sync::Arc, time::Duration};
+
+use gogate::{
+    config::{check, document::Canary},
+    control::rollouts::{
+        canary_analysis::{StepMeasurements, StepResult},
+        change_analysis::{ChangeScope, RecentTraffic, TrafficCounts},
+    },
+    telemetry::outcomes::ResponseCounts,
+};
+use rand::{Rng, SeedableRng, rngs::StdRng};
+
+/// The leader judges twice a second, so this is a rate of 200 requests per second.
+const ROUND: Duration = Duration::from_millis(500);
+const REQUESTS_PER_ROUND: u64 = 100;
+
+fn parse_canary(settings: &str) -> Result<Canary, String> {
+    let text = format!(
+        "services: {{ a: {{}}, b: {{}} }}\nroutes: [{{ name: r, service: a, canary: {{ {settings} }} }}]"
+    );
+    let document = check::document(&text).map_err(|problems| problems[0].message())?;
+    Ok(*document.routes[0].canary.clone().unwrap())
+}
+
+/// Returns `total` responses, each of which has `status` with the probability `share`.
+fn responses(rng: &mut StdRng, total: u64, status: u16, share: f64) -> ResponseCounts {
+    // Drawing the geometric distances between errors is much faster than one draw for each request.
+    let mut distance = || (rng.random::<f64>().ln() / (-share).ln_1p()).floor() + 1.0;
+    let (mut position, mut counts) = (distance(), ResponseCounts::default());
+    while position <= total as f64 {
+        counts.record(status, 1);
+        position += distance();
+    }
+    counts.record(200, total - counts.total);
+    counts
+}
+
+fn count_of_100_runs(run: impl Fn(&mut StdRng) -> bool) -> usize {
+    (0..100).filter(|seed| run(&mut StdRng::seed_from_u64(*seed))).count()
+}
+
+/// Runs a canary against a stable service with 1 % errors, and returns the result of its last step.
+fn roll_out(rng: &mut StdRng, settings: &Canary, errors: f64) -> StepResult {
+    let mut results = settings.steps.iter().enumerate().map(|(step, percent)| {
+        let mut measured = StepMeasurements { has_endpoints: true, ..StepMeasurements::default() };
+        let share = REQUESTS_PER_ROUND * u64::from(*percent) / 100;
+        let mut rounds = (0..1200).map(|_| {
+            measured.canary.counts.add(&responses(rng, share, 500, errors));
+            measured.stable.counts.add(&responses(rng, REQUESTS_PER_ROUND - share, 500, 0.01));
+            measured.elapsed += ROUND;
+            measured.judge(settings, step).0
+        });
+        rounds.find(|result| *result != StepResult::Pending).unwrap_or(StepResult::Pending)
+    });
+    results.find(|result| *result != StepResult::Passed).unwrap_or(StepResult::Passed)
+}
+
+fn traffic(route: &str, counts: &ResponseCounts) -> TrafficCounts {
+    let mut traffic = TrafficCounts::default();
+    traffic.record(&Arc::from(route), counts);
+    traffic
+}
+
+/// Watches a change for two minutes. `before` returns the share of `status` in each second of the minute before.
+fn is_reverted(rng: &mut StdRng, status: u16, before: impl Fn(u32) -> f64, after: f64) -> bool {
+    let (mut recent, mut since) = (RecentTraffic::default(), TrafficCounts::default());
+    (0..60).for_each(|second| {
+        recent.push(traffic("r", &responses(rng, 2 * REQUESTS_PER_ROUND, status, before(second))))
+    });
+    let baseline = recent.baseline(&since);
+    (0..240).any(|_| {
+        since.add(&traffic("r", &responses(rng, REQUESTS_PER_ROUND, status, after)));
+        !ChangeScope::default().find_jumps(&baseline, &since).is_empty()
+    })
+}
+
+#[test]
+fn canary_with_five_percent_errors_fails_and_an_equal_canary_is_promoted() {
+    for schedule in ["steps: [5, 25, 50], interval: 2m", "steps: [10, 50], interval: 4s"] {
+        let settings = parse_canary(&format!("service: b, {schedule}")).unwrap();
+        let failed = count_of_100_runs(|rng| matches!(roll_out(rng, &settings, 0.05), StepResult::Failed(_)));
+        let promoted = count_of_100_runs(|rng| roll_out(rng, &settings, 0.01) == StepResult::Passed);
+        println!(
+            "{schedule}: {failed} of 100 bad canaries failed, {promoted} of 100 equal canaries were promoted"
+        );
+        assert!(failed >= 99 && promoted >= 98);
+    }
+}
+
+#[test]
+fn watch_reverts_five_percent_errors_and_keeps_an_equal_version() {
+    let reverted = count_of_100_runs(|rng| is_reverted(rng, 500, |_| 0.01, 0.05));
+    let kept = count_of_100_runs(|rng| !is_reverted(rng, 500, |_| 0.01, 0.01));
+    println!("watch: {reverted} of 100 bad versions were reverted, {kept} of 100 equal versions were kept");
+    assert!(reverted >= 99 && kept >= 98);
+}
+
+#[test]
+fn watch_compares_with_the_errors_immediately_before_the_change() {
+    let rng = &mut StdRng::seed_from_u64(1);
+    let recent_outage = |second| if second < 57 { 0.0 } else { 0.4 };
+    assert!(!is_reverted(rng, 500, recent_outage, 0.4));
+    assert!(is_reverted(rng, 500, recent_outage, 0.8));
+    assert!(
+        is_reverted(rng, 500, |second| if second < 50 { 0.5 } else { 0.0 }, 0.2),
+        "a past outage is no excuse"
+    );
+}
+
+#[test]
+fn watch_reverts_only_large_jumps_of_client_errors() {
+    let rng = &mut StdRng::seed_from_u64(1);
+    for status in [401, 403, 404] {
+        assert!(
+            is_reverted(rng, status, |_| 0.02, 0.3) && !is_reverted(rng, status, |_| 0.02, 0.06),
+            "{status}"
+        );
+    }
+    assert!(!is_reverted(rng, 429, |_| 0.0, 0.5));
+}
+
+#[test]
+fn unmatched_requests_count_only_against_a_change_of_conditions() {
+    let counts = responses(&mut StdRng::seed_from_u64(1), 100, 404, 0.0);
+    let (before, after) = (traffic("r", &counts), traffic("", &counts));
+    assert_eq!(ChangeScope::default().find_jumps(&before, &after), []);
+    let scope = ChangeScope { rematched: ["r".to_owned()].into(), routes: None };
+    assert_eq!(scope.find_jumps(&before, &after).len(), 1);
+}
+
+#[test]
+fn slow_canary_fails_unless_it_is_within_its_limit_or_has_few_requests() {
+    let judge = |limit: &str, requests: u64| {
+        let mut measured = StepMeasurements {
+            has_endpoints: true,
+            elapsed: Duration::from_secs(600),
+            ..StepMeasurements::default()
+        };
+        for (side, ms) in [(&mut measured.stable, 30), (&mut measured.canary, 90)] {
+            side.counts.record(200, requests);
+            (0..requests).for_each(|_| side.durations.observe(Duration::from_millis(ms)));
+        }
+        measured
+            .judge(
+                &parse_canary(&format!("service: b, steps: [50], max_latency_increase: {limit}")).unwrap(),
+                0,
+            )
+            .0
+    };
+    assert!(matches!(judge("50%", 200), StepResult::Failed(_)));
+    assert_eq!([judge("300%", 200), judge("100ms", 200)], [StepResult::Passed; 2]);
+    assert_eq!([judge("50%", 10), judge("300%", 10)], [StepResult::Pending; 2]);
+}
+
+#[test]
+fn invalid_canary_settings_are_rejected() {
+    for (settings, problem) in [
+        ("service: a, steps: [5]", "the stable service itself"),
+        ("service: typo, steps: [5]", "typo"),
+        ("service: b, steps: [50, 5]", "must increase"),
+        ("service: b, steps: []", "must increase"),
+        ("service: b, steps: [0]", "from 1 to 100"),
+        ("service: b, steps: [5], max_error_increase: NaN", "not a percentage"),
+    ] {
+        let message = parse_canary(settings).unwrap_err();
+        assert!(message.contains(problem), "{settings}: {message}");
+    }
+    assert_eq!(parse_canary("service: a, subset: { tag: v2 }, steps: [5, 100]").unwrap().steps, [5]);
+}
