@@ -20,6 +20,8 @@ mod world;
 
 use std::{str::FromStr, thread, time::Duration};
 
+use gogate_cluster::state::FORMAT;
+
 use crate::{
     plan::{Fault, SimulationPlan},
     run::{simulate, simulate_until},
@@ -40,7 +42,11 @@ fn parse_env_var<T: FromStr>(name: &str) -> T {
 
 /// Returns the plan of a seed with the options that `.ci/simulate` has received.
 fn requested_plan(seed: u64) -> SimulationPlan {
-    SimulationPlan { has_consumers: parse_env_var("SIM_CONSUMERS"), ..SimulationPlan::from_seed(seed) }
+    SimulationPlan {
+        has_consumers: parse_env_var("SIM_CONSUMERS"),
+        has_rollouts: parse_env_var("SIM_ROLLOUTS"),
+        ..SimulationPlan::from_seed(seed)
+    }
 }
 
 #[test]
@@ -75,7 +81,7 @@ fn quotas_and_revocations_hold_with_and_without_faults() {
             voters: 3,
             learners: 0,
             grows: false,
-            format: gogate_cluster::state::FORMAT,
+            format: FORMAT,
             document_bytes: 100,
             faults,
             operations: Vec::new(),
@@ -85,6 +91,29 @@ fn quotas_and_revocations_hold_with_and_without_faults() {
         assert!(
             has_faults || report.timeline.lines.iter().any(|line| line.contains("had no fault")),
             "{report}"
+        );
+    }
+}
+
+#[test]
+fn trials_and_canary_steps_have_exactly_one_decision() {
+    let faults = vec![Fault::Kill, Fault::PowerCutOfAll, Fault::Partition, Fault::Pause];
+    let report = simulate(SimulationPlan {
+        voters: 3,
+        learners: 0,
+        faults,
+        operations: Vec::new(),
+        format: FORMAT,
+        has_rollouts: true,
+        step: Duration::from_millis(10),
+        document_bytes: 100,
+        ..SimulationPlan::from_seed(2)
+    });
+    assert!(report.timeline.violation.is_none(), "{report}");
+    for decision in ["is accepted", "is reverted", "is promoted", "is failed"] {
+        assert!(
+            report.timeline.lines.iter().any(|line| line.contains(decision)),
+            "nothing {decision}: {report}"
         );
     }
 }

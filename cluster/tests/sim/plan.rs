@@ -93,6 +93,8 @@ pub struct SimulationPlan {
     pub operations: Vec<Operation>,
     /// Adds the workload of consumers and quotas. The seed does not decide this, because the workload changes the whole run.
     pub has_consumers: bool,
+    /// Adds versions on trial and a canary. It is an option, because another workload changes each seed's history.
+    pub has_rollouts: bool,
     /// Adds every log entry and every vote to the timeline. This does not change the run.
     pub shows_entries: bool,
 }
@@ -140,6 +142,7 @@ impl SimulationPlan {
             concurrent_faults: choose(rng, &[1, 1, 2, 2, 3]),
             operations,
             has_consumers: false,
+            has_rollouts: false,
             shows_entries: false,
         }
     }

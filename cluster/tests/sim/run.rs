@@ -97,12 +97,14 @@ impl fmt::Display for SimulationReport {
             == (SimulationPlan {
                 shows_entries: self.plan.shows_entries,
                 has_consumers: self.plan.has_consumers,
+                has_rollouts: self.plan.has_rollouts,
                 ..SimulationPlan::from_seed(seed)
             })
         {
             let bug = enabled_bug().map(|bug| format!("GOGATE_BUG={bug} ")).unwrap_or_default();
             let consumers = if self.plan.has_consumers { "SIM_CONSUMERS=true " } else { "" };
-            writeln!(formatter, "To repeat this run: {bug}{consumers}.ci/simulate replay {seed}")?;
+            let rollouts = if self.plan.has_rollouts { "SIM_ROLLOUTS=true " } else { "" };
+            writeln!(formatter, "To repeat this run: {bug}{consumers}{rollouts}.ci/simulate replay {seed}")?;
         }
         Ok(())
     }

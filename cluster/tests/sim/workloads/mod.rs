@@ -9,6 +9,7 @@ mod instances;
 mod participation;
 mod progress;
 mod replicas;
+mod rollouts;
 mod workload;
 mod writes;
 
@@ -17,7 +18,7 @@ use std::rc::Rc;
 use self::{
     budgets::RateLimitWorkload, consumers::ConsumerWorkload, documents::DocumentWorkload,
     instances::InstanceExpiryWorkload, participation::RaftParticipationChecker,
-    progress::WriteProgressChecker, replicas::ReplicaEqualityChecker,
+    progress::WriteProgressChecker, replicas::ReplicaEqualityChecker, rollouts::RolloutWorkload,
 };
 pub use self::{
     workload::{Client, InvariantExemptions, SimulationView, Workload},
@@ -44,6 +45,9 @@ impl Workloads {
         ];
         if plan.has_consumers {
             all.push(Rc::new(ConsumerWorkload::default()));
+        }
+        if plan.has_rollouts {
+            all.push(Rc::new(RolloutWorkload::default()));
         }
         Self { writes, all }
     }
