@@ -17,6 +17,7 @@ import events from './events.js';
 import explain from './explain.js';
 import failures from './failures.js';
 import history from './history.js';
+import listeners from './listeners.js';
 import overview from './overview.js';
 import { address, notice } from './parts.js';
 import routes from './routes.js';
@@ -26,7 +27,7 @@ import { joinTabs, keep, logOutOtherTabs, token } from './session.js';
 import { beginLogin, endSession, finishLogin, ssoUrl } from './sso.js';
 import { now, setClock, time } from './text.js';
 
-const PAGES = { overview, routes, services, failures, budgets, consumers, bans, certificates, secrets, configuration, history, events, explain };
+const PAGES = { overview, listeners, routes, services, failures, budgets, consumers, bans, certificates, secrets, configuration, history, events, explain };
 const PAUSE_MS = 2000;
 /** After a key in a filter. */
 const TYPING_MS = 150;

@@ -12,6 +12,7 @@ import { draft } from './draft.js';
 import { editor, fill, jump } from './editor.js';
 import { merged, overlap } from './overlaps.js';
 import { notice, reveal, state } from './parts.js';
+import { impactPreview } from './rollouts.js';
 
 /** After the last key, until the text is checked. */
 const CHECK_AFTER_MS = 400;
@@ -20,7 +21,7 @@ const CHECKING = { level: '', message: 'Checking…', isOpen: true };
 
 /** The current version, `{text, version}`; null: it has to be read. */
 let newest = null;
-/** What the nodes say of the draft: `{level, message, problems, isValid}`. With `isOpen` they are asked again. */
+/** What the nodes say of the draft: `{level, message, problems, isValid, impact}`. With `isOpen` they are asked again. */
 let verdict = null;
 /** What was done last, `{level, message, version}`: it is said while that version is the newest and nothing is typed. */
 let outcome = null;
@@ -91,10 +92,10 @@ async function judge() {
   const { text, base, sent } = draft;
   if (sent != null && await isActive(sent)) return null;
   if (isStale()) return null;
-  const { nodes } = await put('?dry_run', text, base.version);
+  const { nodes, impact } = await put('?dry_run', text, base.version);
   const valid = `Valid: every node can run it${except(nodes, 'ready')}.`;
-  if (sent == null) return { level: 'good', message: valid, isValid: true };
-  return { level: 'warn', message: `The response was lost, and version ${base.version} is still active. It is safe to retry: the change is applied at most once. ${valid}`, isValid: true };
+  if (sent == null) return { level: 'good', message: valid, isValid: true, impact };
+  return { level: 'warn', message: `The response was lost, and version ${base.version} is still active. It is safe to retry: the change is applied at most once. ${valid}`, isValid: true, impact };
 }
 
 /** Whether the cluster runs this text. The nodes compare, because secrets are not shown here. */
@@ -219,6 +220,7 @@ function judged(context) {
   const problems = verdict?.problems ?? [];
   return verdict && [
     notice(verdict.level, verdict.message),
+    verdict.impact && impactPreview(verdict.impact),
     problems.length > 0 && h('ul', { class: 'problems' }, problems.slice(0, PROBLEMS_MAX).map(problem),
       problems.length > PROBLEMS_MAX && h('li', {}, `and ${problems.length - PROBLEMS_MAX} more`)),
   ];

@@ -3,7 +3,7 @@
 // Invariant: a value becomes text or an attribute, never HTML, whatever it contains.
 
 const SVG = 'http://www.w3.org/2000/svg';
-const DRAWN = new Set(['svg', 'path', 'circle']);
+const DRAWN = new Set(['svg', 'path', 'circle', 'line', 'text']);
 const HANDLERS = ['onclick', 'oninput', 'onchange', 'onsubmit', 'onscroll'];
 
 /** An element. Of its attributes `true` is one without a value; null and false are none. Handlers and `value` are properties. */

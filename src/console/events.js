@@ -1,8 +1,9 @@
-// What has happened in the cluster: instances that came and went, and new configurations.
+// What has happened in the cluster: instances that came and went, new configurations, and decisions about rollouts.
 
 import { get } from './api.js';
 import { h } from './dom.js';
 import { link, state } from './parts.js';
+import { decisionDetails, verdictState } from './rollouts.js';
 import { table } from './table.js';
 import { time } from './text.js';
 
@@ -10,7 +11,8 @@ const LEVELS = { registered: 'good', deregistered: 'warn', expired: 'bad' };
 
 const load = async () => ({ events: await get('/v1/events') });
 
-function what({ version, instance }) {
+function what({ version, instance, decision }) {
+  if (decision) return decisionDetails(decision);
   if (!instance) return [link('history', { to: version }, `Version ${version}`), ' of the configuration is current'];
   return [`${instance.id} of `, link('services', { filter: instance.name }, instance.name), ` at ${instance.address}`];
 }
@@ -20,9 +22,9 @@ function view({ events }, context) {
     h('p', { class: 'lead' }, `Recent events received by node ${context.caller().node} since it started.`),
     table('Events, newest first', [
       { name: 'Time', cell: (event) => h('time', { datetime: event.at }, time(event.at)) },
-      { name: 'Event', cell: (event) => state(event.event, LEVELS[event.event]) },
+      { name: 'Event', cell: (event) => (event.decision ? verdictState(event.decision) : state(event.event, LEVELS[event.event])) },
       { name: 'Details', cell: what },
-    ], events, { key: (event) => event.index, empty: 'No events yet.', context }),
+    ], events, { key: (event) => `${event.index} ${event.event} ${event.at}`, empty: 'No events yet.', context }),
   ];
 }
 

@@ -1,25 +1,26 @@
 // What changed, when and by whom; and the way back.
 
 import { get, getText, isUnknown, orNull, send, withQuery } from './api.js';
-import { diff } from './diff.js';
+import { changes, diff } from './diff.js';
 import { h } from './dom.js';
 import { breakable, link, notice, reveal, state } from './parts.js';
+import { decisionDetails, verdictState } from './rollouts.js';
 import { table } from './table.js';
 import { size, time } from './text.js';
 
 /** What became of a rollback: `{level, message, version}`, said while that version is the newest. */
 let outcome = null;
-/** A rollback whose response was lost: `{to, current}`. */
+/** A rollback whose response was lost: `{to, current, part}`. */
 let unknown = null;
 let isUnderWay = false;
-/** The last diff, which never changes: `{path, lines}`. */
+/** The last diff, which never changes: `{path, part, lines}`. */
 let compared = null;
 /** What the reader has asked to see, and the version that was current then. */
 let asked = null;
 let result = null;
 
-/** `to` is the version whose changes are shown; `back` one to go back to, shown against what is current. */
-async function load({ parameters: { to, back } }) {
+/** `to` is the version whose changes are shown; `back` one to go back to, shown against what is current. `part` limits a rollback. */
+async function load({ parameters: { to, back, part } }) {
   const versions = await get('/v1/config/versions?stale');
   const current = versions.find((version) => version.current)?.version;
   if (unknown) settle(versions);
@@ -27,8 +28,15 @@ async function load({ parameters: { to, back } }) {
   if (!current) return { versions };
   const shown = back ? { from: current, to: back } : { to: to ?? current };
   const path = withQuery('/v1/config/diff', { ...shown, stale: 'true' });
-  const { lines } = compared = compared?.path === path ? compared : { path, lines: linesOf(await orNull(getText(path))) };
-  return { versions, current, lines, to: Number(shown.to), isBack: Boolean(back), question: to || back ? `${to} ${back}` : null };
+  const read = async () => (back && part ? partLines(part, shown) : linesOf(await orNull(getText(path))));
+  const { lines } = compared = compared?.path === path && compared.part === part ? compared : { path, part, lines: await read() };
+  return { versions, current, lines, part, to: Number(shown.to), isBack: Boolean(back), question: to || back ? `${to} ${back}` : null };
+}
+
+async function partLines(part, { from, to }) {
+  const text = (version) => getText(withQuery(`/v1/config/parts/${encodeURIComponent(part)}`, { version, stale: 'true' }));
+  const [current, old] = await Promise.all([from, to].map((version) => orNull(text(version))));
+  return old && changes(current?.text ?? '', old.text);
 }
 
 function linesOf(unified) {
@@ -38,51 +46,62 @@ function linesOf(unified) {
   return lines;
 }
 
-const rolledBack = (version, to) => ({ level: 'good', message: `Version ${version} is active. It has the content of version ${to}.`, version });
+const rolledBack = (version, to, part) => ({ level: 'good', message: `Version ${version} is active. ${part ? `Its part ${part}` : 'It'} has the content of version ${to}.`, version });
 
 /** Only the version right after the one that was current can be that rollback. */
 function settle(versions) {
-  const { to, current } = unknown;
+  const { to, current, part } = unknown;
   const next = versions.findLast(({ version }) => version > current);
   if (!next) {
     outcome = { level: 'warn', message: `The response was lost, and version ${current} is still active. It is safe to retry: the rollback is applied at most once.` };
     return;
   }
   unknown = null;
-  const isDone = next.by.endsWith(`rollback to ${to}`);
-  outcome = isDone ? rolledBack(next.version, to) : { level: 'bad', message: `Not rolled back: version ${next.version} was applied first.`, version: next.version };
+  const isDone = next.by.endsWith(`rollback${part ? ` of ${part}` : ''} to ${to}`);
+  outcome = isDone ? rolledBack(next.version, to, part) : { level: 'bad', message: `Not rolled back: version ${next.version} was applied first.`, version: next.version };
 }
 
-async function rollBack(to, current, context) {
+async function rollBack(to, current, part, context) {
   isUnderWay = true;
   outcome = unknown = null;
   context.draw();
   try {
     const headers = { 'content-type': 'application/json', 'if-match': `"${current}"` };
-    outcome = rolledBack((await send('POST', '/v1/config/rollback', JSON.stringify({ version: to }), headers)).version, to);
+    outcome = rolledBack((await send('POST', '/v1/config/rollback', JSON.stringify({ version: to, part }), headers)).version, to, part);
   } catch (error) {
-    if (isUnknown(error)) unknown = { to, current };
+    if (isUnknown(error)) unknown = { to, current, part };
     outcome = unknown ? { level: 'warn', message: 'The response was lost: the rollback may or may not be active. Checking the active version…' } : { level: 'bad', message: error.message };
   }
   isUnderWay = false;
   result = 'outcome';
-  if (context.page === 'history') context.go({ to: null, back: null });
+  if (context.page === 'history') context.go({ to: null, back: null, part: null });
 }
 
-function changed({ lines, to, current, isBack, question }, context) {
+function changed({ lines, to, current, part, isBack, question }, context) {
   const isOvertaken = isBack && !isUnderWay && asked?.question === question && asked.current !== current;
   const content = lines?.length ? diff(`changes-${to}-${isBack && current}`, 'Changes', lines) : h('p', { class: 'empty' },
     lines ? 'No visible changes: the versions are identical or differ only in comments and formatting.' : `Version ${to} is no longer stored.`);
   return h('section', { id: 'shown', tabindex: '-1' },
-    h('h2', {}, isBack ? `From version ${current} back to ${to}` : `Changes in version ${to}`),
+    h('h2', {}, isBack ? `From version ${current} back to ${to}` : `Changes in version ${to}`, isBack && part && h('small', {}, `only part ${part}`)),
     isOvertaken && notice('warn', `Version ${current} was applied while this page was open. A rollback also reverts that version.`),
     content,
     // A focused button never comes to mean another change.
     isBack && lines && context.mayWrite() && h('p', { class: 'actions', 'data-key': `${current} ${to}` },
-      h('button', { type: 'button', class: 'main', disabled: isUnderWay, onclick: () => rollBack(to, current, context) },
+      h('button', { type: 'button', class: 'main', disabled: isUnderWay, onclick: () => rollBack(to, current, part, context) },
         isUnderWay ? 'Rolling back…' : `Roll back to version ${to}`),
       h('span', {}, 'on ', h('strong', {}, context.caller().cluster)),
-      h('button', { type: 'button', onclick: () => context.go({ back: null }) }, 'Cancel')));
+      h('button', { type: 'button', onclick: () => context.go({ back: null, part: null }) }, 'Cancel')));
+}
+
+function decisions(rows) {
+  return rows.length > 0 && [
+    h('h2', {}, 'Decisions'),
+    table('Decisions', [
+      { name: 'Time', cell: ({ at }) => h('time', { datetime: at }, time(at)) },
+      { name: 'Decision', cell: verdictState },
+      { name: 'Reason', cell: decisionDetails },
+    ], rows, { key: ({ at, version, route }) => `${at} ${version} ${route}` }),
+  ];
 }
 
 function view(data, context) {
@@ -105,6 +124,7 @@ function view(data, context) {
       { name: 'Changes', cell: ({ version }) => own({ to: version }, 'Show') },
       ...(context.mayWrite() ? [{ name: 'Actions', cell: back }] : []),
     ], versions, { key: (version) => version.version, empty: 'There is no configuration yet.' }),
+    decisions(versions.flatMap((version) => version.decisions ?? [])),
   ];
 }
 

@@ -1,9 +1,11 @@
 // Are we fine? If not, what is wrong, and where to look.
 
 import { all, get, getEvery } from './api.js';
+import { chart, versions } from './chart.js';
 import { h } from './dom.js';
 import { target } from './failures.js';
-import { address, breakable, link, sparkline, state } from './parts.js';
+import { address, breakable, link, state } from './parts.js';
+import { canaries, canaryState, regressionBanners, rollouts, trialBanners } from './rollouts.js';
 import { trouble } from './services.js';
 import { table } from './table.js';
 import { NONE, ago, count, daysUntil, latency, percent, plural, rate } from './text.js';
@@ -27,6 +29,9 @@ function load() {
     cluster: get('/v1/cluster'),
     stats: stats(),
     history: history(),
+    versions: versions(),
+    rollouts: rollouts(),
+    canaries: canaries(),
     // The counts of each service suffice here, and they cover all its endpoints.
     backends: getEvery(3, '/v1/backends?limit=0'),
     failures: getEvery(5, '/v1/failures?limit=300'),
@@ -38,8 +43,8 @@ function load() {
 // === What is wrong ===
 
 /** Each as `{level, text, page}`, the worst first. */
-function concerns({ cluster, stats, backends, certificates, status }) {
-  const found = [...ofCluster(cluster), ...ofStatus(status), ...ofContainers(status), ...ofMissing(cluster, stats, backends), ...ofServices(backends), ...ofTraffic(stats), ...ofCertificates(certificates)];
+function concerns({ cluster, stats, backends, certificates, status, canaries }) {
+  const found = [...ofCluster(cluster), ...ofStatus(status), ...ofContainers(status), ...ofMissing(cluster, stats, backends), ...ofServices(backends), ...ofTraffic(stats), ...ofCanaries(canaries), ...ofCertificates(certificates)];
   return found.sort((one, other) => (one.level === 'bad' ? 0 : 1) - (other.level === 'bad' ? 0 : 1));
 }
 
@@ -96,6 +101,11 @@ function ofTraffic(stats) {
   }));
 }
 
+function ofCanaries(canaries) {
+  const failed = canaries.filter((canary) => canary.state === 'failed');
+  return failed.map(({ route }) => ({ level: 'warn', text: `The canary of route ${route} failed and gets no requests`, page: 'routes', parameters: { name: route } }));
+}
+
 /** One that gogate renews may have a short life. */
 export function endsSoon({ not_after: end, source, error }) {
   return Boolean(end) && daysUntil(end) < (source === 'acme' && !error ? 0 : DAYS_MIN);
@@ -117,21 +127,26 @@ function ofCertificates(certificates) {
 
 function verdict(data) {
   const found = concerns(data);
-  if (!found.length) return h('p', { class: 'verdict' }, 'No problems detected.');
+  if (!found.length) return !data.rollouts.regressions.length && h('p', { class: 'verdict' }, 'No problems detected.');
   return h('ul', { class: 'concerns', 'aria-label': 'Problems' }, found.slice(0, ROWS_MAX).map(({ level, text, page, parameters }) =>
     h('li', { class: level, 'data-key': page ? address(page, parameters) : null }, page ? link(page, parameters, text) : text)),
   found.length > ROWS_MAX && h('li', {}, `and ${count(found.length - ROWS_MAX)} more`));
 }
 
-function tile(name, value, detail, values) {
-  return h('div', { class: 'tile' }, h('dt', {}, name), h('dd', {}, h('strong', {}, value), h('span', {}, detail), sparkline(values)));
+function runningCanaries({ canaries }) {
+  const running = canaries.filter((canary) => canary.state === 'running').slice(0, ROWS_MAX);
+  return running.length > 0 && h('ul', { class: 'nodes', 'aria-label': 'Canaries' },
+    running.map((canary) => h('li', {}, canaryState(canary), ' on route ', link('routes', { name: canary.route }, canary.route))));
 }
 
-function tiles(now, past) {
-  const failing = now.error_rate > 0 ? `${percent(now.error_rate / now.rate)} of requests` : '';
+function tiles(now, past, changes) {
+  const tile = (name, value, detail, values) =>
+    h('div', { class: 'tile' }, h('dt', {}, name), h('dd', {}, h('strong', {}, value), h('span', {}, detail), chart(values, past.period_ms, changes)));
+  const errors = (name, field) => tile(name, rate(now[field] ?? past[field].at(-1)), now[field] > 0 ? `${percent(now[field] / now.rate)} of requests` : '', past[field]);
   return h('dl', { class: 'tiles' },
     tile('Requests/s', rate(now.rate ?? past.rate.at(-1)), '', past.rate),
-    tile('Errors/s', rate(now.error_rate ?? past.error_rate.at(-1)), failing, past.error_rate),
+    errors('4xx/s', 'client_error_rate'),
+    errors('5xx/s', 'error_rate'),
     tile('Latency, p95', latency(now.p95), now.p99 == null ? '' : `p99: ${latency(now.p99)}`, past.p95_ms),
     tile('Connections', count(now.connections), '', past.connections));
 }
@@ -177,10 +192,13 @@ function reasons({ failures }) {
   ];
 }
 
-function view(data) {
+function view(data, context) {
   return [
+    regressionBanners(data.rollouts.regressions, context),
+    trialBanners(data.rollouts.trials, context),
     verdict(data),
-    tiles(total(data.stats), data.history),
+    runningCanaries(data),
+    tiles(total(data.stats), data.history, data.versions),
     h('h2', {}, 'Nodes'),
     nodes(data),
     h('h2', {}, 'Recent failures'),

@@ -6,7 +6,7 @@ import { h } from './dom.js';
 const WORD_MAX = 24;
 
 /** Values that a sparkline has room for: as many as a node remembers. */
-const SAMPLES = 60;
+export const SAMPLES = 60;
 
 /** A text whose long words, such as a URL, may break anywhere. Numbers and other short words never do. */
 export function breakable(text) {

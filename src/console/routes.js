@@ -1,13 +1,16 @@
 // The routes of the document with their traffic; the services of a split beside each other.
 
 import { all, getEvery } from './api.js';
+import { versions } from './chart.js';
 import { h } from './dom.js';
 import { breakable, filterField, link, matching, sparkline, without } from './parts.js';
+import { canaries, canaryState, rollouts } from './rollouts.js';
+import { routePage } from './route.js';
 import { table } from './table.js';
 import { percent } from './text.js';
 import { byName, columns, history, omitted, stats } from './traffic.js';
 
-const load = () => all({ document: getEvery(5, '/v1/routes'), stats: stats(), history: history() });
+const load = () => all({ document: getEvery(5, '/v1/routes'), stats: stats(), history: history(), versions: versions(), canaries: canaries(), rollouts: rollouts() });
 
 /** Host and path in one text. */
 function place({ host = '', path, path_prefix: prefix, path_regex: regex }) {
@@ -29,7 +32,7 @@ const service = (name) => link('services', { service: name }, name);
 function name(row) {
   if (row.of) return h('span', { class: 'part' }, service(row.name));
   if (row.other) return row.name ? [row.name, h('small', {}, 'not in the document')] : h('em', {}, 'no route');
-  return [row.name, row.policies?.length > 0 && h('small', {}, breakable(row.policies.join(', ')))];
+  return [link('routes', { name: row.name }, row.name), row.policies?.length > 0 && h('small', {}, breakable(row.policies.join(', ')))];
 }
 
 function destination({ of, other, services, status }) {
@@ -46,10 +49,10 @@ function hitRatio({ totals }) {
 
 const HIT_RATIO = { name: 'Cache hit ratio', number: true, by: hitRatio, cell: (row) => hitRatio(row) !== null && percent(hitRatio(row)) };
 
-function view({ document: { routes }, stats, history }, context) {
+function list({ document: { routes }, stats, history, canaries }, context) {
   const [traffic, past, known] = [byName(stats.routes), byName(history.routes), byName(routes)];
   const rows = matching(context.parameters.filter, [
-    ...routes.map((route) => ({ ...route, place: place(route), totals: traffic.get(route.name) })),
+    ...routes.map((route) => ({ ...route, place: place(route), totals: traffic.get(route.name), canary: canaries.find((canary) => canary.route === route.name) })),
     ...stats.routes.filter((totals) => !known.has(totals.name)).map((totals) => ({ name: totals.name, other: true, services: [], totals })),
   ], (row) => [row.name, row.place, ...row.services, ...row.policies ?? []]);
   // Of a split each service has a row of its own, to compare them.
@@ -62,7 +65,7 @@ function view({ document: { routes }, stats, history }, context) {
     table('Routes', [
       { name: 'Route', by: (row) => row.name, cell: name },
       { name: 'Host and path', by: (row) => row.place, cell: (row) => row.place && [row.place, h('small', {}, breakable(conditions(row)))] },
-      { name: 'Service', by: (row) => row.services[0], cell: destination },
+      { name: 'Service', by: (row) => row.services[0], cell: (row) => [destination(row), row.canary && h('small', {}, canaryState(row.canary))] },
       ...columns(),
       ...stats.routes.some((route) => route.cache) ? [HIT_RATIO] : [],
       { name: 'Recent traffic', wide: true, cell: (row) => !row.of && past.has(row.name) && sparkline(past.get(row.name).rate) },
@@ -74,6 +77,12 @@ function view({ document: { routes }, stats, history }, context) {
       below,
     }),
   ];
+}
+
+function view(data, context) {
+  if (!context.parameters.name) return list(data, context);
+  const route = byName(data.document.routes).get(context.parameters.name);
+  return routePage(route && { ...route, place: place(route), conditions: conditions({ ...route, listeners: [] }) }, data, context);
 }
 
 export default { title: 'Routes', load, view };

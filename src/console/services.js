@@ -1,5 +1,6 @@
 // Services, their endpoints as every node sees them, and the registered instances: what fails and what expires next come first.
 
+import { actionButton } from './actions.js';
 import { all, get, getList, orNull, withQuery } from './api.js';
 import { h } from './dom.js';
 import { filterField, link, notice, state, without } from './parts.js';
@@ -109,6 +110,11 @@ function pages({ rows, total }, { parameters }) {
   return h('p', { class: 'actions' }, parameters.after && from(null, 'First page'), rows.length === INSTANCES_MAX && from(rows.at(-1).id, 'Next page'));
 }
 
+function toggle({ id, held_back: held }, context) {
+  const [label, method] = held?.reason === 'disabled' ? ['Enable', 'DELETE'] : ['Disable', 'PUT'];
+  return actionButton(label, method, `/v1/services/${encodeURIComponent(id)}/disabled`, context);
+}
+
 function registered({ rows, total }, context) {
   const { filter, service, after } = context.parameters;
   return [
@@ -119,6 +125,7 @@ function registered({ rows, total }, context) {
       { name: 'Address', cell: ({ address, held_back: held }) => [address, held && h('small', {}, `gets no requests: ${held.reason.replaceAll('_', ' ')}`)] },
       { name: 'Expires in', number: true, cell: (instance) => (instance.expires_in_ms == null ? 'never' : span(instance.expires_in_ms)) },
       { name: 'Tags', wide: true, cell: (instance) => instance.tags.join(', ') || NONE },
+      ...(context.mayWrite() ? [{ name: 'Actions', cell: (instance) => toggle(instance, context) }] : []),
     ], rows, { key: (instance) => instance.id, empty: after ? 'No more instances.' : filter || service ? 'No matching instances.' : 'No instance is registered.' }),
     pages({ rows, total }, context),
   ];
@@ -130,7 +137,7 @@ function view({ stats, backends, instances }, context) {
   const services = (backends?.services ?? []).map((own) => ({ ...own, totals: traffic.get(own.name) }));
   // Those with failing endpoints come first as they are, and theirs are the endpoints that were sent.
   const troubled = services.filter(trouble);
-  const others = services.length <= OPENED_MAX ? services.filter((own) => !trouble(own)) : [];
+  const others = services.length <= (filter ? OPENED_MAX : 1) ? services.filter((own) => !trouble(own)) : [];
   const unopened = troubled.length - OPENED_MAX;
   return [
     filterField(context, 'Service, instance or address'),
@@ -138,9 +145,9 @@ function view({ stats, backends, instances }, context) {
     !context.parameters.paged && expiresNext(instances.rows),
     without(backends?.missing ?? []),
     !services.length && h('p', { class: 'empty' }, filter || service ? 'No matching services.' : 'The configuration has no service.'),
-    troubled.slice(0, OPENED_MAX).map((own) => opened(own, context)),
-    unopened > 0 && notice('warn', `${plural(unopened, 'more service needs', 'more services need')} attention: see the list below.`),
     services.length > 1 && [list(services.toSorted((one, other) => trouble(other) - trouble(one)), context), omitted(stats)],
+    troubled.slice(0, OPENED_MAX).map((own) => opened(own, context)),
+    unopened > 0 && notice('warn', `${plural(unopened, 'more service needs', 'more services need')} attention: see the list above.`),
     others.map((own) => opened(own, context)),
     registered(instances, context),
   ];

@@ -31,6 +31,7 @@ export function total(stats) {
   return {
     rate: stats.window_ms ? sum((node) => node.rate) : null,
     error_rate: stats.window_ms ? sum((node) => node.error_rate) : null,
+    client_error_rate: stats.window_ms ? sum((node) => node.client_error_rate) : null,
     connections: sum((node) => node.connections?.active),
     p95: most((node) => node.latency_ms?.p95),
     p99: most((node) => node.latency_ms?.p99),
@@ -45,7 +46,8 @@ export function columns(totals = (row) => row.totals) {
   };
   return [
     { name: 'Requests/s', number: true, by: (row) => totals(row)?.rate, cell: (row) => rate(totals(row)?.rate) },
-    { name: 'Errors/s', number: true, by: (row) => totals(row)?.error_rate, cell: (row) => errors(totals(row)) },
+    { name: '4xx/s', number: true, by: (row) => totals(row)?.client_error_rate, cell: (row) => rate(totals(row)?.client_error_rate) },
+    { name: '5xx/s', number: true, by: (row) => totals(row)?.error_rate, cell: (row) => errors(totals(row)) },
     latencies('p50', true),
     latencies('p95', false),
     latencies('p99', true),

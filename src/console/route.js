@@ -1,0 +1,61 @@
+// The page of one route: its conditions, traffic, services, canary and policies.
+
+import { chart } from './chart.js';
+import { h } from './dom.js';
+import { link, without } from './parts.js';
+import { canaryProgress, regressionBanners } from './rollouts.js';
+import { table } from './table.js';
+import { percent, rate } from './text.js';
+import { byName, columns } from './traffic.js';
+
+function facts(route) {
+  const rows = [
+    ['Host and path', route.place],
+    ['Conditions', route.conditions || 'none'],
+    ['Listeners', link('listeners', {}, route.listeners.join(', ') || 'all HTTP listeners')],
+    ['Response', route.status && String(route.status)],
+  ];
+  return h('dl', { class: 'steps' }, rows.filter(([, value]) => value).map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))));
+}
+
+function services(route, canary, totals) {
+  const traffic = byName(totals?.services ?? []);
+  const share = (name) => {
+    if (canary) return name === canary.service ? canary.percent : 100 - canary.percent;
+    return route.split?.find(({ service }) => service === name)?.percent ?? 100;
+  };
+  return table('Services of the route', [
+    { name: 'Service', cell: (name) => link('services', { service: name }, name) },
+    { name: 'Share', number: true, cell: (name) => percent(share(name) / 100) },
+    ...columns((name) => traffic.get(name)),
+  ], route.services, { key: (name) => name, empty: 'The gateway responds itself.' });
+}
+
+function policies({ steps = [] }) {
+  return table('Policies in execution order', [
+    { name: 'Step', cell: (step) => `${steps.indexOf(step) + 1}. ${step.kind}` },
+    { name: 'Policy', cell: ({ policy, members }) => [policy, members && h('small', {}, members.join(' or '))] },
+    { name: 'Attached to', cell: ({ from }) => from },
+  ], steps, { key: (step) => steps.indexOf(step), empty: 'The route has no policies.' });
+}
+
+export function routePage(route, { stats, history, versions, canaries, rollouts }, context) {
+  const back = link('routes', {}, 'All routes');
+  if (!route) return h('p', { class: 'empty' }, `The configuration has no route ${context.parameters.name}. `, back);
+  const totals = byName(stats.routes).get(route.name);
+  const canary = canaries.find((own) => own.route === route.name);
+  return [
+    h('p', { class: 'links' }, back, link('failures', { route: route.name }, 'Failed requests of this route')),
+    without(stats.missing),
+    regressionBanners(rollouts.regressions.filter((own) => own.route === route.name), context),
+    h('h2', {}, `Route ${route.name}`),
+    facts(route),
+    h('h2', {}, 'Traffic', totals && h('small', {}, `${rate(totals.rate)} requests/s, ${rate(totals.client_error_rate)} 4xx/s, ${rate(totals.error_rate)} 5xx/s`)),
+    chart(byName(history.routes).get(route.name)?.rate ?? [], history.period_ms, versions),
+    canary && canaryProgress(canary, context),
+    h('h2', {}, 'Services'),
+    services(route, canary, totals),
+    h('h2', {}, 'Policies', h('small', {}, 'in execution order')),
+    policies(route),
+  ];
+}
