@@ -23,8 +23,8 @@ responses! {
         pub to: RequestHandling,
         /// The share of all recent requests, from 0 to 1.
         pub share: f64,
-        /// The method and path of one request. Null if the caller's token is limited to a part that does not
-        /// own the request's current route.
+        /// The method and path of one request. Null if the caller may not change
+        /// the request's current route.
         pub example: Option<String>,
         /// The difference as a sentence.
         pub summary: String,

@@ -55,10 +55,10 @@ impl ClusterSamples {
         shows_example: impl Fn(Option<&str>) -> bool,
     ) -> api::Impact {
         let (samples, missing) = self.decode();
-        let (before, after) = (Replay::new(current), Replay::new(new));
+        let (before, after) = (Replay::new(current, current), Replay::new(new, current));
         let mut groups: BTreeMap<_, (u64, &RequestSample)> = BTreeMap::new();
         for sample in &samples {
-            let [from, to] = [&before, &after].map(|replay| describe(&replay.route(sample, current)));
+            let [from, to] = [&before, &after].map(|replay| describe(&replay.route(sample)));
             if from != to {
                 groups.entry((from, to)).or_insert((0, sample)).0 += sample.weight;
             }
@@ -73,7 +73,7 @@ impl ClusterSamples {
             let summary = summarize(&from, &to, share, example.as_deref());
             api::ImpactChange { from, to, share, example, summary }
         });
-        let untested_routes = after.untested_routes(current).into_iter().take(ROWS_MAX).collect();
+        let untested_routes = after.untested_routes().into_iter().take(ROWS_MAX).collect();
         api::Impact { sampled: samples.len() as u64, changed: changed.collect(), untested_routes, missing }
     }
 

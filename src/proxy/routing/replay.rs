@@ -46,6 +46,11 @@ pub(crate) struct SampledConditions {
 pub(crate) struct Replay<'a> {
     document: &'a Document,
     indexes: BTreeMap<&'a str, RouteIndex>,
+    /// The document that was active when the samples were taken.
+    sampled: &'a Document,
+    /// The ids of the conditions in `sampled`. Other ids are ignored, so that a caller who only knows a redacted
+    /// document cannot test guesses of a secret header value.
+    known_conditions: BTreeSet<u64>,
 }
 
 /// The way in which a document would handle a sampled request.
@@ -76,6 +81,10 @@ fn required_conditions(matches: &Match) -> Vec<(u64, Match)> {
         }
     }
     conditions
+}
+
+fn condition_ids(route: &Route) -> Vec<u64> {
+    required_conditions(&route.matches).into_iter().map(|(id, _)| id).collect()
 }
 
 fn with_placeholders(matches: &Match) -> Match {
@@ -133,7 +142,7 @@ impl SampledConditions {
 }
 
 impl<'a> Replay<'a> {
-    pub(crate) fn new(document: &'a Document) -> Self {
+    pub(crate) fn new(document: &'a Document, sampled: &'a Document) -> Self {
         let matches: Vec<Match> =
             document.routes.iter().map(|route| with_placeholders(&route.matches)).collect();
         let listeners = document.listeners.iter().filter(|(_, listener)| listener.is_http());
@@ -142,23 +151,26 @@ impl<'a> Replay<'a> {
                 matches.iter().enumerate().filter(|(position, _)| document.routes[*position].is_on(name));
             Some((name.as_str(), RouteIndex::from_match_conditions(served).ok()?))
         });
-        Self { document, indexes: indexes.collect() }
+        let known_conditions = sampled.routes.iter().flat_map(condition_ids).collect();
+        Self { document, indexes: indexes.collect(), sampled, known_conditions }
     }
 
-    /// Returns the names of the routes with a value condition that the `sampled` document does not have.
-    pub(crate) fn untested_routes(&self, sampled: &Document) -> Vec<String> {
-        let ids = |route: &Route| required_conditions(&route.matches).into_iter().map(|(id, _)| id);
-        let known: BTreeSet<u64> = sampled.routes.iter().flat_map(ids).collect();
-        let untested = self.document.routes.iter().filter(|route| ids(route).any(|id| !known.contains(&id)));
+    /// Returns the names of the routes with a value condition that the sampled document does not have.
+    pub(crate) fn untested_routes(&self) -> Vec<String> {
+        let untested = self
+            .document
+            .routes
+            .iter()
+            .filter(|route| condition_ids(route).iter().any(|id| !self.known_conditions.contains(id)));
         untested.map(|route| route.name.clone()).collect()
     }
 
-    /// Routes a sample that was taken while the document `sampled` was active.
-    pub(crate) fn route(&self, sample: &RequestSample, sampled: &Document) -> ReplayResult<'a> {
-        let Some((listener, index)) = self.listener_for(&sample.listener, sampled) else {
+    pub(crate) fn route(&self, sample: &RequestSample) -> ReplayResult<'a> {
+        let Some((listener, index)) = self.listener_for(&sample.listener) else {
             return ReplayResult::NoListener;
         };
-        let names: Vec<String> = sample.conditions.iter().copied().map(placeholder_name).collect();
+        let met = sample.conditions.iter().filter(|id| self.known_conditions.contains(id));
+        let names: Vec<String> = met.copied().map(placeholder_name).collect();
         let header = |name: &String| Some((HeaderName::try_from(name).ok()?, HeaderValue::from_static("1")));
         let headers: HeaderMap = names.iter().filter_map(header).collect();
         let pairs: Vec<String> = names.iter().map(|name| format!("{name}=1")).collect();
@@ -189,8 +201,8 @@ impl<'a> Replay<'a> {
     }
 
     /// Finds a listener by its port, because clients do not notice a new name, but do notice a new port.
-    fn listener_for(&self, name: &str, sampled: &Document) -> Option<(&'a str, &RouteIndex)> {
-        let port = sampled.listeners.get(name)?.address.port();
+    fn listener_for(&self, name: &str) -> Option<(&'a str, &RouteIndex)> {
+        let port = self.sampled.listeners.get(name)?.address.port();
         let all = self.indexes.iter().map(|(own, index)| (*own, index));
         all.filter(|(own, _)| self.document.listeners[*own].address.port() == port)
             .max_by_key(|(own, _)| *own == name)

@@ -181,7 +181,8 @@ async fn put_document(
     let by = format!("{caller} at {}", context.node);
     let impact = impact::preview_if_requested(call, &content).await;
     let command =
-        trials::staging_command(call, NewDocument { expected, content, by, at_ms: wall_clock_ms() }).await?;
+        trials::staging_command(call, None, NewDocument { expected, content, by, at_ms: wall_clock_ms() })
+            .await?;
     let outcome = stage_document(context, IdempotencyKey::wrap_command(once, command), deadline).await?;
     Ok(api::Applied { impact, ..wait_for_activation(context, outcome, deadline).await? })
 }

@@ -260,7 +260,7 @@ impl PartChange {
             let impact =
                 if refused.is_none() { impact::preview_if_requested(call, &content).await } else { None };
             let document = NewDocument { expected, content, by: by.clone(), at_ms: wall_clock_ms() };
-            let command = trials::staging_command(call, document).await?;
+            let command = trials::staging_command(call, Some(self.part.clone()), document).await?;
             let once = self.once.as_ref().map(|once| once.for_attempt(attempt));
             let outcome =
                 stage_document(context, IdempotencyKey::wrap_command(once, command), deadline).await?;

@@ -17,6 +17,7 @@ use crate::{
     },
     control::{
         admin::{body::parse, error::ApiError, invocation::Invocation, work::run_on_blocking_thread},
+        rollouts::impact::ClusterSamples,
         secrets::stored::missing_secret_message,
     },
 };
@@ -56,8 +57,9 @@ pub(super) async fn review(
     let permit = timeout_at(deadline, CONCURRENCY_LIMIT.lock()).await;
     let permit =
         permit.map_err(|_| ApiError::Unavailable("another dry run is in progress: try again".into()))?;
-    let changed =
-        run_on_blocking_thread("the document could not be checked", move || -> Result<bool, ApiError> {
+    let samples = ClusterSamples::gather(&context.cluster).await;
+    let reviewed =
+        run_on_blocking_thread("the document could not be checked", move || -> Result<_, ApiError> {
             let _permit = permit;
             let current = &*config::redact(current.as_ref().map_or("", |current| &*current.content));
             let (part, text) = match &proposal {
@@ -69,9 +71,15 @@ pub(super) async fn review(
             };
             let (document, changed) = validate(current, part, &text).map_err(ApiError::Invalid)?;
             config::check_key_formats(&text, current, format).map_err(ApiError::Refused)?;
-            check_secrets_exist(&document, &stored).map(|()| changed)
+            check_secrets_exist(&document, &stored)?;
+            let before = check::stored_document(&config::with_stand_ins(current)).ok();
+            let impact = before.map(|(before, _)| {
+                samples.preview(&before, if changed { &document } else { &before }, |_| false)
+            });
+            Ok((changed, impact))
         });
-    Ok(api::Applied { version, dry_run: true, changed: changed.await??, ..api::Applied::default() })
+    let (changed, impact) = reviewed.await??;
+    Ok(api::Applied { version, dry_run: true, changed, impact, ..api::Applied::default() })
 }
 
 async fn check_precondition(call: Invocation<'_>, proposal: &Proposal, current: u64) -> Result<(), ApiError> {

@@ -134,6 +134,8 @@ async fn check_value(context: &Context, name: &str, value: &Secret) -> Result<()
 fn documents_in_use(context: &Context) -> Vec<Arc<str>> {
     context.cluster.read(|state| {
         let versions = state.documents().current().into_iter().chain(state.documents().staged());
+        // An automatic revert must be able to restore the version before a trial.
+        let versions = versions.chain(state.rollouts().trials().map(|trial| &trial.previous));
         versions.map(|version| version.content.clone()).collect()
     })
 }

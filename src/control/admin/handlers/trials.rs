@@ -1,11 +1,13 @@
 //! `?confirm_within`, `?watch` and `/v1/config/confirm`: puts a version on trial, and confirms it.
 
+use std::sync::Arc;
+
 use gogate_api as api;
 use gogate_cluster::state::{
-    Cause, Command, Decision, NewDocument, Outcome, RolloutStep, TrialTerms, Verdict,
+    Cause, Command, Decision, NewDocument, Outcome, ROLLOUTS_SINCE, RolloutStep, TrialTerms, Verdict,
 };
 
-use super::services::outcome_to_error;
+use super::{required_format::require_format, services::outcome_to_error};
 use crate::{
     clock::wall_clock_ms,
     config::named_parts::DEFAULT_PART,
@@ -22,15 +24,17 @@ use crate::{
     },
 };
 
-/// Returns the command that stages `document`, on trial if the caller has requested that. For a trial,
-/// `document.expected` must be set, because the changed parts are determined by comparison with that version.
+/// Returns the command that stages `document`, on trial if the caller has requested that. The trial covers
+/// `part`, or else the parts that differ from the version `document.expected`.
 pub(super) async fn staging_command(
     call: Invocation<'_>,
+    part: Option<Arc<str>>,
     document: NewDocument,
 ) -> Result<Command, ApiError> {
     if !call.trial.is_requested() {
         return Ok(Command::PutDocument(document));
     }
+    require_format(call, ROLLOUTS_SINCE, "confirmations and watches").await?;
     let cluster = &call.context.cluster;
     // The leader ends a superseded trial only in its next round, and the new trial must not take that trial over.
     let trials = active_trials(cluster, &call.context.published.outlines).await;
@@ -44,8 +48,12 @@ pub(super) async fn staging_command(
     let terms =
         run_on_blocking_thread("the change could not be compared with the current version", move || {
             let outline = Outline::parse(&content);
-            let mut parts =
-                outline.changed_parts(&base.map(|base| Outline::parse(&base.content)).unwrap_or_default());
+            let mut parts = match part {
+                Some(part) => [part.to_string()].into(),
+                None => {
+                    outline.changed_parts(&base.map(|base| Outline::parse(&base.content)).unwrap_or_default())
+                }
+            };
             if parts.is_empty() {
                 parts.insert(DEFAULT_PART.to_owned());
             }
@@ -69,7 +77,7 @@ pub(crate) async fn confirm(
     let once = call.idempotency_key(format!("{version:?} {part:?}").as_bytes())?;
     let part = part.or_else(|| caller.part_grant().map(|grant| grant.name.clone()));
     caller.check_may_change_part(part.as_deref())?;
-    call.ensure_consistent().await?;
+    require_format(call, ROLLOUTS_SINCE, "confirmations").await?;
     let mut trials = active_trials(&context.cluster, &context.published.outlines).await;
     trials.retain(|active| {
         version.is_none_or(|version| version == active.trial.version)
