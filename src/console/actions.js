@@ -1,6 +1,6 @@
 // Buttons that make one call of the admin API, and show its error beside themselves.
 
-import { forgetResponses, isUnknown, submit } from './api.js';
+import { forgetResponses, isUnknown, write } from './api.js';
 import { h } from './dom.js';
 
 /** The latest call: `{key, isPending, error}`. */
@@ -10,7 +10,7 @@ async function perform(key, method, path, context) {
   const call = latest = { key, isPending: true };
   context.draw();
   try {
-    await submit(method, path);
+    await write(method, path);
   } catch (error) {
     call.error = isUnknown(error) ? 'The response was lost, so the change may or may not have been made.' : error.message;
   }

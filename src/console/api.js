@@ -92,8 +92,6 @@ export async function write(method, path, body) {
   const response = await call(path, { method, body: JSON.stringify(body), headers: { 'content-type': 'application/json' } });
   return { value: response.text ? json(response) : null, unreached: response.headers.get('x-gogate-unreached') };
 }
-/** Makes a call whose response may have no body. */
-export const submit = (method, path) => call(path, { method });
 
 /** Text and the version that it is. A field of a form knows only one kind of line break. */
 export async function getText(path) {

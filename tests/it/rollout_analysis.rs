@@ -126,7 +126,7 @@ fn unmatched_requests_count_only_against_a_change_of_conditions() {
     let counts = responses(&mut StdRng::seed_from_u64(1), 100, 404, 0.0);
     let (before, after) = (traffic("r", &counts), traffic("", &counts));
     assert_eq!(ChangeScope::default().find_jumps(&before, &after), []);
-    let scope = ChangeScope { rematched: ["r".to_owned()].into(), routes: None };
+    let scope = ChangeScope { rematched: ["r".to_owned()].into(), ..ChangeScope::default() };
     assert_eq!(scope.find_jumps(&before, &after).len(), 1);
 }
 

@@ -193,21 +193,23 @@ fn impact_follows_header_and_query_conditions_and_reports_lost_authentication() 
     let document = |policies: &str, value: &str| {
         format!(
             "{LISTENERS}policies: {{ login: {{ jwt: {{ algorithms: [HS256], secret: {} }} }} }}\nroutes:
-  - {{ name: staff, match: {{ headers: {{ x-team: hunter2 }} }}, respond: {{}}, policies: [{policies}] }}
-  - {{ name: beta, match: {{ query: {{ beta: {value} }} }}, respond: {{}} }}",
+  - {{ name: staff, match: {{ headers: {{ x-team: hunter2 }}, cookies: {{ id: hunter4 }} }}, respond: {{}}, policies: [{policies}] }}
+  - {{ name: beta, match: {{ query: {{ beta: {value} }}, not: [{{ headers_regex: {{ x-bot: a+ }} }}] }}, respond: {{}} }}",
             "s".repeat(32)
         )
     };
     cluster.apply(0, &document("login", "hunter3"));
-    bodies(cluster.web(0), "/a", &[("x-team", "hunter2")]);
+    bodies(cluster.web(0), "/a", &[("x-team", "hunter2"), ("cookie", "id=hunter4")]);
     bodies(cluster.web(0), "/b?beta=hunter3", &[]);
+    bodies(cluster.web(0), "/b?beta=hunter3", &[("x-bot", "aa")]);
     let impact =
         &cluster.write_once(0, "PUT", "/v1/config?dry_run", &document("", "other"), &[200])["impact"];
     assert_eq!(
         impact["changed"][0]["summary"],
-        "50 % of recent requests (route `staff`) would no longer need authentication, for example GET /a"
+        "33 % of recent requests (route `staff`) would no longer need authentication, for example GET /a"
     );
     assert_eq!(impact["changed"][1]["to"]["status"], 404);
+    assert_eq!(impact["changed"][1]["share"], impact["changed"][0]["share"]);
     assert_eq!(impact["untested_routes"], json!(["beta"]));
     assert!(!impact.to_string().contains("hunter"), "{impact}");
 }

@@ -54,6 +54,8 @@ pub struct RecentTraffic {
 pub struct ChangeScope {
     /// The routes to judge, or `None` for all routes.
     pub routes: Option<BTreeSet<String>>,
+    /// The routes not to judge, because another change is responsible for them.
+    pub ignored: BTreeSet<String>,
     /// The routes that the change removed, or whose conditions it changed.
     pub rematched: BTreeSet<String>,
 }
@@ -185,10 +187,10 @@ impl ChangeScope {
         &self,
         traffic: &'a TrafficCounts,
     ) -> impl Iterator<Item = (&'a Arc<str>, &'a ResponseCounts)> {
-        traffic
-            .routes
-            .iter()
-            .filter(|(route, _)| self.routes.as_ref().is_none_or(|own| own.contains(&***route)))
+        traffic.routes.iter().filter(|(route, _)| {
+            self.routes.as_ref().is_none_or(|own| own.contains(&***route))
+                && !self.ignored.contains(&***route)
+        })
     }
 }
 

@@ -8,7 +8,7 @@ use gogate_cluster::{Cluster, Member};
 
 use super::statistics::percent;
 use crate::{
-    config::document::Document,
+    config::document::{Document, generated::GeneratedPart},
     proxy::{Proxy, Replay, ReplayResult, RequestSample},
 };
 
@@ -50,12 +50,14 @@ impl ClusterSamples {
     /// and decides whether the caller may see its path. Call this function on a blocking thread.
     pub(crate) fn preview(
         self,
-        current: &Document,
-        new: &Document,
+        [mut current, mut new]: [Document; 2],
+        generated: &GeneratedPart,
         shows_example: impl Fn(Option<&str>) -> bool,
     ) -> api::Impact {
+        generated.add_to(&mut current);
+        generated.add_to(&mut new);
         let (samples, missing) = self.decode();
-        let (before, after) = (Replay::new(current, current), Replay::new(new, current));
+        let (before, after) = (Replay::new(&current, &current), Replay::new(&new, &current));
         let mut groups: BTreeMap<_, (u64, &RequestSample)> = BTreeMap::new();
         for sample in &samples {
             let [from, to] = [&before, &after].map(|replay| describe(&replay.route(sample)));

@@ -106,19 +106,20 @@ impl Outline {
     /// Returns the routes for which the change of `parts` since `previous` is responsible.
     ///
     /// The default part holds the listeners and shared settings. It is therefore also responsible for the routes
-    /// of every other part that has not changed.
+    /// of containers and of every other part that has not changed.
     pub(crate) fn scope_of_change(&self, previous: &Self, parts: &BTreeSet<String>) -> ChangeScope {
-        let is_judged = |part: &str| {
-            parts.contains(part)
-                || (parts.contains(DEFAULT_PART) && self.part_hash(part) == previous.part_hash(part))
+        let routes_of = |wanted: &BTreeSet<String>| {
+            let routes =
+                self.routes.iter().chain(&previous.routes).filter(|(_, route)| wanted.contains(&route.part));
+            routes.map(|(name, _)| name.clone()).collect::<BTreeSet<_>>()
         };
-        let judged = self.routes.iter().chain(&previous.routes).filter(|(_, route)| is_judged(&route.part));
         let rematched = previous.routes.iter().filter(|(name, old)| {
             parts.contains(&old.part)
                 && self.routes.get(*name).is_none_or(|new| new.conditions != old.conditions)
         });
         ChangeScope {
-            routes: Some(judged.map(|(name, _)| name.clone()).collect()),
+            routes: (!parts.contains(DEFAULT_PART)).then(|| routes_of(parts)),
+            ignored: routes_of(&(&self.changed_parts(previous) - parts)),
             rematched: rematched.map(|(name, _)| name.clone()).collect(),
         }
     }

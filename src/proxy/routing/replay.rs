@@ -9,7 +9,7 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
 };
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 
 use crate::{
     config::document::{Document, Match, Route, Wanted},
@@ -31,7 +31,8 @@ const SAMPLED_CHARS_MAX: usize = 256;
 type ConditionList = fn(&mut Match) -> &mut Vec<(String, Wanted)>;
 
 /// The lists of conditions that depend on values which a sample must not contain.
-const VALUE_CONDITIONS: &[ConditionList] = &[|matches| &mut matches.headers, |matches| &mut matches.query];
+const VALUE_CONDITIONS: &[ConditionList] =
+    &[|matches| &mut matches.headers, |matches| &mut matches.query, |matches| &mut matches.cookies];
 
 /// The header and query conditions of a routing table, prepared for sampling.
 #[derive(Debug, Default)]
@@ -83,8 +84,13 @@ fn required_conditions(matches: &Match) -> Vec<(u64, Match)> {
     conditions
 }
 
+/// Returns the value conditions of a route, including those of its exclusions.
+fn all_conditions(route: &Route) -> impl Iterator<Item = (u64, Match)> {
+    std::iter::once(&route.matches).chain(&route.matches.not).flat_map(required_conditions)
+}
+
 fn condition_ids(route: &Route) -> Vec<u64> {
-    required_conditions(&route.matches).into_iter().map(|(id, _)| id).collect()
+    all_conditions(route).map(|(id, _)| id).collect()
 }
 
 fn with_placeholders(matches: &Match) -> Match {
@@ -94,6 +100,7 @@ fn with_placeholders(matches: &Match) -> Match {
             *condition = (placeholder_name(condition_id(position, condition)), Wanted::Present);
         }
     }
+    matches.not = matches.not.iter().map(with_placeholders).collect();
     matches
 }
 
@@ -104,9 +111,12 @@ fn truncated(text: &str) -> Box<str> {
 impl SampledConditions {
     pub(crate) fn new(routes: &[Route]) -> Self {
         let mut all = Self::default();
-        for (position, route) in routes.iter().enumerate() {
-            for (id, single) in required_conditions(&route.matches) {
+        for (position, route) in routes.iter().enumerate().filter(|(_, route)| route.matches.has_conditions())
+        {
+            for (id, _) in required_conditions(&route.matches) {
                 all.required.entry(position).or_default().push(id);
+            }
+            for (id, single) in all_conditions(route) {
                 if all.tested.len() < TESTED_CONDITIONS_MAX && !all.tested.contains_key(&id) {
                     all.tested
                         .extend(RouteIndex::from_match_conditions([(0, &single)]).map(|index| (id, index)));
@@ -171,9 +181,11 @@ impl<'a> Replay<'a> {
         };
         let met = sample.conditions.iter().filter(|id| self.known_conditions.contains(id));
         let names: Vec<String> = met.copied().map(placeholder_name).collect();
-        let header = |name: &String| Some((HeaderName::try_from(name).ok()?, HeaderValue::from_static("1")));
-        let headers: HeaderMap = names.iter().filter_map(header).collect();
+        let placeholder =
+            |name: &String| Some((HeaderName::try_from(name).ok()?, HeaderValue::from_static("1")));
+        let mut headers: HeaderMap = names.iter().filter_map(placeholder).collect();
         let pairs: Vec<String> = names.iter().map(|name| format!("{name}=1")).collect();
+        headers.extend(HeaderValue::try_from(pairs.join("; ")).map(|cookies| (header::COOKIE, cookies)));
         let (query, method) =
             (pairs.join("&"), Method::from_bytes(sample.method.as_bytes()).unwrap_or_default());
         let (host, path) = (&*sample.host, &*sample.path);

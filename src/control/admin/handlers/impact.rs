@@ -32,6 +32,7 @@ pub(super) async fn preview(call: Invocation<'_>, content: &Arc<str>) -> Option<
     let (samples, content) = (ClusterSamples::gather(&context.cluster).await, content.clone());
     let (may_write, team) =
         (caller.role() >= Role::Write, caller.part_grant().map(|grant| grant.name.clone()));
+    let generated = context.published.generated();
     let preview = tokio::task::spawn_blocking(move || {
         let _permit = permit;
         let parse = |text: &str| check::stored_document(text).ok().map(|(document, _)| document);
@@ -44,7 +45,7 @@ pub(super) async fn preview(call: Invocation<'_>, content: &Arc<str>) -> Option<
             };
             may_write && team.as_ref().is_none_or(is_own)
         };
-        Some(samples.preview(&parse(&current.content)?, &parse(&content)?, shows_example))
+        Some(samples.preview([parse(&current.content)?, parse(&content)?], &generated, shows_example))
     });
     preview.await.ok().flatten()
 }

@@ -58,6 +58,7 @@ pub(super) async fn review(
     let permit =
         permit.map_err(|_| ApiError::Unavailable("another dry run is in progress: try again".into()))?;
     let samples = ClusterSamples::gather(&context.cluster).await;
+    let generated = context.published.generated();
     let reviewed =
         run_on_blocking_thread("the document could not be checked", move || -> Result<_, ApiError> {
             let _permit = permit;
@@ -74,7 +75,8 @@ pub(super) async fn review(
             check_secrets_exist(&document, &stored)?;
             let before = check::stored_document(&config::with_stand_ins(current)).ok();
             let impact = before.map(|(before, _)| {
-                samples.preview(&before, if changed { &document } else { &before }, |_| false)
+                samples
+                    .preview([before.clone(), if changed { document } else { before }], &generated, |_| false)
             });
             Ok((changed, impact))
         });
