@@ -4,8 +4,9 @@
 
 mod jwks;
 pub(super) mod token;
+mod verified;
 
-use std::{borrow::Cow, path::Path, sync::Arc};
+use std::{borrow::Cow, path::Path, sync::Arc, time::Duration};
 
 use http::{HeaderMap, HeaderValue, Uri, header};
 
@@ -124,7 +125,7 @@ impl Jwt {
                 ));
             }
         };
-        let claims = self.verify(&text, source).await?;
+        let claims = self.verify(&text, source, wall_clock).await?;
         let forwarded = self.policy.forward_claims.iter();
         let mut fields: Vec<_> = forwarded
             .filter_map(|(claim, field)| Some((field.clone(), claim_to_header_value(claim, &claims)?)))
@@ -162,11 +163,25 @@ impl Jwt {
     }
 
     /// Verifies a token and returns its claims.
-    async fn verify(&self, text: &[u8], source: TokenSource) -> Result<Claims, Refusal> {
+    async fn verify(
+        &self,
+        text: &[u8],
+        source: TokenSource,
+        clock: impl Fn() -> Duration,
+    ) -> Result<Claims, Refusal> {
         let refuse = |cause, reason| {
             let cause = if source == TokenSource::Cookie { RefusalCause::Cookie } else { cause };
             self.build_refusal(cause, Some("invalid_token"), reason)
         };
+        let validate = |claims: Claims| {
+            claims
+                .check(&self.policy, clock().as_secs_f64())
+                .map(|()| claims)
+                .map_err(|reason| refuse(RefusalCause::Claims, reason))
+        };
+        if let Some(claims) = self.keys.cached_keys(None).ok().and_then(|keys| verified::get(&keys, text)) {
+            return validate(claims);
+        }
         let wrong = |reason| refuse(RefusalCause::WrongCredential, reason);
         let text = std::str::from_utf8(text).map_err(|_| wrong("the token is malformed"))?;
         let token = Token::parse(text, &self.policy.algorithms).map_err(wrong)?;
@@ -179,11 +194,8 @@ impl Jwt {
             }
             Err(jwks) => jwks.wait_for_key(token.key_id.as_deref()).await.ok_or(KEYS_UNAVAILABLE_ERROR)?,
         };
-        let claims = token.verify(&keys).map_err(wrong)?;
-        let now = wall_clock();
-        claims
-            .check(&self.policy, now.as_secs_f64())
-            .map_err(|reason| refuse(RefusalCause::Claims, reason))?;
+        let claims = validate(token.verify(&keys).map_err(wrong)?)?;
+        verified::insert(&keys, text.as_bytes(), &claims);
         Ok(claims)
     }
 
