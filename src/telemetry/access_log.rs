@@ -224,7 +224,13 @@ impl Lines {
         match &self.handle.layout {
             None => line::write(bytes, clock, self.handle.format, now, entry),
             Some(layout) if layout.includes(entry) => {
-                layout.write(bytes, clock, now.duration_since(UNIX_EPOCH).unwrap_or_default(), entry, headers)
+                layout.write(
+                    bytes,
+                    clock,
+                    now.duration_since(UNIX_EPOCH).unwrap_or_default(),
+                    entry,
+                    headers,
+                );
             }
             Some(_) => {}
         }

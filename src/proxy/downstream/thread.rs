@@ -206,7 +206,7 @@ impl WorkerThread {
                 }
             }
             Command::Http3(changes) => {
-                changes.into_iter().for_each(|(id, sockets)| self.set_http3(id, sockets))
+                changes.into_iter().for_each(|(id, sockets)| self.set_http3(id, sockets));
             }
             Command::Rename(names) => {
                 for (id, name) in names {
@@ -284,7 +284,7 @@ impl WorkerThread {
         match started.transpose() {
             Ok(handle) => open.http3 = handle,
             Err(error) => {
-                tracing::error!(address = %open.listener.node.address, %error, "a worker cannot serve HTTP/3")
+                tracing::error!(address = %open.listener.node.address, %error, "a worker cannot serve HTTP/3");
             }
         }
     }

@@ -76,7 +76,7 @@ impl Layout {
                 Some(Value::Number(number)) => line::write_decimal(out, number),
                 Some(Value::Millis(duration)) => line::write_millis(out, duration),
                 Some(Value::Text(text, bytes_max)) if is_json => {
-                    line::write_json_string(out, text, bytes_max)
+                    line::write_json_string(out, text, bytes_max);
                 }
                 Some(Value::Text(text, bytes_max)) => line::write_word(out, text, bytes_max),
                 Some(Value::Time) => {

@@ -96,7 +96,7 @@ impl Receiver {
         loop {
             tokio::select! {
                 _ = endpoint.socket.readable() => self.receive_from_clients(&mut buffer),
-                read = self.forwarder.socket.async_io(Interest::READABLE, |socket| socket.recv(&mut buffer)) => {
+                read = self.forwarder.socket.recv(&mut buffer) => {
                     steering::parse_batch(&buffer[..read.unwrap_or(0)]).for_each(|datagram| self.handle(&datagram));
                 }
                 () = endpoint.closed.notified() => return,

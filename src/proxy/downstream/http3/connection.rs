@@ -13,12 +13,12 @@ use std::{
 };
 
 use futures_util::{StreamExt, future::LocalBoxFuture, stream::FuturesUnordered};
-use quinn_proto::{Connection, ConnectionHandle, Dir, Event, Side, StreamEvent, StreamId, Transmit};
+use quinn_proto::{Connection, ConnectionHandle, Dir, Event, Side, StreamEvent, StreamId};
 use tokio::time::{Sleep, sleep};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use super::{
-    endpoint::{Endpoint, SendProgress},
+    endpoint::{Endpoint, SendProgress, UnsentPackets},
     stream::serve_stream,
 };
 use crate::{
@@ -131,11 +131,7 @@ impl Http3Connection {
     }
 
     /// Returns the packets that must wait for the socket, or `None` when the connection has ended.
-    fn poll(
-        &mut self,
-        cx: &mut Context<'_>,
-        mut timer: Pin<&mut Sleep>,
-    ) -> Poll<Option<Box<(Transmit, Vec<u8>)>>> {
+    fn poll(&mut self, cx: &mut Context<'_>, mut timer: Pin<&mut Sleep>) -> Poll<Option<UnsentPackets>> {
         let now = Instant::now();
         self.handle_events(now);
         if self.client.deadline.is_evicted() || self.quic.borrow().connection.is_drained() {
@@ -184,7 +180,7 @@ impl Http3Connection {
                 Event::Stream(StreamEvent::Writable { .. })
                     if !std::mem::replace(&mut has_woken_writers, true) =>
                 {
-                    quic.wake_blocked_writers()
+                    quic.wake_blocked_writers();
                 }
                 Event::Stream(StreamEvent::Stopped { id, error_code }) => {
                     // A stream that is not accepted yet is reset by its request. The reset fails if it is repeated.

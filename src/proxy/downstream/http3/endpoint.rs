@@ -38,13 +38,15 @@ pub(crate) struct Endpoint {
     _port_guard: Arc<()>,
 }
 
+pub(super) type UnsentPackets = Box<(Transmit, Vec<u8>)>;
+
 /// The result of sending a connection's packets.
 pub(super) enum SendProgress {
     Done,
     /// The connection may have more to send.
     Yielded,
     /// The socket's buffer is full, and these packets are not sent yet.
-    Blocked(Box<(Transmit, Vec<u8>)>),
+    Blocked(UnsentPackets),
 }
 
 impl Endpoint {

@@ -18,7 +18,6 @@ use std::{
 
 use quinn_proto::{ConnectionId, ConnectionIdGenerator};
 use serde::{Deserialize, Serialize};
-use tokio::io::unix::AsyncFd;
 
 /// Maximum number of socket sets on one port, such as those of an old and a new process.
 const GENERATIONS_MAX: u8 = 16;
@@ -47,7 +46,9 @@ pub(super) struct Datagram<'a> {
 }
 
 pub(super) struct Forwarder {
-    pub(super) socket: AsyncFd<UnixDatagram>,
+    pub(super) socket: tokio::net::UnixDatagram,
+    /// The same socket, because tokio cannot send to an abstract address.
+    sender: UnixDatagram,
     address: SocketAddr,
     owner: Owner,
     batches: BTreeMap<Owner, Vec<u8>>,
@@ -121,7 +122,8 @@ impl Datagram<'_> {
 impl Forwarder {
     pub(super) fn new(socket: UnixDatagram, address: SocketAddr, owner: Owner) -> io::Result<Self> {
         Ok(Self {
-            socket: AsyncFd::with_interest(socket, tokio::io::Interest::READABLE)?,
+            sender: socket.try_clone()?,
+            socket: tokio::net::UnixDatagram::from_std(socket)?,
             address,
             owner,
             batches: BTreeMap::new(),
@@ -166,8 +168,7 @@ impl Forwarder {
 
     /// Returns whether `owner` exists. If its queue is full, the batch is lost and the client retransmits it.
     fn send(&self, owner: Owner, batch: &[u8]) -> bool {
-        let sent =
-            owner.unix_address(self.address).and_then(|to| self.socket.get_ref().send_to_addr(batch, &to));
+        let sent = owner.unix_address(self.address).and_then(|to| self.sender.send_to_addr(batch, &to));
         sent.err().is_none_or(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 }

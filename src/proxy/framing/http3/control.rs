@@ -75,7 +75,7 @@ impl UnidirectionalParser {
         while let Some(part) = self.frames.next(&mut input) {
             match (part, &mut self.settings) {
                 (FramePart::Header { kind: SETTINGS, length: ..=SETTINGS_BYTES_MAX }, None) => {
-                    self.settings = Some(Vec::new())
+                    self.settings = Some(Vec::new());
                 }
                 (FramePart::Header { kind: SETTINGS, .. }, None) => return Err(Code::ExcessiveLoad),
                 (_, None) => return Err(Code::MissingSettings),

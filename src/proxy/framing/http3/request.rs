@@ -63,7 +63,7 @@ impl RequestParser {
                     return Ok(Some(RequestPart::Data(bytes)));
                 }
                 FramePart::Payload { kind: HEADERS, bytes, is_last: false } => {
-                    self.block.extend_from_slice(&bytes)
+                    self.block.extend_from_slice(&bytes);
                 }
                 FramePart::Payload { kind: HEADERS, bytes, .. } => {
                     return self.decode_headers(bytes, limits).map(Some);
