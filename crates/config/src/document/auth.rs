@@ -243,7 +243,7 @@ pub(super) fn validate_api_key_policy(policy: ApiKey, section: &Section<'_>) -> 
     match policy.consumer_access() {
         Some(access) => access.check_headers(section, [&policy.header].into_iter()),
         None => {
-            reject_consumer_keys(section, &["plans", "forward_plan", "forward_metadata"], "consumers: true")
+            reject_consumer_keys(section, &["plans", "forward_plan", "forward_metadata"], "consumers: true");
         }
     }
     Some(policy)

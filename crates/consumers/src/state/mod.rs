@@ -110,7 +110,7 @@ impl ConsumerState {
                 receipt.id = next.last_id;
             }
             ConsumerChange::LiftBan(id) => {
-                drop(next.catalog.bans.remove(id).ok_or(ConsumerRefusal::UnknownBan)?)
+                next.catalog.bans.remove(id).ok_or(ConsumerRefusal::UnknownBan)?;
             }
             ConsumerChange::RemoveEndedBans(now_ms) => next.catalog.bans.remove_ended(now_ms),
             ConsumerChange::Report(report) => next.record(&report),
