@@ -23,11 +23,12 @@ import { address, notice } from './parts.js';
 import routes from './routes.js';
 import secrets from './secrets.js';
 import services from './services.js';
+import sites from './sites.js';
 import { joinTabs, keep, logOutOtherTabs, token } from './session.js';
 import { beginLogin, endSession, finishLogin, ssoUrl } from './sso.js';
 import { now, setClock, time } from './text.js';
 
-const PAGES = { overview, listeners, routes, services, failures, budgets, consumers, bans, certificates, secrets, configuration, history, events, explain };
+const PAGES = { overview, listeners, routes, services, sites, failures, budgets, consumers, bans, certificates, secrets, configuration, history, events, explain };
 const PAUSE_MS = 2000;
 /** After a key in a filter. */
 const TYPING_MS = 150;

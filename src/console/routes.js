@@ -35,8 +35,9 @@ function name(row) {
   return [link('routes', { name: row.name }, row.name), row.policies?.length > 0 && h('small', {}, breakable(row.policies.join(', ')))];
 }
 
-function destination({ of, other, services, status }) {
+function destination({ of, other, services, status, files }) {
   if (of || other) return '';
+  if (files) return breakable(files);
   return status ? `responds\u00a0${status}` : services.map((own, place) => [place > 0 && ', ', service(own)]);
 }
 

@@ -68,6 +68,7 @@ export function day(at) {
 }
 
 export function size(bytes) {
+  if (bytes >= 2 ** 20) return `${rate(bytes / 2 ** 20)} MiB`;
   return bytes < 1024 ? `${bytes} B` : `${rate(bytes / 1024)} KiB`;
 }
 
