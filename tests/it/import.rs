@@ -269,10 +269,48 @@ fn import_returns_a_typed_document_with_the_note_of_each_route() {
 }
 
 #[test]
+fn nginx_serves_files_unless_that_would_expose_scripts_or_protected_pages() {
+    let application = "location / { try_files $uri $uri/ /index.html; }";
+    for (directives, expected) in [
+        (application, &["files: { root: /srv, fallback: /index.html }", "!503"][..]),
+        ("location /a/ { alias /b/; try_files $uri /a/c.html; }", &["fallback: /c.html", "strip_prefix: /a"]),
+        (
+            "autoindex on; index a.htm; allow 10.0.0.1; deny all;",
+            &["index: [a.htm], browse: true", "ip_allow"],
+        ),
+        ("location / { fastcgi_pass 127.0.0.1:9000; }", &["runs no scripts", "!files: {"]),
+        ("index index.php;", &["runs no scripts", "!files: {"]),
+        ("location / { try_files $uri /index.php?$args; }", &["!files: {"]),
+        (&format!("{application} location = /index.html {{ deny all; }}"), &["!files: {"]),
+    ] {
+        assert_translation(Format::Nginx, &format!("server {{ root /srv; {directives} }}"), expected);
+    }
+}
+
+#[test]
+fn caddy_file_servers_use_the_root_that_applies_to_the_request() {
+    for (directives, expected) in [
+        (
+            "file_server\ntry_files {path} /index.html\nroot /srv",
+            &["files: { root: /srv, fallback: /index.html }", "!503"][..],
+        ),
+        (
+            "root * /a\nhandle_path /b/* {\nroot * /b\n}\nfile_server browse",
+            &["root: /a, browse: true", "root: /b,"],
+        ),
+        ("root * /a\nfile_server {\nhide private\n}", &["status: 503", "!files: {"]),
+        ("root * /a/{host}\nfile_server", &["status: 503", "!files: {"]),
+        ("file_server", &["status: 503", "!files: {"]),
+    ] {
+        assert_translation(Format::Caddy, &format!(":80 {{\n{directives}\n}}\n"), expected);
+    }
+}
+
+#[test]
 fn a_location_does_not_inherit_try_files() {
     let server =
         "server { try_files $uri @app; location @app { proxy_pass http://a; } location /b { alias /b; } }";
-    assert_translation(Format::Nginx, server, &["not translated: location /b", "service: a"]);
+    assert_translation(Format::Nginx, server, &["files: { root: /b }", "service: a"]);
 }
 
 #[test]

@@ -27,3 +27,24 @@ fn second_proxy_in_the_same_directory_fails_without_changing_the_document() {
     assert!(code == Some(1) && stderr.contains("another `gogate proxy` uses"), "{stderr}");
     assert_eq!(document(), before);
 }
+
+#[test]
+fn with_files_the_upstream_receives_only_the_api() {
+    let (directory, admin) = (tempfile::tempdir().unwrap(), free_address());
+    let mut command = gogate();
+    command.current_dir(directory.path()).args(["proxy", "--from", "localhost", "--files", "."]);
+    for flag in ["--to", "--http", "--https"] {
+        command.args([flag, &free_address().to_string()]);
+    }
+    command.args(["--set", &format!("admin.listen={admin}"), "--set", "node.workers=1"]);
+    let _proxy = Program::start(command.stderr(Stdio::null()));
+    let routes = eventually(Duration::from_secs(60), "the document is active", || {
+        let body = get(admin, "/v1/routes").map_err(|error| error.to_string())?.json();
+        if body["version"] == 1 { Ok(body["routes"].clone()) } else { Err(body.to_string()) }
+    });
+    assert_eq!(
+        routes[0]["files"],
+        format!("directory {}", directory.path().canonicalize().unwrap().display())
+    );
+    assert_eq!(routes[1]["path_prefix"], "/api");
+}

@@ -1,0 +1,174 @@
+//! Tests routes that serve a directory.
+
+use std::{fs, net::SocketAddr, os::unix::fs::symlink, path::Path, time::Duration};
+
+use rustix::fs::{CWD, FileType, Mode, mknodat};
+use serde_json::{Value, json};
+
+use crate::{
+    guarded::SecuredNode,
+    harness::{Connection, Response, TestCluster, call, eventually},
+};
+
+pub const PAGE: (&str, &str) = ("accept", "text/html");
+
+pub fn write_files(root: &Path, files: &[(&str, &str)]) {
+    for (path, content) in files {
+        fs::create_dir_all(root.join(path).parent().unwrap()).unwrap();
+        fs::write(root.join(path), content).unwrap();
+    }
+}
+
+#[track_caller]
+pub fn fetch(web: SocketAddr, path: &str, headers: &[(&str, &str)]) -> Response {
+    call(web, "GET", path, headers, "").unwrap()
+}
+
+/// Returns a document that serves `files` at `/`, and compressed below `/docs`.
+pub fn document(files: &Value) -> String {
+    let docs =
+        json!({ "name": "docs", "match": { "path_prefix": "/docs" }, "files": files, "policies": ["docs"] });
+    json!({
+        "listeners": { "web": { "address": "127.0.0.1:8080" } },
+        "policies": { "docs": { "strip_prefix": "/docs", "compress": {} } },
+        "routes": [{ "name": "all", "files": files }, docs],
+    })
+    .to_string()
+}
+
+/// Starts a node that serves `files` from the subdirectory `www` of its test directory.
+fn serve(files: &[(&str, &str)]) -> (TestCluster, SocketAddr) {
+    let cluster = TestCluster::start(1);
+    let (root, web) = (cluster.dir.path().join("www"), cluster.web(0));
+    write_files(&root, files);
+    cluster.apply(0, &document(&json!({ "root": root, "fallback": "/index.html", "browse": true })));
+    (cluster, web)
+}
+
+#[test]
+fn paths_resolve_to_files_indexes_listings_redirects_and_the_fallback() {
+    let (_cluster, web) = serve(&[("index.html", "home"), ("a b/<i>#ä.JS", "script"), ("a b/.env", "")]);
+    let script = fetch(web, "/docs/a%20b/%3Ci%3E%23%C3%A4.JS", &[]);
+    assert_eq!(
+        (&*script.text(), script.header("content-type")),
+        ("script", Some("text/javascript; charset=utf-8"))
+    );
+    assert_eq!(fetch(web, "/docs/", &[]).text(), "home");
+    assert_eq!(fetch(web, "/orders/1.2", &[PAGE]).text(), "home");
+    for path in ["/orders/1.2", "/index.html/", "/index.html/x", "/%FF", &format!("/{}", "x".repeat(300))] {
+        assert_eq!(fetch(web, path, &[]).status, 404, "{path}");
+    }
+    for (path, location) in
+        [("/docs?q", "/docs/?q"), ("/docs/a%20b?q", "/docs/a%20b/?q"), ("//a%20b", "/a%20b/")]
+    {
+        assert_eq!(fetch(web, path, &[]).header("location"), Some(location));
+    }
+    let listing = fetch(web, "/a%20b/", &[]).text();
+    assert!(listing.contains("\"./%3Ci%3E%23%C3%A4.JS\">&lt;i&gt;") && !listing.contains("env"), "{listing}");
+    assert_eq!(call(web, "POST", "/", &[PAGE], "").unwrap().status, 405);
+}
+
+#[test]
+fn conditions_and_ranges_apply_to_files_of_every_size() {
+    let large: String = (0..1_500_000).map(|number| number.to_string()).collect();
+    let files = [("small.txt", &large[..100]), ("medium.txt", &large[..300_000]), ("large.txt", &large[..])];
+    let (_cluster, web) = serve(&files);
+    let mut connection = Connection::open(web).unwrap();
+    for (name, content) in files {
+        let mut get =
+            |headers: &[(&str, &str)]| connection.call("GET", &format!("/{name}"), headers, "").unwrap();
+        let whole = get(&[]);
+        let [etag, date] = ["etag", "last-modified"].map(|name| whole.header(name).unwrap());
+        let range = ("range", "bytes=10-19");
+        for (headers, status, body) in [
+            (&[range, ("if-range", etag)][..], 206, &content[10..20]),
+            (&[range, ("if-range", "\"old\"")], 200, content),
+            (&[("range", "bytes=-5")], 206, &content[content.len() - 5..]),
+            (&[("range", "bytes=99999999999999999999999-")], 416, ""),
+            (&[("if-none-match", &format!("\"old\", W/{etag}"))], 304, ""),
+            (&[("if-modified-since", date)], 304, ""),
+            (&[("if-modified-since", date), ("if-none-match", "\"old\"")], 200, content),
+            (&[("if-match", "\"old\"")], 412, ""),
+        ] {
+            let response = get(headers);
+            assert!(
+                response.status == status && response.text() == body,
+                "{name} {headers:?}: {}",
+                response.status
+            );
+        }
+    }
+    let compressed = fetch(web, "/docs/medium.txt", &[("accept-encoding", "zstd")]);
+    assert!(zstd::decode_all(&compressed.body[..]).unwrap() == large.as_bytes()[..300_000]);
+}
+
+#[test]
+fn entity_tags_follow_the_content_and_the_coding_when_the_root_is_switched() {
+    let (cluster, web) = serve(&[]);
+    let base = cluster.dir.path();
+    assert_eq!(fetch(web, "/a.js", &[]).status, 503);
+    write_files(base, &[("1/a.js", "one"), ("2/a.js", "two"), ("3/a.js", "one"), ("3/a.js.br", "brotli")]);
+    let etags = [("1", "one"), ("2", "two"), ("3", "one")].map(|(release, content)| {
+        symlink(release, base.join("next")).unwrap();
+        fs::rename(base.join("next"), base.join("www")).unwrap();
+        eventually(Duration::from_secs(60), "the release is served", || match fetch(web, "/a.js", &[]) {
+            response if response.text() == content => Ok(response.header("etag").unwrap().to_owned()),
+            response => Err(response.text()),
+        })
+    });
+    assert!(etags[0] == etags[2] && etags[0] != etags[1], "{etags:?}");
+    let encoded = fetch(web, "/a.js", &[("accept-encoding", "gzip, br"), ("if-none-match", &etags[2])]);
+    assert_eq!((&*encoded.text(), encoded.header("content-encoding")), ("brotli", Some("br")));
+}
+
+#[test]
+fn links_reach_only_visible_regular_files_within_the_root() {
+    let (cluster, web) =
+        serve(&[(".env", "private"), ("../outside", "private"), (".well-known/a", "public")]);
+    let root = cluster.dir.path().join("www");
+    for (link, target) in
+        [("dot", ".env"), ("up", ".."), ("loop", "loop"), ("in", ".well-known/a"), ("in.gz", "../outside")]
+    {
+        symlink(target, root.join(link)).unwrap();
+    }
+    mknodat(CWD, root.join("fifo"), FileType::Fifo, Mode::RWXU, 0).unwrap();
+    for path in [
+        "/.env",
+        "/%2eenv",
+        "/dot",
+        "/up/outside",
+        "/up/",
+        "/../outside",
+        "/loop",
+        "/fifo",
+        "/.well-known%2Fa",
+    ] {
+        assert_eq!(fetch(web, path, &[]).status, 404, "{path}");
+    }
+    assert_eq!(fetch(web, "/in", &[("accept-encoding", "gzip")]).text(), "public");
+}
+
+#[test]
+fn a_root_requires_permission_and_never_exposes_the_secrets_of_the_node() {
+    let allowed = tempfile::tempdir().unwrap();
+    let node =
+        SecuredNode::start_with(|file| format!("{file}files: {{ roots: [{}] }}\n", json!(allowed.path())));
+    let base = node.cluster.dir.path();
+    let apply = |role, root: &Path| {
+        node.json(role, "PUT", "/v1/config?timeout=30s", &document(&json!({ "root": root }))).0
+    };
+    symlink(base, allowed.path().join("link")).unwrap();
+    for root in
+        [base.into(), allowed.path().join(".."), allowed.path().join("link/new"), allowed.path().join(".git")]
+    {
+        assert_eq!(apply("write", &root), 403, "{root:?}");
+    }
+    assert_eq!([apply("admin", base), apply("write", base)], [200, 200]);
+    write_files(base, &[("public", ""), ("n1/private", "")]);
+    fs::hard_link(node.tokens_file(), base.join("hard-link")).unwrap();
+    let statuses = ["/public", "/n1/private", "/tokens.yaml", "/peer-secret", "/hard-link"]
+        .map(|path| fetch(node.cluster.web(0), path, &[]).status);
+    assert_eq!(statuses, [200, 404, 404, 404, 404]);
+    assert_eq!(apply("write", &allowed.path().join("shop")), 200);
+    assert_eq!(node.json("write", "POST", "/v1/config/rollback", r#"{ "version": 1 }"#).0, 403);
+}
