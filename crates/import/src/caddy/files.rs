@@ -30,7 +30,7 @@ pub(super) fn apply_root(directive: &Directive, root: &str, mut routes: Candidat
         match &mut route.then.action {
             Action::Files(files) if files.root.is_some() => {}
             Action::Files(_) if root.contains('{') => {
-                route.then = directive.fail_closed("`files.root` has no placeholders")
+                route.then = directive.fail_closed("`files.root` has no placeholders");
             }
             Action::Files(files) => files.root = Some(root.into()),
             _ => {}
