@@ -80,6 +80,15 @@ fn a_session_is_checked_for_each_route_and_never_reaches_a_service() {
 }
 
 #[test]
+fn a_ban_by_subject_also_applies_to_a_cached_session() {
+    let (cluster, provider, node) = start(1);
+    let mut browser = Browser::logged_in(node, &provider);
+    assert_eq!(browser.fetch(node, "/app").status, 200);
+    assert_eq!(call(cluster.admin(0), "POST", "/v1/bans", &[], r#"{"subject":"ada"}"#).unwrap().status, 201);
+    assert_eq!([browser.fetch(node, "/app").status, browser.fetch(node, "/api").status], [403, 403]);
+}
+
+#[test]
 fn a_login_is_an_alternative_in_any_of_and_keys_a_rate_limit() {
     let (_cluster, provider, node) = start(1);
     let mut ada = Browser::default();

@@ -11,7 +11,10 @@ use crate::proxy::{
     },
     framing::local_body::LocalBody,
     head::headers::{self, ClientFields, without_port},
-    policy::oidc::{BrowserRequest, Identity, LoginCookies, LoginEndpoint, Site},
+    policy::{
+        Sender,
+        oidc::{BrowserRequest, Identity, LoginCookies, LoginEndpoint, Site},
+    },
     routing::{action::Action, view::View},
     worker::error::ProxyError,
 };
@@ -71,6 +74,8 @@ pub(super) fn prepare_request_headers(
     request.prepare_request_headers(client, view, parts, context)?;
     if let Some(identity) = identity {
         context.record.set_user(identity.subject.as_bytes());
+        Sender::new(&client.server.node.enforcer, &client.identity, context.record.started)
+            .check_bans(Some(&identity.claims))?;
         for (name, value) in &identity.headers {
             parts.headers.insert(name, value.clone());
         }

@@ -95,7 +95,7 @@ impl<'a> Sender<'a> {
     }
 
     /// Records the verified consumer and claims, and refuses the request if any name of the sender is banned.
-    pub(super) fn check_bans(&self, claims: Option<&Claims>) -> Result<(), ProxyError> {
+    pub(crate) fn check_bans(&self, claims: Option<&Claims>) -> Result<(), ProxyError> {
         let mut identity = self.identity.get();
         if let Some(consumer) = &self.consumer {
             identity.set_consumer(&consumer.name);

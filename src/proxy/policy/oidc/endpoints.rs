@@ -44,7 +44,7 @@ impl LoginEndpoints {
                 || parts.uri.query().is_some_and(|query| query.contains(&policy.party.state_prefix));
             let has_session = |is_https| cookies.jar(is_https).get(policy.cookie_name()).is_some();
             let is_logout = parts.uri.path() == policy.settings.logout_path;
-            !has_own_routes || has_state() || (is_logout && (has_session(true) || has_session(false)))
+            !has_own_routes || if is_logout { has_session(true) || has_session(false) } else { has_state() }
         };
         let entries = self.0.get(parts.uri.path())?.iter().filter(|(pattern, policy)| match pattern {
             HostPattern::Exact(name) => name == host,

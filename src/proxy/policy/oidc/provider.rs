@@ -32,7 +32,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 pub(super) const RESPONSE_BYTES_MAX: usize = 512 << 10;
 pub(super) const CACHE_LIFETIME: Duration = Duration::from_secs(300);
 /// The minimum time between a failed fetch and the next one.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) struct Provider {
     pub(super) issuer: OidcUrl,
