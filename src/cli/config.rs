@@ -473,7 +473,7 @@ fn print_apply_result(output: Format, value: &Value) -> Result<(), CliError> {
     if output != Format::Table {
         return show(output, value, || Table::new(&[]));
     }
-    let api::Applied { version, dry_run, changed, nodes, impact, .. } = parse(value)?;
+    let api::Applied { version, dry_run, changed, nodes, impact, lost_container_hosts, .. } = parse(value)?;
     let mut report = match (dry_run, changed) {
         (true, true) if version == 0 => "valid; it would be the first version; nothing was changed\n".into(),
         (true, true) => format!("valid; it would replace version {version}; nothing was changed\n"),
@@ -483,6 +483,11 @@ fn print_apply_result(output: Format, value: &Value) -> Result<(), CliError> {
     };
     for (node, running) in nodes {
         report.push_str(&format!("  {node}: {running}\n"));
+    }
+    for host in lost_container_hosts {
+        report.push_str(&format!(
+            "warning: containers no longer serve {host}; `gogate config status` shows why\n"
+        ));
     }
     if changed {
         report.push_str(&impact::describe(impact));

@@ -459,7 +459,7 @@ impl Publisher {
         self.first_leases.wait(&ready.table, &self.proxy.table(), false).await;
         self.cluster.keep_applied().await;
         self.swap_table(ready.table, ready.reserved, ready.services).await?;
-        self.published.set_generated(part.unwrap_or_default());
+        self.published.set_generated_for_version(version.version, part.unwrap_or_default());
         if let Some(containers) = &mut self.containers {
             containers.active = base;
         }

@@ -32,9 +32,10 @@ fn settle(engine: &TestEngine, cluster: &TestCluster, marker: &str) {
     expect_response(cluster, 0, &format!("{marker}/"), "418");
 }
 
-fn apply(cluster: &TestCluster, document: &str) {
+fn apply(cluster: &TestCluster, document: &str) -> Value {
     let response = call(cluster.admin(0), "PUT", "/v1/config?timeout=60s", &[], document).unwrap();
     assert_eq!(response.status, 200, "{}", response.text());
+    response.json()
 }
 
 #[test]
@@ -111,12 +112,13 @@ fn containers_share_hosts_with_the_document_and_stay_out_of_its_history() {
         assert_eq!(responder_or_status(cluster.web(0), url), expected, "{url}");
     }
 
-    apply(
+    let applied = apply(
         &cluster,
         "policies: { office: { ip_allow: [192.0.2.0/24] } }
 routes: [{ name: all, match: { host: '*.test' }, respond: {}, policies: [office] }]",
     );
     assert_eq!(responder_or_status(cluster.web(0), "wiki.test/"), "403");
+    assert_eq!(applied["lost_container_hosts"], json!(["wiki.test"]));
     expect_notice(&cluster, "wiki", "has this host");
 }
 

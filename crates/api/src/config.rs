@@ -33,6 +33,9 @@ responses! {
         /// The effect on recent requests, in a dry run.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub impact: Option<Impact>,
+        /// The hosts that Docker containers served before this change, and no longer serve.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub lost_container_hosts: Vec<String>,
     }
 
     /// A stored version of the document.

@@ -32,6 +32,8 @@ pub struct ActiveConfigStatus {
     pub(super) services: Mutex<Arc<BTreeSet<String>>>,
     pub(super) expirations: AtomicU64,
     generated: Mutex<(u64, Arc<GeneratedPart>)>,
+    /// The running version, and the hosts whose containers lost their routes when it was activated.
+    lost_container_hosts: Mutex<(u64, Vec<String>)>,
     /// The last document that this node proposed, cached to avoid parsing it again when it is staged.
     proposed: Mutex<Option<(Arc<str>, Document)>>,
 }
@@ -101,6 +103,22 @@ impl ActiveConfigStatus {
     /// Like [`Self::generated`], but also returns a number that changes whenever the entries are replaced.
     pub(crate) fn generated_with_revision(&self) -> (u64, Arc<GeneratedPart>) {
         self.generated.lock().clone()
+    }
+
+    /// Returns the hosts that containers served before `version`, but not with it.
+    pub(crate) fn lost_container_hosts(&self, version: u64) -> Vec<String> {
+        let lost = self.lost_container_hosts.lock();
+        if lost.0 == version { lost.1.clone() } else { Vec::new() }
+    }
+
+    /// Replaces the generated entries while the document `version` is activated.
+    pub(super) fn set_generated_for_version(&self, version: u64, part: Arc<GeneratedPart>) {
+        if version != self.version() {
+            let before = self.generated();
+            let lost = before.hosts().difference(&part.hosts()).map(|host| (*host).to_owned()).collect();
+            *self.lost_container_hosts.lock() = (version, lost);
+        }
+        self.set_generated(part);
     }
 
     pub(super) fn set_generated(&self, part: Arc<GeneratedPart>) {

@@ -180,6 +180,13 @@ impl GeneratedPart {
         self.fragments.iter().flat_map(|fragment| &fragment.entries.routes)
     }
 
+    /// Returns the hosts and wildcards that have a route.
+    #[must_use]
+    pub fn hosts(&self) -> BTreeSet<&str> {
+        let routes = self.fragments.iter().flat_map(|fragment| &fragment.spec.routes);
+        routes.filter_map(|route| route.r#match.as_ref()?.host.as_deref()).collect()
+    }
+
     /// Returns the HTTP routes and their dependencies as an operator would write them.
     #[must_use]
     pub fn to_spec(&self) -> DocumentSpec {

@@ -42,6 +42,7 @@ struct MatchKey<'a> {
 type RouteIndexesByHostAndPath<'a> = HashMap<(Hosts<'a>, &'a PathPattern), Vec<usize>>;
 
 /// Reports duplicate and shadowed routes. `listeners` is the number of HTTP listeners.
+#[expect(clippy::mutable_key_type, reason = "a regular expression is hashed by its text, not by its cache")]
 pub(super) fn report_unreachable_routes(routes: &[Route<'_>], listeners: usize) {
     let mut same: HashMap<MatchKey<'_>, usize> = HashMap::with_capacity(routes.len());
     let mut by_path = RouteIndexesByHostAndPath::new();

@@ -431,7 +431,16 @@ pub(crate) async fn wait_for_activation(
         );
         return Err(ApiError::NotYet { detail, version, nodes: describe_states(nodes) });
     }
-    Ok(api::Applied { version, dry_run: false, changed: staged, nodes: describe_states(nodes), impact: None })
+    let lost_container_hosts =
+        if staged { context.published.lost_container_hosts(version) } else { Vec::new() };
+    Ok(api::Applied {
+        version,
+        dry_run: false,
+        changed: staged,
+        nodes: describe_states(nodes),
+        impact: None,
+        lost_container_hosts,
+    })
 }
 
 /// Proposes a document, waiting and retrying while another document is being activated.

@@ -32,7 +32,7 @@ pub(crate) async fn dry_run(
         if changed { check_on_all_nodes(context, content, deadline).await } else { Ok(BTreeMap::new()) }
     };
     let (nodes, impact) = tokio::join!(nodes, impact::preview(call, content));
-    Ok(api::Applied { version, dry_run: true, changed, nodes: nodes?, impact })
+    Ok(api::Applied { version, dry_run: true, changed, nodes: nodes?, impact, ..api::Applied::default() })
 }
 
 /// Has every node check the document. Returns each node's result, or an error if any node refuses the
