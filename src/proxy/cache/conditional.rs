@@ -5,7 +5,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 
-use super::directives::{list_items, parse_date, parse_digits};
+use super::directives::{list_items, parse_date};
+use crate::proxy::head::range::parse_range;
 
 /// Converts a complete response to 304 or 206 if the request calls for that.
 pub(crate) fn adapt_to_request(response: &mut Response<Bytes>, request: &HeaderMap, is_head: bool) {
@@ -60,7 +61,7 @@ fn without_weakness(tag: &[u8]) -> &[u8] {
 /// Returns the requested bytes, or `None` if the complete response applies, as for several ranges. An empty
 /// range is unsatisfiable.
 fn requested_range(request: &HeaderMap, response: &Response<Bytes>) -> Option<Range<usize>> {
-    let (first, last) = request.get(header::RANGE)?.to_str().ok()?.strip_prefix("bytes=")?.split_once('-')?;
+    let range = parse_range(request.get(header::RANGE)?, response.body().len() as u64)?;
     let is_current = |validator: &HeaderValue| {
         !validator.as_bytes().starts_with(b"W/")
             && [header::ETAG, header::LAST_MODIFIED]
@@ -70,13 +71,7 @@ fn requested_range(request: &HeaderMap, response: &Response<Bytes>) -> Option<Ra
     if response.status() != StatusCode::OK || !request.get(header::IF_RANGE).is_none_or(is_current) {
         return None;
     }
-    let length = response.body().len();
-    let position = |text: &str| usize::try_from(parse_digits(text.as_bytes())?).ok();
-    Some(match (first, last) {
-        ("", suffix) => length.saturating_sub(position(suffix)?)..length,
-        (first, "") => position(first)?..length,
-        (first, last) => position(first)?..position(last)?.saturating_add(1).min(length),
-    })
+    Some(usize::try_from(range.start).ok()?..usize::try_from(range.end).ok()?)
 }
 
 fn select_range(response: &mut Response<Bytes>, range: Range<usize>) {

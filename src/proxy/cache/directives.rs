@@ -79,7 +79,7 @@ pub(super) fn list_items<'a>(
 }
 
 /// Parses a decimal number without a sign. A number that overflows becomes `u64::MAX`.
-pub(super) fn parse_digits(text: &[u8]) -> Option<u64> {
+fn parse_digits(text: &[u8]) -> Option<u64> {
     let append = |number: u64, digit: &u8| number.saturating_mul(10).saturating_add(u64::from(digit - b'0'));
     (!text.is_empty() && text.iter().all(u8::is_ascii_digit)).then(|| text.iter().fold(0, append))
 }

@@ -5,6 +5,8 @@ use std::ops::Range;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header, request::Parts};
 use httpdate::HttpDate;
 
+use crate::proxy::head::range::parse_range;
+
 #[derive(Debug)]
 pub(super) struct Validators {
     /// A strong entity tag, with its quotes.
@@ -62,20 +64,4 @@ impl Validators {
 
 fn parse_date(value: &HeaderValue) -> Option<HttpDate> {
     value.to_str().ok()?.parse().ok()
-}
-
-/// Parses a single byte range, and limits it to `size`. Returns `None` for anything else, including a list of
-/// ranges, which a server may ignore.
-fn parse_range(value: &HeaderValue, size: u64) -> Option<Range<u64>> {
-    let (_, range) =
-        value.to_str().ok()?.split_once('=').filter(|(unit, _)| unit.eq_ignore_ascii_case("bytes"))?;
-    let number = |text: &str| {
-        (!text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()))
-            .then(|| text.parse().unwrap_or(u64::MAX))
-    };
-    Some(match range.trim().split_once('-')? {
-        ("", length) => size.saturating_sub(number(length)?)..size,
-        (first, "") => number(first)?..size,
-        (first, last) => number(first)?..number(last)?.saturating_add(1).min(size),
-    })
 }

@@ -12,4 +12,5 @@ pub(super) mod origin;
 pub(super) mod path;
 pub(super) mod protocol;
 pub(super) mod query;
+pub(super) mod range;
 pub(super) mod trace_context;
