@@ -296,6 +296,19 @@ fn a_body_streams_to_its_client_and_is_stored_only_if_complete_and_small() {
 }
 
 #[test]
+fn a_popular_large_body_stays_intact_and_releases_its_memory_when_invalidated() {
+    let site = CachedSite::start("cache: {}");
+    let body: String = (0..100_000).map(|number: u32| number.to_string()).collect();
+    site.service.complete(site.send("GET /", ""), FRESH, &body);
+    for _ in 0..20 {
+        assert!(site.get("/", "").body == body.as_bytes());
+    }
+    assert_eq!(site.get("/", "Range: bytes=2-3").text(), "23");
+    site.service.complete(site.send("DELETE /", ""), "", "");
+    site.gateway.await_metric("gogate_cache_bytes 0");
+}
+
+#[test]
 fn only_a_successful_unsafe_request_invalidates_its_url() {
     let site = CachedSite::start("cache: {}");
     site.prime("/", "", FRESH);

@@ -9,6 +9,7 @@ use std::sync::{
 };
 
 use bytes::Bytes;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::proxy::worker::memory::{UsedMemory, is_scarce, memory_max};
 
@@ -16,17 +17,20 @@ const DEFAULT_BYTES_MAX: usize = 256 << 20;
 /// The default and the maximum share of the node's memory limit, as divisors.
 const DEFAULT_SHARE_DIVISOR: usize = 8;
 const MAXIMUM_SHARE_DIVISOR: usize = 4;
+/// Copies for `sendfile` have a small share of the cache, because they do not cause evictions.
+const FILE_COPY_SHARE_DIVISOR: usize = 16;
 
 #[derive(Debug)]
 pub(super) struct CacheMemory {
     pub(super) limit: usize,
     used: AtomicUsize,
+    file_copy_bytes: Arc<Semaphore>,
 }
 
 /// Counts bytes against `cache.memory` and the node's memory limit until it is dropped.
 #[derive(Debug)]
 pub(super) struct Reservation {
-    memory: Arc<CacheMemory>,
+    pub(super) memory: Arc<CacheMemory>,
     node: UsedMemory,
 }
 
@@ -50,7 +54,8 @@ impl CacheMemory {
                 "cache.memory exceeds a quarter of the node's memory limit; using a quarter"
             );
         }
-        Arc::new(Self { limit, used: AtomicUsize::new(0) })
+        let file_copy_bytes = Arc::new(Semaphore::new(limit / FILE_COPY_SHARE_DIVISOR));
+        Arc::new(Self { limit, used: AtomicUsize::new(0), file_copy_bytes })
     }
 
     pub(super) fn used(&self) -> usize {
@@ -65,6 +70,15 @@ impl CacheMemory {
         let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= self.limit);
         self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         Some(Reservation { memory: Arc::clone(self), node: UsedMemory::new(bytes) })
+    }
+
+    pub(super) fn reserve_file_copy(
+        self: &Arc<Self>,
+        bytes: usize,
+    ) -> Option<(OwnedSemaphorePermit, Reservation)> {
+        let share =
+            Arc::clone(&self.file_copy_bytes).try_acquire_many_owned(u32::try_from(bytes).ok()?).ok()?;
+        Some((share, self.reserve(bytes)?))
     }
 }
 

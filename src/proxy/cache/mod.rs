@@ -1,11 +1,12 @@
 //! The response cache of a node (RFC 9111), which all workers share.
 //!
-//! This layer decides which responses may be stored and reused, and stores them. It performs no I/O:
+//! This layer decides which responses may be stored and reused, and stores them.
 //! `exchange::caching` connects it to requests and services.
 
 pub(super) mod conditional;
 mod directives;
 pub(super) mod fetches;
+mod file_copy;
 pub(super) mod freshness;
 pub(super) mod memory;
 pub(super) mod purge;

@@ -9,12 +9,13 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 
 use super::{
+    file_copy::FileCopy,
     freshness::Freshness,
     memory::{CacheMemory, Reservation},
     request::{CacheKey, Partition},
     variant::Variant,
 };
-use crate::config::document::Cache;
+use crate::{config::document::Cache, proxy::net::file_body::FileBody};
 
 /// Estimates of the memory that the index and the allocator need for each response and for each header.
 const RESPONSE_OVERHEAD_BYTES: usize = 1024;
@@ -36,7 +37,8 @@ pub(crate) struct StoredHead {
 #[derive(Debug)]
 pub(crate) struct StoredResponse {
     pub(crate) head: StoredHead,
-    pub(super) body: Bytes,
+    body: Bytes,
+    file_copy: FileCopy,
 }
 
 /// A request whose response may be stored.
@@ -100,6 +102,15 @@ impl StoredHead {
 }
 
 impl StoredResponse {
+    pub(super) fn new(head: StoredHead, body: Bytes) -> Self {
+        Self { head, body, file_copy: FileCopy::default() }
+    }
+
+    /// Returns the body as a file for `sendfile`, if it is large and has been requested often.
+    pub(crate) fn body_as_file(&self) -> Option<FileBody> {
+        self.file_copy.for_hit(&self.body, &self.head.reservation.memory)
+    }
+
     pub(super) fn allocated_bytes(&self) -> usize {
         self.head.reservation.bytes() + self.body.len()
     }

@@ -280,7 +280,7 @@ impl Fetch {
             self.cache.replace_variants(
                 &key.url,
                 |old| old.matches(key, headers),
-                Some(StoredResponse { head, body }),
+                Some(StoredResponse::new(head, body)),
             );
         }
     }

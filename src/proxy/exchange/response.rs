@@ -4,7 +4,6 @@
 
 use std::rc::Rc;
 
-use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request, response};
 
 use crate::proxy::{
@@ -41,7 +40,7 @@ pub(super) enum Outcome {
     Endpoint(EndpointResponse),
     /// An endpoint's response whose body is being read into the cache.
     Filling(response::Parts, Box<FillReader>),
-    Cached(Response<Bytes>),
+    Cached(LocalResponse),
     /// The endpoint has switched to another protocol.
     Upgraded(response::Parts, UpgradedConnection),
     /// A route action or a policy has generated the response.
@@ -69,8 +68,7 @@ impl Outcome {
         match self {
             Self::Endpoint(endpoint) => &mut endpoint.head.headers,
             Self::Upgraded(head, _) | Self::Filling(head, _) => &mut head.headers,
-            Self::Cached(response) => response.headers_mut(),
-            Self::Local(response) | Self::File(response) => response.headers_mut(),
+            Self::Cached(response) | Self::Local(response) | Self::File(response) => response.headers_mut(),
         }
     }
 
@@ -78,8 +76,7 @@ impl Outcome {
         match self {
             Self::Endpoint(endpoint) => endpoint.head.status,
             Self::Upgraded(head, _) | Self::Filling(head, _) => head.status,
-            Self::Cached(response) => response.status(),
-            Self::Local(response) | Self::File(response) => response.status(),
+            Self::Cached(response) | Self::Local(response) | Self::File(response) => response.status(),
         }
     }
 }
@@ -102,12 +99,11 @@ impl RequestContext {
                 self.respond_from_endpoint(client, endpoint)
             }
             Ok(Outcome::Filling(head, body)) => self.respond_while_filling(client, head, body),
-            Ok(Outcome::Cached(response)) => {
-                self.respond_with_stored_content(client, response.map(LocalBody::Full))
-            }
             Ok(Outcome::Upgraded(head, opened)) => return self.switch_protocols(client, head, opened),
             Ok(Outcome::Local(response)) => self.respond_from_action_or_policy(client, response),
-            Ok(Outcome::File(response)) => self.respond_with_stored_content(client, response),
+            Ok(Outcome::Cached(response) | Outcome::File(response)) => {
+                self.respond_with_stored_content(client, response)
+            }
             Err(error) => self.respond_with_error(client, &error, request),
         };
         if close {

@@ -6,7 +6,7 @@
 use std::{
     fmt,
     fs::File,
-    io::{self, ErrorKind, IoSliceMut},
+    io::{self, ErrorKind, IoSliceMut, Write},
     ops::Range,
     os::unix::fs::FileExt,
     sync::Arc,
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use rustix::{
-    fs::sendfile,
+    fs::{MemfdFlags, memfd_create, sendfile},
     io::{ReadWriteFlags, preadv2},
 };
 use tokio::{net::TcpStream, runtime::Handle};
@@ -40,6 +40,9 @@ const PREFETCH_BYTES: u64 = 2 << 20;
 /// How long a loaded range is assumed to stay in the page cache.
 const PREFETCH_VALIDITY: Duration = Duration::from_secs(2);
 
+/// A file in memory never has to be loaded.
+const IN_MEMORY_VALIDITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
 /// A file that concurrent responses share.
 #[derive(Debug)]
 pub(crate) struct OpenFile {
@@ -49,6 +52,8 @@ pub(crate) struct OpenFile {
     prefetched: Option<PrefetchedRange>,
     /// The mutex is never locked. It only allows the guard to be shared between threads.
     _descriptor: Mutex<UsedDescriptors>,
+    /// Accounts for the content of a file in memory.
+    _reservation: Option<Box<dyn fmt::Debug + Send + Sync>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -71,7 +76,32 @@ impl OpenFile {
     pub(crate) fn new(file: File, disk: DiskQueue) -> Self {
         let read_first_byte = || file.read_at(&mut [0], 0).and_then(|_| read_cached(&file, &mut [0], 0));
         let prefetched = read_first_byte().and_then(|_| prefetch(&file, 0..PREFETCH_BYTES)).ok();
-        Self { file: Some(file), disk, prefetched, _descriptor: Mutex::new(UsedDescriptors::new(1)) }
+        Self {
+            file: Some(file),
+            disk,
+            prefetched,
+            _descriptor: Mutex::new(UsedDescriptors::new(1)),
+            _reservation: None,
+        }
+    }
+
+    /// Copies `content` into an anonymous file in memory. `reservation` is dropped together with the file.
+    pub(crate) fn in_memory(
+        content: &[u8],
+        reservation: impl fmt::Debug + Send + Sync + 'static,
+    ) -> io::Result<Self> {
+        let mut file = File::from(memfd_create("gogate-body", MemfdFlags::CLOEXEC)?);
+        file.write_all(content)?;
+        Ok(Self {
+            file: Some(file),
+            disk: DiskQueue::new(),
+            prefetched: Some(PrefetchedRange {
+                end: u64::MAX,
+                valid_until: Instant::now() + IN_MEMORY_VALIDITY,
+            }),
+            _descriptor: Mutex::new(UsedDescriptors::new(1)),
+            _reservation: Some(Box::new(reservation)),
+        })
     }
 
     fn file(&self) -> &File {

@@ -12,6 +12,7 @@ pub(crate) struct CachePolicy {
     pub(crate) fingerprint: u64,
     /// Whether a policy of the route may identify the user.
     pub(crate) authenticates: bool,
+    pub(crate) compresses: bool,
 }
 
 impl CachePolicy {
@@ -48,6 +49,7 @@ impl CachePolicy {
             }
         }
         authenticates.hash(&mut hasher);
-        Self { settings: settings.clone(), fingerprint: hasher.finish(), authenticates }
+        let compresses = kinds.iter().any(|(_, kind)| matches!(kind, PolicyKind::Compress(_)));
+        Self { settings: settings.clone(), fingerprint: hasher.finish(), authenticates, compresses }
     }
 }

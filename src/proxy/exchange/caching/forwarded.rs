@@ -19,6 +19,7 @@ use crate::proxy::{
         response::{EndpointResponse, Outcome},
         upload::Upload,
     },
+    framing::local_body::LocalBody,
     worker::{deadline::TimeLimit, error::ProxyError},
 };
 
@@ -111,7 +112,7 @@ impl Miss {
                     exchange.selected.count(head.status);
                 }
                 record.unmark_for_failure_log();
-                (CacheStatus::StaleAfterError, Ok(Outcome::Cached(stale)))
+                (CacheStatus::StaleAfterError, Ok(from_memory(stale)))
             }
         };
         if let Some(fetch) = self.fetch {
@@ -141,7 +142,7 @@ impl Miss {
             response.exchange.selected.count(response.head.status);
             let mut renewed = storing::renew(*fetch, stale, response);
             adapt_to_request(&mut renewed, &self.request.headers, self.is_head);
-            return (CacheStatus::Revalidated, Outcome::Cached(renewed));
+            return (CacheStatus::Revalidated, from_memory(renewed));
         }
         let UpstreamResponse { head, exchange } = response;
         record.set_serving_endpoint(&exchange.selected);
@@ -149,7 +150,7 @@ impl Miss {
             && is_not_modified(&self.request.headers, head.status, &head.headers);
         let outcome = match storing::offer(fetch, &head, exchange, limit.time) {
             _ if client_has_response => {
-                Outcome::Cached(not_modified_response(storing::end_to_end_headers(&head)))
+                from_memory(not_modified_response(storing::end_to_end_headers(&head)))
             }
             FetchedBody::Filling(body) => Outcome::Filling(head, Box::new(body)),
             FetchedBody::NotStored(exchange) => {
@@ -169,4 +170,8 @@ fn relay(
     let UpstreamResponse { head, exchange } = response;
     record.set_serving_endpoint(&exchange.selected);
     Outcome::Endpoint(EndpointResponse { head, exchange, limit, upload })
+}
+
+fn from_memory(response: Response<Bytes>) -> Outcome {
+    Outcome::Cached(response.map(LocalBody::Full))
 }

@@ -2,8 +2,7 @@
 
 use std::{rc::Rc, sync::Arc, time::Instant};
 
-use bytes::Bytes;
-use http::{Method, Response, header, request::Parts};
+use http::{Method, StatusCode, header, request::Parts};
 
 use super::{
     forwarded::{ForwardedRequest, Miss, Validators},
@@ -20,7 +19,8 @@ use crate::proxy::{
         store::{Fetch, MissAction, ResponseCache},
     },
     exchange::{forward::ForwardOptions, record::Record, routed::RoutedRequest},
-    head::{connection_login, headers::is_https},
+    framing::local_body::{LocalBody, LocalResponse},
+    head::{connection_login, headers::is_https, protocol::Capabilities},
     policy::CachePolicy,
     upstream::LocalUpstream,
     worker::error::ProxyError,
@@ -44,7 +44,7 @@ pub(in crate::proxy::exchange) struct CacheLookup<'a> {
 }
 
 pub(in crate::proxy::exchange) enum LookupResult {
-    Response(Response<Bytes>),
+    Response(LocalResponse),
     Forward(Box<ForwardedRequest>),
 }
 
@@ -201,6 +201,21 @@ impl<'a> CacheLookup<'a> {
         adapt_to_request(&mut response, &self.parts.headers, self.parts.method == Method::HEAD);
         status.add_to(response.headers_mut());
         self.record.metrics.count_cache_result(status.metric_label());
-        LookupResult::Response(response)
+        let file = if response.status() == StatusCode::OK && self.can_use_sendfile() {
+            stored.body_as_file()
+        } else {
+            None
+        };
+        LookupResult::Response(
+            response.map(|body| file.map_or(LocalBody::Full(body), |file| LocalBody::File(Box::new(file)))),
+        )
+    }
+
+    /// Returns whether a body reaches the client's socket unchanged, which requires HTTP/1 in clear text.
+    fn can_use_sendfile(&self) -> bool {
+        self.parts.method == Method::GET
+            && !self.policy.compresses
+            && self.record.client().peer.tls.is_none()
+            && Capabilities::for_http_version(self.parts.version).has_header_lines
     }
 }
