@@ -214,6 +214,7 @@ def gogate(directory: Path, algorithm: str | None, binary: str, same_log: bool) 
         "node": {"name": "bench", "data_dir": f"{directory}/data", "workers": 1},
         "admin": {"listen": "127.0.0.1:17070"},
         "gateway": {"file": write(directory / "gateway.json", json.dumps(document))},
+        "drain": {"wait": "0s"},
         "log": log,
     }
     return [binary, "serve", "--config", write(directory / "node.json", json.dumps(node))]
