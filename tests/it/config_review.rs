@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use crate::{
     guarded::{SecuredNode, new_token},
-    harness::{TestCluster, eventually, get, gogate, run},
+    harness::{TestCluster, call, eventually, get, gogate, run},
 };
 
 #[test]
@@ -18,6 +18,11 @@ fn a_dry_run_with_a_read_token_opens_no_file_and_compares_no_secret() {
         let right = review(&with("secret: right"));
         assert!(right.0 == 200 && right.1["changed"] == false, "{right:?}");
         assert_eq!(review(&with("secret: wrong")), right);
+        // The role of a gRPC call is checked only in the handler, because `dry_run` is in its message.
+        let bearer = format!("Bearer {}", node.token("read"));
+        let headers = [("authorization", bearer.as_str()), ("content-type", "application/grpc")];
+        let write = call(node.admin(), "PUT", path.trim_end_matches("?dry_run"), &headers, "routes: []");
+        assert_eq!(write.unwrap().status, 403);
         assert_eq!(review(&with("secret: '***'")), right);
         assert_eq!(review(&with(&missing)).1["changed"], true);
         let (status, refusal) = node.json("write", "PUT", path, &with(&missing));

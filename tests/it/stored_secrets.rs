@@ -26,6 +26,7 @@ policies:
 routes:
   - { name: keys, match: { path: /keys }, respond: {}, policies: [keys] }
   - { name: hook, match: { path: /hook, headers: { x-hook: "${secret:signing}" } }, respond: {} }
+  - { name: regex, match: { path: /regex, headers_regex: { x-hook: "${secret:signing}" } }, respond: {} }
   - { name: open, match: { path: /open }, respond: {} }
 "#;
 
@@ -121,6 +122,12 @@ fn no_file_log_backup_or_response_contains_a_value() {
     cluster.start_node(0);
     cluster.wait_until_ready();
     assert_eq!(status_with_key(&cluster, 0, "ann"), 200);
+    // An automatic revert needs the secrets of the previous version.
+    assert_eq!(
+        json(cluster.admin(0), "PUT", "/v1/config?confirm_within=10m&timeout=30s", "routes: []").0,
+        200
+    );
+    assert_eq!(json(cluster.admin(0), "DELETE", "/v1/secrets/keys", "").0, 409);
 }
 
 #[test]

@@ -375,6 +375,10 @@ fn parse_parameter_value(field: &Field<'_>) -> Option<Wanted> {
 }
 
 fn parse_wanted_regex(field: &Field<'_>) -> Option<Wanted> {
+    if field.is_secret_reference() {
+        return ok_or_report(field, ValueRegex::new(&regex::escape(field.scalar()?), false))
+            .map(Wanted::Regex);
+    }
     parse_value_regex(field, false).map(Wanted::Regex)
 }
 

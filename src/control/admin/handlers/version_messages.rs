@@ -36,10 +36,10 @@ pub(crate) async fn with_message(
     let result = change.await;
     match &result {
         Ok(api::Applied { version, changed: true, dry_run: false, .. }) => {
-            store(call.context, *version, message).await
+            store(call.context, *version, message).await;
         }
         Err(ApiError::NotYet { version, .. }) if *version > before => {
-            store(call.context, *version, message).await
+            store(call.context, *version, message).await;
         }
         _ => {}
     }
