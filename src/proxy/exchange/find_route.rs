@@ -102,6 +102,15 @@ impl<'a> Target<'a> {
             self.route_index_for_path(reading, routing, routes).ok().as_ref() == found.as_ref().ok()
         };
         let leads_nowhere = |reading: &str| self.route_index_for_path(reading, routing, routes).is_err();
+        // The same file has both spellings, so `/%40team` must not bypass a route for `/@team`.
+        if route.is_some_and(|route| matches!(route.action, Action::Files(_))) {
+            let decoded = path::decode_delimiters(normal);
+            if !is_same(&decoded) && !leads_nowhere(&decoded) {
+                return Err(ProxyError::Malformed(
+                    "the path selects another route if its punctuation is not percent-encoded",
+                ));
+            }
+        }
         // Decide whether to replace the client's path with the normalized path. This is needed for redirects,
         // and for `forward_auth`, because the service must receive the same path that was authorized.
         let has_forward_auth = found

@@ -121,6 +121,15 @@ pub(crate) fn interpretations_of(path: &str, encoded_slashes: bool) -> Result<Pa
     Ok(PathInterpretations { all, is_resolved })
 }
 
+/// Decodes the delimiters that a segment of a normalized path may contain either literally or encoded.
+pub(crate) fn decode_delimiters(path: &str) -> String {
+    let decode = |path: String, byte: u8| {
+        path.replace(percent_encoding::percent_encode_byte(byte), char::from(byte).encode_utf8(&mut [0]))
+    };
+    let used = "!$&'()*+,;=:@[]".bytes().filter(|byte| escapes(path).any(|escape| escape == Some(*byte)));
+    used.fold(path.to_owned(), decode)
+}
+
 /// Detects percent-encoded letters and digits, whose only use is to evade filters.
 fn has_encoded_alphanumerics(path: &str) -> bool {
     escapes(path).flatten().any(|byte| byte.is_ascii_alphanumeric())
