@@ -1,13 +1,13 @@
 //! Tests routes that serve a directory.
 
-use std::{fs, net::SocketAddr, os::unix::fs::symlink, path::Path, time::Duration};
+use std::{fs, net::SocketAddr, os::unix::fs::symlink, path::Path};
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use serde_json::{Value, json};
 
 use crate::{
     guarded::SecuredNode,
-    harness::{Connection, Response, TestCluster, call, eventually},
+    harness::{Connection, Response, TestCluster, call},
 };
 
 pub const PAGE: (&str, &str) = ("accept", "text/html");
@@ -111,10 +111,11 @@ fn entity_tags_follow_the_content_and_the_coding_when_the_root_is_switched() {
     let etags = [("1", "one"), ("2", "two"), ("3", "one")].map(|(release, content)| {
         symlink(release, base.join("next")).unwrap();
         fs::rename(base.join("next"), base.join("www")).unwrap();
-        eventually(Duration::from_secs(60), "the release is served", || match fetch(web, "/a.js", &[]) {
-            response if response.text() == content => Ok(response.header("etag").unwrap().to_owned()),
-            response => Err(response.text()),
-        })
+        // A path that is not cached reveals the switch, after which no file of the old release is served.
+        fetch(web, "/missing", &[]);
+        let response = fetch(web, "/a.js", &[]);
+        assert_eq!(response.text(), content);
+        response.header("etag").unwrap().to_owned()
     });
     assert!(etags[0] == etags[2] && etags[0] != etags[1], "{etags:?}");
     let encoded = fetch(web, "/a.js", &[("accept-encoding", "gzip, br"), ("if-none-match", &etags[2])]);
@@ -171,4 +172,19 @@ fn a_root_requires_permission_and_never_exposes_the_secrets_of_the_node() {
     assert_eq!(statuses, [200, 404, 404, 404, 404]);
     assert_eq!(apply("write", &allowed.path().join("shop")), 200);
     assert_eq!(node.json("write", "POST", "/v1/config/rollback", r#"{ "version": 1 }"#).0, 403);
+}
+
+#[test]
+fn no_spelling_of_a_path_bypasses_the_route_of_a_subdirectory() {
+    let (cluster, web) = serve(&[("@team/a", "private"), ("logo@2x", "public")]);
+    let team = json!({ "name": "team", "match": { "path_prefix": "/@team" }, "respond": { "status": 403 } });
+    let routes = json!([team, { "name": "all", "files": { "root": cluster.dir.path().join("www") } }]);
+    cluster.apply(
+        0,
+        &json!({ "listeners": { "web": { "address": "127.0.0.1:8080" } }, "routes": routes }).to_string(),
+    );
+    for path in ["/@team/a", "/%40team/a", "/@t%65am/a", "//@team/a", "/@team%2Fa", "/x/../@team/a"] {
+        assert!(matches!(fetch(web, path, &[]).status, 400 | 403), "{path}");
+    }
+    assert_eq!(fetch(web, "/logo%402x", &[]).text(), "public");
 }

@@ -7,6 +7,7 @@ use std::{
     collections::BTreeSet,
     ffi::OsStr,
     fs::{self, File, Metadata},
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     io::{self, ErrorKind},
     os::unix::{ffi::OsStrExt, fs::MetadataExt},
     path::{Path, PathBuf},
@@ -36,6 +37,12 @@ impl DirectoryTree {
         let protected =
             protected.iter().filter_map(|path| Some(identity(&fs::metadata(path).ok()?))).collect();
         Ok(Self { root: root.canonicalize()?, protected })
+    }
+
+    /// Returns a number that changes when the root is switched to another directory.
+    pub(super) fn id(&self) -> io::Result<u64> {
+        Ok(BuildHasherDefault::<DefaultHasher>::default()
+            .hash_one((&self.root, identity(&fs::metadata(&self.root)?))))
     }
 
     fn resolve_and_open(&self, path: &[u8]) -> io::Result<TreeEntry> {

@@ -26,8 +26,8 @@ const WEIGHT_MAX: usize = 16 << 20;
 /// The estimated memory of an entry or of a representation's headers.
 const OVERHEAD_BYTES: usize = 1 << 10;
 
-/// The ids of a route and of the site that it serves, if any.
-pub(super) type TreeId = (u64, Option<u64>);
+/// The ids of a route and of the site or directory that it serves.
+pub(super) type TreeId = (u64, u64);
 
 #[derive(Debug, Default)]
 pub(crate) struct LookupCache {

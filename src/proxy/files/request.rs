@@ -10,7 +10,6 @@ use bytes::Bytes;
 use http::{HeaderValue, Method, Response, StatusCode, header, request::Parts};
 
 use super::{
-    directory::DirectoryTree,
     lookup_cache::LookupCache,
     route::{FileRoute, Resource, decode_path},
     site::ServedSite,
@@ -91,7 +90,7 @@ impl FileRequest<'_> {
         path: &str,
         has_fallback: bool,
     ) -> Result<Arc<Resource>, ProxyError> {
-        let tree = (self.route.id, site.map(|site| site.id));
+        let tree = (self.route.id, site.map_or_else(|| self.route.root_id(), |site| site.id));
         let previous = match self.cache.get(tree, path, self.now) {
             Some((resource, true))
                 if has_fallback || site.is_some() || !resource.representations.is_empty() =>
@@ -100,17 +99,19 @@ impl FileRequest<'_> {
             }
             cached => cached.map(|(resource, _)| resource).unwrap_or_default(),
         };
-        let resource = Arc::new(Box::pin(self.look_up_on_disk(site, path, previous)).await?);
-        self.cache.insert(tree, path, &resource, Instant::now());
+        let (resource, tree_id) = Box::pin(self.look_up_on_disk(site, path, previous)).await?;
+        let resource = Arc::new(resource);
+        self.cache.insert((self.route.id, tree_id), path, &resource, Instant::now());
         Ok(resource)
     }
 
+    /// Returns the result, and the id of the site or directory in which it was found.
     async fn look_up_on_disk(
         &self,
         site: Option<&Arc<ServedSite>>,
         path: &str,
         previous: Arc<Resource>,
-    ) -> Result<Resource, ProxyError> {
+    ) -> Result<(Resource, u64), ProxyError> {
         let path = decode_path(path).ok_or(ProxyError::NoFile)?;
         if Descriptors::are_exhausted() {
             return Err(ProxyError::FilesUnavailable("this node has too many open files"));
@@ -119,12 +120,15 @@ impl FileRequest<'_> {
         let found = match &self.route.settings.source {
             FileSource::Site(_) => {
                 let site = Arc::clone(site.ok_or(NO_SITE)?);
-                disk.run(move || route.look_up(&*site, &path, &previous)).await
+                disk.run(move || Ok((route.look_up(&*site, &path, &previous)?, site.id))).await
             }
             FileSource::Root(root) => {
                 let (root, protected) = (root.clone(), self.sources.protected.load_full());
-                disk.run(move || route.look_up(&DirectoryTree::new(&root, &protected)?, &path, &previous))
-                    .await
+                disk.run(move || {
+                    let (tree, id) = route.open_root(&root, &protected)?;
+                    Ok((route.look_up(&tree, &path, &previous)?, id))
+                })
+                .await
             }
         };
         found.map_err(|error| describe_disk_error(&error))

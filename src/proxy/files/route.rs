@@ -1,11 +1,16 @@
 //! Resolves a path to a file, an index file or a listing. The lookups block, so workers do not run them.
 
-use std::io;
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use http::{HeaderMap, HeaderValue, header};
 use percent_encoding::percent_decode_str;
 
 use super::{
+    directory::DirectoryTree,
     listing, media_type,
     representation::Representation,
     tree::{FileTree, TreeEntry, TreeFile, join},
@@ -28,6 +33,9 @@ pub(crate) struct FileRoute {
     /// The percent-encoded path of the fallback file.
     pub(super) fallback: Option<String>,
     pub(super) disk: DiskQueue,
+    /// The id of the directory to which the root last resolved. It is part of the cache key, so that all workers
+    /// stop serving a release as soon as one lookup has seen the next release.
+    root_id: AtomicU64,
 }
 
 /// The result of looking up a path.
@@ -52,7 +60,27 @@ pub(super) fn decode_path(path: &str) -> Option<Vec<u8>> {
 impl FileRoute {
     pub(crate) fn new(settings: &Files) -> Self {
         let fallback = settings.fallback.as_ref().map(|path| listing::encode_path(path.as_bytes()));
-        Self { id: rand::random(), settings: settings.clone(), fallback, disk: DiskQueue::new() }
+        Self {
+            id: rand::random(),
+            settings: settings.clone(),
+            fallback,
+            disk: DiskQueue::new(),
+            root_id: AtomicU64::new(0),
+        }
+    }
+
+    pub(super) fn root_id(&self) -> u64 {
+        self.root_id.load(Ordering::Relaxed)
+    }
+
+    /// Resolves the root, and returns its directory and that directory's id.
+    pub(super) fn open_root(&self, root: &Path, protected: &[PathBuf]) -> io::Result<(DirectoryTree, u64)> {
+        let previous_id = self.root_id();
+        let tree = DirectoryTree::new(root, protected)?;
+        let id = tree.id()?;
+        // A slow lookup must not overwrite the result of a later one.
+        let _ = self.root_id.compare_exchange(previous_id, id, Ordering::Relaxed, Ordering::Relaxed);
+        Ok((tree, id))
     }
 
     /// Looks up a decoded path. `previous` is the result of an earlier lookup of the same path.
