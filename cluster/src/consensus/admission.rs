@@ -84,6 +84,12 @@ impl JoinError {
     }
 }
 
+/// Returns the voters after the promotion of `id`, which replaces any voter with the same `name`.
+pub(crate) fn voters_after_promotion(id: NodeId, name: &str, membership: &Membership) -> BTreeSet<NodeId> {
+    let stays = |voter: &NodeId| membership.nodes.get(voter).is_none_or(|node| node.name != name);
+    membership.voters.iter().flatten().copied().filter(stays).chain([id]).collect()
+}
+
 impl NodeAdmission {
     pub(crate) fn new(
         profile: Arc<NodeProfile>,
@@ -451,8 +457,7 @@ impl NodeAdmission {
         let same_name = |other: &NodeId| {
             *other != id && membership.nodes.get(other).is_some_and(|node| node.name == name)
         };
-        let mut wanted: BTreeSet<_> = voters.iter().copied().filter(|voter| !same_name(voter)).collect();
-        wanted.insert(id);
+        let wanted = voters_after_promotion(id, name, membership);
         self.site_contents.require_majority(&wanted).await?;
         let replaced: Vec<_> = voters.difference(&wanted).collect();
         self.group.core.change_voters(wanted.clone()).await?;

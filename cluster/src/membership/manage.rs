@@ -29,7 +29,10 @@ use tokio::{sync::Notify, time::Instant};
 use tonic::Code;
 
 use crate::{
-    consensus::{admission::JoinError, group::Leader},
+    consensus::{
+        admission::{JoinError, voters_after_promotion},
+        group::Leader,
+    },
     error::{ManageError, NO_LEADER_MESSAGE, ProposeError},
     membership::admin_port,
     node::{Node, live_members::collect_replies_from_live_members, status},
@@ -572,10 +575,15 @@ async fn promote_learner(node: &Node, id: NodeId, deadline: Instant) -> Result<N
                 describe_nodes(&membership, [id])
             )));
         }
+        wait_for_site_contents(node, &voters_after_promotion(id, &record.name, &membership), deadline)
+            .await?;
         let problem = match node.admission.try_lock_membership() {
             None => "another membership change is in progress".to_owned(),
             Some(_one_at_a_time) => {
                 let left = deadline.saturating_duration_since(Instant::now());
+                // The membership may have changed while this call waited without the lock.
+                let membership = node.group.core.state_watcher().membership();
+                let record = find_member(node, &membership, id)?;
                 let promoted = node.admission.promote_to_voter(id, &record.name, &membership);
                 match tokio::time::timeout(left, promoted).await {
                     Ok(Ok(())) => return Ok(id),
