@@ -142,7 +142,11 @@ impl Publish {
         call.headers.push((header::CONTENT_TYPE, "application/octet-stream".into()));
         let chunks =
             pack.inspect(|chunk| progress.advance(chunk.as_ref().map_or(0, |chunk| chunk.len() as u64)));
-        client.upload(&call, chunks).await.map(drop)
+        match client.upload(&call, chunks).await {
+            // An upload alone never changes the site, so its failure is a temporary refusal.
+            Err(Error::Unknown(detail)) => Err(Error::Refused { status: 503, kind: String::new(), detail }),
+            result => result.map(drop),
+        }
     }
 }
 

@@ -166,7 +166,7 @@ impl PackWriter {
                 PackEvent::Begin => self.file = Some(self.store.create_temporary()?),
                 PackEvent::Data(data) => self.file.as_mut().map_or(Ok(()), |file| append(file, data))?,
                 PackEvent::End(hash) => {
-                    self.file.take().map_or(Ok(()), |file| self.store.persist(file, hash))?
+                    self.file.take().map_or(Ok(()), |file| self.store.persist(file, hash))?;
                 }
             }
         }
