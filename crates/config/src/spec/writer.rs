@@ -13,7 +13,7 @@ use crate::{
 const LINE_WIDTH_MAX: usize = 110;
 /// Keys that are written first, for readability. All other keys follow in alphabetical order.
 const LEADING_KEYS: &str = "name listeners address match host one_level path path_prefix path_regex service split redirect \
-                            respond to status regex cert_file domains endpoints rate per burst";
+                            respond files root index to status regex cert_file domains endpoints rate per burst";
 
 pub(super) fn format_document(
     root: &Value,
