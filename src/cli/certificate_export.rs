@@ -36,8 +36,9 @@ pub(super) async fn run(client: &Client, output: Format, name: &str, dir: &Path)
     })
 }
 
-/// Replaces the files whose content differs, and returns whether there were any. Both are written before either is renamed, so that
-/// a full disk cannot leave a key with the wrong certificate. An existing file keeps its owner, its group and the group's access.
+/// Replaces the files whose content differs, and returns whether there were any. Both are written before
+/// either is renamed, so that a full disk cannot leave a key with the wrong certificate. An existing file
+/// keeps its owner, its group and the group's access.
 fn replace_files(dir: &Path, files: [(&Path, &str, u32); 2]) -> io::Result<bool> {
     fs::create_dir_all(dir)?;
     let mut staged = Vec::new();

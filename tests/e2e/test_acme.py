@@ -61,7 +61,8 @@ def site(cleanup, tmp_path):
 
 def test_cloudflare_records_follow_cnames_and_are_removed(site, cleanup):
     api = cleanup.enter_context(serving(Cloudflare()))
-    dns = {"provider": "cloudflare", "token": "right-token", "endpoint": f"http://127.0.0.1:{api.server_port}", "wait": "0s"}
+    site.cli("secret", "set", "cloudflare", "--file", site.write("right-token\n"))
+    dns = {"provider": "cloudflare", "token": "${secret:cloudflare}", "endpoint": f"http://127.0.0.1:{api.server_port}", "wait": "0s"}
     error = site.order("failing", dns=dns | {"token": "wrong-token"})["error"]
     assert "Authentication error" in error
     assert "wrong-token" not in error

@@ -20,7 +20,8 @@ pub(super) fn key_type(output: &mut Translation, position: &str, name: &str) -> 
     Some(translated.into())
 }
 
-/// Translates a DNS provider, and adds a note about what the operator must still do. Credentials are never copied.
+/// Translates a DNS provider, and adds a note about what the operator must still do. Credentials are never
+/// copied.
 pub(super) fn dns_provider(
     output: &mut Translation,
     position: &str,

@@ -1,7 +1,8 @@
-//! The cluster's ACME accounts. There is one account per CA and email address, or per CA and external account.
+//! The cluster's ACME accounts. There is one account per CA and email address, or per CA and external
+//! account.
 //!
-//! A key is stored before it is registered, so that a lost response cannot use up a one-time external account binding (EAB). A
-//! rejected account is overwritten only when its successor exists.
+//! A key is stored before it is registered, so that a lost response cannot use up a one-time external account
+//! binding (EAB). A rejected account is overwritten only when its successor exists.
 
 use std::{
     collections::HashMap,
@@ -29,7 +30,8 @@ use crate::config::{
 
 /// Prefix of the secrets that hold accounts.
 pub(super) const ACCOUNT_PREFIX: &str = "accounts/";
-/// Minimum time between automatic replacements of an account. Let's Encrypt allows ten new accounts in three hours.
+/// Minimum time between automatic replacements of an account. Let's Encrypt allows ten new accounts in three
+/// hours.
 const REPLACEMENT_INTERVAL_SECONDS: i64 = 1800;
 
 /// Holds one lock per ACME account, so that concurrent orders do not create the same account twice.
@@ -65,8 +67,8 @@ impl AccountRecord {
 }
 
 impl Accounts {
-    /// Loads the stored account, or creates an account and thereby agrees to the CA's terms of service. The stored account is
-    /// replaced if it is the `rejected` account.
+    /// Loads the stored account, or creates an account and thereby agrees to the CA's terms of service. The
+    /// stored account is replaced if it is the `rejected` account.
     pub(super) async fn open(
         &self,
         slot: &AccountSlot<'_>,
@@ -97,7 +99,8 @@ impl<'a> AccountSlot<'a> {
         // If a fallback CA is configured, the binding is sent only to the CA that requires it.
         let is_bound = client.directory.requires_external_account() || acme.fallback.is_none();
         let external = acme.account.as_ref().filter(|_| is_bound);
-        // Some CAs accept a binding only once, so a changed email address must not create a second account for it.
+        // Some CAs accept a binding only once, so a changed email address must not create a second account
+        // for it.
         let owner = external.map(|external| &external.key_id).or(acme.email.as_ref());
         let hash = sha256_hex(format!("{} {}", client.url, owner.map_or("", |owner| owner)));
         Self { client, email: acme.email.as_ref(), external, name: format!("{ACCOUNT_PREFIX}{hash}") }
@@ -171,7 +174,8 @@ impl<'a> AccountSlot<'a> {
         Ok(account)
     }
 
-    /// Completes a registration whose outcome is unknown. Returns `None` if there is no key, or its account is deactivated.
+    /// Completes a registration whose outcome is unknown. Returns `None` if there is no key, or its account
+    /// is deactivated.
     async fn resume_registration(&self, stored_key: &[u8]) -> Result<Option<Account>, OrderFailure> {
         let Some(key) = AccountKey::from_der(stored_key) else { return Ok(None) };
         let url = match self.look_up(&key).await {

@@ -30,7 +30,8 @@ use crate::{
     control::secrets::SecretError,
 };
 
-/// Maximum number of attempts to remove TXT records. Their interval doubles from two seconds, so they span about three days.
+/// Maximum number of attempts to remove TXT records. Their interval doubles from two seconds, so they span
+/// about three days.
 const CLEANUP_ATTEMPTS_MAX: u32 = 18;
 
 /// One attempt to obtain or renew a certificate.
@@ -62,7 +63,8 @@ pub enum AttemptOutcome {
 }
 
 impl Attempt {
-    /// Prepares an attempt for the certificate `name` that uses http-01 and shares nothing with other attempts.
+    /// Prepares an attempt for the certificate `name` that uses http-01 and shares nothing with other
+    /// attempts.
     #[must_use]
     pub fn new(environment: Arc<dyn Environment>, name: String, acme: Acme) -> Self {
         let (accounts, dns01) = Default::default();
@@ -161,7 +163,8 @@ impl Attempt {
         })
     }
 
-    /// Discards the pending order and all backoff if the ACME settings have changed or an operator has requested a renewal.
+    /// Discards the pending order and all backoff if the ACME settings have changed or an operator has
+    /// requested a renewal.
     async fn restart_if_reconfigured_or_requested(
         &self,
         stored: &mut StoredRecord,
@@ -183,13 +186,15 @@ impl Attempt {
         }
         let Some((revision, _)) = request else { return Ok(()) };
         match self.environment.remove(&request_name, revision).await {
-            // A conflict means that an operator has requested another renewal, which the next attempt handles.
+            // A conflict means that an operator has requested another renewal, which the next attempt
+            // handles.
             Err(SecretError::Conflict { .. }) => Ok(()),
             removed => removed,
         }
     }
 
-    /// Replaces the record's certificate. The next renewal check is due immediately, and fetches the CA's renewal information.
+    /// Replaces the record's certificate. The next renewal check is due immediately, and fetches the CA's
+    /// renewal information.
     async fn install(
         &self,
         stored: &mut StoredRecord,
@@ -209,7 +214,8 @@ impl Attempt {
         stored.save(&*self.environment).await
     }
 
-    /// Moves a replaced certificate to a record of its own if it is valid for a name for which its successor is not.
+    /// Moves a replaced certificate to a record of its own if it is valid for a name for which its successor
+    /// is not.
     async fn retain_if_useful(
         &self,
         old: IssuedCertificate,
@@ -267,7 +273,8 @@ impl Attempt {
         Ok(AttemptOutcome::Issued)
     }
 
-    /// Advances the order at the CA `url`, and starts over with a new account if the CA rejects the stored account.
+    /// Advances the order at the CA `url`, and starts over with a new account if the CA rejects the stored
+    /// account.
     async fn order_from(
         &self,
         url: &str,

@@ -39,7 +39,8 @@ pub(super) struct Dns01 {
     pub(super) allowed_commands: Vec<PathBuf>,
     /// The resolvers from `dns.servers`. If there are none, the system's resolvers are used.
     pub(super) resolvers: Vec<SocketAddr>,
-    /// Recently used providers, newest first. They can remove the records of a certificate whose settings have left the document.
+    /// Recently used providers, newest first. They can remove the records of a certificate whose settings
+    /// have left the document.
     recent_providers: Vec<DnsProvider>,
 }
 
@@ -72,7 +73,8 @@ impl Dns01 {
         self.recent_providers.truncate(RECENT_PROVIDERS_MAX);
     }
 
-    /// Determines the challenge record for `domain`, which may be a wildcard. An error includes advice for the operator.
+    /// Determines the challenge record for `domain`, which may be a wildcard. An error includes advice for
+    /// the operator.
     pub(super) async fn locate(
         &self,
         provider: &DnsProvider,
@@ -103,7 +105,8 @@ impl Dns01 {
         ))
     }
 
-    /// Publishes the records and waits for DNS propagation. The wait grows with the number of `refusals` by the CA.
+    /// Publishes the records and waits for DNS propagation. The wait grows with the number of `refusals` by
+    /// the CA.
     pub(super) async fn publish(
         &self,
         solver: &DnsSolver,
@@ -134,7 +137,8 @@ impl Dns01 {
                     reason,
                     "cannot remove the TXT record of a dns-01 challenge"
                 );
-                // Stop, because each further failure could cost a timeout. The retry begins with another record.
+                // Stop, because each further failure could cost a timeout. The retry begins with another
+                // record.
                 return records.rotate_left(1);
             }
             records.remove(0);
@@ -203,7 +207,8 @@ impl Dns01 {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Change {
-    /// With `waits`, the change also waits until the provider reports that it has reached all locations, if the provider can.
+    /// With `waits`, the change also waits until the provider reports that it has reached all locations, if
+    /// the provider can.
     Add {
         waits: bool,
     },

@@ -14,7 +14,8 @@ pub trait Environment: Send + Sync {
     /// Returns the revision and value of a secret.
     fn read(&self, name: &str) -> Option<(u64, Bytes)>;
 
-    /// Stores a secret if it has the `expected` revision, which is 0 for a new secret. Returns the new revision.
+    /// Stores a secret if it has the `expected` revision, which is 0 for a new secret. Returns the new
+    /// revision.
     fn write<'a>(
         &'a self,
         name: &'a str,
@@ -28,7 +29,8 @@ pub trait Environment: Send + Sync {
     /// Sends a request to a CA. The caller applies a timeout.
     fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, Result<Response<Bytes>, String>>;
 
-    /// Waits until the live nodes have installed `revision` of a certificate's record, and returns the nodes that still lag.
+    /// Waits until the live nodes have installed `revision` of a certificate's record, and returns the nodes
+    /// that still lag.
     fn nodes_behind<'a>(&'a self, certificate: &'a str, revision: u64) -> BoxFuture<'a, Vec<String>>;
 }
 

@@ -8,7 +8,8 @@ use http::StatusCode;
 use super::protocol::messages::Problem;
 use crate::{config::document::Challenge, control::secrets::SecretError};
 
-/// Maximum size of an error, which must fit into the certificate's record. Let's Encrypt's link for unpausing an account can have several KiB.
+/// Maximum size of an error, which must fit into the certificate's record. Let's Encrypt's link for unpausing
+/// an account can have several KiB.
 const REASON_BYTES_MAX: usize = 12 << 10;
 /// Maximum number of characters quoted from a response that is not a problem document.
 const OTHER_BODY_CHARS_MAX: usize = 200;
@@ -30,7 +31,8 @@ pub(super) enum FailureKind {
     NoResponse,
     /// The CA reported a temporary error.
     ServerError,
-    /// The challenge response could not be published on a node or in DNS. A new order would fail in the same way.
+    /// The challenge response could not be published on a node or in DNS. A new order would fail in the same
+    /// way.
     ChallengeNotPublished,
     /// The CA rejected the nonce. The request can be retried immediately.
     BadNonce,

@@ -12,7 +12,8 @@ use tokio::{
 use super::{node_environment::NodeEnvironment, protocol::client::Client, serving::Certificates};
 use crate::clock::wall_clock_s;
 
-/// The peer call that checks whether a node can use the CA of a certificate. The request is the certificate's name.
+/// The peer call that checks whether a node can use the CA of a certificate. The request is the certificate's
+/// name.
 const PROBE_TOPIC: &str = "certificates/probe-ca";
 const PROBE_SUCCESS: &[u8] = b"reachable";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,7 +34,8 @@ struct Handover {
     next_probe_at: Instant,
 }
 
-/// Runs until the future is dropped. `unavailable` receives the name of each certificate whose CA this node could not use.
+/// Runs until the future is dropped. `unavailable` receives the name of each certificate whose CA this node
+/// could not use.
 pub(super) async fn run(certificates: Certificates, mut unavailable: watch::Receiver<String>) {
     let (cluster, certificates) = (certificates.cluster().clone(), Arc::new(certificates));
     // The cluster owns the handler, so a strong reference to the certificates would keep both alive forever.
@@ -62,8 +64,8 @@ pub(super) async fn run(certificates: Certificates, mut unavailable: watch::Rece
     }
 }
 
-/// Returns whether this node can fetch the directory of the CA at which the certificate `name` last failed. Returns `None` if the
-/// certificate is not failing.
+/// Returns whether this node can fetch the directory of the CA at which the certificate `name` last failed.
+/// Returns `None` if the certificate is not failing.
 async fn can_use_ca(certificates: &Certificates, name: &str) -> Option<bool> {
     let url = certificates.inventory().get(name).record.failed_directory.clone()?;
     let environment = NodeEnvironment::new(certificates, certificates.settings(name)?.ca_file);

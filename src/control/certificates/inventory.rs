@@ -1,4 +1,5 @@
-//! This node's parsed copy of all certificate records, including those whose names have left the gateway document.
+//! This node's parsed copy of all certificate records, including those whose names have left the gateway
+//! document.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -30,7 +31,8 @@ impl CachedRecord {
     pub(super) fn reload(self, secrets: &Secrets, name: &str, revision: u64) -> Self {
         let stored = (revision != self.revision).then(|| StoredRecord::read(secrets, name)).flatten();
         let Some(StoredRecord { revision, record, .. }) = stored else { return self };
-        // Keep the cached certificate if restoring a backup has removed the stored one. The alternative is a self-signed certificate.
+        // Keep the cached certificate if restoring a backup has removed the stored one. The alternative is a
+        // self-signed certificate.
         let changed = record.issued.as_ref().filter(|_| record.issued != self.record.issued);
         let certified = changed.and_then(IssuedCertificate::parse).map(Arc::new).or(self.certified);
         Self { revision, record: Arc::new(record), certified }
@@ -104,7 +106,8 @@ impl Inventory {
         (!certificates.is_superseded(name)).then(|| managed.acme.clone())
     }
 
-    /// Returns the newest certificate of another record that satisfies `acme` better than the certificate of `name`.
+    /// Returns the newest certificate of another record that satisfies `acme` better than the certificate of
+    /// `name`.
     pub(super) fn better_certificate(&self, name: &str, acme: &Acme, now: i64) -> Option<IssuedCertificate> {
         let own_at = self.0.get(name).and_then(|own| own.fitting(acme, now)).map(|own| own.at);
         // An issuance time in the future was written by a node with a wrong clock.
@@ -139,7 +142,8 @@ impl Inventory {
     }
 }
 
-/// Returns the on-demand settings, unless `host` is the name of a certificate of the document, which owns the record of that name.
+/// Returns the on-demand settings, unless `host` is the name of a certificate of the document, which owns the
+/// record of that name.
 pub(super) fn on_demand_template<'a>(table: &'a RoutingTable, host: &str) -> Option<&'a Acme> {
     let certificates = &table.routing.certificates;
     certificates.on_demand().filter(|_| certificates.get(host).is_none())

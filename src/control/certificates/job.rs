@@ -1,4 +1,5 @@
-//! The leader's tasks for one certificate: running an attempt with up-to-date state, and cleaning up after an order.
+//! The leader's tasks for one certificate: running an attempt with up-to-date state, and cleaning up after an
+//! order.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use crate::clock::wall_clock_s;
 
 const CLUSTER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Delay after a record could not be saved. It replaces the record's retry time, so that retries do not flood the CA.
+/// Delay after a record could not be saved. It replaces the record's retry time, so that retries do not flood
+/// the CA.
 const UNSAVED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Runs an attempt, and sends the certificate's name to `unavailable` if this node cannot use the CA.
@@ -64,7 +66,8 @@ pub(super) async fn attempt(
                 reason,
                 "cannot save the state of a certificate order in the cluster; retrying"
             );
-            // A changed revision shows that the cluster accepts writes, and that this one conflicted with another.
+            // A changed revision shows that the cluster accepts writes, and that this one conflicted with
+            // another.
             sleep(if certificates.stored_revision(&name) == stored.revision {
                 UNSAVED_RETRY_DELAY
             } else {
@@ -79,8 +82,8 @@ pub(super) async fn attempt(
     }
 }
 
-/// Calls the `ask` URL again before an on-demand certificate is renewed or retried. An error does not count as a denial, so that an
-/// outage of that URL lets no certificate expire.
+/// Calls the `ask` URL again before an on-demand certificate is renewed or retried. An error does not count
+/// as a denial, so that an outage of that URL lets no certificate expire.
 async fn is_approval_withdrawn(
     attempt: &Attempt,
     StoredRecord { record, .. }: &StoredRecord,
@@ -113,7 +116,8 @@ fn imported_certificate(
     })
 }
 
-/// Discards the order and removes the TXT records of a certificate, unless its record has changed since `revision`.
+/// Discards the order and removes the TXT records of a certificate, unless its record has changed since
+/// `revision`.
 pub(super) async fn clean_up(certificates: Certificates, dns01: Dns01, name: String, revision: u64) {
     if let Some(mut stored) =
         StoredRecord::read(certificates.secrets(), &name).filter(|stored| stored.revision == revision)

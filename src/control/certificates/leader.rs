@@ -39,15 +39,18 @@ use crate::{
 
 /// Maximum number of running tasks that started less than `SLOW_TASK_AGE` ago.
 const RECENT_TASKS_MAX: usize = 16;
-/// A task of this age is waiting for a CA or for DNS. It no longer holds up other tasks, and a renewal request cancels it.
+/// A task of this age is waiting for a CA or for DNS. It no longer holds up other tasks, and a renewal
+/// request cancels it.
 const SLOW_TASK_AGE: Duration = Duration::from_secs(3);
-/// Maximum number of running tasks. Retries may use only half of them, so that failing certificates cannot block new ones.
+/// Maximum number of running tasks. Retries may use only half of them, so that failing certificates cannot
+/// block new ones.
 const TASKS_MAX: usize = 256;
 /// Interval for checking the leadership and which certificates are due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for deleting unused certificates.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
-/// How long an on-demand host may lack a valid certificate before it is deleted. Its next handshake starts over.
+/// How long an on-demand host may lack a valid certificate before it is deleted. Its next handshake starts
+/// over.
 const FAILING_ON_DEMAND_SECONDS_MAX: i64 = 24 * 3600;
 
 /// The scheduler for certificate orders. It runs on every node, but is idle except on the leader.
@@ -117,7 +120,8 @@ impl Leader {
         self
     }
 
-    /// Runs the scheduler and this node's approval of on-demand hosts forever. Dropping the future cancels the running attempts.
+    /// Runs the scheduler and this node's approval of on-demand hosts forever. Dropping the future cancels
+    /// the running attempts.
     pub async fn run(self) {
         let handover = handover::run(self.certificates.clone(), self.unavailable.subscribe());
         let approvals = on_demand::run(self.certificates.clone());
@@ -180,7 +184,8 @@ impl Leader {
         tokio::time::sleep(inventory.pause_between_scans()).await;
     }
 
-    /// Cancels each task whose certificate has been removed or reconfigured, and each slow task that holds up a renewal request.
+    /// Cancels each task whose certificate has been removed or reconfigured, and each slow task that holds up
+    /// a renewal request.
     fn cancel_obsolete_tasks(
         &mut self,
         table: &RoutingTable,
@@ -245,7 +250,8 @@ impl Leader {
         due
     }
 
-    /// A new leader retries each failed order once without backoff, because an operator may have restarted it after a repair.
+    /// A new leader retries each failed order once without backoff, because an operator may have restarted it
+    /// after a repair.
     fn skips_backoff(&self, name: &str, record: &Record) -> bool {
         record.earliest_retry.is_some_and(|at| at <= wall_clock_s()) && !self.visited.contains(name)
     }
@@ -260,7 +266,8 @@ impl Leader {
         let Some(acme) = inventory.settings(table, name).filter(|_| !self.running.contains_key(name)) else {
             return;
         };
-        // Do not order two certificates with a common domain at once, because the proxy can serve only one challenge response per domain.
+        // Do not order two certificates with a common domain at once, because the proxy can serve only one
+        // challenge response per domain.
         let mut busy = self.running.values().flat_map(|task| &task.acme).flat_map(|other| &other.domains);
         if busy.any(|domain| acme.domains.contains(domain)) {
             return;
@@ -294,6 +301,11 @@ impl Leader {
             }
             let acme = inventory.settings(table, name);
             if (acme.is_none() || record.order.is_none()) && self.has_capacity(Priority::Retry) {
+                // A new leader has never seen the settings of a removed certificate, but others may use the
+                // same provider.
+                for (_, other) in table.routing.certificates.managed_or_superseded() {
+                    self.dns01.remember(other.acme.dns.as_ref());
+                }
                 self.dns01.remember(acme.as_ref().and_then(|acme| acme.dns.as_ref()));
                 let handle = self.tasks.spawn(job::clean_up(
                     self.certificates.clone(),

@@ -1,7 +1,7 @@
 //! Approves hosts for on-demand certificates, and holds their handshakes until the certificate is issued.
 //!
-//! The node that sees the handshake calls the `ask` URL and marks the host's record as approved. The leader then orders it like any
-//! other certificate, so there is one order however many nodes see the host.
+//! The node that sees the handshake calls the `ask` URL and marks the host's record as approved. The leader
+//! then orders it like any other certificate, so there is one order however many nodes see the host.
 
 use std::{collections::HashMap, time::Duration};
 

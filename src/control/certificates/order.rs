@@ -45,7 +45,8 @@ pub(super) struct OrderContext<'a> {
     pub(super) challenges: &'a [Challenge],
     /// The identifier of the certificate being replaced, if the CA supports renewal information (ARI).
     pub(super) replaces: Option<String>,
-    /// Whether the current certificate expires soon. If so, validation proceeds even if a node lacks the challenge response.
+    /// Whether the current certificate expires soon. If so, validation proceeds even if a node lacks the
+    /// challenge response.
     pub(super) is_urgent: bool,
     pub(super) stored: &'a mut StoredRecord,
 }
@@ -68,7 +69,11 @@ impl OrderContext<'_> {
     /// Advances the order until it is complete or the CA needs more time.
     pub(super) async fn advance(mut self) -> Result<OrderProgress, OrderFailure> {
         if self.order().url.is_empty() {
-            self.place_order().await?;
+            let placed = self.place_order().await?;
+            let starts_over = self.stored.record.is_requested || self.stored.record.refusals > 0;
+            if starts_over && self.cancel_inherited_validations(&placed).await {
+                self.place_order().await?;
+            }
         }
         let Order { url, key, waiting_since, .. } = self.order().clone();
         let mut interval = if waiting_since.is_some() { Duration::MAX } else { POLL_INTERVAL_MIN };
@@ -88,7 +93,8 @@ impl OrderContext<'_> {
                 Status::Pending | Status::Ready | Status::Processing => {
                     let retry_after = reply.retry_after();
                     let requested = Duration::from_secs(retry_after.unwrap_or(0).max(0).unsigned_abs());
-                    // Poll once even after a long `Retry-After`, because most orders are ready within seconds.
+                    // Poll once even after a long `Retry-After`, because most orders are ready within
+                    // seconds.
                     if interval > POLL_INTERVAL_MAX {
                         return Ok(OrderProgress::Waiting { retry_after });
                     }
@@ -121,7 +127,7 @@ impl OrderContext<'_> {
         self.client.post(self.account, url, None).await
     }
 
-    async fn place_order(&mut self) -> Result<(), OrderFailure> {
+    async fn place_order(&mut self) -> Result<Reply, OrderFailure> {
         let key = keys::generate(self.acme.key_type).await?.serialize_pem();
         *self.order() = Order {
             directory: self.client.url.to_owned(),
@@ -129,14 +135,16 @@ impl OrderContext<'_> {
             key,
             ..Order::default()
         };
-        // Store the order before sending it, so that a full store is detected before the CA has created an order.
+        // Store the order before sending it, so that a full store is detected before the CA has created an
+        // order.
         self.save().await?;
         let reply = loop {
             let payload = self.new_order_payload();
             let is_replacement = self.replaces.take().is_some();
             match self.client.post(self.account, &self.client.directory.new_order, Some(&payload)).await {
-                // Retry without `replaces`. CAs reject it with various statuses if they do not know the old certificate, if it
-                // belongs to another account, or if an abandoned order has already named it.
+                // Retry without `replaces`. CAs reject it with various statuses if they do not know the old
+                // certificate, if it belongs to another account, or if an abandoned order has already named
+                // it.
                 Err(
                     OrderFailure { kind: FailureKind::Refused | FailureKind::Unauthorized, .. }
                     | OrderFailure { kind: FailureKind::ServerError, retry_after: None, .. },
@@ -147,7 +155,30 @@ impl OrderContext<'_> {
         self.order().url = reply.location()?;
         self.save().await?;
         tracing::info!(certificate = self.name, directory = self.client.url, "a certificate was ordered");
-        Ok(())
+        Ok(reply)
+    }
+
+    /// Deactivates the validations that are already running in a new order, and returns whether there were
+    /// any. Some CAs reuse a pending order or authorization, so the new order would hang like the abandoned
+    /// order.
+    async fn cancel_inherited_validations(&self, placed: &Reply) -> bool {
+        let urls = placed.json::<OrderObject>().map(|order| order.authorizations).unwrap_or_default();
+        let (payload, mut has_cancelled) = (json!({ "status": "deactivated" }), false);
+        for url in urls.iter().take(self.acme.domains.len()) {
+            let Ok(authorization) =
+                self.fetch(url).await.and_then(|reply| reply.json::<AuthorizationObject>())
+            else {
+                break;
+            };
+            let has_begun = authorization
+                .challenges
+                .iter()
+                .any(|one| one.status != Status::Pending || one.error.is_some());
+            if authorization.status == Status::Pending && has_begun {
+                has_cancelled |= self.client.post(self.account, url, Some(&payload)).await.is_ok();
+            }
+        }
+        has_cancelled
     }
 
     fn new_order_payload(&self) -> Value {
@@ -165,7 +196,8 @@ impl OrderContext<'_> {
         payload
     }
 
-    /// Returns the profile to request. Profile names differ between CAs, so the fallback CA only gets a name that it offers.
+    /// Returns the profile to request. Profile names differ between CAs, so the fallback CA only gets a name
+    /// that it offers.
     fn profile(&self) -> Option<&str> {
         let configured = self.acme.profile.as_deref();
         let is_required = configured.is_some() && self.acme.directories()[0].to_string() == self.client.url;
@@ -210,7 +242,8 @@ impl OrderContext<'_> {
         Ok(default)
     }
 
-    /// Publishes the challenge responses on all live nodes or in DNS, then asks the CA to validate the pending challenges.
+    /// Publishes the challenge responses on all live nodes or in DNS, then asks the CA to validate the
+    /// pending challenges.
     async fn start_validation(&mut self, order: &OrderObject) -> Result<(), OrderFailure> {
         let mut selected = self.select_challenges(order).await?;
         let thumbprint = self.account.key.thumbprint();
@@ -263,7 +296,8 @@ impl OrderContext<'_> {
         Err(OrderFailure::new(FailureKind::ChallengeNotPublished, reason))
     }
 
-    /// Publishes the challenge responses in DNS. The TXT records are saved first, so that any leader can remove them.
+    /// Publishes the challenge responses in DNS. The TXT records are saved first, so that any leader can
+    /// remove them.
     async fn publish_in_dns(&mut self, solver: &DnsSolver) -> Result<(), OrderFailure> {
         let failed = |reason: String| OrderFailure::new(FailureKind::ChallengeNotPublished, reason);
         let mut records = Vec::new();
@@ -307,7 +341,8 @@ impl OrderContext<'_> {
         Ok(selected)
     }
 
-    /// Selects the challenge that the CA is already validating, or else our most preferred type that it offers.
+    /// Selects the challenge that the CA is already validating, or else our most preferred type that it
+    /// offers.
     fn select_challenge(
         &self,
         authorization: AuthorizationObject,

@@ -2,10 +2,10 @@
 //! failures.
 //!
 //! The record is a single secret, so that certificate, key and order change atomically. An operator's renewal
-//! request is a separate secret, so that it cannot conflict with the writes of an order. Release 0.3.0 reads and writes the same records
-//! during an upgrade, so every newer field must have a usable default.
+//! request is a separate secret, so that it cannot conflict with the writes of an order. Release 0.3.0 reads
+//! and writes the same records during an upgrade, so every newer field must have a usable default.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -140,8 +140,8 @@ pub(super) struct StoredRecord {
 
 /// Hashes all ACME settings, including keys, so that any change triggers a new attempt.
 ///
-/// Settings that release 0.3.0 supports must have the hash that it stored. Otherwise an upgrade would discard pending orders and the
-/// CAs' rate limits.
+/// Settings that release 0.3.0 supports must have the hash that it stored. Otherwise an upgrade would discard
+/// pending orders and the CAs' rate limits.
 pub(super) fn fingerprint(acme: &Acme) -> String {
     let Acme {
         domains,
@@ -159,6 +159,10 @@ pub(super) fn fingerprint(acme: &Acme) -> String {
     } = acme;
     // All on-demand certificates share one fingerprint, so that the leader need not compute thousands.
     let domains = if on_demand.is_some() { &[][..] } else { &domains[..] };
+    // The in-memory path of a stored secret ends in a number that differs between nodes.
+    let ca_file = ca_file.as_deref().map(|path| {
+        path.to_str().and_then(|path| path.split_once("}#")).map_or(path, |(secret, _)| Path::new(secret))
+    });
     let dns_key = dns.as_ref().and_then(|dns| match &dns.provider {
         DnsProvider::Server(server) => Some(server.key()),
         DnsProvider::Cloudflare { token, .. } => Some(token.0.clone().into_bytes()),
@@ -200,7 +204,8 @@ impl Record {
         self.limited.clear();
     }
 
-    /// Returns when the CA `directory` accepts requests again, which is `now` if it has not requested a pause.
+    /// Returns when the CA `directory` accepts requests again, which is `now` if it has not requested a
+    /// pause.
     pub(super) fn available_at(&self, directory: &str, now: i64) -> i64 {
         let until = self.limited.get(directory).copied();
         until.filter(|until| (now..=now + 2 * ATTEMPT_DELAY_SECONDS_MAX).contains(until)).unwrap_or(now)
@@ -212,7 +217,8 @@ impl IssuedCertificate {
         ValidatedCertificate::new(&self.chain, &self.key).ok()
     }
 
-    /// Returns whether this certificate, whose parsed form is `parsed`, satisfies the settings until its renewal time.
+    /// Returns whether this certificate, whose parsed form is `parsed`, satisfies the settings until its
+    /// renewal time.
     pub(super) fn fits(&self, parsed: &ValidatedCertificate, acme: &Acme) -> bool {
         let was_ordered_alike = |issuer: &String| {
             acme.directories().iter().any(|named| named.to_string() == *issuer)
@@ -233,7 +239,8 @@ impl Order {
 }
 
 impl StoredRecord {
-    /// Reads a record from this node's replica. Returns `None` if the record exists but cannot be decrypted or parsed.
+    /// Reads a record from this node's replica. Returns `None` if the record exists but cannot be decrypted
+    /// or parsed.
     pub(super) fn read(secrets: &Secrets, certificate: &str) -> Option<Self> {
         let stored = Self::read_with(certificate, |name| secrets.get(name))?;
         (stored.revision > 0 || secrets.revision(&stored.name).is_none()).then_some(stored)

@@ -68,7 +68,8 @@ pub(super) fn ari_identifier(certified: &ValidatedCertificate) -> Option<String>
     Some(format!("{}.{}", base64url(issuer.0), base64url(parsed.raw_serial())))
 }
 
-/// Updates the planned renewal time. Returns the seconds until the next check, or `None` if the certificate must be renewed now.
+/// Updates the planned renewal time. Returns the seconds until the next check, or `None` if the certificate
+/// must be renewed now.
 pub(super) async fn seconds_until_next_check(
     environment: &dyn Environment,
     acme: &Acme,
@@ -94,7 +95,8 @@ pub(super) async fn seconds_until_next_check(
     }
     let (now, mut due_at) = (environment.now(), due_at(current, advice.window));
     if advice.window.is_none() {
-        // Do not postpone the stored renewal time, because the CA may have requested an early renewal of a revoked certificate.
+        // Do not postpone the stored renewal time, because the CA may have requested an early renewal of a
+        // revoked certificate.
         due_at = due_at.min(record.renew_at.unwrap_or(due_at));
     }
     if is_internal && current.not_before() > now + CLOCK_SKEW_SECONDS_MAX {
@@ -102,8 +104,8 @@ pub(super) async fn seconds_until_next_check(
         due_at = now;
     }
     record.renew_at = Some(due_at);
-    // Enforce a growing minimum delay between issuance and renewal. Otherwise, a CA whose new certificates are immediately due
-    // for renewal would receive orders in a tight loop.
+    // Enforce a growing minimum delay between issuance and renewal. Otherwise, a CA whose new certificates
+    // are immediately due for renewal would receive orders in a tight loop.
     let issued = record.issued.as_ref()?;
     let usable_for = current.not_after() - advice.clock_offset - issued.at;
     let delay = refusal_backoff(issued.short_lived.saturating_add(1))

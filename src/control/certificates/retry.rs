@@ -1,7 +1,8 @@
 //! Decides when a certificate is attempted again, at which CA, and when an order is abandoned.
 //!
-//! The delays keep within Let's Encrypt's limits of five failed validations per hour and five certificates per week for the same
-//! names. They shrink as the current certificate approaches its expiry. All times are in seconds.
+//! The delays keep within Let's Encrypt's limits of five failed validations per hour and five certificates
+//! per week for the same names. They shrink as the current certificate approaches its expiry. All times are
+//! in seconds.
 
 use super::{
     failure::{FailureKind, OrderFailure},
@@ -17,16 +18,19 @@ const TRANSIENT_BACKOFF_MAX: i64 = 600;
 /// Delay after a rate limit error without `Retry-After`.
 const RATE_LIMIT_WAIT_DEFAULT: i64 = HOUR;
 const FAILED_ORDERS_PER_HOUR_MAX: usize = 5;
-/// Only private CAs issue certificates with a shorter lifetime, so the limits of public CAs do not apply below it.
+/// Only private CAs issue certificates with a shorter lifetime, so the limits of public CAs do not apply
+/// below it.
 const PUBLIC_LIFETIME_MIN: i64 = 5 * 24 * HOUR;
-/// The number of certificates that may be signed but not collected before orders slow down to `DUPLICATE_INTERVAL`.
+/// The number of certificates that may be signed but not collected before orders slow down to
+/// `DUPLICATE_INTERVAL`.
 const UNCOLLECTED_MAX: u32 = 3;
 /// The interval at which Let's Encrypt allows another certificate for the same names.
 const DUPLICATE_INTERVAL: i64 = 34 * HOUR;
 
 /// The number of consecutive errors after which an order is abandoned in favour of the other CA.
 const ERRORS_BEFORE_FALLBACK: u32 = 3;
-/// The number of consecutive errors after which an order counts as lost. A finalized order gets twice as many.
+/// The number of consecutive errors after which an order counts as lost. A finalized order gets twice as
+/// many.
 const ERRORS_BEFORE_NEW_ORDER: u32 = 4;
 /// The longest `Retry-After` that an order waits for if another CA is available.
 const RETRY_AFTER_BEFORE_FALLBACK: i64 = 30;
@@ -34,7 +38,8 @@ const RETRY_AFTER_BEFORE_FALLBACK: i64 = 30;
 const VALIDATION_TIMEOUT: i64 = 600;
 /// How long a CA may take to sign. It gets a quarter of this time if another CA is available.
 const SIGNING_TIMEOUT: i64 = 6 * HOUR;
-/// Maximum interval for polling an order. Some CAs send a `Retry-After` of a day for orders that take seconds.
+/// Maximum interval for polling an order. Some CAs send a `Retry-After` of a day for orders that take
+/// seconds.
 const POLL_INTERVAL_MAX: i64 = 60;
 
 /// Returns the backoff after `count` consecutive refused orders.
@@ -52,7 +57,8 @@ pub(super) struct RetryPolicy<'a> {
 }
 
 impl RetryPolicy<'_> {
-    /// Selects the CA of the pending order, or else a CA that accepts requests and did not cause the latest failure.
+    /// Selects the CA of the pending order, or else a CA that accepts requests and did not cause the latest
+    /// failure.
     pub(super) fn select_ca(&self, record: &Record) -> Directory {
         if let Some(order) = &record.order {
             return Directory::Url(order.directory.clone());
@@ -64,7 +70,8 @@ impl RetryPolicy<'_> {
         self.directories.iter().min_by_key(rank).unwrap_or(&self.directories[0]).clone()
     }
 
-    /// Schedules the next poll of an order that the CA is still working on. Fails if the CA has taken too long.
+    /// Schedules the next poll of an order that the CA is still working on. Fails if the CA has taken too
+    /// long.
     pub(super) fn schedule_poll(
         &self,
         record: &mut Record,
@@ -119,7 +126,8 @@ impl RetryPolicy<'_> {
         record.next_step = earliest.max(self.now + self.before_expiry(backoff + jitter));
     }
 
-    /// Returns how long the CA must not be contacted. Only an explicit rate limit may outlast the current certificate.
+    /// Returns how long the CA must not be contacted. Only an explicit rate limit may outlast the current
+    /// certificate.
     fn requested_delay(&self, failure: &OrderFailure) -> Option<i64> {
         match (failure.kind, failure.retry_after) {
             (FailureKind::RateLimited, Some(seconds)) => Some(seconds),
@@ -177,7 +185,8 @@ impl RetryPolicy<'_> {
         )
     }
 
-    /// Shortens a delay like [`Self::before_expiry`], but not below the interval at which the CA allows another failed order.
+    /// Shortens a delay like [`Self::before_expiry`], but not below the interval at which the CA allows
+    /// another failed order.
     fn before_expiry_at_refill_rate(&self, delay: i64) -> i64 {
         delay.min(self.before_expiry(delay).max(HOUR / FAILED_ORDERS_PER_HOUR_MAX as i64))
     }

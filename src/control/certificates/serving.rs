@@ -57,7 +57,8 @@ struct Inner {
     on_demand_counts: Mutex<BTreeMap<&'static str, u64>>,
 }
 
-/// The values that the proxy was last given. They are expensive to build, and are reused while their sources are unchanged.
+/// The values that the proxy was last given. They are expensive to build, and are reused while their sources
+/// are unchanged.
 #[derive(Default)]
 struct ProxyData {
     store: Arc<CertificateStore>,
@@ -219,7 +220,8 @@ impl Certificates {
             .collect()
     }
 
-    /// Returns the state of an on-demand certificate on this node, or `None` if `name` is not an approved host.
+    /// Returns the state of an on-demand certificate on this node, or `None` if `name` is not an approved
+    /// host.
     pub(crate) fn on_demand_report(&self, name: &str) -> Option<CertificateReport> {
         on_demand_template(&self.table(), name)?;
         let CachedRecord { revision, record, certified } = self.inventory().get(name);
@@ -321,7 +323,8 @@ impl Certificates {
         let request = format!("{RENEWAL_REQUEST_PREFIX}{name}");
         secrets.put(&request, replaced.as_bytes(), None).await?;
         loop {
-            // The leader resets `next_step` before it removes the request, so a later retry time belongs to a new failure.
+            // The leader resets `next_step` before it removes the request, so a later retry time belongs to a
+            // new failure.
             let has_begun = secrets.revision(&request).is_none();
             let (revision, record) = read();
             if record.issued_fingerprint() != replaced {

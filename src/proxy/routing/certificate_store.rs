@@ -1,6 +1,7 @@
 //! An index of all certificates that the cluster has obtained, by the names that they cover.
 //!
-//! Handshakes use it for on-demand hosts, and whenever an ACME entry of the document has no valid certificate of its own.
+//! Handshakes use it for on-demand hosts, and whenever an ACME entry of the document has no valid certificate
+//! of its own.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -25,7 +26,8 @@ pub(crate) struct CertificateStore {
 #[derive(Debug)]
 struct StoredCertificate {
     certificate: Arc<ValidatedCertificate>,
-    /// Whether the CA is trusted, the start of the validity period, and the revision. The highest rank is served.
+    /// Whether the CA is trusted, the start of the validity period, and the revision. The highest rank is
+    /// served.
     rank: (bool, i64, u64),
 }
 
@@ -38,7 +40,8 @@ pub(crate) struct OnDemandRequest {
 }
 
 impl CertificateStore {
-    /// Adds a certificate that was stored after `revision`. `is_trusted` is false for a CA that browsers are known not to trust.
+    /// Adds a certificate that was stored after `revision`. `is_trusted` is false for a CA that browsers are
+    /// known not to trust.
     pub(crate) fn insert(
         &mut self,
         certificate: &Arc<ValidatedCertificate>,
@@ -54,7 +57,8 @@ impl CertificateStore {
         }
     }
 
-    /// Returns an unexpired certificate for `host`, preferring one that is already valid, a trusted CA, and then the newest.
+    /// Returns an unexpired certificate for `host`, preferring one that is already valid, a trusted CA, and
+    /// then the newest.
     pub(crate) fn best_for(&self, host: &str, now: i64) -> Option<&Arc<ValidatedCertificate>> {
         let keys = [Some(host), host.find('.').map(|dot| &host[dot..])];
         let candidates = keys.into_iter().filter_map(|key| self.by_name.get(key?)).flatten();
@@ -62,7 +66,8 @@ impl CertificateStore {
         unexpired.max_by_key(|one| (one.certificate.is_valid_at(now), one.rank)).map(|one| &one.certificate)
     }
 
-    /// Requests a certificate for `host`, and returns a receiver to wait on. Returns `None` if the queue is full.
+    /// Requests a certificate for `host`, and returns a receiver to wait on. Returns `None` if the queue is
+    /// full.
     pub(super) fn request(&self, host: &str) -> Option<oneshot::Receiver<()>> {
         let (waiter, receiver) = oneshot::channel();
         self.requests.as_ref()?.try_send(OnDemandRequest { host: host.to_owned(), waiter }).ok()?;

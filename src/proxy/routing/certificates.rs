@@ -32,7 +32,8 @@ use crate::{
     telemetry::metrics,
 };
 
-/// How long before the expiry of an operator's own certificate a listener with `acme` orders replacements for its hosts.
+/// How long before the expiry of an operator's own certificate a listener with `acme` orders replacements for
+/// its hosts.
 const TAKEOVER_SECONDS_MAX: i64 = 3 * 24 * 3600;
 
 /// The certificates of a document, by name.
@@ -122,8 +123,9 @@ impl Certificates {
         self.get(&wildcard).filter(|_| wildcard != host && tls.hosts().contains(&wildcard))
     }
 
-    /// Returns whether the automatic certificate for a route's host is unnecessary, because every listener has another certificate
-    /// for that host. A host that already has a certificate keeps renewing it until the other certificate is issued.
+    /// Returns whether the automatic certificate for a route's host is unnecessary, because every listener
+    /// has another certificate for that host. A host that already has a certificate keeps renewing it until
+    /// the other certificate is issued.
     pub(crate) fn is_superseded(&self, name: &str) -> bool {
         let Some(own) = self.get(name).and_then(CertificateSource::as_managed).filter(|own| own.is_of_route)
         else {
@@ -323,7 +325,8 @@ impl CertificateResolver {
         self.is_on_demand
     }
 
-    /// Requests an on-demand certificate if the listener has no certificate for `host`, and returns a receiver to wait on.
+    /// Requests an on-demand certificate if the listener has no certificate for `host`, and returns a
+    /// receiver to wait on.
     pub(super) fn request_if_missing(&self, host: &str) -> Option<oneshot::Receiver<()>> {
         if !self.is_on_demand || self.find_for_host(host).is_some() {
             return None;
@@ -331,8 +334,9 @@ impl CertificateResolver {
         self.store.load().request(host)
     }
 
-    /// Returns the first valid certificate of the listener that covers `host`, or else the best stored certificate. If neither
-    /// exists, returns an invalid certificate or the self-signed placeholder of a pending ACME certificate.
+    /// Returns the first valid certificate of the listener that covers `host`, or else the best stored
+    /// certificate. If neither exists, returns an invalid certificate or the self-signed placeholder of a
+    /// pending ACME certificate.
     fn find_for_host(&self, host: &str) -> Option<Arc<CertifiedKey>> {
         let mut automatic =
             [self.hosts.get(host), host.find('.').and_then(|dot| self.hosts.get(&host[dot..]))];
@@ -349,7 +353,8 @@ impl CertificateResolver {
         }
         let managed = all.filter_map(CertificateSource::as_managed).find(|managed| managed.acme.is_for(host));
         let store = self.store.load();
-        // A listener serves stored certificates only for its own hosts, so that it does not reveal those of other listeners.
+        // A listener serves stored certificates only for its own hosts, so that it does not reveal those of
+        // other listeners.
         let is_own = managed.is_some() || (self.is_on_demand && store.approved_hosts.contains(host));
         let found = store.best_for(host, now).filter(|_| is_own).cloned().or_else(|| covering.next());
         found

@@ -117,7 +117,8 @@ impl ChallengeResponses {
     }
 }
 
-/// Returns the SNI with which a CA validates `domain`. For an IP address, that is its reverse DNS name (RFC 8738, section 6).
+/// Returns the SNI with which a CA validates `domain`. For an IP address, that is its reverse DNS name (RFC
+/// 8738, section 6).
 fn validation_server_name(domain: &str) -> String {
     match domain.parse() {
         Ok(IpAddr::V4(ip)) => {

@@ -43,7 +43,8 @@ const FAULTS: [Fault; 18] = [
     Fault::IssueExpired,
     Fault::IssueForOtherDomain,
 ];
-/// Let's Encrypt's rate limits, which are token buckets: the event, the capacity, and the time to refill the whole bucket.
+/// Let's Encrypt's rate limits, which are token buckets: the event, the capacity, and the time to refill the
+/// whole bucket.
 const RATE_LIMITS: [(&str, i64, i64); 4] = [
     ("account", 10, 3 * HOUR),
     ("order", 300, 3 * HOUR),
@@ -94,8 +95,9 @@ impl Scenario {
         self.simulation.world().store("renewals/a", replaced.as_bytes());
     }
 
-    /// Runs attempts as they become due, and returns whether a certificate is issued within `seconds`. Asserts after each attempt
-    /// that the stored certificate is unchanged, or replaced by a valid certificate that expires no earlier.
+    /// Runs attempts as they become due, and returns whether a certificate is issued within `seconds`.
+    /// Asserts after each attempt that the stored certificate is unchanged, or replaced by a valid
+    /// certificate that expires no earlier.
     async fn issues_within(&mut self, seconds: i64) -> bool {
         let (deadline, before) = (self.simulation.now() + seconds, self.record()["issued"]["chain"].clone());
         let parse = |issued: &Value| {
@@ -135,17 +137,18 @@ impl Scenario {
     }
 }
 
-/// Each pair of step and fault dominates two seeds, once in a first order and once in a renewal. Random faults are added to it.
+/// In each round, every pair of step and fault dominates one seed. Random faults are added to it.
 #[tokio::test(start_paused = true)]
 async fn a_certificate_arrives_within_rate_limits_once_the_ca_behaves() {
-    for seed in 0..2 * STEPS.len() * FAULTS.len() {
+    let rounds = if std::env::var_os("RELEASE_RUN").is_some_and(|value| value == "true") { 10 } else { 1 };
+    for seed in 0..rounds * STEPS.len() * FAULTS.len() {
         let mut random = StdRng::seed_from_u64(seed as u64);
         let mut scenario = Scenario::new(if random.random_bool(0.3) { FALLBACK } else { "" });
-        if seed % 2 == 1 {
+        if random.random_bool(0.5) {
             assert!(scenario.issues_within(10).await);
             sleep(Duration::from_secs((61 * DAY).unsigned_abs())).await;
         }
-        let (step, fault) = (STEPS[seed / 2 % STEPS.len()], FAULTS[seed / 2 / STEPS.len()]);
+        let (step, fault) = (STEPS[seed % STEPS.len()], FAULTS[seed / STEPS.len() % FAULTS.len()]);
         let (noise, outage) =
             ([0.0, 0.1, 0.4][random.random_range(0..3_usize)], 60_i64 << random.random_range(0..10_u32));
         scenario.crashes = Some(StdRng::seed_from_u64(random.random()));

@@ -233,9 +233,19 @@ impl World {
             "nonce" | "account" => reply(200, None, &json!({ "status": "valid" })),
             "new-account" => self.register(request),
             "new-order" => {
-                self.count(request, "order");
-                self.orders.push(SimulatedOrder::default());
-                reply(201, Some(("location", request.url("order", self.orders.len() - 1))), &"{}")
+                let is_hanging =
+                    |order: &SimulatedOrder| order.chain.is_none() && request.at < order.busy_until;
+                // Like Let's Encrypt, return a pending order again instead of creating another.
+                if !self.orders.last().is_some_and(is_hanging) {
+                    self.count(request, "order");
+                    self.orders.push(SimulatedOrder::default());
+                }
+                let index = self.orders.len() - 1;
+                reply(
+                    201,
+                    Some(("location", request.url("order", index))),
+                    &self.orders[index].render(request, index),
+                )
             }
             "ari" if self.orders.len() <= self.revoked => {
                 let past = date(START).format(&Rfc3339).unwrap();
@@ -244,7 +254,7 @@ impl World {
             "ari" => refusal(404, "malformed"),
             _ => {
                 self.advance_order(request, fault);
-                reply(200, None, &self.orders[request.index].render(request))
+                reply(200, None, &self.orders[request.index].render(request, request.index))
             }
         }
     }
@@ -272,6 +282,8 @@ impl World {
             let fails = fault == Some(Fault::FailValidation);
             (order.is_valid, order.busy_until) = (Some(!fails), busy_until);
             self.count(request, if fails { "failed validation" } else { "validation" });
+        } else if request.payload["status"] == "deactivated" {
+            (order.is_valid, order.busy_until) = (Some(false), 0);
         } else if request.step == "finalize" {
             assert!(order.is_valid == Some(true) && order.chain.is_none(), "the order is not ready");
             (order.chain, order.busy_until) = (Some(sign(request, fault, self.lifetime)), busy_until);
@@ -293,7 +305,7 @@ fn sign(request: &CaRequest, fault: Option<Fault>, lifetime: i64) -> String {
 }
 
 impl SimulatedOrder {
-    fn render(&self, request: &CaRequest) -> String {
+    fn render(&self, request: &CaRequest, index: usize) -> String {
         let [order, authorization, challenge] =
             match (self.is_valid, &self.chain, request.at < self.busy_until) {
                 (None, ..) => ["pending"; 3],
@@ -303,7 +315,7 @@ impl SimulatedOrder {
                 (_, Some(_), true) => ["processing", "valid", "valid"],
                 (_, Some(_), false) => ["valid"; 3],
             };
-        let url = |step| request.url(step, request.index);
+        let url = |step| request.url(step, index);
         let error = (challenge == "invalid").then(|| problem_document(400, "connection"));
         let challenge = json!({ "type": "http-01", "url": url("challenge"), "token": "t", "status": challenge, "error": error });
         match request.step.as_str() {

@@ -35,6 +35,8 @@ pub(super) fn add_certificates(
             field.problem("a listener without routes has no hosts to order for", Some(suggestion.into()));
             continue;
         }
+        // The domains are already filled in when generated routes are added to a validated document.
+        acme.domains.clear();
         if acme.on_demand.is_some() && *on_demand.get_or_insert_with(|| acme.clone()) != *acme {
             field.problem(
                 "another listener orders on demand in another way",

@@ -1,4 +1,5 @@
-//! Finds the name at which a CA looks for a challenge record, and waits until the authoritative name servers have the record.
+//! Finds the name at which a CA looks for a challenge record, and waits until the authoritative name servers
+//! have the record.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -35,8 +36,8 @@ pub(super) async fn challenge_names(
             names.push(name);
             return Ok(names);
         };
-        // If an unused sibling has the same target, the CNAME comes from a wildcard. It stops applying as soon as the name
-        // has a record of its own (RFC 4592).
+        // If an unused sibling has the same target, the CNAME comes from a wildcard. It stops applying as
+        // soon as the name has a record of its own (RFC 4592).
         let sibling = format!("_gogate-probe.{}", name.split_once('.').map_or("", |(_, parent)| parent));
         if alias_target(resolver, primary, &sibling).await?.as_ref() == Some(&target) {
             names.push(name);
@@ -57,7 +58,8 @@ pub(super) async fn challenge_names(
     Ok(names)
 }
 
-/// Returns the target of a CNAME. The primary server takes precedence, because resolvers may have stale or internal data.
+/// Returns the target of a CNAME. The primary server takes precedence, because resolvers may have stale or
+/// internal data.
 async fn alias_target(
     resolver: &Resolver,
     primary: Option<&DnsServer>,
@@ -75,7 +77,8 @@ async fn alias_target(
     Ok(target.map(|target| target.to_ascii_lowercase()))
 }
 
-/// Returns no values if the lookup fails, because a node behind a proxy may be unable to resolve public names.
+/// Returns no values if the lookup fails, because a node behind a proxy may be unable to resolve public
+/// names.
 async fn resolve(resolver: &Resolver, name: &str, kind: TYPE) -> Vec<String> {
     resolver
         .query_servers(name, kind)
@@ -97,8 +100,8 @@ fn record_values(response: &[u8], name: &str, kind: TYPE) -> Vec<String> {
     .collect()
 }
 
-/// Waits until all authoritative servers have the `records`, which are pairs of name and text. Servers that cannot be found or
-/// queried are assumed to have them after `blind_wait`.
+/// Waits until all authoritative servers have the `records`, which are pairs of name and text. Servers that
+/// cannot be found or queried are assumed to have them after `blind_wait`.
 pub(super) async fn wait_for_propagation(
     resolver: &Resolver,
     records: &[(&str, &str)],

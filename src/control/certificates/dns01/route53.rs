@@ -46,7 +46,8 @@ impl<'a> Route53<'a> {
         Ok(None)
     }
 
-    /// Adds the TXT record if `adds` is true, and deletes it otherwise. Returns the id of the change, if one was necessary.
+    /// Adds the TXT record if `adds` is true, and deletes it otherwise. Returns the id of the change, if one
+    /// was necessary.
     pub(super) async fn update_txt_record(
         &self,
         zone: &str,
@@ -69,7 +70,8 @@ impl<'a> Route53<'a> {
         if new.len() == old.len() {
             return Ok(None);
         }
-        // Unlike UPSERT, deleting the exact old set fails if another client has changed it meanwhile, so no value is lost.
+        // Unlike UPSERT, deleting the exact old set fails if another client has changed it meanwhile, so no
+        // value is lost.
         let ttl = set.map_or(TXT_RECORD_TTL_SECONDS, |set| element(set, "TTL"));
         let changes = change_xml("DELETE", name, ttl, &old) + &change_xml("CREATE", name, ttl, &new);
         let body = format!(
@@ -79,7 +81,8 @@ impl<'a> Route53<'a> {
         Ok(Some(resource_id(&self.call(Method::POST, &format!("{path}/"), body).await?)))
     }
 
-    /// Waits until a change has reached all locations. An error ends the wait, because the name servers are queried next.
+    /// Waits until a change has reached all locations. An error ends the wait, because the name servers are
+    /// queried next.
     pub(super) async fn wait_until_in_sync(&self, change: &str) {
         for _ in 0..SYNC_POLLS_MAX {
             if !self
@@ -161,8 +164,8 @@ fn change_xml(action: &str, name: &str, ttl: &str, values: &[&str]) -> String {
     )
 }
 
-/// Returns the content of each element `tag`, still escaped. No XML parser is needed, because these elements have no attributes
-/// and do not contain themselves.
+/// Returns the content of each element `tag`, still escaped. No XML parser is needed, because these elements
+/// have no attributes and do not contain themselves.
 fn elements<'x>(xml: &'x str, tag: &str) -> Vec<&'x str> {
     let (start, end) = (format!("<{tag}>"), format!("</{tag}>"));
     xml.split(&start).skip(1).filter_map(|rest| Some(rest.split_once(&end)?.0.trim())).collect()

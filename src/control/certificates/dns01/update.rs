@@ -85,7 +85,8 @@ pub(super) async fn inspect(server: &DnsServer, name: &str) -> Result<NameInfo, 
     Ok(info.unwrap_or(NameInfo::Foreign))
 }
 
-/// Returns the server's zone that contains `name`. If a wildcard CNAME hides the zone, a parent name reveals it.
+/// Returns the server's zone that contains `name`. If a wildcard CNAME hides the zone, a parent name reveals
+/// it.
 pub(super) async fn find_zone(server: &DnsServer, name: &str) -> Result<Option<String>, String> {
     for name in name_and_parents(name) {
         match inspect(server, name).await? {

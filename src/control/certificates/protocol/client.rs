@@ -1,4 +1,5 @@
-//! HTTP exchanges with a CA. Every request has a timeout, and plain HTTP is used only if the directory URL uses it.
+//! HTTP exchanges with a CA. Every request has a timeout, and plain HTTP is used only if the directory URL
+//! uses it.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,7 +15,8 @@ use crate::control::certificates::{
     failure::{FailureKind, OrderFailure},
 };
 
-/// Initial timeout for the directory. It is shorter than other timeouts, so that an unresponsive CA is detected early.
+/// Initial timeout for the directory. It is shorter than other timeouts, so that an unresponsive CA is
+/// detected early.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Initial timeout for other requests. It is long, because repeating a request may create a second order.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
@@ -112,7 +114,7 @@ impl<'a> Client<'a> {
             let request = Request::post(url).header(header::CONTENT_TYPE, "application/jose+json");
             match self.send(request, body.into()).await {
                 Err(failure) if failure.kind == FailureKind::BadNonce && retries < BAD_NONCE_RETRIES_MAX => {
-                    retries += 1
+                    retries += 1;
                 }
                 outcome => return outcome,
             }
@@ -122,7 +124,8 @@ impl<'a> Client<'a> {
     async fn take_nonce(&self) -> Result<String, OrderFailure> {
         let url = &self.directory.new_nonce;
         let is_missing = self.nonce.lock().is_none();
-        // The response to HEAD has no body, so a rejected request is repeated with GET to obtain the problem document.
+        // The response to HEAD has no body, so a rejected request is repeated with GET to obtain the problem
+        // document.
         if is_missing && let Err(failure) = self.send(Request::head(url), Bytes::new()).await {
             if failure.kind == FailureKind::NoResponse {
                 return Err(failure);
