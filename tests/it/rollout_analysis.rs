@@ -67,7 +67,7 @@ fn traffic(route: &str, counts: &ResponseCounts) -> TrafficCounts {
 fn is_reverted(rng: &mut StdRng, status: u16, before: impl Fn(u32) -> f64, after: f64) -> bool {
     let (mut recent, mut since) = (RecentTraffic::default(), TrafficCounts::default());
     (0..60).for_each(|second| {
-        recent.push(traffic("r", &responses(rng, 2 * REQUESTS_PER_ROUND, status, before(second))))
+        recent.push(traffic("r", &responses(rng, 2 * REQUESTS_PER_ROUND, status, before(second))));
     });
     let baseline = recent.baseline(&since);
     (0..240).any(|_| {
@@ -119,6 +119,14 @@ fn watch_reverts_only_large_jumps_of_client_errors() {
         );
     }
     assert!(!is_reverted(rng, 429, |_| 0.0, 0.5));
+}
+
+#[test]
+fn repair_of_an_outage_is_not_blamed_for_the_usual_client_errors() {
+    let rng = &mut StdRng::seed_from_u64(1);
+    let [before, after] =
+        [(503, 0.9), (404, 0.3)].map(|(status, share)| traffic("r", &responses(rng, 1000, status, share)));
+    assert_eq!(ChangeScope::default().find_jumps(&before, &after), []);
 }
 
 #[test]

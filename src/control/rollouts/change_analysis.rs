@@ -198,6 +198,12 @@ fn describe_jump(old: &ResponseCounts, new: &ResponseCounts) -> Option<String> {
     let has_jumped =
         |class: &ErrorClass| is_clearly_worse(old, new, *class, tolerance(*class, SERVER_ERROR_TOLERANCE));
     let class = ErrorClass::ALL.into_iter().find(has_jumped)?;
+    // The repair of an outage brings back the client errors that the outage has hidden.
+    let all_errors =
+        |counts: &ResponseCounts| ErrorClass::ALL.into_iter().map(|class| counts.share(class)).sum::<f64>();
+    if class != ErrorClass::Server && all_errors(new) <= all_errors(old) {
+        return None;
+    }
     Some(format!(
         "{} rose from {} requests to {}",
         class.name(),
