@@ -16,7 +16,7 @@ function destination({ name, protocol, services }, routes) {
   return link('routes', {}, plural(routes.filter(({ listeners }) => !listeners.length || listeners.includes(name)).length, 'route'));
 }
 
-function view({ listeners, routes }, context) {
+function view({ listeners = [], routes }, context) {
   return table('Listeners', [
     { name: 'Listener', cell: ({ name }) => name },
     { name: 'Address', cell: ({ address }) => address },

@@ -13,6 +13,7 @@ function facts(route) {
     ['Host and path', route.place],
     ['Conditions', route.conditions || 'none'],
     ['Listeners', link('listeners', {}, route.listeners.join(', ') || 'all HTTP listeners')],
+    ['Files', route.files],
     ['Response', route.status && String(route.status)],
   ];
   return h('dl', { class: 'steps' }, rows.filter(([, value]) => value).map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))));

@@ -7,6 +7,7 @@ responses! {
         /// The version of the document, or 0 if there is no document.
         pub version: u64,
         pub routes: Vec<Route>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
         pub listeners: Vec<Listener>,
     }
 

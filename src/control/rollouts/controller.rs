@@ -41,7 +41,7 @@ async fn next_activation(changes: &mut Changes) {
             return;
         }
     }
-    std::future::pending().await
+    std::future::pending::<()>().await;
 }
 
 /// Proposes the decisions that are due, and returns whether anything was in progress.
@@ -95,7 +95,7 @@ async fn propose(cluster: &Cluster, command: Command) {
     };
     match cluster.propose(command, PROPOSE_TIMEOUT).await {
         Ok(Outcome::Refused(refusal)) => {
-            debug!(%refusal, "a rollout decision was overtaken by another change")
+            debug!(%refusal, "a rollout decision was overtaken by another change");
         }
         Ok(_) => decision.iter().for_each(log_decision),
         Err(error) => warn!(%error, "cannot commit a rollout decision: retrying"),

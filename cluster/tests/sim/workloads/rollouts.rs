@@ -62,7 +62,7 @@ fn stage(step: RolloutStep, content: &str, by: String, state: &State) -> Command
 }
 
 fn begin_trial(state: &State, number: u64) -> Command {
-    let parts = [(format!("team-{}", number % 3), [0; 32])].into();
+    let parts = [(format!("team-{}", number % 12), [0; 32])].into();
     let terms = TrialTerms { parts, confirm_within_ms: Some(CONFIRM_WITHIN_MS), ..TrialTerms::default() };
     stage(RolloutStep::BeginTrial(terms), &number.to_string(), TRIAL_AUTHOR.into(), state)
 }
@@ -128,10 +128,10 @@ impl RolloutWorkload {
                     .borrow_mut()
                     .extend(state.rollouts().decisions().map(|(_, decision)| decision.clone()));
                 match choice {
-                    0 => Some(begin_trial(state, number)),
-                    1 => Some(move_canary(&client, state, Verdict::Promoted)),
-                    2 => Some(move_canary(&client, state, Verdict::Failed)),
-                    3..6 => confirm_trial(&client, state),
+                    0..3 => Some(begin_trial(state, number)),
+                    3 => Some(move_canary(&client, state, Verdict::Promoted)),
+                    4 => Some(move_canary(&client, state, Verdict::Failed)),
+                    5..11 => confirm_trial(&client, state),
                     _ => revert_overdue_trial(&client, state),
                 }
             });

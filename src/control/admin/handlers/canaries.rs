@@ -60,7 +60,7 @@ pub(crate) async fn set_phase(
             }
             // The cluster decided at the same moment, and the operator's decision takes precedence.
             Outcome::Refused(Refusal::Record(RecordRefusal::Changed { .. })) if Instant::now() < deadline => {
-                attempt += 1
+                attempt += 1;
             }
             outcome => return Err(outcome_to_error(outcome)),
         }
