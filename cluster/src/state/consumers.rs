@@ -8,9 +8,6 @@ use super::{
     members::Members,
 };
 
-/// The first storage format version that supports consumers and bans.
-pub const CONSUMERS_SINCE: u8 = 7;
-
 pub(super) fn apply(
     state: &mut ConsumerState,
     change: ConsumerChange,

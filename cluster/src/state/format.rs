@@ -24,7 +24,6 @@ use super::{
     budget::{ANY_BUDGET, Grant, WILDCARD_LEASE_SINCE_FORMAT},
     command::{CheckChange, Command, RestoreStep},
     consul::CONSUL_DETAILS_SINCE,
-    consumers::CONSUMERS_SINCE,
     records::RECORDS_SINCE,
     trials::ROLLOUTS_SINCE,
 };
@@ -38,6 +37,9 @@ pub const OLDEST: u8 = 2;
 
 /// The first storage format version that supports encrypted secrets.
 pub const SEALED_SINCE: u8 = 6;
+
+/// The first storage format version that supports consumers and bans.
+pub const CONSUMERS_SINCE: u8 = 7;
 
 /// The storage format version in which a cluster writes its log and snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

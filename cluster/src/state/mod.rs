@@ -51,10 +51,9 @@ pub use config::{ActivationStatus, Documents, HISTORY};
 pub use consul::{
     Agent, CONSUL_DETAILS_SINCE, ConsulDetails, ConsulDetailsList, Ownership, ProbeOptions, RedirectScope,
 };
-pub use consumers::CONSUMERS_SINCE;
 pub(crate) use contents::DocumentHashes;
 pub use decision::{Cause, Decision, Verdict};
-pub use format::{FORMAT, OLDEST, SEALED_SINCE};
+pub use format::{CONSUMERS_SINCE, FORMAT, OLDEST, SEALED_SINCE};
 use gogate_consumers::ConsumerState;
 pub(crate) use held::InstanceHolds;
 pub use held::{Hold, HoldReason};

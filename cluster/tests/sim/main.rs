@@ -41,9 +41,10 @@ fn parse_env_var<T: FromStr>(name: &str) -> T {
 }
 
 /// Returns the plan of a seed with the options that `.ci/simulate` has received.
+#[expect(clippy::disallowed_methods, reason = "a test has no other way to receive arguments")]
 fn requested_plan(seed: u64) -> SimulationPlan {
     SimulationPlan {
-        has_consumers: parse_env_var("SIM_CONSUMERS"),
+        has_consumers: std::env::var("SIM_CONSUMERS").is_ok_and(|value| value == "true"),
         has_rollouts: parse_env_var("SIM_ROLLOUTS"),
         ..SimulationPlan::from_seed(seed)
     }

@@ -159,32 +159,32 @@ pub(super) fn validate_ban(fields: &mut Fields, ban: &api::NewBan, by: &str, now
 }
 
 fn validate_target(fields: &mut Fields, ban: &api::NewBan) -> Option<BanTarget> {
-    let (key, name, target): (&str, &String, fn(Box<str>) -> BanTarget) =
-        match (&ban.network, &ban.consumer, &ban.subject, &ban.jwt_id) {
-            (Some(network), None, None, None) => {
-                return validate_network(fields, network).map(BanTarget::Network);
-            }
-            (None, Some(name), None, None) => ("consumer", name, BanTarget::Consumer),
-            (None, None, Some(subject), None) => ("subject", subject, BanTarget::Subject),
-            (None, None, None, Some(id)) => ("jwt_id", id, BanTarget::JwtId),
-            _ => {
-                let suggestion = "set one of `network`, `consumer`, `subject` and `jwt_id`";
-                fields.add_problem("", "a ban requires exactly one target".into(), suggestion);
-                return None;
-            }
-        };
-    check_text(fields, key, name);
+    let (key, target) = match (&ban.network, &ban.consumer, &ban.subject, &ban.jwt_id) {
+        (Some(network), None, None, None) => {
+            return validate_network(fields, network).map(BanTarget::Network);
+        }
+        (None, Some(name), None, None) => ("consumer", BanTarget::Consumer(name.as_str().into())),
+        (None, None, Some(subject), None) => ("subject", BanTarget::Subject(subject.as_str().into())),
+        (None, None, None, Some(id)) => ("jwt_id", BanTarget::JwtId(id.as_str().into())),
+        _ => {
+            let suggestion = "set one of `network`, `consumer`, `subject` and `jwt_id`";
+            fields.add_problem("", "a ban requires exactly one target".into(), suggestion);
+            return None;
+        }
+    };
+    let name = target.to_string();
+    check_text(fields, key, &name);
     if name.is_empty() {
         fields.add_problem(key, "is empty".into(), "name the client to ban");
     }
-    Some(target(name.as_str().into()))
+    Some(target)
 }
 
 fn validate_network(fields: &mut Fields, text: &str) -> Option<Network> {
     let parsed = parse_ip_network(text).map(|network| Network::new(network.address, network.prefix));
     parsed
         .map_err(|(problem, suggestion)| {
-            fields.add_problem("network", problem, &suggestion.unwrap_or_default())
+            fields.add_problem("network", problem, &suggestion.unwrap_or_default());
         })
         .ok()
 }
