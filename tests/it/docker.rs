@@ -268,6 +268,13 @@ fn labels_cannot_read_files_take_over_hosts_or_bypass_authentication() {
         ("typo", "R.midlewares=auth", "typo.test/", "503", "midlewares"),
         ("short", "gogate.polices=office", "short.test/", "503", "gogate.polices"),
         ("unknown", "R.middlewares=nothing@file", "unknown.test/", "503", "nothing@file"),
+        (
+            "absent",
+            "R.rule=Host(`blog.test`) && Path(`/admin`)\nR.middlewares=nothing",
+            "blog.test/admin",
+            "404",
+            "middleware `nothing`",
+        ),
         ("round", "R.service=bank@file", "round.test/", "503", "office@file"),
         ("beside", "R.service=shop", "beside.test/", "503", "behind `auth`"),
         ("below", "R.rule=Host(`bank.test`) && Path(`/in/x`)", "bank.test/in/x", "403", "has this host"),

@@ -242,6 +242,10 @@ impl<'a> RouterResolver<'a> {
             report("responds with 404: it names no service, and the container has several".to_owned());
             return Ok(Action::NotFound);
         }
+        if let Some(missing) = self.missing_middleware(definition) {
+            report(format!("responds with 404, as in Traefik: no container has the middleware `{missing}`"));
+            return Ok(Action::NotFound);
+        }
         let mut steps = self.resolve_middlewares(entry, definition)?;
         if definition.service == "noop@internal" {
             return Ok(Action::Forward { service: ServiceTarget::noop(), steps });
@@ -257,6 +261,20 @@ impl<'a> RouterResolver<'a> {
         };
         self.resolve_error_service(entry, &mut steps, listeners, report);
         Ok(Action::Forward { service, steps })
+    }
+
+    /// Returns a middleware that the router expects from a container, and that nothing defines.
+    fn missing_middleware<'r>(&self, definition: &'r labels::Router) -> Option<&'r String> {
+        let is_missing = |reference: &&String| {
+            let is_policy = reference
+                .rsplit_once('@')
+                .is_some_and(|(name, _)| self.surroundings.policies.contains_key(name));
+            !is_policy
+                && name_in_docker_provider(reference).is_some_and(|name| {
+                    self.catalog.entries_defining(DefinitionKind::Middleware, &name).next().is_none()
+                })
+        };
+        definition.middlewares.iter().find(is_missing).filter(|_| self.catalog.derives_routes)
     }
 
     /// Resolves a reference to a service. Returns `None` if the container has stopped and containers with different
@@ -318,7 +336,7 @@ impl<'a> RouterResolver<'a> {
             };
             match service {
                 Ok(service) => {
-                    resolved = service.map(|service| Step::Errors(name.clone(), middleware, service))
+                    resolved = service.map(|service| Step::Errors(name.clone(), middleware, service));
                 }
                 Err(why) => report(format!("is served without the middleware `{name}`: {why}")),
             }
