@@ -98,13 +98,14 @@ impl<'a> NginxTranslator<'a> {
 
     /// Adds a server to a listener, under each server name and as a candidate for the default server.
     fn add_server(&mut self, server: &'a Directive, listen: &Directive, port: u16, listener: &mut Listener) {
-        listener.has_http3 |= server.children_named("listen").any(|other| {
+        let listens_for_quic = server.children_named("listen").any(|other| {
             other.has_argument("quic")
                 && values::parse_listen_address(other.argument(0)).is_some_and(|at| at.port() == port)
         });
         listener.proxy_protocol =
             listen.has_argument("proxy_protocol").then_some(true).or(listener.proxy_protocol);
         let mut scope = Scope { outer: 1, ..Scope::new(&[self.http, server.children()]) };
+        listener.has_http3 |= listens_for_quic && scope.directive_value("http3") != Some("off");
         let names: Vec<&String> =
             server.children_named("server_name").flat_map(|names| &names.arguments).collect();
         let is_tls = listen.has_argument("ssl");

@@ -158,7 +158,11 @@ impl<'a> TraefikTranslator<'a> {
             self.root.fields_at("http.routers").iter().filter(|(_, router)| uses_entry_point(router, name));
         let all_tls = point.get("http").is_some_and(has_tls);
         let mut own = routers.clone().filter(|(_, router)| !router.items_at("entryPoints").is_empty());
-        let is_tls = all_tls || address.port() == 443 || own.any(|(_, router)| has_tls(router));
+        let has_http3 = point.get("http3").is_some() && !point.is_false("http3");
+        let is_tls = all_tls
+            || (has_http3 && routers.clone().any(|(_, router)| has_tls(router)))
+            || address.port() == 443
+            || own.any(|(_, router)| has_tls(router));
         let mut listener = Listener::default();
         let routers = routers.filter(|(_, router)| (has_tls(router) || all_tls) == is_tls);
         for (name, router) in routers.clone() {
@@ -175,7 +179,7 @@ impl<'a> TraefikTranslator<'a> {
             listener.sites.push(((usize::MAX, 0), Condition::constant(true), cases));
         }
         (listener.name, listener.is_tls) = (Some(name.to_owned()), is_tls);
-        listener.has_http3 = point.get("http3").is_some() && !point.is_false("http3");
+        listener.has_http3 = has_http3;
         listener.proxy_protocol = point.get("proxyProtocol").map(|_| true);
         if is_tls && !listener.sites.is_empty() {
             self.add_certificates(
