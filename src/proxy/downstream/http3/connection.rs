@@ -182,6 +182,10 @@ impl Http3Connection {
                 {
                     quic.wake_blocked_writers();
                 }
+                // GOAWAY could not be sent without the control stream (RFC 9114, section 6.2.1).
+                Event::Stream(StreamEvent::Stopped { id, .. }) if self.control_stream == Some(id) => {
+                    quic.close(Code::ClosedCriticalStream);
+                }
                 Event::Stream(StreamEvent::Stopped { id, error_code }) => {
                     // A stream that is not accepted yet is reset by its request. The reset fails if it is repeated.
                     if id.dir() == Dir::Bi && id.index() < self.accepted_streams {
