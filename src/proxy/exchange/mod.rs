@@ -389,6 +389,8 @@ fn build_upstream_request(
     );
     OutgoingRequest {
         keeps_lines: request.is_plain
+            // The service's `Alt-Svc` can be replaced only in a header map.
+            && !client.listener.serves_http3.get()
             && Capabilities::for_http_version(parts.version).has_header_lines
             && record::logged_response_headers(&client.worker).is_empty(),
         ..outgoing

@@ -91,7 +91,7 @@ impl RequestContext {
         request: &request::Parts,
     ) -> ClientResponse {
         let mut close = client.should_close();
-        let (http3_port, log) = (self.http3_port, self.record.log_fields().cloned());
+        let log = self.record.log_fields().cloned();
         let mut response = match outcome {
             Ok(Outcome::Endpoint(endpoint)) => {
                 // The connection cannot be reused while part of the request body is unread.
@@ -108,9 +108,6 @@ impl RequestContext {
         };
         if close {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-        }
-        if let Some(port) = http3_port {
-            alt_svc::announce(response.headers_mut(), port);
         }
         if let Some(log) = log {
             log.record_response_headers(client, response.headers());
@@ -167,9 +164,7 @@ impl RequestContext {
     ) -> Response<Box<ResponseBody>> {
         let (mut head, body) = response.into_parts();
         self.record.record_local_response(head.status);
-        if let Some(policies) = &self.policies {
-            policies.apply_response_policies(&mut head.headers);
-        }
+        self.finish_response_headers(&mut head.headers);
         let length = body.length();
         self.respond_compressed(head, length, |context| ResponseBody::from_local_body(body, client, context))
     }
@@ -219,8 +214,17 @@ impl RequestContext {
             // `gogate failures`.
             head.headers.entry(X_REQUEST_ID).or_insert_with(|| self.request_id().clone());
         }
+        self.finish_response_headers(&mut head.headers);
+    }
+
+    /// Announces HTTP/3 and applies the response policies, in this order so that a policy can change `Alt-Svc`.
+    #[inline]
+    fn finish_response_headers(&self, response: &mut HeaderMap) {
+        if let Some(port) = self.http3_port {
+            alt_svc::announce(response, port);
+        }
         if let Some(policies) = &self.policies {
-            policies.apply_response_policies(&mut head.headers);
+            policies.apply_response_policies(response);
         }
     }
 
@@ -278,9 +282,7 @@ impl RequestContext {
         client: &Rc<Client>,
         mut response: LocalResponse,
     ) -> Response<Box<ResponseBody>> {
-        if let Some(policies) = &self.policies {
-            policies.apply_response_policies(response.headers_mut());
-        }
+        self.finish_response_headers(response.headers_mut());
         response.map(|body| ResponseBody::from_local_body(body, client, self))
     }
 }

@@ -12,7 +12,8 @@ pub(crate) fn client_port(request: &HeaderMap) -> Option<NonZeroU16> {
     NonZeroU16::new(host.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(HTTPS_PORT))
 }
 
-/// Adds the header. Clients remember it for a day, which is the default of RFC 7838.
+/// Sets `Alt-Svc`. It replaces a service's value, which names the service's port instead of the gateway's.
+/// Clients remember the header for a day, which is the default of RFC 7838.
 #[inline(never)]
 pub(crate) fn announce(response: &mut HeaderMap, port: NonZeroU16) {
     let value = match port.get() {
@@ -20,6 +21,6 @@ pub(crate) fn announce(response: &mut HeaderMap, port: NonZeroU16) {
         port => HeaderValue::try_from(format!("h3=\":{port}\"")),
     };
     if let Ok(value) = value {
-        response.append(header::ALT_SVC, value);
+        response.insert(header::ALT_SVC, value);
     }
 }
