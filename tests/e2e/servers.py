@@ -69,6 +69,8 @@ class ServiceHandler(BaseHTTPRequestHandler):
         elif self.path == "/cut":
             self.wfile.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n")
             self.close_connection = True
+        elif self.path == "/alt-svc":
+            self.wfile.write(b'HTTP/1.1 200 OK\r\nAlt-Svc: h3=":9"\r\nContent-Length: 0\r\n\r\n')
         elif self.path == "/protocol":
             self.respond(b"<html><script>document.write(performance.getEntriesByType('navigation')[0].nextHopProtocol)</script>")
         else:

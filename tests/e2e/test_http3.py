@@ -9,11 +9,13 @@ import subprocess
 import httpx
 import pytest
 
-from .gateway import TIMEOUT, run_gateway
+from .gateway import BINARY, TIMEOUT, run_gateway
 from .http3_client import Http3Client
 from .servers import Service
 
 NO_ERROR = 0x100
+CLOSED_CRITICAL_STREAM = 0x104
+SERVER_CONTROL_STREAM = 3
 
 
 @pytest.fixture
@@ -39,6 +41,23 @@ def test_alt_svc_names_the_port_that_the_client_used(start, certificate):
     with httpx.Client(verify=ssl.create_default_context(cafile=certificate), trust_env=False) as client:
         for host, port in [("site", 443), ("site:8443", 8443), ("[::1]", 443)]:
             assert client.get(url, headers={"host": host}).headers["alt-svc"] == f'h3=":{port}"'
+
+
+def test_alt_svc_replaces_the_services_header_and_obeys_policies(start, certificate):
+    gateway = start()
+    url = f"https://127.0.0.1:{gateway.tls_port}/alt-svc"
+    with httpx.Client(verify=ssl.create_default_context(cafile=certificate), trust_env=False, timeout=TIMEOUT) as client:
+        assert client.get(url).headers["alt-svc"] == f'h3=":{gateway.tls_port}"'
+        for change, expected in [({"set": {"Alt-Svc": "clear"}}, ["clear"]), ({"remove": ["Alt-Svc"]}, [])]:
+            listener = {"address": f"127.0.0.1:{gateway.tls_port}", "tls": {"certificates": ["site"]}, "http3": True}
+            document = {
+                "certificates": {"site": {"cert_file": str(certificate), "key_file": str(certificate.with_suffix(".key"))}},
+                "listeners": {"tls": listener},
+                "policies": {"tcp-only": {"response_headers": change}},
+                "routes": [{"name": "app", "respond": {"body": "hello"}, "policies": ["tcp-only"]}],
+            }
+            client.put(f"http://127.0.0.1:{gateway.admin_port}/v1/config", json=document).raise_for_status()
+            assert client.get(url).headers.get_list("alt-svc") == expected
 
 
 def test_large_bodies_arrive_whole_beside_a_stalled_upload(start, connect):
@@ -73,6 +92,37 @@ def test_a_connection_survives_changes_of_the_clients_address(start, connect):
         client.move(f"127.0.0.{number}")
 
 
+def test_a_download_survives_nat_rebinding(start, connect):
+    client = connect(start())
+    stream = client.begin("GET", "/1000000")
+    client.http.send_data(stream, b"", end_stream=True)
+    response = client.responses[stream]
+    client.run_until(lambda: len(response.body) > 100_000)
+    client.move("127.0.0.1")
+    # The gateway learns the new port only from a packet of the client.
+    client.quic.send_ping(1)
+    client.run_until(lambda: response.is_complete)
+    assert len(response.body) == 1_000_000
+
+
+def test_stopping_the_control_stream_closes_the_connection(start, connect):
+    client = connect(start())
+    client.get("/")
+    client.quic.stop_stream(SERVER_CONTROL_STREAM, NO_ERROR)
+    client.run_until(lambda: client.close_code == CLOSED_CRITICAL_STREAM)
+
+
+def test_a_ban_ends_an_upload_that_received_100_continue(start, connect):
+    gateway = start()
+    client = connect(gateway)
+    upload = client.responses[client.begin("POST", "/busy", [("content-length", 3), ("expect", "100-continue")])]
+    client.run_until(lambda: upload.statuses == [100])
+    url = f"http://127.0.0.1:{gateway.admin_port}/v1/bans"
+    httpx.post(url, json={"network": "127.0.0.1"}, trust_env=False, timeout=TIMEOUT).raise_for_status()
+    client.run_until(lambda: upload.is_reset or upload.statuses == [100, 403])
+    assert client.get("/").statuses == [403]
+
+
 def test_requests_finish_while_another_process_takes_the_port(start, connect):
     old = start()
     clients = [connect(old) for _ in range(8)]
@@ -85,6 +135,28 @@ def test_requests_finish_while_another_process_takes_the_port(start, connect):
     idle.run_until(lambda: idle.close_code == NO_ERROR)
     assert [connect(old).get("/").statuses for _ in range(8)] == [[200]] * 8
     assert [client.finish(upload, b"abc").body for client, upload in zip(clients, uploads, strict=True)] == [b"3"] * 7
+
+
+def import_document(source_format, text):
+    return subprocess.check_output([BINARY, "import", source_format, "-"], input=text, text=True, timeout=TIMEOUT)
+
+
+@pytest.mark.parametrize(("directive", "has_http3"), [("", True), ("http3 off;", False)])
+def test_import_follows_the_http3_directive_of_nginx(directive, has_http3):
+    server = f"server {{ listen 443 ssl; listen 443 quic; {directive} ssl_certificate /a; ssl_certificate_key /b; return 204; }}"
+    assert ("http3: true" in import_document("nginx", server)) == has_http3
+
+
+@pytest.mark.parametrize("port", [443, 8443])
+def test_import_keeps_http3_of_a_traefik_entry_point(port):
+    configuration = """
+        entryPoints: { secure: { address: ":PORT", http3: {} } }
+        tls: { certificates: [{ certFile: /a, keyFile: /b }] }
+        http:
+          routers: { app: { rule: "Host(`app.test`)", service: app, tls: {} } }
+          services: { app: { loadBalancer: { servers: [{ url: "http://127.0.0.1:9" }] } } }
+    """
+    assert "http3: true" in import_document("traefik", configuration.replace("PORT", str(port)))
 
 
 def test_chromium_loads_a_page_over_http3(start, certificate, tmp_path):
