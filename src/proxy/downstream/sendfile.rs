@@ -25,6 +25,10 @@ pub(super) async fn send_file_response(
         written += client.deadline.run_with_timeout(timeout, write).await?.ok()?;
     }
     while file.bytes_left() > 0 {
+        if client.is_newly_banned() {
+            body.end_for_ban();
+            return None;
+        }
         record.add_sent_bytes(client.deadline.run_with_timeout(timeout, file.send_to(tcp)).await?.ok()?);
     }
     Some(())

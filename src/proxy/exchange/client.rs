@@ -110,7 +110,7 @@ impl Client {
 
     /// Returns whether a ban that was added since the last call applies to the current request.
     #[inline]
-    pub(super) fn is_newly_banned(&self) -> bool {
+    pub(crate) fn is_newly_banned(&self) -> bool {
         self.deadline.take_ban_check() && self.is_banned()
     }
 

@@ -208,8 +208,10 @@ impl ResponseBody {
 
     /// Ends a streamed body. A body that is in memory is still sent, because it may be the response that reports the ban.
     #[cold]
-    fn end_for_ban(&mut self) {
-        if matches!(self.content, BodySource::Stream(_) | BodySource::Endpoint { exchange: Some(_), .. }) {
+    pub(crate) fn end_for_ban(&mut self) {
+        if !self.is_end_stream()
+            && !matches!(self.content, BodySource::Full(_) | BodySource::Broken(_) | BodySource::Status(_))
+        {
             let reason = ProxyError::Banned.report_info().reason;
             self.client.worker.metrics.count_rejection(reason);
             self.record_end_reason(reason);
