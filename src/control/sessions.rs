@@ -116,7 +116,7 @@ impl SessionKeeper {
         match job {
             SessionJob::CreateKey(reply) => drop(reply.send(self.create_key().await)),
             SessionJob::Refresh(party, session, reply) => {
-                drop(reply.send(self.refresher.renew(&party, *session).await))
+                drop(reply.send(self.refresher.renew(&party, *session).await));
             }
             SessionJob::End(id, reply) => {
                 logouts::announce(&self.cluster, id).await;
