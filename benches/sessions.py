@@ -20,7 +20,8 @@ from pathlib import Path
 
 from harness import LOAD_CPU, PROXY_CPU, cpu_seconds, pinned, require, server, write, wrk
 
-BINARY = os.environ.get("GOGATE_BIN", str(Path(__file__).parents[1] / "target/dist/gogate"))
+# The variable is removed, because a node refuses unknown GOGATE_ variables.
+BINARY = os.environ.pop("GOGATE_BIN", str(Path(__file__).parents[1] / "target/dist/gogate"))
 RATIO_MAX = 1.3
 USER = {"sub": "ada", "email": "ada@example.com", "name": "Ada Lovelace", "groups": ["staff", "engineering", "on-call"]}
 # The last two routes show the cost of a session on a route that also has another policy.

@@ -28,6 +28,8 @@ def configure(directory, token_seconds):
         INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions", "oauth2_provider"],
         MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware", "django.contrib.auth.middleware.AuthenticationMiddleware"],
         DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{directory}/provider.db"}},
+        # Creating the tables directly is faster than running all migrations.
+        MIGRATION_MODULES=dict.fromkeys(["auth", "contenttypes", "sessions", "oauth2_provider"]),
         TEMPLATES=[{"BACKEND": "django.template.backends.django.DjangoTemplates", "OPTIONS": {"loaders": loaders}}],
         PASSWORD_HASHERS=["django.contrib.auth.hashers.MD5PasswordHasher"],
         OAUTH2_PROVIDER={
@@ -51,7 +53,7 @@ def main(directory, port, token_seconds, *redirect_uris):
     from oauth2_provider.models import Application
 
     urlpatterns.extend([path("", include("oauth2_provider.urls")), path("accounts/login/", LoginView.as_view())])
-    call_command("migrate", verbosity=0)
+    call_command("migrate", run_syncdb=True, verbosity=0)
     User.objects.create_user("ada", password="ada", id=1)
     Application.objects.create(
         client_id="gateway",

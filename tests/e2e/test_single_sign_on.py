@@ -76,7 +76,14 @@ class Deployment:
             self.run(sys.executable, script, self.directory, port, TOKEN_SECONDS, f"{self.site}/oauth2/callback", self.console)
         else:
             self.run(
-                Path(sys.executable).with_name("oidc-provider-mock"), "--port", port, "--token-max-age", TOKEN_SECONDS, "--user", SUBJECT
+                sys.executable,
+                Path(__file__).with_name("mock_provider.py"),
+                "--port",
+                port,
+                "--token-max-age",
+                TOKEN_SECONDS,
+                "--user",
+                SUBJECT,
             )
 
     def start_cluster(self):
