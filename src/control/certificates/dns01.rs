@@ -146,14 +146,16 @@ impl Dns01 {
     }
 
     async fn remove(&self, record: &TxtRecord) -> Result<(), String> {
-        let mut outcome =
-            Err(format!("the gateway document no longer has `dns` settings for {}", record.provider));
+        let mut first_error = None;
         for provider in &self.recent_providers {
-            if outcome.is_err() && provider_location(provider) == record.provider {
-                outcome = self.change(provider, record, Change::Remove).await;
+            if provider_location(provider) == record.provider {
+                let Err(error) = self.change(provider, record, Change::Remove).await else { return Ok(()) };
+                first_error = first_error.or(Some(error));
             }
         }
-        outcome
+        Err(first_error.unwrap_or_else(|| {
+            format!("the gateway document no longer has `dns` settings for {}", record.provider)
+        }))
     }
 
     /// Returns the provider's identifier of the zone that contains `name`, or `None` if it has no such zone.

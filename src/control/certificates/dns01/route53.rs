@@ -5,6 +5,7 @@ use std::time::Duration;
 use aws_lc_rs::hmac;
 use http::{Method, Request, Uri, header};
 use time::OffsetDateTime;
+use tokio::sync::Mutex;
 
 use super::provider_api::{ProviderApi, name_and_parents};
 use crate::config::sha256_hex;
@@ -55,6 +56,9 @@ impl<'a> Route53<'a> {
         text: &str,
         adds: bool,
     ) -> Result<Option<String>, String> {
+        /// A change replaces all values of a name, which concurrent orders for a domain and its wildcard share.
+        static CHANGES: Mutex<()> = Mutex::const_new(());
+        let _guard = CHANGES.lock().await;
         let path = format!("hostedzone/{zone}/rrset");
         let listed = self.get(&format!("{path}?maxitems=1&name={name}.&type=TXT")).await?;
         // The list begins at the requested name, and so contains another record set if this name has none.
@@ -70,10 +74,12 @@ impl<'a> Route53<'a> {
         if new.len() == old.len() {
             return Ok(None);
         }
-        // Unlike UPSERT, deleting the exact old set fails if another client has changed it meanwhile, so no
-        // value is lost.
         let ttl = set.map_or(TXT_RECORD_TTL_SECONDS, |set| element(set, "TTL"));
-        let changes = change_xml("DELETE", name, ttl, &old) + &change_xml("CREATE", name, ttl, &new);
+        let changes = if new.is_empty() {
+            change_xml("DELETE", name, ttl, &old)
+        } else {
+            change_xml("UPSERT", name, ttl, &new)
+        };
         let body = format!(
             "<ChangeResourceRecordSetsRequest xmlns=\"https://route53.amazonaws.com/doc/{API_VERSION}/\">\
              <ChangeBatch><Changes>{changes}</Changes></ChangeBatch></ChangeResourceRecordSetsRequest>"
@@ -151,9 +157,6 @@ impl<'a> Route53<'a> {
 }
 
 fn change_xml(action: &str, name: &str, ttl: &str, values: &[&str]) -> String {
-    if values.is_empty() {
-        return String::new();
-    }
     let records: String = values
         .iter()
         .map(|value| format!("<ResourceRecord><Value>{value}</Value></ResourceRecord>"))
