@@ -153,6 +153,21 @@ fn a_callback_works_only_in_its_browser_and_stays_on_the_site() {
 }
 
 #[test]
+fn a_redirect_uri_shared_with_a_route_without_a_host_requires_the_issuer() {
+    let ((cluster, provider, node), partner) = (start(1), Provider::start());
+    let issuer = format!("http://{}", partner.address);
+    let policy = format!("  partner: {{ oidc: {{ issuer: '{issuer}', client_id: gateway }} }}");
+    let route = "{ name: partner, match: { host: app.localhost, path_prefix: /partner }, service: app, policies: [partner] }";
+    cluster.apply(0, &document(&provider).replace("routes:", &format!("{policy}\nroutes:\n  - {route}")));
+    let mut browser = Browser::default();
+    let callback = browser.begin_login(node, &partner, "/partner");
+    let requests = partner.state.lock().requests;
+    assert_eq!(browser.clone().open(node, &callback).status, 502);
+    assert_eq!(partner.state.lock().requests, requests);
+    assert_eq!(browser.open(node, &format!("{callback}&iss={issuer}")).status, 303);
+}
+
+#[test]
 fn a_browser_that_loses_its_session_does_not_loop() {
     let (_cluster, provider, node) = start(1);
     let mut browser = Browser::default();

@@ -127,8 +127,12 @@ impl BrowserRequest<'_> {
         pending.into_iter().map(|(name, _)| self.site.jar.remove(name)).collect()
     }
 
-    /// Handles the provider's response. `policies` are all policies that have this redirect URI.
-    pub(super) async fn callback(self, policies: &[&OidcPolicy]) -> Result<Response<Bytes>, ProxyError> {
+    /// Handles the provider's response. If the redirect URI `has_several_issuers`, the response must have `iss`.
+    pub(super) async fn callback(
+        self,
+        policies: &[&OidcPolicy],
+        has_several_issuers: bool,
+    ) -> Result<Response<Bytes>, ProxyError> {
         let query = CallbackQuery::parse(self.parts.uri.query().unwrap_or_default());
         let state = query.state.as_deref().unwrap_or_default();
         let policy = policies.iter().find(|policy| state.starts_with(&policy.party.state_prefix));
@@ -136,8 +140,6 @@ impl BrowserRequest<'_> {
         // A state is valid once, whatever the outcome is (RFC 9700, section 4.2.4).
         let name = login_cookie_name(policy, state);
         let mut cookies = Vec::from_iter(self.site.jar.get(&name).map(|_| self.site.jar.remove(&name)));
-        let has_several_issuers =
-            policies.iter().any(|other| other.settings.issuer != policy.settings.issuer);
         let target = if has_several_issuers && query.issuer.is_none() {
             // RFC 9700, section 4.4.2.
             Err(LoginError::failed(

@@ -16,7 +16,11 @@ use crate::{config::document::HostPattern, proxy::worker::error::ProxyError};
 pub(crate) struct LoginEndpoints(BTreeMap<String, Vec<(HostPattern, Arc<OidcPolicy>)>>);
 
 /// The policies that serve the host and path of one request.
-pub(crate) struct LoginEndpoint<'a>(Vec<&'a OidcPolicy>);
+pub(crate) struct LoginEndpoint<'a> {
+    policies: Vec<&'a OidcPolicy>,
+    /// Whether the host and path are the redirect URI of more than one provider.
+    has_several_issuers: bool,
+}
 
 impl LoginEndpoints {
     pub(crate) fn add(&mut self, host: &HostPattern, policy: &Arc<OidcPolicy>) {
@@ -46,24 +50,34 @@ impl LoginEndpoints {
             let is_logout = parts.uri.path() == policy.settings.logout_path;
             !has_own_routes || if is_logout { has_session(true) || has_session(false) } else { has_state() }
         };
-        let entries = self.0.get(parts.uri.path())?.iter().filter(|(pattern, policy)| match pattern {
+        let entries = self.0.get(parts.uri.path())?.iter().filter(|(pattern, _)| match pattern {
             HostPattern::Exact(name) => name == host,
             HostPattern::Wildcard(parent) => {
-                host.strip_suffix(parent.as_str()).is_some_and(|rest| rest.ends_with('.')) && may_take(policy)
+                host.strip_suffix(parent.as_str()).is_some_and(|rest| rest.ends_with('.'))
             }
-            HostPattern::Any => may_take(policy),
+            HostPattern::Any => true,
         });
-        let policies: Vec<&OidcPolicy> = entries.map(|(_, policy)| &**policy).collect();
-        (!policies.is_empty()).then_some(LoginEndpoint(policies))
+        let policies: Vec<&OidcPolicy> = entries
+            .clone()
+            .filter(|(pattern, policy)| matches!(pattern, HostPattern::Exact(_)) || may_take(policy))
+            .map(|(_, policy)| &**policy)
+            .collect();
+        // Policies that do not take this request also count, because in a mix-up attack the code comes from
+        // another provider than the state.
+        let mut issuers = entries
+            .filter(|(_, policy)| policy.settings.callback_path == parts.uri.path())
+            .map(|(_, policy)| &policy.settings.issuer);
+        let has_several_issuers = issuers.next().is_some_and(|first| issuers.any(|other| other != first));
+        (!policies.is_empty()).then_some(LoginEndpoint { policies, has_several_issuers })
     }
 }
 
 impl LoginEndpoint<'_> {
     pub(crate) async fn respond(self, request: BrowserRequest<'_>) -> Result<Response<Bytes>, ProxyError> {
         let is_callback = |policy: &&OidcPolicy| policy.settings.callback_path == request.parts.uri.path();
-        let (callbacks, logouts): (Vec<_>, Vec<_>) = self.0.into_iter().partition(is_callback);
+        let (callbacks, logouts): (Vec<_>, Vec<_>) = self.policies.into_iter().partition(is_callback);
         match (callbacks.is_empty(), &request.parts.method) {
-            (false, &Method::GET) => request.callback(&callbacks).await,
+            (false, &Method::GET) => request.callback(&callbacks, self.has_several_issuers).await,
             (false, _) => Err(ProxyError::MethodNotAllowed(vec![Method::GET])),
             (true, &Method::GET | &Method::POST) => request.logout(&logouts).await,
             (true, _) => Err(ProxyError::MethodNotAllowed(vec![Method::GET, Method::POST])),
