@@ -168,6 +168,16 @@ fn a_redirect_uri_shared_with_a_route_without_a_host_requires_the_issuer() {
 }
 
 #[test]
+fn an_additional_audience_must_be_trusted() {
+    let (cluster, provider, node) = start(1);
+    provider.state.lock().overrides = json!({ "aud": ["gateway", "project"], "azp": "gateway" });
+    assert_eq!(Browser::default().log_in(node, &provider, "/app").status, 502);
+    cluster.await_log(0, &["`project`", "trusted_audiences"], 1);
+    cluster.apply(0, &document(&provider).replace("hush", "hush, trusted_audiences: [project]"));
+    Browser::logged_in(node, &provider);
+}
+
+#[test]
 fn a_browser_that_loses_its_session_does_not_loop() {
     let (_cluster, provider, node) = start(1);
     let mut browser = Browser::default();

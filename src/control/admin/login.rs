@@ -62,6 +62,7 @@ impl AdminLogin {
             name: "admin.oidc".into(),
             id: settings.client_id.clone(),
             secret: secret.map(|text| Secret(text.trim().to_owned())),
+            trusted_audiences: settings.trusted_audiences.clone(),
             scopes: settings.scopes.clone(),
             login_parameters: settings.login_parameters.clone(),
             session_lifetime: settings.session_lifetime,

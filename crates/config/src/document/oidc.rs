@@ -31,6 +31,8 @@ section! {
         client_id: String = open(TEXT).required(CLIENT_ID_HINT),
         /// The client's secret. A public client has none.
         client_secret: Option<Secret> as Option<String> = secret(fn_parser(|field| read_sensitive_text(field, "a secret").map(Secret), scalar_schema)),
+        /// The audiences that an ID token may have in addition to `client_id`.
+        trusted_audiences: Vec<String> = open(list("audiences", TEXT)).or_empty(),
         /// The scopes to request in addition to `openid`.
         scopes: Vec<String> = open(SCOPES).or("[email, profile]"),
         /// The path of the redirect URI that is registered at the provider.

@@ -29,6 +29,7 @@ pub(super) struct IdToken {
 pub(super) struct IdTokenRules<'a> {
     pub(super) provider: &'a Provider,
     pub(super) client_id: &'a str,
+    pub(super) trusted_audiences: &'a [String],
     pub(super) clock_skew: Duration,
     pub(super) binding: TokenBinding<'a>,
 }
@@ -67,7 +68,7 @@ impl IdTokenRules<'_> {
                 self.provider.issuer.text
             ));
         }
-        // Steps 3 to 5. Additional audiences are trusted only if `azp` states that the token was issued to this client.
+        // Steps 3 to 5.
         let audiences = match claims.get("aud") {
             Some(Value::Array(audiences)) => audiences.as_slice(),
             audience => audience.map_or(&[][..], slice::from_ref),
@@ -77,6 +78,11 @@ impl IdTokenRules<'_> {
         }
         if (audiences.len() > 1 || claims.contains_key("azp")) && text("azp") != self.client_id {
             return Err("its authorized party (`azp`) is not `client_id`".into());
+        }
+        for audience in audiences.iter().map(|audience| audience.as_str().unwrap_or_default()) {
+            if audience != self.client_id && !self.trusted_audiences.iter().any(|name| name == audience) {
+                return Err(format!("its audience {} is not in `trusted_audiences`", quoted(audience)));
+            }
         }
         if !(1..=SUBJECT_BYTES_MAX).contains(&text("sub").len()) {
             return Err("its subject (`sub`) is missing or too long".into());

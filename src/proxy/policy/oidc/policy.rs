@@ -96,6 +96,7 @@ impl OidcPolicy {
             name: name.to_owned(),
             id: settings.client_id.clone(),
             secret: settings.client_secret.clone(),
+            trusted_audiences: settings.trusted_audiences.clone(),
             scopes: settings.scopes.clone(),
             login_parameters: settings.login_parameters.clone(),
             session_lifetime: settings.session_lifetime,

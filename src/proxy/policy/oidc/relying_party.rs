@@ -45,6 +45,7 @@ pub(crate) struct ClientSettings {
     pub(crate) name: String,
     pub(crate) id: String,
     pub(crate) secret: Option<Secret>,
+    pub(crate) trusted_audiences: Vec<String>,
     pub(crate) scopes: Vec<String>,
     pub(crate) login_parameters: Vec<(String, String)>,
     pub(crate) session_lifetime: Duration,
@@ -338,7 +339,8 @@ impl RelyingParty {
         binding: TokenBinding<'_>,
     ) -> Result<IdToken, LoginError> {
         let (client_id, clock_skew) = (self.client.id.as_str(), self.client.clock_skew);
-        IdTokenRules { provider: &self.provider, client_id, clock_skew, binding }
+        let trusted_audiences = self.client.trusted_audiences.as_slice();
+        IdTokenRules { provider: &self.provider, client_id, trusted_audiences, clock_skew, binding }
             .validate(text, discovery)
             .await
     }
