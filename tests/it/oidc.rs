@@ -178,6 +178,19 @@ fn an_additional_audience_must_be_trusted() {
 }
 
 #[test]
+fn a_cdn_may_not_store_a_response_with_a_session_cookie() {
+    let (cluster, provider, node) = start(1);
+    let policy = "staff: { response_headers: { set: { CDN-Cache-Control: max-age=60 } },";
+    cluster.apply(0, &document(&provider).replace("staff: {", policy));
+    provider.issue_expiring_tokens();
+    let mut browser = Browser::logged_in(node, &provider);
+    let refreshed = browser.fetch(node, "/app");
+    assert_eq!(refreshed.header("cache-control"), Some("no-store"));
+    assert_eq!(refreshed.header("cdn-cache-control"), None);
+    assert_eq!(browser.fetch(node, "/app").header("cdn-cache-control"), Some("max-age=60"));
+}
+
+#[test]
 fn a_browser_that_loses_its_session_does_not_loop() {
     let (_cluster, provider, node) = start(1);
     let mut browser = Browser::default();
