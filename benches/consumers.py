@@ -80,7 +80,11 @@ class Node:
     def add_consumers(self, count: int) -> None:
         for first in range(0, count, BATCH):
             hashes = {number: hashlib.sha256(b"ggk_%043d" % number).hexdigest() for number in range(first, min(first + BATCH, count))}
-            self.call("POST", "/v1/consumers", {"consumers": [{"name": name(number), "plan": "pro", "keys": [{"sha256": key}]} for number, key in hashes.items()]})
+            self.call(
+                "POST",
+                "/v1/consumers",
+                {"consumers": [{"name": name(number), "plan": "pro", "keys": [{"sha256": key}]} for number, key in hashes.items()]},
+            )
 
     def add_bans(self, count: int) -> None:
         for first in range(0, count, BATCH):
@@ -125,7 +129,9 @@ def run_node(origin_port: int) -> Iterator[Node]:
             "peer": {"listen": f"127.0.0.1:{free_port()}"},
             "gateway": {"file": harness.write(directory / "gateway.yaml", json.dumps(document))},
         }
-        command = harness.pinned(harness.PROXY_CPU, BINARY, "serve", "--config", harness.write(directory / "node.yaml", json.dumps(settings)))
+        command = harness.pinned(
+            harness.PROXY_CPU, BINARY, "serve", "--config", harness.write(directory / "node.yaml", json.dumps(settings))
+        )
         with harness.server(command, web_port, directory / "gogate.log", {"PATH": os.environ["PATH"]}) as pid:
             yield Node(pid, admin_port, web_port, directory)
 
@@ -140,12 +146,18 @@ def measure(size: int, options: argparse.Namespace, origin_port: int) -> list[tu
         small.add_bans(BASELINE)
         large.add_bans(options.bans)
         active = min(options.active, size)
-        rounds = [(small.request_cost_us(BASELINE, BASELINE, options.seconds), large.request_cost_us(size, active, options.seconds)) for _ in range(options.rounds)]
+        rounds = [
+            (small.request_cost_us(BASELINE, BASELINE, options.seconds), large.request_cost_us(size, active, options.seconds))
+            for _ in range(options.rounds)
+        ]
         baseline_us, cost_us = (statistics.median(costs) for costs in zip(*rounds, strict=True))
         idle = large.idle_percent(2 * options.seconds)
         key_ms, registration_ms = large.write_latencies_ms(size)
     return [
-        (cost_us <= 1.1 * baseline_us, f"a request costs {cost_us:.1f} µs with {active:,} active, and {baseline_us:.1f} µs with ten consumers"),
+        (
+            cost_us <= 1.1 * baseline_us,
+            f"a request costs {cost_us:.1f} µs with {active:,} active, and {baseline_us:.1f} µs with ten consumers",
+        ),
         (bytes_each <= 400, f"a consumer takes {bytes_each:.0f} bytes"),
         (key_ms <= 1.25 * registration_ms, f"creating a key takes {key_ms:.2f} ms, and a registration {registration_ms:.2f} ms"),
         (idle < 2, f"the idle leader uses {idle:.2f} % of a core"),

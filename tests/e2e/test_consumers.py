@@ -14,7 +14,12 @@ from .gateway import TIMEOUT, free_ports, run_gateway
 from .servers import Server, ServiceHandler
 
 SECRET = "0123456789abcdef0123456789abcdef"
-WEBSOCKET = {"connection": "upgrade", "upgrade": "websocket", "sec-websocket-key": "dGhlIHNhbXBsZSBub25jZQ==", "sec-websocket-version": "13"}
+WEBSOCKET = {
+    "connection": "upgrade",
+    "upgrade": "websocket",
+    "sec-websocket-key": "dGhlIHNhbXBsZSBub25jZQ==",
+    "sec-websocket-version": "13",
+}
 BANS = [{"network": "203.0.113.0/24"}, {"consumer": "acme"}, {"subject": "ann"}, {"jwt_id": "token of ann"}]
 
 
@@ -42,7 +47,10 @@ class Site:
         (self.tcp_port,) = free_ports(1)
         forwarded = {"forward_metadata": {"region": "X-Region", "unset": "X-Unset"}}
         document = {
-            "listeners": {"plain": {"address": f"127.0.0.1:{self.port}"}, "tcp": {"address": f"127.0.0.1:{self.tcp_port}", "protocol": "tcp", "service": "app"}},
+            "listeners": {
+                "plain": {"address": f"127.0.0.1:{self.port}"},
+                "tcp": {"address": f"127.0.0.1:{self.tcp_port}", "protocol": "tcp", "service": "app"},
+            },
             "trusted_proxies": ["127.0.0.1"],
             "plans": {"free": {}},
             "services": {"app": {"endpoints": [f"127.0.0.1:{service.port}"], "timeouts": {"request": "10m", "idle": "10m"}}},
@@ -51,7 +59,10 @@ class Site:
                 "token": {"jwt": {"algorithms": ["HS256"], "secret": SECRET, "require_exp": False, "consumer_claim": "org", **forwarded}},
                 "either": {"any_of": ["key", "token"]},
             },
-            "routes": [{"name": "app", "service": "app", "policies": ["either"]}, {"name": "open", "match": {"path_prefix": "/open"}, "service": "app"}],
+            "routes": [
+                {"name": "app", "service": "app", "policies": ["either"]},
+                {"name": "open", "match": {"path_prefix": "/open"}, "service": "app"},
+            ],
         }
         self.call("PUT", "/v1/config", document)
         for name in ("acme", "other"):
@@ -76,7 +87,10 @@ class Site:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory, certificate):
-    with Server(Handler).running() as service, run_gateway(tmp_path_factory.mktemp("consumers"), certificate, service.port, {}, None) as gateway:
+    with (
+        Server(Handler).running() as service,
+        run_gateway(tmp_path_factory.mktemp("consumers"), certificate, service.port, {}, None) as gateway,
+    ):
         service.polls = queue.SimpleQueue()
         with httpx.Client(base_url=f"http://127.0.0.1:{gateway.admin_port}", trust_env=False, timeout=TIMEOUT) as admin:
             yield Site(gateway, service, admin)
@@ -87,8 +101,13 @@ def encode(data):
 
 
 def credentials(subject, consumer, address):
-    signed = ".".join(encode(json.dumps(part).encode()) for part in ({"alg": "HS256"}, {"sub": subject, "org": consumer, "jti": f"token of {subject}"}))
-    return {"authorization": f"Bearer {signed}.{encode(hmac.digest(SECRET.encode(), signed.encode(), 'sha256'))}", "x-forwarded-for": address}
+    signed = ".".join(
+        encode(json.dumps(part).encode()) for part in ({"alg": "HS256"}, {"sub": subject, "org": consumer, "jti": f"token of {subject}"})
+    )
+    return {
+        "authorization": f"Bearer {signed}.{encode(hmac.digest(SECRET.encode(), signed.encode(), 'sha256'))}",
+        "x-forwarded-for": address,
+    }
 
 
 ANN, BOB = credentials("ann", "acme", "203.0.113.9"), credentials("bob", "other", "198.51.100.9")
@@ -126,7 +145,9 @@ def test_a_token_of_an_unknown_consumer_is_refused(site):
 def test_a_ban_ends_the_streams_of_its_client_only(site, cleanup, connect, ban):
     http1 = [open_stream(cleanup, site.port, "/", ANN | WEBSOCKET), open_stream(cleanup, site.port, "/events", ANN)]
     shared = connect(site.port)
-    bystander, events, poll = (shared.request("GET", path, list(user.items())) for path, user in [("/events", BOB), ("/events", ANN), ("/poll", ANN)])
+    bystander, events, poll = (
+        shared.request("GET", path, list(user.items())) for path, user in [("/events", BOB), ("/events", ANN), ("/poll", ANN)]
+    )
     tunnel = shared.request("CONNECT", "/", [(":protocol", "websocket"), ("sec-websocket-version", "13"), *ANN.items()], has_body=True)
     shared.read_until(lambda: bystander.status == events.status == tunnel.status == 200)
     site.service.polls.get(timeout=TIMEOUT)
