@@ -133,7 +133,7 @@ fn revoke(file: &Path, name: &str) -> Result<(), CliError> {
     if credentials.iter().all(|credential| credential.name == name) {
         return Err(failed(format!("`{name}` is the only token: create another one first")));
     }
-    let text = tokens::without_name(&text, name).map_err(|problem| failure(file, &[problem]))?;
+    let text = config::remove_token(&text, name).map_err(|problem| failure(file, &[problem]))?;
     replace_tokens_file(file, &text).map_err(|error| failed(error.to_string()))?;
     print(&format!("revoked {name}: copy {} to every node; each reloads it within seconds\n", file.display()))
 }

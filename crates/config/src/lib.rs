@@ -55,6 +55,7 @@ mod sha256;
 mod spec_value;
 mod strict_json;
 mod table;
+mod token_removal;
 pub mod tokens;
 mod value_regex;
 
@@ -76,6 +77,7 @@ pub use redact::{
 };
 pub use sha256::{sha256, sha256_hex};
 pub use strict_json::StrictJson;
+pub use token_removal::remove_token;
 pub use yaml::{TEXT_BYTES_MAX, read, read_argument, text};
 
 /// The type of a configuration file.

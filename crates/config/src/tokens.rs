@@ -9,12 +9,10 @@ use super::{
     address::{self, HostPattern},
     document::{DEFAULT_PART, HOW_TO_HASH_A_KEY, sha256_hash},
     field::{Field, Section, is_null},
-    given::child,
     kind::{
         FnParser, List, NAME, NestedSection, deferred, fn_parser, integer_range, keywords, list,
         nested_section, ok_or_report, scalar_schema, size_range, text_schema,
     },
-    layout::{Sources, rewrite},
     problem::{Problem, Report, shown},
     table::{Table, open, secret, section},
     yaml,
@@ -144,20 +142,6 @@ pub enum Proof {
 pub struct ServicePattern {
     text: String,
     is_prefix: bool,
-}
-
-/// Returns a tokens file without the entries of `name`, and keeps its comments. The caller must validate the result.
-///
-/// # Errors
-/// Fails if `text` is not YAML.
-pub fn without_name(text: &str, name: &str) -> Result<String, Problem> {
-    let Some(mut root) = yaml::parse(text)? else { return Ok(text.to_owned()) };
-    if let yaml::Value::Map(sections) = &mut root.value
-        && let [(_, yaml::Node { value: yaml::Value::List(entries), .. })] = &mut sections[..]
-    {
-        entries.retain(|entry| child(entry, "name").and_then(yaml::Node::scalar_text) != Some(name));
-    }
-    Ok(rewrite(&root, Sources { frame: text, ..Sources::default() }))
 }
 
 /// Reads a tokens file.

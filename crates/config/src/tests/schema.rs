@@ -92,12 +92,18 @@ fn all_examples_pass_the_validator_and_the_schema() {
             match kind(&text) {
                 Kind::Document => {
                     documents += 1;
+                    let variables =
+                        crate::variables::parse_file("HOST=shop.example.com\nSHOP=10.0.0.5").unwrap();
+                    let text = crate::variables::substitute(&text, &variables).unwrap();
                     let mut problems = document(&text).err().unwrap_or_default();
                     // Ignore errors about undeclared services, because documentation snippets may show routes
                     // alone.
                     problems.retain(|problem| {
                         text.contains("services:") || !problem.problem.starts_with("there is no service ")
                     });
+                    if text.contains("# shared by another part") {
+                        problems.retain(|problem| !problem.problem.starts_with("there is no policy "));
+                    }
                     assert_eq!(problems, [], "{place}");
                     assert_eq!(first_schema_violation(&text), None, "{place}");
                 }
