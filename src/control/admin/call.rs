@@ -259,7 +259,7 @@ impl Call {
         let has_flag =
             || Query::new(head.uri.query(), self.parameters).and_then(|query| query.flag("dry_run"));
         ["applyDocument", "patchDocument", "applyPart"].contains(&self.id)
-            && caller.role() < Role::Write
+            && (Role::Read..Role::Write).contains(&caller.role())
             && (is_grpc(head) || has_flag() == Ok(true))
     }
 
