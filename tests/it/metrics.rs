@@ -75,6 +75,7 @@ fn documented_metrics_and_reasons_match_the_source() {
     for text in [
         include_str!("../../src/proxy/downstream/permit.rs"),
         include_str!("../../src/proxy/downstream/http2.rs"),
+        include_str!("../../src/proxy/downstream/http3/connection.rs"),
     ] {
         reasons.extend(found(r#"const \w+_REASON: &str = "(\w+)""#, text));
     }

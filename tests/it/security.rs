@@ -95,6 +95,7 @@ const ADMIN_ROUTE_CASES: &[(&str, &str, &str, &str, &str)] = &[
     ("GET", "/v1/events", "/v1/events", "", "read"),
     ("GET", "/v1/failures", "/v1/failures", "", "read"),
     ("GET", "/v1/backends", "/v1/backends", "", "read"),
+    ("GET", "/v1/backends/use", "/v1/backends/use?service=api&address=h:1", "", "read"),
     ("GET", "/v1/explain", "/v1/explain", "", "read"),
     ("GET", "/v1/cluster", "/v1/cluster", "", "read"),
     ("GET", "/v1/watch", "/v1/watch", "", "read"),
