@@ -278,7 +278,7 @@ fn nginx_serves_files_unless_that_would_expose_scripts_or_protected_pages() {
             "autoindex on; index a.htm; allow 10.0.0.1; deny all;",
             &["index: [a.htm], browse: true", "ip_allow"],
         ),
-        ("location / { fastcgi_pass 127.0.0.1:9000; }", &["runs no scripts", "!files: {"]),
+        ("location / { fastcgi_pass 127.0.0.1:9000; }", &["translated: fastcgi_pass", "!files: {"]),
         ("index index.php;", &["runs no scripts", "!files: {"]),
         ("location / { try_files $uri /index.php?$args; }", &["!files: {"]),
         (&format!("{application} location = /index.html {{ deny all; }}"), &["!files: {"]),

@@ -688,7 +688,8 @@ mod tests {
         let Ok((_, instance)) = registry.register(registration(0), None, None, 1, 0) else {
             panic!("an empty registry refused an instance")
         };
-        let entry = RegistryEntry { instance, deadline_ms: None, registered_by: None, checks: None, consul: None };
+        let entry =
+            RegistryEntry { instance, deadline_ms: None, registered_by: None, checks: None, consul: None };
         // Fill only the instance map, because the secondary indexes do not affect the instance limit and
         // would take seconds to fill.
         registry.instances.extend((1..INSTANCES_MAX).map(|n| (Arc::from(format!("i{n}")), entry.clone())));

@@ -24,10 +24,6 @@ impl<'a> NginxTranslator<'a> {
         try_files: Option<&Directive>,
         mut policies: Vec<Policy>,
     ) -> Result<RouteOutcome, Note> {
-        let handlers = ["fastcgi_pass", "uwsgi_pass", "scgi_pass"];
-        if let Some(handler) = handlers.iter().find_map(|name| scope.find_in_location(name)) {
-            return Err(handler.note(FASTCGI_HINT));
-        }
         let text = format!("{} {}", location.name, location.arguments.join(" "));
         let no_root = || Note::new(&location.position, text.trim(), ROOT_HINT);
         let (root, rewrite) = find_root(location, scope).ok_or_else(no_root)?;
