@@ -14,6 +14,9 @@ export function clearResult() {
   result = null;
 }
 
+// A new key must not stay on the screen after the user has left its consumer.
+window.addEventListener('hashchange', clearResult);
+
 export const resultNotice = () => h('div', { id: 'result', role: 'status', tabindex: '-1' }, result?.());
 
 function describeFailure(error) {
