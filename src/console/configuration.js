@@ -219,8 +219,8 @@ function judged(context) {
   }
   const problems = verdict?.problems ?? [];
   return verdict && [
-    notice(verdict.level, verdict.message),
     verdict.impact && impactPreview(verdict.impact),
+    notice(verdict.level, verdict.message),
     problems.length > 0 && h('ul', { class: 'problems' }, problems.slice(0, PROBLEMS_MAX).map(problem),
       problems.length > PROBLEMS_MAX && h('li', {}, `and ${problems.length - PROBLEMS_MAX} more`)),
   ];

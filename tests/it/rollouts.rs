@@ -139,6 +139,8 @@ fn errors_of_another_team_are_reported_as_its_regression_and_do_not_end_a_watch(
     );
     put(&cluster, "/parts/blog", &page("blog", 200));
     assert_eq!(read(&cluster, "/v1/rollouts")["regressions"], json!([]));
+    put(&cluster, "/parts/blog", &page("blog", 201));
+    assert_eq!(read(&cluster, "/v1/rollouts")["regressions"], json!([]));
 }
 
 #[test]

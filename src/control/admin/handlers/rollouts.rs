@@ -21,6 +21,9 @@ use crate::{
 /// Maximum number of regressions that are reported for one version.
 const REGRESSIONS_MAX: usize = 20;
 
+/// Maximum number of later versions that are searched for a rollback. Nodes measure only the last few changes.
+const LATER_VERSIONS_MAX: usize = 8;
+
 /// `GET /v1/rollouts`
 pub(crate) async fn get(call: Invocation<'_>) -> Result<api::Rollouts, ApiError> {
     let context = call.context;
@@ -57,16 +60,26 @@ async fn find_regressions(
     change: &ChangeMeasurements,
     present: &TrafficCounts,
 ) -> Option<Vec<api::Regression>> {
-    let (previous, changed, current) = context.cluster.read(|state| {
+    let (previous, changed, later) = context.cluster.read(|state| {
         let documents = state.documents();
         let previous = documents.iter().rev().find(|stored| stored.version < version)?;
-        Some((previous.clone(), documents.get(version)?.clone(), documents.current()?.clone()))
+        let later: Vec<_> = documents
+            .iter()
+            .filter(|stored| stored.version > version)
+            .take(LATER_VERSIONS_MAX)
+            .cloned()
+            .collect();
+        Some((previous.clone(), documents.get(version)?.clone(), later))
     })?;
     let outlines = &context.published.outlines;
-    let (old, new, active) =
-        (outlines.get(&previous).await?, outlines.get(&changed).await?, outlines.get(&current).await?);
-    let (parts, changed_since) = (new.changed_parts(&old), active.changed_parts(&old));
-    parts.intersection(&changed_since).next()?;
+    let (old, new) = (outlines.get(&previous).await?, outlines.get(&changed).await?);
+    let (parts, mut active) = (new.changed_parts(&old), new.clone());
+    for version in &later {
+        active = outlines.get(version).await?;
+        if parts.is_disjoint(&active.changed_parts(&old)) {
+            return None;
+        }
+    }
     // A team can roll back only its part, and a rollback of the whole document would undo other teams' changes.
     let part = parts.first().filter(|part| parts.len() == 1 && old.has_part(part) && active.is_divided());
     let scope = new.scope_of_change(&old, &parts);
