@@ -19,6 +19,13 @@ const ERROR_RATIO_MAX: f64 = 0.01;
 /// Minimum width to which a text column is truncated.
 const TEXT_WIDTH_MIN: u16 = 12;
 
+/// Minimum width to which the first column is truncated on a terminal of at least [`STANDARD_WIDTH`]. It fits
+/// any IPv4 address with a port, so that endpoints remain distinguishable.
+const NAME_WIDTH_MIN: u16 = 21;
+
+/// The default width of most terminals.
+const STANDARD_WIDTH: u16 = 80;
+
 /// Minimum width of a numeric column, so that the layout stays stable as the values change.
 const NUMBER_WIDTH_MIN: u16 = 6;
 
@@ -206,6 +213,9 @@ fn column_widths(list: &List, available: u16) -> Vec<u16> {
         let cells = list.rows.iter().filter_map(|row| row.cells.get(index)).map(|cell| columns(&cell.text));
         let widest = cells.max().unwrap_or(0).max(columns(column.header_text()));
         match column {
+            Column::Text(_) if index == 0 && available >= STANDARD_WIDTH => {
+                (widest.min(NAME_WIDTH_MIN), widest)
+            }
             Column::Text(_) => (widest.min(TEXT_WIDTH_MIN), widest),
             Column::Number(_) => (widest.max(NUMBER_WIDTH_MIN), widest.max(NUMBER_WIDTH_MIN)),
         }
