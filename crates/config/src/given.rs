@@ -97,6 +97,10 @@ impl Overrides {
         if let Some(variable) = rest.strip_prefix("GATEWAY_VARS_") {
             return self.add_override(&format!("gateway.vars.{variable}"), value, name.to_owned());
         }
+        if let Some(parameter) = rest.strip_prefix("ADMIN_OIDC_LOGIN_PARAMETERS_") {
+            let path = format!("admin.oidc.login_parameters.{}", parameter.to_ascii_lowercase());
+            return self.add_override(&path, value, name.to_owned());
+        }
         if let Some(listener) = rest.strip_prefix("BIND_").filter(|listener| !listener.is_empty()) {
             return self.add_override(
                 &format!("bind.{}", resolve_bind_listener_name(listener, file)),
@@ -185,6 +189,7 @@ impl Overrides {
         let is_bind = path.strip_prefix("bind.").is_some_and(|listener| !listener.is_empty());
         if is_bind
             || path.starts_with("gateway.vars.")
+            || path.starts_with("admin.oidc.login_parameters.")
             || self.settings.iter().any(|known| known.path == path)
         {
             return self.add_override(path, value, source);
@@ -354,7 +359,9 @@ fn insert_at_key_path(tree: &mut Node, path: &str, node: Node) {
         }
     };
     match rest {
-        Some(rest) if matches!(key, "bind" | "vars") => insert_leaf(&mut pairs[index].1, rest, node),
+        Some(rest) if matches!(key, "bind" | "vars" | "login_parameters") => {
+            insert_leaf(&mut pairs[index].1, rest, node)
+        }
         Some(rest) => insert_at_key_path(&mut pairs[index].1, rest, node),
         None => {
             pairs[index].0.place = node.place;

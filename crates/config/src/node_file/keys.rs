@@ -290,7 +290,8 @@ pub(crate) fn overridable_keys() -> Vec<OverridableKey> {
                 Some(NestedKeys::Section(keys) | NestedKeys::Named(keys)) => {
                     collect_settings(&path, keys, found);
                 }
-                None if key.name == "vars" => {}
+                // The entries of these mappings are overridden individually.
+                None if matches!(key.name, "vars" | "login_parameters") => {}
                 None => found.push(OverridableKey { path, is_list: key.schema["type"] == "array" }),
             }
         }

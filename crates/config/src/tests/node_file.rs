@@ -191,6 +191,29 @@ fn every_key_can_be_set_by_file_variable_and_flag() {
 }
 
 #[test]
+fn login_parameters_are_set_individually_by_file_variable_and_flag() {
+    let node = load_valid_input(&NodeSettingsInput {
+        file: "admin:
+  tokens_file: tokens.yaml
+  oidc:
+    issuer: https://login.example.com
+    client_id: console
+    console_url: https://gateway.example.com/
+    roles: { read: [staff] }
+    login_parameters: { display: page, prompt: login }
+",
+        variables: &[("GOGATE_ADMIN_OIDC_LOGIN_PARAMETERS_ACCESS_TYPE", "offline")],
+        set: &["admin.oidc.login_parameters.prompt=consent"],
+        insecure: false,
+    });
+    let oidc = node.admin_oidc.unwrap();
+    let mut parameters: Vec<_> =
+        oidc.login_parameters.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    parameters.sort();
+    assert_eq!(parameters, ["access_type=offline", "display=page", "prompt=consent"]);
+}
+
+#[test]
 fn a_problem_names_the_variable_or_flag_that_it_comes_from() {
     check_input(
         &NodeSettingsInput {
@@ -286,7 +309,7 @@ fn invalid_keys_and_gateway_documents_are_rejected_as_node_files() {
     );
     check_file(
         "[]",
-        "f:1: expected a mapping with the keys `node`, `admin`, `peer`, `secrets`, `cluster`, `bind`, `gateway`, `dns`, `discovery`, `acme`, `drain`, `log` and `telemetry`, found a list",
+        "f:1: expected a mapping with the keys `node`, `admin`, `peer`, `secrets`, `cluster`, `bind`, `gateway`, `cache`, `dns`, `discovery`, `acme`, `files`, `drain`, `log` and `telemetry`, found a list",
     );
 }
 
