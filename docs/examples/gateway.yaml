@@ -133,6 +133,13 @@ routes:
     match: { path_prefix: /search }
     split: [{ service: api, weight: 95 }, { service: cart, weight: 5 }]
     mirror: { service: cart, percent: 10 }
+  - name: orders
+    match: { path_prefix: /orders }
+    service: api
+    canary: { service: cart, steps: [5, 25, 50], interval: 2m }
+  - name: website
+    match: { host: www.example.com }
+    files: { site: website, fallback: /index.html }
   - name: moved
     match: { host: old.example.com }
     redirect: { to: "https://www.example.com{uri}", status: 308 }
@@ -208,6 +215,9 @@ budgets:
   free: { rate: 100, per: 1s, burst: 10, key: client_ip, scope: node }
   all: { rate: 5000, burst: 500, on_partition: floor, enforce: false }
   slots: { in_flight: 200 }
+
+plans:
+  starter: { rate: 10, burst: 20, quota: 10000, quota_per: month }
 
 trusted_proxies: [{ address: 10.0.0.0/8, sets: [X-Forwarded-Proto] }, "::1"]
 

@@ -7,6 +7,7 @@ use gogate_proto::v1::{self, bans_client::BansClient, consumers_client::Consumer
 use serde_json::{Value, json};
 
 use crate::harness::{Response, TestCluster, call, eventually, get, json};
+use crate::jwt::{SECRET, hs256_token, unix_time_after};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -117,6 +118,22 @@ fn plans_limit_consumers_and_only_admitted_requests_are_usage() {
     cli(&cluster, &format!("cluster restore {backup} --force"));
     await_usage(&cluster, "acme", 6);
     assert!(cli(&cluster, "ban list").contains("eve"));
+}
+
+#[test]
+fn a_token_claim_selects_a_consumer_with_an_hourly_quota() {
+    let cluster = TestCluster::start(1);
+    let policy = format!("jwt: {{ algorithms: [HS256], secret: '{SECRET}', consumer_claim: org }}");
+    let document = DOCUMENT.replace("api_key: { consumers: true }", &policy);
+    cluster.apply(0, &document.replace("quota: 3", "quota: 3, quota_per: hour"));
+    cli(&cluster, "consumer set acme --plan free");
+    let [known, unknown] = ["acme", "other"].map(|org| {
+        let token = hs256_token(&json!({ "org": org, "exp": unix_time_after(600) }));
+        call(cluster.web(0), "GET", "/", &[("authorization", &format!("Bearer {token}"))], "").unwrap()
+    });
+    assert_eq!([known.status, unknown.status], [200, 403]);
+    let seconds_left = known.header("ratelimit").unwrap().strip_prefix("\"quota:free\";r=2;t=").unwrap();
+    assert!(seconds_left.parse::<u32>().unwrap() <= 3600, "{known:?}");
 }
 
 #[test]

@@ -13,6 +13,7 @@ use std::{
 use crate::{
     acme_server::AcmeServer,
     harness::{TestCluster, eventually, get},
+    upstream::Upstream,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -72,6 +73,30 @@ fn a_name_server_gets_a_signed_update_that_adds_the_record_and_one_that_deletes_
         }
     }
     assert!(!get(cluster.admin(0), "/v1/config").unwrap().text().contains("c2VjcmV0"));
+}
+
+#[test]
+fn route53_gets_a_signed_request_and_its_refusal_is_reported() {
+    let (requests, received) = mpsc::channel();
+    let api = Upstream::start(move |mut peer| {
+        while let Some(request) = peer.request() {
+            requests.send(request.field("authorization").unwrap().to_owned()).unwrap();
+            let body = "<Error><Code>AccessDenied</Code></Error>";
+            peer.send(&format!("HTTP/1.1 403 Forbidden\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
+        }
+    });
+    let mut cluster = TestCluster::prepare(1);
+    let file = fs::read_to_string(cluster.file(0)).unwrap();
+    fs::write(cluster.file(0), format!("{file}dns: {{ servers: ['{}'] }}\n", name_server().0)).unwrap();
+    cluster.start_node(0);
+    cluster.wait_until_ready();
+    let keys = "provider: route53, access_key_id: ours, secret_access_key: hunter2";
+    let error =
+        order_and_await_state(&cluster, &format!("{keys}, endpoint: 'http://{}'", api.address), "failing");
+    assert!(error.contains("AccessDenied"), "{error}");
+    let authorization = received.recv_timeout(TIMEOUT).unwrap();
+    assert!(authorization.starts_with("AWS4-HMAC-SHA256 Credential=ours/"), "{authorization}");
+    assert!(!get(cluster.admin(0), "/v1/config").unwrap().text().contains("hunter2"));
 }
 
 #[test]

@@ -168,6 +168,25 @@ fn a_redirect_uri_shared_with_a_route_without_a_host_requires_the_issuer() {
 }
 
 #[test]
+fn a_login_over_http_uses_the_configured_callback_lifetime_and_logout_page() {
+    let (cluster, provider) = (TestCluster::start(1), Provider::start());
+    let keys = "hush, allow_http: true, callback_path: /back, session_lifetime: 2h, after_logout: 'http://app.test/goodbye'";
+    cluster.apply(0, &document(&provider).replace("hush", keys));
+    let (mut browser, headers) = (Browser::default(), [("Host", "app.test"), ("accept", "text/html")]);
+    let mut open = |path: &str| browser.send(cluster.web(0), "GET", path, &headers);
+    let query = provider.approve(open("/app").header("location").unwrap());
+    let callback = open(&format!("/back?{query}"));
+    assert_eq!(callback.header("location"), Some("http://app.test/app"));
+    let cookie_lifetimes = callback.headers.iter().filter_map(|(_, value)| {
+        value.split("; ").find_map(|attribute| attribute.strip_prefix("Max-Age=")?.parse::<u32>().ok())
+    });
+    assert_eq!(cookie_lifetimes.max(), Some(7200), "{callback:?}");
+    assert_eq!(open("/app").status, 200);
+    let logout = open("/oauth2/logout");
+    assert!(logout.header("location").unwrap().contains("goodbye"), "{logout:?}");
+}
+
+#[test]
 fn an_additional_audience_must_be_trusted() {
     let (cluster, provider, node) = start(1);
     provider.state.lock().overrides = json!({ "aud": ["gateway", "project"], "azp": "gateway" });

@@ -647,6 +647,23 @@ fn error_pages_rejects_invalid_files_ranges_and_content_types() {
     }
 }
 
+#[test]
+fn error_service_replaces_the_body_of_listed_statuses_only() {
+    let api = Upstream::replying("HTTP/1.1 404 Not Found\r\nContent-Length: 8\r\n\r\noriginal");
+    let pages = Upstream::echo();
+    for (statuses, expected) in [("404", "GET /404.html HTTP/1.1"), ("500-599", "original")] {
+        let gateway = Gateway::start(&yaml(&format!(
+            "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ api: {{ endpoints: ['{}'] }}, pages: {{ endpoints: ['{}'] }} }}
+policies: {{ p: {{ error_service: {{ service: pages, path: '/{{status}}.html', statuses: [{statuses}] }} }} }}
+routes: [{{ name: a, service: api, policies: [p] }}]",
+            api.address, pages.address
+        )));
+        let response = gateway.client().get("/");
+        assert_eq!((response.status(), response.text().lines().next()), (404, Some(expected)));
+    }
+}
+
 /// Runs `gogate check` on `document` and returns the exit code, stdout and stderr.
 fn run_check_command(document: &str) -> (Option<i32>, String, String) {
     let folder = tempfile::tempdir().unwrap();

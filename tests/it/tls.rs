@@ -42,8 +42,12 @@ impl TlsFixture {
     /// Returns a document whose listener has the certificates `a` and `b`, appending `keys` to its `tls`
     /// section.
     fn document(&self, keys: &str) -> Document {
+        yaml(&self.document_text(keys))
+    }
+
+    fn document_text(&self, keys: &str) -> String {
         let file = |name: &str| self.folder.path().join(name).display().to_string();
-        yaml(&format!(
+        format!(
             "certificates:\n  a: {{ cert_file: '{}', key_file: '{}' }}\n  b: {{ cert_file: '{}', key_file: '{}' }}\n\
              listeners: {{ web: {{ address: '127.0.0.1:0', tls: {{ certificates: [a, b]{keys} }} }} }}\n\
              services: {{ s: {{ endpoints: ['{}'] }} }}\nroutes: [{{ name: all, service: s }}]\n",
@@ -52,7 +56,7 @@ impl TlsFixture {
             file("b.pem"),
             file("b.key"),
             self.upstream.address,
-        ))
+        )
     }
 
     /// Returns a client configuration that trusts the CA and presents the named certificate, if any.
@@ -105,6 +109,18 @@ fn certificate_is_selected_by_sni_and_forwarded_proto_is_https() {
     }
     gateway.await_metric(r#"gogate_tls_handshakes_total{listener="web",version="1.3",result="ok"} 2"#);
     gateway.await_metric(r#"gogate_certificate_not_after_seconds{certificate="a"}"#);
+}
+
+#[test]
+fn only_a_listener_with_http3_advertises_it() {
+    let site = TlsFixture::new();
+    for (keys, expected) in [("http3: true", Some("h3=\":443\"")), ("http3: false", None)] {
+        let text = site.document_text("").replace("tls: {", &format!("{keys}, tls: {{"));
+        let gateway = Gateway::start(&yaml(&text));
+        let mut client = connect(gateway.address(), &site.client_config(None), "a.example");
+        client.send("GET / HTTP/1.1\r\nHost: a.example\r\n\r\n");
+        assert_eq!(client.response().field("alt-svc"), expected);
+    }
 }
 
 #[test]

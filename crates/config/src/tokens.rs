@@ -374,7 +374,7 @@ mod tests {
         assert_problems(
             "tokens:\n  - { name: a, sha256: hunter2, role: reed }\n  - { nam: b, role: register }\n",
             "f:2: tokens[0].sha256: this is not a SHA-256 hash (printf %s TOKEN | sha256sum prints the hash, 64 hexadecimal digits)
-f:2: tokens[0].role: expected `read`, `register`, `write` or `admin`, found `reed` (did you mean `read`?)
+f:2: tokens[0].role: expected `read`, `register`, `write`, `admin` or `consumers`, found `reed` (did you mean `read`?)
 f:3: tokens[1]: `name` is missing (add name: with who has it)
 f:3: tokens[1]: `sha256` is missing (`gogate token new --name NAME --role ROLE` makes a token and its entry)
 f:3: tokens[1]: `services` is missing (add services: [NAME, \"PREFIX-*\"], or [\"*\"] for all)

@@ -233,11 +233,11 @@ fn an_empty_document_is_refused_with_an_example() {
     }
     check(
         "[]",
-        "f:1: expected a mapping with the keys `listeners`, `certificates`, `services`, `routes`, `policies`, `budgets`, `trusted_proxies`, `forwarded` and `limits`, found a list",
+        "f:1: expected a mapping with the keys `listeners`, `certificates`, `services`, `routes`, `policies`, `budgets`, `plans`, `trusted_proxies`, `forwarded` and `limits`, found a list",
     );
     check(
         "hello",
-        "f:1: expected a mapping with the keys `listeners`, `certificates`, `services`, `routes`, `policies`, `budgets`, `trusted_proxies`, `forwarded` and `limits`, found a single value",
+        "f:1: expected a mapping with the keys `listeners`, `certificates`, `services`, `routes`, `policies`, `budgets`, `plans`, `trusted_proxies`, `forwarded` and `limits`, found a single value",
     );
 }
 
@@ -246,7 +246,7 @@ fn unknown_keys_are_rejected_with_a_suggestion() {
     check("route: []", "f:1: route: unknown key `route` (did you mean `routes`?)");
     check(
         "zzz: 1",
-        "f:1: zzz: unknown key `zzz` (the keys here are `listeners`, `certificates`, `services`, `routes`, `policies`, `budgets`, `trusted_proxies`, `forwarded` and `limits`)",
+        "f:1: zzz: unknown key `zzz` (the keys here are `listeners`, `certificates`, `services`, `routes`, `policies`, `budgets`, `plans`, `trusted_proxies`, `forwarded` and `limits`)",
     );
     check(
         "services: { a: { time-outs: {} } }",
@@ -466,7 +466,7 @@ fn routes_need_unique_names_and_declared_references() {
          f:6: routes[2].name: another route has this name, on line 5 (give each route a name of its own)
          f:6: routes[2].listeners: the list is empty, so the route could not be reached (leave `listeners` out for every HTTP listener, or name one)
          f:7: routes[3].service: there is no service `payments` (declare it under `services`: `payments: {}` is enough, instances registered under that name join it)
-         f:8: routes[4]: expected a mapping with the keys `name`, `listeners`, `match`, `service`, `subset`, `split`, `redirect`, `respond`, `mirror`, `policies`, `without`, `allow_encoded_slash`, `timeout`, `retries` and `part`, found a single value",
+         f:8: routes[4]: expected a mapping with the keys `name`, `listeners`, `match`, `service`, `subset`, `split`, `redirect`, `respond`, `files`, `mirror`, `canary`, `policies`, `without`, `allow_encoded_slash`, `timeout`, `retries` and `part`, found a single value",
     );
     check(
         "listeners: {}\nservices: { a: {} }\nroutes: [{ name: r, service: a }, { name: s }]",

@@ -136,11 +136,12 @@ fn collect_pointers(value: &Value, place: String, found: &mut Vec<String>) {
 
 /// Splits the example document into small documents, each paired with the section that it exercises.
 fn example_documents_by_section() -> Vec<(&'static str, Value)> {
-    const SECTIONS: [(&str, &[&str]); 7] = [
+    const SECTIONS: [(&str, &[&str]); 8] = [
         ("listeners", &["services", "budgets"]),
         ("services", &[]),
         ("policies", &["services", "budgets"]),
         ("budgets", &[]),
+        ("plans", &[]),
         ("trusted_proxies", &[]),
         ("forwarded", &[]),
         ("limits", &[]),
