@@ -360,7 +360,7 @@ fn insert_at_key_path(tree: &mut Node, path: &str, node: Node) {
     };
     match rest {
         Some(rest) if matches!(key, "bind" | "vars" | "login_parameters") => {
-            insert_leaf(&mut pairs[index].1, rest, node)
+            insert_leaf(&mut pairs[index].1, rest, node);
         }
         Some(rest) => insert_at_key_path(&mut pairs[index].1, rest, node),
         None => {
