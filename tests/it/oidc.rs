@@ -199,8 +199,8 @@ fn an_additional_audience_must_be_trusted() {
 #[test]
 fn a_cdn_may_not_store_a_response_with_a_session_cookie() {
     let (cluster, provider, node) = start(1);
-    let policy = "staff: { response_headers: { set: { CDN-Cache-Control: max-age=60 } },";
-    cluster.apply(0, &document(&provider).replace("staff: {", policy));
+    let policy = "  cdn: { response_headers: { set: { CDN-Cache-Control: max-age=60 } } }\nroutes:";
+    cluster.apply(0, &document(&provider).replace("routes:", policy).replace("[staff]", "[staff, cdn]"));
     provider.issue_expiring_tokens();
     let mut browser = Browser::logged_in(node, &provider);
     let refreshed = browser.fetch(node, "/app");
