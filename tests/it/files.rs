@@ -188,3 +188,19 @@ fn no_spelling_of_a_path_bypasses_the_route_of_a_subdirectory() {
     }
     assert_eq!(fetch(web, "/logo%402x", &[]).text(), "public");
 }
+
+#[test]
+fn encoded_punctuation_bypasses_no_guard_in_front_of_other_actions() {
+    let (cluster, web) = serve(&[("a", "")]);
+    let routes = json!([
+        { "name": "team", "match": { "path_prefix": "/@team" }, "respond": { "status": 403 } },
+        { "name": "encoded", "match": { "path": "/a%40b" }, "respond": { "status": 201 } },
+        { "name": "all", "respond": { "status": 200 } },
+    ]);
+    cluster.apply(
+        0,
+        &json!({ "listeners": { "web": { "address": "127.0.0.1:8080" } }, "routes": routes }).to_string(),
+    );
+    let statuses = ["/@team/a", "/%40team/a", "/%40other", "/a%40b"].map(|path| fetch(web, path, &[]).status);
+    assert_eq!(statuses, [403, 400, 200, 201]);
+}

@@ -102,10 +102,18 @@ impl<'a> Target<'a> {
             self.route_index_for_path(reading, routing, routes).ok().as_ref() == found.as_ref().ok()
         };
         let leads_nowhere = |reading: &str| self.route_index_for_path(reading, routing, routes).is_err();
-        // The same file has both spellings, so `/%40team` must not bypass a route for `/@team`.
-        if route.is_some_and(|route| matches!(route.action, Action::Files(_))) {
-            let decoded = path::decode_delimiters(normal);
-            if !is_same(&decoded) && !leads_nowhere(&decoded) {
+        // Files and most services treat both spellings alike, so `/%40team` must not bypass a route for `/@team`.
+        if let Some(route) = route
+            && let Some(decoded) = path::replace_encoded_delimiters(normal, char::from)
+            && !is_same(&decoded)
+            && let Ok(other) = self.route_index_for_path(&decoded, routing, routes)
+        {
+            let is_guard =
+                routes.policies(other).is_some() || matches!(routing.routes[other].action, Action::Local(_));
+            // A route that asks for the encoded spelling keeps its requests.
+            let ignores_spelling =
+                path::replace_encoded_delimiters(normal, |_| '_').is_some_and(|masked| is_same(&masked));
+            if matches!(route.action, Action::Files(_)) || (is_guard && ignores_spelling) {
                 return Err(ProxyError::Malformed(
                     "the path selects another route if its punctuation is not percent-encoded",
                 ));

@@ -121,13 +121,14 @@ pub(crate) fn interpretations_of(path: &str, encoded_slashes: bool) -> Result<Pa
     Ok(PathInterpretations { all, is_resolved })
 }
 
-/// Decodes the delimiters that a segment of a normalized path may contain either literally or encoded.
-pub(crate) fn decode_delimiters(path: &str) -> String {
-    let decode = |path: String, byte: u8| {
-        path.replace(percent_encoding::percent_encode_byte(byte), char::from(byte).encode_utf8(&mut [0]))
-    };
+/// Replaces the percent-encoded punctuation that a path may also contain literally, such as `%40` for `@`.
+/// Returns `None` if the path has none.
+pub(crate) fn replace_encoded_delimiters(path: &str, replacement: fn(u8) -> char) -> Option<String> {
     let used = "!$&'()*+,;=:@[]".bytes().filter(|byte| escapes(path).any(|escape| escape == Some(*byte)));
-    used.fold(path.to_owned(), decode)
+    used.fold(None, |replaced: Option<String>, byte| {
+        let escape = percent_encoding::percent_encode_byte(byte);
+        Some(replaced.as_deref().unwrap_or(path).replace(escape, replacement(byte).encode_utf8(&mut [0; 4])))
+    })
 }
 
 /// Detects percent-encoded letters and digits, whose only use is to evade filters.
