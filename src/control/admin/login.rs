@@ -110,8 +110,9 @@ impl AdminLogin {
     pub(super) fn name(&self, session: &Session) -> String {
         let claim = &self.settings.name_claim;
         // An unverified address could be that of another person.
-        let is_unverified =
-            claim == "email" && session.claims.get("email_verified") == Some(&Value::Bool(false));
+        // Some providers send the claim as a string.
+        let is_false = |value: &Value| value.as_bool() == Some(false) || value.as_str() == Some("false");
+        let is_unverified = claim == "email" && session.claims.get("email_verified").is_some_and(is_false);
         let name = session
             .claims
             .get(claim)
