@@ -77,7 +77,7 @@ pub(super) enum ClusterCommand {
     Restore {
         /// A file written by `backup`; `-` reads standard input
         file: PathBuf,
-        /// Skip the certificates that the old cluster obtained; use this if their encryption key is lost
+        /// Skip the old cluster's certificates and stored secrets; use this if their encryption key is lost
         #[arg(long)]
         without_secrets: bool,
         /// Overwrite the existing data of a non-empty cluster
@@ -315,7 +315,7 @@ async fn drain(client: &Client) -> Result<(), CliError> {
     }
 }
 
-const ENCRYPTION_KEY_NOTICE: &str = "Its certificates are encrypted. Keep a copy of `secrets.key_file`, else of `peer.secret_file`, \
+const ENCRYPTION_KEY_NOTICE: &str = "Its certificates and stored secrets are encrypted. Keep a copy of `secrets.key_file`, else of `peer.secret_file`, \
     else of `secrets.key` in a node's data folder.";
 
 /// Server-side timeout for a restore. The client waits slightly longer, for both backups and restores.

@@ -84,7 +84,7 @@ pub enum TrialRefusal {
     #[error("{TRIALS_MAX} versions are on trial already: confirm some, or wait for their results")]
     TooMany,
     /// The version was never on trial, or its trial has ended.
-    #[error("no such change awaits confirmation: `gogate config trials` shows the recent decisions")]
+    #[error("no such change awaits confirmation: `gogate config trials` shows whether it was reverted")]
     NotOnTrial,
     /// The cluster has already decided to revert this version.
     #[error("version {0} is being reverted: apply it again afterwards")]

@@ -29,7 +29,7 @@ const AWAITING_KEY_MESSAGE: &str = "this node waits for the key of the cluster's
 const UNDECRYPTABLE_BACKUP_MESSAGE: &str = "the backup's certificates and secrets are encrypted with a key that this node does not have: \
     set `secrets.old_key_file` on this node to the old cluster's `secrets.key_file`, else its `peer.secret_file`, else \
     `secrets.key` from one of its data folders; or restore with --without-secrets (HTTP: ?without_secrets), \
-    and new certificates are ordered, also that of the internal CA";
+    and new certificates are ordered, also that of the internal CA, and every stored secret must be set again";
 
 /// This node's handle to the cluster's secrets. Cheap to clone.
 #[derive(Clone)]

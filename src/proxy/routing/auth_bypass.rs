@@ -152,7 +152,7 @@ fn find_lone_unauthenticated_routes(
                 format!("the {logins} other routes of its host have a login, and this one has none");
             Some((
                 position,
-                route_warning(position, problem, "add it to `policies` unless everybody may come".into()),
+                route_warning(position, problem, "add it to `policies` unless the route is public".into()),
             ))
         }
         _ => None,
@@ -363,7 +363,7 @@ listeners: {{ web: {{ address: '0.0.0.0:80', policies: [office] }} }}"
             )
         };
         let open = "  - { name: c, match: { path_prefix: /c }, service: shop }\n";
-        let reported = "routes[2]: the 2 other routes of its host have a login, and this one has none (add it to `policies` unless everybody may come)";
+        let reported = "routes[2]: the 2 other routes of its host have a login, and this one has none (add it to `policies` unless the route is public)";
         assert_warnings(&format!("{}{}{open}", login("a"), login("b")), &[reported]);
         assert_warnings(&format!("{}{open}", login("a")), &[]);
         assert_warnings(

@@ -80,7 +80,7 @@ impl ManagedCertificate {
     /// Returns a warning if the certificate has expired or has not been issued yet.
     pub(super) fn warning(&self) -> Option<String> {
         match self.issued() {
-            None => Some("a self-signed certificate is shown until the CA has issued one".into()),
+            None => Some("a self-signed certificate is served until the CA has issued one".into()),
             Some(issued) if issued.seconds_left() < 0 => issued.warning(),
             Some(_) => None,
         }
