@@ -65,7 +65,8 @@ class Http3Client:
     def run_until(self, condition):
         deadline = time.monotonic() + TIMEOUT
         while not condition():
-            assert time.monotonic() < deadline and self.close_code is None, f"the connection's close code is {self.close_code}"
+            assert time.monotonic() < deadline, "timed out"
+            assert self.close_code is None, f"the connection's close code is {self.close_code}"
             for datagram, _ in self.quic.datagrams_to_send(time.monotonic()):
                 self.socket.sendto(datagram, self.address)
             with contextlib.suppress(TimeoutError):

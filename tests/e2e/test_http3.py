@@ -82,7 +82,8 @@ def test_a_bad_request_fails_without_harming_the_connection(start, connect):
 
 def test_a_response_that_the_service_cuts_off_is_reset(start, connect):
     response = connect(start()).get("/cut")
-    assert response.is_reset and not response.is_complete
+    assert response.is_reset
+    assert not response.is_complete
 
 
 def test_a_connection_survives_changes_of_the_clients_address(start, connect):
