@@ -543,6 +543,7 @@ pub static CALLS: &[Call] = &[
         .with_description("Send each file as its SHA-256 (32 bytes), size (8 bytes, big-endian) and content.")
         .with_parameters(&[SITE_NAME, TIMEOUT_PARAMETER])
         .with_body(RequestBody {
+            is_required: false,
             content_types: &["application/octet-stream"],
             ..json_request_body::<Binary>()
         })
