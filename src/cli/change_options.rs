@@ -1,4 +1,4 @@
-//! The options that `config apply` and `config rollback` share: a message, and consent to sweeping removals.
+//! The options that `config apply` and `config rollback` share: a message, and confirmation of large removals.
 
 use std::io::{self, IsTerminal};
 

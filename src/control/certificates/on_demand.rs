@@ -33,7 +33,7 @@ const CONCURRENT_ASKS_MAX: usize = 32;
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
 const ASK_RESPONSE_BYTES_MAX: usize = 1 << 20;
 const CLUSTER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a host's handshakes are held at most.
+/// The maximum time that a TLS handshake waits for its host's certificate.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(55);
 /// Interval at which a waiting host is checked for a certificate.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

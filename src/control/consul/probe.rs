@@ -52,7 +52,7 @@ pub(super) struct Prober {
 /// The status that a probe found, and the output text that explains it.
 pub(super) type ProbeResult = (CheckStatus, String);
 
-/// Why a request of a probe gave no result.
+/// The reason why a health check request produced no result.
 enum ProbeError {
     /// This node has run out of file descriptors, so the instance's health is unknown.
     Local,
