@@ -133,11 +133,15 @@ impl Display for Report<'_> {
                 writeln!(f, "doubt ({}): {doubt}", dir.display())?;
             }
         }
-        let violations: usize = self.clusters.iter().map(|cluster| cluster.judgement.violations.len()).sum();
+        let violations = || self.clusters.iter().flat_map(|cluster| &cluster.judgement.violations);
         match self.verdict {
             Verdict::Valid => writeln!(f, "valid (seed {})", self.seed),
             Verdict::Violated => {
-                writeln!(f, "VIOLATED: {violations} violations (seed {})", self.seed)?;
+                writeln!(f, "VIOLATED: {} violations (seed {})", violations().count(), self.seed)?;
+                // Repeat the first violation, because CI may show only the end of the output.
+                if let Some(Violation { rule, text, .. }) = violations().next() {
+                    writeln!(f, "the first: {rule}: {}", text.lines().next().unwrap_or_default())?;
+                }
                 self.fmt_reproduction(f)
             }
             Verdict::Inconclusive => {

@@ -63,6 +63,13 @@ impl FaultContext<'_> {
         await_serving(self.processes, self.recorder, &mut probe, nodes)
     }
 
+    /// Waits until `nodes` respond to `GET path` with 200. Records `otherwise` as a violation and returns false on
+    /// a timeout.
+    pub fn await_status_200(&self, nodes: &[usize], path: &str, otherwise: &str) -> bool {
+        let mut probe = self.probe_client();
+        nodes.iter().all(|node| self.wait_for(*node, otherwise, || probe.get_returns_200(*node, path)))
+    }
+
     /// Registers new instances at `node` until one is acknowledged, and returns that instance. The history records the
     /// write, so it must survive the run. Records a violation and returns `None` on a timeout.
     pub fn write_until_acknowledged(&self, node: usize) -> Option<Instance> {

@@ -136,6 +136,11 @@ impl Nemesis {
         matches!(self, Self::Clock | Self::ClockLeader | Self::Hour)
     }
 
+    /// Returns whether the fault lowers a resource limit of a process.
+    pub fn limits_resources(self) -> bool {
+        matches!(self, Self::DiskFull | Self::NoDescriptors)
+    }
+
     /// Whether the nodes need disks whose power can be cut.
     pub fn cuts_power(self) -> bool {
         matches!(self, Self::Power | Self::PowerAll)
@@ -404,6 +409,11 @@ impl ActiveFault {
             UndoAction::Diverged(node) => Some(node),
             _ => None,
         }
+    }
+
+    /// Returns the nodes that the fault has restarted, and that may still be starting.
+    pub fn restarted_nodes(&self) -> &[usize] {
+        if matches!(self.undo, UndoAction::Nothing | UndoAction::Diverged(_)) { &self.nodes } else { &[] }
     }
 
     /// Returns the nodes that must not be killed before the fault is undone.

@@ -46,6 +46,8 @@ const NODES_MIN: usize = 3;
 /// How long the proxies may take to agree on the active document after all faults have ended.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
+const STALE_READ_PATH: &str = "/v1/services?name=none&stale=true";
+
 pub(super) fn run(
     mut testbed: Testbed,
     faults: &FaultSettings,
@@ -108,7 +110,7 @@ pub(super) fn run(
             // Never inject the same kind of fault twice at once.
             chosen.extend(bag.pop().filter(|nemesis| !chosen.contains(nemesis)));
         }
-        if !inject_and_undo_faults(&mut testbed, &links, &mut members, &chosen, &mut rng)? {
+        if !inject_and_undo_faults(&mut testbed, &links, &mut members, &chosen, faults.work, &mut rng)? {
             break;
         }
         let quiet = Duration::from_millis(rng.random_range(PAUSE_BETWEEN_FAULTS_MS));
@@ -155,6 +157,7 @@ fn inject_and_undo_faults(
     links: &Links,
     members: &mut Option<MembershipDriver>,
     nemeses: &[Nemesis],
+    work: WorkloadKind,
     rng: &mut StdRng,
 ) -> io::Result<bool> {
     let nodes = members.as_ref().map_or_else(|| testbed.running_nodes(), MembershipDriver::member_nodes);
@@ -165,8 +168,15 @@ fn inject_and_undo_faults(
     testbed.print_progress(&format!("{nemeses:?}"));
     let (leader, overlap) = (current_leader(testbed), nemeses.len() > 1);
     let mut faults = Vec::new();
-    for nemesis in nemeses {
-        faults.push(nemesis.inject(&mut fault_context(testbed, links, &nodes, leader, overlap), rng)?);
+    for (position, nemesis) in nemeses.iter().enumerate() {
+        let mut context = fault_context(testbed, links, &nodes, leader, overlap);
+        let fault = nemesis.inject(&mut context, rng)?;
+        // No program can start without file descriptors, and a file size limit kills a process that has not yet
+        // installed its signal handler. A stale read needs no quorum, so it succeeds during the other faults.
+        if nemeses[position + 1..].iter().any(|later| later.limits_resources()) {
+            context.await_status_200(fault.restarted_nodes(), STALE_READ_PATH, "the node has not started");
+        }
+        faults.push(fault);
     }
     let held: Vec<usize> = faults.iter().flat_map(|fault| fault.pinned_nodes().iter().copied()).collect();
     wait_while_changing_members(
@@ -185,7 +195,12 @@ fn inject_and_undo_faults(
         let member_nodes = members.member_nodes();
         killed.retain(|node| member_nodes.contains(node));
     }
-    let serves = testbed.await_serving(&killed);
+    let mut serves = testbed.await_serving(&killed);
+    if serves && work == WorkloadKind::Traffic {
+        // The admin API responds before the listeners are open. A load balancer waits for `/readyz`.
+        let context = fault_context(testbed, links, &nodes, leader, overlap);
+        serves = context.await_status_200(&killed, "/readyz", "the node is not ready");
+    }
     for node in killed.into_iter().filter(|_| serves) {
         let nodes = vec![testbed.processes.name(node).to_owned()];
         let (kind, status) = (FaultKind::Serves, FaultStatus::Installed);

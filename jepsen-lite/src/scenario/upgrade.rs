@@ -215,8 +215,7 @@ impl Upgrade<'_> {
     /// Starts a node and waits until it is ready. From then on, its proxy must respond to every request.
     fn restart(&mut self, node: usize) -> io::Result<bool> {
         start_with_links(&mut self.cluster, &[node])?;
-        let mut probe = self.cluster.probe_client();
-        if !self.cluster.wait_for(node, "the node is not ready", || probe.get_returns_200(node, "/readyz")) {
+        if !self.cluster.await_status_200(&[node], "/readyz", "the node is not ready") {
             return Ok(false);
         }
         self.cluster.record(FaultKind::Serves, &[node], true, self.executable_path(node));
