@@ -454,6 +454,8 @@ async fn the_last_log_entry_is_backed_up_before_nodes_with_restored_disks_overwr
     let copies = [DiskCopy::from_fixture(&fixtures[0]), DiskCopy::from_fixture(&fixtures[1])];
     let nodes = start_all(&fixtures).await;
     register(&nodes[2], "last").await;
+    // The other two nodes form a majority, so the acknowledgement does not imply that the third has the write.
+    eventually("the third node has the write", || has_instance(&nodes[2], "last").then_some(())).await;
     shutdown_all(nodes).await;
 
     copies.iter().zip(&fixtures).for_each(|(copy, fixture)| copy.restore(fixture));
