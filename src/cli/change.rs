@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::{client::Client, fetch::get};
 use crate::config::{
     self,
-    document::{Document, declared_name},
+    document::{Document, Route, declared_name},
     problem::nearest,
 };
 
@@ -107,6 +107,16 @@ pub(super) async fn missing_endpoint_warnings(
     old: Option<&RedactedDocument>,
     document: &Document,
 ) -> Vec<String> {
+    let promoted = promoted_canaries(client, document).await;
+    let is_promoted = |route: &Route| {
+        let stable = route.action.services().next().map(|service| declared_name(service));
+        let is_of_route = |own: &api::Canary| {
+            own.route == route.name
+                && Some(declared_name(&own.stable_service)) == stable
+                && route.canary.as_ref().is_some_and(|canary| canary.service == own.service)
+        };
+        promoted.iter().any(is_of_route)
+    };
     let empty: Vec<(&String, Vec<&str>)> = document
         .services
         .iter()
@@ -115,7 +125,8 @@ pub(super) async fn missing_endpoint_warnings(
             let routes = document
                 .routes
                 .iter()
-                .filter(|route| route.services().any(|service| declared_name(service) == name));
+                .filter(|route| route.action.services().any(|service| declared_name(service) == name))
+                .filter(|route| !is_promoted(route));
             (name, routes.map(|route| route.name.as_str()).collect::<Vec<_>>())
         })
         .filter(|(_, routes)| !routes.is_empty())
@@ -154,6 +165,16 @@ pub(super) async fn missing_endpoint_warnings(
         });
     }
     report
+}
+
+/// Returns the canaries that have replaced their routes' stable services.
+async fn promoted_canaries(client: &Client, document: &Document) -> Vec<api::Canary> {
+    if document.routes.iter().all(|route| route.canary.is_none()) {
+        return Vec::new();
+    }
+    let mut canaries: Vec<api::Canary> = get(client, "/v1/canaries?stale=true").await.unwrap_or_default();
+    canaries.retain(|canary| canary.state == "promoted");
+    canaries
 }
 
 fn format_count_with_is_or_are(count: usize) -> String {

@@ -13,6 +13,8 @@ pub(crate) mod controller;
 pub(crate) mod impact;
 pub(crate) mod measurements;
 pub(crate) mod outline;
+pub(crate) mod past_canaries;
+pub(crate) mod progress;
 pub(crate) mod recorder;
 mod statistics;
 pub(crate) mod trials;

@@ -190,6 +190,47 @@ fn canary_needs_endpoints_keeps_sessions_and_retains_its_progress() {
 }
 
 #[test]
+fn rollbacks_and_reverts_restore_the_result_of_a_canary_but_an_apply_restarts_it() {
+    let cluster = TestCluster::start(1);
+    let (new, web) = (TestService::start("new"), cluster.web(0));
+    let shop = |route: &str| {
+        let services = format!("services: {{ old: {{}}, new: {{ endpoints: ['{}'] }} }}", new.address);
+        format!("{services}\nroutes: [{{ name: shop, {route} }}]")
+    };
+    let with_canary = shop("service: old, canary: { service: new, steps: [5], interval: 1h }");
+    let assert_promoted = || {
+        assert_eq!(bodies(web, "/", &[]), BTreeSet::from(["new".to_owned()]));
+        assert_eq!(read(&cluster, "/v1/canaries")[0]["state"], "promoted");
+    };
+    put(&cluster, "", LISTENERS);
+    let canary_version = put(&cluster, "/parts/shop", &with_canary);
+    cluster.write_once(0, "POST", "/v1/canaries/shop/promote", "", &[200]);
+    assert_promoted();
+    let impact = |route: &str| {
+        cluster.write_once(0, "PUT", "/v1/config/parts/shop?dry_run", &shop(route), &[200])["impact"].take()
+    };
+    assert_eq!(impact("service: new")["changed"], json!([]));
+    assert_eq!(impact("service: old")["changed"][0]["to"]["service"], "old");
+
+    for rollback in
+        [json!({ "version": canary_version }), json!({ "version": canary_version, "part": "shop" })]
+    {
+        put(&cluster, "/parts/shop", &shop("service: new"));
+        cluster.write_once(0, "POST", "/v1/config/rollback", &rollback.to_string(), &[200]);
+        assert_promoted();
+    }
+    let unconfirmed = put(&cluster, "/parts/shop?confirm_within=1s", &shop("service: new"));
+    assert_eq!(await_verdict(&cluster, unconfirmed), "reverted");
+    assert_promoted();
+
+    // The revert of this version shows that the leader has had a round in which to retire the result.
+    put(&cluster, "/parts/shop", &shop("service: new"));
+    await_verdict(&cluster, put(&cluster, "/parts/blog?confirm_within=1s", &page("blog", 200)));
+    put(&cluster, "/parts/shop", &with_canary);
+    assert_eq!(read(&cluster, "/v1/canaries")[0]["state"], "running");
+}
+
+#[test]
 fn impact_follows_header_and_query_conditions_and_reports_lost_authentication() {
     let cluster = TestCluster::start(1);
     let document = |policies: &str, value: &str| {

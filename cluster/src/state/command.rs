@@ -246,6 +246,9 @@ pub enum RolloutStep {
     Revert(Decision),
     /// The written record is a canary's new progress.
     DecideCanary(Decision),
+    /// The staged document brings back canaries that had finished. These records of their progress are written
+    /// by the entry that activates the document, so that no request is routed as if the canaries had restarted.
+    RestoreCanaries(Vec<RecordWrite>),
 }
 
 /// One step of restoring a backup.

@@ -507,7 +507,7 @@ impl State {
             Err(refusal) => Outcome::Refused(refusal),
             Ok(()) => {
                 self.record_change(kind, changes);
-                self.update_trials(version, now_ms);
+                self.update_rollouts(version, now_ms);
                 Outcome::Documented { version, changed: true }
             }
         }

@@ -35,6 +35,8 @@ pub enum Table {
     Sessions,
     /// The progress of canaries, by route.
     Canaries,
+    /// The results of canaries that have left the gateway document, for a later rollback.
+    PastCanaries,
 }
 
 /// A stored value.
@@ -98,7 +100,9 @@ impl Table {
     #[must_use]
     pub fn bytes_max(self) -> u64 {
         match self {
-            Self::VersionNotes | Self::CachePurges | Self::Sites | Self::Canaries => 8 << 20,
+            Self::VersionNotes | Self::CachePurges | Self::Sites | Self::Canaries | Self::PastCanaries => {
+                8 << 20
+            }
             Self::GeneratedParts | Self::Sessions => 32 << 20,
         }
     }
@@ -106,7 +110,9 @@ impl Table {
     /// Returns whether backups include the table. A restore leaves the other tables as they are.
     fn is_backed_up(self) -> bool {
         match self {
-            Self::VersionNotes | Self::GeneratedParts | Self::Sites | Self::Canaries => true,
+            Self::VersionNotes | Self::GeneratedParts | Self::Sites | Self::Canaries | Self::PastCanaries => {
+                true
+            }
             Self::CachePurges | Self::Sessions => false,
         }
     }
@@ -121,6 +127,7 @@ impl fmt::Display for Table {
             Self::Sites => "site versions",
             Self::Sessions => "sessions",
             Self::Canaries => "canaries",
+            Self::PastCanaries => "results of past canaries",
         })
     }
 }

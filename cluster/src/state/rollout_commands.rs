@@ -38,7 +38,7 @@ impl State {
             RolloutStep::BeginTrial(_) if previous.is_none() => Err(TrialRefusal::NoPreviousVersion),
             RolloutStep::BeginTrial(terms) => self.rollouts.check_new_trial(terms),
             RolloutStep::Revert(decision) => self.rollouts.check_decision(decision),
-            RolloutStep::DecideCanary(_) => Ok(()),
+            RolloutStep::DecideCanary(_) | RolloutStep::RestoreCanaries(_) => Ok(()),
         };
         if let Err(refusal) = checked {
             return Outcome::Refused(Refusal::Trial(refusal));
@@ -58,6 +58,9 @@ impl State {
             (RolloutStep::DecideCanary(decision), Outcome::RecordsWritten { .. }, _) => {
                 self.rollouts.record(decision, self.index);
             }
+            (RolloutStep::RestoreCanaries(writes), Outcome::Staged { version }, _) => {
+                self.rollouts.stage_canary_progress(*version, writes);
+            }
             _ => {}
         }
         outcome
@@ -72,9 +75,14 @@ impl State {
         Outcome::Documented { version, changed: false }
     }
 
-    /// Updates the trials after the staged `version` was activated or refused.
-    pub(super) fn update_trials(&mut self, version: u64, now_ms: u64) {
+    /// Updates the trials and canaries after the staged `version` was activated or refused.
+    pub(super) fn update_rollouts(&mut self, version: u64, now_ms: u64) {
+        let canary_progress = self.rollouts.take_canary_progress(version);
         if let Some(active) = self.documents.get(version) {
+            if let Some(writes) = canary_progress {
+                // A full table must not prevent a rollback. The canaries then start at their first step.
+                let _ = self.records.write(writes, now_ms);
+            }
             self.rollouts.on_activation(active, now_ms, self.index);
         } else if let ActivationStatus::Refused { reason } = self.documents.activation_status(version) {
             self.rollouts.on_refusal(version, &reason, now_ms, self.index);

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     decision::{Cause, Decision, Verdict},
+    records::RecordWrite,
     types::Version,
 };
 
@@ -97,6 +98,8 @@ pub struct Rollouts {
     trials: BTreeMap<u64, Trial>,
     /// The trial of the version that awaits activation.
     staged: Option<Trial>,
+    /// The version that awaits activation, and the progress of canaries that its activation restores.
+    staged_canary_progress: Option<(u64, Vec<RecordWrite>)>,
     /// The decisions, oldest first, each with the state's change index at that time.
     decisions: VecDeque<(u64, Decision)>,
     totals: BTreeMap<(Verdict, Cause), u64>,
@@ -164,6 +167,14 @@ impl Rollouts {
         self.staged = Some(Trial { version, previous, terms, started_ms: 0, revert: None });
     }
 
+    pub(super) fn stage_canary_progress(&mut self, version: u64, writes: Vec<RecordWrite>) {
+        self.staged_canary_progress = Some((version, writes));
+    }
+
+    pub(super) fn take_canary_progress(&mut self, version: u64) -> Option<Vec<RecordWrite>> {
+        self.staged_canary_progress.take_if(|(staged, _)| *staged == version).map(|(_, writes)| writes)
+    }
+
     /// Checks that the trial is in progress, and that `decision` does not contradict a revert that has begun.
     pub(super) fn check_decision(&self, decision: &Decision) -> Result<(), TrialRefusal> {
         match &self.trials.get(&decision.version).ok_or(TrialRefusal::NotOnTrial)?.revert {
@@ -224,7 +235,7 @@ impl Rollouts {
 
     /// Ends all trials, because a backup has replaced their versions.
     pub(super) fn on_restore(&mut self, index: u64) {
-        self.staged = None;
+        (self.staged, self.staged_canary_progress) = (None, None);
         // A restore carries no wall-clock time, so use the latest time that is known here.
         let decided_ms = self.decisions.back().map_or(0, |(_, decision)| decision.at_ms);
         for (version, trial) in std::mem::take(&mut self.trials) {

@@ -1,45 +1,21 @@
-//! The replicated progress of canaries.
-//!
-//! A canary without a record is at its first step. A record belongs to one fingerprint of the canary's
-//! settings, so the progress survives unrelated changes and starts again when the settings change.
+//! Relates the canaries of the active document to their replicated progress.
+
+use std::collections::BTreeMap;
 
 use gogate_cluster::{
     Cluster,
-    state::{Cause, Command, Decision, RecordWrite, RolloutStep, State, Table, Verdict},
+    state::{Cause, Command, Decision, RecordWrite, RolloutStep, State, Table},
 };
-use serde::{Deserialize, Serialize};
 
-use super::outline::{CanaryDefinition, OutlineCache, may_have_canaries};
-use crate::{clock::wall_clock_ms, config::document::Canary, proxy::RoutingTable};
+use super::{
+    outline::{CanaryDefinition, OutlineCache},
+    past_canaries,
+    progress::{Phase, Progress, StepId},
+};
+use crate::{clock::wall_clock_ms, proxy::RoutingTable};
 
 /// The topic under which a node reports the record revision that its proxy follows.
 pub(crate) const ENFORCEMENT_TOPIC: &str = "canaries";
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Phase {
-    /// The canary is at the step with this zero-based number.
-    Running(usize),
-    Promoted,
-    Failed,
-    Aborted,
-}
-
-/// The value of a record in [`Table::Canaries`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Progress {
-    fingerprint: String,
-    pub(crate) phase: Phase,
-    pub(crate) reason: String,
-}
-
-/// Identifies one attempt at one step, so that the measurements of different steps are never mixed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StepId {
-    fingerprint: String,
-    /// The revision of the progress record, or 0 if the canary has none yet.
-    revision: u64,
-}
 
 /// A canary of the active document, with its progress.
 #[derive(Debug)]
@@ -60,49 +36,8 @@ pub(crate) struct Canaries {
     pub(crate) active: Vec<ActiveCanary>,
     /// The removals of the records whose canary has changed or no longer exists.
     pub(super) obsolete: Vec<RecordWrite>,
-}
-
-impl Phase {
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Running(_) => "running",
-            Self::Promoted => "promoted",
-            Self::Failed => "failed",
-            Self::Aborted => "aborted",
-        }
-    }
-
-    pub(crate) fn percent(self, settings: &Canary) -> u32 {
-        match self {
-            Self::Running(step) => settings.steps.get(step).copied().unwrap_or(0),
-            Self::Promoted => 100,
-            Self::Failed | Self::Aborted => 0,
-        }
-    }
-
-    fn verdict(self) -> Verdict {
-        match self {
-            Self::Running(0) => Verdict::Restarted,
-            Self::Running(_) => Verdict::Advanced,
-            Self::Promoted => Verdict::Promoted,
-            Self::Failed => Verdict::Failed,
-            Self::Aborted => Verdict::Aborted,
-        }
-    }
-}
-
-impl Progress {
-    /// Reads the progress of the canary with this fingerprint.
-    pub(super) fn read(state: &State, route: &str, fingerprint: &str) -> (Self, StepId) {
-        let stored = state.records().get(Table::Canaries, route).and_then(|record| {
-            let progress: Self = serde_json::from_slice(&record.value).ok()?;
-            (progress.fingerprint == fingerprint).then_some((progress, record.revision))
-        });
-        let first =
-            || Self { fingerprint: fingerprint.to_owned(), phase: Phase::Running(0), reason: String::new() };
-        let (progress, revision) = stored.unwrap_or_else(|| (first(), 0));
-        (progress, StepId { fingerprint: fingerprint.to_owned(), revision })
-    }
+    /// The writes that retain the results of those canaries for a rollback.
+    pub(super) past: Vec<RecordWrite>,
 }
 
 /// Sets the percentages of the table's canaries from their progress.
@@ -117,16 +52,21 @@ pub(super) fn update_percentages(state: &State, table: &RoutingTable) {
     }
 }
 
+/// Returns the fingerprints of the promoted canaries, by route.
+pub(super) fn promotions(state: &State) -> BTreeMap<String, String> {
+    let promoted = state.records().iter(Table::Canaries).filter_map(|(route, _)| {
+        let progress = Progress::stored(state, route).filter(|progress| progress.phase == Phase::Promoted)?;
+        Some((route.to_string(), progress.fingerprint().to_owned()))
+    });
+    promoted.collect()
+}
+
 impl Canaries {
     /// Reads the canaries from this node's state. They come from the document instead of the routing table,
     /// because a node's table lacks the routes that cannot run on that node.
     pub(crate) async fn read(cluster: &Cluster, outlines: &OutlineCache) -> Option<Self> {
         let current = cluster.read(|state| state.documents().current().cloned())?;
-        let outline = if may_have_canaries(&current.content) {
-            outlines.get(&current).await?
-        } else {
-            Default::default()
-        };
+        let outline = outlines.for_canaries(&current).await?;
         Some(cluster.read(|state| {
             let active = outline.canaries.iter().map(|(route, definition)| {
                 let (progress, step_id) = Progress::read(state, route, &definition.fingerprint);
@@ -149,11 +89,18 @@ impl Canaries {
                 state.documents().current_version() == current.version
                     && outline.canaries.get(route).is_none_or(is_other)
             };
-            let obsolete = state.records().iter(Table::Canaries).filter(|(route, _)| is_obsolete(route));
-            let obsolete = obsolete.map(|(route, record)| {
-                RecordWrite::remove(Table::Canaries, route.clone()).if_revision(record.revision)
-            });
-            Self { active: active.collect(), obsolete: obsolete.collect() }
+            let mut canaries = Self { active: active.collect(), ..Self::default() };
+            for (route, record) in
+                state.records().iter(Table::Canaries).filter(|(route, _)| is_obsolete(route))
+            {
+                let removal = RecordWrite::remove(Table::Canaries, route.clone());
+                canaries.obsolete.push(removal.if_revision(record.revision));
+                let progress = Progress::stored(state, route);
+                canaries.past.extend(
+                    progress.and_then(|progress| past_canaries::retain(route, progress, current.version)),
+                );
+            }
+            canaries
         }))
     }
 }
@@ -161,11 +108,8 @@ impl Canaries {
 impl ActiveCanary {
     /// Returns the command that moves the canary to `phase`, unless another decision comes first.
     pub(crate) fn transition(&self, phase: Phase, cause: Cause, reason: String) -> Command {
-        let progress =
-            Progress { fingerprint: self.definition.fingerprint.clone(), phase, reason: reason.clone() };
-        let value = serde_json::to_vec(&progress).expect("strings and numbers always serialize");
-        let write =
-            RecordWrite::put(Table::Canaries, self.route.as_str(), value).if_revision(self.record_revision);
+        let progress = Progress::new(&self.definition.fingerprint, phase, reason.clone());
+        let write = progress.to_write(&self.route).if_revision(self.record_revision);
         let (version, route) = (self.version, Some(self.route.clone()));
         let decision =
             Decision { version, route, verdict: phase.verdict(), cause, reason, at_ms: wall_clock_ms() };

@@ -9,10 +9,11 @@ use gogate_cluster::{
 use tracing::{debug, info, warn};
 
 use super::{
-    canaries::{ActiveCanary, Canaries, Phase},
+    canaries::{ActiveCanary, Canaries},
     canary_analysis::StepResult,
     measurements::Measurements,
     outline::OutlineCache,
+    progress::Phase,
     trials::active_trials,
 };
 
@@ -46,12 +47,13 @@ async fn next_activation(changes: &mut Changes) {
 
 /// Proposes the decisions that are due, and returns whether anything was in progress.
 async fn decide(cluster: &Cluster, outlines: &OutlineCache) -> bool {
-    let Canaries { mut active, obsolete } = Canaries::read(cluster, outlines).await.unwrap_or_default();
+    let Canaries { mut active, obsolete, past } = Canaries::read(cluster, outlines).await.unwrap_or_default();
     active.retain(|canary| matches!(canary.progress.phase, Phase::Running(_)));
     let trials = active_trials(cluster, outlines).await;
     let is_busy = !(obsolete.is_empty() && active.is_empty() && trials.is_empty());
-    if !obsolete.is_empty() {
-        propose(cluster, Command::WriteRecords(obsolete)).await;
+    // These are separate commands, so that a full table of past results cannot prevent the removals.
+    for writes in [past, obsolete].into_iter().filter(|writes| !writes.is_empty()) {
+        propose(cluster, Command::WriteRecords(writes)).await;
     }
     let is_measuring =
         !active.is_empty() || trials.iter().any(|active| active.trial.terms.watch_ms.is_some());

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use gogate_api as api;
 use gogate_cluster::{Cluster, Member};
 
-use super::statistics::percent;
+use super::{canaries::promotions, statistics::percent};
 use crate::{
-    config::document::{Document, generated::GeneratedPart},
+    config::document::{Document, Route, generated::GeneratedPart},
     proxy::{Proxy, Replay, ReplayResult, RequestSample},
 };
 
@@ -21,8 +21,13 @@ const NODE_SAMPLES_MAX: usize = 2048;
 /// Maximum number of differences, and of untested routes, in a preview.
 const ROWS_MAX: usize = 100;
 
-/// The encoded samples of each member, or `None` for a member that did not respond.
-pub(crate) struct ClusterSamples(Vec<(Member, Option<Bytes>)>);
+/// The recent requests of the cluster.
+pub(crate) struct ClusterSamples {
+    /// The encoded samples of each member, or `None` for a member that did not respond.
+    encoded: Vec<(Member, Option<Bytes>)>,
+    /// The fingerprints of the promoted canaries by route, which receive all requests of their routes.
+    promotions: BTreeMap<String, String>,
+}
 
 /// Lets all nodes request this node's samples.
 pub(crate) fn serve_samples(cluster: &Cluster, proxy: Arc<Proxy>) {
@@ -43,7 +48,8 @@ pub(crate) fn serve_samples(cluster: &Cluster, proxy: Arc<Proxy>) {
 
 impl ClusterSamples {
     pub(crate) async fn gather(cluster: &Cluster) -> Self {
-        Self(cluster.call_live_members(SAMPLES_TOPIC, Bytes::new(), SAMPLES_TIMEOUT).await)
+        let encoded = cluster.call_live_members(SAMPLES_TOPIC, Bytes::new(), SAMPLES_TIMEOUT).await;
+        Self { encoded, promotions: cluster.read(promotions) }
     }
 
     /// Returns the differences between the two documents. `shows_example` receives a request's current route,
@@ -60,7 +66,7 @@ impl ClusterSamples {
         let (before, after) = (Replay::new(&current, &current), Replay::new(&new, &current));
         let mut groups: BTreeMap<_, (u64, &RequestSample)> = BTreeMap::new();
         for sample in &samples {
-            let [from, to] = [&before, &after].map(|replay| describe(&replay.route(sample)));
+            let [from, to] = [&before, &after].map(|replay| self.describe(&replay.route(sample)));
             if from != to {
                 groups.entry((from, to)).or_insert((0, sample)).0 += sample.weight;
             }
@@ -80,34 +86,43 @@ impl ClusterSamples {
     }
 
     /// Returns all samples, and the names of the nodes that sent none.
-    fn decode(self) -> (Vec<RequestSample>, Vec<String>) {
+    fn decode(&self) -> (Vec<RequestSample>, Vec<String>) {
         let (mut samples, mut missing) = (Vec::new(), Vec::new());
-        for (member, json) in self.0 {
-            match json.and_then(|json| serde_json::from_slice::<Vec<RequestSample>>(&json).ok()) {
+        for (member, json) in &self.encoded {
+            match json.as_ref().and_then(|json| serde_json::from_slice::<Vec<RequestSample>>(json).ok()) {
                 Some(own) => samples.extend(own),
-                None => missing.push(member.name),
+                None => missing.push(member.name.clone()),
             }
         }
         (samples, missing)
     }
-}
 
-fn describe(result: &ReplayResult<'_>) -> api::RequestHandling {
-    match result {
-        ReplayResult::Route { route, is_authenticated } => {
-            let mut services: Vec<&str> = route.action.services().map(String::as_str).collect();
-            services.sort_unstable();
-            api::RequestHandling {
-                route: Some(route.name.clone()),
-                service: (!services.is_empty()).then(|| services.join(", ")),
-                status: route.action.status().map(u32::from),
-                authenticated: *is_authenticated,
+    /// Returns the service of a route's canary if that canary has been promoted.
+    fn promoted_service<'r>(&self, route: &'r Route) -> Option<&'r str> {
+        let (promoted, canary) = (self.promotions.get(&route.name)?, route.canary.as_ref()?);
+        (canary.fingerprint(route.action.services().next()?) == *promoted).then_some(&canary.service)
+    }
+
+    fn describe(&self, result: &ReplayResult<'_>) -> api::RequestHandling {
+        match result {
+            ReplayResult::Route { route, is_authenticated } => {
+                let mut services: Vec<&str> = match self.promoted_service(route) {
+                    Some(service) => vec![service],
+                    None => route.action.services().map(String::as_str).collect(),
+                };
+                services.sort_unstable();
+                api::RequestHandling {
+                    route: Some(route.name.clone()),
+                    service: (!services.is_empty()).then(|| services.join(", ")),
+                    status: route.action.status().map(u32::from),
+                    authenticated: *is_authenticated,
+                }
             }
+            ReplayResult::Refusal(status) => {
+                api::RequestHandling { status: Some(status.as_u16().into()), ..Default::default() }
+            }
+            ReplayResult::NoListener => api::RequestHandling::default(),
         }
-        ReplayResult::Refusal(status) => {
-            api::RequestHandling { status: Some(status.as_u16().into()), ..Default::default() }
-        }
-        ReplayResult::NoListener => api::RequestHandling::default(),
     }
 }
 

@@ -7,9 +7,8 @@ use gogate_cluster::Cluster;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    canaries::{ActiveCanary, StepId},
-    canary_analysis::StepMeasurements,
-    change_analysis::TrafficCounts,
+    canaries::ActiveCanary, canary_analysis::StepMeasurements, change_analysis::TrafficCounts,
+    progress::StepId,
 };
 
 pub(super) const MEASUREMENTS_TOPIC: &str = "rollout-measurements";

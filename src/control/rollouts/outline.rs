@@ -49,7 +49,7 @@ pub(crate) struct OutlineCache(Mutex<VecDeque<(String, Arc<Outline>)>>);
 
 /// Returns `false` if a document certainly has no canary, which saves parsing most documents. A key can also
 /// be spelled with escape sequences.
-pub(crate) fn may_have_canaries(content: &str) -> bool {
+fn may_have_canaries(content: &str) -> bool {
     ["canary", "\\u", "\\U", "\\x"].iter().any(|text| content.contains(text))
 }
 
@@ -126,6 +126,11 @@ impl Outline {
 }
 
 impl OutlineCache {
+    /// Like [`Self::get`], but returns an empty outline without parsing a document that has no canaries.
+    pub(crate) async fn for_canaries(&self, version: &Version) -> Option<Arc<Outline>> {
+        if may_have_canaries(&version.content) { self.get(version).await } else { Some(Arc::default()) }
+    }
+
     /// Returns the outline of `version`, or `None` if the node is shutting down.
     pub(crate) async fn get(&self, version: &Version) -> Option<Arc<Outline>> {
         let mut cache = self.0.lock().await;

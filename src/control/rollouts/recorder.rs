@@ -17,9 +17,10 @@ use tokio::{
 };
 
 use super::{
-    canaries::{ENFORCEMENT_TOPIC, Phase, Progress, update_percentages},
+    canaries::{ENFORCEMENT_TOPIC, update_percentages},
     change_analysis::{RecentTraffic, TrafficCounts},
     measurements::{ChangeMeasurements, MEASUREMENTS_TOPIC, NodeMeasurements},
+    progress::{Phase, Progress},
 };
 use crate::{
     proxy::{Proxy, RoutingTable},

@@ -7,13 +7,14 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use gogate_cluster::{
     Cluster,
-    state::{Cause, Command, Decision, NewDocument, RolloutStep, Trial, Verdict, Version},
+    state::{Cause, Command, Decision, NewDocument, RecordWrite, RolloutStep, Trial, Verdict, Version},
 };
 
 use super::{
     change_analysis::{ChangeScope, TrafficCounts},
     measurements::Measurements,
     outline::{Outline, OutlineCache},
+    past_canaries::{restored_progress, with_restored_progress},
 };
 use crate::{
     clock::wall_clock_ms,
@@ -33,6 +34,8 @@ pub(crate) struct ActiveTrial {
     current: Arc<Version>,
     outline: Arc<Outline>,
     previous_outline: Arc<Outline>,
+    /// The results of the canaries that a revert brings back.
+    canary_progress: Vec<RecordWrite>,
 }
 
 /// Returns the trials in progress according to this node's state.
@@ -51,8 +54,20 @@ pub(crate) async fn active_trials(cluster: &Cluster, outlines: &OutlineCache) ->
             && let Some(previous_outline) = outlines.get(&trial.previous).await
         {
             let unchanged = trial.terms.parts.iter().filter(|(part, hash)| outline.part_hash(part) == **hash);
-            let parts = unchanged.map(|(part, _)| part.clone()).collect();
-            active.push(ActiveTrial { trial, parts, now_ms, current, outline, previous_outline });
+            let parts: BTreeSet<String> = unchanged.map(|(part, _)| part.clone()).collect();
+            let canary_progress = cluster.read(|state| {
+                let is_reverted = |part: &str| parts.contains(part);
+                restored_progress(state, &outline, (trial.previous.version, &previous_outline), is_reverted)
+            });
+            active.push(ActiveTrial {
+                trial,
+                parts,
+                now_ms,
+                current,
+                outline,
+                previous_outline,
+                canary_progress,
+            });
         }
     }
     active
@@ -123,7 +138,10 @@ impl ActiveTrial {
             NewDocument { expected: Some(self.current.version), content, by, at_ms: wall_clock_ms() };
         Command::Rollout {
             step: RolloutStep::Revert(decision),
-            command: Box::new(Command::PutDocument(document)),
+            command: Box::new(with_restored_progress(
+                Command::PutDocument(document),
+                self.canary_progress.clone(),
+            )),
         }
     }
 

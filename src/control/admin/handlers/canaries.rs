@@ -9,7 +9,10 @@ use crate::{
     config::problem::shown,
     control::{
         admin::{error::ApiError, invocation::Invocation, once::IdempotencyKey, query::time_left},
-        rollouts::canaries::{ActiveCanary, Canaries, ENFORCEMENT_TOPIC, Phase},
+        rollouts::{
+            canaries::{ActiveCanary, Canaries, ENFORCEMENT_TOPIC},
+            progress::Phase,
+        },
     },
 };
 

@@ -43,6 +43,7 @@ use crate::{
         },
         compile,
         publish::refusal_of,
+        rollouts::past_canaries::extend_rollback,
     },
 };
 
@@ -297,12 +298,13 @@ pub(crate) async fn roll_back_document(
     deadline: Instant,
 ) -> Result<api::Applied, ApiError> {
     context.cluster.linearizable(time_left(deadline)).await?;
+    let by = format!("{caller} at {}, rollback to {to}", context.node);
+    let mut command = Command::RollbackDocument { to, expected, by, at_ms: wall_clock_ms() };
     if let Some(old) = context.cluster.read(|state| state.documents().get(to).cloned()) {
         secret_use::check(context, caller, &old.content).await?;
         file_access::check(context, caller, &old.content).await?;
+        command = extend_rollback(&context.cluster, &context.published.outlines, &old, None, command).await;
     }
-    let by = format!("{caller} at {}, rollback to {to}", context.node);
-    let command = Command::RollbackDocument { to, expected, by, at_ms: wall_clock_ms() };
     wait_for_activation(
         context,
         stage_document(context, IdempotencyKey::wrap_command(once, command), deadline).await?,

@@ -34,6 +34,7 @@ use crate::{
             work::{check_validation_deadline, run_on_blocking_thread},
         },
         named_parts::{CONTENTION_TIMEOUT_MESSAGE, MergeBase, MergedDocument, ReplaceError, merged},
+        rollouts::past_canaries::extend_rollback,
     },
 };
 
@@ -260,7 +261,11 @@ impl PartChange {
             let impact =
                 if refused.is_none() { impact::preview_if_requested(call, &content).await } else { None };
             let document = NewDocument { expected, content, by: by.clone(), at_ms: wall_clock_ms() };
-            let command = trials::staging_command(call, Some(self.part.clone()), document).await?;
+            let mut command = trials::staging_command(call, Some(self.part.clone()), document).await?;
+            if let PartSource::FromVersion(old) = &self.text {
+                let outlines = &context.published.outlines;
+                command = extend_rollback(&context.cluster, outlines, old, Some(&self.part), command).await;
+            }
             let once = self.once.as_ref().map(|once| once.for_attempt(attempt));
             let outcome =
                 stage_document(context, IdempotencyKey::wrap_command(once, command), deadline).await?;

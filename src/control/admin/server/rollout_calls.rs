@@ -18,7 +18,7 @@ use crate::{
             },
             response::{Response, json, with_unreached_header},
         },
-        rollouts::canaries::Phase,
+        rollouts::progress::Phase,
     },
 };
 
