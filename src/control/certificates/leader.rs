@@ -230,11 +230,8 @@ impl Leader {
             } else if record.is_due(&settings, now) || self.skips_backoff(name, &record) {
                 let is_retry =
                     record.failures > 0 || record.order.as_ref().is_some_and(|order| !order.is_finalized);
-                due.push((
-                    if is_retry { Priority::Retry } else { Priority::FirstAttempt },
-                    record.next_step,
-                    name,
-                ));
+                let priority = if is_retry { Priority::Retry } else { Priority::FirstAttempt };
+                due.push((priority, record.due_since(), name));
             } else if let Some(reason) = &record.error
                 && self.visited.insert(name.to_owned())
             {

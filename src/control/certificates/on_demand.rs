@@ -35,6 +35,9 @@ const ASK_RESPONSE_BYTES_MAX: usize = 1 << 20;
 const CLUSTER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum time that a TLS handshake waits for its host's certificate.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(55);
+/// A handshake waits for this many retries of its order, if each follows within the given delay.
+const AWAITED_RETRIES_MAX: u32 = 2;
+const AWAITED_RETRY_DELAY_SECONDS_MAX: i64 = 3;
 /// Interval at which a waiting host is checked for a certificate.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a rejected host is not evaluated again. This is also the minimum interval between warnings.
@@ -143,7 +146,12 @@ impl Admission {
         let waiting_since = record.order.as_ref().and_then(|order| order.waiting_since);
         let is_slow =
             waiting_since.is_some_and(|since| wall_clock_s().abs_diff(since) > WAIT_TIMEOUT.as_secs());
-        store.best_for(host, wall_clock_s()).is_none() && record.error.is_none() && !is_slow
+        // The first retries after a temporary failure follow within seconds, so the handshake waits for them.
+        let is_retried_soon = record.refusals == 0
+            && record.failures <= AWAITED_RETRIES_MAX
+            && record.next_step <= wall_clock_s() + AWAITED_RETRY_DELAY_SECONDS_MAX;
+        let has_failed = record.error.is_some() && !is_retried_soon;
+        store.best_for(host, wall_clock_s()).is_none() && !has_failed && !is_slow
     }
 
     async fn approve(&self, settings: &OnDemand, host: &str) -> Result<(), Rejection> {

@@ -193,6 +193,12 @@ impl Record {
             || !(now + 1..=now + 2 * ATTEMPT_DELAY_SECONDS_MAX).contains(&self.next_step)
     }
 
+    /// Returns the time by which due certificates are ordered. New on-demand hosts are served in the order of
+    /// their approval, because a steady stream of new hosts would otherwise starve those whose names sort last.
+    pub(super) fn due_since(&self) -> i64 {
+        self.next_step.max(self.approved_at.unwrap_or(0))
+    }
+
     /// Returns the hash of the issued chain, or an empty string if there is no certificate.
     pub(super) fn issued_fingerprint(&self) -> String {
         self.issued.as_ref().map(|issued| sha256_hex(&issued.chain)).unwrap_or_default()
@@ -285,6 +291,13 @@ impl StoredRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn new_on_demand_hosts_are_due_in_the_order_of_their_approval() {
+        let approved = |at| Record { approved_at: Some(at), ..Record::default() };
+        assert!(approved(1000).due_since() < approved(1001).due_since());
+        assert_eq!(Record { next_step: 2000, ..approved(1000) }.due_since(), 2000);
+    }
 
     #[test]
     fn a_record_is_due_on_schedule_after_a_settings_change_or_with_an_implausible_time() {
