@@ -92,6 +92,7 @@ fn plans_limit_consumers_and_only_admitted_requests_are_usage() {
     assert_eq!(["/pro", "/", "/"].map(status), [403, 200, 200]);
     let refused = request(cluster.web(0), "/", &key);
     assert_eq!(refused.json()["violated-policies"], json!(["quota:free"]));
+    assert_eq!(refused.json()["detail"], "the quota of this period is used up; see Retry-After");
     assert_eq!(refused.header("ratelimit").unwrap().rsplit('=').next(), refused.header("retry-after"));
 
     cli(&cluster, "consumer set acme --plan slow");

@@ -113,7 +113,12 @@ impl CompiledPlan {
         rate?;
         // If some of the quota remains, only this node's share during a partition is used up, and a retry may succeed soon.
         let retry_after_s = if decision.remaining > 0 { 1 } else { reset_s };
-        record_decision(name, consumer, request, (!decision.is_admitted).then_some(retry_after_s))
+        record_decision(name, consumer, request, decision.is_admitted);
+        if decision.is_admitted {
+            Ok(())
+        } else {
+            Err(ProxyError::QuotaExceeded(Arc::clone(name), retry_after_s))
+        }
     }
 
     fn charge_rate(
@@ -125,26 +130,21 @@ impl CompiledPlan {
         let Some(limit) = &self.rate else { return Ok(()) };
         let decision = limit.limiter.spend(consumer.id, request.at);
         decisions.rate = Some(decision);
-        record_decision(
-            &limit.name,
-            consumer,
-            request,
-            (!decision.allowed).then(|| seconds_until_reset(&decision)),
-        )
+        record_decision(&limit.name, consumer, request, decision.allowed);
+        if decision.allowed {
+            Ok(())
+        } else {
+            Err(ProxyError::RateLimited(Arc::clone(&limit.name), seconds_until_reset(&decision)))
+        }
     }
 }
 
-/// Counts the decision of a limit in the metrics. Returns the error for a refusal, which is a decision with `retry_after_s`.
-fn record_decision(
-    limit: &Arc<str>,
-    consumer: &Consumer,
-    request: &PolicyInput<'_>,
-    retry_after_s: Option<u64>,
-) -> Result<(), ProxyError> {
-    request.metrics.count_rate_limit_decision(limit, retry_after_s.is_none(), true);
-    let Some(seconds) = retry_after_s else { return Ok(()) };
-    request.metrics.refused.count(limit, consumer.id, || consumer.name.to_string(), request.at);
-    Err(ProxyError::RateLimited(Arc::clone(limit), seconds))
+/// Counts the decision of a limit in the metrics.
+fn record_decision(limit: &Arc<str>, consumer: &Consumer, request: &PolicyInput<'_>, is_admitted: bool) {
+    request.metrics.count_rate_limit_decision(limit, is_admitted, true);
+    if !is_admitted {
+        request.metrics.refused.count(limit, consumer.id, || consumer.name.to_string(), request.at);
+    }
 }
 
 impl QuotaLimit {

@@ -43,6 +43,8 @@ pub(crate) enum ProxyError {
     OriginDenied,
     /// A rate limit is exceeded. The values are the limit's name and the seconds until the client may retry.
     RateLimited(Arc<str>, u64),
+    /// A consumer has used up the quota with this name. The number is the delay for `Retry-After` in seconds.
+    QuotaExceeded(Arc<str>, u64),
     /// A limit on concurrent requests is reached.
     TooManyInFlight,
     /// The gateway panicked while handling the request.
@@ -292,6 +294,13 @@ impl ProxyError {
                 Client,
                 "the rate limit is exceeded; see Retry-After",
             ),
+            Self::QuotaExceeded(..) => row(
+                429,
+                "rate_limited",
+                "http_request_denied",
+                Client,
+                "the quota of this period is used up; see Retry-After",
+            ),
             Self::TooManyInFlight => row(
                 503,
                 "max_in_flight",
@@ -535,7 +544,7 @@ impl ProxyError {
         }
         let mut body = String::with_capacity(256);
         let (kind, title) = match self {
-            Self::RateLimited(..) => QUOTA_EXCEEDED_PROBLEM_TYPE,
+            Self::RateLimited(..) | Self::QuotaExceeded(..) => QUOTA_EXCEEDED_PROBLEM_TYPE,
             _ => ("about:blank", row.status.canonical_reason().unwrap_or("Error")),
         };
         let id = request_id.to_str().unwrap_or("");
@@ -546,7 +555,7 @@ impl ProxyError {
             row.detail,
         )
         .expect("writing to a String cannot fail");
-        if let Self::RateLimited(budget, _) = self {
+        if let Self::RateLimited(budget, _) | Self::QuotaExceeded(budget, _) = self {
             write!(body, r#","violated-policies":["{budget}"]"#).expect("writing to a String cannot fail");
         }
         body.push('}');
@@ -561,7 +570,7 @@ impl ProxyError {
         if let Ok(status) = HeaderValue::try_from(format!("gogate; error={}", row.token)) {
             headers.insert("proxy-status", status);
         }
-        if let Self::RateLimited(_, seconds) = self {
+        if let Self::RateLimited(_, seconds) | Self::QuotaExceeded(_, seconds) = self {
             headers.insert(header::RETRY_AFTER, HeaderValue::from(*seconds));
         } else if row.retry_after {
             headers.insert(header::RETRY_AFTER, RETRY_AFTER);
