@@ -64,6 +64,17 @@ fn a_router_takes_requests_only_while_its_container_is_healthy() {
 }
 
 #[test]
+fn a_router_that_restricts_access_wins_among_equal_priorities() {
+    let (engine, service) = (TestEngine::start("a"), TestService::start("open"));
+    engine.run(routed("open", &service, "shop.test", ""));
+    let cluster = start_cluster(&[&engine], "");
+    expect_response(&cluster, 0, "shop.test/", "open");
+    let restriction = "R.middlewares=private\nM.ipallowlist.sourcerange=192.0.2.0/24";
+    engine.run(routed("private", &service, "shop.test", restriction));
+    expect_response(&cluster, 0, "shop.test/", "403");
+}
+
+#[test]
 fn a_rival_takes_a_router_only_after_its_owner_is_deleted() {
     let (engine, owner, rival) =
         (TestEngine::start("a"), TestService::start("owner"), TestService::start("rival"));

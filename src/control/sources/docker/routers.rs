@@ -173,6 +173,10 @@ impl<'a> RouterResolver<'a> {
         let priority = if definition.priority == 0 { length } else { definition.priority };
         let priority = priority.clamp(-(1 << 40), 1 << 40).abs_diff(-(1 << 41));
         let priority = if self.is_on_standby(entry, definition) { priority } else { priority + (1 << 42) };
+        // Traefik's choice among equal priorities is arbitrary, so prefer a router that restricts access.
+        let restricts_access = self.catalog.derives_routes
+            && matches!(&action, Action::Forward { steps, .. } if steps.iter().any(|step| self.restricts_access(step)));
+        let priority = 2 * priority + u64::from(restricts_access);
         // If another container's router of the same name takes precedence, give this router a low priority.
         // The exception is a router with middlewares and a different rule, because a broader router could
         // then take its requests and bypass those middlewares.
