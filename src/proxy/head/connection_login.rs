@@ -20,10 +20,15 @@ pub(crate) fn is_wanted(status: StatusCode, response: &HeaderMap) -> bool {
 /// Returns whether the header names a connection-based authentication scheme, such as NTLM. One header may
 /// list several challenges (RFC 9110, section 11.6.1).
 fn has_connection_auth_scheme(headers: &HeaderMap, field: &HeaderName) -> bool {
-    let values = headers.get_all(field).iter();
-    values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',')).any(|challenge| {
-        let scheme = challenge.trim_ascii_start().split(|byte| *byte == b' ').next().unwrap_or_default();
-        CONNECTION_AUTH_SCHEMES.iter().any(|known| scheme.eq_ignore_ascii_case(known))
+    headers.get_all(field).iter().any(|value| {
+        // `memchr` skips a long bearer token much faster than `split`.
+        let (value, commas) = (value.as_bytes(), memchr::memchr_iter(b',', value.as_bytes()));
+        std::iter::once(0).chain(commas.map(|comma| comma + 1)).any(|start| {
+            let scheme = value[start..].trim_ascii_start().split(|byte| matches!(byte, b' ' | b',')).next();
+            scheme.is_some_and(|scheme| {
+                CONNECTION_AUTH_SCHEMES.iter().any(|known| scheme.eq_ignore_ascii_case(known))
+            })
+        })
     })
 }
 

@@ -135,7 +135,12 @@ pub(super) fn credential<'a>(headers: &'a HeaderMap, scheme: &str) -> Result<Opt
         // different one.
         return Err("there is more than one Authorization");
     }
-    let text = value.to_str().map_err(|_| "Authorization is malformed")?;
+    // `to_str` tests one byte at a time, which is slow for a token. A header value has no control characters
+    // other than tabs, so these two word-wise checks are equivalent.
+    let text = str::from_utf8(value.as_bytes())
+        .ok()
+        .filter(|text| text.is_ascii())
+        .ok_or("Authorization is malformed")?;
     let (candidate, credential) = text.split_once(' ').unwrap_or((text, ""));
     // Reject a tab after the `Authorization` scheme. Some endpoints accept it as a separator, and would use a
     // token that the gateway has not verified.
@@ -146,7 +151,7 @@ pub(super) fn credential<'a>(headers: &'a HeaderMap, scheme: &str) -> Result<Opt
         return Ok(None);
     }
     let credential = credential.trim_matches(' ');
-    if credential.is_empty() || credential.contains([' ', ',', '\t']) {
+    if credential.is_empty() || memchr::memchr3(b' ', b',', b'\t', credential.as_bytes()).is_some() {
         return Err("Authorization is malformed");
     }
     Ok(Some(credential))
@@ -186,7 +191,7 @@ pub(super) fn remove_credentials(
         // checking the scheme.
         CredentialPlace::Basic | CredentialPlace::Bearer => {
             let is_forwarded = |scheme| matches!(credential(headers, scheme), Ok(Some(text)) if Some(text.as_bytes()) == forwarded);
-            if !is_forwarded("bearer") && !is_forwarded("basic") {
+            if forwarded.is_none() || !is_forwarded("bearer") && !is_forwarded("basic") {
                 headers.remove(header::AUTHORIZATION);
             }
         }
