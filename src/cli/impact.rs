@@ -26,7 +26,9 @@ pub(super) fn describe(impact: Option<api::Impact>) -> String {
     let mut lines: Vec<String> =
         changed.iter().take(PRINTED_CHANGES_MAX).map(|change| change.summary.clone()).collect();
     if changed.is_empty() {
-        lines.push(format!("none of {sampled} sampled requests would be routed differently"));
+        lines.push(format!(
+            "none of {sampled} sampled requests would change its route or service (weights are not previewed)"
+        ));
     } else if changed.len() > lines.len() {
         lines.push(format!("and {} smaller differences", changed.len() - lines.len()));
     }

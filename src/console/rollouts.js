@@ -69,7 +69,7 @@ export function impactPreview({ sampled, changed, untested_routes: untested, mis
     changed.slice(0, LISTED_MAX).map((change) => notice(level(change), withCode(change.summary))),
     h('p', { class: 'hint' },
       changed.length > LISTED_MAX && `There are ${changed.length - LISTED_MAX} more differences. `,
-      changed.length ? `Based on ${count(sampled)} sampled requests.` : `None of ${count(sampled)} sampled requests would be routed differently.`,
+      changed.length ? `Based on ${count(sampled)} sampled requests.` : `None of ${count(sampled)} sampled requests would change its route or service. Weights are not previewed.`,
       untested.length > 0 && ` This assumes that no request meets the new conditions of ${untested.join(', ')}.`,
       missing.length > 0 && ` The requests of ${missing.join(', ')} are missing.`));
 }

@@ -9,7 +9,7 @@ use super::histogram::Histogram;
 /// A class of responses that can indicate a wrong configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorClass {
-    /// A 5xx status, or a gRPC status that reports a failure of the server.
+    /// A 5xx status, a truncated response, or a gRPC status that reports a failure of the server.
     Server,
     /// 404.
     NotFound,
@@ -75,6 +75,11 @@ impl ResponseCounts {
             _ => return,
         };
         self.errors[class as usize] += count;
+    }
+
+    /// Counts responses that were recorded with their status as server errors, because their body was truncated.
+    pub(crate) fn add_truncated(&mut self, count: u64) {
+        self.errors[ErrorClass::Server as usize] += count;
     }
 
     /// Counts failed gRPC calls as server errors. The larger number applies instead of the sum, because a

@@ -1,6 +1,12 @@
 //! Tests the impact preview, versions on trial and canaries on real nodes.
 
-use std::{collections::BTreeSet, fs, net::SocketAddr, thread, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fs,
+    net::{SocketAddr, TcpListener},
+    thread,
+    time::Duration,
+};
 
 use serde_json::{Value, json};
 
@@ -187,6 +193,50 @@ fn canary_needs_endpoints_keeps_sessions_and_retains_its_progress() {
     assert_eq!(bodies(web, "/", &[]), only("old"));
     cluster.write_once(0, "POST", "/v1/canaries/shop/retry", "", &[200]);
     await_state(&cluster, "promoted");
+}
+
+/// Returns a document whose canary has the service settings `new`, and receives half of the requests for an hour.
+fn half_canary(old: &TestService, new: &str) -> String {
+    format!(
+        "{LISTENERS}services: {{ old: {{ endpoints: ['{}'] }}, new: {{ {new} }} }}\n\
+         routes: [{{ name: shop, service: old, canary: {{ service: new, steps: [50], interval: 1h, max_latency_increase: 1m }} }}]",
+        old.address
+    )
+}
+
+#[track_caller]
+fn await_canary_reason(cluster: &TestCluster, wanted: &str) {
+    eventually(TIMEOUT, wanted, || {
+        let canaries = read(cluster, "/v1/canaries").to_string();
+        canaries.contains(wanted).then_some(()).ok_or(canaries)
+    });
+}
+
+#[test]
+fn canary_gets_no_request_before_its_first_successful_probe() {
+    let (cluster, old) = (TestCluster::start(1), TestService::start("old"));
+    let unresponsive = TcpListener::bind("127.0.0.1:0").unwrap();
+    let new = format!("endpoints: ['{}'], health_check: {{ path: /up }}", unresponsive.local_addr().unwrap());
+    cluster.apply(0, &half_canary(&old, &new));
+    assert_eq!(bodies(cluster.web(0), "/", &[]), BTreeSet::from(["old".to_owned()]));
+}
+
+#[test]
+fn canary_discards_its_measurements_with_its_endpoints_and_fails_on_truncated_responses() {
+    let (cluster, old, new) = (TestCluster::start(1), TestService::start("old"), TestService::start("new"));
+    let truncating = TestService::with_raw_response("HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nnew");
+    let apply =
+        |new: &TestService| cluster.apply(0, &half_canary(&old, &format!("endpoints: ['{}']", new.address)));
+    apply(&new);
+    bodies(cluster.web(0), "/", &[]);
+    await_canary_reason(&cluster, "canary 5xx in 0 % of 15 requests");
+    apply(&truncating);
+    await_canary_reason(&cluster, "canary 5xx in 0 % of 0 requests");
+    for _ in 0..30 {
+        // The canary's responses are incomplete.
+        let _ = get(cluster.web(0), "/");
+    }
+    await_canary_reason(&cluster, "more errors: canary 5xx");
 }
 
 #[test]

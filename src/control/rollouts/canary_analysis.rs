@@ -84,7 +84,10 @@ impl StepMeasurements {
                 format!("waiting: `{}` has no healthy endpoints", settings.service),
             );
         } else if !is_comparable || (is_last && canary.total < PROMOTION_REQUESTS_MIN) {
-            "waiting for more requests".to_owned()
+            let required = if is_last { PROMOTION_REQUESTS_MIN } else { STEP_REQUESTS_MIN };
+            format!(
+                "waiting for {required} requests to the canary and {STEP_REQUESTS_MIN} to the stable service"
+            )
         } else if self.elapsed < settings.interval {
             format!("{} s left in this step", (settings.interval - self.elapsed).as_secs() + 1)
         } else if suspect.is_some() || excess > 0.0 {

@@ -238,7 +238,7 @@ fn lost_requests(
         let (old, new) = (share_of_total(old, class), share_of_total(new, class));
         ErrorJump {
             route: None,
-            reason: format!("404 for lack of a route rose from {old} requests to {new}"),
+            reason: format!("requests without a route (404) rose from {old} requests to {new}"),
         }
     })
 }

@@ -3,7 +3,7 @@
 //!
 //! The counts are in each node's memory, so a new leader continues with the evidence that the nodes have.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use gogate_cluster::{
@@ -23,6 +23,7 @@ use super::{
     progress::{Phase, Progress},
 };
 use crate::{
+    config::document::Endpoint,
     proxy::{Proxy, RoutingTable},
     telemetry::outcomes::RouteOutcomes,
 };
@@ -45,6 +46,8 @@ struct Recording {
     /// The responses that have not been added to `recent` yet.
     interval: TrafficCounts,
     measurements: NodeMeasurements,
+    /// The declared endpoints of each route's canary, on which the measurements of its current step were taken.
+    canary_endpoints: BTreeMap<Arc<str>, Vec<Endpoint>>,
     /// The version that the proxy runs or is about to run.
     version: u64,
     collected_at: Option<Instant>,
@@ -161,7 +164,14 @@ impl Recording {
         *watches = watched
             .map(|trial| (trial.version, watches.remove(&trial.version).unwrap_or_default()))
             .collect();
+        let mut measured_endpoints = std::mem::take(&mut self.canary_endpoints);
         let running = table.canaries().iter().filter_map(|split| {
+            // Other endpoints may run another release, which must not pass a step on its predecessor's results.
+            let endpoints = split.declared_endpoints(&table.upstreams);
+            if measured_endpoints.remove(&split.route).is_none_or(|measured| measured != endpoints) {
+                steps.remove(&split.route);
+            }
+            self.canary_endpoints.insert(split.route.clone(), endpoints.to_vec());
             let (progress, id) = Progress::read(state, &split.route, &split.fingerprint);
             let step = steps.remove(&split.route).filter(|(measured, _)| *measured == id);
             matches!(progress.phase, Phase::Running(_))

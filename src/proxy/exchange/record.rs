@@ -353,6 +353,15 @@ impl Record {
         }
     }
 
+    /// Records that the source of the response body failed. gRPC calls are judged by their own status, and a
+    /// long-lived stream was counted when it began.
+    pub(crate) fn record_truncation(&mut self) {
+        self.reason = UPSTREAM_ABORTED_REASON;
+        if self.status < 500 && !self.is_grpc && !self.is_stream {
+            self.metrics.truncated.add(1);
+        }
+    }
+
     /// Records how the response body ended. If the response is a rejection from an authorization service,
     /// sending it completely does not overwrite the rejection's reason code.
     pub(crate) fn record_end_reason(&mut self, reason: &'static str) {

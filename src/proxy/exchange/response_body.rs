@@ -180,7 +180,9 @@ impl ResponseBody {
 
     /// Aborts the response because its source failed or timed out.
     fn abort_on_source_error<T>(&mut self, cx: &Context<'_>, kind: ErrorKind) -> Poll<T> {
-        self.record_end_reason(record::UPSTREAM_ABORTED_REASON);
+        if let Some(record) = &mut self.record {
+            record.record_truncation();
+        }
         if let BodySource::Endpoint { exchange: Some(exchange), limit, .. } = &self.content {
             // An expired gRPC deadline is the client's choice, so it does not count as an endpoint failure.
             if grpc::is_deadline_expired(limit.until) {

@@ -88,6 +88,8 @@ pub(crate) struct RouteMetrics {
     cache: RefCell<Vec<(&'static str, u64)>>,
     /// Call counts by `grpc-status`.
     grpc: RefCell<Vec<(u8, u64)>>,
+    /// The responses that the service did not complete although their status reports no server error.
+    pub(crate) truncated: Counter,
     durations: RefCell<Histogram>,
     /// The durations of WebSockets and other streams, allocated lazily because few routes have any.
     streams: RefCell<Option<Box<StreamDurations>>>,
@@ -304,6 +306,7 @@ impl RouteMetrics {
             responses: RefCell::default(),
             cache: RefCell::default(),
             grpc: RefCell::default(),
+            truncated: Counter::default(),
             streams: RefCell::default(),
             taken: RefCell::default(),
             durations: RefCell::default(),
@@ -359,6 +362,7 @@ impl RouteMetrics {
         }
         let mut totals = Outcomes { durations: *self.durations.borrow(), ..Outcomes::default() };
         responses.iter().for_each(|(_, status, count)| totals.counts.record(*status, *count));
+        totals.counts.add_truncated(self.truncated.get());
         let failed_calls = grpc.iter().filter(|(status, _)| is_failed_call(*status));
         totals.counts.include_failed_calls(failed_calls.map(|(_, count)| count).sum());
         let before = std::mem::replace(&mut **self.taken.borrow_mut().get_or_insert_default(), totals);

@@ -21,6 +21,20 @@ impl TestService {
     }
 
     pub fn start_at(address: SocketAddr, name: &'static str) -> Self {
+        Self::spawn(address, move |stream| respond(stream, name))
+    }
+
+    /// Starts a service that sends `response` to the first request of each connection, and then closes it.
+    pub fn with_raw_response(response: &'static str) -> Self {
+        Self::spawn("127.0.0.1:0".parse().unwrap(), move |stream| {
+            let mut reader = BufReader::new(stream);
+            if read_head(&mut reader) {
+                let _ = reader.get_mut().write_all(response.as_bytes());
+            }
+        })
+    }
+
+    fn spawn(address: SocketAddr, serve: impl Fn(TcpStream) + Copy + Send + 'static) -> Self {
         let listener = TcpListener::bind(address).unwrap();
         let address = listener.local_addr().unwrap();
         let stopped = Arc::new(AtomicBool::new(false));
@@ -31,7 +45,7 @@ impl TestService {
                     return;
                 }
                 if let Ok(stream) = stream {
-                    std::thread::spawn(move || respond(stream, name));
+                    std::thread::spawn(move || serve(stream));
                 }
             }
         });
@@ -51,17 +65,22 @@ impl Drop for TestService {
 fn respond(stream: TcpStream, name: &str) {
     let _ = stream.set_nodelay(true);
     let mut reader = BufReader::new(stream);
-    loop {
-        let mut line = String::new();
-        while line != "\r\n" {
-            line.clear();
-            if !matches!(reader.read_line(&mut line), Ok(bytes) if bytes > 0) {
-                return;
-            }
-        }
+    while read_head(&mut reader) {
         let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{name}", name.len());
         if reader.get_mut().write_all(response.as_bytes()).is_err() {
             return;
         }
     }
+}
+
+/// Reads a request head. Returns `false` if the connection ends first.
+fn read_head(reader: &mut BufReader<TcpStream>) -> bool {
+    let mut line = String::new();
+    while line != "\r\n" {
+        line.clear();
+        if !matches!(reader.read_line(&mut line), Ok(bytes) if bytes > 0) {
+            return false;
+        }
+    }
+    true
 }

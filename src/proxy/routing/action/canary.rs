@@ -9,8 +9,12 @@ use http::HeaderMap;
 
 use super::service::ServiceTarget;
 use crate::{
-    config::document::Canary,
-    proxy::upstream::{endpoint::Availability, plan::Upstream, sticky},
+    config::document::{Canary, Endpoint},
+    proxy::upstream::{
+        endpoint::{Availability, Health},
+        plan::Upstream,
+        sticky,
+    },
 };
 
 /// 2^32 divided by the golden ratio. Its multiples spread evenly without a short cycle, so that the canary gets
@@ -58,13 +62,22 @@ impl CanarySplit {
     }
 
     /// Returns whether the canary has an endpoint that passes its health check. Ejected endpoints count,
-    /// because a failing canary would otherwise stop producing the errors that end it.
+    /// because a failing canary would otherwise stop producing the errors that end it. A promoted canary does
+    /// not wait for its first probe after a restart, because the stable service may be gone.
     pub(crate) fn has_endpoints(&self, upstreams: &[Arc<Upstream>]) -> bool {
         let upstream = &upstreams[self.canary.upstream];
+        let needs_probe =
+            upstream.service.health_check.is_some() && self.percent.load(Ordering::Relaxed) < 100;
         upstream.endpoints.iter().any(|endpoint| {
             let availability = endpoint.state.availability(&upstream.service, 0);
             !matches!(availability, Availability::Unhealthy | Availability::Unproven)
+                && (!needs_probe || endpoint.state.health() == Health::Healthy)
         })
+    }
+
+    /// Returns the canary's endpoints that the gateway document lists.
+    pub(crate) fn declared_endpoints<'a>(&self, upstreams: &'a [Arc<Upstream>]) -> &'a [Endpoint] {
+        &upstreams[self.canary.upstream].service.endpoints
     }
 
     /// Returns the service of a request, unless the choice is left to the percentage.
