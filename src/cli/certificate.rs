@@ -73,7 +73,7 @@ impl Certificate {
                 let found = certificates.iter().position(|one| one.name == name);
                 let found = found.ok_or_else(|| {
                     CliError::Failed(format!(
-                        "the gateway document has no certificate `{name}`: `gogate certificate list` shows those that it has"
+                        "no certificate is named `{name}`: `gogate certificate list` shows the names"
                     ))
                 })?;
                 show_certificate(output, &value[found])

@@ -46,6 +46,13 @@ fn serve(files: &[(&str, &str)]) -> (TestCluster, SocketAddr) {
 }
 
 #[test]
+fn route_list_shows_the_directory_of_a_files_route() {
+    let (cluster, _) = serve(&[("index.html", "home")]);
+    let table = cluster.cli(None, &["route", "list"]).1;
+    assert!(table.contains(&format!("directory {}", cluster.dir.path().join("www").display())), "{table}");
+}
+
+#[test]
 fn paths_resolve_to_files_indexes_listings_redirects_and_the_fallback() {
     let (_cluster, web) = serve(&[("index.html", "home"), ("a b/<i>#ä.JS", "script"), ("a b/.env", "")]);
     let script = fetch(web, "/docs/a%20b/%3Ci%3E%23%C3%A4.JS", &[]);

@@ -69,16 +69,20 @@ pub(crate) async fn import(Request { context, query, body, .. }: Request<'_>) ->
     Ok(json(StatusCode::OK, &about))
 }
 
+fn certificate_not_found(name: &str) -> ApiError {
+    ApiError::NotFound(format!(
+        "no certificate is named `{}`: `gogate certificate list` shows the names",
+        shown(name)
+    ))
+}
+
 /// `POST /v1/certificates/{name}/renew`
 pub(crate) async fn renew(call: Invocation<'_>, name: String) -> Result<api::Certificate, ApiError> {
     let (context, deadline) =
         (call.context, Instant::now() + call.requested_timeout.unwrap_or(RENEW_TIMEOUT));
     context.cluster.linearizable(call.timeout()).await?;
     let Some(certificate) = declared_certificates(context).await?.remove(&name) else {
-        return Err(ApiError::NotFound(format!(
-            "the gateway document has no certificate `{}`",
-            shown(&name)
-        )));
+        return Err(certificate_not_found(&name));
     };
     if !matches!(certificate, Certificate::Acme { .. }) {
         return Err(ApiError::Refused(format!(
@@ -88,6 +92,9 @@ pub(crate) async fn renew(call: Invocation<'_>, name: String) -> Result<api::Cer
     let advice = format!("`gogate certificate get {name}` shows how it goes on");
     let revision = match timeout_at(deadline, context.certificates.renew(&name)).await {
         Ok(Ok(Renewing::Done(revision))) => revision,
+        Ok(Ok(Renewing::Failed(reason))) if context.certificates.settings(&name).is_none() => {
+            return Err(ApiError::Refused(format!("certificate `{name}` is no longer renewed: {reason}")));
+        }
         Ok(Ok(Renewing::Failed(reason))) => {
             return Err(ApiError::Refused(format!(
                 "certificate `{name}` is not renewed yet: {reason}; {advice}"
@@ -147,7 +154,7 @@ pub(crate) async fn import_account(
 fn acme_settings(context: &Context, name: &str) -> Result<Acme, ApiError> {
     context.certificates.settings(name).ok_or_else(|| match context.proxy.table().routing.certificates.get(name) {
         Some(_) => ApiError::Refused(format!("certificate `{name}` is not ordered by gogate: name one that `gogate certificate list` shows with the source `acme`")),
-        None => ApiError::NotFound(format!("the gateway document has no certificate `{}`", shown(name))),
+        None => certificate_not_found(name),
     })
 }
 
