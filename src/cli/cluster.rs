@@ -315,8 +315,8 @@ async fn drain(client: &Client) -> Result<(), CliError> {
     }
 }
 
-const ENCRYPTION_KEY_NOTICE: &str = "Its certificates and stored secrets are encrypted. Keep a copy of `secrets.key_file`, else of `peer.secret_file`, \
-    else of `secrets.key` in a node's data folder.";
+const ENCRYPTION_KEY_NOTICE: &str = "Its certificates and stored secrets are encrypted. Keep a copy of the file that \
+    `secrets.key_file` names, or of `peer.secret_file` if that is not set. If neither is set, keep the file `secrets.key` from a node's data directory.";
 
 /// Server-side timeout for a restore. The client waits slightly longer, for both backups and restores.
 const RESTORE_SERVER_TIMEOUT: &str = "60s";
