@@ -125,6 +125,7 @@ def run_node(origin_port: int) -> Iterator[Node]:
         }
         settings = {
             "node": {"name": "n1", "data_dir": str(directory / "data"), "workers": 1},
+            "drain": {"wait": "0s"},
             "admin": {"listen": f"127.0.0.1:{admin_port}"},
             "peer": {"listen": f"127.0.0.1:{free_port()}"},
             "gateway": {"file": harness.write(directory / "gateway.yaml", json.dumps(document))},
@@ -132,7 +133,9 @@ def run_node(origin_port: int) -> Iterator[Node]:
         command = harness.pinned(
             harness.PROXY_CPU, BINARY, "serve", "--config", harness.write(directory / "node.yaml", json.dumps(settings))
         )
-        with harness.server(command, web_port, directory / "gogate.log", {"PATH": os.environ["PATH"]}) as pid:
+        # gogate would interpret the other variables as settings.
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("GOGATE_")}
+        with harness.server(command, web_port, directory / "gogate.log", environment) as pid:
             yield Node(pid, admin_port, web_port, directory)
 
 

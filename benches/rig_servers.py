@@ -4,7 +4,9 @@ Each function in `PEERS` writes a proxy's configuration and returns the command 
 """
 
 import os
+from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 from pathlib import Path
 
 from harness import LOAD_CPU, pinned, server, write
@@ -13,6 +15,11 @@ ORIGIN_PORT = 18000
 # A proxy's TCP and TLS ports, relative to its HTTP port.
 TCP_OFFSET = 100
 TLS_OFFSET = 200
+# For each nginx, the variable that holds the path of its stream module, and the default path.
+STREAM_MODULES = {
+    "nginx": ("NGINX_STREAM", "/usr/lib/nginx/modules/ngx_stream_module.so"),
+    "nginx-new": ("NGINX_NEW_STREAM", "/usr/local/nginx/modules/ngx_stream_module.so"),
+}
 
 
 def nginx_config(prefix: Path, http: str) -> str:
@@ -47,7 +54,7 @@ def origin(directory: Path) -> AbstractContextManager[int]:
     return server(pinned(LOAD_CPU, "nginx", "-c", config), ORIGIN_PORT, directory / "origin.log")
 
 
-def nginx(directory: Path, port: int) -> list[str]:
+def nginx(directory: Path, port: int, program: str = "nginx") -> list[str]:
     http = f"""
   upstream o {{ server 127.0.0.1:{ORIGIN_PORT}; keepalive 1024; keepalive_requests 100000000; }}
   server {{
@@ -62,17 +69,17 @@ def nginx(directory: Path, port: int) -> list[str]:
       proxy_max_temp_file_size 0; client_max_body_size 0;
     }}
   }}"""
-    config = nginx_config(directory / "nginx", http)
-    stream_module = Path(os.environ.get("NGINX_STREAM", "/usr/lib/nginx/modules/ngx_stream_module.so"))
+    config = nginx_config(directory / program, http)
+    stream_module = Path(os.environ.get(*STREAM_MODULES[program]))
     if stream_module.exists():
         config = f"""load_module {stream_module};
 {config}
 stream {{ server {{ listen 127.0.0.1:{port + TCP_OFFSET} backlog=4096; proxy_pass 127.0.0.1:{ORIGIN_PORT}; }} }}
 """
-    return ["nginx", "-c", write(directory / "nginx.conf", config)]
+    return [program, "-c", write(directory / f"{program}.conf", config)]
 
 
-def haproxy(directory: Path, port: int) -> list[str]:
+def haproxy(directory: Path, port: int, program: str = "haproxy") -> list[str]:
     config = f"""
 global
   nbthread 1
@@ -101,7 +108,7 @@ listen t
   bind 127.0.0.1:{port + TCP_OFFSET} backlog 4096
   server o 127.0.0.1:{ORIGIN_PORT}
 """
-    return ["haproxy", "-db", "-f", write(directory / "haproxy.cfg", config)]
+    return [program, "-db", "-f", write(directory / f"{program}.cfg", config)]
 
 
 def envoy(directory: Path, port: int) -> list[str]:
@@ -202,10 +209,13 @@ https://127.0.0.1:{port + TLS_OFFSET}, https://localhost:{port + TLS_OFFSET} {{
 
 
 # The HTTP port and the configuration function of each proxy.
-PEERS = {
+PEERS: dict[str, tuple[int, Callable[[Path, int], list[str]]]] = {
     "nginx": (18081, nginx),
     "haproxy": (18082, haproxy),
     "envoy": (18083, envoy),
     "traefik": (18084, traefik),
     "caddy": (18085, caddy),
+    # Newer versions than the distribution's, because each version is the fastest in some cases.
+    "nginx-new": (18086, partial(nginx, program="nginx-new")),
+    "haproxy-new": (18087, partial(haproxy, program="haproxy-new")),
 }
