@@ -15,6 +15,7 @@ from .servers import Service
 
 NO_ERROR = 0x100
 CLOSED_CRITICAL_STREAM = 0x104
+REQUEST_CANCELLED = 0x10C
 SERVER_CONTROL_STREAM = 3
 
 
@@ -66,6 +67,18 @@ def test_large_bodies_arrive_whole_beside_a_stalled_upload(start, connect):
     client.http.send_data(client.begin("POST", "/busy", [("content-length", 1 << 30)]), bytes(3 << 20), end_stream=False)
     assert client.finish(client.begin("POST", "/", [("content-length", 1_500_000)]), bytes(1_500_000)).body == b"1500000"
     assert len(client.get("/1500000").body) == 1_500_000
+
+
+def test_concurrent_downloads_finish_although_some_are_cancelled(start, connect):
+    client = connect(start())
+    streams = [client.begin("GET", "/300000") for _ in range(16)]
+    for stream in streams:
+        client.http.send_data(stream, b"", end_stream=True)
+    client.run_until(lambda: any(client.responses[stream].body for stream in streams))
+    for stream in streams[::2]:
+        client.quic.stop_stream(stream, REQUEST_CANCELLED)
+    client.run_until(lambda: all(client.responses[stream].is_complete for stream in streams[1::2]))
+    assert [len(client.responses[stream].body) for stream in streams[1::2]] == [300_000] * 8
 
 
 def test_a_bad_request_fails_without_harming_the_connection(start, connect):
