@@ -248,8 +248,12 @@ impl StoredRecord {
     /// Reads a record from this node's replica. Returns `None` if the record exists but cannot be decrypted
     /// or parsed.
     pub(super) fn read(secrets: &Secrets, certificate: &str) -> Option<Self> {
+        // A record that another node creates or deletes during the read must not look unreadable, so the record
+        // has to exist both before and after the read.
+        let exists = || secrets.revision(&format!("{CERTIFICATE_RECORD_PREFIX}{certificate}")).is_some();
+        let existed = exists();
         let stored = Self::read_with(certificate, |name| secrets.get(name))?;
-        (stored.revision > 0 || secrets.revision(&stored.name).is_none()).then_some(stored)
+        (stored.revision > 0 || !(existed && exists())).then_some(stored)
     }
 
     /// Reads a record with a function that returns a secret. Returns `None` if the record cannot be parsed.
