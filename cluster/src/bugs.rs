@@ -18,7 +18,7 @@
 //! | `floors-for-each` | every node uses the guaranteed budget shares (floors) of all nodes |
 //! | `claim-believed` | a node discards its state for any node that claims to lead another history |
 //! | `clone-votes` | a node votes at an address that is not confirmed |
-//! | `call_and_measure_round_trip-truncates` | any append of a new leader truncates the log after the commit hint, and no file is saved |
+//! | `probe-truncates` | any append of a new leader truncates the log after the commit hint, and no file is saved |
 //! | `index-only-read` | a linearizable read compares the leader's index, but not its history |
 //! | `fixed-call-timeout` | an append is abandoned after 75 ms |
 //! | `leader-stays` | a leader that no majority answers does not step down |
