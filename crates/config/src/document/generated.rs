@@ -200,10 +200,11 @@ impl GeneratedPart {
             return;
         }
         document.routes.retain(|route| !self.superseded_routes.contains(&route.name));
-        let entries = self.fragments.iter().map(|fragment| &fragment.entries);
-        copy_entries(entries.clone().flat_map(|own| &own.services), &mut document.services);
-        copy_entries(entries.clone().flat_map(|own| &own.policies), &mut document.policies);
-        copy_entries(entries.flat_map(|own| &own.budgets), &mut document.budgets);
+        for Fragment { entries, .. } in self.fragments.iter().map(Arc::as_ref) {
+            copy_entries(&entries.services, &mut document.services);
+            copy_entries(&entries.policies, &mut document.policies);
+            copy_entries(&entries.budgets, &mut document.budgets);
+        }
         let mut by_host: HashMap<&HostPattern, Vec<&Route>> = HashMap::new();
         for route in document.routes.iter().filter(|route| claims_requests(&route.matches)) {
             by_host.entry(&route.matches.host).or_default().push(route);
@@ -282,13 +283,8 @@ pub(crate) fn undeclared_reference(document: &Document) -> Option<&str> {
     service.or(used.map(String::as_str).find(|name| !policies.contains_key(*name)))
 }
 
-/// Copies each name's last entry once, although many fragments may share it.
-fn copy_entries<'a, T: Clone + 'a>(
-    from: impl Iterator<Item = (&'a String, &'a T)>,
-    to: &mut BTreeMap<String, T>,
-) {
-    let unique: BTreeMap<&String, &T> = from.collect();
-    to.append(&mut unique.into_iter().map(|(name, entry)| (name.clone(), entry.clone())).collect());
+fn copy_entries<T: Clone>(from: &BTreeMap<String, T>, to: &mut BTreeMap<String, T>) {
+    to.extend(from.iter().map(|(name, entry)| (name.clone(), entry.clone())));
 }
 
 /// Returns whether a route of the document keeps its requests even if a generated route is more specific.
@@ -335,10 +331,6 @@ fn adapt_route(
 /// Recomputes the reserved identity headers. Earlier reservations stay, because their policy may have been
 /// removed from the document after it failed to load.
 fn extend_reserved_headers(Document { routes, listeners, policies, .. }: &mut Document) {
-    let mut kinds = policies.values().flat_map(|policy| &policy.kinds);
-    if kinds.all(|kind| kind.identity_headers().is_empty()) {
-        return;
-    }
     let before: Vec<_> = routes.iter().map(|route| Arc::clone(&route.reserved_fields)).collect();
     identity::reserve_identity_headers(routes, listeners, policies);
     for (route, before) in routes.iter_mut().zip(before).filter(|(_, before)| !before.is_empty()) {

@@ -221,10 +221,10 @@ impl Builder<'_> {
         {
             return Err(too_large());
         }
-        let translated = self.translator.translate_rule(rule, || {
-            let action = Action::Forward { service: ServiceTarget::noop(), steps: Vec::new() };
-            Router { listeners: vec![("", false)], priority: LOWEST_PRIORITY, action, ..router.clone() }
-        });
+        let action = Action::Forward { service: ServiceTarget::noop(), steps: Vec::new() };
+        let bare =
+            Router { listeners: vec![("", false)], priority: LOWEST_PRIORITY, action, ..router.clone() };
+        let translated = self.translator.translate(&[&bare]);
         if translated.document.routes.len() > ROUTES_PER_RULE_MAX {
             return Err(too_large());
         }

@@ -27,9 +27,6 @@ pub(super) struct Translator {
     uses_all_keys: bool,
     previous: HashMap<Vec<traefik::Router>, Arc<Translation>>,
     current: HashMap<Vec<traefik::Router>, Arc<Translation>>,
-    /// The translations of rules without their routers' other settings.
-    previous_rules: HashMap<String, Arc<Translation>>,
-    current_rules: HashMap<String, Arc<Translation>>,
 }
 
 impl Translator {
@@ -40,27 +37,7 @@ impl Translator {
     /// Evicts the translations that the last rebuild of the container routes did not use. Call it before each
     /// rebuild.
     pub(super) fn evict_unused_translations(&mut self) {
-        // Swapping retains the capacity of both maps.
-        mem::swap(&mut self.previous, &mut self.current);
-        mem::swap(&mut self.previous_rules, &mut self.current_rules);
-        self.current.clear();
-        self.current_rules.clear();
-    }
-
-    /// Translates a rule by itself, which shows the hosts that it matches. `bare` returns a router that has
-    /// nothing but this rule, and is called only for a new rule.
-    pub(super) fn translate_rule<'r>(
-        &mut self,
-        rule: &str,
-        bare: impl FnOnce() -> Router<'r>,
-    ) -> Arc<Translation> {
-        if let Some(translation) = self.current_rules.get(rule) {
-            return Arc::clone(translation);
-        }
-        let cached = self.previous_rules.remove_entry(rule);
-        let (rule, translation) = cached.unwrap_or_else(|| (rule.to_owned(), self.translate(&[&bare()])));
-        self.current_rules.insert(rule, Arc::clone(&translation));
-        translation
+        self.previous = mem::take(&mut self.current);
     }
 
     pub(super) fn translate(&mut self, routers: &[&Router<'_>]) -> Arc<Translation> {
