@@ -41,21 +41,13 @@ pub(crate) struct Quic {
     wakers: HashMap<StreamId, [Option<Waker>; 2]>,
     /// The streams that wait for flow control, in the order in which they may write. quinn's own order would
     /// let one large response starve the others.
-    blocked: VecDeque<BlockedStream>,
+    blocked: VecDeque<StreamId>,
     uploads: u32,
     /// The number of uploads that the receive window was raised for. A window cannot be taken back.
     upload_windows: u32,
     /// An upper bound of the written bytes that the client has not acknowledged.
     unacknowledged_bytes: u64,
     memory: UsedMemory,
-}
-
-#[derive(Debug)]
-struct BlockedStream {
-    id: StreamId,
-    /// Whether quinn has reported the stream as writable since its last attempt. Only the connection's window
-    /// can then block the stream.
-    is_writable: bool,
 }
 
 /// The client has reset or stopped the stream, or the connection is closed.
@@ -96,25 +88,9 @@ impl Quic {
         }
     }
 
-    pub(crate) fn mark_writable(&mut self, id: StreamId) {
-        if let Some(stream) = self.blocked.iter_mut().find(|stream| stream.id == id) {
-            stream.is_writable = true;
-        }
-    }
-
-    /// Wakes the writable stream that has waited longest. Each stream that leaves the queue wakes the next, until
-    /// the connection's window blocks a stream, which quinn then reports again. Waking all streams at once would
-    /// poll each of them for every acknowledgement.
-    pub(crate) fn wake_next_writer(&mut self) {
-        if let Some(id) = self.blocked.iter().find(|stream| stream.is_writable).map(|stream| stream.id) {
-            self.wake_stream(id, Interest::Write);
-        }
-    }
-
-    fn unblock(&mut self, id: StreamId) {
-        if let Some(position) = self.blocked.iter().position(|stream| stream.id == id) {
-            self.blocked.remove(position);
-            self.wake_next_writer();
+    pub(crate) fn wake_blocked_writers(&mut self) {
+        for index in 0..self.blocked.len() {
+            self.wake_stream(self.blocked[index], Interest::Write);
         }
     }
 
@@ -165,16 +141,15 @@ impl Quic {
         self.wake_driver();
         match self.connection.send_stream(id).write_chunks(chunks) {
             Ok(written) => {
-                self.unblock(id);
+                self.blocked.retain(|blocked| *blocked != id);
                 let before = self.unacknowledged_bytes;
                 self.unacknowledged_bytes = (before + written.bytes as u64).min(window).max(before);
                 self.account_memory();
                 Poll::Ready(Ok(()))
             }
             Err(WriteError::Blocked) => {
-                match self.blocked.iter_mut().find(|stream| stream.id == id) {
-                    Some(stream) => stream.is_writable = false,
-                    None => self.blocked.push_back(BlockedStream { id, is_writable: false }),
+                if !self.blocked.contains(&id) {
+                    self.blocked.push_back(id);
                 }
                 self.poll_stopped(id, cx).map(Err)
             }
@@ -200,7 +175,7 @@ impl Quic {
         }
         self.wake_stream(id, Interest::Read);
         self.wakers.remove(&id);
-        self.unblock(id);
+        self.blocked.retain(|blocked| *blocked != id);
         self.wake_driver();
     }
 
