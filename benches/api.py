@@ -267,7 +267,8 @@ def measure(case: str, binary: str, rounds: int, seconds: int, same_log: bool) -
         directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="api-", ignore_cleanup_errors=True)))
         script = write_wrk_script(directory, algorithm)
         cleanup.enter_context(origin(directory))
-        commands = {name: haproxy(directory, algorithm, name) for name in ("haproxy", "haproxy-new") if shutil.which(name)}
+        haproxies = ["haproxy", "haproxy-new"] if shutil.which("haproxy-new") else ["haproxy"]
+        commands = {name: haproxy(directory, algorithm, name) for name in haproxies}
         commands |= {
             "envoy": envoy(directory, algorithm),
             "gogate": gogate(directory, algorithm, binary, same_log),
