@@ -77,7 +77,7 @@ impl ResponseCounts {
         self.errors[class as usize] += count;
     }
 
-    /// Counts responses that were recorded with their status as server errors, because their body was truncated.
+    /// Counts truncated responses as server errors. The total already includes these responses.
     pub(crate) fn add_truncated(&mut self, count: u64) {
         self.errors[ErrorClass::Server as usize] += count;
     }

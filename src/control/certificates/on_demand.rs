@@ -35,8 +35,9 @@ const ASK_RESPONSE_BYTES_MAX: usize = 1 << 20;
 const CLUSTER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum time that a TLS handshake waits for its host's certificate.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(55);
-/// A handshake waits for this many retries of its order, if each follows within the given delay.
+/// The maximum number of retries of an order that a TLS handshake waits for.
 const AWAITED_RETRIES_MAX: u32 = 2;
+/// A TLS handshake waits for a retry only if the retry is due within this time.
 const AWAITED_RETRY_DELAY_SECONDS_MAX: i64 = 3;
 /// Interval at which a waiting host is checked for a certificate.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

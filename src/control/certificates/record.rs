@@ -193,7 +193,7 @@ impl Record {
             || !(now + 1..=now + 2 * ATTEMPT_DELAY_SECONDS_MAX).contains(&self.next_step)
     }
 
-    /// Returns the time by which due certificates are ordered. New on-demand hosts are served in the order of
+    /// Returns the time by which due certificates are sorted. New on-demand hosts are served in the order of
     /// their approval, because a steady stream of new hosts would otherwise starve those whose names sort last.
     pub(super) fn due_since(&self) -> i64 {
         self.next_step.max(self.approved_at.unwrap_or(0))

@@ -36,7 +36,7 @@ pub(crate) struct Canaries {
     pub(crate) active: Vec<ActiveCanary>,
     /// The removals of the records whose canary has changed or no longer exists.
     pub(super) obsolete: Vec<RecordWrite>,
-    /// The writes that retain the results of those canaries for a rollback.
+    /// The writes that retain the results of changed or removed canaries for a rollback.
     pub(super) past: Vec<RecordWrite>,
 }
 

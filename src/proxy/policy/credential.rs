@@ -191,7 +191,7 @@ pub(super) fn remove_credentials(
         // checking the scheme.
         CredentialPlace::Basic | CredentialPlace::Bearer => {
             let is_forwarded = |scheme| matches!(credential(headers, scheme), Ok(Some(text)) if Some(text.as_bytes()) == forwarded);
-            if forwarded.is_none() || !is_forwarded("bearer") && !is_forwarded("basic") {
+            if forwarded.is_none() || !(is_forwarded("bearer") || is_forwarded("basic")) {
                 headers.remove(header::AUTHORIZATION);
             }
         }
