@@ -43,7 +43,7 @@ drain:
   deadline: 30
 
 # The chart creates a Secret with random tokens and keeps it. To use your own, name a Secret with the keys `peer-secret`, `admin-token`,
-# `read-token` and `tokens.yaml` (docs/kubernetes.md#tokens).
+# `read-token` and `tokens.yaml` (docs/kubernetes.md#tokens). The controller also needs `controller-token`, with the role `admin`.
 existingSecret: ""
 # Further entries of the tokens file, as `gogate token new` prints them: { name: shop, sha256: "…", role: register, services: ["shop-*"] }
 tokens: []
@@ -71,10 +71,60 @@ learners:
   # Average CPU usage to keep, in percent of `resources.requests.cpu`.
   cpu: 70
 
+# The controller configures the nodes from Ingress and Gateway API resources. The nodes keep serving while it is down.
+controller:
+  enabled: false
+  # One replica is active, and the others stand by.
+  replicas: 2
+  # Build the image with deploy/kubernetes.Dockerfile.
+  image:
+    repository: gogate-kubernetes
+    # Default: the version of the chart.
+    tag: ""
+    pullPolicy: IfNotPresent
+  # The namespaces whose resources and Secrets the controller may read. They must exist. Default: all namespaces.
+  watchNamespaces: []
+  resources:
+    requests: { cpu: 100m, memory: 128Mi }
+
+  gatewayClass:
+    # Has no effect until the cluster has the Gateway API's CRDs. Run `helm upgrade` after you install them.
+    create: true
+    name: gogate
+  gateways:
+    # The controller creates a Service for each Gateway, in the namespace of the release.
+    service:
+      type: LoadBalancer
+      externalTrafficPolicy: Local
+    # The range of pod ports to which these Services forward.
+    listeners: { first: 20000, last: 29999 }
+
+  ingressClass:
+    create: true
+    name: gogate
+    # Whether the class also applies to Ingresses that name no class.
+    default: false
+  ingress:
+    # All Ingresses share this Service, which has the ports 80 and 443. Do not create it if you use only Gateways.
+    service:
+      create: true
+      type: LoadBalancer
+      annotations: {}
+      # `Local` preserves client addresses, on which source ranges and rate limits depend.
+      externalTrafficPolicy: Local
+      loadBalancerIP: ""
+      loadBalancerSourceRanges: []
+    # The pod ports to which the Service forwards.
+    listeners: { http: 10080, https: 10443 }
+    # The TLS Secret for hosts that have no certificate, as NAMESPACE/NAME.
+    defaultCertificate: ""
+    # Whether the load balancer sends the PROXY protocol.
+    proxyProtocol: false
+
 networkPolicy:
-  # Only the chart's own pods reach the peer port. The listeners in `service.ports` are open to all.
+  # Only the chart's own pods reach the peer port. The listeners in `service.ports` and those of the controller are open to all.
   enabled: true
-  # Who else reaches the admin port: `from` entries of a NetworkPolicy, for example
+  # Who else reaches the admin port and the controller's metrics: `from` entries of a NetworkPolicy, for example
   # { namespaceSelector: { matchLabels: { kubernetes.io/metadata.name: monitoring } } }
   adminFrom: []
 

@@ -15,6 +15,27 @@ a certificate that it does not have.
 {{ include "gogate.name" . }}-gateway{{ with .Values.tlsSecrets }}-{{ toJson . | sha256sum | trunc 8 }}{{ end }}
 {{- end }}
 
+{{/*
+The text of the gateway document. With the controller, routes that name no listeners are limited to this document's listeners,
+because they would otherwise be served on the address of every Gateway and Ingress too.
+*/}}
+{{- define "gogate.gatewayYaml" -}}
+{{- $document := deepCopy .Values.gateway }}
+{{- if include "gogate.controller.enabled" . }}
+{{- $listeners := list }}
+{{- range $name, $listener := $document.listeners }}
+{{- if eq ($listener.protocol | default "http") "http" }}{{ $listeners = append $listeners $name }}{{ end }}
+{{- end }}
+{{- range $route := $document.routes }}
+{{- if not (or $route.listeners $listeners) }}
+{{- fail (printf "the route %s has no listener: add an HTTP listener to gateway.listeners" $route.name) }}
+{{- end }}
+{{- $_ := set $route "listeners" ($route.listeners | default $listeners) }}
+{{- end }}
+{{- end }}
+{{- toYaml $document }}
+{{- end }}
+
 {{/* All pods of a release have these. */}}
 {{- define "gogate.selector" -}}
 app.kubernetes.io/name: gogate
@@ -28,13 +49,8 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
 {{- end }}
 
-{{- define "gogate.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
-{{- end }}
-
 {{/* What every pod has: no rights, and no variables of other services, which could look like settings. */}}
 {{- define "gogate.confined" -}}
-automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
@@ -57,9 +73,10 @@ priorityClassName: {{ . }}
 {{- end }}
 {{- end }}
 
+{{/* The image and the security context of a container. Takes the root and the image's values. */}}
 {{- define "gogate.container" -}}
-image: {{ include "gogate.image" . }}
-imagePullPolicy: {{ .Values.image.pullPolicy }}
+image: {{ .image.repository }}:{{ .image.tag | default .root.Chart.AppVersion }}
+imagePullPolicy: {{ .image.pullPolicy }}
 securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
@@ -72,6 +89,7 @@ securityContext:
 {{- $role := .role }}
 {{- with .root }}
 {{- include "gogate.confined" . }}
+automountServiceAccountToken: false
 # The rest is for leaving the cluster, as learners do, and for closing the store.
 terminationGracePeriodSeconds: {{ add .Values.drain.wait .Values.drain.deadline 15 }}
 affinity:
@@ -94,7 +112,7 @@ topologySpreadConstraints:
     labelSelector: { matchLabels: {{ include "gogate.pods" (dict "root" . "role" $role) | fromYaml | toJson }} }
 containers:
   - name: gogate
-    {{- include "gogate.container" . | nindent 4 }}
+    {{- include "gogate.container" (dict "root" . "image" .Values.image) | nindent 4 }}
     args:
       - serve
       {{- range $key, $value := .Values.settings }}

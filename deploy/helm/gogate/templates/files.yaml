@@ -5,7 +5,7 @@ metadata:
   name: {{ include "gogate.document" . }}
   labels: {{- include "gogate.labels" . | nindent 4 }}
 data:
-  gateway.yaml: {{ toYaml .Values.gateway | quote }}
+  gateway.yaml: {{ include "gogate.gatewayYaml" . | quote }}
 ---
 {{- end }}
 {{- if not .Values.existingSecret }}
@@ -25,5 +25,10 @@ stringData:
   peer-secret: {{ get $kept "peer-secret" | b64dec | default (randAlphaNum 43) }}
   admin-token: {{ $admin }}
   read-token: {{ $read }}
+  {{- if include "gogate.controller.enabled" . }}
+  {{- $controller := get $kept "controller-token" | b64dec | default (printf "ggt_%s" (randAlphaNum 43)) }}
+  {{- $tokens = append $tokens (dict "name" "kubernetes-controller" "role" "admin" "sha256" (sha256sum $controller)) }}
+  controller-token: {{ $controller }}
+  {{- end }}
   tokens.yaml: {{ dict "tokens" (concat $tokens .Values.tokens) | toYaml | quote }}
 {{- end }}

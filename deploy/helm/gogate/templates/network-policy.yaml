@@ -19,6 +19,14 @@ spec:
         {{- end }}
         {{- end }}
     {{- end }}
+    {{- if include "gogate.controller.enabled" . }}
+    {{- with .Values.controller }}
+    - ports:
+        - { port: {{ .ingress.listeners.http }} }
+        - { port: {{ .ingress.listeners.https }} }
+        - { port: {{ .gateways.listeners.first }}, endPort: {{ .gateways.listeners.last }} }
+    {{- end }}
+    {{- end }}
     - ports: [{ port: peer }]
       from:
         - podSelector:

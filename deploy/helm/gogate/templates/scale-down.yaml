@@ -19,10 +19,11 @@ spec:
       labels: {{- include "gogate.selector" . | nindent 8 }}
         app.kubernetes.io/component: scale-down
     spec: {{- include "gogate.confined" . | nindent 6 }}
+      automountServiceAccountToken: false
       restartPolicy: Never
       containers:
         - name: scale-down
-          {{- include "gogate.container" . | nindent 10 }}
+          {{- include "gogate.container" (dict "root" . "image" .Values.image) | nindent 10 }}
           args: [cluster, scale-down, {{ $name }}, --replicas, {{ .Values.replicas | quote }}]
           env:
             # Those that stay; the next one is tried if one does not respond.
