@@ -20,6 +20,7 @@ COPY crates/api/Cargo.toml crates/api/
 COPY crates/config/Cargo.toml crates/config/
 COPY crates/consumers/Cargo.toml crates/consumers/
 COPY crates/import/Cargo.toml crates/import/
+COPY crates/kubernetes/Cargo.toml crates/kubernetes/
 COPY jepsen-lite/Cargo.toml jepsen-lite/
 RUN for package in . client cluster crates/*; do mkdir -p $package/src && touch $package/src/lib.rs; done \
     && mkdir -p jepsen-lite/src \

@@ -37,6 +37,29 @@ jobs:
           name: packages-${{ matrix.runner }}
           path: target/packages/gogate*
 
+  controller:
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: docker build --file deploy/kubernetes.Dockerfile --tag gogate-kubernetes .
+      - name: Pack the image, and the binary for `gogate-kubernetes check`
+        shell: bash
+        run: |
+          name=gogate-kubernetes-${GITHUB_REF_NAME#v}
+          docker save gogate-kubernetes | gzip -n >"$name-image-$(uname -m).tar.gz"
+          docker cp "$(docker create gogate-kubernetes):/gogate-kubernetes" .
+          tar -czf "$name-linux-$(uname -m).tar.gz" gogate-kubernetes LICENSE
+      - uses: actions/upload-artifact@v4
+        with:
+          name: controller-${{ matrix.runner }}
+          path: gogate-kubernetes-*.tar.gz
+
   chart-and-manual:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
@@ -54,7 +77,7 @@ jobs:
           path: target/packages/gogate*
 
   draft:
-    needs: [packages, chart-and-manual]
+    needs: [packages, controller, chart-and-manual]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
