@@ -1,0 +1,1 @@
+"""System tests of the Kubernetes controller. See README.md."""
