@@ -49,6 +49,17 @@ pub(super) enum Service {
     },
     /// Register an instance, or replace the one with the same id
     Register(Register),
+    /// Replace a service's instance set in one step; individually registered instances stay
+    Replace {
+        /// Name of the service
+        name: String,
+        /// Addresses of all instances of the new set
+        #[arg(value_name = "HOST:PORT", required_unless_present = "empty")]
+        addresses: Vec<String>,
+        /// Remove all instances of the set
+        #[arg(long, conflicts_with = "addresses")]
+        empty: bool,
+    },
     /// Remove an instance
     Deregister {
         /// Instance id
@@ -177,6 +188,9 @@ impl Service {
                 print_warning(&instance);
                 show(output, &value, || instances_table([&instance], &FailingEndpoints::new()))
             }
+            Self::Replace { name, addresses, empty: _ } => {
+                replace_set(client, output, &name, addresses).await
+            }
             Self::Wait(wait) => wait.run(client).await,
             Self::Deregister { id, epoch, wait: Some(timeout) } => {
                 let (instance, _) = fetch(client, &Call::get(instance_path(&id))).await?;
@@ -216,6 +230,24 @@ impl Register {
         }
         Ok(instance)
     }
+}
+
+async fn replace_set(
+    client: &Client,
+    output: Format,
+    name: &str,
+    addresses: Vec<String>,
+) -> Result<(), CliError> {
+    let members =
+        addresses.into_iter().map(|address| api::SetMember { address, ..api::SetMember::default() });
+    let body = json!(api::InstanceSet { instances: members.collect() });
+    let call = Call::new(Method::PUT, format!("/v1/services/{}/instances", encode(name))).json(&body).once();
+    let (result, value) = fetch::<api::SetReplacement>(client, &call).await?;
+    show(output, &value, || {
+        let mut table = Table::new(&["REGISTERED", "REMOVED"]);
+        table.row([result.registered.to_string(), result.removed.to_string()]);
+        table
+    })
 }
 
 /// Builds a call for an instance, conditional on its registration `epoch` if given.

@@ -444,3 +444,17 @@ async fn an_idempotency_key_cannot_be_reused_for_another_instance() {
         assert_eq!(client.deregister(request).await.err().map(|error| error.code()), expected, "{id}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_instance_set_has_at_most_ten_thousand_members() {
+    let cluster = TestCluster::start(1);
+    let mut client = client(&cluster, 0).await;
+    let member = |port| v1::SetMember { address: format!("192.0.2.1:{port}"), ..Default::default() };
+    let set = |count: u16| v1::ReplaceInstancesRequest {
+        name: "api".into(),
+        instances: (1..=count).map(member).collect(),
+    };
+    assert_eq!(client.replace_instances(set(10_000)).await.unwrap().into_inner().registered, 10_000);
+    assert_eq!(client.replace_instances(set(10_001)).await.unwrap_err().code(), Code::InvalidArgument);
+    assert_eq!(client.replace_instances(set(0)).await.unwrap().into_inner().removed, 10_000);
+}

@@ -43,6 +43,7 @@ const ADMIN_ROUTE_CASES: &[(&str, &str, &str, &str, &str)] = &[
     ("GET", "/v1/services/{id}", "/v1/services/none", "", "read"),
     ("DELETE", "/v1/services/{id}", "/v1/services/none", "", "register"),
     ("PUT", "/v1/services/{id}/heartbeat", "/v1/services/none/heartbeat", "", "register"),
+    ("PUT", "/v1/services/{name}/instances", "/v1/services/shop-1/instances", "", "register"),
     ("PUT", "/v1/services/{id}/disabled", "/v1/services/none/disabled", "", "register"),
     ("DELETE", "/v1/services/{id}/disabled", "/v1/services/none/disabled", "", "register"),
     ("GET", "/v1/config", "/v1/config", "", "read"),

@@ -215,6 +215,7 @@ fn estimated_size(command: &Command) -> usize {
             Command::RegisterLimited { registration, registrar } => {
                 registration_size(registration) + registrar.name.len()
             }
+            Command::ReplaceInstances { set, .. } => codec::encode(set).len(),
             Command::Deregister { id } | Command::DeregisterEpoch { id, .. } => id.len(),
             Command::HoldBack { id, .. } | Command::Release { id, .. } => id.len(),
             #[cfg(feature = "next-format")]

@@ -15,6 +15,7 @@ use super::{
     consul::{ConsulDetails, ConsulDetailsList, ProbeOptions},
     decision::Decision,
     held::HoldReason,
+    instance_set::InstanceSet,
     records::{RecordRefusal, RecordWrite},
     trials::{TrialRefusal, TrialTerms},
     types::{Instance, NodeId, Version},
@@ -166,6 +167,13 @@ pub enum Command {
     },
     /// Ends the trial of a version without changing the document.
     EndTrial(Decision),
+    /// Replaces all members of a service's instance set, or changes nothing. Other instances of the service stay.
+    ReplaceInstances {
+        /// The service and its new members.
+        set: InstanceSet,
+        /// The caller, if it has a quota.
+        registrar: Option<Registrar>,
+    },
     /// Like `Deregister`, but also increments a counter. Upgrade tests use it as a command of a future
     /// release.
     #[cfg(feature = "next-format")]
@@ -440,6 +448,15 @@ pub enum Outcome {
     },
     /// The change of consumers, usage or bans was applied.
     ConsumersChanged(Receipt),
+    /// The instance set has the requested members.
+    InstancesReplaced {
+        /// The number of new or changed members.
+        registered: u64,
+        /// The number of removed members.
+        removed: u64,
+        /// The state's change index after the replacement.
+        index: u64,
+    },
 }
 
 /// Why a [`Command`] changed nothing.

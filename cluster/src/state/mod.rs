@@ -18,6 +18,7 @@ mod contents;
 mod decision;
 mod format;
 mod held;
+mod instance_set;
 mod lineage;
 mod members;
 mod once;
@@ -57,6 +58,7 @@ pub use format::{CONSUMERS_SINCE, FORMAT, OLDEST, SEALED_SINCE};
 use gogate_consumers::ConsumerState;
 pub(crate) use held::InstanceHolds;
 pub use held::{Hold, HoldReason};
+pub use instance_set::{INSTANCE_SETS_SINCE, InstanceSet, SetMember};
 pub(crate) use lineage::HashCheckpoints;
 pub use members::Members;
 pub use records::{RECORDS_SINCE, Record, RecordRefusal, RecordWrite, Records, Table};
@@ -267,6 +269,9 @@ impl State {
             Command::RegisterLimited { registration, registrar } => {
                 self.register(registration, None, Some(registrar), now_ms, changes)
             }
+            Command::ReplaceInstances { set, registrar } => {
+                self.replace_instances(&set, registrar, now_ms, changes)
+            }
             Command::Deregister { id } => self.deregister(id, changes),
             Command::DeregisterEpoch { id, epoch } => {
                 if let Err(refusal) = self.registry.registration(&id, epoch) {
@@ -454,6 +459,31 @@ impl State {
             self.record_change(ChangeKind::Updated { was, now }, changes);
         }
         Outcome::Registered { instance, created, expires_in_ms }
+    }
+
+    fn replace_instances(
+        &mut self,
+        set: &InstanceSet,
+        registrar: Option<Registrar>,
+        now_ms: u64,
+        changes: &mut Vec<Change>,
+    ) -> Outcome {
+        let difference = match self.registry.plan_replacement(set, registrar.as_ref()) {
+            Ok(difference) => difference,
+            Err(refusal) => return Outcome::Refused(refusal),
+        };
+        let (registered, removed) =
+            (difference.registrations.len() as u64, difference.removed_ids.len() as u64);
+        // Register first, so that a watcher that applies the events one by one never has an empty service. The quota
+        // was checked for the final state, and must not refuse an intermediate one.
+        let registrar = registrar.map(|by| Registrar { instances_max: u64::MAX, bytes_max: u64::MAX, ..by });
+        for registration in difference.registrations {
+            self.register(registration, None, registrar.clone(), now_ms, changes);
+        }
+        for id in difference.removed_ids {
+            self.deregister(id, changes);
+        }
+        Outcome::InstancesReplaced { registered, removed, index: self.index }
     }
 
     fn deregister(&mut self, id: Arc<str>, changes: &mut Vec<Change>) -> Outcome {

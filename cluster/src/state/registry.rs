@@ -7,6 +7,7 @@
 mod addresses;
 mod agents;
 mod checks;
+mod sets;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

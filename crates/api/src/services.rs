@@ -10,6 +10,9 @@ use crate::{
     schema::{DURATION_PATTERN, Duration, NAME_PATTERN},
 };
 
+/// Maximum number of instances in an [`InstanceSet`].
+pub const SET_INSTANCES_MAX: usize = 10_000;
+
 requests! {
     /// An instance to register.
     #[schemars(extend("examples" = [{ "name": "api", "address": "10.0.0.5:9000", "id": "api-1", "ttl": "10s" }]))]
@@ -27,6 +30,28 @@ requests! {
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schemars(extend("pattern" = DURATION_PATTERN))]
         pub ttl: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(range(min = 1, max = 65535))]
+        pub weight: Option<u32>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(extend("maxProperties" = 64))]
+        pub metadata: Option<BTreeMap<String, String>>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(length(max = 64))]
+        pub tags: Option<Vec<String>>,
+    }
+
+    /// All instances of a service's set. An empty list removes the set.
+    #[schemars(extend("examples" = [{ "instances": [{ "address": "10.0.0.5:9000" }] }]))]
+    pub struct InstanceSet {
+        #[schemars(length(max = SET_INSTANCES_MAX))]
+        pub instances: Vec<SetMember>,
+    }
+
+    /// An instance of a set. Its id is `set:NAME:ADDRESS`, and it never expires.
+    pub struct SetMember {
+        /// The address, as `host:port`.
+        pub address: String,
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schemars(range(min = 1, max = 65535))]
         pub weight: Option<u32>,
@@ -81,6 +106,15 @@ responses! {
         /// The time at which the instance receives requests again. Null if no end is set.
         #[schemars(extend("format" = "date-time"))]
         pub until: Option<String>,
+    }
+
+    /// The result of replacing a service's instance set.
+    pub struct SetReplacement => v1::ReplaceInstancesReply {
+        /// The number of new or changed instances.
+        pub registered: u64,
+        /// The number of removed instances.
+        pub removed: u64,
+        pub index: u64,
     }
 
     /// The acknowledgement of a heartbeat.

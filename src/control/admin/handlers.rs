@@ -19,6 +19,7 @@ mod generated_part;
 pub(crate) mod health;
 pub(crate) mod history;
 mod impact;
+pub(crate) mod instance_sets;
 pub(crate) mod instances;
 pub(crate) mod login;
 pub(crate) mod members;

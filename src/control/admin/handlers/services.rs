@@ -3,7 +3,7 @@
 //! Registrations are validated and bounded in size before they are proposed. A heartbeat is acknowledged by
 //! the leader and needs no log entry of its own. A blocking query waits no longer than the caller specified.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use gogate_api as api;
 use gogate_cluster::state::{Command, Instance, Outcome, Refusal, Registration, State};
@@ -129,24 +129,33 @@ pub(crate) fn registration_command(
         return Ok(Command::Register(registration));
     }
     let Registration { name, address, .. } = &registration;
-    let is_allowed = context.proxy.table().allows_loopback(name);
-    let reason = context.proxy.forbidden().reason(address).filter(|_| !is_allowed);
     let renewed = was.filter(|was| (&was.instance.name, &was.instance.address) == (name, address));
-    let is_checked = match (reason, renewed) {
-        (None, _) => true,
-        (Some(_), Some(was)) => was.is_checked,
-        (Some(_), None) if context.cluster.read(|state| state.is_legacy_loopback(name, address)) => false,
-        (Some(reason), None) => {
-            return Err(caller.permission_denied_error(&format!(
-                "it may not register `{address}`, because {reason}, unless the service has `allow_loopback: true`"
-            )));
-        }
+    let is_checked = match (check_may_register_address(context, caller, name, address), renewed) {
+        (Ok(()), _) => true,
+        (Err(_), Some(was)) => was.is_checked,
+        (Err(_), None) if context.cluster.read(|state| state.is_legacy_loopback(name, address)) => false,
+        (Err(denied), None) => return Err(denied),
     };
     let knows_registrars = context.cluster.read(State::format) >= MIN_STORAGE_FORMAT_FOR_TOKEN_QUOTAS;
     Ok(match caller.registration_quota(is_checked).filter(|_| knows_registrars) {
         Some(registrar) => Command::RegisterLimited { registration, registrar },
         None => Command::Register(registration),
     })
+}
+
+/// Refuses an address that is forbidden to restricted tokens, unless the service `name` allows it.
+pub(super) fn check_may_register_address(
+    context: &Context,
+    caller: &Caller,
+    name: &str,
+    address: &str,
+) -> Result<(), ApiError> {
+    match context.proxy.forbidden().reason(address) {
+        Some(reason) if !context.proxy.table().allows_loopback(name) => Err(caller.permission_denied_error(&format!(
+            "it may not register `{address}`, because {reason}, unless the service has `allow_loopback: true`"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// `GET /v1/services`. The response is encoded here, in `form`, because a long list is streamed.
@@ -374,42 +383,12 @@ fn validate_registration(
     if let Some(id) = &id {
         validate_text_field(&mut fields, "id", id, false);
     }
-    for (key, value) in &metadata {
-        validate_text_field(&mut fields, "metadata", key, false);
-        validate_text_field(&mut fields, &format!("metadata.{}", shown(key)), value, true);
+    validate_labels(&mut fields, &metadata, &tags);
+    if let Some(name) = &name {
+        validate_service_name(&mut fields, name);
     }
-    for tag in &tags {
-        validate_text_field(&mut fields, "tags", tag, false);
-    }
-    if metadata.len() > TAGS_OR_METADATA_ENTRIES_MAX || tags.len() > TAGS_OR_METADATA_ENTRIES_MAX {
-        fields.add_problem(
-            "metadata",
-            format!("more than {TAGS_OR_METADATA_ENTRIES_MAX} entries of metadata or tags"),
-            "",
-        );
-    }
-    if let Some(name) = &name
-        && let Err(rule) = check_name(name)
-    {
-        fields.add_problem("name", format!("`{}` cannot name a service", shown(name)), rule);
-    }
-    let address = address.and_then(|written| match reach(&written) {
-        Ok(address) if is_unspecified(&address) => {
-            let problem = format!("`{address}` says where a service listens, and not where others reach it");
-            fields.add_problem("address", problem, "write the address of its machine, as in 10.0.0.5:9000");
-            None
-        }
-        Ok(address) => Some(address),
-        Err((problem, suggestion)) => {
-            let usual = "write host:port, as in 10.0.0.5:9000 or [::1]:9000";
-            fields.add_problem("address", problem, suggestion.as_deref().unwrap_or(usual));
-            None
-        }
-    });
-    let weight = weight.or(Some(1)).filter(|weight| (1..=65535).contains(weight));
-    if weight.is_none() {
-        fields.add_problem("weight", "is not a valid weight".into(), "use 1 to 65535");
-    }
+    let address = address.and_then(|written| validate_address(&mut fields, &written));
+    let weight = validate_weight(&mut fields, weight);
     let ttl = ttl.map_or(Some(TTL_DEFAULT), |written| {
         let ttl = parse_duration(&written).ok();
         let ttl = ttl.filter(|ttl| ttl.is_zero() || (TTL_MIN..=TTL_MAX).contains(ttl));
@@ -429,6 +408,55 @@ fn validate_registration(
     });
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
     Ok(Registration { id: id.into(), name: name.into(), address, ttl_ms, weight, metadata, tags })
+}
+
+pub(super) fn validate_service_name(fields: &mut Fields, name: &str) {
+    if let Err(rule) = check_name(name) {
+        fields.add_problem("name", format!("`{}` cannot name a service", shown(name)), rule);
+    }
+}
+
+pub(super) fn validate_labels(fields: &mut Fields, metadata: &BTreeMap<String, String>, tags: &[String]) {
+    for (key, value) in metadata {
+        validate_text_field(fields, "metadata", key, false);
+        validate_text_field(fields, &format!("metadata.{}", shown(key)), value, true);
+    }
+    for tag in tags {
+        validate_text_field(fields, "tags", tag, false);
+    }
+    if metadata.len() > TAGS_OR_METADATA_ENTRIES_MAX || tags.len() > TAGS_OR_METADATA_ENTRIES_MAX {
+        fields.add_problem(
+            "metadata",
+            format!("more than {TAGS_OR_METADATA_ENTRIES_MAX} entries of metadata or tags"),
+            "",
+        );
+    }
+}
+
+/// Returns the normalized address, or records a problem.
+pub(super) fn validate_address(fields: &mut Fields, written: &str) -> Option<String> {
+    match reach(written) {
+        Ok(address) if is_unspecified(&address) => {
+            let problem = format!("`{address}` says where a service listens, and not where others reach it");
+            fields.add_problem("address", problem, "write the address of its machine, as in 10.0.0.5:9000");
+            None
+        }
+        Ok(address) => Some(address),
+        Err((problem, suggestion)) => {
+            let usual = "write host:port, as in 10.0.0.5:9000 or [::1]:9000";
+            fields.add_problem("address", problem, suggestion.as_deref().unwrap_or(usual));
+            None
+        }
+    }
+}
+
+/// Returns the weight or its default, or records a problem.
+pub(super) fn validate_weight(fields: &mut Fields, weight: Option<u32>) -> Option<u32> {
+    let weight = weight.or(Some(1)).filter(|weight| (1..=65535).contains(weight));
+    if weight.is_none() {
+        fields.add_problem("weight", "is not a valid weight".into(), "use 1 to 65535");
+    }
+    weight
 }
 
 /// Returns whether the address is `0.0.0.0` or `::`, which each node would treat as its own machine.

@@ -23,8 +23,8 @@ use crate::{
         },
         error::ApiError,
         handlers::{
-            backends, backup, certificates, config, console, explain, health, history, login, members,
-            metrics, observed, routes, services, sites, stats,
+            backends, backup, certificates, config, console, explain, health, history, instance_sets, login,
+            members, metrics, observed, routes, services, sites, stats,
         },
         query::{
             DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, MESSAGE, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER,
@@ -49,6 +49,8 @@ const PART_NAME: Parameter =
         .with_schema(r#"{ "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$" }"#);
 const SECRET_NAME: Parameter =
     path_parameter("name", "The name, as in `${secret:NAME}`.").with_schema(PART_NAME.schema);
+const SERVICE_NAME: Parameter =
+    path_parameter("name", "The name of the service.").with_schema(PART_NAME.schema);
 const SITE_NAME: Parameter = path_parameter("name", "The name of the site.");
 const SITE_PART: Parameter = string_parameter(
     "part",
@@ -198,6 +200,19 @@ pub static CALLS: &[Call] = &[
         ])
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Registry/Deregister"], |call| Box::pin(grpc_adapters::deregister_instance(call))),
+    put(instance_sets::PATH, Some(Register), |call| Box::pin(http_adapters::replace_instances(call)))
+        .named("services", "replaceInstances", "Replace a service's instance set")
+        .with_description(
+            "Each node switches from the old set to the new set in one step. Instances that were registered \
+             individually are not affected.",
+        )
+        .with_parameters(&[SERVICE_NAME, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+        .with_body(json_request_body::<api::InstanceSet>())
+        .with_responses(&[
+            json_success::<api::SetReplacement>(200, "The set was stored.").with_headers(INDEX_HEADERS)
+        ])
+        .with_error_statuses(&[409, 422, 504])
+        .grpc(&["Registry/ReplaceInstances"], |call| Box::pin(grpc_adapters::replace_instances(call))),
     put("/v1/services/{id}/heartbeat", Some(Register), |call| Box::pin(http_adapters::heartbeat(call)))
         .heartbeat()
         .named("services", "sendHeartbeat", "Renew an instance")

@@ -16,7 +16,7 @@ use crate::control::{
         handlers::{
             backup, budgets, cache, certificates, cluster,
             config::{self, DocumentText},
-            disabled, members,
+            disabled, instance_sets, members,
             named_parts::{self, WritablePart},
             page::PageRequest,
             services,
@@ -45,6 +45,19 @@ pub(super) async fn register_instance(request: GrpcRequest<'_>) -> Result<Respon
         created: done.created,
         index: done.instance.epoch,
     })))
+}
+
+pub(super) async fn replace_instances(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::ReplaceInstancesRequest { name, instances } = request.decode_message()?;
+    let members = instances.into_iter().map(|v1::SetMember { address, weight, metadata, tags }| {
+        api::SetMember { address, weight, metadata: Some(metadata.into_iter().collect()), tags: Some(tags) }
+    });
+    let set = api::InstanceSet { instances: members.collect() };
+    let call = request.invocation_for_resource(&name)?;
+    let once = call.idempotency_key(&idempotency_fingerprint(&set))?;
+    let result = instance_sets::replace(call, &name, set, Fields::default(), once).await?;
+    let reply: v1::ReplaceInstancesReply = result.clone().into_proto();
+    Ok(instance_sets::add_index_and_audit_subject(unary_reply(&reply), &result))
 }
 
 pub(super) async fn list_instances(request: GrpcRequest<'_>) -> Result<Response, ApiError> {

@@ -18,6 +18,7 @@ use crate::{
         context::Context,
         error::ApiError,
         grpc::strip_length_prefix,
+        handlers::instance_sets,
         query::TIMEOUT_MAX,
         response::Response,
     },
@@ -67,6 +68,7 @@ impl GrpcCall {
         let limit = match call.role {
             Some(Role::Write | Role::Admin) => DOCUMENT_MESSAGE_BYTES_MAX,
             Some(Role::Consumers) => gogate_api::IMPORT_BYTES_MAX,
+            _ if call.path == instance_sets::PATH => instance_sets::BODY_BYTES_MAX,
             _ => MESSAGE_BYTES_MAX,
         };
         let message = strip_length_prefix(read_body(body, limit, Instant::now() + TIMEOUT_MAX).await?)?;

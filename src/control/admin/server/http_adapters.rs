@@ -15,7 +15,7 @@ use crate::control::{
         handlers::{
             backup, budgets, cache, certificates, cluster,
             config::{self, DocumentText},
-            disabled, instances, members,
+            disabled, instance_sets, instances, members,
             named_parts::{self, WritablePart},
             page::PageRequest,
             services,
@@ -39,6 +39,14 @@ pub(super) async fn register_instance(request: Request<'_>) -> Result<Response, 
     let instance = instances::to_api_instance(&done.instance, done.expires_in_ms, Some(done.instance.epoch));
     let warning = services::unused_service_warning(call.context, &instance.name);
     Ok(done.add_index_and_audit_subject(json(status, &api::Instance { warning, ..instance })))
+}
+
+pub(super) async fn replace_instances(request: Request<'_>) -> Result<Response, ApiError> {
+    let (call, name) = (request.invocation, request.path_parameter()?);
+    let body = read_body(request.body, instance_sets::BODY_BYTES_MAX, call.deadline).await?;
+    let (set, fields) = instance_sets::parse_body(&body)?;
+    let result = instance_sets::replace(call, &name, set, fields, call.idempotency_key(&body)?).await?;
+    Ok(instance_sets::add_index_and_audit_subject(json(StatusCode::OK, &result), &result))
 }
 
 pub(super) async fn list_instances(request: Request<'_>) -> Result<Response, ApiError> {
