@@ -3,6 +3,7 @@
 //! Nodes and callers of the admin API are verified only against the configured CA. The system's trust store is used only for
 //! external servers, such as services and ACME CAs. Error messages never contain key material.
 
+mod alt_names;
 mod direct;
 pub mod self_signed;
 mod subject;
@@ -27,8 +28,8 @@ use tokio_rustls::rustls::{
     version::{TLS12, TLS13},
 };
 
-use self::direct::DirectTrustVerifier;
 pub use self::subject::described;
+use self::{alt_names::AltNameVerifier, direct::DirectTrustVerifier};
 
 /// Maximum size of a CA file. A system's whole bundle has about 200 KiB.
 const CA_BYTES_MAX: u64 = 4 << 20;
@@ -139,12 +140,29 @@ pub fn for_service(
     client_config(verifier, own, protocols)
 }
 
+/// Like [`for_service`], but the server's certificate must contain one of `names` instead of the SNI.
+pub(crate) fn for_service_with_alt_names(
+    names: &[String],
+    ca: Option<&str>,
+    own: Option<ValidatedCertificate>,
+    protocols: &[&str],
+) -> Result<Arc<ClientConfig>, Refusal> {
+    let trust = DirectTrustVerifier {
+        webpki: server_verifier(ca)?,
+        cas: ca.map(pem::certificates).transpose()?.unwrap_or_default(),
+        algorithms: provider().signature_verification_algorithms,
+    };
+    let verifier = AltNameVerifier { roots: trusted_roots(ca)?.into(), trust, names: names.to_vec() };
+    client_config(Arc::new(verifier), own, protocols)
+}
+
+fn trusted_roots(ca: Option<&str>) -> Result<RootCertStore, Refusal> {
+    ca.map_or_else(|| system_roots().map_err(|error| (error, None)), root_store)
+}
+
 /// Builds a server verifier from the PEM certificates in `ca`, or else from the system's CAs.
 fn server_verifier(ca: Option<&str>) -> Result<Arc<WebPkiServerVerifier>, Refusal> {
-    let roots = match ca {
-        Some(ca) => root_store(ca)?,
-        None => system_roots().map_err(|error| (error, None))?,
-    };
+    let roots = trusted_roots(ca)?;
     let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider());
     verifier.build().map_err(|error| (error.to_string(), None))
 }

@@ -60,8 +60,11 @@ pub(super) fn validate(document: &Document) -> (Vec<Problem>, Vec<Problem>) {
         };
         for (index, route) in document.routes.iter().enumerate() {
             let HostPattern::Exact(host) = &route.matches.host else { continue };
+            let server_names = document.listeners[listener].server_names.iter();
+            let of_names =
+                server_names.filter_map(|name| name.tls.as_ref()).flat_map(|tls| &tls.certificates);
             if route.is_on(listener)
-                && !tls.certificates.iter().chain(tls.hosts()).any(|name| is_for(name, host))
+                && !tls.certificates.iter().chain(tls.hosts()).chain(of_names).any(|name| is_for(name, host))
             {
                 let problem = format!(
                     "no certificate of listener `{listener}` covers `{host}`: clients will see a certificate warning"

@@ -328,7 +328,7 @@ impl Proxy {
         let mut plan = self.plan_listener_changes(&table, reserved)?;
         table.assign_listener_ids(plan.next.iter().map(|listener| (listener.id, &*listener.name)));
         for listener in &plan.next {
-            if let Some(tls) = table.listener(listener.id).and_then(|compiled| compiled.tls.as_ref()) {
+            for tls in table.listener(listener.id).into_iter().flat_map(|compiled| compiled.tls_configs()) {
                 tls.enable_cluster_session_tickets(&listener.name, &self.ticket_keys);
             }
         }
@@ -397,7 +397,7 @@ impl Proxy {
 
     /// Returns whether any listener terminates TLS.
     pub fn has_tls(&self) -> bool {
-        self.table().routing.listeners.values().any(|listener| listener.tls.is_some())
+        self.table().routing.listeners.values().any(Listener::terminates_tls)
     }
 
     fn activate_table(&self, table: RoutingTable) {

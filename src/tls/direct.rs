@@ -33,7 +33,7 @@ pub(super) struct DirectTrustVerifier<V: ?Sized> {
 impl<V: ?Sized> DirectTrustVerifier<V> {
     /// Returns whether the certificate is directly trusted, currently valid and, if `name` is given, issued
     /// for that name.
-    fn is_trusted(
+    pub(super) fn is_trusted(
         &self,
         presented: &CertificateDer<'_>,
         name: Option<&ServerName<'_>>,
@@ -105,7 +105,7 @@ fn has_only_key_id_extensions(certificate: &X509Certificate<'_>) -> bool {
 }
 
 /// Matches `name` against the subject alternative names, or against the common name if there are none.
-fn matches_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> bool {
+pub(super) fn matches_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> bool {
     let (host, address) = match name {
         ServerName::DnsName(host) => (host.as_ref().to_ascii_lowercase(), None),
         ServerName::IpAddress(address) => {

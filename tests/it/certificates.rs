@@ -50,7 +50,7 @@ impl Authority {
         self.sign(name, &params)
     }
 
-    fn sign(&self, name: &str, params: &rcgen::CertificateParams) -> (String, String) {
+    pub fn sign(&self, name: &str, params: &rcgen::CertificateParams) -> (String, String) {
         let key = rcgen::KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         let (cert_file, key_file) =

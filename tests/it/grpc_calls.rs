@@ -358,3 +358,26 @@ fn request_timeout_applies_to_grpc_calls_to_an_http1_service() {
     let head = client.runtime.block_on(async { tokio::time::timeout(TIMEOUT, response).await });
     assert_eq!(head.unwrap().unwrap().headers()["grpc-status"], "4");
 }
+
+#[test]
+fn a_configured_error_status_becomes_a_grpc_status() {
+    let gateway = Gateway::start(&yaml(
+        "listeners: { web: { address: '127.0.0.1:0' } }
+routes:
+  - { name: a, match: { path: /shop.Cart/Missing }, respond: { status: 404, body: gone } }
+  - { name: b, match: { path: /shop.Cart/Broken }, respond: { status: 500 } }
+  - { name: c, match: { path: /shop.Cart/Share }, split: [{ status: 500, weight: 1 }] }",
+    ));
+    Runtime::new().unwrap().block_on(async {
+        let tcp = tokio::net::TcpStream::connect(gateway.address()).await.unwrap();
+        let (mut client, connection) = h2::client::handshake(tcp).await.unwrap();
+        tokio::spawn(connection);
+        for (method, expected) in [("Missing", "12"), ("Broken", "14"), ("Share", "14")] {
+            let call = Request::post(format!("http://a/shop.Cart/{method}"))
+                .header("content-type", "application/grpc");
+            let response = client.send_request(call.body(()).unwrap(), true).unwrap().0.await.unwrap();
+            assert!(response.status() == 200 && response.body().is_end_stream(), "{response:?}");
+            assert_eq!(response.headers()["grpc-status"], expected);
+        }
+    });
+}

@@ -87,6 +87,18 @@ fn proxy_cache_becomes_a_cache_policy_unless_it_has_rules_for_users() {
 }
 
 #[test]
+fn an_nginx_rewrite_adds_or_replaces_the_query() {
+    for (target, expected) in [
+        ("/show?id=$1", ["id=${1}", "!keep_query"]),
+        ("/show?id=$1?", ["id=${1}", "keep_query: false"]),
+        ("/show?id=$remote_user", ["# by hand: ", "!replace_path"]),
+    ] {
+        let location = format!("location /a/ {{ rewrite ^/a/(.*) {target} break; proxy_pass http://a:1; }}");
+        assert_translation(Format::Nginx, &nginx_config(&location), &expected);
+    }
+}
+
+#[test]
 fn unsupported_access_rules_fail_closed() {
     for guard in [
         "if ($cookie_session = \"\") { return 401; }",

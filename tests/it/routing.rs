@@ -263,7 +263,7 @@ routes:
 }
 
 /// Starts an endpoint that sends each request to the returned channel and replies with `response`.
-fn recording_upstream(response: &'static str) -> (SocketAddr, Receiver<Message>) {
+pub fn recording_upstream(response: &'static str) -> (SocketAddr, Receiver<Message>) {
     let (sender, receiver) = mpsc::channel();
     let sender = Mutex::new(sender);
     let upstream = Upstream::start(move |mut peer| {

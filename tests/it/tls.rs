@@ -20,17 +20,17 @@ use crate::{
     upstream::{Gateway, Peer, TIMEOUT, Upstream, eventually, yaml},
 };
 
-type TlsPeer = Peer<StreamOwned<ClientConnection, TcpStream>>;
+pub type TlsPeer = Peer<StreamOwned<ClientConnection, TcpStream>>;
 
 /// A temporary directory with a CA and certificates, and an echo endpoint.
-struct TlsFixture {
-    folder: TempDir,
-    ca: Authority,
+pub struct TlsFixture {
+    pub folder: TempDir,
+    pub ca: Authority,
     upstream: Upstream,
 }
 
 impl TlsFixture {
-    fn new() -> TlsFixture {
+    pub fn new() -> TlsFixture {
         let folder = tempfile::tempdir().unwrap();
         let ca = Authority::new(folder.path(), "ca");
         for name in ["a", "b"] {
@@ -41,11 +41,11 @@ impl TlsFixture {
 
     /// Returns a document whose listener has the certificates `a` and `b`, appending `keys` to its `tls`
     /// section.
-    fn document(&self, keys: &str) -> Document {
+    pub fn document(&self, keys: &str) -> Document {
         yaml(&self.document_text(keys))
     }
 
-    fn document_text(&self, keys: &str) -> String {
+    pub fn document_text(&self, keys: &str) -> String {
         let file = |name: &str| self.folder.path().join(name).display().to_string();
         format!(
             "certificates:\n  a: {{ cert_file: '{}', key_file: '{}' }}\n  b: {{ cert_file: '{}', key_file: '{}' }}\n\
@@ -60,7 +60,7 @@ impl TlsFixture {
     }
 
     /// Returns a client configuration that trusts the CA and presents the named certificate, if any.
-    fn client_config(&self, presented: Option<&str>) -> Arc<ClientConfig> {
+    pub fn client_config(&self, presented: Option<&str>) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.ca.file()).unwrap()).unwrap();
         let config = ClientConfig::builder().with_root_certificates(roots);
@@ -77,7 +77,7 @@ impl TlsFixture {
 }
 
 /// Opens a TLS connection. The handshake happens with the first request.
-fn connect(address: SocketAddr, config: &Arc<ClientConfig>, name: &str) -> TlsPeer {
+pub fn connect(address: SocketAddr, config: &Arc<ClientConfig>, name: &str) -> TlsPeer {
     wrap_in_tls(TcpStream::connect(address).unwrap(), config, name)
 }
 
@@ -88,7 +88,7 @@ fn wrap_in_tls(tcp: TcpStream, config: &Arc<ClientConfig>, name: &str) -> TlsPee
     Peer(BufReader::new(StreamOwned::new(session, tcp)))
 }
 
-fn get(peer: &mut TlsPeer, host: &str) -> (u16, String) {
+pub fn get(peer: &mut TlsPeer, host: &str) -> (u16, String) {
     peer.send(&format!("GET / HTTP/1.1\r\nHost: {host}\r\n\r\n"));
     let response = peer.response();
     (response.status(), response.text())

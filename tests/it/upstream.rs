@@ -398,7 +398,7 @@ pub fn route(name: &str, path: PathPattern, methods: &[&str]) -> Route {
         listeners: Vec::new(),
         matches: Match { path, methods, ..Match::default() },
         action: Action::Service("service".to_owned()),
-        mirror: None,
+        mirrors: Vec::new(),
         canary: None,
         allow_encoded_slash: false,
         policies: Vec::new(),

@@ -24,6 +24,16 @@ pub enum HostPattern {
     Wildcard(String),
 }
 
+impl std::fmt::Display for HostPattern {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Any => f.write_str("*"),
+            Self::Exact(host) => f.write_str(host),
+            Self::Wildcard(parent) => write!(f, "*.{parent}"),
+        }
+    }
+}
+
 /// An allowed CORS origin, in the format of the `Origin` header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Origin {

@@ -30,12 +30,15 @@ pub(crate) mod oidc;
 mod ownership;
 pub(crate) mod plan;
 pub(crate) mod policy;
+pub(crate) mod redirect;
 pub(crate) mod retries;
 pub(crate) mod route;
 pub(crate) mod route_match;
 mod route_policies;
 mod secret_references;
+pub(crate) mod server_names;
 pub(crate) mod service;
+pub(crate) mod split;
 pub(crate) mod subset;
 pub(crate) mod tls;
 pub(crate) mod trusted_proxy;
@@ -58,7 +61,7 @@ use trusted_proxy::TRUSTED_PROXY;
 
 pub use self::{
     acme::{Acme, Challenge, Directory, ExternalAccount, KeyType, OnDemand},
-    action::{Action, Mirror, Part, Redirect, Respond, Share},
+    action::{Action, Mirror, Respond},
     auth::{
         ApiKey, BasicAuth, CredentialPlace, ForwardAuth, HOW_TO_HASH_A_KEY, Secret, parse_api_keys,
         sha256_hash,
@@ -83,14 +86,17 @@ pub use self::{
     policy::{
         ErrorPage, HeaderEdit, Policy, PolicyKind, ReplacePath, ReplaceValue, RequestIdPolicy, TrustId,
     },
+    redirect::{Part, Redirect},
     retries::{Retries, RetryOn},
     route::Route,
     route_match::{Match, PathPattern, Wanted, is_literal_path},
     secret_references::{SecretReference, SecretReferences},
+    server_names::{ServerName, ServerNameTls},
     service::{
         CircuitBreaker, DnsName, Endpoint, Outlier, Pool, ProxyProtocol, SameSite, Secure, Service,
         ServiceProtocol, Sticky, Timeouts,
     },
+    split::{Share, ShareTarget, StreamShare},
     subset::{Subset, declared_name},
     tls::{Certificate, ClientAuth, ListenerTls, ServiceTls, TlsVersion},
     trusted_proxy::TrustedProxy,

@@ -3,11 +3,15 @@
 //! A key is rejected until the cluster has upgraded to that version, because until then a node may be
 //! downgraded to a release that cannot read the key.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{
+    collections::{BTreeSet, HashSet},
+    net::IpAddr,
+};
 
 use super::{
     docker::{DERIVED_ROUTES_SINCE, UNASSIGNED_SERVICE},
     document::{Document, generated::undeclared_reference},
+    merge::yaml_to_json,
     yaml::{self, Node, Value},
 };
 
@@ -17,7 +21,7 @@ const FIRST_RELEASED_FORMAT: u8 = 4;
 
 /// The configuration keys that each storage format version introduced. `*` matches any name or list item, and
 /// a key includes its nested keys. A test compares this table with the JSON Schemas of past releases, so that
-/// no new key is forgotten. `<IP address>` matches a value of that kind.
+/// no new key is forgotten. A step in angle brackets matches a value of that kind.
 const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 3] = [
     (
         5,
@@ -87,6 +91,8 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 3] = [
             "certificates.*.acme.preferred_chain",
             "certificates.*.acme.profile",
             "listeners.*.http3",
+            "listeners.*.server_names",
+            "listeners.*.split",
             "listeners.*.tls.acme.dns.access_key_id",
             "listeners.*.tls.acme.dns.endpoint",
             "listeners.*.tls.acme.dns.provider",
@@ -103,12 +109,17 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 3] = [
             "policies.*.api_key.plans",
             "policies.*.cache",
             "policies.*.error_service",
+            "policies.*.forward_auth.host",
+            "policies.*.forward_auth.original_headers",
+            "policies.*.forward_auth.sign_in",
             "policies.*.jwt.consumer_claim",
             "policies.*.jwt.forward_metadata",
             "policies.*.jwt.forward_name",
             "policies.*.jwt.forward_plan",
             "policies.*.jwt.plans",
             "policies.*.oidc",
+            "policies.*.replace_path.keep_query",
+            "policies.*.replace_path.query",
             "routes.*.match.cookies",
             "routes.*.match.headers_regex",
             "routes.*.match.host_regex",
@@ -117,6 +128,13 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 3] = [
             "routes.*.match.query_regex",
             "routes.*.files",
             "routes.*.canary",
+            "routes.*.mirrors",
+            "routes.*.redirect.strip_prefix",
+            "routes.*.retries.*.*.<status other than 502 to 504>",
+            "routes.*.split.*.policies",
+            "routes.*.split.*.status",
+            "routes.*.split.<repeated service>",
+            "services.*.tls.subject_alt_names",
         ],
     ),
 ];
@@ -181,9 +199,21 @@ fn contains_key_path(node: &Node, path: &str) -> bool {
         |key: &Node| step == "*" || matches!(&key.value, Value::Scalar { text, .. } if text == step);
     match &node.value {
         Value::Map(pairs) => pairs.iter().any(|(key, value)| is_step(key) && contains_key_path(value, rest)),
+        Value::List(items) if step == "<repeated service>" => has_repeated_service(items),
         Value::List(items) => step == "*" && items.iter().any(|item| contains_key_path(item, rest)),
+        Value::Scalar { text, .. } if step == "<status other than 502 to 504>" => {
+            text.parse::<u16>().is_ok_and(|status| !(502..=504).contains(&status))
+        }
         Value::Scalar { text, .. } => step == "<IP address>" && text.parse::<IpAddr>().is_ok(),
     }
+}
+
+fn has_repeated_service(shares: &[Node]) -> bool {
+    let mut seen = HashSet::new();
+    shares
+        .iter()
+        .map(yaml_to_json)
+        .any(|share| !seen.insert((share["service"].clone(), share["subset"].clone())))
 }
 
 #[cfg(test)]
@@ -231,6 +261,23 @@ mod tests {
                 let checked = check_key_formats(&document.to_string(), "", format);
                 assert_eq!(checked.is_ok(), released.contains(key), "`{key}` in format {format}");
             }
+        }
+    }
+
+    #[test]
+    fn new_values_of_old_keys_are_refused_in_format_6() {
+        for (keys, is_accepted) in [
+            ("retries: { on: [reset, 503] }", true),
+            ("retries: { on: [500] }", false),
+            ("retries: { true: [500] }", false),
+            ("split: [{ service: a }, { service: a, subset: { tag: b } }]", true),
+            ("split: [{ service: a }, { service: a }]", false),
+        ] {
+            assert_eq!(
+                check_key_formats(&format!("routes: [{{ {keys} }}]"), "", 6).is_ok(),
+                is_accepted,
+                "{keys}"
+            );
         }
     }
 

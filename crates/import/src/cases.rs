@@ -273,7 +273,11 @@ impl RouteOutcome {
     }
 
     pub(super) fn redirect(to: &str, status: u16) -> Self {
-        Self::new(Action::Redirect(RedirectSpec { to: Some(to.into()), status: Some(status) }))
+        Self::new(Action::Redirect(RedirectSpec {
+            to: Some(to.into()),
+            status: Some(status),
+            strip_prefix: None,
+        }))
     }
 
     /// Returns whether the outcome is a fixed response with an error status.

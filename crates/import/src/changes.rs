@@ -15,7 +15,11 @@ pub(super) enum PathRewrite {
 }
 
 pub(super) fn replace_path(regex: &str, with: &str) -> PathRewrite {
-    PathRewrite::Replace(ReplacePathSpec { regex: Some(regex.into()), with: Some(with.into()) })
+    PathRewrite::Replace(ReplacePathSpec {
+        regex: Some(regex.into()),
+        with: Some(with.into()),
+        ..Default::default()
+    })
 }
 
 /// Adds a path rewrite that runs before the candidate routes in `cases`, and converts their conditions to

@@ -54,7 +54,10 @@ pub(super) fn remove_failed_component(document: &mut Document, failure: &Prepare
             remove_service(document, service);
             failed(format!("service {service}"), reason)
         }
-        PrepareError::Compile(CompileError::ListenerTls { listener, reason }) => {
+        PrepareError::Compile(CompileError::ListenerTls { listener, server_name: Some(host), reason }) => {
+            failed(close_server_name(document, listener, &host.to_string())?, reason)
+        }
+        PrepareError::Compile(CompileError::ListenerTls { listener, server_name: None, reason }) => {
             remove_listener(document, listener);
             failed(format!("listener {listener}"), reason)
         }
@@ -76,10 +79,23 @@ pub(super) fn remove_failed_component(document: &mut Document, failure: &Prepare
 pub(super) fn remove_entries_without_secrets(document: &mut Document) -> Vec<FailedPart> {
     let references = document.secrets.clone();
     let failed = references.unresolved().map(|(reference, reason)| {
+        if let ("listeners", [key, host, ..]) = (&*reference.section, &reference.keys[..])
+            && key == "server_names"
+            && let Some(part) = close_server_name(document, &reference.entry, host)
+        {
+            return FailedPart { part, reason: reason.to_owned() };
+        }
         let kind = remove_entry(document, &reference.section, &reference.entry);
         FailedPart { part: format!("{kind} {}", reference.entry), reason: reason.to_owned() }
     });
     failed.collect()
+}
+
+/// Makes one server name of a listener close its connections, and returns the name of that component.
+fn close_server_name(document: &mut Document, listener: &str, host: &str) -> Option<String> {
+    let mut names = document.listeners.get_mut(listener)?.server_names.iter_mut();
+    names.find(|name| name.host.to_string().eq_ignore_ascii_case(host))?.refuse_all();
+    Some(format!("listener {listener}.server_names.{host}"))
 }
 
 /// Removes or disables an entry of a top-level section, and returns the kind of the entry.
@@ -128,20 +144,31 @@ fn remove_policy(document: &mut Document, name: &str) {
     for route in &mut document.routes {
         let before = route.policies.len();
         route.policies.retain(|policy| policy != name);
-        if may_restrict_access && route.policies.len() < before {
+        if (may_restrict_access && route.policies.len() < before)
+            || route.share_policies().any(|policy| policy == name)
+        {
             route.refuse_all();
         }
     }
 }
 
-/// Removes a certificate, and every listener that has no other certificate.
+/// Removes a certificate, and closes every server name and listener that has nothing left to serve.
 fn remove_certificate(document: &mut Document, name: &str) {
     document.certificates.remove(name);
     let mut closed = Vec::new();
     for (listener, settings) in &mut document.listeners {
+        for server_name in &mut settings.server_names {
+            let Some(tls) = server_name.tls.as_mut().filter(|tls| !tls.certificates.is_empty()) else {
+                continue;
+            };
+            tls.certificates.retain(|certificate| certificate != name);
+            if tls.certificates.is_empty() {
+                server_name.refuse_all();
+            }
+        }
         let Some(tls) = &mut settings.tls else { continue };
         tls.certificates.retain(|certificate| certificate != name);
-        if tls.certificates.is_empty() && tls.acme.is_none() {
+        if tls.certificates.is_empty() && tls.acme.is_none() && settings.server_names.is_empty() {
             closed.push(listener.clone());
         }
     }
@@ -163,9 +190,7 @@ fn remove_listener(document: &mut Document, name: &str) {
 fn remove_service(document: &mut Document, name: &str) {
     document.services.remove(name);
     for route in &mut document.routes {
-        if route.mirror.as_ref().is_some_and(|mirror| mirror.service == name) {
-            route.mirror = None;
-        }
+        route.mirrors.retain(|mirror| mirror.service != name);
         route.canary.take_if(|canary| canary.service == name);
         if route.services().any(|service| service == name) {
             route.refuse_all();
@@ -176,6 +201,12 @@ fn remove_service(document: &mut Document, name: &str) {
     let guards = document.policies.iter().filter(|(_, policy)| policy.kinds.iter().any(calls_service));
     for guard in guards.map(|(policy, _)| policy.clone()).collect::<Vec<_>>() {
         remove_policy(document, &guard);
+    }
+    for listener in document.listeners.values_mut() {
+        let of_names = listener.server_names.iter_mut().flat_map(|server_name| &mut server_name.split);
+        for share in of_names.chain(&mut listener.split) {
+            share.service.take_if(|service| service == name);
+        }
     }
     let streams = document.listeners.iter().filter(|(_, listener)| {
         !matches!(listener.protocol, Protocol::Http) && listener.services().any(|service| service == name)
@@ -250,6 +281,30 @@ routes:
             reason: String::new(),
         });
         assert_eq!(routes, ["admin x", "asked", "inner", "store", "open"]);
+    }
+
+    #[test]
+    fn a_missing_secret_closes_only_the_server_name_or_route_that_needs_it() {
+        let text = "
+certificates:
+  good: { cert_file: a, key_file: b }
+  bad: { cert: '${secret:a}', key: '${secret:a}' }
+listeners:
+  web:
+    address: '127.0.0.1:443'
+    tls: { certificates: [good] }
+    server_names:
+      a.test: { certificates: [bad] }
+      '*.B.test': { client_auth: required, client_ca_file: '${secret:a}' }
+      c.test: { certificates: [bad, good] }
+services: { api: {} }
+policies: { key: { request_headers: { set: { x-key: '${secret:a}' } } } }
+routes: [{ name: all, split: [{ service: api, weight: 1, policies: [key] }] }]";
+        let mut document = check::document(text).unwrap();
+        remove_entries_without_secrets(&mut document);
+        let names = document.listeners["web"].server_names.iter();
+        assert_eq!(names.map(|name| name.tls.is_some()).collect::<Vec<_>>(), [false, false, true]);
+        assert_eq!(document.routes[0].action, Action::Unavailable);
     }
 
     #[test]

@@ -30,6 +30,7 @@ use tokio::{
 
 use crate::proxy::{
     downstream::{
+        client_hello::ReceivedHello,
         http1, http2,
         permit::{Listener, Permit},
         tcp, tls,
@@ -37,11 +38,7 @@ use crate::proxy::{
     exchange::{client::Client, record, server::Server},
     framing::proxy_protocol::{self, Addresses, Header},
     net::{io::Io, socket::KEEPALIVE},
-    routing::{
-        listener_tls::ListenerTls,
-        table::{CompiledListener, Destination},
-        view::View,
-    },
+    routing::{listener::CompiledListener, view::View},
     worker::{Worker, descriptors::Descriptors, error::ProxyError, listener_state::ListenerState, memory},
 };
 
@@ -256,19 +253,14 @@ impl NewConnection {
             || view.table.routing.sends_proxy_protocol.then(|| tcp.local_addr().ok()).flatten();
         let destination = destination.or_else(local_address).unwrap_or(node.address);
         let ends = Addresses { source: client, destination };
-        match (&settings.destination, &settings.tls) {
-            (_, Some(tls)) => {
-                let tls = Arc::clone(tls);
-                tokio::task::spawn_local(serve_tls(server, state, view, settings, tls, tcp, ends, permit));
-            }
-            (Destination::Routes, None) => {
-                drop(view);
-                tokio::task::spawn_local(http1::serve(server, state, Io::Tcp(tcp), ends, None, permit));
-            }
-            (Destination::Service(_) | Destination::Names(_), None) => {
-                let io = Io::Tcp(tcp);
-                tokio::task::spawn_local(tcp::serve(server, state, view, settings, io, ends, permit));
-            }
+        if settings.terminates_tls {
+            tokio::task::spawn_local(serve_tls(server, state, view, settings, tcp, ends, permit));
+        } else if settings.destination.is_routes() {
+            drop(view);
+            tokio::task::spawn_local(http1::serve(server, state, Io::Tcp(tcp), ends, None, permit));
+        } else {
+            let client = (Io::Tcp(tcp), None);
+            tokio::task::spawn_local(tcp::serve(server, state, view, settings, client, ends, permit));
         }
     }
 
@@ -295,33 +287,49 @@ impl NewConnection {
     }
 }
 
-/// Performs the TLS handshake, then serves the connection in a new task, so that an idle connection holds
-/// memory only for its own protocol.
-#[expect(clippy::too_many_arguments, reason = "the task owns all state of the connection")]
+/// Performs the TLS handshake unless the SNI selects passthrough. A new task then serves the connection, so
+/// that an idle connection holds memory only for its own protocol.
 async fn serve_tls(
     server: Rc<Server>,
     listener: Rc<ListenerState>,
     view: Rc<View>,
     settings: Arc<CompiledListener>,
-    tls: Arc<ListenerTls>,
     tcp: TcpStream,
     ends: Addresses,
     permit: Permit,
 ) {
     let time = view.table.routing.limits.header_timeout;
     let client = ends.source.ip().to_canonical();
-    let accepted = tls::accept(&server.worker, &listener, &tls, tcp, client, time).await;
+    let mut hello = ReceivedHello::default();
+    if settings.selects_by_sni {
+        let deadline = server.worker.deadlines.add();
+        deadline.mark_idle();
+        match deadline.run_with_timeout(time, hello.read(&tcp)).await {
+            Some(Ok(true)) => {}
+            // The handshake reports the error to the client, in plain HTTP if necessary.
+            Some(Err(_)) if settings.tls.is_some() && !hello.bytes.is_empty() => {}
+            Some(_) => return listener.count_handshake("", tls::RESULT_LABEL_FAILED),
+            None => return listener.count_handshake("", tls::RESULT_LABEL_TIMEOUT),
+        }
+    }
+    let (Some(tls), destination) = settings.select(hello.server_name.as_deref()) else {
+        let client = (Io::Tcp(tcp), Some(hello));
+        tokio::task::spawn_local(tcp::serve(server, listener, view, settings, client, ends, permit));
+        return;
+    };
+    let accepted = tls::accept(&server.worker, &listener, tls, tcp, &hello.bytes, client, time).await;
     let Some(tls::AcceptedTlsConnection { io, tls, is_http2 }) = accepted else { return };
     if is_http2 {
         let limits = Arc::clone(&view.table.routing.limits);
         drop((view, settings));
         let client = Client::new(server, listener, ends, Some(tls), &limits);
         tokio::task::spawn_local(http2::serve(client, limits, io, Bytes::new(), permit));
-    } else if matches!(settings.destination, Destination::Routes) {
+    } else if destination.is_routes() {
         drop((view, settings));
         tokio::task::spawn_local(http1::serve(server, listener, io, ends, Some(tls), permit));
     } else {
-        tokio::task::spawn_local(tcp::serve(server, listener, view, settings, io, ends, permit));
+        let client = (io, Some(ReceivedHello { server_name: hello.server_name, ..ReceivedHello::default() }));
+        tokio::task::spawn_local(tcp::serve(server, listener, view, settings, client, ends, permit));
     }
 }
 
@@ -359,7 +367,7 @@ fn reject_connection(
     client: SocketAddr,
     error: &ProxyError,
 ) {
-    if !matches!(settings.destination, Destination::Routes) || settings.tls.is_some() {
+    if !settings.destination.is_routes() || settings.tls.is_some() {
         return worker.metrics.count_rejection(error.report_info().reason);
     }
     let client = client.ip().to_canonical().to_string();

@@ -18,7 +18,7 @@ use crate::proxy::{
     exchange::server::Server,
     head::client_address::client_network_key,
     limiter::client_rates::ClientRates,
-    routing::table::CompiledListener,
+    routing::listener::CompiledListener,
     worker::{
         Worker,
         descriptors::{Descriptors, UsedDescriptors},

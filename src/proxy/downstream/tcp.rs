@@ -4,31 +4,24 @@
 //! be retried on another endpoint. An established stream does not use the routing table and is unaffected by
 //! reloads.
 
-use std::{future::poll_fn, net::IpAddr, pin::pin, rc::Rc, sync::Arc, time::Instant};
-
-use bytes::BufMut;
+use std::{net::IpAddr, pin::pin, rc::Rc, sync::Arc, time::Instant};
 
 use crate::{
     clock::wall_clock_ms,
     config::document::{Balance, HashOn},
     proxy::{
-        downstream::{permit::Permit, postgres},
+        downstream::{client_hello::ReceivedHello, permit::Permit, postgres},
         exchange::{bans::until_banned, record::TcpStreamLogRecord, server::Server},
-        framing::{
-            client_hello::{self, ClientHelloResult},
-            proxy_protocol::{self, Addresses},
-        },
+        framing::proxy_protocol::{self, Addresses},
         net::{io::Io, relay::Relay},
         routing::{
-            table::{CompiledListener, Destination},
+            listener::{CompiledListener, Destination},
             view::View,
         },
         upstream::{
             EndpointQuery, LocalUpstream, SelectedEndpoint, balance::hash_client, pool::StreamPermit,
         },
-        worker::{
-            Worker, buffers::ByteSource, deadline::Deadline, error::ProxyError, listener_state::ListenerState,
-        },
+        worker::{Worker, deadline::Deadline, error::ProxyError, listener_state::ListenerState},
     },
     telemetry::failures::FailedRequest,
 };
@@ -37,8 +30,6 @@ use crate::{
 const CONNECT_ATTEMPTS_MAX: usize = 3;
 /// A failed connection is logged only if its endpoint has had no other error for this long.
 const ERROR_LOG_PAUSE_MS: u64 = 60_000;
-/// Initial buffer size for reading a ClientHello.
-const CLIENT_HELLO_BUFFER_BYTES: usize = 2 << 10;
 
 /// An accepted TCP connection for which no upstream endpoint has been selected yet.
 struct UnroutedConnection {
@@ -54,13 +45,14 @@ struct UnroutedConnection {
     record: Option<Rc<TcpStreamLogRecord>>,
 }
 
-/// Relays a client connection until it closes, and holds `permit` until then.
+/// Relays a client connection until it closes, and holds `permit` until then. The connection comes with its
+/// ClientHello if the caller has already read that.
 pub(crate) async fn serve(
     server: Rc<Server>,
     listener: Rc<ListenerState>,
     view: Rc<View>,
     settings: Arc<CompiledListener>,
-    client: Io,
+    (client, hello): (Io, Option<ReceivedHello>),
     ends: Addresses,
     permit: Permit,
 ) {
@@ -78,7 +70,7 @@ pub(crate) async fn serve(
         ends,
         record: record.clone(),
     };
-    let carried = match stream.route_and_connect(view, settings).await {
+    let carried = match stream.route_and_connect(view, settings, hello).await {
         Ok(Some((relay, slot))) => {
             let is_banned = || {
                 deadline.take_ban_check()
@@ -113,6 +105,7 @@ impl UnroutedConnection {
         self,
         view: Rc<View>,
         settings: Arc<CompiledListener>,
+        hello: Option<ReceivedHello>,
     ) -> Result<Option<(Relay, EndpointLoadGuard)>, ProxyError> {
         if self
             .server
@@ -122,35 +115,30 @@ impl UnroutedConnection {
         {
             return Err(ProxyError::Banned);
         }
-        let (mut first, mut is_postgres) = (Vec::new(), false);
-        let service = match &settings.destination {
-            Destination::Names(names) => {
-                let limit = view.table.routing.limits.header_timeout;
-                self.deadline.mark_idle();
-                let name = async {
-                    is_postgres = negotiate_postgres_tls(&self.client).await?;
-                    read_sni(&self.client, &mut first).await
-                };
-                let name = self.deadline.run_with_timeout(limit, name).await;
-                if self.deadline.is_evicted() {
-                    return Ok(None);
-                }
-                self.deadline.mark_busy();
-                let Some(name) = name.unwrap_or(Err(ProxyError::NotTls))? else { return Ok(None) };
-                let found = names.find(name.as_deref());
-                if let Some(record) = &self.record {
-                    record.set_sni_name(name);
-                }
-                found.ok_or(ProxyError::NoServerName)?
+        let must_read_hello = hello.is_none() && settings.selects_by_sni;
+        let mut hello = hello.unwrap_or_default();
+        if must_read_hello {
+            let limit = view.table.routing.limits.header_timeout;
+            self.deadline.mark_idle();
+            let has_hello = self.deadline.run_with_timeout(limit, hello.read(self.client.tcp())).await;
+            if self.deadline.is_evicted() || !has_hello.unwrap_or(Err(ProxyError::NotTls))? {
+                return Ok(None);
             }
-            Destination::Service(service) => *service,
-            Destination::Routes => return Ok(None),
+            self.deadline.mark_busy();
+        }
+        let ReceivedHello { bytes, server_name, is_postgres } = hello;
+        let (_, Destination::Streams(split)) = settings.select(server_name.as_deref()) else {
+            return Ok(None);
         };
+        if let Some(record) = &self.record {
+            record.set_sni_name(server_name);
+        }
+        let service = split.next_upstream().ok_or_else(|| settings.no_service_error())?;
         let upstream = &view.upstreams[service];
         let (endpoint, slot) = self.connect_to_endpoint(upstream, is_postgres).await?;
         let idle = settings.idle.unwrap_or(upstream.plan.service.timeouts.stream);
         let mut relay = Relay::new(self.worker, self.listener, self.deadline, idle, self.client, endpoint);
-        relay.queue_for_endpoint(first);
+        relay.queue_for_endpoint(bytes);
         if let Some(record) = self.record {
             relay.report_stats_to(Rc::clone(&record.carried));
         }
@@ -267,48 +255,5 @@ impl UnroutedConnection {
                 duration_ms: 0.0,
             });
         }
-    }
-}
-
-/// Accepts a PostgreSQL client's SSLRequest. Returns `false` if the client uses another protocol.
-async fn negotiate_postgres_tls(client: &Io) -> Result<bool, ProxyError> {
-    let mut first = [0];
-    // Peek at the first byte to detect PostgreSQL. EOF and errors are ignored, because the next read reports
-    // them.
-    let is_postgres =
-        matches!(client.tcp().peek(&mut first).await, Ok(1)) && first == [postgres::STARTUP_FIRST_BYTE];
-    if is_postgres {
-        postgres::accept_ssl_request(client.tcp()).await.map_err(|_| ProxyError::NotTls)?;
-    }
-    Ok(is_postgres)
-}
-
-/// Reads the ClientHello into `bytes` and returns its SNI, if any. The outer `None` means that the client
-/// disconnected without sending anything.
-async fn read_sni(client: &Io, bytes: &mut Vec<u8>) -> Result<Option<Option<String>>, ProxyError> {
-    let mut wanted = 1;
-    loop {
-        let before = bytes.len();
-        if before + wanted > client_hello::BYTES_MAX {
-            return Err(ProxyError::NotTls);
-        }
-        // Reserve enough space to receive a typical ClientHello in one read, or more if the parser needs more
-        // bytes.
-        bytes.reserve(CLIENT_HELLO_BUFFER_BYTES.max(wanted));
-        let mut room = (&mut *bytes).limit(client_hello::BYTES_MAX - before);
-        match poll_fn(|cx| client.poll_read(cx, &mut room)).await {
-            Ok(0) | Err(_) if before == 0 => return Ok(None),
-            Ok(0) | Err(_) => return Err(ProxyError::NotTls),
-            Ok(read) if read < wanted => {
-                wanted -= read;
-                continue;
-            }
-            Ok(_) => {}
-        }
-        wanted = match client_hello::read(bytes) {
-            ClientHelloResult::More(more) => more,
-            ClientHelloResult::Name(name) => return Ok(Some(name)),
-            ClientHelloResult::NotTls => return Err(ProxyError::NotTls),
-        };
     }
 }

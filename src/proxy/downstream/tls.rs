@@ -13,7 +13,7 @@ use tokio_rustls::rustls::{self, Connection, ServerConnection, server::Acceptor}
 use crate::proxy::{
     downstream::postgres,
     exchange::record,
-    head::headers::ClientTls,
+    head::headers::{ClientTls, TlsSelection},
     net::{io::Io, tls::TlsStream},
     routing::{listener_tls::ListenerTls, managed::ACME_TLS_ALPN_PROTOCOL},
     worker::{Worker, error::ProxyError, listener_state::ListenerState},
@@ -50,12 +50,13 @@ pub(crate) struct AcceptedTlsConnection {
 }
 
 /// Performs the handshake within `time` and counts its result. Returns `None` if it failed or only served an
-/// ACME challenge.
+/// ACME challenge. `received` holds the bytes that the caller has already read from `tcp`.
 pub(crate) async fn accept(
     worker: &Rc<Worker>,
     listener: &ListenerState,
     tls: &Arc<ListenerTls>,
     tcp: TcpStream,
+    received: &[u8],
     client: IpAddr,
     time: Duration,
 ) -> Option<AcceptedTlsConnection> {
@@ -68,7 +69,8 @@ pub(crate) async fn accept(
     deadline.mark_idle();
     let mut challenge_config = None;
     if tls.inspects_client_hello() {
-        let Some(found) = deadline.run_with_timeout(time, Box::pin(peek_client_hello(&tcp))).await else {
+        let Some(found) = deadline.run_with_timeout(time, Box::pin(peek_client_hello(&tcp, received))).await
+        else {
             listener.count_handshake("", RESULT_LABEL_TIMEOUT);
             return None;
         };
@@ -89,7 +91,7 @@ pub(crate) async fn accept(
     let session = ServerConnection::new(challenge_config.unwrap_or_else(|| tls.config())).ok()?;
     let stream = TlsStream::new(tcp, Connection::Server(session));
     let outcome = deadline
-        .run_with_timeout(time, detect_protocol_and_handshake(&stream, &worker.handshakes.turns))
+        .run_with_timeout(time, detect_protocol_and_handshake(&stream, received, &worker.handshakes.turns))
         .await;
     let result = match &outcome {
         Some(Ok(())) => RESULT_LABEL_OK,
@@ -127,7 +129,15 @@ pub(crate) async fn accept(
         return None;
     }
     let (tls, is_http2) = stream.with_session(|session| {
-        (client_tls(session.peer_certificates()), session.alpn_protocol() == Some(b"h2"))
+        let server_name = if let Connection::Server(server) = session { server.server_name() } else { None };
+        let selection = TlsSelection {
+            server_name: server_name.map(|name| name.trim_end_matches('.').to_owned()),
+            client_verification: tls.client_verification().cloned(),
+        };
+        (
+            ClientTls { selection, ..client_tls(session.peer_certificates()) },
+            session.alpn_protocol() == Some(b"h2"),
+        )
     });
     Some(AcceptedTlsConnection { io: Io::Tls(Box::new(stream)), tls, is_http2 })
 }
@@ -140,7 +150,10 @@ struct PeekedHello {
 }
 
 /// Reads the ClientHello without consuming it. Returns `None` if it is malformed or has no SNI.
-async fn peek_client_hello(tcp: &TcpStream) -> Option<PeekedHello> {
+async fn peek_client_hello(tcp: &TcpStream, received: &[u8]) -> Option<PeekedHello> {
+    if !received.is_empty() {
+        return parse_client_hello(received)?;
+    }
     for _ in 0..CLIENT_HELLO_PEEKS_MAX {
         tcp.peek(&mut [0]).await.ok()?;
         let mut bytes = vec![0; CLIENT_HELLO_BYTES_MAX];
@@ -148,12 +161,8 @@ async fn peek_client_hello(tcp: &TcpStream) -> Option<PeekedHello> {
         if bytes[0] != HANDSHAKE_RECORD_TYPE {
             return None;
         }
-        let (mut acceptor, mut left) = (Acceptor::default(), &bytes[..length]);
-        while !left.is_empty() && acceptor.read_tls(&mut left).ok()? > 0 {}
-        if let Some(accepted) = acceptor.accept().ok()? {
-            let hello = accepted.client_hello();
-            let is_ca = hello.alpn().is_some_and(|offered| offered.eq([ACME_TLS_ALPN_PROTOCOL.as_bytes()]));
-            return Some(PeekedHello { host: hello.server_name()?.to_ascii_lowercase(), is_ca });
+        if let Some(hello) = parse_client_hello(&bytes[..length])? {
+            return Some(hello);
         }
         if length == CLIENT_HELLO_BYTES_MAX {
             return None;
@@ -165,10 +174,22 @@ async fn peek_client_hello(tcp: &TcpStream) -> Option<PeekedHello> {
     None
 }
 
+/// Returns `None` if the ClientHello is malformed or has no SNI, and `Some(None)` if it is incomplete.
+fn parse_client_hello(mut bytes: &[u8]) -> Option<Option<PeekedHello>> {
+    let mut acceptor = Acceptor::default();
+    while !bytes.is_empty() && acceptor.read_tls(&mut bytes).ok()? > 0 {}
+    let Some(accepted) = acceptor.accept().ok()? else { return Some(None) };
+    let hello = accepted.client_hello();
+    let is_ca = hello.alpn().is_some_and(|offered| offered.eq([ACME_TLS_ALPN_PROTOCOL.as_bytes()]));
+    Some(Some(PeekedHello { host: hello.server_name()?.to_ascii_lowercase(), is_ca }))
+}
+
 /// Describes a completed handshake, in which the client sent the certificates `chain`.
 pub(super) fn client_tls(chain: Option<&[rustls::pki_types::CertificateDer<'_>]>) -> ClientTls {
     let described = chain.and_then(<[_]>::first).map(|certificate| crate::tls::described(certificate));
     ClientTls {
+        selection: TlsSelection::default(),
+        is_outdated: false.into(),
         certificate: described.and_then(|text| HeaderValue::from_maybe_shared(bytes::Bytes::from(text)).ok()),
     }
 }
@@ -180,12 +201,20 @@ fn is_certificate_error(error: &io::Error) -> bool {
 
 /// Performs the TLS handshake, after PostgreSQL's negotiation if needed. Fails with `Unsupported` for other
 /// protocols.
-async fn detect_protocol_and_handshake(stream: &TlsStream, turns: &Semaphore) -> io::Result<()> {
+async fn detect_protocol_and_handshake(
+    stream: &TlsStream,
+    received: &[u8],
+    turns: &Semaphore,
+) -> io::Result<()> {
     let mut first = [0];
-    match (stream.tcp.peek(&mut first).await?, first) {
-        (1, [postgres::STARTUP_FIRST_BYTE]) => postgres::accept_ssl_request(&stream.tcp).await?,
-        (1, [first]) if first != HANDSHAKE_RECORD_TYPE => return Err(io::ErrorKind::Unsupported.into()),
-        _ => {}
+    match received {
+        [HANDSHAKE_RECORD_TYPE, ..] => stream.process_received(received, turns).await?,
+        [_, ..] => return Err(io::ErrorKind::Unsupported.into()),
+        [] => match (stream.tcp.peek(&mut first).await?, first) {
+            (1, [postgres::STARTUP_FIRST_BYTE]) => postgres::accept_ssl_request(&stream.tcp).await?,
+            (1, [first]) if first != HANDSHAKE_RECORD_TYPE => return Err(io::ErrorKind::Unsupported.into()),
+            _ => {}
+        },
     }
     stream.handshake(turns).await
 }

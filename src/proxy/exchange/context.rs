@@ -1,6 +1,6 @@
 //! Per-request state that is collected along the pipeline and needed to build the response.
 
-use std::{num::NonZeroU16, rc::Rc};
+use std::{num::NonZeroU16, rc::Rc, sync::Arc};
 
 use http::{HeaderMap, HeaderValue, StatusCode, request::Parts};
 
@@ -11,7 +11,7 @@ use crate::proxy::{
         record::{Record, Target},
     },
     head::{alt_svc, grpc, headers::RequestId},
-    policy::ResponsePolicies,
+    policy::{ResponsePolicies, ShareEdits},
     routing::view::View,
     worker::html::prefers_html,
 };
@@ -29,6 +29,8 @@ pub(crate) struct RequestContext {
     pub(super) prefers_html: bool,
     /// The request's policy state, or `None` if the route has no policies.
     pub(super) policies: Option<Box<ResponsePolicies>>,
+    /// The header edits of the selected share of a traffic split.
+    pub(super) share_edits: Option<Arc<ShareEdits>>,
 }
 
 impl RequestContext {
@@ -53,6 +55,7 @@ impl RequestContext {
             web: None,
             prefers_html: prefers_html(&parts.headers),
             policies: None,
+            share_edits: None,
         }
     }
 

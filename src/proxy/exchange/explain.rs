@@ -24,15 +24,16 @@ use crate::{
         exchange::{
             automatic_https,
             find_listener::BoundListener,
-            find_route::{RouteMatch, Target, preflight_method, request_host},
+            find_route::{RouteMatch, Target, check_connection, preflight_method, request_host},
         },
         framing::request::RequestFraming,
-        head::headers,
+        head::headers::{self, TlsSelection},
         policy::{PolicyStep, redirect_to_https, steps_in_execution_order},
         routing::{
-            action::{Action, CompiledRoute, local::ActionRequest, service::ServiceTarget},
+            action::{Action, CompiledRoute, local::ActionRequest, service::ServiceTarget, split::Branch},
+            listener::Destination,
             rejected::{Rejected, rejected},
-            table::{Destination, RoutingTable},
+            table::RoutingTable,
         },
         worker::error::ProxyError,
     },
@@ -72,7 +73,7 @@ pub struct Explanation {
 /// A service's share of a traffic split.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Share {
-    /// The name of the service.
+    /// The name of the service. A share without a service has a label such as `(status 500)` or `(closed)`.
     pub service: String,
     /// The percentage of requests that the service receives.
     pub percent: f64,
@@ -137,17 +138,25 @@ impl Explanation {
     ) -> Result<(), ProxyError> {
         let listener = table.listener(TEMPORARY_LISTENER_ID).ok_or(ProxyError::NoRoute)?;
         let server_name = server_name(&request.uri);
-        let service = match &listener.destination {
-            Destination::Routes if listener.tls.is_some() && request.uri.scheme() == Some(&Scheme::HTTP) => {
-                return Err(ProxyError::ClearText);
-            }
-            Destination::Routes => return self.describe_routing(document, table, request),
-            Destination::Service(index) => *index,
-            Destination::Names(names) => {
-                names.find(server_name.as_deref()).ok_or(ProxyError::NoServerName)?
-            }
+        let (tls, destination) = listener.select(server_name.as_deref());
+        let is_https_listener = listener.tls.is_some() && listener.destination.is_routes();
+        if is_https_listener && request.uri.scheme() == Some(&Scheme::HTTP) {
+            return Err(ProxyError::ClearText);
+        }
+        let Destination::Streams(split) = destination else {
+            let client_verification = tls.and_then(|tls| tls.client_verification()).cloned();
+            let parts = parse_head(request, &table.routing.limits)?;
+            check_connection(listener, &TlsSelection { server_name, client_verification }, &parts)?;
+            return self.describe_routing(document, table, request);
         };
-        self.service = Some(table.upstreams[service].name.to_string());
+        if let [only] = *split.upstreams {
+            let service = only.ok_or_else(|| listener.no_service_error())?;
+            self.service = Some(table.upstreams[service].name.to_string());
+        } else {
+            let label = |service: &str| if service.is_empty() { "(closed)" } else { service }.to_owned();
+            self.split =
+                percentages(split.round_robin.shares().iter().map(|(name, weight)| (label(name), *weight)));
+        }
         Ok(())
     }
 
@@ -239,7 +248,10 @@ impl Explanation {
                 self.split = sides.map(|(side, percent)| Share { service: service(side), percent }).into();
             }
             Action::Split(split) => {
-                self.service = split.sticky_service(&table.upstreams, request.headers).map(service);
+                self.service = split
+                    .sticky_branch(&table.upstreams, request.headers)
+                    .and_then(Branch::service)
+                    .map(service);
             }
             Action::Files(_) => {
                 let detail = "the route serves a file, if it exists";
@@ -285,13 +297,13 @@ fn server_name(url: &Uri) -> Option<String> {
 }
 
 pub(crate) fn split_shares(action: &document::Action) -> Vec<Share> {
-    let document::Action::Split(shares) = action else { return Vec::new() };
-    let sum: f64 = shares.iter().map(|share| f64::from(share.weight)).sum();
+    percentages(action.shares().iter().map(|share| (share.target.to_string(), share.weight)))
+}
+
+fn percentages(weights: impl Iterator<Item = (String, u32)> + Clone) -> Vec<Share> {
+    let sum: f64 = weights.clone().map(|(_, weight)| f64::from(weight)).sum();
     let percent = |weight: u32| (f64::from(weight) * 1000.0 / sum).round() / 10.0;
-    shares
-        .iter()
-        .map(|share| Share { service: share.service.clone(), percent: percent(share.weight) })
-        .collect()
+    weights.map(|(service, weight)| Share { service, percent: percent(weight) }).collect()
 }
 
 impl OwnResponse {

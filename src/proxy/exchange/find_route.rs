@@ -9,12 +9,13 @@ use http::{HeaderValue, Method, Uri, header, request::Parts};
 
 use crate::proxy::{
     head::{
-        headers::without_port,
+        headers::{TlsSelection, host_name, without_port},
         path::{self, PathInterpretations},
     },
     policy,
     routing::{
         action::Action,
+        listener::CompiledListener,
         listener_routes::ListenerRoutes,
         route_match::{LookupResult, MatchRequest},
         table::Routing,
@@ -197,6 +198,20 @@ pub(super) fn preflight_method(parts: &Parts) -> Option<Method> {
     }
     let method = parts.headers.get(header::ACCESS_CONTROL_REQUEST_METHOD)?;
     Method::from_bytes(method.as_bytes()).ok()
+}
+
+/// Rejects a request whose host needs another entry of the listener's `server_names` than its connection has.
+pub(super) fn check_connection(
+    listener: &CompiledListener,
+    connection: &TlsSelection,
+    parts: &Parts,
+) -> Result<(), ProxyError> {
+    let host =
+        parts.uri.authority().map_or_else(|| host_name(&parts.headers), |host| without_port(host.as_str()));
+    if listener.selects_by_sni && !listener.serves_host(host, connection) {
+        return Err(ProxyError::WrongConnection);
+    }
+    Ok(())
 }
 
 /// Returns the requested host with its port. The parser has verified that the target and `Host` agree.

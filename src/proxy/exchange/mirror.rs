@@ -87,14 +87,14 @@ impl MirroredRequest {
         })
     }
 
-    /// Appends a body chunk. Returns `None` if the body has become too large to mirror.
-    pub(crate) fn append_body_chunk(mut self, data: &Bytes) -> Option<MirroredRequest> {
+    /// Appends a body chunk. Returns `false` if the body has become too large to mirror.
+    pub(crate) fn append_body_chunk(&mut self, data: &Bytes) -> bool {
         if self.body.len() + data.len() > BODY_BYTES_MAX {
             self.result = RESULT_LABEL_BODY_TOO_LONG;
-            return None;
+            return false;
         }
         self.body.extend_from_slice(data);
-        Some(self)
+        true
     }
 
     /// Sends the complete request, without trailers, in a task that is bounded by the service's timeouts.

@@ -39,6 +39,7 @@ use std::{
     mem,
     pin::pin,
     rc::Rc,
+    sync::Arc,
     task::Poll,
     time::Instant,
 };
@@ -71,7 +72,11 @@ use crate::{
         },
         policy::recovery,
         routing::{
-            action::{Action, local::ActionRequest},
+            action::{
+                Action,
+                local::{ActionRequest, empty_response},
+                split::Branch,
+            },
             view::View,
         },
         upstream::{
@@ -134,6 +139,15 @@ async fn run_request_pipeline(
     if bans::is_address_banned(client, view, parts, &mut context.record) {
         return Err(ProxyError::Banned);
     }
+    if view.table.routing.has_server_names
+        && let Some(tls) = &client.peer.tls
+        && let Some(listener) = view.table.listener(client.listener.id)
+    {
+        find_route::check_connection(listener, &tls.selection, parts).inspect_err(|_| {
+            let server_name = tls.selection.server_name.as_deref().unwrap_or_default();
+            tls.is_outdated.set(!listener.serves_host(server_name, &tls.selection));
+        })?;
+    }
     if let Some(response) = automatic_https::challenge_or_redirect(&view.table, client.listener.id, parts) {
         return Ok(Outcome::Local(response.map(LocalBody::Full)));
     }
@@ -182,7 +196,16 @@ async fn run_request_pipeline(
             branch
         }
         Action::Split(split) => {
-            let branch = split.select(&view.table.upstreams, &parts.headers);
+            let (branch, edits) = match split.select(&view.table.upstreams, &parts.headers) {
+                Branch::Service(target, edits) => (target, edits),
+                Branch::Status(status) => return Ok(Outcome::Local(empty_response(*status))),
+            };
+            if let Some(edits) = edits {
+                request.mirrored_headers =
+                    (!request.route.mirrors.is_empty()).then(|| Box::new(parts.headers.clone()));
+                edits.edit_request(&mut parts.headers);
+                context.share_edits = Some(Arc::clone(edits));
+            }
             context.record.metrics = Rc::clone(&view.metrics[branch.counted]);
             branch
         }
@@ -198,6 +221,7 @@ async fn run_request_pipeline(
             parts: &mut *parts,
             request: &request,
             has_body: body.is_some(),
+            share_fingerprint: context.share_edits.as_ref().map_or(0, |edits| edits.fingerprint),
             is_proxied: view.table.is_trusted_proxy(client.address),
             upstream,
             options: &options,
@@ -210,7 +234,7 @@ async fn run_request_pipeline(
     }
     let upload = body.map(|body| begin_upload(body, view, upstream, &request, &options, context));
     options.upload = upload.as_deref();
-    begin_mirror(client, view, parts, &request, upload.as_deref());
+    begin_mirrors(client, view, parts, &request, upload.as_deref());
     let buffered_body_bytes_max = request.policies.and_then(|policies| policies.buffered_body_bytes_max());
     let body = match (&upload, buffered_body_bytes_max) {
         (None, _) => RequestBody::None,
@@ -324,7 +348,10 @@ fn begin_upload(
         options.idle,
         options.response_timeout,
     );
-    if request.policies.is_some() || !request.route.reserved_fields.is_empty() {
+    if request.policies.is_some()
+        || context.share_edits.is_some()
+        || !request.route.reserved_fields.is_empty()
+    {
         upload.drop_trailers();
     }
     if context.web == Some(GrpcWeb::Text) {
@@ -338,8 +365,8 @@ fn begin_upload(
     upload
 }
 
-/// Starts mirroring the request if the route has a mirror and the request is sampled.
-fn begin_mirror(
+/// Starts mirroring the request to each of the route's mirrors that samples it.
+fn begin_mirrors(
     client: &Client,
     view: &View,
     parts: &Parts,
@@ -347,18 +374,19 @@ fn begin_mirror(
     upload: Option<&Upload>,
 ) {
     // Upgrades are not mirrored, because the second tunnel would never carry data.
-    let Some(mirror) = request.route.mirror.as_ref().filter(|_| request.upgrade.is_none()) else { return };
-    if mirror.round_robin.next_index() != 0 {
-        return;
-    }
-    let hidden = (!mirror.credentials).then_some(&view.table.routing.credentials);
-    let bytes_min = upload.map_or(0, Upload::bytes_left);
-    let copied = (&parts.method, &request.uri, &parts.headers);
-    let copy = MirroredRequest::try_new(client, &view.upstreams[mirror.upstream], copied, hidden, bytes_min);
-    match (copy, upload) {
-        (Some(copy), Some(upload)) => upload.mirror_to(copy),
-        (Some(copy), None) => copy.start(),
-        (None, _) => {}
+    let mirrors = request.route.mirrors.iter().filter(|_| request.upgrade.is_none());
+    for mirror in mirrors.filter(|mirror| mirror.round_robin.next_index() == 0) {
+        let hidden = (!mirror.credentials).then_some(&view.table.routing.credentials);
+        let bytes_min = upload.map_or(0, Upload::bytes_left);
+        let copied =
+            (&parts.method, &request.uri, request.mirrored_headers.as_deref().unwrap_or(&parts.headers));
+        let copy =
+            MirroredRequest::try_new(client, &view.upstreams[mirror.upstream], copied, hidden, bytes_min);
+        match (copy, upload) {
+            (Some(copy), Some(upload)) => upload.mirror_to(copy),
+            (Some(copy), None) => copy.start(),
+            (None, _) => {}
+        }
     }
 }
 

@@ -22,7 +22,7 @@ use crate::proxy::{
         local_body::{LocalBody, LocalResponse},
     },
     head::{
-        alt_svc,
+        alt_svc, grpc,
         headers::{self, X_REQUEST_ID},
     },
     upstream::connection::Connection,
@@ -223,6 +223,9 @@ impl RequestContext {
         if let Some(port) = self.http3_port {
             alt_svc::announce(response, port);
         }
+        if let Some(edits) = &self.share_edits {
+            edits.edit_response(response);
+        }
         if let Some(policies) = &self.policies {
             policies.apply_response_policies(response);
         }
@@ -234,6 +237,12 @@ impl RequestContext {
         mut response: LocalResponse,
     ) -> Response<Box<ResponseBody>> {
         self.record.record_local_response(response.status());
+        if self.is_grpc && grpc::translate_http_error(&mut response) {
+            self.record.record_grpc_status(response.headers());
+            if let Some(web) = self.web.take() {
+                web.translate_response(response.headers_mut());
+            }
+        }
         response.headers_mut().entry(X_REQUEST_ID).or_insert_with(|| self.request_id().clone());
         self.respond_locally(client, response)
     }

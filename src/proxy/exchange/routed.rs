@@ -51,6 +51,8 @@ pub(super) struct RoutedRequest<'a> {
     pub(super) upgrade: Option<UpgradeRequest>,
     /// Whether the request is a CORS preflight.
     pub(super) is_preflight: bool,
+    /// The headers for mirrors, if the policies of a split's share have since edited the request's own.
+    pub(super) mirrored_headers: Option<Box<HeaderMap>>,
 }
 
 impl<'a> RoutedRequest<'a> {
@@ -92,6 +94,7 @@ impl<'a> RoutedRequest<'a> {
             readings,
             host,
             is_plain: false,
+            mirrored_headers: None,
             body_bytes_min,
             body_bytes_max,
             until: route.timeout.into_iter().chain(call_time).min().map(after),
@@ -171,7 +174,7 @@ fn sample_request(client: &Client, view: &View, routes: &ListenerRoutes, target:
 fn forwards_without_reading_headers(route: &CompiledRoute, view: &View) -> bool {
     let Action::Send(branch) = &route.action else { return false };
     let service = &view.upstreams[branch.upstream].plan.service;
-    route.mirror.is_none()
+    route.mirrors.is_empty()
         && service.sticky.is_none()
         && !matches!(service.balance, Balance::ConsistentHash(_))
 }

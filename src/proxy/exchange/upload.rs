@@ -63,8 +63,8 @@ pub(crate) struct Upload {
     is_responded: Cell<bool>,
     failure: RefCell<Option<ProxyError>>,
     drops_trailers: Cell<bool>,
-    /// The mirrored request, which receives a copy of each chunk.
-    copy: RefCell<Option<MirroredRequest>>,
+    /// The mirrored requests, which receive a copy of each chunk.
+    copies: RefCell<Vec<MirroredRequest>>,
     /// The body so far, or `None` if it is not buffered for a retry.
     replay: RefCell<Option<ReplayBuffer>>,
     /// The decoder for a base64 gRPC-Web body.
@@ -119,7 +119,7 @@ impl Upload {
             is_responded: Cell::new(false),
             failure: RefCell::new(None),
             drops_trailers: Cell::new(false),
-            copy: RefCell::new(None),
+            copies: RefCell::default(),
             replay: RefCell::new(None),
             text: RefCell::new(None),
         })
@@ -180,7 +180,7 @@ impl Upload {
 
     /// Copies the body to a mirrored request, which is sent when the body is complete.
     pub(crate) fn mirror_to(&self, copy: MirroredRequest) {
-        *self.copy.borrow_mut() = Some(copy);
+        self.copies.borrow_mut().push(copy);
     }
 
     /// Returns a lower bound on the number of remaining body bytes.
@@ -207,8 +207,8 @@ impl Upload {
         Some(bytes)
     }
 
-    fn start_mirrored_request(&self) {
-        if let Some(copy) = self.copy.take() {
+    fn start_mirrored_requests(&self) {
+        for copy in self.copies.take() {
             copy.start();
         }
     }
@@ -268,7 +268,7 @@ impl StreamingBody for Upload {
                 return self.fail(INVALID_BASE64_ERROR);
             }
             None => {
-                self.start_mirrored_request();
+                self.start_mirrored_requests();
                 self.ended.set(true);
                 return Poll::Ready(None);
             }
@@ -301,14 +301,11 @@ impl StreamingBody for Upload {
             if let Some(log) = &self.log {
                 log.add_received_bytes(data.len());
             }
-            let mut copy = self.copy.borrow_mut();
-            if let Some(grown) = copy.take() {
-                *copy = grown.append_body_chunk(data);
-            }
+            self.copies.borrow_mut().retain_mut(|copy| copy.append_body_chunk(data));
         }
         self.ended.set(frame.is_trailers() || self.incoming.has_ended());
         if self.ended.get() {
-            self.start_mirrored_request();
+            self.start_mirrored_requests();
         }
         Poll::Ready(Some(Ok(frame)))
     }

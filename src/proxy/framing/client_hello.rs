@@ -48,22 +48,23 @@ pub(crate) fn read(bytes: &[u8]) -> ClientHelloResult {
         }
         let (content, after) = content.split_at(length.min(content.len()));
         message.extend_from_slice(content);
-        let whole = match handshake_message_length(&message) {
-            Ok(whole) => whole,
-            Err(()) => return ClientHelloResult::NotTls,
-        };
-        if message.len() >= whole && whole > MESSAGE_HEADER_BYTES {
-            return match parse_sni_host_name(&message[MESSAGE_HEADER_BYTES..whole]) {
-                Ok(name) => ClientHelloResult::Name(name),
-                Err(()) => ClientHelloResult::NotTls,
-            };
-        }
-        if content.len() < length {
-            return ClientHelloResult::More(
-                (length - content.len()).min(whole.max(MESSAGE_HEADER_BYTES) - message.len()),
-            );
+        match read_message(&message) {
+            ClientHelloResult::More(more) if content.len() < length => {
+                return ClientHelloResult::More(more.min(length - content.len()));
+            }
+            ClientHelloResult::More(_) => {}
+            result => return result,
         }
         rest = after;
+    }
+}
+
+/// Parses a ClientHello that may be incomplete and has no record headers, as in QUIC.
+pub(crate) fn read_message(message: &[u8]) -> ClientHelloResult {
+    let Ok(whole) = handshake_message_length(message) else { return ClientHelloResult::NotTls };
+    match message.get(MESSAGE_HEADER_BYTES..whole) {
+        Some(hello) => parse_sni_host_name(hello).map_or(ClientHelloResult::NotTls, ClientHelloResult::Name),
+        None => ClientHelloResult::More(whole - message.len()),
     }
 }
 

@@ -2,9 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method, header, request::Parts};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
 
 use crate::proxy::{
+    framing::local_body::{LocalBody, LocalResponse},
     head::protocol::Capabilities,
     worker::error::{GRPC_MESSAGE, GRPC_STATUS},
 };
@@ -81,6 +83,25 @@ pub(crate) fn status_from_http_status(status: u16) -> u8 {
         429 | 502 | 503 | 504 => UNAVAILABLE,
         _ => 2,
     }
+}
+
+/// Turns a configured error response without `grpc-status` into a gRPC error. Returns whether it has done so.
+pub(crate) fn translate_http_error(response: &mut LocalResponse) -> bool {
+    let status = response.status().as_u16();
+    if status < 400 || response.headers().contains_key(GRPC_STATUS) {
+        return false;
+    }
+    // The Gateway API requires UNAVAILABLE where an HTTP request gets 500 for lack of a backend.
+    let code = if status == 500 { UNAVAILABLE } else { status_from_http_status(status) };
+    let message = response.status().canonical_reason().unwrap_or_default();
+    *response.status_mut() = StatusCode::OK;
+    *response.body_mut() = LocalBody::Full(Bytes::new());
+    let headers = response.headers_mut();
+    headers.remove(header::CONTENT_LENGTH);
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    headers.insert(GRPC_STATUS, u16::from(code).into());
+    headers.insert(GRPC_MESSAGE, HeaderValue::from_static(message));
+    true
 }
 
 /// Builds the error trailers for a gRPC response that ended without `grpc-status`.

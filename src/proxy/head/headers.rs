@@ -4,7 +4,7 @@
 //! request id and, if tracing is enabled, a trace context. Forwarding headers from an untrusted peer are
 //! removed before any are added.
 
-use std::{net::IpAddr, rc::Rc, time::Duration};
+use std::{cell::Cell, net::IpAddr, path::PathBuf, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Version, header};
@@ -61,6 +61,25 @@ pub(crate) struct Peer {
 pub(crate) struct ClientTls {
     /// The client certificate as an `X-Forwarded-Client-Cert` value.
     pub(crate) certificate: Option<HeaderValue>,
+    pub(crate) selection: TlsSelection,
+    /// Whether a request was refused because the settings of the server name have changed since the handshake.
+    pub(crate) is_outdated: Cell<bool>,
+}
+
+/// The inputs of a handshake that determine which hosts the connection may serve.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TlsSelection {
+    /// The SNI, in lower case.
+    pub(crate) server_name: Option<String>,
+    /// The verification settings, or `None` if the client was not asked for a certificate.
+    pub(crate) client_verification: Option<Arc<ClientVerification>>,
+}
+
+/// The settings with which client certificates are verified.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct ClientVerification {
+    pub(crate) is_required: bool,
+    pub(crate) ca_file: PathBuf,
 }
 
 /// A request id, and a generated `traceparent` if the client's header is missing or must be replaced.

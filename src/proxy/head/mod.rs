@@ -7,6 +7,7 @@ pub(super) mod connection_login;
 pub(super) mod cookie;
 pub(super) mod grpc;
 pub(super) mod headers;
+pub(super) mod location;
 pub(super) mod networks;
 pub(super) mod origin;
 pub(super) mod path;

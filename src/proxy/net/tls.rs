@@ -61,6 +61,17 @@ impl TlsStream {
         }
     }
 
+    /// Processes the first handshake bytes, which the caller has already read from the socket.
+    pub(crate) async fn process_received(&self, mut bytes: &[u8], turns: &Semaphore) -> io::Result<()> {
+        let _turn = turns.acquire().await;
+        self.received.set(self.received.get().advanced_by(bytes));
+        while !bytes.is_empty() && self.session.borrow_mut().read_tls(&mut bytes)? > 0 {
+            poll_fn(|cx| Poll::Ready(self.process_records(cx, &mut self.session.borrow_mut()))).await?;
+        }
+        tokio::task::yield_now().await;
+        Ok(())
+    }
+
     /// Performs the TLS handshake. The semaphore `turns` serializes the expensive steps, so that many
     /// simultaneous handshakes cannot starve the thread's other tasks.
     pub(crate) async fn handshake(&self, turns: &Semaphore) -> io::Result<()> {

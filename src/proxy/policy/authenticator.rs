@@ -138,13 +138,14 @@ impl Authenticator {
                     Box::pin(verify_session(policy, request, verifiers.sessions)).await
                 }
                 AuthMethod::Service(service) => {
-                    let subrequest = service.subrequest_headers(
-                        request.parts,
-                        &without_token_parameters(request.uri, request.authenticators),
-                    );
+                    let uri = without_token_parameters(request.uri, request.authenticators);
+                    let subrequest = service.subrequest_headers(request.parts, &uri);
                     let verdict = (verifiers.send_subrequest)(service, subrequest).await.and_then(|reply| {
                         service.evaluate_auth_response(&response.insert(reply).0, &mut request.cookies)
                     });
+                    if let Some((head, _)) = &mut response {
+                        service.redirect_to_sign_in(head, request.parts, &uri);
+                    }
                     verdict.map_err(|error| Refusal { error, cause: RefusalCause::Service })
                 }
             };

@@ -5,12 +5,15 @@
 
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderName, HeaderValue, Uri, header, request::Parts, response};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header, request::Parts, response};
 
 use crate::{
     config::document::{self, CredentialPlace},
     proxy::{
-        head::headers,
+        head::{
+            headers,
+            location::{RequestUrl, render_location},
+        },
         policy::credential::{AuthGrant, AuthGrantReason, remove_reserved_headers},
         worker::error::{Denial, ProxyError},
     },
@@ -18,6 +21,14 @@ use crate::{
 
 const X_FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
 const X_FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");
+
+/// The headers in which ingress-nginx describes the request: its URL, target, method, and target again.
+static ORIGINAL_HEADERS: [HeaderName; 4] = [
+    HeaderName::from_static("x-original-url"),
+    HeaderName::from_static("x-original-uri"),
+    HeaderName::from_static("x-original-method"),
+    HeaderName::from_static("x-auth-request-redirect"),
+];
 
 /// Headers omitted from the subrequest, because it has no body and addresses a different resource.
 static OMITTED_HEADERS: [HeaderName; 13] = [
@@ -114,6 +125,19 @@ impl ForwardAuth {
         Ok(grant)
     }
 
+    /// Turns the service's 401 into a redirect if the policy has `sign_in`. The response keeps its cookies.
+    pub(super) fn redirect_to_sign_in(&self, head: &mut response::Parts, parts: &Parts, uri: &Uri) {
+        if head.status == StatusCode::UNAUTHORIZED
+            && let Some(to) = &self.policy.sign_in
+            && let Ok(location) =
+                render_location(to, &RequestUrl { scheme: scheme(parts), headers: &parts.headers, uri }, None)
+        {
+            head.status = StatusCode::FOUND;
+            head.headers.remove(header::WWW_AUTHENTICATE);
+            head.headers.insert(header::LOCATION, location);
+        }
+    }
+
     pub(super) fn subrequest_headers(&self, parts: &Parts, uri: &Uri) -> HeaderMap {
         let mut headers = match &self.sent_headers {
             None => parts.headers.clone(),
@@ -137,6 +161,23 @@ impl ForwardAuth {
                 headers.insert(name, value);
             }
         }
+        if self.policy.original_headers {
+            remove_reserved_headers(&mut headers, &ORIGINAL_HEADERS);
+            let host =
+                parts.headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+            let url = format!("{}://{host}{target}", scheme(parts));
+            let values = ORIGINAL_HEADERS.iter().zip([&url, target, parts.method.as_str(), target]);
+            headers.extend(
+                values.filter_map(|(name, value)| Some((name.clone(), HeaderValue::from_str(value).ok()?))),
+            );
+        }
+        if let Some(host) = &self.policy.host {
+            headers.insert(header::HOST, host.clone());
+        }
         headers
     }
+}
+
+fn scheme(parts: &Parts) -> &'static str {
+    if headers::is_https(&parts.headers) { "https" } else { "http" }
 }

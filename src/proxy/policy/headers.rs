@@ -2,11 +2,13 @@
 //!
 //! Validation of the document prevents edits to headers that determine the framing of a message.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
+
 use http::{HeaderMap, HeaderName, HeaderValue};
 use regex::Regex;
 
 use crate::{
-    config::document::HeaderEdit,
+    config::document::{HeaderEdit, PolicyKind},
     proxy::policy::{
         credential::remove_underscore_aliases,
         step::{RequestStep, ResponseStep},
@@ -28,6 +30,12 @@ impl CompiledHeaderEdit {
             Some((name.clone(), Regex::new(&value.regex).ok()?, value.with.clone()))
         });
         Self { replace: replace.collect(), settings: settings.clone() }
+    }
+
+    fn apply_to_request(&self, headers: &mut HeaderMap) {
+        let HeaderEdit { remove, set, .. } = &self.settings;
+        remove_underscore_aliases(headers, || remove.iter().chain(set.iter().map(|(name, _)| name)));
+        self.apply(headers);
     }
 
     /// Applies the edits in the order `remove`, `replace`, `set`, `add`.
@@ -54,13 +62,44 @@ impl CompiledHeaderEdit {
     }
 }
 
+/// The header edits of one share of a traffic split.
+#[derive(Debug)]
+pub(crate) struct ShareEdits {
+    request: Vec<CompiledHeaderEdit>,
+    response: Vec<CompiledHeaderEdit>,
+    /// A hash of the request edits, which separates the cached responses of shares that have the same service.
+    pub(crate) fingerprint: u64,
+}
+
+impl ShareEdits {
+    pub(crate) fn new<'a>(kinds: impl Iterator<Item = &'a PolicyKind>) -> Self {
+        let (mut request, mut response, mut hasher) = (Vec::new(), Vec::new(), DefaultHasher::new());
+        for kind in kinds {
+            match kind {
+                PolicyKind::RequestHeaders(edit) => {
+                    (&edit.set, &edit.add, &edit.remove, format!("{:?}", edit.replace)).hash(&mut hasher);
+                    request.push(CompiledHeaderEdit::new(edit));
+                }
+                PolicyKind::ResponseHeaders(edit) => response.push(CompiledHeaderEdit::new(edit)),
+                _ => {}
+            }
+        }
+        Self { request, response, fingerprint: hasher.finish() }
+    }
+
+    pub(crate) fn edit_request(&self, headers: &mut HeaderMap) {
+        self.request.iter().for_each(|edit| edit.apply_to_request(headers));
+    }
+
+    pub(crate) fn edit_response(&self, headers: &mut HeaderMap) {
+        self.response.iter().for_each(|edit| edit.apply(headers));
+    }
+}
+
 pub(super) fn request_step(settings: &HeaderEdit) -> RequestStep {
     let edit = CompiledHeaderEdit::new(settings);
     Box::new(move |request, _| {
-        let HeaderEdit { remove, set, .. } = &edit.settings;
-        let names = || remove.iter().chain(set.iter().map(|(name, _)| name));
-        remove_underscore_aliases(&mut request.parts.headers, names);
-        edit.apply(&mut request.parts.headers);
+        edit.apply_to_request(&mut request.parts.headers);
         Ok(None)
     })
 }

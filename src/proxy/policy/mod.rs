@@ -55,6 +55,7 @@ pub(crate) use self::{
     credential::remove_reserved_headers,
     explain::{PolicyStep, steps_in_execution_order},
     forward_auth::ForwardAuth,
+    headers::ShareEdits,
     https_only::redirect_to_https,
     passwords::{PasswordCache, PasswordVerifier},
     plan::{plan_limit_names, plan_period_unit},

@@ -84,8 +84,9 @@ async fn run_refresh_tasks(mut lists: watch::Receiver<Vec<Arc<dyn Refreshable>>>
             // The memory address of a refreshable value is a unique id, because its running task keeps it
             // allocated.
             let id = Arc::as_ptr(&kept).cast::<()>() as usize;
-            let task = before.remove(&id).unwrap_or_else(|| tasks.spawn(kept.refresh_loop()));
-            running.insert(id, task);
+            running
+                .entry(id)
+                .or_insert_with(|| before.remove(&id).unwrap_or_else(|| tasks.spawn(kept.refresh_loop())));
         }
         before.into_values().for_each(|task| task.abort());
         // Reap the tasks that were aborted earlier.
@@ -169,6 +170,10 @@ impl<T: Send + Sync + 'static> WatchedFiles<T> {
 impl<T: Send + Sync + 'static> Refreshable for WatchedFiles<T> {
     fn refresh_loop(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(async move {
+            // Inline certificates, of which there may be thousands, have no files to check.
+            if self.paths.is_empty() {
+                return;
+            }
             loop {
                 // Check the files before the first sleep, because they may have changed since the
                 // configuration was compiled. Use a blocking thread, so that a hung file system does not

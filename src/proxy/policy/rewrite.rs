@@ -5,10 +5,10 @@
 //! with `//`, which some services read as a host. A stripped prefix is sent in `X-Forwarded-Prefix`;
 //! `Location` headers and cookies are not rewritten.
 
-use std::{borrow::Cow, sync::Arc};
+use std::{borrow::Cow, fmt::Write, sync::Arc};
 
 use http::{HeaderMap, HeaderValue, Uri};
-use regex::Regex;
+use regex::{Captures, Regex};
 
 use crate::{
     config::document::PolicyKind,
@@ -25,6 +25,10 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct Rewrite {
     replace: Option<(Regex, String)>,
+    /// The template of the query parameters that `replace_path` adds.
+    query: Option<String>,
+    /// Whether `replace_path` removes the client's query.
+    drops_query: bool,
     strip: Option<(String, HeaderValue)>,
     add: Option<String>,
 }
@@ -39,6 +43,7 @@ impl Rewrite {
                 // Compiling the regular expression cannot fail, because configuration validation has already
                 // checked it.
                 PolicyKind::ReplacePath(replace) => {
+                    (rewrite.query, rewrite.drops_query) = (replace.query.clone(), !replace.keep_query);
                     rewrite.replace =
                         Regex::new(&replace.regex).ok().map(|regex| (regex, replace.with.clone()));
                 }
@@ -98,7 +103,12 @@ impl Rewrite {
         };
         let path = path.unwrap_or("/").trim_start_matches('/');
         let prefix = self.add.as_deref().unwrap_or_default().trim_end_matches('/');
-        let target = match uri.query() {
+        let query = if replaced.is_some() {
+            self.replaced_query(normal, uri.query())
+        } else {
+            uri.query().map(Cow::Borrowed)
+        };
+        let target = match query {
             Some(query) => format!("{prefix}/{path}?{query}"),
             None => format!("{prefix}/{path}"),
         };
@@ -125,9 +135,42 @@ impl Rewrite {
         Ok(Some(normal.text.into_owned()))
     }
 
+    /// Returns the query of a request whose `path` the expression of `replace_path` matches.
+    fn replaced_query<'a>(&self, path: &str, original: Option<&'a str>) -> Option<Cow<'a, str>> {
+        let original = original.filter(|_| !self.drops_query);
+        let (Some(template), Some((regex, _))) = (&self.query, &self.replace) else {
+            return original.map(Cow::Borrowed);
+        };
+        let mut query = expand_query(template, &regex.captures(path)?);
+        if let Some(original) = original.filter(|original| !original.is_empty()) {
+            query.extend(["&", original]);
+        }
+        Some(query.into())
+    }
+
     fn path_without_prefix<'a>(&self, path: &'a str) -> Option<&'a str> {
         self.strip.as_ref().and_then(|(prefix, _)| strip_path_prefix(path, prefix))
     }
+}
+
+/// Fills in a query template. The captures are already percent-encoded as a path, so only the characters that
+/// are special in a query need encoding.
+fn expand_query(template: &str, captures: &Captures<'_>) -> String {
+    const SPECIAL: [char; 5] = ['&', '=', '+', ';', '"'];
+    let (mut query, mut expanded) = (String::new(), String::new());
+    for chunk in template.split_inclusive(SPECIAL) {
+        let text = chunk.trim_end_matches(SPECIAL);
+        captures.expand(text, &mut expanded);
+        for c in expanded.drain(..) {
+            if SPECIAL.contains(&c) {
+                write!(query, "%{:02X}", u32::from(c)).expect("writing to a String cannot fail");
+            } else {
+                query.push(c);
+            }
+        }
+        query.push_str(&chunk[text.len()..]);
+    }
+    query
 }
 
 const INVALID_PATH_ERROR: ProxyError = ProxyError::Malformed("the path cannot be rewritten to a valid one");
@@ -205,6 +248,7 @@ mod tests {
             replace: Some((Regex::new("^/old").unwrap(), "/v1".to_owned())),
             strip: Some(("/v1".to_owned(), HeaderValue::from_static("/v1"))),
             add: Some("/api".to_owned()),
+            ..Rewrite::default()
         };
         assert_rewrite(&rewrite, "/old/x", "/api/x");
         assert_rewrite(&rewrite, "/other", "/api/other");

@@ -91,7 +91,7 @@ impl Certificates {
         }
         for (name, listener) in &document.listeners {
             let Some(tls) = &listener.tls else { continue };
-            let named: Arc<[CertificateSource]> = compiled.configured_certificates(tls).into();
+            let named: Arc<[CertificateSource]> = compiled.configured_certificates(&tls.certificates).into();
             if let Some(acme) = tls.acme.as_ref().filter(|acme| acme.on_demand.is_some())
                 && (compiled.on_demand.is_none() || listener.address.port() == 443)
             {
@@ -209,23 +209,23 @@ impl Certificates {
         (!family.get_metric().is_empty()).then_some(family)
     }
 
-    pub(super) fn resolver(&self, tls: &ListenerTls) -> CertificateResolver {
+    pub(super) fn resolver(&self, names: &[String], acme: Option<&Acme>) -> CertificateResolver {
         let host = |host: &String| Some((host_lookup_key(host).to_owned(), self.get(host)?.clone()));
-        let named = self.configured_certificates(tls);
+        let named = self.configured_certificates(names);
         let has_address = |source: &&CertificateSource| {
             source.as_managed().is_some_and(|managed| managed.acme.first_address().is_some())
         };
         CertificateResolver {
             for_addresses: named.iter().find(has_address).cloned(),
             store: Arc::clone(&self.store),
-            is_on_demand: tls.acme.as_ref().is_some_and(|acme| acme.on_demand.is_some()),
+            is_on_demand: acme.is_some_and(|acme| acme.on_demand.is_some()),
             named,
-            hosts: tls.hosts().iter().filter_map(host).collect(),
+            hosts: acme.iter().flat_map(|acme| &acme.domains).filter_map(host).collect(),
         }
     }
 
-    fn configured_certificates(&self, tls: &ListenerTls) -> Vec<CertificateSource> {
-        tls.certificates.iter().filter_map(|name| self.get(name).cloned()).collect()
+    fn configured_certificates(&self, names: &[String]) -> Vec<CertificateSource> {
+        names.iter().filter_map(|name| self.get(name).cloned()).collect()
     }
 }
 

@@ -2,15 +2,16 @@
 //!
 //! An unchanged configuration is reused across documents, so that its sessions remain resumable.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 use arc_swap::ArcSwap;
 use tokio::sync::oneshot;
 use tokio_rustls::rustls::ServerConfig;
 
 use crate::{
-    config::document::{self, ClientAuth, Listener, TlsVersion},
+    config::document::{ClientAuth, Listener, ServerNameTls, TlsVersion},
     proxy::{
+        head::headers::ClientVerification,
         policy::refresher::{Refreshable, WatchedFiles},
         routing::{
             certificates::{CertificateResolver, Certificates},
@@ -23,12 +24,26 @@ use crate::{
 
 #[derive(Debug)]
 pub(crate) struct ListenerTls {
-    settings: document::ListenerTls,
-    is_http: bool,
+    options: HandshakeOptions,
     resolver: Arc<CertificateResolver>,
     config: Arc<WatchedFiles<Arc<ServerConfig>>>,
     ticket_scope: TicketScope,
     answers: Arc<ArcSwap<ChallengeResponses>>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct HandshakeOptions {
+    is_http: bool,
+    is_1_3_only: bool,
+    clients: Option<Arc<ClientVerification>>,
+}
+
+/// Validation ensures that `ca_file` is set exactly when client authentication is enabled.
+fn client_verification(client_auth: ClientAuth, ca_file: Option<&Path>) -> Option<Arc<ClientVerification>> {
+    Some(Arc::new(ClientVerification {
+        is_required: client_auth == ClientAuth::Required,
+        ca_file: ca_file?.into(),
+    }))
 }
 
 impl ListenerTls {
@@ -39,20 +54,50 @@ impl ListenerTls {
         previous: Option<&Arc<Self>>,
     ) -> Result<Option<Arc<Self>>, String> {
         let Some(settings) = &listener.tls else { return Ok(None) };
-        let resolver = Arc::new(certificates.resolver(settings));
-        let is_same = |previous: &&Arc<Self>| {
-            previous.settings == *settings
-                && previous.is_http == listener.is_http()
-                && previous.resolver == resolver
+        let resolver = Arc::new(certificates.resolver(&settings.certificates, settings.acme.as_ref()));
+        let options = HandshakeOptions {
+            is_http: listener.is_http(),
+            is_1_3_only: settings.min_version == TlsVersion::V1_3,
+            clients: client_verification(settings.client_auth, settings.client_ca_file.as_deref()),
         };
-        if let Some(previous) = previous.filter(is_same) {
-            return Ok(Some(Arc::clone(previous)));
+        Self::reuse_or_build(options, resolver, certificates, previous.into_iter()).map(Some)
+    }
+
+    /// Compiles the settings of one server name. Reuses the `listener`'s configuration or `previous` if either is equal.
+    pub(super) fn for_server_name(
+        settings: &ServerNameTls,
+        is_http: bool,
+        certificates: &Certificates,
+        listener: Option<&Arc<Self>>,
+        previous: Option<&Arc<Self>>,
+    ) -> Result<Arc<Self>, String> {
+        let resolver = match listener.filter(|_| settings.certificates.is_empty()) {
+            Some(listener) => Arc::clone(&listener.resolver),
+            None => Arc::new(certificates.resolver(&settings.certificates, None)),
+        };
+        let options = HandshakeOptions {
+            is_http,
+            is_1_3_only: listener.is_some_and(|listener| listener.options.is_1_3_only),
+            clients: client_verification(settings.client_auth, settings.client_ca_file.as_deref()),
+        };
+        Self::reuse_or_build(options, resolver, certificates, listener.into_iter().chain(previous))
+    }
+
+    fn reuse_or_build<'a>(
+        options: HandshakeOptions,
+        resolver: Arc<CertificateResolver>,
+        certificates: &Certificates,
+        mut existing: impl Iterator<Item = &'a Arc<Self>>,
+    ) -> Result<Arc<Self>, String> {
+        let has_resolver =
+            |other: &Self| Arc::ptr_eq(&other.resolver, &resolver) || other.resolver == resolver;
+        if let Some(same) = existing.find(|other| other.options == options && has_resolver(other)) {
+            return Ok(Arc::clone(same));
         }
-        // Validation ensures that `client_ca_file` is set exactly when client authentication is enabled.
-        let files = settings.client_ca_file.iter().cloned().collect();
-        let protocols: &[&str] = if listener.is_http() { &["h2", "http/1.1"] } else { &[] };
-        let is_required = settings.client_auth == ClientAuth::Required;
-        let is_1_3_only = settings.min_version == TlsVersion::V1_3;
+        let files = options.clients.iter().map(|clients| clients.ca_file.clone()).collect();
+        let protocols: &[&str] = if options.is_http { &["h2", "http/1.1"] } else { &[] };
+        let is_required = options.clients.as_ref().is_some_and(|clients| clients.is_required);
+        let is_1_3_only = options.is_1_3_only;
         let shared_resolver = Arc::clone(&resolver);
         let ticket_scope = TicketScope::default();
         let shared_scope = Arc::clone(&ticket_scope);
@@ -61,14 +106,18 @@ impl ListenerTls {
             tls::listener(shared_resolver.clone(), clients, is_1_3_only, protocols)
                 .map(|config| ClusterTicketer::install_ticketer(config, &shared_scope, clients))
         })?;
-        Ok(Some(Arc::new(Self {
-            settings: settings.clone(),
-            is_http: listener.is_http(),
+        Ok(Arc::new(Self {
+            options,
             resolver,
             config,
             ticket_scope,
             answers: Arc::clone(&certificates.answers),
-        })))
+        }))
+    }
+
+    /// Returns how client certificates are verified, or `None` if none is requested.
+    pub(crate) fn client_verification(&self) -> Option<&Arc<ClientVerification>> {
+        self.options.clients.as_ref()
     }
 
     /// Lets TLS sessions resume at the listener called `name` on every node that has these ticket keys.
@@ -106,5 +155,6 @@ pub(super) fn refreshables<'a>(
     certificates: &Certificates,
     listeners: impl Iterator<Item = &'a Arc<ListenerTls>>,
 ) -> Vec<Arc<dyn Refreshable>> {
+    let listeners = listeners.filter(|listener| listener.options.clients.is_some());
     certificates.refreshables().chain(listeners.map(|listener| listener.refreshable())).collect()
 }

@@ -5,6 +5,7 @@ pub(super) mod action;
 pub(super) mod auth_bypass;
 pub(super) mod certificate_store;
 pub(super) mod certificates;
+pub(super) mod listener;
 pub(super) mod listener_routes;
 pub(super) mod listener_tls;
 pub(super) mod managed;

@@ -9,26 +9,26 @@ use std::{
     net::IpAddr,
     path::PathBuf,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use crate::{
     config::document::{
-        ConnectionRate, DnsName, Document, Endpoint, HostPattern, Limits, Listener, Plan, PolicyKind,
-        Protocol, Route, Service, Subset,
+        DnsName, Document, Endpoint, HostPattern, Limits, Listener, Plan, PolicyKind, Route, Service, Subset,
     },
     proxy::{
         head::client_address::TrustedProxies,
         limiter::ClusterBudgets,
         policy::{
-            Compiler, CredentialRedactor, PolicyCounters, PolicyLoadError, PolicyResources, RateLimit,
-            plan_limit_names, refresher::Refreshable,
+            Compiler, CredentialRedactor, PolicyCounters, PolicyLoadError, PolicyResources, plan_limit_names,
+            refresher::Refreshable,
         },
         routing::{
             action::{Action, CompiledRoute, PreviousRoundRobins, RouteCompiler, canary::CanarySplit},
             certificates::Certificates,
+            listener::{ClientCaError, CompiledListener},
             listener_routes::ListenerRoutes,
-            listener_tls::{self, ListenerTls},
+            listener_tls,
             replay::SampledConditions,
             route_match::RouteIndex,
         },
@@ -86,42 +86,11 @@ pub(crate) struct Routing {
     pub(crate) auths: PolicyResources,
     /// Whether the document has an `oidc` policy.
     pub(crate) has_oidc: bool,
+    /// Whether a listener has `server_names`.
+    pub(crate) has_server_names: bool,
     pub(crate) credentials: CredentialRedactor,
     pub(crate) certificates: Certificates,
     service_tls: ServiceTls,
-}
-
-/// The settings that a listener applies to new connections.
-#[derive(Debug)]
-pub(crate) struct CompiledListener {
-    pub(crate) destination: Destination,
-    pub(crate) proxy_protocol: bool,
-    pub(crate) connections_max: usize,
-    pub(crate) rate: Option<ConnectionRate>,
-    pub(crate) budget: Option<RateLimit>,
-    /// The idle timeout of TCP streams. If `None`, the service's timeout applies.
-    pub(crate) idle: Option<Duration>,
-    /// `None` if the listener does not terminate TLS.
-    pub(crate) tls: Option<Arc<ListenerTls>>,
-}
-
-/// The destination of a listener's connections. Services are given as indexes into the table's upstreams.
-#[derive(Debug)]
-pub(crate) enum Destination {
-    /// Each HTTP request is matched against the routes.
-    Routes,
-    Service(usize),
-    /// The service is selected by SNI.
-    Names(ServerNames),
-}
-
-/// Maps SNI names to upstream indexes.
-#[derive(Debug, Default)]
-pub(crate) struct ServerNames {
-    exact: HashMap<Box<str>, usize>,
-    /// Wildcard names, keyed by the suffix after `*.`.
-    wildcards: HashMap<Box<str>, usize>,
-    fallback: Option<usize>,
 }
 
 /// Why a document cannot be compiled.
@@ -157,6 +126,8 @@ pub enum CompileError {
     /// A listener's client CA bundle cannot be loaded on this node.
     #[error("listener {listener}: {reason}")]
     ListenerTls {
+        /// The entry of `server_names` that is at fault, or `None` if the listener's own settings are.
+        server_name: Option<HostPattern>,
         /// The listener's name.
         listener: String,
         /// The error message, including the file name.
@@ -458,6 +429,7 @@ impl Routing {
         let mut routes = Vec::with_capacity(document.routes.len());
         let mut compiler = RouteCompiler {
             services: &services,
+            policies: &document.policies,
             previous: previous.round_robins_by_route(),
             counted: Vec::new(),
         };
@@ -476,10 +448,13 @@ impl Routing {
         let mut compiled: HashMap<Box<str>, _> = HashMap::new();
         for (name, listener) in &document.listeners {
             let budget = policies.listener_rate_limit(name, listener);
-            let before = previous.compiled.get(name.as_str()).and_then(|before| before.tls.as_ref());
-            let tls = ListenerTls::compile(listener, &certificates, before)
-                .map_err(|reason| CompileError::ListenerTls { listener: name.clone(), reason })?;
-            let listener = CompiledListener::new(listener, budget, tls, &services);
+            let before = previous.compiled.get(name.as_str()).map(Arc::as_ref);
+            let listener = CompiledListener::new(listener, budget, &certificates, &services, before)
+                .map_err(|ClientCaError { server_name, reason }| CompileError::ListenerTls {
+                    listener: name.clone(),
+                    server_name,
+                    reason,
+                })?;
             compiled.insert(name.as_str().into(), Arc::new(listener));
         }
         let indexes = Self::compile_listener_routes(document, &mut policies)?;
@@ -510,6 +485,7 @@ impl Routing {
                 .any(|service| service.send_proxy_protocol.is_some()),
             services,
             has_oidc: auths.has_oidc(),
+            has_server_names: document.listeners.values().any(|listener| !listener.server_names.is_empty()),
             auths,
             credentials: CredentialRedactor::new(document),
             certificates,
@@ -525,7 +501,7 @@ impl Routing {
 
     /// Returns the resources that the refresher must reload while this table is active.
     pub(crate) fn refreshables(&self) -> Vec<Arc<dyn Refreshable>> {
-        let listeners = self.compiled.values().filter_map(|listener| listener.tls.as_ref());
+        let listeners = self.compiled.values().flat_map(|listener| listener.tls_configs());
         let mut kept = listener_tls::refreshables(&self.certificates, listeners);
         kept.extend(self.service_tls.reloadable_configs());
         kept.extend(self.auths.refreshables());
@@ -566,66 +542,10 @@ impl Routing {
                 Action::Split(split) => Some(&split.round_robin),
                 Action::Send(_) | Action::Canary(_) | Action::Local(_) | Action::Files(_) => None,
             };
-            let mirror = route.mirror.as_ref().map(|mirror| &mirror.round_robin);
-            if split.is_some() || mirror.is_some() {
-                round_robin.insert(&*route.name, PreviousRoundRobins { split, mirror });
+            if split.is_some() || !route.mirrors.is_empty() {
+                round_robin.insert(&*route.name, PreviousRoundRobins { split, mirrors: &route.mirrors });
             }
         }
         round_robin
-    }
-}
-
-impl CompiledListener {
-    fn new(
-        listener: &Listener,
-        budget: Option<RateLimit>,
-        tls: Option<Arc<ListenerTls>>,
-        services: &HashMap<Arc<str>, usize>,
-    ) -> Self {
-        let upstream_index =
-            |service: &str| *services.get(service).expect("every service of a listener has an upstream");
-        let destination = match &listener.protocol {
-            Protocol::Http => Destination::Routes,
-            Protocol::Tcp { service } => Destination::Service(upstream_index(service)),
-            Protocol::TlsPassthrough { sni, service } => {
-                let fallback = service.as_deref().map(upstream_index);
-                let mut names = ServerNames { fallback, ..ServerNames::default() };
-                for (pattern, service) in sni {
-                    match pattern {
-                        HostPattern::Any => names.fallback = Some(upstream_index(service)),
-                        HostPattern::Exact(name) => {
-                            names.exact.insert(name.as_str().into(), upstream_index(service));
-                        }
-                        HostPattern::Wildcard(name) => {
-                            names.wildcards.insert(name.as_str().into(), upstream_index(service));
-                        }
-                    }
-                }
-                Destination::Names(names)
-            }
-        };
-        Self {
-            destination,
-            proxy_protocol: listener.proxy_protocol,
-            connections_max: listener.connections.unwrap_or(usize::MAX),
-            rate: listener.connection_rate,
-            budget,
-            idle: listener.idle_timeout,
-            tls,
-        }
-    }
-}
-
-impl ServerNames {
-    /// Returns the upstream for an SNI name, trying the exact name, the longest wildcard, and then the
-    /// fallback.
-    pub(crate) fn find(&self, name: Option<&str>) -> Option<usize> {
-        let Some(name) = name else { return self.fallback };
-        if let Some(upstream_index) = self.exact.get(name) {
-            return Some(*upstream_index);
-        }
-        let parents = name.match_indices('.').map(|(dot, _)| &name[dot + 1..]);
-        let wildcard = parents.filter_map(|parent| self.wildcards.get(parent)).next();
-        wildcard.copied().or(self.fallback)
     }
 }

@@ -71,6 +71,11 @@ impl WeightedRoundRobin {
         owed.zip(shares).map(|(owed, (_, weight))| owed - sum * f64::from(*weight) / total).collect()
     }
 
+    /// Returns the name and weight of each destination.
+    pub(crate) fn shares(&self) -> &[(Arc<str>, u32)] {
+        &self.shares
+    }
+
     /// Advances the round robin and returns the index of the selected destination.
     pub(crate) fn next_index(&self) -> usize {
         // Relaxed ordering suffices, because each request only needs a unique counter value.

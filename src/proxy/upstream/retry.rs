@@ -79,7 +79,9 @@ impl RetryReason {
             Self::Timeout => "timeout",
             Self::Status(StatusCode::BAD_GATEWAY) => "502",
             Self::Status(StatusCode::SERVICE_UNAVAILABLE) => "503",
-            Self::Status(_) => "504",
+            Self::Status(StatusCode::GATEWAY_TIMEOUT) => "504",
+            Self::Status(status) if status.is_client_error() => "4xx",
+            Self::Status(_) => "5xx",
             Self::Grpc(_) => "grpc",
         }
     }
@@ -90,10 +92,7 @@ impl RetryReason {
             Self::Connect => on.connect,
             Self::Reset => on.reset,
             Self::Timeout => on.timeout,
-            Self::Status(StatusCode::BAD_GATEWAY) => on.bad_gateway,
-            Self::Status(StatusCode::SERVICE_UNAVAILABLE) => on.service_unavailable,
-            Self::Status(StatusCode::GATEWAY_TIMEOUT) => on.gateway_timeout,
-            Self::Status(_) => false,
+            Self::Status(status) => on.has_status(status.as_u16()),
             Self::Grpc(status) => on.grpc & (1 << status) != 0,
         }
     }
@@ -208,10 +207,8 @@ mod tests {
             connect: true,
             reset: true,
             timeout: true,
-            bad_gateway: true,
-            service_unavailable: true,
-            gateway_timeout: true,
             grpc: 1 << 14,
+            ..RetryOn::default().with_status(502).with_status(503).with_status(504)
         };
         assert!(RetryReason::Grpc(14).is_in(all) && !RetryReason::Grpc(0).is_in(all));
         for (status, retried) in [(502, true), (503, true), (504, true), (500, false), (404, false)] {

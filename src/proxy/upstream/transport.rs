@@ -90,10 +90,16 @@ impl UpstreamTlsConfig {
         let files = [ca_file, cert_file, key_file].into_iter().flatten().cloned().collect();
         let (verify, has_ca, has_own) = (*verify, ca_file.is_some(), cert_file.is_some());
         let protocol = if is_http2 { "h2" } else { "http/1.1" };
+        let alt_names = settings.subject_alt_names.clone();
         let config = WatchedFiles::open_all(files, move |texts| {
             let (ca, rest) = texts.split_at(usize::from(has_ca));
             let own = if has_own { Some(ValidatedCertificate::new(&rest[0], &rest[1])?) } else { None };
-            crate::tls::for_service(verify, ca.first().map(String::as_str), own, &[protocol])
+            let ca = ca.first().map(String::as_str);
+            if alt_names.is_empty() {
+                crate::tls::for_service(verify, ca, own, &[protocol])
+            } else {
+                crate::tls::for_service_with_alt_names(&alt_names, ca, own, &[protocol])
+            }
         })?;
         Ok(Self { settings: settings.clone(), is_http2, config })
     }
@@ -142,6 +148,9 @@ impl HandshakeError {
                     }
                     CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
                         reason("its certificate is for another host: set `tls.server_name`")
+                    }
+                    CertificateError::ApplicationVerificationFailure => {
+                        reason("its certificate contains none of `tls.subject_alt_names`")
                     }
                     CertificateError::Other(_) => {
                         format!("its certificate cannot be used for a server: {why}")

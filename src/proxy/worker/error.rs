@@ -110,6 +110,8 @@ pub(crate) enum ProxyError {
     ClearText,
     /// The requested host is served only on a different listener (421).
     Misdirected,
+    /// The host needs other TLS settings than the connection's SNI selected.
+    WrongConnection,
     /// A TLS listener received something other than a ClientHello.
     NotTls,
     /// A TLS listener has no service for the client's SNI name.
@@ -353,6 +355,13 @@ impl ProxyError {
             Self::Misdirected => {
                 row(421, "misdirected", "http_request_denied", Client, "this host is served on another port")
             }
+            Self::WrongConnection => closing(row(
+                421,
+                "misdirected",
+                "http_request_denied",
+                Client,
+                "this host requires a new connection with its name as the TLS server name",
+            )),
             Self::ExpectationFailed => closing(row(
                 417,
                 "expectation_failed",
@@ -641,6 +650,7 @@ impl ProxyError {
             413 | 414 | 429 | 431 => 8,
             500 => 13,
             502 | 503 => 14,
+            421 if matches!(self, Self::WrongConnection) => 14,
             _ => 2,
         }
     }

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderName, header};
+use http::{HeaderName, HeaderValue, header, uri::Authority};
 use serde_json::json;
 
 use super::{
@@ -23,9 +23,11 @@ use super::{
         password::{self, PasswordHash},
         percent::hex_byte,
         problem::{Refusal, shown},
+        spec_value::Credential,
         table::{Map, Table, open, secret, secret_query, section},
     },
     consumer_access::{ConsumerAccess, reject_consumer_keys},
+    redirect::{Part, REDIRECT_TARGET},
     values::{EDITABLE_HEADER, parse_editable_header_name},
 };
 
@@ -73,7 +75,7 @@ section! {
         /// Users and the hashes of their passwords.
         users: BTreeMap<String, PasswordHash> as Map<String> = secret(fn_parser(parse_users, || json!({ "type": "object", "additionalProperties": scalar_schema() }))).or_empty(),
         /// An htpasswd file.
-        users_file: Option<PathBuf> = open(FILE),
+        users_file: Option<PathBuf> as Option<Credential> = open(FILE),
         /// The header that passes the user name to the service.
         forward_user: HeaderName = open(IDENTITY_HEADER_NAME).or("X-User"),
         /// Whether the password is forwarded to the upstream service.
@@ -96,6 +98,12 @@ section! {
         response_headers: Vec<HeaderName> = open(list("names of header fields", EDITABLE_HEADER)).or_empty(),
         /// Timeout for the authorization request.
         timeout: Duration = open(TIMEOUT).or("5s"),
+        /// Redirects the client to this URL if the service responds with 401. Takes the placeholders of `redirect.to`.
+        sign_in: Option<Vec<Part>> as Option<String> = open(REDIRECT_TARGET),
+        /// The `Host` header of the authorization request.
+        host: Option<HeaderValue> = open(fn_parser(parse_forward_auth_host, text_schema)),
+        /// Also sends `X-Original-URL`, `X-Original-URI`, `X-Original-Method` and `X-Auth-Request-Redirect`.
+        original_headers: bool = open(BOOLEAN).or("false"),
     }
 }
 
@@ -362,6 +370,16 @@ fn parse_forward_auth_path(field: &Field<'_>) -> Option<String> {
         field.problem(format!("`{}` has a query that cannot be sent", shown(text)), None);
     }
     Some(text.to_owned())
+}
+
+fn parse_forward_auth_host(field: &Field<'_>) -> Option<HeaderValue> {
+    let text = field.text_as("a host such as auth.example.com")?;
+    if text.contains('@') || text.parse::<Authority>().is_err() {
+        let suggestion = "write a name with an optional port, such as auth.example.com";
+        field.problem(format!("`{}` is not a host", shown(text)), Some(suggestion.into()));
+        return None;
+    }
+    HeaderValue::from_str(text).ok()
 }
 
 // === shared parsers ===

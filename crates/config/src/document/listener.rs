@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     time::Duration,
 };
 
@@ -10,19 +10,20 @@ use serde_json::json;
 
 use super::{
     super::{
-        address::{self, HostPattern},
+        address::HostPattern,
         field::{Field, Section},
         kind::{
             BOOLEAN, LISTEN, NAME, TIMEOUT, deferred, fn_parser, integer_range, keywords, list, name_schema,
             validated,
         },
-        problem::{Refusal, shown},
         table::{Map, Table, open, section},
     },
     budget::{Budget, check_budget_reference},
     ownership::OWNER_NAME_PARSER,
+    server_names::{SERVER_NAMES, ServerName, ServerNameSpec, parse_server_names, sni_entries},
     service::{Service, check_service_reference},
-    tls::{Certificate, ListenerTls, check_certificates, validate_listener_tls},
+    split::{StreamShare, StreamShareSpec, parse_stream_split, split_list},
+    tls::{Certificate, ListenerTls, check_certificates, require_certificates, validate_listener_tls},
 };
 
 section! {
@@ -39,6 +40,10 @@ section! {
         /// The upstream service. With `protocol: tcp` it receives all connections, and with `tls_passthrough`
         /// those that match no `sni` entry.
         service: Option<String> = open(NAME),
+        /// Distributes connections over several services, instead of `service`.
+        split: () as Vec<StreamShareSpec> = open(deferred(split_list::<StreamShare>())).or_empty(),
+        /// Certificates, client authentication and destinations for individual hosts or wildcards, selected by SNI.
+        server_names: () as Map<ServerNameSpec> = open(SERVER_NAMES).or_empty(),
         /// With `tls_passthrough`: hosts, such as `shop.example.com` or `*.example.com`, and their services.
         sni: () as Map<String> = open(deferred(fn_parser(|_| Some(()), || json!({ "type": "object", "additionalProperties": name_schema() })))).or_empty(),
         /// Connections from `trusted_proxies` begin with a PROXY header.
@@ -77,6 +82,10 @@ pub struct Listener {
     pub protocol: Protocol,
     /// The TLS settings, or `None` if the listener does not terminate TLS.
     pub tls: Option<ListenerTls>,
+    /// The weighted destinations of a TCP or TLS passthrough listener that has no single service.
+    pub split: Vec<StreamShare>,
+    /// The settings for individual server names.
+    pub server_names: Vec<ServerName>,
     /// Whether the listener also serves HTTP/3.
     pub http3: bool,
     /// Whether connections from trusted proxies begin with a PROXY protocol header.
@@ -104,11 +113,14 @@ pub enum Protocol {
         /// The service's name.
         service: String,
     },
+    /// Raw TCP, with the connections distributed by [`Listener::split`].
+    TcpSplit,
     /// TLS that is not decrypted: the server name that the client sends selects the service.
     TlsPassthrough {
         /// Maps SNI host patterns to service names.
         sni: Vec<(HostPattern, String)>,
-        /// The service for clients without a matching SNI name. If `None`, their connections are closed.
+        /// The service for clients without a matching SNI name. If `None`, [`Listener::split`] applies, or their
+        /// connections are closed.
         service: Option<String>,
     },
 }
@@ -143,6 +155,8 @@ impl Listener {
             address,
             protocol: Protocol::Http,
             tls: None,
+            split: Vec::new(),
+            server_names: Vec::new(),
             http3: false,
             proxy_protocol: false,
             connections: None,
@@ -159,14 +173,24 @@ impl Listener {
         self.protocol == Protocol::Http
     }
 
-    /// Returns the services to which a TCP or TLS passthrough listener forwards connections.
+    /// Returns whether the listener terminates TLS, at least for one of its server names.
+    #[must_use]
+    pub fn terminates_tls(&self) -> bool {
+        self.tls.is_some() || self.server_names.iter().any(|name| name.tls.is_some())
+    }
+
+    /// Returns the services to which the listener forwards whole connections.
     pub fn services(&self) -> impl Iterator<Item = &String> {
         let (sni, service) = match &self.protocol {
-            Protocol::Http => (&[][..], None),
+            Protocol::Http | Protocol::TcpSplit => (&[][..], None),
             Protocol::Tcp { service } => (&[][..], Some(service)),
             Protocol::TlsPassthrough { sni, service } => (&sni[..], service.as_ref()),
         };
-        sni.iter().map(|(_, service)| service).chain(service)
+        let shares = self.split.iter().chain(self.server_names.iter().flat_map(|name| &name.split));
+        sni.iter()
+            .map(|(_, service)| service)
+            .chain(service)
+            .chain(shares.filter_map(|share| share.service.as_ref()))
     }
 }
 
@@ -231,6 +255,9 @@ fn parse_listener(
     let keys = ListenerKeys::read(&section)?;
     if let Some(field) = section.get("tls").filter(|_| keys.tls.is_some()) {
         check_certificates(field, certificates);
+        if section.get("server_names").is_none() {
+            require_certificates(field);
+        }
         if keys.protocol == ProtocolKeyword::TlsPassthrough {
             let suggestion = "remove it, or protocol: tls_passthrough";
             field.problem("`tls_passthrough` leaves TLS to the service", Some(suggestion.into()));
@@ -244,11 +271,27 @@ fn parse_listener(
             Some("add `tls`, or remove `http3`".into()),
         );
     }
+    let server_names = section.get("server_names").map(|field| {
+        if section.get("sni").is_some() {
+            field.problem(
+                "`sni` and `server_names` cannot both be set",
+                Some("move the hosts of `sni` here".into()),
+            );
+        } else if section.get("tls").is_none() && keys.protocol != ProtocolKeyword::TlsPassthrough {
+            field.problem(
+                "`server_names` requires TLS",
+                Some("add `tls`, or protocol: tls_passthrough".into()),
+            );
+        }
+        parse_server_names(field, keys.tls.as_ref(), certificates, services)
+    });
     let protocol = resolve_protocol(&keys, &section, services);
     Some(Listener {
         address: keys.address.unwrap_or(placeholder_address),
         protocol: protocol.unwrap_or_default(),
         tls: keys.tls,
+        split: parse_stream_split(&section, services),
+        server_names: server_names.unwrap_or_default(),
         http3: keys.http3,
         proxy_protocol: keys.proxy_protocol,
         connections: keys.connections,
@@ -292,7 +335,9 @@ fn resolve_protocol(
         );
     }
     let declared = || check_service_reference(service?, keys.service.clone()?, services);
+    let split = section.get("split");
     match keys.protocol {
+        ProtocolKeyword::Tcp if split.is_some() => Some(Protocol::TcpSplit),
         ProtocolKeyword::Tcp if service.is_none() => {
             let suggestion = "add service: with the name of one under `services`";
             let problem = "`service` is missing, so connections are closed unless a container's TCP router uses this listener";
@@ -300,7 +345,9 @@ fn resolve_protocol(
             Some(Protocol::Tcp { service: crate::docker::UNASSIGNED_SERVICE.into() })
         }
         ProtocolKeyword::Tcp => Some(Protocol::Tcp { service: declared()? }),
-        ProtocolKeyword::TlsPassthrough if service.is_none() && sni.is_none() => {
+        ProtocolKeyword::TlsPassthrough
+            if service.or(sni).or(split).or(section.get("server_names")).is_none() =>
+        {
             let suggestion = "add sni: with host names and their services, service: for all others, or both";
             section.field.problem("neither `sni` nor `service` is there", Some(suggestion.into()));
             None
@@ -310,7 +357,7 @@ fn resolve_protocol(
             Some(Protocol::TlsPassthrough { sni, service: declared() })
         }
         ProtocolKeyword::Http => {
-            if let Some(field) = service {
+            if let Some(field) = service.or(split) {
                 field.problem(
                     "routes say where the requests of an `http` listener go",
                     Some("add protocol: tcp, or a route with this service".into()),
@@ -322,42 +369,12 @@ fn resolve_protocol(
 }
 
 fn parse_sni_services(field: &Field<'_>, services: &BTreeMap<String, Service>) -> Vec<(HostPattern, String)> {
-    let mut names: Vec<(HostPattern, String)> = Vec::new();
-    let mut lines: HashMap<HostPattern, usize> = HashMap::new();
-    for (host, place, field) in field.pairs("a mapping from host names to services").unwrap_or_default() {
-        let pattern = match parse_sni_pattern(host) {
-            Ok(pattern) => pattern,
-            Err((problem, suggestion)) => {
-                field.report.add(place, &field.path, problem, suggestion);
-                continue;
-            }
-        };
-        if let Some(line) = lines.insert(pattern.clone(), place.line) {
-            let problem = format!("`{}` is there already, on line {line}", shown(&host.to_ascii_lowercase()));
-            field.report.add(place, &field.path, problem, Some("keep one of them".into()));
-        }
-        let service =
-            field.name().and_then(|name| check_service_reference(&field, name.to_owned(), services));
-        names.extend(service.map(|service| (pattern, service)));
-    }
-    names
-}
-
-/// Parses an SNI host pattern. IP addresses are not allowed (RFC 6066, section 3).
-fn parse_sni_pattern(host: &str) -> Result<HostPattern, Refusal> {
-    if host == "*" {
-        return Err(("`*` is every host".into(), Some("write it as `service` of the listener".into())));
-    }
-    match address::parse_host_pattern(host)? {
-        HostPattern::Exact(name) if name.starts_with('[') || name.parse::<IpAddr>().is_ok() => {
-            let suggestion = "write it as `service` of the listener, which clients without a name get";
-            Err((
-                format!("`{}` is an address: no client asks for one by name", shown(host)),
-                Some(suggestion.into()),
-            ))
-        }
-        pattern => Ok(pattern),
-    }
+    let entries = sni_entries(field, "a mapping from host names to services").into_iter();
+    entries
+        .filter_map(|(host, field)| {
+            Some((host, check_service_reference(&field, field.name()?.to_owned(), services)?))
+        })
+        .collect()
 }
 
 fn resolve_connection_rate(

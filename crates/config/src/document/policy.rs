@@ -14,8 +14,8 @@ use super::{
         field::{Field, Section},
         kind::{
             BOOLEAN, FILE, FnParser, List, NAME, ValueParser, ValueSchema, fn_parser, integer_range,
-            keywords, list, name_schema, nested_section, path_schema, size_range, string_map_schema,
-            text_schema, union_schema, validated,
+            keywords, list, name_schema, nested_section, size_range, string_map_schema, text_schema,
+            union_schema, validated,
         },
         problem::shown,
         table::{Map, Shorthand, Size, Table, open, secret_fields, section},
@@ -32,7 +32,7 @@ use super::{
     oidc::{Oidc, validate_oidc_policy},
     ownership::{OWNER_NAME_PARSER, SHARED_FLAG_PARSER},
     service::{Service, check_service_reference},
-    values::{EDITABLE_HEADER, NETWORK, PATH, parse_editable_header_name, parse_header_map},
+    values::{EDITABLE_HEADER, NETWORK, PATH_PREFIX, parse_editable_header_name, parse_header_map},
 };
 
 section! {
@@ -129,6 +129,10 @@ section! {
         regex: String = open(fn_parser(parse_regex, text_schema)).required(REPLACE_PATH_HINT),
         /// The replacement, with `$1` and `${name}` for capture groups.
         with: String = open(fn_parser(parse_path_replacement, text_schema)).required(REPLACE_PATH_HINT),
+        /// Query parameters to put before the client's if the expression matches, such as `id=$1`.
+        query: Option<String> = open(fn_parser(parse_query_replacement, text_schema)),
+        /// Whether the client's query is kept if the expression matches.
+        keep_query: bool = open(BOOLEAN).or("true"),
     }
 }
 
@@ -173,8 +177,6 @@ const ANY_OF_MEMBERS: List<FnParser<String>> =
     list("names of policies", fn_parser(parse_any_of_member, name_schema))
         .not_empty("the list is empty, so nobody would be accepted", "name policies, such as [office, login]")
         .unique();
-/// Parses the path of `add_prefix` or `strip_prefix`.
-const PATH_PREFIX: FnParser<String> = fn_parser(parse_path_prefix, path_schema);
 const REPLACE_PATH_HINT: &str = "write { regex: \"^/old/(.*)$\", with: \"/new/$1\" }";
 const REPLACE_VALUE_HINT: &str = "write { regex: \"^https://\", with: \"http://\" }";
 const IN_FLIGHT_MAX: u64 = 10_000_000;
@@ -546,20 +548,7 @@ fn parse_media_type(field: &Field<'_>) -> Option<HeaderValue> {
     value
 }
 
-// === replace_path, strip_prefix, add_prefix ===
-
-fn parse_path_prefix(field: &Field<'_>) -> Option<String> {
-    let text = PATH.read(field)?;
-    if let Some(prefix) = text.strip_suffix('/') {
-        let suggestion = match prefix {
-            "" => "leave it out".to_owned(),
-            prefix => format!("write \"{}\"", shown(prefix)),
-        };
-        field.problem(format!("the prefix `{}` ends with `/`", shown(&text)), Some(suggestion));
-        return None;
-    }
-    Some(text)
-}
+// === replace_path ===
 
 fn parse_regex(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a regular expression")?;
@@ -578,6 +567,16 @@ fn parse_path_replacement(field: &Field<'_>) -> Option<String> {
     if let Some(c) = text.chars().find(|c| !c.is_ascii_graphic() || "?#\"<>\\^`|".contains(*c)) {
         let c = shown(&c.to_string());
         field.problem(format!("`{}` has the character `{c}`, which no path has", shown(text)), None);
+        return None;
+    }
+    Some(text.to_owned())
+}
+
+fn parse_query_replacement(field: &Field<'_>) -> Option<String> {
+    let text = field.text_as("a query such as id=$1")?;
+    if let Some(c) = text.chars().find(|c| !c.is_ascii_graphic() || "#\"<>".contains(*c)) {
+        let problem = format!("`{}` cannot be in a query", shown(&c.to_string()));
+        field.problem(problem, Some("percent-encode it".into()));
         return None;
     }
     Some(text.to_owned())

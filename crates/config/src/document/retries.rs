@@ -1,12 +1,14 @@
 //! `retries` of a route: when a request is sent again.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
+
+use serde_json::Value;
 
 use super::super::{
     field::Field,
     kind::{
-        DAY, KeywordParser, List, ValueParser, ValueSchema, duration_range, fn_parser, integer_range,
-        keywords, list,
+        DAY, FnParser, List, ValueParser, ValueSchema, duration_range, fn_parser, integer_range, keywords,
+        list,
     },
     table::{open, section},
 };
@@ -25,9 +27,11 @@ section! {
     }
 }
 
-const RETRY_ON: List<KeywordParser<RetryOn>> = list("failures", keywords(&RetryOn::FAILURE_NAMES))
+const RETRY_ON: List<FnParser<RetryOn>> = list("failures", fn_parser(parse_failure, failure_schema))
     .not_empty("the list is empty, so nothing would be sent again", "remove `retries`")
     .unique();
+
+const ERROR_STATUSES: RangeInclusive<u16> = 400..=599;
 
 /// The failures that trigger a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -38,35 +42,21 @@ pub struct RetryOn {
     pub reset: bool,
     /// No response within the service's `timeouts.request`.
     pub timeout: bool,
-    /// The endpoint responded with status 502.
-    pub bad_gateway: bool,
-    /// The endpoint responded with status 503.
-    pub service_unavailable: bool,
-    /// The endpoint responded with status 504.
-    pub gateway_timeout: bool,
+    /// Bit masks of the 4xx and the 5xx statuses to retry, indexed by their last two digits.
+    pub statuses: [u128; 2],
     /// A bit mask of the gRPC status codes to retry.
     pub grpc: u32,
 }
 
 impl RetryOn {
-    const NO_FAILURES: Self = Self {
-        connect: false,
-        reset: false,
-        timeout: false,
-        bad_gateway: false,
-        service_unavailable: false,
-        gateway_timeout: false,
-        grpc: 0,
-    };
+    const NO_FAILURES: Self =
+        Self { connect: false, reset: false, timeout: false, statuses: [0; 2], grpc: 0 };
 
-    /// The values accepted in `on`, including the retryable gRPC statuses.
-    const FAILURE_NAMES: [(&str, Self); 12] = [
+    /// The keywords accepted in `on`, including the retryable gRPC statuses.
+    const FAILURE_NAMES: [(&str, Self); 9] = [
         ("connect", Self { connect: true, ..Self::NO_FAILURES }),
         ("reset", Self { reset: true, ..Self::NO_FAILURES }),
         ("timeout", Self { timeout: true, ..Self::NO_FAILURES }),
-        ("502", Self { bad_gateway: true, ..Self::NO_FAILURES }),
-        ("503", Self { service_unavailable: true, ..Self::NO_FAILURES }),
-        ("504", Self { gateway_timeout: true, ..Self::NO_FAILURES }),
         ("grpc:aborted", Self { grpc: 1 << 10, ..Self::NO_FAILURES }),
         ("grpc:cancelled", Self { grpc: 1 << 1, ..Self::NO_FAILURES }),
         ("grpc:deadline_exceeded", Self { grpc: 1 << 4, ..Self::NO_FAILURES }),
@@ -75,14 +65,27 @@ impl RetryOn {
         ("grpc:unavailable", Self { grpc: 1 << 14, ..Self::NO_FAILURES }),
     ];
 
+    /// Adds an HTTP status to the failures. Ignores a status that is not from 400 to 599.
+    #[must_use]
+    pub fn with_status(mut self, status: u16) -> Self {
+        if ERROR_STATUSES.contains(&status) {
+            self.statuses[usize::from(status >= 500)] |= 1 << (status % 100);
+        }
+        self
+    }
+
+    /// Returns whether a response with this HTTP status triggers a retry.
+    #[must_use]
+    pub fn has_status(self, status: u16) -> bool {
+        ERROR_STATUSES.contains(&status) && self.with_status(status) == self
+    }
+
     fn union(self, other: Self) -> Self {
         Self {
             connect: self.connect || other.connect,
             reset: self.reset || other.reset,
             timeout: self.timeout || other.timeout,
-            bad_gateway: self.bad_gateway || other.bad_gateway,
-            service_unavailable: self.service_unavailable || other.service_unavailable,
-            gateway_timeout: self.gateway_timeout || other.gateway_timeout,
+            statuses: [self.statuses[0] | other.statuses[0], self.statuses[1] | other.statuses[1]],
             grpc: self.grpc | other.grpc,
         }
     }
@@ -96,4 +99,21 @@ impl RetryOn {
 
 fn parse_retry_on(field: &Field<'_>) -> Option<RetryOn> {
     Some(RETRY_ON.read(field)?.into_iter().fold(RetryOn::NO_FAILURES, RetryOn::union))
+}
+
+fn parse_failure(field: &Field<'_>) -> Option<RetryOn> {
+    let Some(text) = field.scalar().filter(|text| text.starts_with(|c: char| c.is_ascii_digit())) else {
+        return keywords(&RetryOn::FAILURE_NAMES).read(field);
+    };
+    let status = text.parse().ok().filter(|status| text.len() == 3 && ERROR_STATUSES.contains(status));
+    if status.is_none() {
+        field.problem("expected a single status from 400 to 599", None);
+    }
+    Some(RetryOn::NO_FAILURES.with_status(status?))
+}
+
+fn failure_schema() -> Value {
+    let names = RetryOn::FAILURE_NAMES.iter().map(|(name, _)| Value::from(*name));
+    let statuses = ERROR_STATUSES.flat_map(|status| [Value::from(status.to_string()), Value::from(status)]);
+    serde_json::json!({ "enum": names.chain(statuses).collect::<Value>() })
 }

@@ -15,17 +15,19 @@ use super::{
         path_regex::Automaton,
         table::{Table, open, section},
     },
-    action::{self, Action, Mirror, Redirect, Respond, TRAFFIC_SPLIT_PARSER},
+    action::{self, Action, Mirror, Respond},
     canary::{Canary, resolve_canary},
     files::{self, Files},
     hidden,
     listener::{Listener, inherited_policy_lists},
     ownership::{self, OWNER_NAME_PARSER},
     policy::Policy,
+    redirect::{Redirect, is_redirect_loop},
     retries::Retries,
     route_match::{Hosts, Match, MatchKeys, PathPattern, parse_route_match},
-    route_policies::{POLICY_NAME_LIST, parse_route_policies},
+    route_policies::{POLICY_NAME_LIST, check_share_policies, parse_route_policies},
     service::Service,
+    split::{ShareKeys, ShareSpec, split_list},
     subset::{self, SUBSET, Subset},
     values::report_undeclared_name,
 };
@@ -44,7 +46,7 @@ section! {
         /// Uses only the service's registered instances that match this subset.
         subset: Option<Subset> as Option<subset::SubsetSpec> = open(SUBSET),
         /// Distributes requests over several services.
-        split: () as Vec<action::ShareSpec> = open(deferred(TRAFFIC_SPLIT_PARSER)).or_empty(),
+        split: () as Vec<ShareSpec> = open(deferred(split_list::<ShareKeys>())).or_empty(),
         /// Redirects the client.
         redirect: Option<Redirect> = open(nested_section()),
         /// Responds without a service.
@@ -52,7 +54,9 @@ section! {
         /// Serves a directory or a published site.
         files: Option<Files> as Option<files::FilesSpec> = open(validated(files::validate_files)),
         /// Sends a copy of requests to another service.
-        mirror: Option<Mirror> = open(nested_section()),
+        mirror: () as Option<action::MirrorSpec> = open(deferred(nested_section::<Mirror>())).or_empty(),
+        /// Sends copies of requests to several services.
+        mirrors: () as Vec<action::MirrorSpec> = open(deferred(list("mirrors", nested_section::<Mirror>()))).or_empty(),
         /// Shifts requests from `service` to a new service step by step, while the cluster compares the two.
         canary: Option<Canary> = open(nested_section()),
         /// Names of policies that apply.
@@ -87,8 +91,8 @@ pub struct Route {
     pub matches: Match,
     /// The action for matching requests.
     pub action: Action,
-    /// Copies a share of the requests to another service.
-    pub mirror: Option<Mirror>,
+    /// The services that receive copies of requests.
+    pub mirrors: Vec<Mirror>,
     /// The service that gradually replaces the service of `action`.
     pub canary: Option<Box<Canary>>,
     /// Whether a path with an encoded slash is accepted.
@@ -123,10 +127,14 @@ impl Route {
         inherited.iter().filter(|name| !self.without.contains(name)).chain(own)
     }
 
+    /// Returns the policies that apply only to a share of the route's split.
+    pub fn share_policies(&self) -> impl Iterator<Item = &String> {
+        self.action.shares().iter().flat_map(|share| &share.policies)
+    }
+
     /// Returns the services to which the route forwards or mirrors requests.
     pub fn services(&self) -> impl Iterator<Item = &String> {
-        let mirror = self.mirror.as_ref().map(|mirror| &mirror.service);
-        self.responding_services().chain(mirror)
+        self.responding_services().chain(self.mirrors.iter().map(|mirror| &mirror.service))
     }
 
     /// Returns the services whose responses the route's clients can receive.
@@ -134,10 +142,10 @@ impl Route {
         self.action.services().chain(self.canary.as_ref().map(|canary| &canary.service))
     }
 
-    /// Makes the route reject every request that it matches, and removes its policies and mirror.
+    /// Makes the route reject every request that it matches, and removes its policies and mirrors.
     pub fn refuse_all(&mut self) {
         self.action = Action::Unavailable;
-        self.mirror = None;
+        self.mirrors.clear();
         self.canary = None;
         self.policies.clear();
     }
@@ -217,8 +225,9 @@ fn build_route(
 ) -> Option<Route> {
     let action =
         action::parse_route_action(section, keys.service, keys.redirect, keys.respond, keys.files, services);
-    if let Some(field) = section.get("mirror") {
-        action::check_mirror(field, keys.mirror.as_ref(), action.as_ref(), services);
+    let mirrors = action::parse_mirrors(section, action.as_ref(), services);
+    if let (Some(Action::Split(_)), Some(field)) = (&action, section.get("split")) {
+        check_share_policies(field, policies);
     }
     let allow_encoded_slash = keys.allow_encoded_slash;
     let matches = section.get("match").and_then(|field| parse_route_match(field, allow_encoded_slash));
@@ -231,7 +240,7 @@ fn build_route(
         listeners: listeners.unwrap_or_default(),
         matches: matches.unwrap_or_default(),
         action: action?,
-        mirror: keys.mirror,
+        mirrors,
         canary: keys.canary.map(Box::new),
         allow_encoded_slash,
         policies,
@@ -278,7 +287,7 @@ fn check_redirect_loop(item: &Field<'_>, route: &Route) {
     };
     // Only a route without policies is certain to loop, because a policy may rewrite the path before the
     // redirect.
-    if route.policies.is_empty() && action::is_redirect_loop(redirect, exact) {
+    if route.policies.is_empty() && is_redirect_loop(redirect, exact) {
         let suggestion = "name another scheme, host or path in `redirect.to`".into();
         item.problem("the redirect leads back to this route, over and over", Some(suggestion));
     }

@@ -99,6 +99,28 @@ pub(super) fn parse_route_policies(
     (names(own), names(without))
 }
 
+/// Checks that the policies of each share of a valid `split` are declared and only edit headers.
+pub(super) fn check_share_policies(split: &Field<'_>, declared: &PoliciesByName) {
+    let shares = split.list("services with weights").unwrap_or_default();
+    let lists = shares.iter().filter_map(|share| share.child("policies")).filter(|list| !list.is_null());
+    for item in lists.flat_map(|list| POLICY_NAME_LIST.items(&list).unwrap_or_default()) {
+        let Some(name) = item.name() else { continue };
+        if !declared.contains_key(name) {
+            report_undeclared_name(&item, "policy", name, declared, "declare it under `policies`");
+        }
+        let mut kinds = kinds_of(name, declared).iter();
+        if let Some(kind) =
+            kinds.find(|kind| !matches!(kind, PolicyKind::RequestHeaders(_) | PolicyKind::ResponseHeaders(_)))
+        {
+            let problem = format!(
+                "`{name}` has `{}`, but a share can only have `request_headers` and `response_headers`",
+                kind.name()
+            );
+            item.problem(problem, Some("move it to the route's `policies`".into()));
+        }
+    }
+}
+
 /// Returns the effects of a policy. Those of a container's policy are unknown while the document is parsed.
 fn kinds_of<'a>(name: &str, declared: &'a PoliciesByName) -> &'a [PolicyKind] {
     declared.get(name).map_or(&[], |policy| &policy.kinds)

@@ -10,6 +10,7 @@ use super::{
         field::{Field, Section},
         kind::{BOOLEAN, FILE, NAME, fn_parser, keywords, list, text_schema, validated},
         problem::shown,
+        spec_value::Credential,
         table::{Table, open, secret, section},
     },
     acme::{self, Acme},
@@ -26,9 +27,9 @@ section! {
         /// A file with the certificate's private key, in PEM.
         key_file: Option<PathBuf> = open(FILE),
         /// The certificate chain as inline PEM text.
-        cert: Option<String> = open(fn_parser(read_pem_text, text_schema)),
+        cert: Option<String> as Option<Credential> = open(fn_parser(read_pem_text, text_schema)),
         /// The private key as inline PEM text.
-        key: Option<Secret> as Option<String> = secret(fn_parser(|field| read_pem_text(field).map(Secret), text_schema)),
+        key: Option<Secret> as Option<Credential> = secret(fn_parser(|field| read_pem_text(field).map(Secret), text_schema)),
         /// Orders the certificate from a CA, and renews it.
         acme: Option<Acme> = open(validated(acme::validate_certificate_acme)),
         /// The name of the team's part of the document that owns this certificate; `default` if omitted.
@@ -51,7 +52,7 @@ section! {
         /// Whether clients must present a certificate.
         client_auth: ClientAuth as Option<String> = open(keywords(&CLIENT_AUTH)).or("none"),
         /// The CAs that clients' certificates must come from, in PEM.
-        client_ca_file: Option<PathBuf> = open(FILE),
+        client_ca_file: Option<PathBuf> as Option<Credential> = open(FILE),
     }
 }
 
@@ -63,12 +64,14 @@ section! {
         verify: bool = open(BOOLEAN).or("true"),
         /// The name that the endpoint's certificate must contain, if it is not the host of its address.
         server_name: Option<String> = open(fn_parser(parse_server_name, text_schema)),
+        /// DNS names or URIs, of which the endpoint's certificate must contain one. `server_name` is then only sent as SNI.
+        subject_alt_names: Vec<String> = open(list("DNS names and URIs", fn_parser(parse_subject_alt_name, text_schema))).or_empty(),
         /// A PEM file of CAs that verify endpoint certificates; by default the system's.
-        ca_file: Option<PathBuf> = open(FILE),
+        ca_file: Option<PathBuf> as Option<Credential> = open(FILE),
         /// The client certificate that gogate presents to endpoints, in PEM.
-        cert_file: Option<PathBuf> = open(FILE),
+        cert_file: Option<PathBuf> as Option<Credential> = open(FILE),
         /// The client certificate's private key, in PEM.
-        key_file: Option<PathBuf> = open(FILE),
+        key_file: Option<PathBuf> as Option<Credential> = open(FILE),
     }
 }
 
@@ -118,7 +121,7 @@ pub enum ClientAuth {
     Required,
 }
 
-const CLIENT_AUTH: [(&str, ClientAuth); 3] =
+pub(super) const CLIENT_AUTH: [(&str, ClientAuth); 3] =
     [("none", ClientAuth::None), ("optional", ClientAuth::Optional), ("required", ClientAuth::Required)];
 
 impl ListenerTls {
@@ -193,23 +196,32 @@ fn validate_inline_certificate(field: &Field<'_>, cert: String, key: Secret) -> 
 
 /// Validates the combination of keys in a listener's `tls` section.
 pub(super) fn validate_listener_tls(tls: ListenerTls, section: &Section<'_>) -> Option<ListenerTls> {
-    if section.get("certificates").is_none() && section.get("acme").is_none() {
-        let suggestion =
-            "add certificates: with names of some under `certificates`, the default first; or acme: {}";
-        section.field.problem("`certificates` is missing", Some(suggestion.into()));
-    }
+    check_client_auth(section, tls.client_auth, false);
+    Some(tls)
+}
+
+/// Checks that there are CAs exactly if clients are asked for a certificate.
+pub(super) fn check_client_auth(section: &Section<'_>, client_auth: ClientAuth, inherits_cas: bool) {
     match section.get("client_ca_file") {
-        Some(file) if tls.client_auth == ClientAuth::None => {
+        Some(file) if client_auth == ClientAuth::None => {
             let suggestion = "add client_auth: required, or optional";
             file.problem("clients are not asked for a certificate", Some(suggestion.into()));
         }
-        None if tls.client_auth != ClientAuth::None => {
+        None if client_auth != ClientAuth::None && !inherits_cas => {
             let suggestion = "add client_ca_file: with the CAs whose clients are let in, in PEM";
             section.field.problem("`client_ca_file` is missing", Some(suggestion.into()));
         }
         _ => {}
     }
-    Some(tls)
+}
+
+/// Checks that a listener's `tls` section names certificates or orders them.
+pub(super) fn require_certificates(tls: &Field<'_>) {
+    if ["certificates", "acme"].iter().filter_map(|key| tls.child(key)).all(|field| field.is_null()) {
+        let suggestion =
+            "add certificates: with names of some under `certificates`, the default first; or acme: {}";
+        tls.problem("`certificates` is missing", Some(suggestion.into()));
+    }
 }
 
 /// Checks that every certificate named in a listener's `tls` section is declared.
@@ -230,10 +242,23 @@ pub(super) fn validate_service_tls(tls: ServiceTls, section: &Section<'_>) -> Op
         let suggestion = "set ca_file to the CA of the endpoints, and server_name if it is for another name";
         field.warning("anybody on the way can read and change what is sent", Some(suggestion.into()));
     }
+    if let Some(field) = section.get("subject_alt_names").filter(|_| !tls.verify) {
+        field.problem("`subject_alt_names` requires `verify`", Some("remove verify: false".into()));
+    }
     if let (Some(field), None) | (None, Some(field)) = (section.get("cert_file"), section.get("key_file")) {
         field.problem("a certificate needs its key", Some("set `cert_file` and `key_file`".into()));
     }
     Some(tls)
+}
+
+fn parse_subject_alt_name(field: &Field<'_>) -> Option<String> {
+    let name = field.text_as("a DNS name or a URI")?;
+    let is_uri = name.contains(':') && name.bytes().all(|byte| byte.is_ascii_graphic());
+    if !is_uri && ServerName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_err() {
+        field.problem(format!("`{}` is neither a DNS name nor a URI", shown(name)), None);
+        return None;
+    }
+    Some(name.to_owned())
 }
 
 fn parse_server_name(field: &Field<'_>) -> Option<String> {

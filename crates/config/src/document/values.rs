@@ -7,7 +7,7 @@ use http::{HeaderName, HeaderValue, header};
 use super::super::{
     address::{self, IpNetwork},
     field::Field,
-    kind::{FnParser, fn_parser, ok_or_report, path_schema, text_schema},
+    kind::{FnParser, ValueParser, fn_parser, ok_or_report, path_schema, text_schema},
     problem::shown,
 };
 
@@ -126,4 +126,20 @@ pub(super) fn parse_header_name(field: &Field<'_>, text: &str) -> Option<HeaderN
         field.problem(format!("`{}` cannot be the name of a header field", shown(text)), None);
     }
     name.ok()
+}
+
+/// Parses the path of `add_prefix` or `strip_prefix`.
+pub(super) const PATH_PREFIX: FnParser<String> = fn_parser(parse_path_prefix, path_schema);
+
+fn parse_path_prefix(field: &Field<'_>) -> Option<String> {
+    let text = PATH.read(field)?;
+    if let Some(prefix) = text.strip_suffix('/') {
+        let suggestion = match prefix {
+            "" => "leave it out".to_owned(),
+            prefix => format!("write \"{}\"", shown(prefix)),
+        };
+        field.problem(format!("the prefix `{}` ends with `/`", shown(&text)), Some(suggestion));
+        return None;
+    }
+    Some(text)
 }

@@ -214,9 +214,11 @@ impl<'a> ProposedChange<'a> {
             }
         }
         for (name, listener) in &document.listeners {
-            if let (Protocol::TlsPassthrough { sni, .. }, Some(owner)) =
-                (&listener.protocol, other("listeners", name))
-            {
+            let Some(owner) = other("listeners", name) else { continue };
+            let streamed =
+                listener.server_names.iter().filter(|name| !listener.is_http() || !name.split.is_empty());
+            hosts.extend(streamed.map(|name| (&name.host, owner)));
+            if let Protocol::TlsPassthrough { sni, .. } = &listener.protocol {
                 hosts.extend(sni.iter().map(|(host, _)| (host, owner)));
             }
         }
@@ -276,7 +278,7 @@ impl<'a> ProposedChange<'a> {
         for service in route.services() {
             self.check_reference("services", declared_name(service), refusals);
         }
-        for policy in &route.policies {
+        for policy in route.policies.iter().chain(route.share_policies()) {
             self.check_reference("policies", policy, refusals);
         }
         for policy in route.without.iter().filter(|policy| !self.is_owned_by_caller("policies", policy)) {
@@ -323,7 +325,11 @@ impl<'a> ProposedChange<'a> {
     /// headers.
     fn check_identity_headers(&self, route: &Route, refusals: &mut PermissionViolations) {
         let policies = &self.document.policies;
-        let named = route.policies.iter().filter_map(|name| policies.get_key_value(name));
+        let named = route
+            .policies
+            .iter()
+            .chain(route.share_policies())
+            .filter_map(|name| policies.get_key_value(name));
         let kinds = named.flat_map(|(name, policy)| policy.kinds.iter().map(move |kind| (name, kind)));
         let ways: Vec<_> = kinds.flat_map(|(name, kind)| kind.ways(name, policies)).collect();
         let asked = ways.iter().filter_map(|(_, kind)| match kind {
@@ -339,6 +345,11 @@ impl<'a> ProposedChange<'a> {
             let mut fields = read.chain(kind.identity_headers().into_iter().cloned());
             let sets = match kind {
                 PolicyKind::RequestHeaders(edit) => edit.set.len() + edit.add.len() + edit.replace.len() > 0,
+                PolicyKind::ForwardAuth(auth)
+                    if auth.host.is_some() && !self.is_owned_by_caller("services", &auth.service) =>
+                {
+                    true
+                }
                 _ => fields.any(|field| self.identities.contains(&canonical_header_name(&field))),
             };
             if sets {

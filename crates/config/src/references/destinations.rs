@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use serde_json::{Value, json};
 
 use crate::{
-    document::{Document, Route, SecretReference, declared_name},
+    document::{Document, Route, SecretReference, Share, declared_name},
     merge, yaml,
 };
 
@@ -57,8 +57,9 @@ impl<'a> SecretDestinations<'a> {
         match (reference.section.as_str(), kind) {
             ("services", _) => self.endpoints(entry, &settings[kind]["host"], &settings[kind]["headers"]),
             ("policies", "request_headers") => {
+                let of_shares = self.shares_with_policy(entry).filter_map(|(_, share)| share.service());
                 let services: BTreeSet<_> =
-                    self.routes_with_policy(entry).flat_map(Route::services).collect();
+                    self.routes_with_policy(entry).flat_map(Route::services).chain(of_shares).collect();
                 let edit = &settings[kind];
                 services
                     .iter()
@@ -66,7 +67,11 @@ impl<'a> SecretDestinations<'a> {
                     .collect()
             }
             ("policies", "response_headers") => {
-                self.routes_with_policy(entry).flat_map(|route| self.audiences(route)).collect()
+                let of_shares = self.shares_with_policy(entry).map(|(route, _)| route);
+                self.routes_with_policy(entry)
+                    .chain(of_shares)
+                    .flat_map(|route| self.audiences(route))
+                    .collect()
             }
             ("routes", "match") => BTreeSet::new(),
             ("routes", _) => {
@@ -109,6 +114,12 @@ impl<'a> SecretDestinations<'a> {
                     .to_string()
             })
             .collect()
+    }
+
+    fn shares_with_policy(&self, policy: &str) -> impl Iterator<Item = (&Route, &Share)> {
+        let routes = self.document.routes.iter();
+        let shares = routes.flat_map(|route| route.action.shares().iter().map(move |share| (route, share)));
+        shares.filter(move |(_, share)| share.policies.iter().any(|name| name == policy))
     }
 
     fn routes_with_policy(&self, policy: &str) -> impl Iterator<Item = &Route> {

@@ -9,7 +9,7 @@ use crate::{
 
 /// The keys whose value the gateway only verifies or signs with, each with the key of its section. Any other key
 /// counts as outbound, so that a new key is restricted to administrators unless it is listed here.
-const LOCAL_KEYS: [(&str, &str); 16] = [
+const LOCAL_KEYS: [(&str, &str); 17] = [
     ("acme", "ca_file"),
     ("api_key", "keys_file"),
     ("basic_auth", "users"),
@@ -22,6 +22,7 @@ const LOCAL_KEYS: [(&str, &str); 16] = [
     ("jwt", "secret"),
     ("jwt", "secret_file"),
     ("keys", "sha256"),
+    ("server_names", "client_ca_file"),
     ("tls", "ca_file"),
     ("tls", "cert_file"),
     ("tls", "client_ca_file"),

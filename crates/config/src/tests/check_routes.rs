@@ -1,7 +1,7 @@
 //! Validation tests for route matches and actions.
 
 use super::{
-    super::super::document::{Action, Mirror, Part, PathPattern, Redirect, Share, Wanted},
+    super::super::document::{Action, Mirror, Part, PathPattern, Redirect, Share, ShareTarget, Wanted},
     check_route, valid,
 };
 
@@ -262,15 +262,20 @@ routes:
 ",
     );
     let action = |place: usize| &document.routes[place].action;
-    let share = |service: &str, weight| Share { service: service.into(), subset: None, weight };
+    let share = |service: &str, weight| Share {
+        target: ShareTarget::Service(service.into()),
+        policies: Vec::new(),
+        subset: None,
+        weight,
+    };
     assert_eq!(*action(0), Action::Split(vec![share("a", 95), share("b", 5)]));
     assert_eq!(
-        document.routes[0].mirror,
-        Some(Mirror { service: "b".into(), percent: 100, credentials: false })
+        document.routes[0].mirrors,
+        [Mirror { service: "b".into(), percent: 100, credentials: false }]
     );
     let text = |text: &str| Part::Text(text.into());
     let to = vec![text("https://"), Part::Host, text("/new"), Part::Path, text("?"), Part::Query];
-    assert_eq!(*action(1), Action::Redirect(Redirect { to, status: 301 }));
+    assert_eq!(*action(1), Action::Redirect(Redirect { to, status: 301, strip_prefix: None }));
     let Action::Respond(respond) = action(2) else { panic!("{:?}", action(2)) };
     assert_eq!((respond.status, &*respond.body, &*respond.content_type), (503, "{}", "application/json"));
     assert_eq!(respond.headers, [("retry-after".into(), "60".into())]);
@@ -312,8 +317,7 @@ fn split_services_and_weights_are_validated() {
             "[1].service: there is no service `crat` (did you mean `cart`?)",
         ),
         (
-            "[{ service: api, weight: 1 }, { service: api, weight: 1 }]",
-            "[1]: `api` is in the list already (keep one of them, with the sum of the weights)",
+            "[{ service: api, status: 500, weight: 1 }]", "[0]: `service` and `status` cannot both be set (keep one of them)",
         ),
         (
             "[{ service: api, weight: 0 }, { service: cart, weight: 0 }]",

@@ -210,18 +210,16 @@ fn retry_settings_are_parsed_and_validated() {
         connect: true,
         reset: true,
         timeout: true,
-        bad_gateway: true,
-        service_unavailable: true,
-        gateway_timeout: true,
         grpc: 1 << 14 | 1 << 8,
+        ..RetryOn::default().with_status(502).with_status(503).with_status(504)
     };
     let written = Retries { attempts: 3, on: all, backoff: Duration::from_millis(5), budget_percent: 50 };
     let keys = "attempts: 3, on: [connect, reset, timeout, '502', \"503\", 504, grpc:unavailable, grpc:resource_exhausted], backoff: 5ms, budget_percent: 50";
     assert_eq!(retries(keys), Some(written));
-    let words = "expected `connect`, `reset`, `timeout`, `502`, `503`, `504`, `grpc:aborted`, `grpc:cancelled`, `grpc:deadline_exceeded`, `grpc:internal`, `grpc:resource_exhausted` or `grpc:unavailable`";
+    let words = "expected `connect`, `reset`, `timeout`, `grpc:aborted`, `grpc:cancelled`, `grpc:deadline_exceeded`, `grpc:internal`, `grpc:resource_exhausted` or `grpc:unavailable`";
     for (keys, problem) in [
         ("on: [resets]", format!("on[0]: {words}, found `resets` (did you mean `reset`?)")),
-        ("on: [connect, 500]", format!("on[1]: {words}, found `500`{}", " (did you mean `502`?)")),
+        ("on: [400, 599, 600]", "on[2]: expected a single status from 400 to 599".to_owned()),
         (
             "on: [grpc:unavailible]",
             format!("on[0]: {words}, found `grpc:unavailible` (did you mean `grpc:unavailable`?)"),

@@ -190,6 +190,13 @@ fn a_part_token_cannot_bypass_another_parts_authentication() {
             "use service `admin`",
         ),
         (route("service: search, mirror: { service: admin }"), "use service `admin`"),
+        (route("service: search, mirrors: [{ service: admin }]"), "use service `admin`"),
+        (
+            policy("request_headers: { set: { X-Who: root } }")
+                + &route("split: [{ service: search, weight: 1, policies: [p] }]"),
+            "have its policy `p` set",
+        ),
+        (before_search("forward_auth: { service: search, host: a.example }"), "have its policy `p` set"),
         (route("respond: {}, policies: [login]"), "use policy `login`"),
         (route("respond: {}, without: [office]"), "leave out the policy `office`"),
         (policy("forward_auth: { service: admin }"), "use service `admin`"),

@@ -13,7 +13,7 @@ use crate::{
     syntax::Directive,
     values::{list_contains, split_url},
 };
-use gogate_config::spec::{ForwardAuthSpec, PolicySpec, ServiceTlsSpec};
+use gogate_config::spec::{Credential, ForwardAuthSpec, PolicySpec, ServiceTlsSpec};
 
 /// `reverse_proxy` options that are skipped, because they only tune performance or are handled elsewhere.
 const IGNORED_OPTIONS: &str = "to buffer_requests compression dial_timeout expect_continue_timeout fail_duration flush_interval \
@@ -48,7 +48,9 @@ impl CaddyTranslator<'_> {
                 "lb_policy" if text == "cookie" => service.sticky = Some(sticky_cookie_spec("lb")),
                 "tls_insecure_skip_verify" => service.tls.get_or_insert_default().verify = Some(false),
                 "tls_server_name" => service.tls.get_or_insert_default().server_name = Some(text.into()),
-                "tls_trusted_ca_certs" => service.tls.get_or_insert_default().ca_file = Some(text.into()),
+                "tls_trusted_ca_certs" => {
+                    service.tls.get_or_insert_default().ca_file = Some(Credential::Text(text.into()))
+                }
                 "tls" if service.tls.is_none() => service.tls = Some(ServiceTlsSpec::default()),
                 "transport" if text == "http" => {}
                 "rewrite" if parse_rewrite(text).is_some() => change = parse_rewrite(text),

@@ -18,8 +18,8 @@ use crate::{
 use gogate_config::{
     masked_network,
     spec::{
-        BasicAuthSpec, BudgetSpec, EndpointSpec, PolicySpec, ServiceSpec, ServiceTlsSpec, Shorthand, Size,
-        TimeoutsSpec,
+        BasicAuthSpec, BudgetSpec, Credential, EndpointSpec, PolicySpec, ServiceSpec, ServiceTlsSpec,
+        Shorthand, Size, TimeoutsSpec,
     },
 };
 
@@ -67,7 +67,7 @@ impl<'a> NginxTranslator<'a> {
         policies.extend(gzip.map(|_| Policy::new("gzip", compression_policy())));
         let uri = crate::values::percent_encode_path(uri);
         let changes = match (&scope.rewrite, own) {
-            (Some((regex, with)), _) => vec![replace_path(regex, with)],
+            (Some(rewrite), _) => vec![PathRewrite::Replace(rewrite.clone())],
             (None, Some(_)) if uri.len() > 1 => {
                 vec![PathRewrite::AddPrefix(uri.trim_end_matches('/').into())]
             }
@@ -92,7 +92,9 @@ impl<'a> NginxTranslator<'a> {
             let verify = scope.directive_value("proxy_ssl_verify") == Some("on");
             let server_name =
                 scope.directive_value("proxy_ssl_name").and_then(|name| scope.expand_variables(name));
-            let ca_file = scope.directive_value("proxy_ssl_trusted_certificate").map(str::to_owned);
+            let ca_file = scope
+                .directive_value("proxy_ssl_trusted_certificate")
+                .map(|file| Credential::Text(file.into()));
             service.tls =
                 Some(ServiceTlsSpec { verify: Some(verify), server_name, ca_file, ..Default::default() });
         }
@@ -122,8 +124,10 @@ impl<'a> NginxTranslator<'a> {
             let Some(file) = scope.directive_value("auth_basic_user_file") else {
                 return fail_closed(basic, "it has no file");
             };
-            let auth =
-                BasicAuthSpec { users_file: Some(file.into()), ..basic_auth_for_realm(basic.argument(0)) };
+            let auth = BasicAuthSpec {
+                users_file: Some(Credential::Text(file.into())),
+                ..basic_auth_for_realm(basic.argument(0))
+            };
             policies.push(Policy::new("login", PolicySpec { basic_auth: Some(auth), ..Default::default() }));
             self.output.advice.insert("Passwords: lines of their files with hashes of `crypt` or plain passwords are skipped; `htpasswd -B` makes the best ones.");
         }

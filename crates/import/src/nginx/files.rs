@@ -53,7 +53,7 @@ fn find_root(location: &Directive, scope: &Scope<'_>) -> Option<(String, Option<
         scope.blocks.iter().rev().copied().flatten().find(|one| one.name == "root" || one.name == "alias")?;
     let root = scope.expand_variables(directive.argument(0)).filter(|root| root.starts_with('/'))?;
     if directive.name == "root" {
-        return Some((root, scope.rewrite.as_ref().map(|(regex, with)| replace_path(regex, with))));
+        return Some((root, scope.rewrite.clone().map(PathRewrite::Replace)));
     }
     // An inherited alias replaces the prefix of an enclosing location, which is not known here.
     location.children_named("alias").next().filter(|_| scope.rewrite.is_none())?;

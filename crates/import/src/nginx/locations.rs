@@ -260,7 +260,7 @@ impl<'a> NginxTranslator<'a> {
             );
             return for_all_requests(redirect.unwrap_or_else(|| directive.fail_closed(REDIRECT_HINT)));
         }
-        match rewrite_regex(regex).zip(convert_rewrite_target(target)) {
+        match translate_internal_rewrite(regex, target) {
             Some(rewrite) if flag == "break" && scope.outer > 1 && scope.rewrite.is_none() => {
                 then(self, &Scope { rewrite: Some(rewrite), ..scope.clone() })
             }
@@ -309,6 +309,26 @@ pub(super) fn location_path(location: &Directive) -> String {
     values::percent_encode_path(location.arguments.last().map_or("", String::as_str))
 }
 
+/// Translates a `rewrite` that does not redirect. nginx appends the client's query unless `target` ends with `?`.
+fn translate_internal_rewrite(regex: &str, target: &str) -> Option<ReplacePathSpec> {
+    let (target, keep_query) = target.strip_suffix('?').map_or((target, None), |rest| (rest, Some(false)));
+    let (path, query) = match target.split_once('?') {
+        Some((path, query)) => (path, Some(convert_rewrite_target(query)?)),
+        None => (target, None),
+    };
+    if query.iter().any(|query| {
+        query.is_empty() || query.contains(|c: char| !c.is_ascii_graphic() || "#\"<>".contains(c))
+    }) {
+        return None;
+    }
+    Some(ReplacePathSpec {
+        regex: Some(rewrite_regex(regex)?),
+        with: Some(convert_rewrite_target(path)?),
+        query,
+        keep_query,
+    })
+}
+
 /// Translates a `rewrite` that redirects. If the target uses capture groups, a `replace_path` policy builds
 /// the new path.
 fn translate_redirecting_rewrite(
@@ -330,7 +350,10 @@ fn translate_redirecting_rewrite(
     });
     let origin = if end == 0 { String::new() } else { scope.redirect_target(&target[..end])? };
     let (regex, with) = (Some(rewrite_regex(regex)?), Some(convert_rewrite_target(&target[end..])?));
-    let rewrite = PolicySpec { replace_path: Some(ReplacePathSpec { regex, with }), ..Default::default() };
+    let rewrite = PolicySpec {
+        replace_path: Some(ReplacePathSpec { regex, with, ..Default::default() }),
+        ..Default::default()
+    };
     let policies = vec![Policy::new("rewrite", rewrite)];
     Some(RouteOutcome { policies, ..RouteOutcome::redirect(&format!("{origin}{{path}}{query}"), status) })
 }

@@ -1,5 +1,7 @@
 //! Resolves inherited nginx directives and the values of variables within a block.
 
+use gogate_config::spec::ReplacePathSpec;
+
 use crate::{syntax::Directive, values::substitute_variables};
 
 const VARIABLE_BYTES_MAX: usize = 10_000;
@@ -12,8 +14,8 @@ pub(super) struct Scope<'a> {
     pub(super) outer: usize,
     /// Variable assignments in order. A value is `None` if it is not known at import time.
     pub(super) variables: Vec<(String, Option<String>)>,
-    /// The regular expression and replacement of a `rewrite … break` that has been applied.
-    pub(super) rewrite: Option<(String, String)>,
+    /// The effect of a `rewrite … break` that has been applied.
+    pub(super) rewrite: Option<ReplacePathSpec>,
 }
 
 impl<'a> Scope<'a> {

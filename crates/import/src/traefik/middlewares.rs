@@ -18,7 +18,9 @@ use crate::{
 };
 use gogate_config::{
     path_regex::is_grouped,
-    spec::{BudgetSpec, CorsSpec, ErrorServiceSpec, ForwardAuthSpec, Map, PolicySpec, Shorthand, Size},
+    spec::{
+        BudgetSpec, CorsSpec, Credential, ErrorServiceSpec, ForwardAuthSpec, Map, PolicySpec, Shorthand, Size,
+    },
 };
 
 /// The maximum number of middlewares per router, after chains are expanded.
@@ -390,7 +392,7 @@ fn basic_auth_policy(options: &Tree) -> PolicySpec {
         // Compose files escape `$` as `$$`.
         auth.users.insert(name.into(), hash.replace("$$", "$"));
     }
-    auth.users_file = file.map(str::to_owned);
+    auth.users_file = file.map(|file| Credential::Text(file.into()));
     auth.forward_user = options.text_at("headerField").map(str::to_owned);
     auth.forward_credential = Some(!options.is_true("removeHeader"));
     PolicySpec { basic_auth: Some(auth), ..Default::default() }

@@ -117,14 +117,14 @@ fn policy_steps(route: &Route, document: &Document, policies: &[String]) -> Vec<
 fn to_api_listener((name, listener): (&String, &Listener)) -> api::Listener {
     let protocol = match listener.protocol {
         Protocol::Http => "http",
-        Protocol::Tcp { .. } => "tcp",
+        Protocol::Tcp { .. } | Protocol::TcpSplit => "tcp",
         Protocol::TlsPassthrough { .. } => "tls_passthrough",
     };
     api::Listener {
         name: name.clone(),
         address: listener.address.to_string(),
         protocol: protocol.into(),
-        tls: listener.tls.is_some(),
+        tls: listener.terminates_tls(),
         policies: listener.policies.clone(),
         services: listener.services().cloned().collect(),
     }

@@ -36,6 +36,8 @@ pub(in crate::proxy::exchange) struct CacheLookup<'a> {
     pub(crate) parts: &'a mut Parts,
     pub(crate) request: &'a RoutedRequest<'a>,
     pub(crate) has_body: bool,
+    /// The fingerprint of the header edits of a split's share, or 0 if there are none.
+    pub(crate) share_fingerprint: u64,
     /// Whether the client is a trusted proxy.
     pub(crate) is_proxied: bool,
     pub(crate) upstream: &'a Rc<LocalUpstream>,
@@ -83,7 +85,7 @@ impl<'a> CacheLookup<'a> {
             partition: Partition {
                 route: Arc::clone(&self.request.route.name),
                 service: Arc::clone(&self.upstream.plan.name),
-                policies: self.policy.fingerprint,
+                policies: self.policy.fingerprint ^ self.share_fingerprint,
                 is_https,
                 is_proxied: self.is_proxied,
             },

@@ -1,8 +1,12 @@
 //! The interface of route actions that respond without a service.
 
-use http::{HeaderMap, Uri};
+use bytes::Bytes;
+use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri, header};
 
-use crate::proxy::{framing::local_body::LocalResponse, worker::error::ProxyError};
+use crate::proxy::{
+    framing::local_body::{LocalBody, LocalResponse},
+    worker::error::ProxyError,
+};
 
 /// A request that has passed the policies of its route.
 #[derive(Debug, Clone, Copy)]
@@ -23,6 +27,13 @@ pub(crate) trait LocalAction: std::fmt::Debug + Send + Sync {
     fn is_redirect(&self) -> bool {
         false
     }
+}
+
+pub(crate) fn empty_response(status: StatusCode) -> LocalResponse {
+    let mut response = Response::new(LocalBody::Full(Bytes::new()));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
+    response
 }
 
 /// An action that rejects every request. It replaces the action of a route whose configuration cannot be used

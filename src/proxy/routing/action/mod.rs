@@ -8,23 +8,32 @@ pub(crate) mod local;
 mod redirect;
 mod respond;
 pub(crate) mod service;
-mod split;
+pub(crate) mod split;
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
-use http::HeaderName;
+use http::{HeaderName, StatusCode};
 
-use self::{canary::CanarySplit, local::LocalAction, service::ServiceTarget, split::Split};
+use self::{
+    canary::CanarySplit,
+    local::LocalAction,
+    service::ServiceTarget,
+    split::{Branch, Split},
+};
 use crate::{
-    config::document::{self, Retries, Route},
-    proxy::{files::route::FileRoute, routing::weighted_round_robin::WeightedRoundRobin},
+    config::document::{self, Policy, Retries, Route, Share, ShareTarget},
+    proxy::{files::route::FileRoute, policy::ShareEdits, routing::weighted_round_robin::WeightedRoundRobin},
 };
 
 #[derive(Debug)]
 pub(crate) struct CompiledRoute {
     pub(crate) name: Arc<str>,
     pub(crate) action: Action,
-    pub(crate) mirror: Option<Mirror>,
+    pub(crate) mirrors: Box<[Mirror]>,
     /// The index into the per-route metrics under which a request is counted until a service has been
     /// selected.
     pub(crate) counted: usize,
@@ -58,15 +67,16 @@ pub(crate) struct Mirror {
     pub(crate) credentials: bool,
 }
 
-/// The round-robin counters of a route's traffic split and mirror, taken from the previous routing table.
+/// The round-robin counters of a route's traffic split and mirrors, taken from the previous routing table.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PreviousRoundRobins<'a> {
     pub(crate) split: Option<&'a Arc<WeightedRoundRobin>>,
-    pub(crate) mirror: Option<&'a Arc<WeightedRoundRobin>>,
+    pub(crate) mirrors: &'a [Mirror],
 }
 
 pub(crate) struct RouteCompiler<'a> {
     pub(crate) services: &'a HashMap<Arc<str>, usize>,
+    pub(crate) policies: &'a BTreeMap<String, Policy>,
     /// The previous table's round-robin state, by route name.
     pub(crate) previous: HashMap<&'a str, PreviousRoundRobins<'a>>,
     pub(crate) counted: Vec<(Arc<str>, Arc<str>)>,
@@ -94,9 +104,7 @@ impl RouteCompiler<'_> {
             },
             document::Action::Split(shares) => {
                 self.allocate_metrics_index(&name, "".into());
-                Action::Split(Split::new(shares, previous.split, |share| {
-                    self.compile_service_target(&name, &share.service)
-                }))
+                Action::Split(Split::new(shares, previous.split, |share| self.compile_share(&name, share)))
             }
             document::Action::Redirect(redirect) => self.compile_local_action(&name, redirect.clone()),
             document::Action::Respond(respond) => {
@@ -108,22 +116,39 @@ impl RouteCompiler<'_> {
             }
             document::Action::Unavailable => self.compile_local_action(&name, local::UnavailableAction),
         };
-        let mirror = route.mirror.as_ref().filter(|mirror| mirror.percent > 0).map(|mirror| {
-            let (service, upstream) = service::resolve_service_index(self.services, &mirror.service);
-            let shares = vec![(service, mirror.percent), ("".into(), 100_u32.saturating_sub(mirror.percent))];
-            let round_robin = WeightedRoundRobin::new(shares, previous.mirror);
-            Mirror { round_robin, upstream, credentials: mirror.credentials }
-        });
+        let mirrors =
+            route.mirrors.iter().filter(|mirror| mirror.percent > 0).enumerate().map(|(index, mirror)| {
+                let (service, upstream) = service::resolve_service_index(self.services, &mirror.service);
+                let shares =
+                    vec![(service, mirror.percent), ("".into(), 100_u32.saturating_sub(mirror.percent))];
+                let round_robin =
+                    WeightedRoundRobin::new(shares, previous.mirrors.get(index).map(|old| &old.round_robin));
+                Mirror { round_robin, upstream, credentials: mirror.credentials }
+            });
         CompiledRoute {
             name,
             action,
-            mirror,
+            mirrors: mirrors.collect(),
             counted,
             names_listeners: !route.listeners.is_empty(),
             allow_encoded_slash: route.allow_encoded_slash,
             timeout: route.timeout,
             retries: route.retries.clone(),
             reserved_fields: Arc::clone(&route.reserved_fields),
+        }
+    }
+
+    fn compile_share(&mut self, route: &Arc<str>, share: &Share) -> Branch {
+        match &share.target {
+            ShareTarget::Status(status) => {
+                Branch::Status(StatusCode::from_u16(*status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR))
+            }
+            ShareTarget::Service(service) => {
+                let policies = share.policies.iter().filter_map(|name| self.policies.get(name));
+                let kinds = policies.flat_map(|policy| &policy.kinds);
+                let edits = (!share.policies.is_empty()).then(|| Arc::new(ShareEdits::new(kinds)));
+                Branch::Service(self.compile_service_target(route, service), edits)
+            }
         }
     }
 

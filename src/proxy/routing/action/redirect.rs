@@ -1,149 +1,28 @@
-//! The `redirect` action, which builds `Location` from a URL template.
-//!
-//! Open redirects are prevented in three ways. The substituted path is normalized, so it begins with one
-//! slash and has no backslash. Validation forbids path and query placeholders where a host could begin. A
-//! header value cannot contain a line break.
+//! The `redirect` action.
 
-use std::fmt::Write;
+use http::{StatusCode, header};
 
-use bytes::Bytes;
-use http::{HeaderValue, Response, StatusCode, header};
-
+use super::local::{ActionRequest, LocalAction, empty_response};
 use crate::{
-    config::document::{Part, Redirect},
+    config::document::Redirect,
     proxy::{
-        framing::local_body::{LocalBody, LocalResponse},
-        head::headers::host_name,
-        routing::action::local::{ActionRequest, LocalAction},
+        framing::local_body::LocalResponse,
+        head::location::{RequestUrl, render_location},
         worker::error::ProxyError,
     },
 };
 
-/// The URL component that a placeholder is in, determined by the template text before it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum UrlComponent {
-    BeforeQuery,
-    Name,
-    /// The value of a query parameter. Substitutions are percent-encoded here, because the recipient splits
-    /// at `&` and decodes once.
-    Value,
-    Fragment,
-}
-
-impl UrlComponent {
-    fn component_after_byte(self, byte: u8) -> Self {
-        match (self, byte) {
-            (_, b'#') => Self::Fragment,
-            (Self::BeforeQuery, b'?') | (Self::Value, b'&') => Self::Name,
-            (Self::Name, b'=') => Self::Value,
-            _ => self,
-        }
-    }
-}
-
 impl LocalAction for Redirect {
     fn respond(&self, request: &ActionRequest<'_>) -> Result<LocalResponse, ProxyError> {
-        let mut response = Response::new(LocalBody::Full(Bytes::new()));
-        *response.status_mut() =
-            StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let headers = response.headers_mut();
-        headers.insert(header::LOCATION, render_location(&self.to, request)?);
-        headers.insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
+        let url = RequestUrl { scheme: request.scheme, headers: request.headers, uri: request.uri };
+        let location = render_location(&self.to, &url, self.strip_prefix.as_deref())?;
+        let mut response =
+            empty_response(StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR));
+        response.headers_mut().insert(header::LOCATION, location);
         Ok(response)
     }
 
     fn is_redirect(&self) -> bool {
         true
-    }
-}
-
-fn render_location(to: &[Part], request: &ActionRequest<'_>) -> Result<HeaderValue, ProxyError> {
-    // `OPTIONS *` has no path.
-    let path = if request.uri.path().starts_with('/') { request.uri.path() } else { "/" };
-    let (host, query) = (host_name(request.headers), request.uri.query().unwrap_or(""));
-    let mut location = String::with_capacity(64 + path.len() + query.len());
-    let mut position = UrlComponent::BeforeQuery;
-    // Set when the `?` before an empty query was removed, so that a following `&` must become `?`.
-    let mut lacks_mark = false;
-    for part in to {
-        let substitution = match part {
-            Part::Text(text) => {
-                match text.strip_prefix('&').filter(|_| lacks_mark) {
-                    Some(rest) => location.extend(["?", rest]),
-                    None => location.push_str(text),
-                }
-                (position, lacks_mark) =
-                    (text.bytes().fold(position, UrlComponent::component_after_byte), false);
-                continue;
-            }
-            Part::Scheme => [request.scheme, "", ""],
-            Part::Host if host.is_empty() => {
-                return Err(ProxyError::Malformed("the redirect needs the Host header, which is missing"));
-            }
-            Part::Host => [host, "", ""],
-            Part::Query if query.is_empty() => {
-                if location.ends_with(['?', '&']) {
-                    lacks_mark = location.pop() == Some('?') && position != UrlComponent::Value;
-                }
-                continue;
-            }
-            Part::Query => [query, "", ""],
-            Part::Uri if !query.is_empty() => [path, "?", query],
-            Part::Path | Part::Uri => [path, "", ""],
-        };
-        if position == UrlComponent::Value {
-            substitution
-                .iter()
-                .flat_map(|text| text.bytes())
-                .for_each(|byte| push_percent_encoded(&mut location, byte));
-        } else {
-            location.extend(substitution);
-        }
-    }
-    location.try_into().map_err(|_| ProxyError::Malformed("the request target cannot be used in a redirect"))
-}
-
-fn push_percent_encoded(location: &mut String, byte: u8) {
-    if byte.is_ascii_alphanumeric() || b"-._~/:".contains(&byte) {
-        location.push(char::from(byte));
-    } else {
-        write!(location, "%{byte:02X}").expect("writing to a String cannot fail");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_location_is_built_from_the_template_and_the_request() {
-        let text = |text: &str| Part::Text(text.into());
-        for (to, uri, expected) in [
-            (vec![text("https://"), Part::Host, Part::Uri], "/a/b?c=d", "https://h.example/a/b?c=d"),
-            (vec![text("https://"), Part::Host, Part::Uri], "/", "https://h.example/"),
-            (vec![Part::Scheme, text("://new.example"), Part::Path], "/a?b", "http://new.example/a"),
-            (vec![text("/new"), Part::Path, text("?"), Part::Query], "/a?b", "/new/a?b"),
-            (vec![text("/new"), Part::Path, text("?"), Part::Query], "/a", "/new/a"),
-            (vec![text("/new?old="), Part::Path, text("&"), Part::Query], "/a", "/new?old=/a"),
-            (vec![text("/new"), Part::Path], "*", "/new/"),
-            (vec![text("/in?next="), Part::Uri], "/a%20b?c=1+2&d", "/in?next=/a%2520b%3Fc%3D1%2B2%26d"),
-            (
-                vec![text("/in?next="), Part::Path, text("?"), Part::Query],
-                "/a&b?c&d",
-                "/in?next=/a%26b?c%26d",
-            ),
-            (vec![text("/in?a=1&"), Part::Query], "/?b=2&c", "/in?a=1&b=2&c"),
-            (vec![text("/a=b"), Part::Uri], "/c?d&e", "/a=b/c?d&e"),
-            (vec![text("/in?a=1#"), Part::Uri], "/c?d&e", "/in?a=1#/c?d&e"),
-            (vec![text("/in?"), Part::Query, text("&a=1")], "/", "/in?a=1"),
-        ] {
-            let uri = uri.parse().unwrap();
-            let headers = [(header::HOST, HeaderValue::from_static("h.example"))].into_iter().collect();
-            let request = ActionRequest { headers: &headers, uri: &uri, scheme: "http" };
-            assert_eq!(render_location(&to, &request).unwrap(), expected);
-        }
-        let uri = "/a".parse().unwrap();
-        let request = ActionRequest { headers: &http::HeaderMap::new(), uri: &uri, scheme: "http" };
-        assert!(render_location(&[text("https://"), Part::Host], &request).is_err());
     }
 }

@@ -12,7 +12,7 @@ pub(crate) struct ServiceTarget {
 }
 
 /// Returns the shared name of a service and its index in the table's upstreams.
-pub(super) fn resolve_service_index(services: &HashMap<Arc<str>, usize>, name: &str) -> (Arc<str>, usize) {
+pub(crate) fn resolve_service_index(services: &HashMap<Arc<str>, usize>, name: &str) -> (Arc<str>, usize) {
     let (name, upstream) = services.get_key_value(name).expect("every routed service has an upstream");
     (Arc::clone(name), *upstream)
 }

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use http::HeaderMap;
+use http::{HeaderMap, StatusCode};
 
 use super::service::ServiceTarget;
 use crate::{
     config::document::Share,
     proxy::{
+        policy::ShareEdits,
         routing::weighted_round_robin::WeightedRoundRobin,
         upstream::{plan::Upstream, sticky},
     },
@@ -16,36 +17,46 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Split {
     pub(crate) round_robin: Arc<WeightedRoundRobin>,
-    /// The services, in the order of their weights in `round_robin`.
-    branches: Box<[ServiceTarget]>,
+    /// The shares, in the order of their weights in `round_robin`.
+    branches: Box<[Branch]>,
+}
+
+/// The destination of one share of the requests.
+#[derive(Debug)]
+pub(crate) enum Branch {
+    Service(ServiceTarget, Option<Arc<ShareEdits>>),
+    Status(StatusCode),
+}
+
+impl Branch {
+    pub(crate) fn service(&self) -> Option<&ServiceTarget> {
+        if let Self::Service(target, _) = self { Some(target) } else { None }
+    }
 }
 
 impl Split {
     pub(super) fn new(
         shares: &[Share],
         previous: Option<&Arc<WeightedRoundRobin>>,
-        branch: impl FnMut(&Share) -> ServiceTarget,
+        branch: impl FnMut(&Share) -> Branch,
     ) -> Self {
-        let weights = shares.iter().map(|share| (share.service.as_str().into(), share.weight)).collect();
+        let weights = shares.iter().map(|share| (share.target.to_string().into(), share.weight)).collect();
         Self {
             round_robin: WeightedRoundRobin::new(weights, previous),
             branches: shares.iter().map(branch).collect(),
         }
     }
 
-    /// Returns the service to which the client's sticky cookie belongs.
-    pub(crate) fn sticky_service(
-        &self,
-        upstreams: &[Arc<Upstream>],
-        headers: &HeaderMap,
-    ) -> Option<&ServiceTarget> {
-        let upstreams = self.branches.iter().map(|branch| &*upstreams[branch.upstream]);
-        sticky::pinned_service_index(upstreams, headers).map(|index| &self.branches[index])
+    /// Returns the first share of the service to which the client's sticky cookie belongs.
+    pub(crate) fn sticky_branch(&self, upstreams: &[Arc<Upstream>], headers: &HeaderMap) -> Option<&Branch> {
+        let mut services = self.branches.iter().filter_map(|branch| Some((branch, branch.service()?)));
+        let upstreams = services.clone().map(|(_, target)| &*upstreams[target.upstream]);
+        services.nth(sticky::pinned_service_index(upstreams, headers)?).map(|(branch, _)| branch)
     }
 
-    /// Selects the service of the client's sticky cookie, or else the next service by weight.
-    pub(crate) fn select(&self, upstreams: &[Arc<Upstream>], headers: &HeaderMap) -> &ServiceTarget {
-        self.sticky_service(upstreams, headers)
+    /// Selects the share of the client's sticky cookie, or else the next share by weight.
+    pub(crate) fn select(&self, upstreams: &[Arc<Upstream>], headers: &HeaderMap) -> &Branch {
+        self.sticky_branch(upstreams, headers)
             .unwrap_or_else(|| &self.branches[self.round_robin.next_index()])
     }
 }

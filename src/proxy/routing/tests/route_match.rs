@@ -63,7 +63,7 @@ fn route_from_spec(written: &RouteSpec) -> Route {
             ..Match::default()
         },
         action: Action::Service(String::new()),
-        mirror: None,
+        mirrors: Vec::new(),
         canary: None,
         policies: Vec::new(),
         without: Vec::new(),
