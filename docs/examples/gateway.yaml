@@ -13,6 +13,9 @@ listeners:
   secure:
     address: "0.0.0.0:8443"
     tls: { certificates: [shop], min_version: "1.2", client_auth: optional, client_ca_file: /etc/gogate/clients.pem }
+    server_names:
+      admin.example.com: { client_auth: required, isolated: true }
+      vault.example.com: { passthrough: true, service: shop }
   redis: { address: "0.0.0.0:6379", protocol: tcp, service: cache, idle_timeout: 30m }
   mixed:
     address: "0.0.0.0:9443"
@@ -123,6 +126,7 @@ routes:
   - name: sessions
     match: { path_prefix: /session }
     service: sessions
+    mirrors: [{ service: api }, { service: cart, percent: 1 }]
   - name: status
     listeners: [internal]
     match: { path: /status }

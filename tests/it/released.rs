@@ -270,7 +270,10 @@ fn calls_and_messages_of_a_release_are_there() {
             let before = WIDENED.iter().fold(before, |text, (was, now)| text.replace(was, now));
             let mut lost = lost(&meaning(&serde_json::from_str(&before).unwrap()), &now, &FREE);
             // A document stays valid when a key becomes optional; a client of the API relies on a required field.
-            lost.retain(|place| name != "schema.json" || !place.ends_with("/required is gone"));
+            let now_optional = ["/required is gone", "/split/items/required lacks \"service\""];
+            lost.retain(|place| {
+                name != "schema.json" || !now_optional.iter().any(|end| place.ends_with(end))
+            });
             assert_eq!(lost, [""; 0], "{}: {name}", release.display());
         }
     }
