@@ -671,6 +671,11 @@ impl Model {
         index: u64,
         changes: &[Change],
     ) -> Outcome {
+        // Since storage format 7, a registration with a TTL takes precedence over the backup's instance of the same id.
+        let mut running = std::mem::take(&mut self.registrations);
+        running.retain(|number, own| {
+            self.format >= 7 && own.ttl_ms > 0 && gathered.instances.iter().any(|(id, ..)| id == number)
+        });
         let newest = gathered.instances.iter().map(|(_, epoch, _)| *epoch).max().unwrap_or(0);
         let leaves_old = self.format >= 6;
         self.index = self.index.max(newest).max(index);
@@ -679,8 +684,11 @@ impl Model {
         }
         self.index += 1;
         assert_eq!(changes, [Change { index: self.index, kind: ChangeKind::Reset }]);
-        (self.registrations, self.kept) = (BTreeMap::new(), BTreeSet::new());
+        self.kept.clear();
         for (number, epoch, ttl_ms) in gathered.instances {
+            if running.contains_key(&number) {
+                continue;
+            }
             let modelled = ModelInstance {
                 epoch,
                 ttl_ms,
@@ -691,6 +699,10 @@ impl Model {
             };
             self.registrations.insert(number, modelled);
             self.epochs.entry(number).or_default().push(epoch);
+        }
+        for (number, own) in running {
+            self.registrations
+                .insert(number, ModelInstance { received_ms: self.now_ms, expires_in_ms: None, ..own });
         }
         if let Some(staged) = self.staged.take() {
             self.record_refused_version(staged, REPLACED_BY_RESTORE_REASON);
