@@ -41,7 +41,10 @@ use crate::{
     platform::{self, Listener},
     profile::{NodeSettings, role_name},
     raft::PeerLinks,
-    state::{ActivationStatus, Change, ChangeKind, Command, Heartbeat, NodeId, Outcome, PART_BYTES, State},
+    state::{
+        ActivationStatus, Change, ChangeKind, Command, DELTAS_SINCE, DocumentDelta, Heartbeat, NewDocument,
+        NodeId, Outcome, PART_BYTES, State,
+    },
     storage::{DataDir, Owner},
 };
 
@@ -204,7 +207,7 @@ impl Cluster {
         self.check_raft_available().map_err(|reason| ProposeError::NotDone { reason })?;
         let begun = Instant::now();
         let deadline = begun + timeout;
-        let command = self.upload_if_large(command, deadline).await?;
+        let command = self.shrink_if_large(command, deadline).await?;
         // A command with an idempotency key is applied at most once, so it can be retried after an unknown
         // outcome.
         let again = matches!(command, Command::Once { .. }).then(|| command.clone());
@@ -231,9 +234,17 @@ impl Cluster {
         self.node().proposer.propose(command, deadline.saturating_duration_since(Instant::now())).await
     }
 
-    /// Uploads a large document in chunks, and returns a command that refers to the upload. Other commands
-    /// are returned unchanged.
-    async fn upload_if_large(&self, command: Command, deadline: Instant) -> Result<Command, ProposeError> {
+    /// Replaces the content of a large document with a delta, or else with a reference to an upload in chunks.
+    /// Other commands are returned unchanged.
+    async fn shrink_if_large(&self, command: Command, deadline: Instant) -> Result<Command, ProposeError> {
+        if let Command::PutDocument(document) = &command
+            && let Some(delta) = self.delta_from_expected_version(document)
+        {
+            return Ok(Command::PutDelta {
+                delta,
+                document: NewDocument { content: "".into(), ..document.clone() },
+            });
+        }
         match command {
             Command::PutDocument(mut document) if document.content.len() > PART_BYTES => {
                 let content = Bytes::copy_from_slice(document.content.as_bytes());
@@ -242,15 +253,26 @@ impl Cluster {
                 Ok(Command::PutUploaded { upload, parts, document })
             }
             Command::Once { key, fingerprint, command } => {
-                let command = Box::new(Box::pin(self.upload_if_large(*command, deadline)).await?);
+                let command = Box::new(Box::pin(self.shrink_if_large(*command, deadline)).await?);
                 Ok(Command::Once { key, fingerprint, command })
             }
             Command::Rollout { step, command } => {
-                let command = Box::new(Box::pin(self.upload_if_large(*command, deadline)).await?);
+                let command = Box::new(Box::pin(self.shrink_if_large(*command, deadline)).await?);
                 Ok(Command::Rollout { step, command })
             }
             other => Ok(other),
         }
+    }
+
+    /// Returns `None` unless the document is large, and differs little from the version that it must replace.
+    fn delta_from_expected_version(&self, document: &NewDocument) -> Option<DocumentDelta> {
+        const DOCUMENT_BYTES_MIN: usize = 32 << 10;
+        let expected = document.expected.filter(|_| document.content.len() >= DOCUMENT_BYTES_MIN)?;
+        let base = self.read(|state| {
+            state.documents().get(expected).filter(|_| state.format() >= DELTAS_SINCE).cloned()
+        })?;
+        let delta = DocumentDelta::new(&base, &document.content);
+        (delta.size() <= PART_BYTES.min(document.content.len() / 2)).then_some(delta)
     }
 
     /// Commits `bytes` in chunks that readers cannot see yet. Returns the upload id and the number of chunks.

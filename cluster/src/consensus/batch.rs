@@ -223,6 +223,7 @@ fn estimated_size(command: &Command) -> usize {
             Command::PutDocument(document) | Command::PutUploaded { document, .. } => {
                 document.content.len() + document.by.len()
             }
+            Command::PutDelta { delta, document } => delta.size() + document.by.len(),
             Command::StorePart { bytes, .. } => bytes.len(),
             Command::RollbackDocument { by, .. } => by.len(),
             Command::AdmitNode(node) => node.name.len(),

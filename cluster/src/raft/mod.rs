@@ -145,6 +145,10 @@ const SNAPSHOT_ENTRIES_DEFAULT: u64 = 50_000;
 /// have a MiB.
 const SNAPSHOT_BYTES_DEFAULT: u64 = 256 << 20;
 
+/// Maximum number of staged documents between snapshots. A document's delta is small in the log, but a restart has to
+/// rebuild and hash the whole text.
+const SNAPSHOT_DOCUMENTS_MAX: u64 = 1000;
+
 /// Maximum number of entries in one `AppendEntries` call. `log_store` limits their total size.
 const APPEND_ENTRIES_MAX: u64 = 256;
 
@@ -466,12 +470,18 @@ impl RaftHandle {
     }
 
     /// Limits the log's size in bytes, because openraft counts only entries. After every `step` appended
-    /// bytes, it writes a snapshot and purges the log up to the previous snapshot. Runs until Raft stops.
+    /// bytes or [`SNAPSHOT_DOCUMENTS_MAX`] documents, it writes a snapshot and purges the log up to the previous
+    /// snapshot. Runs until Raft stops.
     pub(crate) async fn limit_log_size(self, mut appended_bytes: watch::Receiver<u64>, step: Option<u64>) {
         let step = step.unwrap_or(SNAPSHOT_BYTES_DEFAULT);
-        let (mut next, mut before) = (step, None);
-        while appended_bytes.wait_for(|appended_bytes| *appended_bytes >= next).await.is_ok() {
-            next = *appended_bytes.borrow() + step;
+        let (mut next_bytes, mut next_documents, mut before) = (step, SNAPSHOT_DOCUMENTS_MAX, None);
+        while appended_bytes
+            .wait_for(|bytes| *bytes >= next_bytes || self.replica.staged_documents() >= next_documents)
+            .await
+            .is_ok()
+        {
+            next_bytes = *appended_bytes.borrow() + step;
+            next_documents = self.replica.staged_documents() + SNAPSHOT_DOCUMENTS_MAX;
             let Ok(index) = self.take_snapshot().await else { return };
             if let Some(upto) = before.replace(index)
                 && self.raft.trigger().purge_log(upto).await.is_err()

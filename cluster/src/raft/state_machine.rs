@@ -7,7 +7,10 @@
 use std::{
     collections::BTreeSet,
     io::{self, SeekFrom},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -58,6 +61,7 @@ pub(crate) struct Replica {
     recent_hashes: Mutex<RecentHashes>,
     /// The learners according to the last applied membership.
     learners: Mutex<BTreeSet<NodeId>>,
+    staged_documents: AtomicU64,
 }
 
 /// A decoded, committed entry that is ready to be applied.
@@ -110,6 +114,7 @@ impl Replica {
             record_revision,
             recent_hashes: Mutex::default(),
             learners: Mutex::default(),
+            staged_documents: AtomicU64::new(0),
         }
     }
 
@@ -125,6 +130,11 @@ impl Replica {
     /// Returns once the state has reached `index`.
     pub(crate) async fn wait_until_applied(&self, index: u64) {
         let _ = self.applied().wait_for(|applied| *applied >= index).await;
+    }
+
+    /// Returns the number of documents that the applied entries have staged since this replica was created.
+    pub(crate) fn staged_documents(&self) -> u64 {
+        self.staged_documents.load(Ordering::Relaxed)
     }
 
     /// Returns the time since the last entry was applied.
@@ -243,6 +253,8 @@ impl Replica {
         let revision = self.read(|state| state.records().revision());
         self.record_revision.send_if_modified(|known| std::mem::replace(known, revision) != revision);
         for changes in published {
+            let staged = changes.iter().filter(|change| matches!(change.kind, ChangeKind::Staged(_)));
+            self.staged_documents.fetch_add(staged.count() as u64, Ordering::Relaxed);
             // Sending fails only if there are no subscribers.
             let _ = self.changes.send(changes.into());
         }

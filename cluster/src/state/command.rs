@@ -14,6 +14,7 @@ use super::{
     check::{CheckStatus, Checks, NewCheck},
     consul::{ConsulDetails, ConsulDetailsList, ProbeOptions},
     decision::Decision,
+    delta::DocumentDelta,
     held::HoldReason,
     instance_set::InstanceSet,
     records::{RecordRefusal, RecordWrite},
@@ -173,6 +174,13 @@ pub enum Command {
         set: InstanceSet,
         /// The caller, if it has a quota.
         registrar: Option<Registrar>,
+    },
+    /// Stages a document that is encoded as its differences from the expected version.
+    PutDelta {
+        /// The document's content.
+        delta: DocumentDelta,
+        /// The document's metadata, with an empty `content`.
+        document: NewDocument,
     },
     /// Like `Deregister`, but also increments a counter. Upgrade tests use it as a command of a future
     /// release.

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     command::{NewDocument, Refusal},
     contents::DocumentHashes,
+    delta::DocumentDelta,
     next_multiple,
     types::Version,
 };
@@ -134,15 +135,9 @@ impl Documents {
     /// `(current_version, false)` if the content is unchanged.
     pub(super) fn stage(&mut self, document: NewDocument) -> Result<(u64, bool), Refusal> {
         let NewDocument { expected, content, by, at_ms } = document;
-        let current = self.current_version();
-        if let Some(staged) = &self.staged {
-            return Err(Refusal::Staging { version: staged.version });
-        }
-        if let Some(expected) = expected.filter(|expected| *expected != current) {
-            return Err(Refusal::StaleDocument { current, expected });
-        }
+        self.check_may_stage(expected)?;
         if self.current().is_some_and(|document| document.content == content) {
-            return Ok((current, false));
+            return Ok((self.current_version(), false));
         }
         self.last += 1;
         let version = self.last;
@@ -150,6 +145,30 @@ impl Documents {
         let sha256 = sha256.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
         self.staged = Some(Arc::new(Version { version, content, sha256, by, at_ms }));
         Ok((version, true))
+    }
+
+    fn check_may_stage(&self, expected: Option<u64>) -> Result<(), Refusal> {
+        let current = self.current_version();
+        if let Some(staged) = &self.staged {
+            return Err(Refusal::Staging { version: staged.version });
+        }
+        if let Some(expected) = expected.filter(|expected| *expected != current) {
+            return Err(Refusal::StaleDocument { current, expected });
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::stage`], with the content that results from applying `delta` to the current version.
+    pub(super) fn stage_delta(
+        &mut self,
+        delta: &DocumentDelta,
+        document: NewDocument,
+    ) -> Result<(u64, bool), Refusal> {
+        self.check_may_stage(document.expected)?;
+        // The expected version can have other content only if the proposer's replica has diverged.
+        let content =
+            self.current().and_then(|current| delta.apply_to(current)).ok_or(Refusal::UploadGone)?;
+        self.stage(NewDocument { content: content.into(), ..document })
     }
 
     pub(super) fn stage_rollback(

@@ -17,13 +17,14 @@
 //! | 4 | [`Command::Lease`] and budget leases |
 //! | 5 | [`Command::RegisterLimited`] and the registrar of each instance |
 //! | 6 | [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`] and holds; hashes of past documents; the rolling log hash and its checkpoints; loopback instances from before the upgrade; [`Command::Seal`] and secrets; [`Command::Check`] and checks; leases of [`ANY_BUDGET`] |
-//! | 7 | [`Command::Rollout`], [`Command::EndTrial`] and trials; [`Command::WriteRecords`] and the record tables; [`Command::Consumers`], consumers, usage and bans; [`Command::ReplaceInstances`]; the Consul attributes of instances; a restore keeps the registrations that send heartbeats. Everything that the next release adds shares this number |
+//! | 7 | [`Command::Rollout`], [`Command::EndTrial`] and trials; [`Command::WriteRecords`] and the record tables; [`Command::Consumers`], consumers, usage and bans; [`Command::ReplaceInstances`]; [`Command::PutDelta`]; the Consul attributes of instances; a restore keeps the registrations that send heartbeats. Everything that the next release adds shares this number |
 //! | 8 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
 
 use super::{
     budget::{ANY_BUDGET, Grant, WILDCARD_LEASE_SINCE_FORMAT},
     command::{CheckChange, Command, RestoreStep},
     consul::CONSUL_DETAILS_SINCE,
+    delta::DELTAS_SINCE,
     instance_set::INSTANCE_SETS_SINCE,
     records::RECORDS_SINCE,
     trials::ROLLOUTS_SINCE,
@@ -65,6 +66,7 @@ impl Command {
             Self::Once { command, .. } => command.format(),
             Self::Rollout { .. } | Self::EndTrial(_) => ROLLOUTS_SINCE,
             Self::ReplaceInstances { .. } => INSTANCE_SETS_SINCE,
+            Self::PutDelta { .. } => DELTAS_SINCE,
             Self::RaiseFormat { to } => *to,
             Self::Lease(grants) if grants.iter().any(has_wildcard_lease) => WILDCARD_LEASE_SINCE_FORMAT,
             Self::Lease(_) => 4,

@@ -16,6 +16,7 @@ mod consul;
 mod consumers;
 mod contents;
 mod decision;
+mod delta;
 mod format;
 mod held;
 mod instance_set;
@@ -54,6 +55,8 @@ pub use consul::{
 };
 pub(crate) use contents::DocumentHashes;
 pub use decision::{Cause, Decision, Verdict};
+pub(crate) use delta::DELTAS_SINCE;
+pub use delta::DocumentDelta;
 pub use format::{CONSUMERS_SINCE, FORMAT, OLDEST, SEALED_SINCE};
 use gogate_consumers::ConsumerState;
 pub(crate) use held::InstanceHolds;
@@ -293,6 +296,10 @@ impl State {
             }
             Command::PutDocument(document) => {
                 let staged = self.documents.stage(document);
+                self.record_document_staged(staged, changes)
+            }
+            Command::PutDelta { delta, document } => {
+                let staged = self.documents.stage_delta(&delta, document);
                 self.record_document_staged(staged, changes)
             }
             Command::RollbackDocument { to, expected, by, at_ms } => {

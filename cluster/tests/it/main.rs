@@ -5,11 +5,13 @@
 mod apply_cost;
 mod backup;
 mod budget_properties;
+mod delta_properties;
 mod differences;
 mod disk;
 mod expiry;
 mod first_start;
 mod harness;
+mod instance_set_properties;
 mod learners;
 mod log_recovery;
 mod membership;
