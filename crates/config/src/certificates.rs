@@ -5,7 +5,11 @@ use std::{collections::HashSet, net::IpAddr, sync::Arc};
 use tokio_rustls::rustls::{self, crypto::aws_lc_rs, pki_types::CertificateDer, sign::CertifiedKey};
 use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate};
 
-use super::{pem, problem::Refusal};
+use super::{
+    pem,
+    problem::Refusal,
+    weak_cache::{WeakCache, source_hash},
+};
 
 /// A certificate that expires within this many days causes a warning. Automatic renewal replaces certificates
 /// before then.
@@ -37,37 +41,21 @@ impl ValidatedCertificate {
     /// # Errors
     /// Fails if either is invalid or the key does not match the certificate.
     pub fn new(cert: &str, key: &str) -> Result<Self, Refusal> {
-        let chain = pem::certificates(cert)?;
+        static LOADED: WeakCache<CertifiedKey> = WeakCache::new();
+        let key = LOADED.get_or_build(source_hash([cert, key]), || load_key_pair(cert, key))?;
+        let chain = &key.cert;
         let own = &chain[0];
-        // Discard the library's error, because it may quote key material.
-        let key = aws_lc_rs::sign::any_supported_type(&pem::private_key(key)?).map_err(|_| {
-            ("the private key cannot be used: it is of no known kind, or damaged".into(), None)
-        })?;
         let parsed = parse_x509(own)?;
         let names = names(own).into_iter().map(|name| name.to_ascii_lowercase());
         let (wildcards, exact): (Vec<_>, Vec<_>) = names.partition(|name| name.starts_with("*."));
         let is_in_order = chain.windows(2).all(|pair| is_issued_by(&pair[0], &pair[1]));
-        let certified = CertifiedKey::new(chain.clone(), key);
-        if certified.keys_match()
-            == Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch))
-        {
-            let fits = |other: &CertificateDer<'static>| {
-                CertifiedKey::new(vec![other.clone()], Arc::clone(&certified.key)).keys_match().is_ok()
-            };
-            return Err(if chain.iter().skip(1).any(fits) {
-                let suggestion = "put the certificate of this key first, then each one's issuer";
-                ("the chain is in the wrong order".into(), Some(suggestion.into()))
-            } else {
-                ("the private key does not belong to the certificate".into(), None)
-            });
-        }
         Ok(Self {
             not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),
             exact: exact.into_iter().chain(ip_addresses(&parsed)).collect(),
             wildcards: wildcards.into_iter().map(|name| name[2..].to_owned()).collect(),
             is_in_order,
-            key: Arc::new(certified),
+            key,
         })
     }
 
@@ -151,6 +139,27 @@ impl ValidatedCertificate {
         }
         (!self.is_in_order).then(|| "the chain is not in order: some clients refuse it".into())
     }
+}
+
+/// Parses a chain and its private key, and checks that they belong together.
+fn load_key_pair(cert: &str, key: &str) -> Result<CertifiedKey, Refusal> {
+    let chain = pem::certificates(cert)?;
+    // Discard the library's error, because it may quote key material.
+    let key = aws_lc_rs::sign::any_supported_type(&pem::private_key(key)?)
+        .map_err(|_| ("the private key cannot be used: it is of no known kind, or damaged".into(), None))?;
+    let certified = CertifiedKey::new(chain.clone(), key);
+    if certified.keys_match() == Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::KeyMismatch)) {
+        let fits = |other: &CertificateDer<'static>| {
+            CertifiedKey::new(vec![other.clone()], Arc::clone(&certified.key)).keys_match().is_ok()
+        };
+        return Err(if chain.iter().skip(1).any(fits) {
+            let suggestion = "put the certificate of this key first, then each one's issuer";
+            ("the chain is in the wrong order".into(), Some(suggestion.into()))
+        } else {
+            ("the private key does not belong to the certificate".into(), None)
+        });
+    }
+    Ok(certified)
 }
 
 fn parse_x509<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Refusal> {

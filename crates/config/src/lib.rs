@@ -28,6 +28,7 @@ pub mod percent;
 pub mod permissions;
 pub mod problem;
 pub mod references;
+pub mod rewrite_regex;
 pub mod spec;
 pub mod url_path;
 pub mod variables;
@@ -58,6 +59,7 @@ mod table;
 mod token_removal;
 pub mod tokens;
 mod value_regex;
+mod weak_cache;
 
 use table::Table;
 

@@ -5,17 +5,58 @@
 
 mod automaton;
 
+use std::{collections::BTreeMap, sync::Arc};
+
+use parking_lot::Mutex;
 use regex_automata::util::syntax::parse_with;
 use regex_syntax::hir::literal::{Extractor, Literal};
 
 pub use self::automaton::{Automaton, BuildError, syntax};
-use super::Refusal;
+use super::{
+    Refusal,
+    weak_cache::{SourceHash, source_hash},
+};
 
 /// Maximum compiled size of a single regex.
 const REGEX_BYTES_MAX: usize = 256 << 10;
 
+/// Maximum number of cached analyses. A full cache is emptied.
+const CACHED_ANALYSES_MAX: usize = 20_000;
+
+/// The properties of a regex that validation needs for every version of the document.
+struct Analysis {
+    validity: Result<(), Refusal>,
+    matches_no_path: bool,
+    prefixes: Vec<String>,
+}
+
+fn analyze(text: &str) -> Arc<Analysis> {
+    static ANALYSES: Mutex<BTreeMap<SourceHash, Arc<Analysis>>> = Mutex::new(BTreeMap::new());
+    let source = source_hash([text]);
+    if let Some(cached) = ANALYSES.lock().get(&source) {
+        return Arc::clone(cached);
+    }
+    let validity = check_syntax_and_size(text);
+    let literals = validity.is_ok().then(|| literal_prefixes(text)).flatten();
+    let analysis = Arc::new(Analysis {
+        validity,
+        matches_no_path: literals.as_ref().is_some_and(|found| !found.iter().any(may_begin_path)),
+        prefixes: common_path_prefixes(&literals.unwrap_or_default()),
+    });
+    let mut analyses = ANALYSES.lock();
+    if analyses.len() >= CACHED_ANALYSES_MAX {
+        analyses.clear();
+    }
+    analyses.insert(source, Arc::clone(&analysis));
+    analysis
+}
+
 /// Checks a regex's syntax and compiled size.
 pub fn check(text: &str) -> Result<(), Refusal> {
+    analyze(text).validity.clone()
+}
+
+fn check_syntax_and_size(text: &str) -> Result<(), Refusal> {
     match automaton::compile_nfa([text], REGEX_BYTES_MAX) {
         Ok(_) => Ok(()),
         Err(BuildError::TooLarge) => {
@@ -34,17 +75,20 @@ pub fn check(text: &str) -> Result<(), Refusal> {
 /// Returns whether a valid regex can never match a path, because no match starts with `/`.
 #[must_use]
 pub fn matches_no_path(text: &str) -> bool {
-    let begins_else = |found: &Literal| match found.as_bytes() {
-        [] => found.is_exact(),
-        [first, ..] => *first != b'/',
-    };
-    !text.starts_with('/') && literal_prefixes(text).is_some_and(|found| found.iter().all(begins_else))
+    !text.starts_with('/') && analyze(text).matches_no_path
+}
+
+fn may_begin_path(literal: &Literal) -> bool {
+    literal.as_bytes().first().map_or(!literal.is_exact(), |first| *first == b'/')
 }
 
 /// Returns the path prefixes, other than `/`, under which all paths that match the regex lie.
 #[must_use]
 pub fn prefixes(text: &str) -> Vec<String> {
-    let Some(found) = literal_prefixes(text) else { return Vec::new() };
+    analyze(text).prefixes.clone()
+}
+
+fn common_path_prefixes(found: &[Literal]) -> Vec<String> {
     let Some(first) = found.first().and_then(|first| std::str::from_utf8(first.as_bytes()).ok()) else {
         return Vec::new();
     };

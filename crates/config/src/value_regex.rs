@@ -8,7 +8,11 @@ use std::{
 
 use regex::bytes::{Regex, RegexBuilder};
 
-use super::{path_regex, problem::Refusal};
+use super::{
+    path_regex,
+    problem::Refusal,
+    weak_cache::{WeakCache, source_hash},
+};
 
 /// Maximum size of a compiled expression, and of its cache on each thread.
 const REGEX_BYTES_MAX: usize = 512 << 10;
@@ -23,17 +27,22 @@ impl ValueRegex {
     /// # Errors
     /// Fails if the expression is malformed or too large.
     pub fn new(text: &str, ignore_case: bool) -> Result<Self, Refusal> {
+        static COMPILED: WeakCache<(String, Regex)> = WeakCache::new();
+        let source = source_hash([text, if ignore_case { "i" } else { "" }]);
+        COMPILED.get_or_build(source, || Ok((text.to_owned(), Self::compile(text, ignore_case)?))).map(Self)
+    }
+
+    fn compile(text: &str, ignore_case: bool) -> Result<Regex, Refusal> {
         // Check the text alone first, because an unbalanced `)` could otherwise escape the anchors.
         path_regex::check(text).map_err(|(problem, _)| (problem, None))?;
-        let regex = RegexBuilder::new(&format!("^(?:{text})$"))
+        RegexBuilder::new(&format!("^(?:{text})$"))
             .unicode(false)
             .case_insensitive(ignore_case)
             .dot_matches_new_line(true)
             .size_limit(REGEX_BYTES_MAX)
             .dfa_size_limit(REGEX_BYTES_MAX)
             .build()
-            .map_err(|_| ("the expression is too large, or ends in a comment".to_owned(), None))?;
-        Ok(Self(Arc::new((text.to_owned(), regex))))
+            .map_err(|_| ("the expression is too large, or ends in a comment".to_owned(), None))
     }
 
     /// Returns the expression as it was written.

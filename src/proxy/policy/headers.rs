@@ -4,11 +4,16 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use std::sync::Arc;
+
 use http::{HeaderMap, HeaderName, HeaderValue};
 use regex::Regex;
 
 use crate::{
-    config::document::{HeaderEdit, PolicyKind},
+    config::{
+        document::{HeaderEdit, PolicyKind},
+        rewrite_regex,
+    },
     proxy::policy::{
         credential::remove_underscore_aliases,
         step::{RequestStep, ResponseStep},
@@ -19,7 +24,7 @@ use crate::{
 #[derive(Debug)]
 struct CompiledHeaderEdit {
     settings: HeaderEdit,
-    replace: Vec<(HeaderName, Regex, String)>,
+    replace: Vec<(HeaderName, Arc<Regex>, String)>,
 }
 
 impl CompiledHeaderEdit {
@@ -27,7 +32,7 @@ impl CompiledHeaderEdit {
         // Compiling the regular expressions cannot fail, because configuration validation has already checked
         // them.
         let replace = settings.replace.iter().filter_map(|(name, value)| {
-            Some((name.clone(), Regex::new(&value.regex).ok()?, value.with.clone()))
+            Some((name.clone(), rewrite_regex::compile(&value.regex).ok()?, value.with.clone()))
         });
         Self { replace: replace.collect(), settings: settings.clone() }
     }

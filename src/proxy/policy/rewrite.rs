@@ -11,7 +11,7 @@ use http::{HeaderMap, HeaderValue, Uri};
 use regex::{Captures, Regex};
 
 use crate::{
-    config::document::PolicyKind,
+    config::{document::PolicyKind, rewrite_regex},
     proxy::{
         head::{
             headers::X_FORWARDED_PREFIX,
@@ -24,7 +24,7 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(super) struct Rewrite {
-    replace: Option<(Regex, String)>,
+    replace: Option<(Arc<Regex>, String)>,
     /// The template of the query parameters that `replace_path` adds.
     query: Option<String>,
     /// Whether `replace_path` removes the client's query.
@@ -44,8 +44,9 @@ impl Rewrite {
                 // checked it.
                 PolicyKind::ReplacePath(replace) => {
                     (rewrite.query, rewrite.drops_query) = (replace.query.clone(), !replace.keep_query);
-                    rewrite.replace =
-                        Regex::new(&replace.regex).ok().map(|regex| (regex, replace.with.clone()));
+                    rewrite.replace = rewrite_regex::compile(&replace.regex)
+                        .ok()
+                        .map(|regex| (regex, replace.with.clone()));
                 }
                 PolicyKind::StripPrefix(prefix) => {
                     rewrite.strip = HeaderValue::from_str(prefix).ok().map(|value| (prefix.clone(), value));
@@ -199,7 +200,10 @@ mod tests {
     }
 
     fn regex_rewrite(regex: &str, with: &str) -> Rewrite {
-        Rewrite { replace: Some((Regex::new(regex).unwrap(), with.to_owned())), ..Rewrite::default() }
+        Rewrite {
+            replace: Some((rewrite_regex::compile(regex).unwrap(), with.to_owned())),
+            ..Rewrite::default()
+        }
     }
 
     #[test]
@@ -245,7 +249,7 @@ mod tests {
     #[test]
     fn replacing_comes_before_stripping_before_adding() {
         let rewrite = Rewrite {
-            replace: Some((Regex::new("^/old").unwrap(), "/v1".to_owned())),
+            replace: Some((rewrite_regex::compile("^/old").unwrap(), "/v1".to_owned())),
             strip: Some(("/v1".to_owned(), HeaderValue::from_static("/v1"))),
             add: Some("/api".to_owned()),
             ..Rewrite::default()

@@ -180,8 +180,6 @@ const ANY_OF_MEMBERS: List<FnParser<String>> =
 const REPLACE_PATH_HINT: &str = "write { regex: \"^/old/(.*)$\", with: \"/new/$1\" }";
 const REPLACE_VALUE_HINT: &str = "write { regex: \"^https://\", with: \"http://\" }";
 const IN_FLIGHT_MAX: u64 = 10_000_000;
-/// Maximum size of a compiled regular expression.
-const REGEX_BYTES_MAX: usize = 256 << 10;
 
 /// A named policy, which contains each [`PolicyKind`] at most once.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -552,7 +550,7 @@ fn parse_media_type(field: &Field<'_>) -> Option<HeaderValue> {
 
 fn parse_regex(field: &Field<'_>) -> Option<String> {
     let text = field.text_as("a regular expression")?;
-    if let Err(error) = regex::RegexBuilder::new(text).size_limit(REGEX_BYTES_MAX).build() {
+    if let Err(error) = crate::rewrite_regex::compile(text) {
         let error = error.to_string();
         let reason = error.lines().last().unwrap_or_default().trim().trim_start_matches("error: ");
         field.problem(format!("`{}` is not a regular expression: {reason}", shown(text)), None);

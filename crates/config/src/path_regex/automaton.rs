@@ -5,13 +5,11 @@
 //! length of the path.
 
 use std::{
-    collections::HashMap,
     fmt,
     panic::{RefUnwindSafe, UnwindSafe},
-    sync::{Arc, LazyLock, Weak},
+    sync::Arc,
 };
 
-use parking_lot::Mutex;
 use regex_automata::{
     Anchored, Input, MatchKind, PatternSet,
     hybrid::dfa::{Cache, DFA},
@@ -20,7 +18,7 @@ use regex_automata::{
 };
 use regex_syntax::hir::{Hir, Look};
 
-use crate::sha256::sha256;
+use crate::weak_cache::{SourceHash, WeakCache, source_hash};
 
 /// Maximum compiled size of all regexes of one host.
 const COMPILED_BYTES_PER_HOST_MAX: usize = 16 << 20;
@@ -32,12 +30,12 @@ const CACHE_BYTES_MAX: usize = 16 << 20;
 const CACHE_BYTES_PER_STATE: usize = 40;
 
 /// The cache of compiled automata, by [`Automaton::key`].
-static AUTOMATA: LazyLock<Mutex<HashMap<RegexSetHash, Weak<Automaton>>>> = LazyLock::new(Mutex::default);
+static AUTOMATA: WeakCache<Automaton> = WeakCache::new();
 
 /// A compiled set of regexes, each identified by its index.
 pub struct Automaton {
     /// The SHA-256 hash of the regex sources.
-    key: RegexSetHash,
+    key: SourceHash,
     first: DfaSearcher,
     every: DfaSearcher,
 }
@@ -52,8 +50,6 @@ pub enum BuildError {
     #[error("{0}")]
     Syntax(String),
 }
-
-type RegexSetHash = [u8; 32];
 
 type DfaCacheFactory = Box<dyn Fn() -> Cache + Send + Sync + UnwindSafe + RefUnwindSafe>;
 
@@ -95,22 +91,12 @@ impl Automaton {
     /// Returns the cached automaton for these regexes, or compiles a new one.
     pub fn of(texts: &[impl AsRef<str>]) -> Result<Arc<Self>, BuildError> {
         let texts = || texts.iter().map(|text| text.as_ref());
-        // Hash the regexes into a cache key. The separator 0xff is unambiguous, because it never occurs in
-        // UTF-8.
-        let key = sha256(texts().flat_map(|text| text.bytes().chain([0xff])).collect::<Vec<u8>>());
-        let built = || AUTOMATA.lock();
-        if let Some(known) = built().get(&key).and_then(Weak::upgrade) {
-            return Ok(known);
-        }
-        let states = compile_nfa(texts(), COMPILED_BYTES_PER_HOST_MAX)?;
-        let first = DfaSearcher::new(states.clone(), MatchKind::LeftmostFirst)?;
-        let new = Arc::new(Self { key, first, every: DfaSearcher::new(states, MatchKind::All)? });
-        let mut built = built();
-        if built.len() == built.capacity() {
-            built.retain(|_, known| known.strong_count() > 0);
-        }
-        built.insert(key, Arc::downgrade(&new));
-        Ok(new)
+        let key = source_hash(texts());
+        AUTOMATA.get_or_build(key, || {
+            let states = compile_nfa(texts(), COMPILED_BYTES_PER_HOST_MAX)?;
+            let first = DfaSearcher::new(states.clone(), MatchKind::LeftmostFirst)?;
+            Ok(Self { key, first, every: DfaSearcher::new(states, MatchKind::All)? })
+        })
     }
 
     /// Returns the index of the first regex that matches the whole path.
