@@ -4,6 +4,8 @@
 //! because the library's own loader drops duplicate keys and expands aliases without limit.
 
 mod closers;
+mod fast_path;
+mod flow;
 mod surrogates;
 mod syntax;
 
@@ -45,6 +47,7 @@ pub struct Node {
 impl Node {
     /// Returns the text of a scalar, or `None` for a list or mapping.
     #[must_use]
+    #[inline]
     pub fn scalar_text(&self) -> Option<&str> {
         match &self.value {
             Value::Scalar { text, .. } => Some(text),
@@ -158,6 +161,10 @@ pub fn parse(text: &str) -> Result<Option<Node>, Problem> {
         ));
     }
     refuse_nul(text)?;
+    fast_path::parse(text).map_or_else(|| parse_with_library(text), |root| Ok(Some(root)))
+}
+
+fn parse_with_library(text: &str) -> Result<Option<Node>, Problem> {
     let text = &*joined(text);
     let mut builder = TreeBuilder::default();
     for event in Parser::new_from_str(text) {
@@ -197,13 +204,17 @@ fn refuse_nul(text: &str) -> Result<(), Problem> {
     Err(problem_at(Place { line, column }, "a NUL byte in the text".into(), Some("remove it".into())))
 }
 
+fn start_of(span: Span) -> Place {
+    Place { line: span.start.line(), column: span.start.col() + 1 }
+}
+
 fn problem_at(place: Place, problem: String, suggestion: Option<String>) -> Problem {
     Problem { line: place.line, column: place.column, ..Problem::general(problem, suggestion) }
 }
 
 impl TreeBuilder {
     fn handle_event(&mut self, event: Event<'_>, span: Span) -> Result<(), Problem> {
-        let place = Place { line: span.start.line(), column: span.start.col() + 1 };
+        let place = start_of(span);
         match event {
             Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentEnd => Ok(()),
             Event::DocumentStart(_) => {
@@ -233,7 +244,7 @@ impl TreeBuilder {
             }
             Event::Scalar(text, style, anchor, tag) => {
                 refuse_tag(tag.is_some(), place)?;
-                self.add_to_tree_size(1 + text.len() / 64, place)?;
+                self.add_to_tree_size(scalar_size(&text), place)?;
                 let style = if style == ScalarStyle::Plain { Style::Plain } else { Style::Quoted };
                 let value = Value::Scalar { text: text.into_owned(), style };
                 self.attach_node(Node { place, value }, 0, anchor)
@@ -320,10 +331,14 @@ fn nesting_too_deep_problem(place: Place) -> Problem {
     problem_at(place, format!("nested more than {DEPTH_MAX} levels deep"), None)
 }
 
+fn scalar_size(text: &str) -> usize {
+    1 + text.len() / 64
+}
+
 /// Returns a subtree's size in the units of [`TREE_SIZE_MAX`]. Recursion is bounded by [`DEPTH_MAX`].
 fn tree_size(node: &Node) -> usize {
     match &node.value {
-        Value::Scalar { text, .. } => 1 + text.len() / 64,
+        Value::Scalar { text, .. } => scalar_size(text),
         Value::List(items) => 1 + items.iter().map(tree_size).sum::<usize>(),
         Value::Map(pairs) => 1 + pairs.iter().map(|(k, v)| tree_size(k) + tree_size(v)).sum::<usize>(),
     }
