@@ -52,6 +52,7 @@ mod hostile;
 mod http2;
 mod import;
 mod imports;
+mod instance_sets;
 mod instance_waits;
 #[path = "../../crates/config/src/tests/json_schema.rs"]
 mod json_schema;

@@ -16,7 +16,7 @@ use tonic_health::pb::health_check_response::ServingStatus;
 
 use crate::grpc;
 use crate::guarded::{ROLES, SecuredNode, new_token};
-use crate::harness::{Events, TestService, call, eventually, get};
+use crate::harness::{Events, TestService, call, eventually, free_address, get};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -236,6 +236,26 @@ fn register_token_is_limited_to_its_own_services() {
 }
 
 #[test]
+fn register_token_replaces_only_its_own_sets_with_allowed_addresses() {
+    let node = SecuredNode::start();
+    node.wait_for_format(7);
+    let replace = |name: &str, address: SocketAddr| {
+        let set = json!({ "instances": [{ "address": address }] }).to_string();
+        node.json("shop", "PUT", &format!("/v1/services/{name}/instances"), &set)
+    };
+    let allowed = free_address();
+    assert_eq!(replace("shop-1", allowed).0, 200);
+    node.cluster.await_log(0, &["1 registered, 0 removed"], 1);
+    for ((status, response), expected) in [
+        (replace("web", allowed), "limited to the services"),
+        (replace("shop-1", node.admin()), "an address of a gateway node"),
+    ] {
+        assert!(status == 403 && response["detail"].as_str().unwrap().contains(expected), "{response}");
+    }
+    assert_eq!(node.json("shop", "GET", "/v1/services", "").1[0]["address"], json!(allowed));
+}
+
+#[test]
 fn register_token_cannot_route_to_the_gateways_own_ports() {
     let node = SecuredNode::start();
     node.wait_for_format(5);
@@ -338,6 +358,9 @@ fn register_token_quotas_are_enforced() {
     refused("b", 15_000, "`max_bytes`");
     assert_eq!(node.json("small", "DELETE", "/v1/services/a", "").0, 204);
     assert_eq!(register("d", 15_000).0, 201);
+    let set = json!({ "instances": [{ "address": free_address() }] }).to_string();
+    let (code, reply) = node.json("small", "PUT", "/v1/services/api/instances", &set);
+    assert!(code == 403 && reply["detail"].as_str().unwrap().contains("`max_instances`"), "{reply}");
     // Quotas are counted per token.
     assert_eq!(node.json("register", "POST", "/v1/services", r#"{"name":"api","address":"h:1"}"#).0, 201);
 }
