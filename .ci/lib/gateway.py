@@ -82,7 +82,7 @@ def cpu_seconds(pid):
     return time.clock_gettime(~pid << 3 | 2)
 
 
-def call(admin, method, path, body=None, headers=None, timeout=20, tls=None):
+def call(admin, method, path, body=None, headers=None, timeout=20, tls=None) -> tuple[int, http.client.HTTPMessage, str]:
     """The status, the headers and the text of one call at `admin`, an address; `tls`: the context to speak it with."""
     connection = http.client.HTTPSConnection(admin, timeout=timeout, context=tls) if tls else http.client.HTTPConnection(admin, timeout=timeout)
     try:
@@ -96,7 +96,7 @@ def call(admin, method, path, body=None, headers=None, timeout=20, tls=None):
 class Gateway:
     """A node with this document in force; `settings` are variables of the node file."""
 
-    def __init__(self, document, ports, **settings):
+    def __init__(self, document, ports, **settings) -> None:
         self.folder = tempfile.TemporaryDirectory(prefix="gogate-bench-")
         self.admin = free_port()
         file = pathlib.Path(self.folder.name) / "gateway.yaml"
@@ -123,7 +123,7 @@ class Gateway:
         for port in self.ports:
             wait_for(port, self.process)
 
-    def call(self, method, path, body=None, headers=None):
+    def call(self, method, path, body=None, headers=None) -> tuple[int, http.client.HTTPMessage, str]:
         return call(f"127.0.0.1:{self.admin}", method, path, body, headers)
 
     def apply(self, document):
@@ -137,10 +137,10 @@ class Gateway:
         found = re.search(rf"^{re.escape(sample)} (\S+)$", text, re.MULTILINE)
         return float(found.group(1)) if found else 0.0
 
-    def memory_kib(self):
+    def memory_kib(self) -> int:
         return memory_kib(self.process.pid)
 
-    def cpu_seconds(self):
+    def cpu_seconds(self) -> float:
         return cpu_seconds(self.process.pid)
 
     def __enter__(self):
@@ -154,7 +154,7 @@ class Gateway:
 class Origin:
     """nginx with one file of 1 KiB at /1k, which takes bodies, too."""
 
-    def __init__(self):
+    def __init__(self) -> None:
         self.folder = tempfile.TemporaryDirectory(prefix="gogate-origin-")
         self.port = free_port()
         folder = pathlib.Path(self.folder.name)
@@ -215,6 +215,6 @@ class Load:
         }
 
 
-def verdict(good, text):
+def verdict(good: bool, text: str) -> bool:
     print(f"{'ok' if good else 'not ok'} - {text}", flush=True)
     return good

@@ -19,8 +19,10 @@ use crate::{
     config::{
         Problem,
         document::Document,
-        named_parts::{DEFAULT_PART, Rights, has_named_parts, replace_part},
+        named_parts::{DEFAULT_PART, Rights, has_named_parts, replace_part_with_secrets},
+        references::SecretLookup,
     },
+    proxy::RoutingTable,
 };
 
 /// The first version of the cluster's storage format that supports dividing the configuration into named
@@ -90,6 +92,18 @@ pub fn merged(
     text: &str,
     rights: &Rights,
 ) -> Result<Option<MergedDocument>, Vec<Problem>> {
+    merged_on_node(current, part, text, rights, &RoutingTable::default(), None)
+}
+
+/// Like [`merged`], but reuses the unchanged components of the `running` table, and tries to fill in stored secrets.
+pub(super) fn merged_on_node(
+    current: &str,
+    part: &str,
+    text: &str,
+    rights: &Rights,
+    running: &RoutingTable,
+    lookup: Option<SecretLookup<'_>>,
+) -> Result<Option<MergedDocument>, Vec<Problem>> {
     // If the configuration is not divided into named parts, the submitted text replaces all of it and is
     // stored verbatim.
     if part == DEFAULT_PART
@@ -100,10 +114,12 @@ pub fn merged(
         let document = compile::check(text)?;
         return Ok((text != current).then(|| MergedDocument { content: text.into(), document }));
     }
-    let Some((content, document)) = replace_part(current, part, text, rights)? else { return Ok(None) };
+    let Some((content, document)) = replace_part_with_secrets(current, part, text, rights, lookup)? else {
+        return Ok(None);
+    };
     Ok(Some(MergedDocument {
         content: content.into(),
-        document: compile::ensure_document_compiles(document)?,
+        document: compile::ensure_changes_compile(document, running)?,
     }))
 }
 

@@ -371,3 +371,27 @@ fn part_scoped_token_can_change_only_its_part() {
     assert_eq!(get(cluster.web(0), "/").unwrap().status, 404);
     assert_eq!(config_call(admin, "DELETE", "/parts/shop", &shop, "").status, 200);
 }
+
+#[test]
+fn changes_to_a_large_json_part_reach_every_node_and_survive_a_restart() {
+    let mut cluster = TestCluster::start(2);
+    put_config(cluster.admin(0), "", BASE_DOCUMENT);
+    let part = |numbers: std::ops::Range<usize>| {
+        let route = |n| json!({ "name": format!("r{n}"), "match": { "host": format!("h{n}.test") }, "respond": { "body": format!("é {n}") } });
+        json!({ "routes": numbers.map(route).collect::<Vec<_>>() })
+    };
+    let put = |node, numbers| put_config(cluster.admin(node), "/parts/generated", &part(numbers).to_string());
+    put(0, 0..500);
+    put(0, 0..501);
+    assert_eq!(put(1, 1..502), put(0, 1..502), "an unchanged part creates no version");
+    let read = |path| config_call(cluster.admin(0), "GET", path, &[], "").text();
+    assert_eq!(yaml_to_json(&read("/parts/generated")), part(1..502));
+    let whole = read("");
+    assert!(whole.starts_with("# the platform's\n") && whole.lines().count() < 520, "{whole}");
+    assert_eq!(response_body_for_host(&cluster, "h501.test"), "é 501");
+    cluster.kill(0);
+    cluster.start_node(0);
+    cluster.wait_until_ready();
+    assert_eq!(response_body_for_host(&cluster, "h501.test"), "é 501");
+    assert_ne!(response_body_for_host(&cluster, "h0.test"), "é 0");
+}

@@ -116,7 +116,7 @@ fn parse_and_validate(text: &str, report: Report) -> Result<(Document, Vec<Probl
     read_tree(&parse_root(text)?, report, &mut Resolver::offline())
 }
 
-fn parse_root(text: &str) -> Result<yaml::Node, Vec<Problem>> {
+pub(super) fn parse_root(text: &str) -> Result<yaml::Node, Vec<Problem>> {
     let root = yaml::parse(text).map_err(|problem| vec![problem])?;
     root.filter(|root| !field::is_null(root))
         .ok_or_else(|| vec![Problem::general(EMPTY_DOCUMENT_MESSAGE, example_suggestion())])
@@ -125,6 +125,13 @@ fn parse_root(text: &str) -> Result<yaml::Node, Vec<Problem>> {
 /// Validates a parsed YAML tree, which may combine several source files.
 pub(super) fn validate_yaml_tree(root: &yaml::Node) -> Result<Document, Vec<Problem>> {
     read_tree(root, Report::default(), &mut Resolver::offline()).map(|(document, _)| document)
+}
+
+/// Validates a parsed YAML tree with its stored secrets filled in. Returns `None` if there is any problem, because the
+/// messages could quote a secret.
+pub(super) fn validate_with_secrets(root: &yaml::Node, lookup: SecretLookup<'_>) -> Option<Document> {
+    let (document, _) = read_tree(root, Report::default(), &mut Resolver::new(lookup)).ok()?;
+    Some(document).filter(|document| document.secrets.unresolved().next().is_none())
 }
 
 fn example_suggestion() -> Option<String> {

@@ -11,7 +11,7 @@ use std::{
 
 use super::{
     key::Key,
-    problem::{Place, Report, shown},
+    problem::{Place, Report, shown, shown_or_borrowed},
     reference_syntax::secret_name,
     yaml::{Node, Style, Value},
 };
@@ -57,6 +57,9 @@ const FOREIGN_KEY_NAMES: &[(&str, &str)] = &[
     ("url", "address"),
     ("ssl", "tls"),
 ];
+
+/// Up to this many keys, a scan finds duplicates faster than a hash table.
+const SCANNED_KEYS_MAX: usize = 16;
 
 /// A YAML node with the context needed to report problems in it.
 #[derive(Clone)]
@@ -128,8 +131,9 @@ impl<'a> Field<'a> {
             );
             return None;
         };
-        let mut entries = Vec::new();
-        for (name, place, field) in self.pairs("a mapping")? {
+        let pairs = self.pairs("a mapping")?;
+        let mut entries = Vec::with_capacity(pairs.len());
+        for (name, place, field) in pairs {
             // Accept the key `true` in place of `on`, because Helm and other YAML 1.1 tools convert `on` to a
             // boolean.
             let is_on =
@@ -203,8 +207,8 @@ impl<'a> Field<'a> {
             self.report_unexpected_value(expected);
             return None;
         };
-        let mut first: HashMap<&str, Place> = HashMap::with_capacity(pairs.len());
-        let mut read = Vec::with_capacity(pairs.len());
+        let mut first: HashMap<&str, Place> = HashMap::new();
+        let mut read: Vec<(&str, Place, Field<'_>)> = Vec::with_capacity(pairs.len());
         for (key, value) in pairs {
             let Value::Scalar { text, style } = &key.value else {
                 let problem = format!("a key must be text, found {}", describe_value(key));
@@ -221,7 +225,13 @@ impl<'a> Field<'a> {
                 continue;
             }
             let path = join_key_path(&self.path, text);
-            if let Some(earlier) = first.insert(text, key.place) {
+            let earlier = match pairs.len() {
+                ..=SCANNED_KEYS_MAX => {
+                    read.iter().find(|(name, ..)| *name == text.as_str()).map(|(_, place, _)| *place)
+                }
+                _ => first.insert(text, key.place),
+            };
+            if let Some(earlier) = earlier {
                 let problem = format!(
                     "`{}` is here on line {} and on line {}",
                     shown(text),
@@ -608,6 +618,6 @@ impl Display for WordList<'_> {
 }
 
 fn join_key_path(path: &str, key: &str) -> String {
-    let key = shown(key);
-    if path.is_empty() { key } else { format!("{path}.{key}") }
+    let key = shown_or_borrowed(key);
+    if path.is_empty() { key.into_owned() } else { [path, ".", &key].concat() }
 }

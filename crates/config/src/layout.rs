@@ -8,22 +8,34 @@ mod block;
 
 use std::collections::HashMap;
 
-use self::block::{Block, Collection, indent, members};
+use self::block::{Block, Collection, DEFAULT_INDENTATION, indent, members};
 use crate::{
+    merge::is_same,
     saved_text,
     serialize::{flow_text, serialize_tree},
     yaml::{self, Node, Value},
 };
 
+/// In a collection with more members than this, each new member is written on one line. Such lines are much faster to
+/// parse, which every node does for every version.
+const BLOCK_STYLE_MEMBERS_MAX: usize = 100;
+
 /// The texts whose layout is reused.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Sources<'a> {
+pub(crate) struct Sources<T> {
     /// The text that determines the order of the sections and the comments around them.
-    pub(crate) frame: &'a str,
+    pub(crate) frame: T,
     /// A text whose entries take precedence over those of the frame.
-    pub(crate) preferred: &'a str,
+    pub(crate) preferred: T,
     /// A text for the entries that the frame lacks.
-    pub(crate) fallback: &'a str,
+    pub(crate) fallback: T,
+}
+
+/// A text with its tree, which is `None` if the text is empty or invalid.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct ParsedText<'a> {
+    pub(crate) text: &'a str,
+    pub(crate) root: Option<&'a Node>,
 }
 
 #[derive(Clone, Copy)]
@@ -32,14 +44,24 @@ struct Writer {
 }
 
 /// Returns YAML that parses to `tree`, with as much of the layout of `sources` as possible.
-pub(crate) fn rewrite(tree: &Node, sources: Sources<'_>) -> String {
-    let texts = [sources.preferred, sources.frame, sources.fallback].map(saved_text::without_mark);
+pub(crate) fn rewrite(tree: &Node, sources: Sources<&str>) -> String {
+    let texts = [sources.preferred, sources.frame, sources.fallback];
     let roots = texts.map(|text| yaml::parse(text).ok().flatten());
-    let [mut preferred, frame, fallback] = [0, 1, 2].map(|index| {
-        roots[index].as_ref().and_then(|root| Collection::split(texts[index], root)).unwrap_or_default()
-    });
+    let [preferred, frame, fallback] =
+        [0, 1, 2].map(|index| ParsedText { text: texts[index], root: roots[index].as_ref() });
+    rewrite_parsed(tree.clone(), Sources { frame, preferred, fallback }).0
+}
+
+/// Like [`rewrite`], for sources that are already parsed. If the result was parsed to verify it, that tree is returned too.
+pub(crate) fn rewrite_parsed(mut tree: Node, sources: Sources<ParsedText<'_>>) -> (String, Option<Node>) {
+    let [mut preferred, frame, fallback] =
+        [sources.preferred, sources.frame, sources.fallback].map(|source| {
+            source
+                .root
+                .and_then(|root| Collection::split(saved_text::without_mark(source.text), root))
+                .unwrap_or_default()
+        });
     preferred.blocks.iter_mut().for_each(Block::move_comments_inside);
-    let mut tree = tree.clone();
     if let Value::Map(sections) = &mut tree.value {
         // Keep the order of the sections, because an anchor must precede its aliases.
         let order: Vec<_> =
@@ -60,13 +82,15 @@ pub(crate) fn rewrite(tree: &Node, sources: Sources<'_>) -> String {
         }
         text + &frame.trailing_comments
     };
-    let is_exact = |text: &String| yaml::parse(text).ok().flatten().is_some_and(|root| is_same(&root, &tree));
-    [true, false].into_iter().map(attempt).find(is_exact).unwrap_or_else(|| serialize_tree(&tree, false))
-}
-
-/// Compares two trees, including the order of their keys and repeated keys.
-fn is_same(one: &Node, other: &Node) -> bool {
-    serialize_tree(one, true) == serialize_tree(other, true)
+    let verify = |text: String| {
+        let root = yaml::parse(&text).ok()?.filter(|root| is_same(root, &tree))?;
+        Some((text, Some(root)))
+    };
+    [true, false]
+        .into_iter()
+        .map(attempt)
+        .find_map(verify)
+        .unwrap_or_else(|| (serialize_tree(&tree, false), None))
 }
 
 impl Writer {
@@ -80,7 +104,16 @@ impl Writer {
         candidates: &[&Block<'_>],
         is_section: bool,
     ) -> String {
-        let Some(model) = model else { return serialize_member(key, value) };
+        let Some(model) = model else {
+            return match has_large_collection(value) {
+                true => format!(
+                    "{}\n{}",
+                    member_prefix(key),
+                    indent(&self.collection(value, &[]), DEFAULT_INDENTATION)
+                ),
+                false => serialize_member(key, value),
+            };
+        };
         if self.keeps_aliases || !model.may_have_alias() {
             if is_same(model.value, value) {
                 return model.text.clone();
@@ -109,8 +142,13 @@ impl Writer {
             by_name.entry(block.name).or_insert(block);
         }
         let mut text = String::new();
-        for (name, key, value) in members(value) {
+        let members = members(value);
+        for &(name, key, value) in &members {
             let model = by_name.remove(name);
+            if model.is_none() && members.len() > BLOCK_STYLE_MEMBERS_MAX {
+                text.extend([&member_prefix(key), " ", &flow_text(value), "\n"]);
+                continue;
+            }
             text.extend(model.map(|block| block.comments.as_str()));
             text += &self.member(key, value, model, model.as_slice(), false);
         }
@@ -119,6 +157,13 @@ impl Writer {
         );
         text
     }
+}
+
+/// Returns whether `node` is or contains a large collection of other collections.
+fn has_large_collection(node: &Node) -> bool {
+    let members = members(node);
+    let mut nested = members.iter().map(|(.., value)| *value).filter(|value| value.scalar_text().is_none());
+    nested.any(|value| members.len() > BLOCK_STYLE_MEMBERS_MAX || has_large_collection(value))
 }
 
 fn member_prefix(key: Option<&Node>) -> String {

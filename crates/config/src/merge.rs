@@ -61,14 +61,44 @@ pub(super) fn yaml_to_json(node: &Node) -> Value {
 
 /// Converts an unquoted scalar to JSON. It becomes a number only if that preserves its exact text.
 pub fn plain_scalar_to_json(text: &str) -> Value {
+    non_string_value(text).unwrap_or_else(|| Value::String(text.to_owned()))
+}
+
+/// Returns the value of an unquoted scalar, or `None` if the scalar is a string.
+fn non_string_value(text: &str) -> Option<Value> {
     match text {
-        "" | "~" | "null" | "Null" | "NULL" => Value::Null,
-        "true" | "True" | "TRUE" => Value::Bool(true),
-        "false" | "False" | "FALSE" => Value::Bool(false),
-        _ => match serde_json::from_str::<Number>(text) {
-            Ok(number) if number.to_string() == text => Value::Number(number),
-            _ => Value::String(text.to_owned()),
-        },
+        "" | "~" | "null" | "Null" | "NULL" => Some(Value::Null),
+        "true" | "True" | "TRUE" => Some(Value::Bool(true)),
+        "false" | "False" | "FALSE" => Some(Value::Bool(false)),
+        _ if text.starts_with(|c: char| c.is_ascii_digit() || c == '-') => {
+            serde_json::from_str::<Number>(text)
+                .ok()
+                .filter(|number| number.to_string() == text)
+                .map(Value::Number)
+        }
+        _ => None,
+    }
+}
+
+/// Compares the JSON values of two trees, including the order of their keys and repeated keys.
+pub(crate) fn is_same(one: &Node, other: &Node) -> bool {
+    use yaml::Value::{List, Map, Scalar};
+    match (&one.value, &other.value) {
+        (Scalar { text, style }, Scalar { text: other_text, style: other_style }) => {
+            (text == other_text && (style == other_style || non_string_value(text).is_none()))
+                || yaml_to_json(one) == yaml_to_json(other)
+        }
+        (List(one), List(other)) => {
+            one.len() == other.len() && one.iter().zip(other).all(|(a, b)| is_same(a, b))
+        }
+        (Map(one), Map(other)) => {
+            one.len() == other.len()
+                && one
+                    .iter()
+                    .zip(other)
+                    .all(|(a, b)| a.0.scalar_text() == b.0.scalar_text() && is_same(&a.1, &b.1))
+        }
+        _ => false,
     }
 }
 

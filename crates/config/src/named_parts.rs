@@ -11,7 +11,9 @@ mod rights;
 
 pub use entries::{Entries, has_named_parts, redacted_part, text_of_part};
 pub use removals::{sweeping_removals, truncation};
-pub use replace::{check_ownership, keep_parts, refuse_empty, replace_part, with_other_parts};
+pub use replace::{
+    check_ownership, keep_parts, refuse_empty, replace_part, replace_part_with_secrets, with_other_parts,
+};
 pub use rights::{Limited, Rights};
 
 pub use super::document::DEFAULT_PART;

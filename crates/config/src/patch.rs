@@ -27,7 +27,7 @@ pub fn patch_document(content: &str, patch: &serde_json::Value) -> Result<String
         merge_node(&mut tree, changes);
         return Ok(rewrite(
             &tree,
-            Sources { frame: &without_secrets_in_comments(content), ..Sources::default() },
+            Sources { frame: &*without_secrets_in_comments(content), ..Sources::default() },
         ));
     }
     merge(content, patch)

@@ -1,6 +1,7 @@
 //! Validation errors and warnings, with source positions and suggestions.
 
 use std::{
+    borrow::Cow,
     cell::{Cell, RefCell},
     fmt,
     path::PathBuf,
@@ -246,11 +247,19 @@ fn sort_by_position(mut problems: Vec<Problem>) -> Vec<Problem> {
 /// Prepares a value for an error message by truncating it and escaping control characters.
 #[must_use]
 pub fn shown(value: &str) -> String {
+    shown_or_borrowed(value).into_owned()
+}
+
+/// Like [`shown`], but does not copy an ordinary key or name.
+pub(crate) fn shown_or_borrowed(value: &str) -> Cow<'_, str> {
+    if value.len() <= QUOTED_CHARS_MAX && value.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return value.into();
+    }
     let mut shown: String = value.chars().take(QUOTED_CHARS_MAX).flat_map(escape_control).collect();
     if value.chars().nth(QUOTED_CHARS_MAX).is_some() {
         shown.push('…');
     }
-    shown
+    shown.into()
 }
 
 fn escape_control(c: char) -> impl Iterator<Item = char> {

@@ -43,6 +43,12 @@ struct RedactionRule {
     inside: Option<NestedKeys>,
 }
 
+/// One step of a key path.
+enum PathStep<'a> {
+    Key(&'a str),
+    Index(usize),
+}
+
 /// The secrets found in a document.
 #[derive(Default)]
 struct DocumentSecrets {
@@ -75,13 +81,24 @@ pub fn redact(text: &str) -> Cow<'_, str> {
 
 /// Redacts only the comments that quote a secret. Comments that are carried over to a new version need this, because
 /// they would become readable if that version replaces the secret.
-pub(crate) fn without_secrets_in_comments(text: &str) -> String {
+pub(crate) fn without_secrets_in_comments(text: &str) -> Cow<'_, str> {
+    let root = text.contains('#').then(|| yaml::parse(text).ok()).flatten().flatten();
+    redact_secrets_in_comments(text, root.as_ref())
+}
+
+/// Like [`without_secrets_in_comments`], for a text that has already been parsed into `root`.
+pub(crate) fn redact_secrets_in_comments<'a>(text: &'a str, root: Option<&Node>) -> Cow<'a, str> {
     let text = yaml::joined(text);
-    let Some(root) = text.contains('#').then(|| yaml::parse(&text).ok()).flatten().flatten() else {
-        return text.into_owned();
-    };
-    let prefix_index = DocumentSecrets::find_in(&root).prefix_index;
-    DocumentSecrets { prefix_index, ..DocumentSecrets::default() }.redact_text(&text)
+    let Some(root) = root.filter(|_| text.contains('#')) else { return text };
+    let prefix_index = DocumentSecrets::find_in(root).prefix_index;
+    // Only the parser can tell a comment from a `#` in a value. Skip that slow step if neither quotes a secret.
+    let mut candidates = text.lines().filter_map(|line| Some(&line[line.find('#')?..]));
+    if !candidates
+        .any(|rest| prefix_index.matches_any_prefix(rest) || prefix_index.matches_short_secret(rest))
+    {
+        return text;
+    }
+    DocumentSecrets { prefix_index, ..DocumentSecrets::default() }.redact_text(&text).into()
 }
 
 fn redact_preprocessed_text(text: &str) -> Cow<'_, str> {
@@ -110,7 +127,7 @@ fn is_fully_redacted(root: &Node) -> bool {
 pub(super) fn reject_redaction_placeholders(root: &Node, report: &Report) {
     visit_secrets(root, &mut Vec::new(), RedactionRule::for_document_root(), &mut |node, shown, path| {
         if is_redaction_placeholder(node, &shown) {
-            let path = path.join(".").replace(".[", "[");
+            let path = format_key_path(path);
             let suggestion = "write what belongs here, which `gogate config get --secrets` has; a mark keeps it only where the current version shows the same one";
             report.add(node.place, &path, format!("`{MARK}` is no secret"), Some(suggestion.into()));
         }
@@ -171,13 +188,22 @@ fn redacted_form(text: &str, secrecy: Secrecy) -> Option<Cow<'static, str>> {
     }
 }
 
+fn format_key_path(path: &[PathStep<'_>]) -> String {
+    let steps = path.iter().enumerate().map(|(position, step)| match step {
+        PathStep::Key(key) if position == 0 => (*key).to_owned(),
+        PathStep::Key(key) => format!(".{key}"),
+        PathStep::Index(index) => format!("[{index}]"),
+    });
+    steps.collect()
+}
+
 /// Calls `visit` with each secret, its replacement and its key path. Recursion is bounded by the parser's
 /// depth limit.
-fn visit_secrets(
-    node: &Node,
-    path: &mut Vec<String>,
+fn visit_secrets<'a>(
+    node: &'a Node,
+    path: &mut Vec<PathStep<'a>>,
     known: RedactionRule,
-    visit: &mut impl FnMut(&Node, Cow<'static, str>, &[String]),
+    visit: &mut impl FnMut(&Node, Cow<'static, str>, &[PathStep<'_>]),
 ) {
     match &node.value {
         Value::Scalar { text, .. } => {
@@ -187,7 +213,7 @@ fn visit_secrets(
         }
         Value::List(items) => {
             for (place, item) in items.iter().enumerate() {
-                path.push(format!("[{place}]"));
+                path.push(PathStep::Index(place));
                 visit_secrets(item, path, known, visit);
                 path.pop();
             }
@@ -195,7 +221,7 @@ fn visit_secrets(
         Value::Map(pairs) => {
             for (key, value) in pairs {
                 let Value::Scalar { text, .. } = &key.value else { continue };
-                path.push(text.clone());
+                path.push(PathStep::Key(text));
                 visit_secrets(value, path, known.child(text), visit);
                 path.pop();
             }

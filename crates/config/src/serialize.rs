@@ -97,8 +97,8 @@ fn write_yaml(node: &Node, indent: usize, out: &mut String) {
 fn write_json(node: &Node, indent: usize, out: &mut String) {
     let (members, ends): (Vec<(Option<&Node>, &Node)>, _) = match &node.value {
         Value::Scalar { text, style } => {
-            return match merge::plain_scalar_to_json(text) {
-                value if *style == Style::Plain && !value.is_string() => out.push_str(&value.to_string()),
+            return match (*style == Style::Plain).then(|| merge::plain_scalar_to_json(text)) {
+                Some(value) if !value.is_string() => out.push_str(&value.to_string()),
                 _ => write_quoted_string(text, out),
             };
         }

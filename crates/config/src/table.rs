@@ -154,7 +154,7 @@ impl<K> RequiredKey<K> {
 }
 
 fn field<'a, 's>(section: &'s Section<'a>, name: &str) -> Option<&'s Field<'a>> {
-    section.get(name.trim_start_matches("r#"))
+    section.get(name.strip_prefix("r#").unwrap_or(name))
 }
 
 impl<T, K: ValueParser<T>> Rule<Option<T>> for OptionalKey<K> {
@@ -310,7 +310,8 @@ macro_rules! section {
 
         $(impl $Default for $Section {
             fn default() -> Self {
-                $crate::table::Table::empty()
+                static DEFAULTS: std::sync::LazyLock<$Section> = std::sync::LazyLock::new($crate::table::Table::empty);
+                DEFAULTS.clone()
             }
         })?
     };

@@ -44,7 +44,11 @@ impl PreparedDocument {
         content: &Arc<str>,
         parsed: Option<Document>,
     ) -> Result<Self, PrepareError> {
-        let (document, warnings) = match parsed.filter(|document| document.secrets.0.is_empty()) {
+        let has_current_secrets = |document: &Document| {
+            document.secrets.unresolved().next().is_none()
+                && !document.secrets.is_outdated(|name| secrets.value(name).ok())
+        };
+        let (document, warnings) = match parsed.filter(has_current_secrets) {
             // An already parsed document was submitted through this node. Omit its validation warnings,
             // because the submitting client has received them.
             Some(document) => (document, Vec::new()),

@@ -131,10 +131,18 @@ pub(crate) fn ensure_entries_compile(
 /// Returns the document if it compiles to a routing table. A document whose stored secrets are not filled in
 /// yet passes, because every node compiles it with their values before it is activated.
 pub(crate) fn ensure_document_compiles(document: Document) -> Result<Document, Vec<Problem>> {
+    ensure_changes_compile(document, &RoutingTable::default())
+}
+
+/// Like [`ensure_document_compiles`], but does not load the components again that the `running` table already has.
+pub(crate) fn ensure_changes_compile(
+    document: Document,
+    running: &RoutingTable,
+) -> Result<Document, Vec<Problem>> {
     if document.secrets.unresolved().next().is_some() {
         return Ok(document);
     }
-    let compiled = RoutingTable::compile(0, &document, &BTreeMap::new(), &RoutingTable::default());
+    let compiled = RoutingTable::compile(0, &document, &BTreeMap::new(), running);
     compiled.map_err(|error| local_failure(&error))?;
     Ok(document)
 }

@@ -1,11 +1,13 @@
 //! Cuts block-style YAML into the lines of each mapping pair or list item.
 
+use std::borrow::Cow;
+
 use crate::{
     given::child,
     yaml::{Node, Value},
 };
 
-const DEFAULT_INDENTATION: usize = 2;
+pub(super) const DEFAULT_INDENTATION: usize = 2;
 
 /// The source text of a mapping or list, without its indentation.
 #[derive(Default)]
@@ -95,7 +97,7 @@ impl<'a> Collection<'a> {
                     name,
                     value,
                     comments: std::mem::take(&mut comments),
-                    text: format!("{line}\n"),
+                    text: [line, "\n"].concat(),
                 });
             } else {
                 blocks.last_mut()?.text.extend([std::mem::take(&mut comments).as_str(), line, "\n"]);
@@ -150,10 +152,10 @@ impl<'a> Block<'a> {
         self.text.insert_str(offset, &indent(&comments, self.nested_indentation()));
     }
 
-    fn nested_text(&self) -> Option<String> {
+    fn nested_text(&self) -> Option<Cow<'_, str>> {
         match self.header()? {
-            "" => Some(self.text.replacen('-', " ", 1)),
-            _ => Some(self.text.split_once('\n')?.1.to_owned()),
+            "" => Some(self.text.replacen('-', " ", 1).into()),
+            _ => Some(self.text.split_once('\n')?.1.into()),
         }
     }
 }

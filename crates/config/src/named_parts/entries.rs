@@ -6,13 +6,14 @@
 use std::{
     borrow::Cow,
     collections::{BTreeMap, HashMap},
+    sync::Arc,
 };
 
 use crate::{
     document::{DEFAULT_PART, Document},
     field::{Field, is_null},
     given::{child, empty_mapping},
-    layout::{Sources, rewrite},
+    layout::{ParsedText, Sources, rewrite, rewrite_parsed},
     merge,
     problem::{Place, Problem, Report},
     redact::redact,
@@ -45,7 +46,7 @@ pub(super) struct DocumentEntry {
     /// The value of the entry's `part` key, if present.
     pub(super) part: Option<String>,
     /// The entry's YAML value, with the `part` key removed.
-    pub(super) node: Node,
+    pub(super) node: Arc<Node>,
 }
 
 /// Returns whether any entry of the document has a `part` key other than `default`.
@@ -83,6 +84,40 @@ pub fn redacted_part(whole: &str, part: &str) -> Result<String, Problem> {
     Ok(rewrite(&tree, Sources { frame, fallback, preferred: "" }))
 }
 
+pub(super) fn is_json(text: &str) -> bool {
+    text.trim_start().starts_with('{')
+}
+
+/// Returns the name and the `part` key of each entry in a section. An entry is omitted only if a problem is reported.
+fn names_and_parts(section: &str, field: &Field<'_>) -> Vec<(String, Option<String>)> {
+    let read = |name: &str, entry: &Field<'_>| {
+        let part = entry.child_exact("part").filter(|part| !part.is_null()).and_then(|part| part.name());
+        (name.to_owned(), part.map(str::to_owned))
+    };
+    if section == "routes" {
+        let routes = field.list("routes").unwrap_or_default();
+        routes
+            .iter()
+            .map(|route| {
+                read(child(route.node, "name").and_then(Node::scalar_text).unwrap_or_default(), route)
+            })
+            .collect()
+    } else {
+        field.named_entries().unwrap_or_default().iter().map(|(name, entry)| read(name, entry)).collect()
+    }
+}
+
+/// Removes the items or values of a top-level section, and returns them in their order.
+fn take_members(root: &mut Node, section: &str) -> Vec<Node> {
+    let Value::Map(sections) = &mut root.value else { return Vec::new() };
+    let position = sections.iter().position(|(key, _)| key.scalar_text() == Some(section));
+    match position.map(|position| sections.swap_remove(position).1.value) {
+        Some(Value::List(items)) => items,
+        Some(Value::Map(pairs)) => pairs.into_iter().map(|(_, value)| value).collect(),
+        Some(Value::Scalar { .. }) | None => Vec::new(),
+    }
+}
+
 fn string_node(text: &str, place: Place) -> Node {
     Node { place, value: Value::Scalar { text: text.to_owned(), style: Style::Quoted } }
 }
@@ -107,33 +142,36 @@ impl Entries {
 
     /// Like [`Self::parse`], but returns all problems. The error list is never empty.
     pub(super) fn read(text: &str) -> Result<Self, Vec<Problem>> {
-        let mut entries = Self { is_json: text.trim_start().starts_with('{'), ..Self::default() };
         let root = yaml::parse(text).map_err(|problem| vec![problem])?;
-        let Some(root) = root.filter(|root| !is_null(root)) else { return Ok(entries) };
-        let report = Report::default();
-        let top = Field { node: &root, path: String::new(), report: &report }.section(Document::keys());
-        for key in Document::keys() {
-            if let Some(field) = top.as_ref().and_then(|top| top.get(key.name)) {
-                entries.add_section(key.name, field);
-            }
-        }
-        if report.is_empty() { Ok(entries) } else { Err(report.into_problems()) }
+        Self::from_tree(root, is_json(text))
     }
 
-    fn add_section(&mut self, section: &'static str, field: &Field<'_>) {
-        let is_empty = matches!(&field.node.value, Value::Map(pairs) if pairs.is_empty());
-        if !OWNABLE_SECTIONS.contains(&section) || (section == "listeners" && is_empty) {
-            self.settings.push((section, field.node.clone()));
-        } else if section == "routes" {
-            for item in field.list("routes").unwrap_or_default() {
-                let name = item.child_exact("name").and_then(|name| name.scalar()).unwrap_or_default();
-                self.all.push(DocumentEntry::from_field(section, name, &item));
+    /// Splits a parsed document, whose nodes are moved into the entries.
+    pub(super) fn from_tree(root: Option<Node>, is_json: bool) -> Result<Self, Vec<Problem>> {
+        let mut entries = Self { is_json, ..Self::default() };
+        let Some(mut root) = root.filter(|root| !is_null(root)) else { return Ok(entries) };
+        let (report, mut sections) = (Report::default(), Vec::new());
+        let top = Field { node: &root, path: String::new(), report: &report }.section(Document::keys());
+        for section in Document::keys().iter().map(|key| key.name) {
+            let Some(field) = top.as_ref().and_then(|top| top.get(section)) else { continue };
+            let is_empty = matches!(&field.node.value, Value::Map(pairs) if pairs.is_empty());
+            if !OWNABLE_SECTIONS.contains(&section) || (section == "listeners" && is_empty) {
+                entries.settings.push((section, field.node.clone()));
+            } else {
+                sections.push((section, names_and_parts(section, field)));
             }
-        } else {
-            let named = field.named_entries().unwrap_or_default();
-            self.all
-                .extend(named.iter().map(|(name, field)| DocumentEntry::from_field(section, name, field)));
         }
+        drop(top);
+        if !report.is_empty() {
+            return Err(report.into_problems());
+        }
+        for (section, names) in sections {
+            let members = names.into_iter().zip(take_members(&mut root, section));
+            entries
+                .all
+                .extend(members.map(|((name, part), node)| DocumentEntry::new(section, name, part, node)));
+        }
+        Ok(entries)
     }
 
     /// Returns the part that owns the entry `name` in `section`, or `None` if there is no such entry.
@@ -174,7 +212,18 @@ impl Entries {
     }
 
     /// Serializes the whole document with the comments and anchors of `sources`.
-    pub(super) fn text(&self, sources: Sources<'_>) -> String {
+    pub(super) fn text(&self, sources: Sources<&str>) -> String {
+        let tree = self.tree_to_store();
+        if self.is_json { serialize_tree(&tree, true) } else { rewrite(&tree, sources) }
+    }
+
+    /// Like [`Self::text`], with the arguments and the result of [`rewrite_parsed`].
+    pub(super) fn text_from_parsed(&self, sources: Sources<ParsedText<'_>>) -> (String, Option<Node>) {
+        let tree = self.tree_to_store();
+        if self.is_json { (serialize_tree(&tree, true), None) } else { rewrite_parsed(tree, sources) }
+    }
+
+    fn tree_to_store(&self) -> Node {
         let mut tree = self.to_yaml_tree(None);
         // Write `services: {}` for an empty document, because validation rejects a bare `{}`.
         if let Value::Map(pairs) = &mut tree.value
@@ -182,7 +231,26 @@ impl Entries {
         {
             pairs.push((string_node("services", tree.place), empty_mapping(tree.place)));
         }
-        if self.is_json { serialize_tree(&tree, true) } else { rewrite(&tree, sources) }
+        tree
+    }
+
+    /// Returns whether both documents have the same values, regardless of formatting and the order of keys.
+    pub(super) fn has_same_values(&self, other: &Self) -> bool {
+        let is_equal = |one: &Node, other: &Node| {
+            merge::is_same(one, other) || merge::yaml_to_json(one) == merge::yaml_to_json(other)
+        };
+        // Look for a changed entry first, which avoids copying both documents.
+        let has_same_entries = || {
+            let others = other.by_name();
+            self.all.iter().all(|entry| {
+                others
+                    .get(&(entry.section, &*entry.name))
+                    .is_some_and(|other| is_equal(&entry.node, &other.node))
+            })
+        };
+        self.all.len() == other.all.len()
+            && has_same_entries()
+            && is_equal(&self.to_yaml_tree(None), &other.to_yaml_tree(None))
     }
 
     /// Builds a YAML tree of the entries that `part` owns. If `part` is `None`, the tree has all entries,
@@ -191,7 +259,7 @@ impl Entries {
         let nowhere = Place::default();
         let has = |owner: &str| part.is_none_or(|part| part == owner);
         let node = |entry: &DocumentEntry| {
-            if part.is_some() { entry.node.clone() } else { entry.node_with_part_key() }
+            if part.is_some() { Node::clone(&entry.node) } else { entry.node_with_part_key() }
         };
         let mut sections = Vec::new();
         for key in Document::keys() {
@@ -224,7 +292,7 @@ impl Entries {
     /// Clears all source positions of the stored document, so that line numbers in errors refer only to the
     /// text that the caller submitted.
     pub(super) fn clear_positions(&mut self) {
-        self.all.iter_mut().for_each(|entry| clear_positions(&mut entry.node));
+        self.all.iter_mut().for_each(|entry| clear_positions(Arc::make_mut(&mut entry.node)));
         self.settings.iter_mut().for_each(|(_, node)| clear_positions(node));
     }
 
@@ -256,16 +324,16 @@ impl Entries {
 }
 
 impl DocumentEntry {
-    fn from_field(section: &'static str, name: &str, field: &Field<'_>) -> Self {
-        let part = field.child_exact("part").filter(|part| !part.is_null()).and_then(|part| part.name());
+    fn new(section: &'static str, name: String, part: Option<String>, mut node: Node) -> Self {
         // Treat a service without settings, such as `cart:`, as an empty mapping, so that a `part` key can be
         // added to it.
-        let is_bare = section == "services" && field.is_null();
-        let mut node = if is_bare { empty_mapping(field.node.place) } else { field.node.clone() };
+        if section == "services" && is_null(&node) {
+            node = empty_mapping(node.place);
+        }
         if let Value::Map(pairs) = &mut node.value {
             pairs.retain(|(key, _)| !matches!(&key.value, Value::Scalar { text, .. } if text == "part"));
         }
-        Self { section, name: name.to_owned(), part: part.map(str::to_owned), node }
+        Self { section, name, part, node: Arc::new(node) }
     }
 
     pub(super) fn owner(&self) -> &str {
@@ -295,7 +363,7 @@ impl DocumentEntry {
     }
 
     fn node_with_part_key(&self) -> Node {
-        let mut node = self.node.clone();
+        let mut node = Node::clone(&self.node);
         if let Value::Map(pairs) = &mut node.value
             && self.owner() != DEFAULT_PART
         {

@@ -6,18 +6,18 @@
 use std::borrow::Cow;
 
 use super::{
-    entries::{DocumentEntry, Entries, has_named_parts, with_route_indexes},
+    entries::{DocumentEntry, Entries, has_named_parts, is_json, with_route_indexes},
     rights::Rights,
 };
 use crate::{
     check,
-    document::{DEFAULT_PART, Document},
+    document::{DEFAULT_PART, Document, SecretReference},
     field::is_null,
-    layout::Sources,
-    merge,
+    layout::{ParsedText, Sources},
     problem::{PROBLEMS_MAX, Problem},
-    redact::without_secrets_in_comments,
-    yaml::{self, Value},
+    redact::{redact_secrets_in_comments, without_secrets_in_comments},
+    references::resolve::SecretLookup,
+    yaml::{self, Node, Value},
 };
 
 /// Replaces `part` in `current` with `text`. Returns the new document as text and parsed, or `None` if
@@ -31,25 +31,51 @@ pub fn replace_part(
     text: &str,
     rights: &Rights,
 ) -> Result<Option<(String, Document)>, Vec<Problem>> {
-    let new = Entries::read(text)?;
-    let mut before = Entries::read(current)?;
+    replace_part_with_secrets(current, part, text, rights, None)
+}
+
+/// Like [`replace_part`], but the parsed document has its stored secrets filled in if `lookup` provides a valid value for
+/// each. The caller then need not parse the document again to run it. The errors never depend on a secret.
+///
+/// # Errors
+/// See [`replace_part`].
+pub fn replace_part_with_secrets(
+    current: &str,
+    part: &str,
+    text: &str,
+    rights: &Rights,
+    lookup: Option<SecretLookup<'_>>,
+) -> Result<Option<(String, Document)>, Vec<Problem>> {
+    let parse = |text| yaml::parse(text).map_err(|problem| vec![problem]);
+    let (mut new_root, current_root) = (parse(text)?, parse(current)?);
+    // JSON has no layout to preserve, so only a YAML tree is needed again.
+    let new =
+        Entries::from_tree(if is_json(text) { new_root.take() } else { new_root.clone() }, is_json(text))?;
+    let mut before = Entries::from_tree(current_root.clone(), is_json(current))?;
+    let text = ParsedText { text, root: new_root.as_ref() };
+    let current = ParsedText { text: current, root: current_root.as_ref() };
     before.clear_positions();
     fail_if_any_problems(ownership_problems(&before, part, &new))?;
     let after = before.with_part_replaced(part, &new);
-    if merge::yaml_to_json(&after.to_yaml_tree(None)) == merge::yaml_to_json(&before.to_yaml_tree(None)) {
+    if after.has_same_values(&before) {
         return Ok(None);
     }
-    let current = &without_secrets_in_comments(current);
-    let whole = after.text(match rights {
+    let current = ParsedText { text: &redact_secrets_in_comments(current.text, current.root), ..current };
+    let (whole, root) = after.text_from_parsed(match rights {
         // A comment is redacted if it contains a secret, so a team could use comments to test guesses at the
         // secrets of other teams.
         Rights::Limited(_) => Sources { frame: current, ..Sources::default() },
-        Rights::All if part == DEFAULT_PART => Sources { frame: text, fallback: current, preferred: "" },
-        Rights::All => Sources { frame: current, preferred: text, fallback: "" },
+        Rights::All if part == DEFAULT_PART => {
+            Sources { frame: text, fallback: current, ..Sources::default() }
+        }
+        Rights::All => Sources { frame: current, preferred: text, ..Sources::default() },
     });
-    let document = match check::document(&whole) {
-        Ok(document) => document,
-        Err(_) => {
+    drop((new_root, current_root));
+    let root = root.or_else(|| check::parse_root(&whole).ok());
+    let lookup = lookup.filter(|_| matches!(rights, Rights::All));
+    let document = match root.and_then(|root| validate(&root, &new, lookup)) {
+        Some(document) => document,
+        None => {
             let mut problems = problems_for_part(&after, part);
             // Ignore the errors that the stored document already had, which an older release accepted.
             // Otherwise another team's entries could block this change.
@@ -63,6 +89,23 @@ pub fn replace_part(
     };
     fail_if_any_problems(rights.find_violations(part, &before, &new, &after, &document))?;
     Ok(Some((whole, document)))
+}
+
+/// Validates the merged document, whose submitted entries are `new`. Returns `None` if it has problems.
+fn validate(root: &Node, new: &Entries, lookup: Option<SecretLookup<'_>>) -> Option<Document> {
+    let Some(resolved) = lookup.and_then(|lookup| check::validate_with_secrets(root, lookup)) else {
+        return check::validate_yaml_tree(root).ok();
+    };
+    // A document must also be valid without its secrets. That needs no second pass for a file or a certificate, where any
+    // reference is accepted, or for an entry that was validated when it was stored.
+    let needs_second_pass = |reference: &SecretReference| {
+        let is_key_pair = reference.section == "certificates" && reference.keys.len() == 1;
+        reference.file.is_none() && !is_key_pair && new.owner(&reference.section, &reference.entry).is_some()
+    };
+    if resolved.secrets.0.iter().any(needs_second_pass) {
+        check::validate_yaml_tree(root).ok()?;
+    }
+    Some(resolved)
 }
 
 /// Preserves ownership when a whole document is applied. Each entry in `text` without a `part` key inherits
@@ -104,7 +147,7 @@ pub fn with_other_parts<'a>(text: &'a str, current: &str) -> Cow<'a, str> {
         return Cow::Borrowed(text);
     }
     new.all.extend(others);
-    let current = &without_secrets_in_comments(current);
+    let current = &*without_secrets_in_comments(current);
     Cow::Owned(new.text(Sources { frame: text, fallback: current, preferred: "" }))
 }
 

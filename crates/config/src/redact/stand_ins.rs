@@ -1,7 +1,8 @@
 //! Handles text that stands in the place of a secret.
 
 use super::{
-    DocumentSecrets, MARK, RedactionRule, keep::keep_secrets, reject_redaction_placeholders, visit_secrets,
+    DocumentSecrets, MARK, RedactionRule, format_key_path, keep::keep_secrets, reject_redaction_placeholders,
+    visit_secrets,
 };
 use crate::{
     problem::{Problem, Report},
@@ -56,7 +57,7 @@ pub(crate) fn warn_of_foreign_placeholders(root: &Node, report: &Report) {
         if node.scalar_text().is_some_and(is_foreign_placeholder) {
             let problem = "this looks like a placeholder, but gogate uses the text itself as the secret";
             let suggestion = "store the value with `gogate secret set NAME`, and write \"${secret:NAME}\"";
-            report.warn(node.place, &path.join(".").replace(".[", "["), problem, Some(suggestion.into()));
+            report.warn(node.place, &format_key_path(path), problem, Some(suggestion.into()));
         }
     });
 }

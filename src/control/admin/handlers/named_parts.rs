@@ -22,6 +22,7 @@ use crate::{
         self, Problem, check_name,
         named_parts::{DEFAULT_PART, Entries, Limited, Rights, has_named_parts, refuse_empty, text_of_part},
         problem::shown,
+        references::SecretLookup,
     },
     control::{
         admin::{
@@ -33,7 +34,7 @@ use crate::{
             time::rfc3339,
             work::{check_validation_deadline, run_on_blocking_thread},
         },
-        named_parts::{CONTENTION_TIMEOUT_MESSAGE, MergeBase, MergedDocument, ReplaceError, merged},
+        named_parts::{CONTENTION_TIMEOUT_MESSAGE, MergeBase, MergedDocument, ReplaceError, merged_on_node},
         rollouts::past_canaries::extend_rollback,
     },
 };
@@ -297,16 +298,22 @@ impl PartChange {
             base.current.as_ref().map_or_else(|| "".into(), |current| current.content.clone());
         let (whole, part, text, rights) =
             (current.clone(), self.part.clone(), self.text.clone(), caller_write_rights(context, caller));
+        let (running, store, may_use_secrets) =
+            (context.proxy.table(), context.stored_secrets(), secret_use::is_unrestricted(caller));
         let made = run_on_blocking_thread("the part could not be checked", move || {
             let text = text.resolve_part_text(&whole, &part).map_err(|problem| vec![problem])?;
-            merged(&whole, &part, &text, &rights)
+            let lookup: SecretLookup<'_> = &|name| store.value(name);
+            merged_on_node(&whole, &part, &text, &rights, &running, may_use_secrets.then_some(lookup))
         });
         let begun = Instant::now();
         let made = made.await?.map_err(ApiError::Invalid)?;
         check_validation_deadline(begun, self.deadline)?;
         match made {
             Some(MergedDocument { content, document }) => {
-                secret_use::check(context, caller, &content).await?;
+                // All references of a caller with restrictions are unresolved at this point.
+                if document.secrets.unresolved().next().is_some() {
+                    secret_use::check(context, caller, &content).await?;
+                }
                 file_access::check(context, caller, &content).await?;
                 context.published.will_run(content.clone(), document);
                 Ok(content)
@@ -358,7 +365,10 @@ impl PartSource {
     fn resolve_part_text(&self, current: &str, part: &str) -> Result<String, Problem> {
         match self {
             Self::Submitted(text) => {
-                refuse_empty(text)?;
+                // A JSON object that begins with a key is not empty, which saves parsing a large generated part.
+                if !text.starts_with("{\"") {
+                    refuse_empty(text)?;
+                }
                 if !text.contains(config::MARK) {
                     return Ok(text.to_string());
                 }

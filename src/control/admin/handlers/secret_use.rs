@@ -31,7 +31,7 @@ pub(super) async fn check(context: &Context, caller: &Caller, content: &Arc<str>
             return Ok(());
         }
         // Permissions come first, because the other errors describe the value.
-        if caller.role() < Role::Admin {
+        if !is_unrestricted(&caller) {
             let current = current.as_ref().map_or("", |current| &*current.content);
             authorize(&caller, &store, current, &SecretDestinations::new(&content, &document))?;
         }
@@ -43,6 +43,11 @@ pub(super) async fn check(context: &Context, caller: &Caller, content: &Arc<str>
         compile::ensure_document_compiles(document).map(drop).map_err(ApiError::Invalid)
     });
     checked.await?
+}
+
+/// Returns whether the caller may use any secret anywhere.
+pub(super) fn is_unrestricted(caller: &Caller) -> bool {
+    caller.role() >= Role::Admin
 }
 
 fn authorize(
