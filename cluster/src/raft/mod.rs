@@ -145,8 +145,8 @@ const SNAPSHOT_ENTRIES_DEFAULT: u64 = 50_000;
 /// have a MiB.
 const SNAPSHOT_BYTES_DEFAULT: u64 = 256 << 20;
 
-/// Maximum number of staged documents between snapshots. A document's delta is small in the log, but a restart has to
-/// rebuild and hash the whole text.
+/// The number of staged documents after which a snapshot is due, checked once per MiB of log. A document's delta is small
+/// in the log, but a restart has to rebuild and hash the whole text.
 const SNAPSHOT_DOCUMENTS_MAX: u64 = 1000;
 
 /// Maximum number of entries in one `AppendEntries` call. `log_store` limits their total size.
