@@ -264,3 +264,47 @@ fn an_address_is_banned_until_the_last_ban_of_its_networks_ends() {
     }
     assert!(state.catalog().is_empty());
 }
+
+#[test]
+fn many_bans_refuse_exactly_their_targets_in_every_copy_of_the_state() {
+    let address = |number: u32| std::net::IpAddr::from(number.to_be_bytes());
+    let (mut state, mut copies) = (ConsumerState::default(), Vec::new());
+    for number in 0..1000 {
+        let target = BanTarget::Network(Network::new(address(number), 32));
+        let ban = Ban { target, reason: "".into(), by: "".into(), created_ms: 0, expires_ms: 1 };
+        state.apply(ConsumerChange::AddBans(vec![ban]), None).unwrap();
+        assert!(state.catalog().bans.refuses_address(address(number), 0));
+        if number % 100 == 0 {
+            copies.extend([state.clone(), codec::decode("the state", &codec::encode(&state)).unwrap()]);
+        }
+    }
+    for bans in copies.iter().map(|copy| &copy.catalog().bans) {
+        assert!(
+            (0..1000).filter(|number| bans.refuses_address(address(*number), 0)).eq(0..bans.count() as u32)
+        );
+    }
+}
+
+#[test]
+fn reports_of_many_consumers_add_up_in_any_order() {
+    let (mut rng, mut state, mut model) =
+        (StdRng::seed_from_u64(1), ConsumerState::default(), BTreeMap::new());
+    state.apply(put((0..2000).map(|number| update(&number.to_string(), &[])).collect()), Some(1)).unwrap();
+    let hour = Hour::at(FEBRUARY_2028_MS);
+    for sequence in 1..=6 {
+        let mut counts: Vec<(u64, u64)> =
+            (0..1500).map(|count| (rng.random_range(1..=2000), count)).collect();
+        if sequence % 2 == 0 {
+            counts.sort_unstable();
+        }
+        for (consumer, count) in &counts {
+            *model.entry(*consumer).or_insert(0_u64) += count;
+        }
+        state
+            .apply(ConsumerChange::Report(UsageReport { reporter: REPORTER, sequence, hour, counts }), None)
+            .unwrap();
+    }
+    for (consumer, sum) in model {
+        assert_eq!(state.catalog().usage.used(consumer, hour.period(PeriodUnit::Hour)), sum);
+    }
+}

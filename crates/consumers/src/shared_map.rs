@@ -31,12 +31,44 @@ pub(crate) struct Entries<'a, K, V> {
     next_leaf: Option<&'a K>,
 }
 
-fn child_index<K: Borrow<Q>, V, Q: Ord + ?Sized>(children: &[(K, V)], key: &Q) -> usize {
-    children[1..].partition_point(|(bound, _)| bound.borrow() <= key)
+/// A key of a [`SharedMap`].
+pub(crate) trait MapKey: Ord {
+    /// Whether keys can be compared without following a pointer. Nodes with such keys are scanned, because the processor then
+    /// loads their cache lines in parallel, whereas a binary search waits for one cache miss after another.
+    const IS_INLINE: bool = true;
 }
 
-fn search<K: Borrow<Q>, V, Q: Ord + ?Sized>(entries: &[(K, V)], key: &Q) -> Result<usize, usize> {
-    entries.binary_search_by(|(stored, _)| stored.borrow().cmp(key))
+impl MapKey for u64 {}
+
+impl<T: Ord + Copy> MapKey for (T, u64) {}
+
+impl MapKey for str {
+    const IS_INLINE: bool = false;
+}
+
+impl MapKey for Arc<str> {
+    const IS_INLINE: bool = false;
+}
+
+/// Returns the number of leading entries whose keys satisfy `is_before`.
+fn partition_point<K: Borrow<Q>, V, Q: MapKey + ?Sized>(
+    entries: &[(K, V)],
+    is_before: impl Fn(&Q) -> bool,
+) -> usize {
+    if Q::IS_INLINE {
+        entries.iter().filter(|(key, _)| is_before(key.borrow())).count()
+    } else {
+        entries.partition_point(|(key, _)| is_before(key.borrow()))
+    }
+}
+
+fn child_index<K: Borrow<Q>, V, Q: MapKey + ?Sized>(children: &[(K, V)], key: &Q) -> usize {
+    partition_point(&children[1..], |bound: &Q| bound <= key)
+}
+
+fn search<K: Borrow<Q>, V, Q: MapKey + ?Sized>(entries: &[(K, V)], key: &Q) -> Result<usize, usize> {
+    let index = partition_point(entries, |stored: &Q| stored < key);
+    if entries.get(index).is_some_and(|(stored, _)| stored.borrow() == key) { Ok(index) } else { Err(index) }
 }
 
 /// Inserts an entry into a node. If the node overflows, it keeps the lower half and the upper half is returned.
@@ -56,7 +88,7 @@ fn remove_at<T: Clone>(entries: &mut Arc<[T]>, index: usize) {
     *entries = entries[..index].iter().chain(&entries[index + 1..]).cloned().collect();
 }
 
-impl<K: Ord + Clone, V: Clone> Node<K, V> {
+impl<K: MapKey + Clone, V: Clone> Node<K, V> {
     /// Pairs a node that is not empty with its first key, as its parent stores it.
     fn with_bound(self) -> (K, Self) {
         let bound = match &self {
@@ -100,8 +132,31 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
         }
     }
 
+    fn update_many<T>(&mut self, mut updates: &[(K, T)], update: &mut impl FnMut(&(K, T), Option<&mut V>)) {
+        match self {
+            Self::Leaf(entries) => {
+                let entries = Arc::make_mut(entries);
+                for item in updates {
+                    update(item, search(entries, &item.0).ok().map(|index| &mut entries[index].1));
+                }
+            }
+            Self::Branch(children) => {
+                let children = Arc::make_mut(children);
+                while let Some((first, _)) = updates.first() {
+                    let index = child_index(children, first);
+                    let end = children.get(index + 1).map(|(bound, _)| bound);
+                    let run =
+                        updates.iter().take_while(|(key, _)| first <= key && end.is_none_or(|end| key < end));
+                    let (run, rest) = updates.split_at(run.count());
+                    children[index].1.update_many(run, update);
+                    updates = rest;
+                }
+            }
+        }
+    }
+
     /// Returns the entries from the key `start` on, or all entries if `start` is `None`.
-    fn seek<Q: Ord + ?Sized>(&self, start: Option<&Q>) -> Entries<'_, K, V>
+    fn seek<Q: MapKey + ?Sized>(&self, start: Option<&Q>) -> Entries<'_, K, V>
     where
         K: Borrow<Q>,
     {
@@ -122,12 +177,12 @@ impl<K: Ord + Clone, V: Clone> Node<K, V> {
     }
 }
 
-impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
+impl<K: MapKey + Clone, V: Clone> SharedMap<K, V> {
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    pub(crate) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    pub(crate) fn get<Q: MapKey + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
     {
@@ -149,6 +204,15 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
                 }
             }
         }
+    }
+
+    /// Calls `update` with each item and the value of its key. Any order works, but sorted items visit each node only once.
+    pub(crate) fn update_many<T>(
+        &mut self,
+        items: &[(K, T)],
+        mut update: impl FnMut(&(K, T), Option<&mut V>),
+    ) {
+        self.root.update_many(items, &mut update);
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) {
@@ -176,7 +240,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     }
 
     /// Returns the entries whose keys are at least `start`.
-    pub(crate) fn iter_from<Q: Ord + ?Sized>(&self, start: &Q) -> Entries<'_, K, V>
+    pub(crate) fn iter_from<Q: MapKey + ?Sized>(&self, start: &Q) -> Entries<'_, K, V>
     where
         K: Borrow<Q>,
     {
@@ -195,7 +259,7 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
     }
 }
 
-impl<'a, K: Ord + Clone, V: Clone> Iterator for Entries<'a, K, V> {
+impl<'a, K: MapKey + Clone, V: Clone> Iterator for Entries<'a, K, V> {
     type Item = &'a (K, V);
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -207,7 +271,7 @@ impl<'a, K: Ord + Clone, V: Clone> Iterator for Entries<'a, K, V> {
 }
 
 /// Builds the tree from the leaves up, which is several times faster than inserting each entry.
-impl<K: Ord + Clone, V: Clone> FromIterator<(K, V)> for SharedMap<K, V> {
+impl<K: MapKey + Clone, V: Clone> FromIterator<(K, V)> for SharedMap<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut entries: Vec<(K, V)> = entries.into_iter().collect();
         entries.sort_unstable_by(|one, other| one.0.cmp(&other.0));
@@ -228,13 +292,13 @@ impl<K, V> Default for SharedMap<K, V> {
     }
 }
 
-impl<K: Ord + Clone, V: Clone + PartialEq> PartialEq for SharedMap<K, V> {
+impl<K: MapKey + Clone, V: Clone + PartialEq> PartialEq for SharedMap<K, V> {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
 }
 
-impl<K: Ord + Clone, V: Clone + Eq> Eq for SharedMap<K, V> {}
+impl<K: MapKey + Clone, V: Clone + Eq> Eq for SharedMap<K, V> {}
 
 impl<K, V> fmt::Debug for SharedMap<K, V> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -242,13 +306,13 @@ impl<K, V> fmt::Debug for SharedMap<K, V> {
     }
 }
 
-impl<K: Ord + Clone + Serialize, V: Clone + Serialize> Serialize for SharedMap<K, V> {
+impl<K: MapKey + Clone + Serialize, V: Clone + Serialize> Serialize for SharedMap<K, V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.serialize_as(|entry| entry, serializer)
     }
 }
 
-impl<'de, K: Ord + Clone + Deserialize<'de>, V: Clone + Deserialize<'de>> Deserialize<'de>
+impl<'de, K: MapKey + Clone + Deserialize<'de>, V: Clone + Deserialize<'de>> Deserialize<'de>
     for SharedMap<K, V>
 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {

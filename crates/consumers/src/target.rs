@@ -11,6 +11,8 @@ use std::{
 use hashbrown::DefaultHashBuilder;
 use serde::{Deserialize, Serialize};
 
+use crate::shared_map::MapKey;
+
 /// The length of the prefix under which IPv4 addresses are mapped into IPv6.
 const IPV4_MAPPING_BITS: u8 = 96;
 
@@ -46,7 +48,7 @@ pub(crate) struct NetworkSize {
 /// A hash of a ban target. Its seed is random, so that a client cannot choose a name that collides with another client's.
 /// Fingerprints therefore differ between processes, and are never stored or sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Fingerprint(NonZeroU64);
+pub(crate) struct Fingerprint(pub(crate) NonZeroU64);
 
 /// The verified names of a client. They are held as hashes, so that a stream can retain them without an allocation.
 #[derive(Debug, Clone, Copy, Default)]
@@ -140,6 +142,8 @@ impl Network {
         NetworkSize { is_ipv4: self.first_address().is_ipv4(), bits: self.bits }
     }
 }
+
+impl MapKey for NetworkSize {}
 
 impl NetworkSize {
     /// Returns the network of this size that contains `address`, or `None` if the address is of the other family.

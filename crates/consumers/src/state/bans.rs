@@ -4,7 +4,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::refusal::ConsumerRefusal;
+use super::{ban_filter::BanFilter, refusal::ConsumerRefusal};
 use crate::{
     shared_map::SharedMap,
     target::{BanTarget, Fingerprint, Identity, NetworkSize},
@@ -43,6 +43,7 @@ pub struct Bans {
     /// The number of banned networks of each size. An address is looked up once for each size.
     network_sizes: SharedMap<NetworkSize, usize>,
     network_count: usize,
+    filter: BanFilter,
 }
 
 impl Ban {
@@ -90,6 +91,9 @@ impl Bans {
     }
 
     fn refuses(&self, target: Fingerprint, now_ms: u64) -> bool {
+        if !self.filter.may_contain(target) {
+            return false;
+        }
         let mut bans =
             self.by_target.iter_from(&(target, 0)).take_while(|((banned, _), _)| *banned == target);
         bans.any(|(_, end_ms)| now_ms < *end_ms)
@@ -102,6 +106,12 @@ impl Bans {
         self.count_network(&ban, 1);
         self.by_target.insert((ban.target.fingerprint(), id), ban.expires_ms);
         self.by_end.insert((ban.expires_ms, id), ());
+        if self.filter.is_full() {
+            self.filter =
+                BanFilter::new(self.by_target.len(), self.by_target.iter().map(|((target, _), _)| *target));
+        } else {
+            self.filter.insert(ban.target.fingerprint());
+        }
         self.by_id.insert(id, ban);
         Ok(())
     }
@@ -143,6 +153,7 @@ impl From<Vec<(u64, Arc<Ban>)>> for Bans {
                 .map(|(id, ban)| ((ban.target.fingerprint(), *id), ban.expires_ms))
                 .collect(),
             by_end: bans.iter().map(|(id, ban)| ((ban.expires_ms, *id), ())).collect(),
+            filter: BanFilter::new(bans.len(), bans.iter().map(|(_, ban)| ban.target.fingerprint())),
             by_id: bans.into_iter().collect(),
             ..counts
         }

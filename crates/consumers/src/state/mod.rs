@@ -1,5 +1,6 @@
 //! The replicated state of consumers, usage and bans, which is a pure function of the changes applied to it.
 
+mod ban_filter;
 pub(crate) mod bans;
 pub(crate) mod catalog;
 pub(crate) mod change;

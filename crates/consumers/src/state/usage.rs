@@ -125,14 +125,18 @@ impl Usage {
 
     /// Adds the counts of a report. `exists` is called only for a consumer without usage, which may have been deleted.
     pub(super) fn add(&mut self, report: &UsageReport, exists: impl Fn(ConsumerId) -> bool) {
-        for &(consumer, count) in &report.counts {
+        let mut first_of_hour = Vec::new();
+        self.latest.update_many(&report.counts, |&(consumer, count), latest| match latest {
+            Some(latest) if latest.hour == report.hour => {
+                latest.by_unit = latest.by_unit.map(|sum| sum.saturating_add(count));
+            }
+            _ => first_of_hour.push((consumer, count)),
+        });
+        for (consumer, count) in first_of_hour {
             let new = LatestCounts { hour: report.hour, by_unit: [count; 3] };
-            match self.latest.get_mut(&consumer) {
-                Some(latest) if latest.hour == new.hour => {
-                    latest.by_unit = latest.by_unit.map(|sum| sum.saturating_add(count));
-                }
-                Some(&mut latest) if latest.hour < new.hour => self.merge(consumer, latest, new),
-                Some(&mut latest) => self.merge(consumer, new, latest),
+            match self.latest.get(&consumer) {
+                Some(&latest) if latest.hour < new.hour => self.merge(consumer, latest, new),
+                Some(&latest) => self.merge(consumer, new, latest),
                 None if exists(consumer) => self.latest.insert(consumer, new),
                 None => {}
             }
