@@ -1,6 +1,9 @@
 //! `gogate ban`: bans clients on all nodes, and lifts bans.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use clap::{ArgGroup, Args, Subcommand};
 use gogate_api as api;
@@ -11,11 +14,13 @@ use serde_json::json;
 use super::{
     CliError, Format,
     client::{Call, Client, encode},
-    consumer::RESPONSE_TIMEOUT,
     fetch::{fetch, fetch_pages},
     output::{Table, or_dash, show, text_or_dash},
 };
 use crate::config::{Problem, parse_ip_network, read_argument};
+
+/// A change of bans or consumers can wait ten seconds for an unresponsive node, and an export can have a million rows.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Subcommand)]
 pub(super) enum Ban {
@@ -59,6 +64,15 @@ pub(super) enum Ban {
         /// Lift all bans of exactly this address or network instead
         #[arg(long, group = "ban")]
         network: Option<String>,
+        /// Lift all bans of this consumer instead
+        #[arg(long, group = "ban", value_name = "NAME")]
+        consumer: Option<String>,
+        /// Lift all bans of this `sub` claim instead
+        #[arg(long, group = "ban")]
+        subject: Option<String>,
+        /// Lift all bans of this `jti` claim instead
+        #[arg(long, group = "ban", value_name = "ID")]
+        jwt_id: Option<String>,
     },
 }
 
@@ -97,11 +111,18 @@ impl Ban {
                     fetch_pages(client, &search_path(&search.unwrap_or_default()), "id").await?;
                 show(output, &value, || bans_table(bans))
             }
-            Self::Remove { id, network } => {
-                let ids = match network {
-                    Some(network) => ids_of_network(client, &network).await?,
-                    None => Vec::from_iter(id),
+            Self::Remove { id, network, consumer, subject, jwt_id } => {
+                let network = network.as_deref().map(canonical_network).transpose();
+                let network = network.map_err(|problem| CliError::Usage(problem.message()))?;
+                let target = api::NewBan { network, consumer, subject, jwt_id, ..api::NewBan::default() };
+                let ids = match id {
+                    Some(id) => vec![id],
+                    None => bans_of(client, &target).await?.into_iter().map(|ban| ban.id).collect(),
                 };
+                // This is not an error, because tools such as fail2ban also lift bans that have already ended.
+                if ids.is_empty() {
+                    eprintln!("warning: there is no ban of exactly {}", target_text(&target));
+                }
                 for id in ids {
                     client
                         .call(&Call::new(Method::DELETE, format!("/v1/bans/{}", encode(&id))).once())
@@ -124,16 +145,19 @@ fn canonical_network(text: &str) -> Result<String, Problem> {
     Ok(Network::new(network.address, network.prefix).to_string())
 }
 
-async fn ids_of_network(client: &Client, network: &str) -> Result<Vec<String>, CliError> {
-    let network = canonical_network(network).map_err(|problem| CliError::Usage(problem.message()))?;
-    let (bans, _) = fetch_pages::<api::Ban>(client, &search_path(&network), "id").await?;
-    let ids: Vec<String> =
-        bans.into_iter().filter(|ban| ban.network.as_ref() == Some(&network)).map(|ban| ban.id).collect();
-    // This is not an error, because tools such as fail2ban also lift bans that have already ended.
-    if ids.is_empty() {
-        eprintln!("warning: there is no ban of exactly {network}");
-    }
-    Ok(ids)
+fn target_text(ban: &api::NewBan) -> &str {
+    [&ban.network, &ban.consumer, &ban.subject, &ban.jwt_id]
+        .into_iter()
+        .find_map(Option::as_deref)
+        .unwrap_or_default()
+}
+
+/// Returns the bans that have exactly the target of `wanted`.
+pub(super) async fn bans_of(client: &Client, wanted: &api::NewBan) -> Result<Vec<api::Ban>, CliError> {
+    let (mut bans, _) = fetch_pages::<api::Ban>(client, &search_path(target_text(wanted)), "id").await?;
+    let target = [&wanted.network, &wanted.consumer, &wanted.subject, &wanted.jwt_id];
+    bans.retain(|ban| [&ban.network, &ban.consumer, &ban.subject, &ban.jwt_id] == target);
+    Ok(bans)
 }
 
 /// Parses a block list, in which `#` and `;` begin a comment.
@@ -163,7 +187,7 @@ async fn import(client: &Client, output: Format, file: &Path, terms: &Terms) -> 
     })
 }
 
-fn bans_table(bans: Vec<api::Ban>) -> Table {
+pub(super) fn bans_table(bans: Vec<api::Ban>) -> Table {
     let mut table = Table::new(&["ID", "KIND", "TARGET", "UNTIL", "BY", "REASON"]);
     for ban in bans {
         let targets = [

@@ -9,14 +9,12 @@ use serde_json::json;
 
 use super::{
     CliError, Format,
+    ban::{RESPONSE_TIMEOUT, bans_of, bans_table},
     client::{Call, Client, encode},
     consumer_import,
     fetch::{fetch, fetch_pages, get},
     output::{self, Table, or_dash, show, text_or_dash},
 };
-
-/// A change can wait ten seconds for an unresponsive node, and an export can have a million rows.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Subcommand)]
 pub(super) enum Consumer {
@@ -138,6 +136,20 @@ impl Consumer {
                 if output == Format::Table && !consumer.keys.is_empty() {
                     output::print("\n")?;
                     show(output, &value, || keys_table(&consumer.keys))?;
+                }
+                if output == Format::Table {
+                    let target = api::NewBan { consumer: Some(name), ..api::NewBan::default() };
+                    match bans_of(client, &target).await {
+                        Ok(bans) if bans.is_empty() => {}
+                        Ok(bans) => {
+                            output::print("\nThis consumer is banned:\n")?;
+                            show(output, &value, || bans_table(bans))?;
+                        }
+                        // The role `consumers` may not read bans.
+                        Err(error) => {
+                            eprintln!("warning: cannot check whether this consumer is banned: {error}")
+                        }
+                    }
                 }
                 Ok(())
             }
