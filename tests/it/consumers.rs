@@ -138,6 +138,46 @@ fn a_token_claim_selects_a_consumer_with_an_hourly_quota() {
 }
 
 #[test]
+fn an_import_skips_revoked_keys_also_after_a_restore() {
+    let cluster = start(1);
+    let [file, backup] = ["import", "backup"].map(|name| cluster.dir.path().join(name).display().to_string());
+    std::fs::write(&file, format!("ann:{}\nbob:{}\n", sha256_hex("leaked"), sha256_hex("safe"))).unwrap();
+    let import = || {
+        cli(&cluster, &format!("consumer import {file} --plan pro"));
+        ["leaked", "safe"].map(|key| request(cluster.web(0), "/", key).status)
+    };
+    assert_eq!(import(), [200, 200]);
+    let (_, ann) = json(cluster.admin(0), "GET", "/v1/consumers/ann", "");
+    cli(&cluster, &format!("consumer key revoke ann {}", ann["keys"][0]["id"].as_str().unwrap()));
+    assert_eq!(import(), [401, 200]);
+    cli(&cluster, "consumer delete ann");
+    cli(&cluster, &format!("cluster backup {backup}"));
+    cli(&cluster, &format!("cluster restore {backup} --force"));
+    assert_eq!(import(), [401, 200]);
+    cli(&cluster, &format!("consumer key new ann --sha256 {}", sha256_hex("leaked")));
+    assert_eq!(import(), [200, 200]);
+}
+
+#[test]
+fn bans_are_shown_and_lifted_by_their_exact_target() {
+    let cluster = start(1);
+    let key = new_key(&cluster, "ann", "pro");
+    let others = ["--consumer anna", "--subject ann", "--jwt-id ann", "--network 192.0.2.1"];
+    for target in others {
+        cli(&cluster, &format!("ban add {target} --reason unrelated"));
+    }
+    cli(&cluster, "ban add --consumer ann --reason unpaid");
+    let shown = cli(&cluster, "consumer get ann");
+    assert!(shown.contains("unpaid") && !shown.contains("unrelated"), "{shown}");
+    cli(&cluster, "ban remove --consumer ann");
+    assert_eq!(request(cluster.web(0), "/", &key).status, 200);
+    for (left, target) in others.iter().enumerate().rev() {
+        cli(&cluster, &format!("ban remove {target}"));
+        assert_eq!(cli(&cluster, "ban list").matches("unrelated").count(), left);
+    }
+}
+
+#[test]
 fn imported_keys_work_and_names_stay_text_in_csv() {
     let cluster = start(1);
     let kong = "\u{feff}_format_version: '3.0'\r

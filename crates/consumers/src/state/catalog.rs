@@ -9,6 +9,7 @@ use super::{
     consumer::Consumer,
     directory::Directory,
     refusal::ConsumerRefusal,
+    revoked_keys::RevokedKeys,
     usage::{ConsumerUsage, Usage},
 };
 
@@ -21,9 +22,10 @@ pub struct Catalog {
     pub usage: Usage,
     /// The bans.
     pub bans: Bans,
+    pub(super) revoked_keys: RevokedKeys,
 }
 
-/// One consumer or ban of a backup that is being restored.
+/// One consumer, ban or revoked key of a backup that is being restored.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreItem(Item);
 
@@ -31,6 +33,7 @@ pub struct RestoreItem(Item);
 enum Item {
     Consumer(Arc<Consumer>, Option<ConsumerUsage>),
     Ban(u64, Arc<Ban>),
+    RevokedKey(u64),
 }
 
 impl RestoreItem {
@@ -40,6 +43,7 @@ impl RestoreItem {
         match &self.0 {
             Item::Consumer(consumer, _) => consumer.bytes(),
             Item::Ban(_, ban) => ban.bytes(),
+            Item::RevokedKey(_) => 2 * size_of::<u64>(),
         }
     }
 }
@@ -58,7 +62,7 @@ impl Catalog {
             .after("")
             .map(|consumer| Item::Consumer(consumer.clone(), self.usage.export(consumer.id)));
         let bans = self.bans.after(0).map(|(id, ban)| Item::Ban(*id, ban.clone()));
-        consumers.chain(bans).map(RestoreItem)
+        consumers.chain(bans).chain(self.revoked_keys.iter().map(Item::RevokedKey)).map(RestoreItem)
     }
 
     /// Adds an item of a backup, and raises `last_id` to the item's id.
@@ -75,6 +79,10 @@ impl Catalog {
             Item::Ban(id, ban) => {
                 *last_id = id.max(*last_id);
                 self.bans.insert(id, ban)
+            }
+            Item::RevokedKey(key) => {
+                self.revoked_keys.insert(key);
+                Ok(())
             }
         }
     }

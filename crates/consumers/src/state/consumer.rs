@@ -63,7 +63,7 @@ pub struct ConsumerUpdate {
     pub metadata: Option<Metadata>,
     /// Whether the consumer is disabled, or `None` to leave that unchanged.
     pub is_disabled: Option<bool>,
-    /// The keys to add. A key that the consumer already has stays unchanged.
+    /// The keys to add. A key that the consumer already has stays unchanged, and a revoked key is skipped.
     pub keys: Vec<Key>,
 }
 

@@ -29,7 +29,8 @@ pub struct Directory {
 }
 
 /// Shortens the hash of a key for the index. Every byte contributes, because imported hashes need not be random.
-fn index_key(sha256: &[u8; 32]) -> u64 {
+/// The result is stored for revoked keys, so this function must not change.
+pub(super) fn index_key(sha256: &[u8; 32]) -> u64 {
     const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
     let words = sha256.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word));
     words.fold(0, |sum: u64, word| (sum.rotate_left(29) ^ word).wrapping_mul(MULTIPLIER))

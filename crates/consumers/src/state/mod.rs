@@ -7,6 +7,7 @@ pub(crate) mod change;
 pub(crate) mod consumer;
 pub(crate) mod directory;
 pub(crate) mod refusal;
+mod revoked_keys;
 pub(crate) mod usage;
 
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use self::{
     catalog::{Catalog, RestoreItem},
     change::{ConsumerChange, Receipt},
     consumer::{Consumer, ConsumerUpdate, Key},
+    directory::index_key,
     refusal::ConsumerRefusal,
     usage::{Reporter, UsageReport},
 };
@@ -151,7 +153,9 @@ impl ConsumerState {
             ..previous
         };
         for key in keys {
-            if consumer.key(&key.sha256).is_none() {
+            if consumer.key(&key.sha256).is_none()
+                && !self.catalog.revoked_keys.contains(index_key(&key.sha256))
+            {
                 consumer.add_key(key)?;
             }
         }
@@ -172,6 +176,7 @@ impl ConsumerState {
             return Err(ConsumerRefusal::KeyTaken { consumer: name, owner: consumer.name });
         }
         consumer.add_key(key)?;
+        self.catalog.revoked_keys.remove(index_key(&key.sha256));
         self.catalog.directory.insert(consumer)
     }
 
@@ -179,6 +184,9 @@ impl ConsumerState {
         let mut consumer = self.copy_of(&name)?;
         if consumer.keys.iter().all(|key| key.id != id) {
             return Err(ConsumerRefusal::UnknownKey(name));
+        }
+        for key in consumer.keys.iter().filter(|key| key.id == id) {
+            self.catalog.revoked_keys.insert(index_key(&key.sha256));
         }
         consumer.retain_keys(|key| key.id != id);
         self.restriction_revision = self.revision;

@@ -15,7 +15,7 @@ pub enum ConsumerRefusal {
     #[error("there is no ban with this id; it may have ended: `gogate ban list` shows the bans")]
     UnknownBan,
     #[error(
-        "a key for `{consumer}` already belongs to the consumer `{owner}`: revoke it there, or use another key"
+        "a key for `{consumer}` already belongs to the consumer `{owner}`: use another key, or revoke it there and add it with `gogate consumer key new --sha256`"
     )]
     KeyTaken { consumer: Arc<str>, owner: Arc<str> },
     #[error("the consumer `{consumer}` may have at most {max} keys: revoke one")]
