@@ -309,6 +309,27 @@ fn a_popular_large_body_stays_intact_and_releases_its_memory_when_invalidated() 
 }
 
 #[test]
+fn popular_large_bodies_stay_intact_while_a_client_does_not_read() {
+    let site = CachedSite::start("cache: {}");
+    let [first, second] = [0..180_000, 500_000..550_000]
+        .map(|numbers| numbers.map(|number: u32| number.to_string()).collect::<String>());
+    site.service.complete(site.send("GET /first", ""), FRESH, &first);
+    site.service.complete(site.send("GET /second", ""), FRESH, &second);
+    let mut stalled = Peer::connect(site.gateway.address());
+    for _ in 0..20 {
+        assert!(site.get("/first", "").body == first.as_bytes());
+    }
+    // The unread responses fill the socket's buffer, so that one of them is written only in part.
+    for _ in 0..30 {
+        stalled.send("GET /first HTTP/1.1\r\nHost: shop.test\r\n\r\n");
+        assert!(site.get("/second", "").body == second.as_bytes());
+    }
+    for _ in 0..30 {
+        assert!(stalled.response().body == first.as_bytes());
+    }
+}
+
+#[test]
 fn only_a_successful_unsafe_request_invalidates_its_url() {
     let site = CachedSite::start("cache: {}");
     site.prime("/", "", FRESH);

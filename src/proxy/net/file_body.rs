@@ -24,7 +24,7 @@ use rustix::{
 use tokio::{net::TcpStream, runtime::Handle};
 
 use crate::proxy::{
-    net::socket,
+    net::{page_pipe::PagePipe, socket},
     worker::{
         descriptors::UsedDescriptors,
         disk::DiskQueue,
@@ -47,6 +47,8 @@ const IN_MEMORY_VALIDITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 #[derive(Debug)]
 pub(crate) struct OpenFile {
     file: Option<File>,
+    /// The first pages of a file in memory.
+    first_pages: Option<PagePipe>,
     disk: DiskQueue,
     /// The start of the file, or `None` if its file system may block even for cached data.
     prefetched: Option<PrefetchedRange>,
@@ -78,6 +80,7 @@ impl OpenFile {
         let prefetched = read_first_byte().and_then(|_| prefetch(&file, 0..PREFETCH_BYTES)).ok();
         Self {
             file: Some(file),
+            first_pages: None,
             disk,
             prefetched,
             _descriptor: Mutex::new(UsedDescriptors::new(1)),
@@ -93,6 +96,7 @@ impl OpenFile {
         let mut file = File::from(memfd_create("gogate-body", MemfdFlags::CLOEXEC)?);
         file.write_all(content)?;
         Ok(Self {
+            first_pages: PagePipe::new(&file),
             file: Some(file),
             disk: DiskQueue::new(),
             prefetched: Some(PrefetchedRange {
@@ -188,11 +192,19 @@ impl FileBody {
         loop {
             tcp.writable().await?;
             let count = (self.prefetched_end().await?.min(self.range.end) - self.range.start) as usize;
-            match socket::try_sendfile(tcp, self.source.file(), &mut self.range.start, count) {
+            match self.try_send(tcp, count) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
                 sent => return sent,
             }
+        }
+    }
+
+    fn try_send(&mut self, tcp: &TcpStream, count: usize) -> io::Result<usize> {
+        let first_pages = self.source.first_pages.as_ref().filter(|_| self.range.start == 0);
+        match first_pages.and_then(|pages| pages.try_send(tcp, count)) {
+            Some(sent) => sent.inspect(|sent| self.range.start += *sent as u64),
+            None => socket::try_sendfile(tcp, self.source.file(), &mut self.range.start, count),
         }
     }
 

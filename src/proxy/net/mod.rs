@@ -5,6 +5,7 @@
 
 pub(super) mod file_body;
 pub(super) mod io;
+mod page_pipe;
 pub(super) mod quic;
 pub(super) mod relay;
 pub(super) mod sending;
