@@ -30,6 +30,7 @@ use crate::{
             record, respond,
             server::Server,
             upgrade::{self, Tunnel},
+            write_batching::yield_to_ready_tasks,
         },
         framing::{field_lines::FieldLines, proxy_protocol::Addresses, request::RequestHead},
         head::headers::{self, ClientTls},
@@ -205,6 +206,9 @@ async fn handle_request(
     drop(head);
     let (mut sending, mut wait) = (MessageWriter::new(bytes, body), WaitTimer::default());
     sending.ends_connection = !stays_open && tunnel.is_none();
+    if client.batches_writes.take() {
+        yield_to_ready_tasks().await;
+    }
     let is_sent = poll_fn(|cx| {
         if let Poll::Ready(sent) = sending.poll(&reader.io, cx, &buffers.scratch) {
             return Poll::Ready(sent.is_ok());

@@ -44,6 +44,9 @@ pub(crate) struct Client {
     pub(super) request_address: Cell<IpAddr>,
     /// The names that authentication has verified for the current request.
     pub(super) identity: Cell<Identity>,
+    /// Whether the current request yields before its writes. This is set for forwarded HTTP/1 requests that do not take
+    /// the fast path of routes without policies. HTTP/2 streams become slower if they yield.
+    pub(crate) batches_writes: Cell<bool>,
     protocol: ProtocolState,
 }
 
@@ -77,6 +80,7 @@ impl Client {
             }),
             request_address: Cell::new(address),
             identity: Cell::default(),
+            batches_writes: Cell::new(false),
             protocol: ProtocolState::Connections(PrivateConnections::default()),
             listener,
             worker,
@@ -98,6 +102,7 @@ impl Client {
             retires_at: None,
             request_address: Cell::new(self.address),
             identity: Cell::default(),
+            batches_writes: Cell::new(false),
             protocol: ProtocolState::Hints(RefCell::default()),
         })
     }

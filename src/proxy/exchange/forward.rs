@@ -20,6 +20,7 @@ use crate::{
             client::Client,
             record::{LogFields, Record},
             upload::Upload,
+            write_batching::yield_to_ready_tasks,
         },
         framing::proxy_protocol,
         head::grpc,
@@ -122,6 +123,9 @@ pub(crate) async fn forward(
     options: &ForwardOptions<'_>,
     record: &Record,
 ) -> Result<UpstreamResponse, ProxyError> {
+    if client.batches_writes.get() {
+        yield_to_ready_tasks().await;
+    }
     let log = record.log_fields().map(|log| &**log);
     let trace = record.trace();
     let mut retry = RetryState::new(client, upstream, options, record.started);

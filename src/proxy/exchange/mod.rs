@@ -33,6 +33,7 @@ pub(super) mod stream_tunnel;
 pub(super) mod trace;
 pub(super) mod upgrade;
 pub(super) mod upload;
+pub(super) mod write_batching;
 
 use std::{
     future::{Future, poll_fn},
@@ -415,11 +416,13 @@ fn build_upstream_request(
         scratch,
         transport,
     );
+    let is_http1 = Capabilities::for_http_version(parts.version).has_header_lines;
+    client.batches_writes.set(is_http1 && !request.is_plain);
     OutgoingRequest {
         keeps_lines: request.is_plain
             // The service's `Alt-Svc` can be replaced only in a header map.
             && !client.listener.serves_http3.get()
-            && Capabilities::for_http_version(parts.version).has_header_lines
+            && is_http1
             && record::logged_response_headers(&client.worker).is_empty(),
         ..outgoing
     }
