@@ -112,6 +112,9 @@ class Cluster:
         yield
         self.daemons["kube-apiserver"].start()
         self.wait_for_api_server()
+        # The controller manager would back off for up to a minute, which would hide a slow recovery of the controller under test.
+        self.daemons["kube-controller-manager"].stop(signal.SIGKILL)
+        self.daemons["kube-controller-manager"].start()
 
 
 def kubectl(*arguments: str) -> str:
