@@ -1,0 +1,125 @@
+//! Runs the controller on one thread.
+//!
+//! Every replica watches Kubernetes. The holder of the Lease also runs three loops: one applies the document, one
+//! replaces instances, and one writes to Kubernetes. The loops are separate so that a changed endpoint never waits
+//! for the activation of a document, and neither waits for thousands of status updates.
+
+mod admin;
+mod document;
+mod instances;
+mod lease;
+mod metrics;
+mod store;
+mod watches;
+mod writer;
+
+use std::{net::SocketAddr, rc::Rc};
+
+use tokio::{
+    net::TcpListener,
+    signal::unix::{SignalKind, signal},
+    sync::watch,
+    task::{JoinSet, LocalSet},
+};
+use tracing::info;
+
+use self::{
+    admin::{AdminApi, AdminOptions},
+    document::DocumentSync,
+    instances::InstanceSync,
+    lease::Election,
+    metrics::Metrics,
+    store::Store,
+    watches::{NamedWatches, WatchContext},
+    writer::FeedbackWriter,
+};
+use crate::settings::Settings;
+
+/// Configures a gogate cluster from Kubernetes' Gateway API and Ingress resources.
+#[derive(clap::Args)]
+pub struct ControllerOptions {
+    #[command(flatten)]
+    admin: AdminOptions,
+    #[command(flatten)]
+    settings: Settings,
+    /// Read only these namespaces instead of all
+    #[arg(long, value_name = "NAMESPACE", value_delimiter = ',')]
+    watch_namespaces: Vec<String>,
+    /// This replica's unique name in the Lease
+    #[arg(long, value_name = "NAME", env = "POD_NAME")]
+    identity: Option<String>,
+    /// Serve /healthz and /metrics at this address
+    #[arg(long, value_name = "ADDRESS")]
+    status_listen: Option<SocketAddr>,
+}
+
+/// Runs until the process receives SIGTERM or SIGINT.
+///
+/// # Errors
+/// Fails if the options or the Kubernetes configuration are invalid. An unreachable server is retried instead.
+pub async fn run(options: ControllerOptions) -> Result<(), String> {
+    LocalSet::new().run_until(run_locally(options)).await
+}
+
+async fn run_locally(options: ControllerOptions) -> Result<(), String> {
+    let ControllerOptions { admin, settings, watch_namespaces, identity, status_listen } = options;
+    let admin = AdminApi::new(admin)?;
+    let client = kube::Client::try_default().await.map_err(|error| {
+        format!("cannot configure the Kubernetes client; set KUBECONFIG or run in a pod: {error}")
+    })?;
+    let metrics = Rc::new(Metrics::new().map_err(|error| format!("cannot register metrics: {error}"))?);
+    let mut terminate =
+        signal(SignalKind::terminate()).map_err(|error| format!("cannot handle SIGTERM: {error}"))?;
+
+    let mut tasks = JoinSet::new();
+    if let Some(address) = status_listen {
+        let listener = TcpListener::bind(address)
+            .await
+            .map_err(|error| format!("cannot listen on {address}: {error}"))?;
+        tasks.spawn_local(Rc::clone(&metrics).serve(listener));
+    }
+    let context = Rc::new(WatchContext {
+        client: client.clone(),
+        store: Store::default(),
+        metrics,
+        namespaces: watch_namespaces,
+    });
+    context.watch_all_kinds(&settings.namespace, &mut tasks);
+
+    let election = Election::new(client, &settings, identity);
+    let participate = async {
+        context.store.wait_for_lists().await;
+        loop {
+            info!("waiting for the Lease");
+            let acquired_at = election.acquire().await;
+            info!("this replica is the leader");
+            context.metrics.leader.set(1);
+            tokio::select! {
+                biased;
+                () = election.hold(acquired_at) => {}
+                () = lead(&context, &admin, &settings) => {}
+            }
+            context.metrics.leader.set(0);
+        }
+    };
+    let result = tokio::select! {
+        () = participate => Ok(()),
+        _ = terminate.recv() => Ok(()),
+        _ = tokio::signal::ctrl_c() => Ok(()),
+        _ = tasks.join_next() => Err("a background task stopped unexpectedly".to_owned()),
+    };
+    election.release().await;
+    result
+}
+
+/// Keeps both systems up to date. Nothing is remembered from an earlier term, because another replica may have
+/// been the leader in between.
+async fn lead(context: &Rc<WatchContext>, admin: &AdminApi, settings: &Settings) {
+    let instances = InstanceSync::new(context, admin);
+    let (sender, receiver) = watch::channel(Rc::default());
+    tokio::join!(
+        instances.run(),
+        DocumentSync::new(context, admin, settings, &instances, NamedWatches::new(context)).run(sender),
+        FeedbackWriter::new(context, settings).run(receiver),
+    );
+}

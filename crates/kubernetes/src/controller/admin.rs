@@ -1,0 +1,212 @@
+//! The controller's calls to gogate's admin API.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use gogate_client::{
+    Call, Client, Error, encode,
+    rustls::{ClientConfig, RootCertStore},
+};
+use gogate_config::{
+    pem,
+    spec::DocumentSpec,
+    yaml::{self, Node, Value},
+};
+use http::{Method, StatusCode};
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::json;
+
+use crate::part::names::PREFIX;
+
+const PART_PATH: &str = "/v1/config/parts/kubernetes";
+
+/// Activating a document can wait 10 s for an unresponsive node.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+
+const PAGE_SIZE: usize = 1000;
+
+#[derive(clap::Args)]
+pub(super) struct AdminOptions {
+    /// The admin API of one or more gogate nodes
+    #[arg(long, value_name = "URL", value_delimiter = ',', env = "GOGATE_ADMIN", required = true)]
+    admin: Vec<String>,
+    /// A file with a token of the role admin. The default is the token in GOGATE_TOKEN
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    #[arg(long, env = "GOGATE_TOKEN", hide = true)]
+    token: Option<String>,
+    /// The CA certificates that verify an https:// admin API
+    #[arg(long, value_name = "FILE", env = "GOGATE_CA")]
+    ca: Option<PathBuf>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct Activation {
+    pub version: u64,
+    pub changed: bool,
+}
+
+/// The reasons why the gateway did not activate a document.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct DocumentRefusal {
+    pub detail: String,
+    pub problems: Vec<KeyProblem>,
+    /// The error of each node that cannot run the document.
+    pub nodes: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+pub(super) struct KeyProblem {
+    pub path: String,
+    pub problem: String,
+}
+
+pub(super) type InstanceSets = HashMap<String, BTreeSet<SocketAddr>>;
+
+pub(super) struct AdminApi(Client);
+
+impl AdminApi {
+    pub fn new(options: AdminOptions) -> Result<Self, String> {
+        let token = options.token_file.as_deref().map(read_file).transpose()?.or(options.token);
+        let token = token.map(|token| token.trim_start_matches('\u{feff}').trim().to_owned());
+        let client = match &options.ca {
+            Some(file) => Client::with_tls(options.admin, token, Arc::new(tls_config(file)?)),
+            None => Client::new(options.admin, token),
+        };
+        Ok(Self(client.map_err(|error| error.to_string())?.with_timeout(RESPONSE_TIMEOUT)))
+    }
+
+    /// Replaces the controller's part, and returns once every live node runs it.
+    pub async fn apply(&self, document: &DocumentSpec) -> Result<Result<Activation, DocumentRefusal>, Error> {
+        let is_empty = *document == DocumentSpec::default();
+        let call = if is_empty {
+            Call::new(Method::DELETE, PART_PATH)
+        } else {
+            Call::new(Method::PUT, PART_PATH).json(&document.to_json())
+        };
+        let reply = self.0.send(&call.repeatable()).await?;
+        match reply.status {
+            status if status.is_success() => parse(&reply.body).map(Ok),
+            StatusCode::NOT_FOUND if is_empty => {
+                Ok(Ok(Activation { version: self.document_version().await?, changed: false }))
+            }
+            _ => parse(&reply.body).map(Err),
+        }
+    }
+
+    pub async fn document_version(&self) -> Result<u64, Error> {
+        Ok(self.get::<serde_json::Value>("/v1/config/status".into()).await?["version"]
+            .as_u64()
+            .unwrap_or_default())
+    }
+
+    /// Returns the names of the policies that have `shared: true`.
+    pub async fn shared_policies(&self) -> Result<BTreeSet<String>, Error> {
+        let reply = match self.0.call(&Call::get("/v1/config")).await {
+            Err(Error::Refused { status: 404, .. }) => return Ok(BTreeSet::new()),
+            reply => reply?,
+        };
+        let root = yaml::text(&reply.body)
+            .and_then(yaml::parse)
+            .map_err(|problem| Error::InvalidResponse(problem.message()))?;
+        let policies = root
+            .iter()
+            .flat_map(entries)
+            .filter(|(key, _)| *key == "policies")
+            .flat_map(|(_, section)| entries(section));
+        let is_shared_flag = |(key, value): (&str, &Node)| {
+            key == "shared" && value.scalar_text().is_some_and(|text| text.eq_ignore_ascii_case("true"))
+        };
+        Ok(policies
+            .filter(|(_, policy)| entries(policy).any(is_shared_flag))
+            .map(|(name, _)| name.to_owned())
+            .collect())
+    }
+
+    /// Returns the names of the secrets that the controller has stored.
+    pub async fn secret_names(&self) -> Result<BTreeSet<String>, Error> {
+        #[derive(Deserialize)]
+        struct StoredSecret {
+            name: String,
+        }
+        let secrets: Vec<StoredSecret> = self.get("/v1/secrets".into()).await?;
+        Ok(secrets.into_iter().map(|secret| secret.name).filter(|name| name.starts_with(PREFIX)).collect())
+    }
+
+    pub async fn store_secret(&self, name: &str, value: &str) -> Result<(), Error> {
+        let call =
+            Call { body: value.to_owned().into(), ..Call::new(Method::PUT, format!("/v1/secrets/{name}")) };
+        self.0.call(&call.repeatable()).await.map(drop)
+    }
+
+    pub async fn delete_secret(&self, name: &str) -> Result<(), Error> {
+        self.0.call(&Call::new(Method::DELETE, format!("/v1/secrets/{name}")).repeatable()).await.map(drop)
+    }
+
+    /// Returns the instances of the controller's services.
+    pub async fn instance_sets(&self) -> Result<InstanceSets, Error> {
+        #[derive(Deserialize)]
+        struct Instance {
+            id: String,
+            name: String,
+            address: String,
+        }
+        let (mut sets, mut after) = (InstanceSets::new(), String::new());
+        loop {
+            let page: Vec<Instance> =
+                self.get(format!("/v1/services?search={PREFIX}&limit={PAGE_SIZE}{after}")).await?;
+            let Some(last) = page.last() else { return Ok(sets) };
+            after = format!("&after={}", encode(&last.id));
+            for instance in page.into_iter().filter(|instance| instance.name.starts_with(PREFIX)) {
+                sets.entry(instance.name).or_default().extend(instance.address.parse::<SocketAddr>());
+            }
+        }
+    }
+
+    pub async fn replace_instances(
+        &self,
+        service: &str,
+        addresses: &BTreeSet<SocketAddr>,
+    ) -> Result<(), Error> {
+        let instances: Vec<_> = addresses.iter().map(|address| json!({ "address": address })).collect();
+        let call = Call::new(Method::PUT, format!("/v1/services/{service}/instances"))
+            .json(&json!({ "instances": instances }));
+        self.0.call(&call.repeatable()).await.map(drop)
+    }
+
+    async fn get<T: DeserializeOwned>(&self, path: String) -> Result<T, Error> {
+        parse(&self.0.call(&Call::get(path)).await?.body)
+    }
+}
+
+/// Returns whether the gateway refused a call because of its content, so that repeating the call cannot help.
+pub(super) fn is_permanent(error: &Error) -> bool {
+    matches!(error, Error::Refused { status: 400 | 409 | 413 | 422 | 507, .. })
+}
+
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
+    serde_json::from_slice(body).map_err(|error| Error::InvalidResponse(error.to_string()))
+}
+
+fn entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
+    let pairs = if let Value::Map(pairs) = &node.value { &pairs[..] } else { &[] };
+    pairs.iter().filter_map(|(key, value)| Some((key.scalar_text()?, value)))
+}
+
+fn read_file(file: &Path) -> Result<String, String> {
+    std::fs::read_to_string(file).map_err(|error| format!("cannot read {}: {error}", file.display()))
+}
+
+fn tls_config(ca_file: &Path) -> Result<ClientConfig, String> {
+    let certificates = pem::certificates(&read_file(ca_file)?)
+        .map_err(|(problem, _)| format!("{}: {problem}", ca_file.display()))?;
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(certificates);
+    Ok(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
+}

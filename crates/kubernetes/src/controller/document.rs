@@ -1,0 +1,238 @@
+//! Translates the objects after each change, and applies the result to the gateway.
+
+use std::{collections::BTreeSet, rc::Rc, time::Duration};
+
+use gogate_client::Error;
+use gogate_config::spec::DocumentSpec;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout_at},
+};
+use tracing::{debug, info, warn};
+
+use super::{
+    admin::{AdminApi, DocumentRefusal, is_permanent},
+    instances::InstanceSync,
+    watches::{NamedWatches, RETRY_DELAY, WatchContext},
+};
+use crate::{
+    part::{Part, Rejections},
+    settings::Settings,
+    status::Feedback,
+    translate::{ATTEMPTS_MAX, Translation, Translator},
+};
+
+/// How often the controller checks whether an operator has changed the document.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often the controller compares everything with the gateway, and submits refused entries again.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(300);
+
+type SyncResult<T> = Result<T, Box<dyn std::error::Error>>;
+
+/// The controller's knowledge of the gogate cluster.
+#[derive(Default)]
+struct GatewayState {
+    /// The latest version of the document up to which the controller knows every change.
+    version: u64,
+    /// The active part, if it is known.
+    document: Option<DocumentSpec>,
+    secrets: BTreeSet<String>,
+    shared_policies: BTreeSet<String>,
+    rejections: Rejections,
+}
+
+pub(super) struct DocumentSync<'a> {
+    context: &'a WatchContext,
+    admin: &'a AdminApi,
+    settings: &'a Settings,
+    instances: &'a InstanceSync<'a>,
+    watches: NamedWatches,
+    gateway: GatewayState,
+    next_poll: Instant,
+    next_reload: Instant,
+}
+
+impl<'a> DocumentSync<'a> {
+    pub fn new(
+        context: &'a WatchContext,
+        admin: &'a AdminApi,
+        settings: &'a Settings,
+        instances: &'a InstanceSync<'a>,
+        watches: NamedWatches,
+    ) -> Self {
+        let now = Instant::now();
+        Self {
+            context,
+            admin,
+            settings,
+            instances,
+            watches,
+            gateway: GatewayState::default(),
+            next_poll: now,
+            next_reload: now,
+        }
+    }
+
+    /// Publishes the feedback of each translation once every live node runs that translation.
+    pub async fn run(mut self, feedback: watch::Sender<Rc<Feedback>>) {
+        let WatchContext { store, metrics, .. } = self.context;
+        let mut has_changes = true;
+        loop {
+            let result = self.synchronize(has_changes, &feedback).await;
+            self.gateway.rejections.forget_conflicts();
+            metrics.in_sync.set(result.is_ok().into());
+            if let Err(error) = result {
+                metrics.gateway_errors.inc();
+                warn!(%error, "cannot configure the gateway; retrying");
+                sleep(RETRY_DELAY).await;
+                store.configuration_changed.notify_one();
+            }
+            has_changes = timeout_at(self.next_poll, store.configuration_changed.notified()).await.is_ok();
+        }
+    }
+
+    async fn synchronize(
+        &mut self,
+        has_changes: bool,
+        sender: &watch::Sender<Rc<Feedback>>,
+    ) -> SyncResult<()> {
+        if !self.reload_if_stale().await? && !has_changes {
+            return Ok(());
+        }
+        for _ in 0..ATTEMPTS_MAX {
+            let (Translation { part, feedback }, translation_time) = self.translate().await;
+            if !self.store_secrets(&part).await? {
+                continue;
+            }
+            self.instances.extend(&part.endpoint_sources).await?;
+            if !self.apply(&part.document).await? {
+                continue;
+            }
+            sender.send_replace(Rc::new(feedback));
+            self.watches.retain(&part.referenced);
+            self.instances.retain(&part.endpoint_sources).await?;
+            self.delete_unused_secrets(&part).await?;
+            self.gateway.document = Some(part.document);
+            // During a burst of changes, the pause leaves at least half of the thread's time to the watches.
+            sleep(translation_time).await;
+            return Ok(());
+        }
+        Err(format!("the gateway still refuses the document after {ATTEMPTS_MAX} attempts").into())
+    }
+
+    /// Reads the gateway's state again if it may have changed, and returns whether it was read.
+    async fn reload_if_stale(&mut self) -> Result<bool, Error> {
+        let now = Instant::now();
+        if now < self.next_poll {
+            return Ok(false);
+        }
+        let version = self.admin.document_version().await?;
+        let is_stale = version != self.gateway.version || now >= self.next_reload;
+        if is_stale {
+            let (secrets, shared_policies, ()) = tokio::try_join!(
+                self.admin.secret_names(),
+                self.admin.shared_policies(),
+                self.instances.reload()
+            )?;
+            self.gateway = GatewayState { version, secrets, shared_policies, ..GatewayState::default() };
+            self.next_reload = now + RELOAD_INTERVAL;
+        }
+        self.next_poll = now + POLL_INTERVAL;
+        Ok(is_stale)
+    }
+
+    /// Returns a translation for which all referenced objects have been read, and the time that it took.
+    async fn translate(&mut self) -> (Translation, Duration) {
+        let store = &self.context.store;
+        loop {
+            store.wait_for_lists().await;
+            let started_at = Instant::now();
+            let GatewayState { shared_policies, rejections, .. } = &self.gateway;
+            let translation =
+                Translator { snapshot: &store.snapshot.borrow(), settings: self.settings, shared_policies }
+                    .translate(rejections);
+            debug!(elapsed = ?started_at.elapsed(), "translated all objects");
+            if !self.watches.extend(&translation.part.referenced) {
+                return (translation, started_at.elapsed());
+            }
+        }
+    }
+
+    /// Returns `false` if a secret was refused, in which case the objects must be translated again.
+    async fn store_secrets(&mut self, part: &Part) -> Result<bool, Error> {
+        let mut is_complete = true;
+        for (name, value) in &part.secrets {
+            if self.gateway.secrets.contains(name) {
+                continue;
+            }
+            match self.admin.store_secret(name, value).await {
+                Ok(()) => _ = self.gateway.secrets.insert(name.clone()),
+                Err(error) if is_permanent(&error) => {
+                    self.gateway.rejections.record_entry(name, error.to_string());
+                    is_complete = false;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(is_complete)
+    }
+
+    async fn delete_unused_secrets(&mut self, part: &Part) -> Result<(), Error> {
+        while let Some(name) =
+            self.gateway.secrets.iter().find(|name| !part.secrets.contains_key(*name)).cloned()
+        {
+            // If the deletion fails, the next reload finds the secret again.
+            self.gateway.secrets.remove(&name);
+            match self.admin.delete_secret(&name).await {
+                Ok(()) | Err(Error::Refused { status: 404 | 409, .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `false` if entries were refused, in which case the objects must be translated again.
+    async fn apply(&mut self, document: &DocumentSpec) -> SyncResult<bool> {
+        // The active part is unknown from here on, because a failed call may still take effect.
+        let active = self.gateway.document.take();
+        if active.as_ref() == Some(document) {
+            return Ok(true);
+        }
+        let started_at = Instant::now();
+        let activation = match self.admin.apply(document).await? {
+            Ok(activation) => activation,
+            Err(refusal) => {
+                self.record_refusal(document, &refusal)?;
+                self.gateway.document = active;
+                return Ok(false);
+            }
+        };
+        self.context.metrics.routes.set(document.routes.len() as i64);
+        if activation.changed {
+            info!(version = activation.version, routes = document.routes.len(), elapsed = ?started_at.elapsed(), "applied the document");
+            // A gap means that an operator has changed the document too, which the next poll must notice.
+            if activation.version == self.gateway.version + 1 {
+                self.gateway.version = activation.version;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Fails if the refusal names none of the document's entries.
+    fn record_refusal(&mut self, document: &DocumentSpec, refusal: &DocumentRefusal) -> Result<(), String> {
+        let (rejections, mut has_progress) = (&mut self.gateway.rejections, false);
+        let mut messages = vec![refusal.detail.clone()];
+        for problem in &refusal.problems {
+            has_progress |= rejections.record_problem(document, &problem.path, &problem.problem);
+            messages.push(format!("{} {}", problem.path, problem.problem));
+        }
+        for (node, error) in &refusal.nodes {
+            let message = format!("node {node}: {error}");
+            has_progress |= rejections.record_node_error(document, &message);
+            messages.push(message);
+        }
+        debug!(?messages, "the gateway refused the document");
+        if has_progress { Ok(()) } else { Err(messages.join("; ")) }
+    }
+}

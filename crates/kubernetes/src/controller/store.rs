@@ -1,0 +1,114 @@
+//! Holds the watched objects, and wakes the loops that a change affects.
+
+use std::{cell::RefCell, collections::HashSet};
+
+use kube::core::DynamicObject;
+use tokio::sync::{Notify, watch};
+use tracing::warn;
+
+use crate::resources::{Change, Kind, ObjectId, QualifiedName, Snapshot};
+
+/// Beyond this number of changed Services, all services are compared. A standby replica never drains the set.
+const CHANGED_SERVICES_MAX: usize = 1000;
+
+/// The objects that one watch receives.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct Scope {
+    pub kind: Kind,
+    pub namespace: Option<String>,
+    pub name: Option<String>,
+}
+
+impl Scope {
+    pub fn of_object(id: &ObjectId) -> Self {
+        Self { kind: id.kind, namespace: Some(id.name.namespace.clone()), name: Some(id.name.name.clone()) }
+    }
+
+    fn contains(&self, id: &ObjectId) -> bool {
+        self.kind == id.kind
+            && self.namespace.as_ref().is_none_or(|namespace| *namespace == id.name.namespace)
+            && self.name.as_ref().is_none_or(|name| *name == id.name.name)
+    }
+}
+
+/// The Services whose endpoints may have changed.
+#[derive(Default)]
+pub(super) struct ChangedServices(HashSet<QualifiedName>);
+
+impl ChangedServices {
+    pub fn contains(&self, service: &QualifiedName) -> bool {
+        self.has_overflowed() || self.0.contains(service)
+    }
+
+    fn has_overflowed(&self) -> bool {
+        self.0.len() >= CHANGED_SERVICES_MAX
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Store {
+    pub snapshot: RefCell<Snapshot>,
+    pub changed_services: RefCell<ChangedServices>,
+    pub configuration_changed: Notify,
+    pub endpoints_changed: Notify,
+    pub status_changed: Notify,
+    incomplete_lists: watch::Sender<HashSet<Scope>>,
+}
+
+impl Store {
+    pub fn insert(&self, kind: Kind, object: DynamicObject) {
+        let id = ObjectId::of(kind, &object);
+        match self.snapshot.borrow_mut().insert(kind, object) {
+            Ok(change) => self.announce(change),
+            Err(error) => warn!(object = %id, %error, "cannot parse the object; ignoring this version"),
+        }
+    }
+
+    pub fn remove(&self, id: &ObjectId) {
+        self.announce(self.snapshot.borrow_mut().remove(id));
+    }
+
+    /// Replaces all objects of a scope in one step, so that no loop sees a partial list.
+    pub fn replace(&self, scope: &Scope, objects: Vec<DynamicObject>) {
+        let present: HashSet<ObjectId> =
+            objects.iter().map(|object| ObjectId::of(scope.kind, object)).collect();
+        let is_deleted = |id: &&ObjectId| scope.contains(id) && !present.contains(id);
+        let deleted: Vec<ObjectId> =
+            self.snapshot.borrow().statuses.keys().filter(is_deleted).cloned().collect();
+        for id in &deleted {
+            self.remove(id);
+        }
+        for object in objects {
+            self.insert(scope.kind, object);
+        }
+        self.complete_list(scope);
+    }
+
+    pub fn begin_list(&self, scope: &Scope) {
+        self.incomplete_lists.send_if_modified(|scopes| scopes.insert(scope.clone()));
+    }
+
+    pub fn complete_list(&self, scope: &Scope) {
+        self.incomplete_lists.send_if_modified(|scopes| scopes.remove(scope));
+    }
+
+    /// Waits until every watch has received its initial list.
+    pub async fn wait_for_lists(&self) {
+        // The wait cannot fail, because the store owns the sender.
+        _ = self.incomplete_lists.subscribe().wait_for(HashSet::is_empty).await;
+    }
+
+    fn announce(&self, change: Change) {
+        match change {
+            Change::Configuration => self.configuration_changed.notify_one(),
+            Change::Status => self.status_changed.notify_one(),
+            Change::Endpoints(services) => {
+                let mut changed = self.changed_services.borrow_mut();
+                if !changed.has_overflowed() {
+                    changed.0.extend(services);
+                }
+                self.endpoints_changed.notify_one();
+            }
+        }
+    }
+}

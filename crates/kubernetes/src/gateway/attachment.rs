@@ -1,0 +1,120 @@
+//! Decides to which listeners a route attaches.
+
+use std::collections::{BTreeSet, HashMap};
+
+use super::{
+    hostnames::intersect, instance::GatewayInstance, listeners::ResolvedListener, matches::needs_priorities,
+    references::admits_namespace,
+};
+use crate::{
+    resources::{Kind, ObjectId, Snapshot, gateway_api::Reference, object::Object, routes::Route},
+    status::Failure,
+};
+
+/// Limits the combinations of listener, host, match and backend of one route, so that one object cannot fill the
+/// gateway document.
+const COMBINATIONS_MAX: usize = 5000;
+
+/// The result of one of a route's `parentRefs`.
+pub(super) struct Attachment<'a> {
+    pub parent: &'a Reference,
+    /// The index of the Gateway.
+    pub gateway: usize,
+    /// Indexes into the Gateway's listeners.
+    pub listeners: Result<Vec<usize>, Failure>,
+}
+
+/// Maps each Gateway and ListenerSet of this controller to the index of the Gateway.
+pub(super) struct ParentIndex<'a>(HashMap<&'a ObjectId, usize>);
+
+impl<'a> ParentIndex<'a> {
+    pub fn new(gateways: &[GatewayInstance<'a>]) -> Self {
+        let mut parents = HashMap::new();
+        for (index, gateway) in gateways.iter().enumerate() {
+            parents.insert(&gateway.object.id, index);
+            parents.extend(gateway.listener_sets.iter().map(|&(set, _)| (&set.id, index)));
+        }
+        Self(parents)
+    }
+
+    /// Attaches a route to its parents. Parents that belong to other controllers are left out.
+    pub fn attach(
+        &self,
+        snapshot: &Snapshot,
+        gateways: &mut [GatewayInstance<'a>],
+        route: &'a Object<Route>,
+    ) -> Vec<Attachment<'a>> {
+        let mut attachments = Vec::new();
+        // Several references can select the same listener, which counts the route only once.
+        let mut selected = BTreeSet::new();
+        for parent in &route.spec.parent_refs {
+            let Some(owner) = parent.target(Kind::Gateway, route.namespace()) else { continue };
+            let Some(&gateway) = self.0.get(&owner) else { continue };
+            let listeners = select_listeners(snapshot, &gateways[gateway].listeners, &owner, parent, route);
+            selected.extend(listeners.iter().flatten().map(|listener| (gateway, *listener)));
+            attachments.push(Attachment { parent, gateway, listeners });
+        }
+        let hosts = selected.iter().map(|&(gateway, listener)| {
+            intersect(&gateways[gateway].listeners[listener].spec.hostname, &route.spec.hostnames).len()
+        });
+        let per_host =
+            route.spec.rules.iter().map(|rule| rule.matches.len().max(1) * rule.backend_refs.len().max(1));
+        if hosts.sum::<usize>() * per_host.sum::<usize>() > COMBINATIONS_MAX {
+            let message = format!(
+                "the route has more than {COMBINATIONS_MAX} combinations of listener, host, match and backend; use wildcards or fewer matches"
+            );
+            for attachment in &mut attachments {
+                attachment.listeners = Err(Failure::new("UnsupportedValue", &message));
+            }
+            return attachments;
+        }
+        for (gateway, listener) in selected {
+            let GatewayInstance { listeners, ports, .. } = &mut gateways[gateway];
+            listeners[listener].attached_routes += 1;
+            if let Some(port) = ports.get_mut(&listeners[listener].spec.port) {
+                port.needs_priorities = port.needs_priorities || needs_priorities(&route.spec);
+            }
+        }
+        attachments
+    }
+}
+
+fn select_listeners(
+    snapshot: &Snapshot,
+    listeners: &[ResolvedListener<'_>],
+    owner: &ObjectId,
+    parent: &Reference,
+    route: &Object<Route>,
+) -> Result<Vec<usize>, Failure> {
+    let mut indexes: Vec<usize> = (0..listeners.len()).collect();
+    let mut require = |reason, description: &str, condition: &dyn Fn(&ResolvedListener<'_>) -> bool| {
+        indexes.retain(|index| condition(&listeners[*index]));
+        if indexes.is_empty() {
+            Err(Failure::new(reason, format!("no listener of {owner} {description}")))
+        } else {
+            Ok(())
+        }
+    };
+    require("NoMatchingParent", "matches `sectionName` and `port`", &|listener| {
+        listener.owner == owner
+            && parent.section_name.as_ref().is_none_or(|name| *name == listener.spec.name)
+            && parent.port.is_none_or(|port| port == listener.spec.port)
+    })?;
+    require(
+        "NotAllowedByListeners",
+        "allows this kind of route from this namespace; see `allowedRoutes`",
+        &|listener| {
+            listener.route_kinds.contains(&route.id.kind)
+                && admits_namespace(
+                    snapshot,
+                    &listener.spec.allowed_routes.namespaces,
+                    owner,
+                    route.namespace(),
+                )
+        },
+    )?;
+    require("NoMatchingListenerHostname", "matches the route's `hostnames`", &|listener| {
+        !intersect(&listener.spec.hostname, &route.spec.hostnames).is_empty()
+    })?;
+    Ok(indexes)
+}

@@ -1,0 +1,99 @@
+//! Resolves the backends of a route to gogate services.
+
+use gogate_config::spec::{ServiceSpec, TimeoutsSpec};
+
+use super::{
+    backend_tls::BackendTlsPolicies, instance::ClientCertificate, references::resolve,
+    route_report::RouteReport,
+};
+use crate::{
+    part::{Backend, PartBuilder, PortSelector, values::scale_weights},
+    resources::{
+        Kind, ObjectId,
+        gateway_api::Reference,
+        object::Object,
+        routes::{BackendRef, Route, Rule},
+    },
+    status::Failure,
+};
+
+/// The context in which one route is translated for one parent.
+pub(super) struct BackendResolver<'a, 'b> {
+    pub builder: &'b mut PartBuilder<'a>,
+    pub tls_policies: &'b mut BackendTlsPolicies<'a>,
+    pub route: &'a Object<Route>,
+    pub gateway: &'a ObjectId,
+    pub client_certificate: &'b ClientCertificate,
+    pub report: RouteReport,
+}
+
+impl<'a> BackendResolver<'a, '_> {
+    /// Reports the first invalid backend or mirror, even if the route is not attached to any listener.
+    pub fn check_references(&mut self) {
+        let mut references = self.route.spec.rules.iter().flat_map(|rule| {
+            let mirrors = rule.filters.iter().filter(|filter| filter.r#type == "RequestMirror");
+            rule.backend_refs
+                .iter()
+                .map(|backend| &backend.reference)
+                .chain(mirrors.map(|filter| &filter.request_mirror.backend_ref))
+        });
+        self.report.invalid_reference = references.find_map(|reference| self.find(reference).err());
+    }
+
+    /// Returns the service for HTTP or gRPC requests, or `None` if the backend is invalid.
+    pub fn http_service(&mut self, reference: &Reference, timeouts: Option<TimeoutsSpec>) -> Option<String> {
+        let backend = self.find(reference).ok()?;
+        let mut options = ServiceSpec { timeouts, ..self.tls_options(backend)? };
+        if self.route.id.kind == Kind::GrpcRoute
+            || matches!(backend.port.app_protocol.as_deref(), Some("kubernetes.io/h2c" | "grpc"))
+        {
+            options.protocol = Some(if options.tls.is_some() { "h2" } else { "h2c" }.into());
+        }
+        self.add(backend, options)
+    }
+
+    /// Returns the service for a TCP stream, or `None` if the backend is invalid. A BackendTLSPolicy applies only
+    /// if the gateway has decrypted the stream.
+    pub fn stream_service(&mut self, reference: &Reference, is_decrypted: bool) -> Option<String> {
+        let backend = self.find(reference).ok()?;
+        let options = if is_decrypted { self.tls_options(backend)? } else { ServiceSpec::default() };
+        self.add(backend, options)
+    }
+
+    fn find(&self, reference: &Reference) -> Result<Backend<'a>, Failure> {
+        let service =
+            resolve(self.builder.snapshot, &self.route.id, reference, &[Kind::Service], "InvalidKind")?;
+        let port = PortSelector::Number(reference.port.unwrap_or_default().into());
+        self.builder
+            .find_backend(&service.name, port)
+            .map_err(|message| Failure::new("BackendNotFound", message))
+    }
+
+    /// Returns `None` if the backend's policy or the Gateway's client certificate is invalid. The status of those
+    /// objects has the reason.
+    fn tls_options(&mut self, backend: Backend<'a>) -> Option<ServiceSpec> {
+        let mut tls = self.tls_policies.settings(self.builder, self.gateway, backend).ok()?;
+        if let Some(tls) = &mut tls {
+            let pair = self.client_certificate.as_ref().ok()?;
+            (tls.cert_file, tls.key_file) = (pair.clone(), pair.clone());
+        }
+        Some(ServiceSpec { tls, ..ServiceSpec::default() })
+    }
+
+    fn add(&mut self, backend: Backend<'a>, options: ServiceSpec) -> Option<String> {
+        let service = self.builder.add_backend(backend, options);
+        if let Err(problem) = &service {
+            self.report.invalid_reference.get_or_insert(Failure::new(
+                "UnsupportedValue",
+                format!("Service {}: {problem}", backend.service),
+            ));
+        }
+        service.ok()
+    }
+}
+
+/// Returns the backends of a rule that receive traffic, with their weights.
+pub(super) fn weighted_backends(rule: &Rule) -> impl Iterator<Item = (&BackendRef, u64)> {
+    let weights: Vec<u64> = rule.backend_refs.iter().map(|backend| backend.weight.unwrap_or(1)).collect();
+    rule.backend_refs.iter().zip(scale_weights(&weights)).filter(|(_, weight)| *weight > 0)
+}

@@ -1,0 +1,236 @@
+//! One Gateway with its ListenerSets, and their status.
+
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    net::IpAddr,
+};
+
+use gogate_config::spec::Credential;
+
+use super::{
+    classes::unsupported_parameters,
+    listeners::ResolvedListener,
+    ports::Port,
+    references::{admits_namespace, resolve},
+    service::{PortAllocator, manifest, service_name},
+};
+use crate::{
+    part::{PartBuilder, values::check_server_name},
+    resources::{
+        Kind, ObjectId,
+        gateway_api::{Address, ClientValidation, Gateway, ListenerSet},
+        object::{Object, oldest_first},
+    },
+    status::{Condition, Failure, Feedback, StatusDetails},
+};
+
+/// The certificate that a Gateway presents to backends, if the Gateway has one.
+pub(super) type ClientCertificate = Result<Option<Credential>, Failure>;
+
+pub(super) struct GatewayInstance<'a> {
+    pub object: &'a Object<Gateway>,
+    /// The ListenerSets that name this Gateway, each with the reason why it may not attach.
+    pub listener_sets: Vec<(&'a Object<ListenerSet>, Option<Failure>)>,
+    pub listeners: Vec<ResolvedListener<'a>>,
+    pub ports: BTreeMap<u16, Port<'a>>,
+    pub client_certificate: ClientCertificate,
+    refusal: Option<Failure>,
+}
+
+impl<'a> GatewayInstance<'a> {
+    pub fn new(
+        builder: &mut PartBuilder<'a>,
+        allocator: &mut PortAllocator<'_>,
+        object: &'a Object<Gateway>,
+    ) -> Self {
+        let (snapshot, refusal) = (builder.snapshot, check_gateway(&object.spec).err());
+        let filter = &object.spec.allowed_listeners.namespaces;
+        let check_set = |set: &Object<ListenerSet>| {
+            if filter.from.is_none() || !admits_namespace(snapshot, filter, &object.id, set.namespace()) {
+                return Some(Failure::new(
+                    "NotAllowed",
+                    format!("`allowedListeners` of {} does not include this namespace", object.id),
+                ));
+            }
+            refusal.as_ref().map(|refusal| Failure::new("ParentNotAccepted", &refusal.message))
+        };
+        let sets = snapshot.listener_sets.values().filter(|set| {
+            set.spec.parent_ref.target(Kind::Gateway, set.namespace()).as_ref() == Some(&object.id)
+        });
+        let listener_sets: Vec<_> = oldest_first(sets).into_iter().map(|set| (set, check_set(set))).collect();
+
+        let mut declarations = vec![(&object.id, &object.spec.listeners)];
+        declarations.extend(
+            listener_sets
+                .iter()
+                .filter(|(_, refusal)| refusal.is_none())
+                .map(|&(set, _)| (&set.id, &set.spec.listeners)),
+        );
+        let client_certificate = resolve_client_certificate(builder, object);
+        let mut gateway = Self {
+            object,
+            listener_sets,
+            listeners: Vec::new(),
+            ports: BTreeMap::new(),
+            client_certificate,
+            refusal,
+        };
+        for (owner, specs) in declarations {
+            for spec in specs {
+                let mut listener = ResolvedListener::new(builder, object, owner, spec, &gateway.listeners);
+                if listener.protocol.is_some()
+                    && listener.conflict.is_none()
+                    && let Err(message) = gateway.reserve_port(builder, allocator, spec.port, &spec.hostname)
+                {
+                    listener.refusal.get_or_insert(Failure::new("PortUnavailable", message));
+                }
+                listener.refusal = listener.refusal.or_else(|| gateway.refusal.clone());
+                gateway.listeners.push(listener);
+            }
+        }
+        gateway
+    }
+
+    /// Reserves a port and a host name. Listeners with invalid references do that too, so that a missing Secret
+    /// neither releases the Gateway's address nor hands the host to another listener.
+    fn reserve_port(
+        &mut self,
+        builder: &PartBuilder<'_>,
+        allocator: &mut PortAllocator<'_>,
+        number: u16,
+        hostname: &'a str,
+    ) -> Result<(), String> {
+        let name = &self.object.id.name;
+        let port = match self.ports.entry(number) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                let node_port = allocator
+                    .allocate(name, number)
+                    .ok_or("all ports in the controller's --gateway-ports are in use")?;
+                entry.insert(Port::new(name, number, node_port))
+            }
+        };
+        if hostname.is_empty() || check_server_name(hostname).is_ok() {
+            port.hostnames.push(hostname);
+        }
+        builder.check_listener(&port.listener_name)
+    }
+
+    /// Adds the Gateway's listeners to the document, and reports its Service and status.
+    pub fn finish(self, builder: &mut PartBuilder<'_>, feedback: &mut Feedback) {
+        self.report_status(builder, feedback);
+        let has_service =
+            builder.snapshot.services.contains_key(&service_name(builder.settings, &self.object.id.name));
+        if !self.ports.is_empty() && (self.refusal.is_none() || has_service) {
+            let ports = self.ports.iter().map(|(number, port)| (*number, port.node_port));
+            feedback.services.insert(self.object.id.clone(), manifest(builder.settings, self.object, ports));
+        }
+        for (number, port) in self.ports {
+            let is_on_port = |listener: &&ResolvedListener<'_>| {
+                listener.spec.port == number && listener.protocol.is_some() && listener.conflict.is_none()
+            };
+            port.finish(builder, &self.listeners.iter().filter(is_on_port).collect::<Vec<_>>());
+        }
+    }
+
+    fn report_status(&self, builder: &PartBuilder<'_>, feedback: &mut Feedback) {
+        let mut listener_sets = 0;
+        for (set, refusal) in &self.listener_sets {
+            let accepted = self.accepted_condition(&set.id, refusal.as_ref());
+            listener_sets += usize::from(accepted.is_true);
+            let programmed = if accepted.is_true {
+                Condition::unless("Programmed", None)
+            } else {
+                Condition { r#type: "Programmed", ..accepted.clone() }
+            };
+            let listeners = self.listeners_of(&set.id).map(ResolvedListener::status).collect();
+            feedback.set_status(
+                set,
+                StatusDetails::ListenerSet { conditions: vec![accepted, programmed], listeners },
+            );
+        }
+
+        let Object { id, spec, .. } = self.object;
+        let service = service_name(builder.settings, &id.name);
+        let addresses = builder.snapshot.service_addresses(&service);
+        let accepted = self.accepted_condition(id, self.refusal.as_ref());
+        let missing = spec
+            .addresses
+            .iter()
+            .find(|address| !address.value.is_empty() && !addresses.contains(&address.value));
+        let not_programmed = if !accepted.is_true {
+            Some(Failure::new("Invalid", &accepted.message))
+        } else if let Some(Address { value, .. }) = missing {
+            Some(Failure::new(
+                "AddressNotUsable",
+                format!("the load balancer has not assigned {value} to Service {service}"),
+            ))
+        } else {
+            addresses
+                .is_empty()
+                .then(|| Failure::new("AddressNotAssigned", format!("Service {service} has no address yet")))
+        };
+        let mut conditions = vec![
+            accepted,
+            Condition::unless("Programmed", not_programmed.as_ref()),
+            Condition::unless("ResolvedRefs", self.client_certificate.as_ref().err()),
+        ];
+        if self
+            .ports
+            .keys()
+            .filter_map(|port| spec.tls.frontend.validation_of_port(*port))
+            .any(ClientValidation::is_insecure)
+        {
+            let cause = Failure::new(
+                "ConfigurationChanged",
+                "client certificates are neither requested nor verified",
+            );
+            conditions.push(Condition::because("InsecureFrontendValidationMode", &cause));
+        }
+        let listeners = self.listeners_of(id).map(ResolvedListener::status).collect();
+        feedback.set_status(
+            self.object,
+            StatusDetails::Gateway { conditions, listeners, addresses, listener_sets },
+        );
+    }
+
+    /// A Gateway or ListenerSet is accepted if at least one of its listeners works.
+    fn accepted_condition(&self, owner: &ObjectId, refusal: Option<&Failure>) -> Condition {
+        let invalid = self.listeners_of(owner).find_map(|listener| {
+            Some(Failure::new(
+                "ListenersNotValid",
+                format!("listener `{}`: {}", listener.spec.name, listener.failure()?.message),
+            ))
+        });
+        let is_true = self.listeners_of(owner).any(|listener| listener.failure().is_none());
+        Condition { is_true, ..Condition::unless("Accepted", refusal.or(invalid.as_ref())) }
+    }
+
+    fn listeners_of(&self, owner: &ObjectId) -> impl Iterator<Item = &ResolvedListener<'a>> {
+        self.listeners.iter().filter(move |listener| listener.owner == owner)
+    }
+}
+
+fn check_gateway(gateway: &Gateway) -> Result<(), Failure> {
+    if gateway.infrastructure.parameters_ref.is_some() {
+        return Err(unsupported_parameters());
+    }
+    let is_ip = |address: &Address| {
+        address.r#type.as_deref().is_none_or(|name| name == "IPAddress")
+            && (address.value.is_empty() || address.value.parse::<IpAddr>().is_ok())
+    };
+    if !gateway.addresses.iter().all(is_ip) {
+        return Err(Failure::new(
+            "UnsupportedAddress",
+            "only addresses of the type IPAddress can be requested",
+        ));
+    }
+    Ok(())
+}
+
+fn resolve_client_certificate(builder: &mut PartBuilder<'_>, gateway: &Object<Gateway>) -> ClientCertificate {
+    const REASON: &str = "InvalidClientCertificateRef";
+    let Some(reference) = &gateway.spec.tls.backend.client_certificate_ref else { return Ok(None) };
+    let secret = resolve(builder.snapshot, &gateway.id, reference, &[Kind::Secret], REASON)?;
+    builder.add_key_pair(&secret.name).map(Some).map_err(|message| Failure::new(REASON, message))
+}

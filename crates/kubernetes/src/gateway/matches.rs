@@ -1,0 +1,112 @@
+//! Translates the matches of HTTPRoutes and GRPCRoutes.
+
+use gogate_config::spec::{Map, MatchSpec};
+
+use super::hostnames::specificity;
+use crate::{
+    part::values::{exact_path, path_prefix},
+    resources::routes::{GrpcMethod, Match, MethodMatch, Route, ValueMatch},
+};
+
+/// The kind of a path match, which decides its precedence.
+#[derive(Clone, Copy)]
+pub(super) enum PathRank {
+    /// A prefix of this length.
+    Prefix(usize),
+    Regex,
+    Exact,
+}
+
+/// Orders routes by their host, and then by their path: exact paths, regular expressions, longest prefixes.
+pub(super) fn priority(host: &str, rank: PathRank) -> u64 {
+    // A path has at most 1,024 characters.
+    let path = match rank {
+        PathRank::Prefix(length) => length as u64,
+        PathRank::Regex => 2000,
+        PathRank::Exact => 3000,
+    };
+    specificity(host) * 10_000 + path
+}
+
+/// Returns whether any path of the route becomes a regular expression.
+pub(super) fn needs_priorities(route: &Route) -> bool {
+    let mut paths = route.rules.iter().flat_map(|rule| &rule.matches).flat_map(translate_path);
+    paths.any(|(conditions, _)| conditions.path_regex.is_some())
+}
+
+pub(super) fn translate_match(source: &Match) -> Result<(MatchSpec, PathRank), String> {
+    let (mut conditions, rank) = translate_path(source)?;
+    if let Some(MethodMatch::Http(method)) = &source.method {
+        conditions.methods = vec![method.clone()];
+    }
+    (conditions.headers, conditions.headers_regex) =
+        translate_values(&source.headers, str::to_ascii_lowercase)?;
+    (conditions.query, conditions.query_regex) = translate_values(&source.query_params, str::to_owned)?;
+    Ok((conditions, rank))
+}
+
+fn translate_path(source: &Match) -> Result<(MatchSpec, PathRank), String> {
+    if let Some(MethodMatch::Grpc(method)) = &source.method {
+        return translate_grpc_method(method);
+    }
+    let path = &source.path.value;
+    match source.path.r#type.as_str() {
+        "" | "PathPrefix" => Ok((path_prefix(path)?, PathRank::Prefix(path.trim_end_matches('/').len()))),
+        "Exact" => Ok((exact_path(path)?, PathRank::Exact)),
+        "RegularExpression" => Ok((path_regex(path.clone()), PathRank::Regex)),
+        other => Err(unknown_type(other)),
+    }
+}
+
+fn translate_grpc_method(source: &GrpcMethod) -> Result<(MatchSpec, PathRank), String> {
+    const ANY_NAME: &str = "[^/]+";
+    match (source.r#type.as_str(), source.service.as_deref(), source.method.as_deref()) {
+        ("" | "Exact", Some(service), Some(method)) => {
+            Ok((exact_path(&format!("/{service}/{method}"))?, PathRank::Exact))
+        }
+        ("" | "Exact", Some(service), None) => {
+            Ok((path_prefix(&format!("/{service}"))?, PathRank::Prefix(service.len() + 1)))
+        }
+        // A match on the service takes precedence over a match on the method alone.
+        ("" | "Exact", None, method) => {
+            let method = method.map_or(ANY_NAME.into(), regex::escape);
+            Ok((path_regex(format!("/{ANY_NAME}/{method}")), PathRank::Prefix(1)))
+        }
+        ("RegularExpression", service, method) => {
+            let [service, method] = [service, method]
+                .map(|regex| regex.unwrap_or(ANY_NAME).trim_start_matches('^').trim_end_matches('$'));
+            Ok((path_regex(format!("/(?:{service})/(?:{method})")), PathRank::Regex))
+        }
+        (other, ..) => Err(unknown_type(other)),
+    }
+}
+
+fn path_regex(regex: String) -> MatchSpec {
+    MatchSpec { path_regex: Some(regex), ..MatchSpec::default() }
+}
+
+/// Returns the exact conditions and the regular expressions. Only the first condition for each name counts.
+fn translate_values(
+    sources: &[ValueMatch],
+    normalize: fn(&str) -> String,
+) -> Result<(Map<String>, Map<String>), String> {
+    let (mut exact, mut regexes) = (Map::new(), Map::new());
+    for ValueMatch { r#type, name, value } in sources {
+        let name = normalize(name);
+        if exact.contains_key(&name) || regexes.contains_key(&name) {
+            continue;
+        }
+        match r#type.as_str() {
+            // In the gateway document, `*` accepts any value.
+            "" | "Exact" if value == "*" => regexes.insert(name, regex::escape(value)),
+            "" | "Exact" => exact.insert(name, value.clone()),
+            "RegularExpression" => regexes.insert(name, value.clone()),
+            other => return Err(unknown_type(other)),
+        };
+    }
+    Ok((exact, regexes))
+}
+
+fn unknown_type(name: &str) -> String {
+    format!("the match type {name} is not supported")
+}

@@ -1,0 +1,151 @@
+//! Combines the listeners on one port of a Gateway into a gogate listener.
+
+use gogate_config::spec::{
+    ListenerSpec, ListenerTlsSpec, Map, MatchSpec, RouteSpec, ServerNameSpec, StreamShareSpec,
+};
+
+use super::{
+    hostnames::{covers, intersect},
+    listeners::{Protocol, ResolvedListener},
+    matches::{PathRank, priority},
+};
+use crate::{
+    part::{PartBuilder, names::entry_name, values::fixed_response},
+    resources::QualifiedName,
+};
+
+pub(super) struct Port<'a> {
+    pub listener_name: String,
+    pub node_port: u16,
+    /// The host names of all listeners on this port.
+    pub hostnames: Vec<&'a str>,
+    /// Whether a route has a path that becomes a regular expression. gogate tries expressions after all
+    /// prefixes, so the routes of such a port need explicit priorities.
+    pub needs_priorities: bool,
+    /// The destinations of TLSRoutes and TCPRoutes, by server name. The empty name is the default.
+    pub streams: Map<ServerNameSpec>,
+}
+
+impl<'a> Port<'a> {
+    pub fn new(gateway: &QualifiedName, number: u16, node_port: u16) -> Self {
+        Self {
+            listener_name: entry_name(&format!("{gateway}/{number}"), &node_port),
+            node_port,
+            hostnames: Vec::new(),
+            needs_priorities: false,
+            streams: Map::new(),
+        }
+    }
+
+    /// Returns the hosts that a route serves through `listener`. Hosts for which the port has a more specific
+    /// listener belong to that listener alone.
+    pub fn route_hosts(&self, listener: &ResolvedListener<'a>, route: &'a [String]) -> Vec<&'a str> {
+        let own = listener.spec.hostname.as_str();
+        let mut hosts = intersect(own, route);
+        hosts.retain(|host| {
+            !self.hostnames.iter().any(|other| *other != own && covers(own, other) && covers(other, host))
+        });
+        hosts
+    }
+
+    /// Adds the gogate listener, unless none of the port's `listeners` can serve traffic.
+    pub fn finish(self, builder: &mut PartBuilder<'_>, listeners: &[&ResolvedListener<'_>]) {
+        let working = listeners.iter().filter(|listener| listener.failure().is_none());
+        // The default listener receives the connections whose server name matches no other listener.
+        let Some(default) = working.min_by_key(|listener| {
+            (listener.protocol != Some(Protocol::Https), !listener.spec.hostname.is_empty())
+        }) else {
+            return;
+        };
+        let mut spec = ListenerSpec {
+            address: Some(builder.settings.listen_address(self.node_port)),
+            ..ListenerSpec::default()
+        };
+        if !default.certificates.is_empty() {
+            let ServerNameSpec { certificates, client_auth, client_ca_file, .. } = tls_settings(default);
+            spec.tls = Some(ListenerTlsSpec {
+                certificates,
+                client_auth,
+                client_ca_file,
+                ..ListenerTlsSpec::default()
+            });
+        }
+        if matches!(default.protocol, Some(Protocol::Http | Protocol::Https)) {
+            self.add_fallback_routes(builder);
+        } else {
+            spec.protocol = Some(
+                if default.protocol == Some(Protocol::TlsPassthrough) { "tls_passthrough" } else { "tcp" }
+                    .into(),
+            );
+            spec.split = self.streams.get("").map_or_else(close_connections, |entry| entry.split.clone());
+        }
+        if default.protocol.is_some_and(Protocol::uses_tls) {
+            spec.server_names = self.streams;
+            for listener in
+                listeners.iter().filter(|listener| self.hostnames.contains(&listener.spec.hostname.as_str()))
+            {
+                let entry = if listener.protocol == Some(Protocol::Https) && listener.failure().is_none() {
+                    ServerNameSpec { isolated: Some(true), ..tls_settings(listener) }
+                } else {
+                    ServerNameSpec {
+                        passthrough: Some(true),
+                        split: close_connections(),
+                        ..ServerNameSpec::default()
+                    }
+                };
+                spec.server_names.entry(listener.spec.hostname.clone()).or_insert(entry);
+            }
+            spec.server_names.shift_remove("");
+        }
+        builder.add_listener(self.listener_name, spec);
+    }
+
+    /// Responds with 404 where a request would otherwise reach the routes of a less specific listener, and where
+    /// no route matches. gogate would sometimes respond with 405 or 421 then, but the Gateway API requires 404.
+    fn add_fallback_routes(&self, builder: &mut PartBuilder<'_>) {
+        let is_nested = |host: &&str| self.hostnames.iter().any(|other| other != host && covers(other, host));
+        for host in self.hostnames.iter().copied().filter(is_nested).chain([""]) {
+            let route = RouteSpec {
+                name: Some(entry_name("not-found", &(&self.listener_name, host))),
+                ..self.place_route(fixed_response(404), host, MatchSpec::default(), PathRank::Prefix(0))
+            };
+            // The gateway refuses this route only if another route already matches all of its requests.
+            _ = builder.add_route(route);
+        }
+    }
+
+    /// Restricts a route to this port, a host and further `conditions`.
+    pub fn place_route(
+        &self,
+        route: RouteSpec,
+        host: &str,
+        conditions: MatchSpec,
+        rank: PathRank,
+    ) -> RouteSpec {
+        let conditions = MatchSpec {
+            host: (!host.is_empty()).then(|| host.to_owned()),
+            priority: self.needs_priorities.then(|| priority(host, rank)),
+            ..conditions
+        };
+        RouteSpec {
+            listeners: vec![self.listener_name.clone()],
+            r#match: (conditions != MatchSpec::default()).then_some(conditions),
+            ..route
+        }
+    }
+}
+
+/// Returns how a listener handles the TLS handshake.
+pub(super) fn tls_settings(listener: &ResolvedListener<'_>) -> ServerNameSpec {
+    ServerNameSpec {
+        certificates: listener.certificates.clone(),
+        client_auth: listener.client_ca.as_ref().map(|_| "required".into()),
+        client_ca_file: listener.client_ca.clone(),
+        passthrough: (listener.protocol == Some(Protocol::TlsPassthrough)).then_some(true),
+        ..ServerNameSpec::default()
+    }
+}
+
+pub(super) fn close_connections() -> Vec<StreamShareSpec> {
+    vec![StreamShareSpec { service: None, weight: Some(1) }]
+}

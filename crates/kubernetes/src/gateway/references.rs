@@ -1,0 +1,85 @@
+//! Decides whether an object may refer to, or attach to, an object in another namespace.
+
+use gogate_config::spec::Credential;
+use kube::core::{Selector, SelectorExt};
+
+use crate::{
+    part::PartBuilder,
+    resources::{
+        Kind, ObjectId, QualifiedName, Snapshot,
+        gateway_api::{NamespaceFilter, Reference},
+    },
+    status::Failure,
+};
+
+/// Returns the object that `reference` names. The object must have one of `kinds`, of which the first is the
+/// default. An object in another namespace also requires a ReferenceGrant.
+pub(super) fn resolve(
+    snapshot: &Snapshot,
+    from: &ObjectId,
+    reference: &Reference,
+    kinds: &[Kind],
+    wrong_kind_reason: &'static str,
+) -> Result<ObjectId, Failure> {
+    let target =
+        reference.target(kinds[0], &from.name.namespace).filter(|target| kinds.contains(&target.kind));
+    let Some(target) = target else {
+        let expected = kinds.iter().map(|kind| kind.name()).collect::<Vec<_>>().join(" or ");
+        return Err(Failure::new(
+            wrong_kind_reason,
+            format!("`{}` must be a {expected} of the core API group", reference.name),
+        ));
+    };
+    if target.name.namespace == from.name.namespace || is_granted(snapshot, from, &target) {
+        return Ok(target);
+    }
+    let message =
+        format!("no ReferenceGrant in the namespace {} allows {from} to use {target}", target.name.namespace);
+    Err(Failure::new("RefNotPermitted", message))
+}
+
+fn is_granted(snapshot: &Snapshot, from: &ObjectId, to: &ObjectId) -> bool {
+    let is_source = |entry: &Reference| {
+        entry.kind_or(from.kind) == Some(from.kind) && entry.namespace.as_ref() == Some(&from.name.namespace)
+    };
+    let is_target = |entry: &Reference| {
+        entry.kind_or(to.kind) == Some(to.kind) && (entry.name.is_empty() || entry.name == to.name.name)
+    };
+    let grants = snapshot.reference_grants.range(QualifiedName::new(&to.name.namespace, "")..);
+    grants
+        .take_while(|(name, _)| name.namespace == to.name.namespace)
+        .any(|(_, grant)| grant.spec.from.iter().any(is_source) && grant.spec.to.iter().any(is_target))
+}
+
+/// Stores the CA certificates that `references` name as one secret.
+pub(super) fn resolve_ca_bundle(
+    builder: &mut PartBuilder<'_>,
+    from: &ObjectId,
+    references: &[Reference],
+    wrong_kind_reason: &'static str,
+) -> Result<Credential, Failure> {
+    let find = |reference| {
+        resolve(builder.snapshot, from, reference, &[Kind::ConfigMap, Kind::Secret], wrong_kind_reason)
+    };
+    let sources = references.iter().map(find).collect::<Result<Vec<_>, _>>()?;
+    builder.add_ca_bundle(&sources).map_err(|message| Failure::new("InvalidCACertificateRef", message))
+}
+
+/// Returns whether a parent's `filter` admits objects from `namespace`. The default is the parent's own namespace.
+pub(super) fn admits_namespace(
+    snapshot: &Snapshot,
+    filter: &NamespaceFilter,
+    parent: &ObjectId,
+    namespace: &str,
+) -> bool {
+    match filter.from.as_deref() {
+        Some("All") => true,
+        Some("Same") | None => namespace == parent.name.namespace,
+        Some("Selector") => {
+            let selector = filter.selector.clone().and_then(|selector| Selector::try_from(selector).ok());
+            let namespace = snapshot.namespaces.get(&QualifiedName::new("", namespace));
+            selector.zip(namespace).is_some_and(|(selector, namespace)| selector.matches(&namespace.labels))
+        }
+        Some(_) => false,
+    }
+}

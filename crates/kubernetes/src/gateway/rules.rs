@@ -1,0 +1,167 @@
+//! Translates what a rule of an HTTPRoute or GRPCRoute does with the requests that it matches.
+
+use std::time::Duration;
+
+use gogate_config::{
+    parse_duration,
+    spec::{MirrorSpec, PolicySpec, RetriesSpec, RouteSpec, ShareSpec, TimeoutsSpec},
+};
+
+use super::{
+    backends::{BackendResolver, weighted_backends},
+    filters::{extend_policy, mirror_percent, translate_redirect},
+};
+use crate::{
+    part::values::{fixed_response, timeout},
+    resources::{
+        gateway_api::{Listener, Reference},
+        routes::{Filter, Rule},
+    },
+    status::Failure,
+};
+
+const RETRIES_MAX: i64 = 10;
+
+/// Returns a route without a name, listeners or match.
+pub(super) fn translate_rule(
+    resolver: &mut BackendResolver<'_, '_>,
+    rule: &Rule,
+    listener: &Listener,
+) -> Result<RouteSpec, String> {
+    if rule.session_persistence.is_some() {
+        return Err("`sessionPersistence` is not supported".into());
+    }
+    // A filter may replace the prefix only if the rule has exactly one match.
+    let prefix = rule.matches.first().map_or("", |first| &first.path.value);
+    let mut route = match rule.filters.iter().find(|filter| filter.r#type == "RequestRedirect") {
+        Some(filter) => RouteSpec {
+            redirect: Some(translate_redirect(&filter.request_redirect, listener, prefix)?),
+            ..RouteSpec::default()
+        },
+        None => forward_to_backends(resolver, rule, prefix)?,
+    };
+    let filters = rule
+        .filters
+        .iter()
+        .filter(|filter| !matches!(filter.r#type.as_str(), "RequestRedirect" | "RequestMirror"));
+    let annotated = resolver.builder.annotated_policies(&resolver.route.annotations)?;
+    for name in annotated.into_iter().chain(add_policies(resolver, filters, prefix)?) {
+        if !route.policies.contains(&name) {
+            route.policies.push(name);
+        }
+    }
+    Ok(route)
+}
+
+fn forward_to_backends(
+    resolver: &mut BackendResolver<'_, '_>,
+    rule: &Rule,
+    prefix: &str,
+) -> Result<RouteSpec, String> {
+    let (mut route, timeouts) = translate_timing(rule)?;
+    for (backend, weight) in weighted_backends(rule) {
+        let share = match resolver.http_service(&backend.reference, timeouts.clone()) {
+            Some(service) => ShareSpec {
+                service: Some(service),
+                policies: add_policies(resolver, backend.filters.iter(), prefix)?,
+                ..ShareSpec::default()
+            },
+            None => ShareSpec { status: Some(500), ..ShareSpec::default() },
+        };
+        route.split.push(ShareSpec { weight: Some(weight), ..share });
+    }
+    if route.split.iter().all(|share| share.service.is_none()) {
+        return Ok(fixed_response(500));
+    }
+    if matches!(&route.split[..], [only] if only.policies.is_empty()) {
+        route.service = route.split.pop().and_then(|only| only.service);
+    }
+    for filter in rule.filters.iter().filter(|filter| filter.r#type == "RequestMirror") {
+        if let Some(service) = resolver.http_service(&filter.request_mirror.backend_ref, None) {
+            route.mirrors.push(MirrorSpec {
+                service: Some(service),
+                percent: mirror_percent(&filter.request_mirror),
+                credentials: Some(true),
+            });
+        }
+    }
+    Ok(route)
+}
+
+/// Returns a route with the rule's overall timeout and retries, and the timeouts for the rule's services.
+fn translate_timing(rule: &Rule) -> Result<(RouteSpec, Option<TimeoutsSpec>), String> {
+    let parse = |text: &Option<String>| {
+        let duration =
+            text.as_ref().map(|text| parse_duration(text).map_err(|_| format!("`{text}` is not a duration")));
+        duration.transpose().map(|duration| {
+            duration.map(|duration| if duration.is_zero() { Duration::MAX } else { duration })
+        })
+    };
+    let (overall, per_attempt) = (parse(&rule.timeouts.request)?, parse(&rule.timeouts.backend_request)?);
+    let shortest = overall.into_iter().chain(per_attempt).min();
+    // A rule that allows a slow response also allows long pauses within a streamed response.
+    let idle =
+        shortest.filter(|limit| *limit > gogate_config::document::Timeouts::default().idle).map(timeout);
+    let timeouts =
+        shortest.map(|limit| TimeoutsSpec { request: Some(timeout(limit)), idle, ..TimeoutsSpec::default() });
+    let Some(retry) = rule.retry.as_ref().filter(|retry| retry.attempts.is_none_or(|attempts| attempts > 0))
+    else {
+        return Ok((RouteSpec::default(), timeouts));
+    };
+    let retries = RetriesSpec {
+        attempts: retry.attempts.map(|attempts| attempts.min(RETRIES_MAX).unsigned_abs()),
+        on: ["connect", "reset", "timeout"]
+            .map(String::from)
+            .into_iter()
+            .chain(retry.codes.iter().map(u16::to_string))
+            .collect(),
+        backoff: retry.backoff.clone(),
+        ..RetriesSpec::default()
+    };
+    // Without an overall timeout, the gateway would limit all attempts together to the time of one attempt.
+    let overall = overall.or(per_attempt.map(|_| Duration::MAX));
+    Ok((
+        RouteSpec { retries: Some(retries), timeout: overall.map(timeout), ..RouteSpec::default() },
+        timeouts,
+    ))
+}
+
+/// Returns the names of the policies that implement `filters`.
+fn add_policies<'a>(
+    resolver: &mut BackendResolver<'_, '_>,
+    filters: impl Iterator<Item = &'a Filter>,
+    prefix: &str,
+) -> Result<Vec<String>, String> {
+    let (mut names, mut policy) = (Vec::new(), PolicySpec::default());
+    for filter in filters {
+        if filter.r#type == "ExtensionRef" {
+            names.push(resolve_extension(resolver, &filter.extension_ref)?);
+        } else {
+            extend_policy(&mut policy, filter, prefix)?;
+        }
+    }
+    if policy != PolicySpec::default() {
+        names.push(resolver.builder.add_policy("filters", policy)?);
+    }
+    Ok(names)
+}
+
+fn resolve_extension(
+    resolver: &mut BackendResolver<'_, '_>,
+    reference: &Reference,
+) -> Result<String, String> {
+    let policy = match (reference.group.as_deref(), reference.kind.as_deref()) {
+        (Some("gogate.dev"), Some("Policy")) => resolver
+            .builder
+            .shared_policy(&reference.name)
+            .map_err(|message| Failure::new("PolicyNotFound", message)),
+        _ => Err(Failure::new(
+            "InvalidKind",
+            "an `extensionRef` must have the group gogate.dev and the kind Policy",
+        )),
+    };
+    policy.map_err(|failure| {
+        resolver.report.invalid_reference.get_or_insert_with(|| failure.clone());
+        failure.message
+    })
+}

@@ -1,0 +1,67 @@
+//! Translates Ingresses, with the annotations and defaults of ingress-nginx.
+//!
+//! Ingresses are grouped by host, because several Ingresses can share a host, and some annotations affect all of
+//! its paths. If a protection cannot be translated, the affected routes respond with 503.
+
+mod access;
+mod annotations;
+mod backends;
+mod canary;
+mod headers;
+mod hosts;
+mod listeners;
+mod model;
+mod paths;
+mod policies;
+mod rewrite;
+mod routes;
+mod tls;
+
+use std::collections::BTreeSet;
+
+pub(crate) use self::model::{Reason, class_name, is_default_class};
+use self::{listeners::Listeners, model::Ingress};
+use crate::{
+    part::PartBuilder,
+    resources::{QualifiedName, object::oldest_first},
+    status::{Feedback, StatusDetails},
+};
+
+/// The `controller` of the IngressClasses that this controller implements.
+pub(crate) const INGRESS_CONTROLLER: &str = "gogate.dev/ingress-controller";
+
+pub(crate) fn translate(builder: &mut PartBuilder<'_>, feedback: &mut Feedback) {
+    let (snapshot, settings) = (builder.snapshot, builder.settings);
+    let classes = snapshot
+        .ingress_classes
+        .values()
+        .filter(|class| class.spec.controller.as_deref() == Some(INGRESS_CONTROLLER));
+    let has_default = classes.clone().any(is_default_class);
+    let classes: BTreeSet<&str> = classes.map(|class| class.id.name.name.as_str()).collect();
+    if classes.is_empty() {
+        return;
+    }
+    let objects = snapshot
+        .ingresses
+        .values()
+        .filter(|object| class_name(object).map_or(has_default, |name| classes.contains(name)));
+    let ingresses: Vec<_> = oldest_first(objects).into_iter().map(Ingress::new).collect();
+
+    let mut listeners = Listeners::new(builder, &ingresses);
+    let hosts = hosts::group(&ingresses);
+    for host in hosts.values() {
+        let tls = tls::translate(builder, host, &hosts);
+        routes::add_host(builder, host, &tls, &listeners);
+        listeners.add_server_name(&host.name, tls.entry);
+    }
+    listeners.finish(builder);
+
+    let service = settings.ingress_service.as_ref().map(|name| QualifiedName::new(&settings.namespace, name));
+    let addresses = service.map(|service| snapshot.service_addresses(&service));
+    for ingress in &ingresses {
+        if let Some(addresses) = addresses.clone() {
+            feedback.set_status(ingress.object, StatusDetails::Ingress { addresses });
+        }
+        feedback.warnings.extend(ingress.take_warnings());
+    }
+}

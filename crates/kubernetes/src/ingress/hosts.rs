@@ -1,0 +1,154 @@
+//! Groups the rules of all Ingresses by host.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::networking::v1::HTTPIngressPath;
+
+use super::{
+    annotations::split_list,
+    model::{Denial, Ingress, Reason},
+};
+
+/// Each alias repeats all routes of its host, so their number is limited.
+const ALIASES_MAX: usize = 64;
+
+pub(super) type Hosts<'a> = BTreeMap<String, Host<'a>>;
+
+#[derive(Clone, Default)]
+pub(super) struct Host<'a> {
+    /// The host name, which is empty for rules without a host.
+    pub name: String,
+    /// The host that the rules name. It differs from `name` for an alias or a `www` redirect.
+    pub rule_name: &'a str,
+    /// Whether this host only redirects to `rule_name`.
+    pub is_redirect: bool,
+    /// The Ingresses other than canaries, oldest first.
+    pub members: Vec<Member<'a>>,
+    pub canaries: Vec<Member<'a>>,
+}
+
+/// The paths that one Ingress contributes to a host.
+#[derive(Clone)]
+pub(super) struct Member<'a> {
+    pub ingress: &'a Ingress<'a>,
+    pub paths: Vec<&'a HTTPIngressPath>,
+}
+
+impl<'a> Host<'a> {
+    pub fn ingresses(&self) -> impl Iterator<Item = &'a Ingress<'a>> + Clone {
+        self.members.iter().map(|member| member.ingress)
+    }
+
+    /// Returns the namespace of the host's oldest Ingress. Nobody owns the rules without a host.
+    pub fn owner(&self) -> Option<&'a str> {
+        self.ingresses().next().filter(|_| !self.name.is_empty()).map(Ingress::namespace)
+    }
+
+    pub fn is_wildcard(&self) -> bool {
+        self.name.starts_with("*.")
+    }
+
+    /// Returns the name if it identifies exactly one host.
+    pub fn exact_name(&self) -> Option<&str> {
+        (!self.name.is_empty() && !self.is_wildcard()).then_some(&self.name)
+    }
+}
+
+pub(super) fn group<'a>(ingresses: &'a [Ingress<'a>]) -> Hosts<'a> {
+    let mut hosts = Hosts::new();
+    for ingress in ingresses {
+        let spec = &ingress.object.spec;
+        let mut paths_by_host = BTreeMap::<&str, Vec<_>>::new();
+        for rule in spec.rules.iter().flatten() {
+            let paths = rule.http.iter().flat_map(|http| &http.paths);
+            paths_by_host.entry(rule.host.as_deref().unwrap_or_default()).or_default().extend(paths);
+        }
+        if paths_by_host.is_empty() && spec.default_backend.is_some() {
+            paths_by_host.insert("", Vec::new());
+        }
+        // A mistyped canary must not become a main Ingress, because it lacks the main Ingress's protection.
+        let is_canary = match ingress.strict_flag("canary") {
+            Ok(flag) => flag.unwrap_or(false),
+            Err(denial) => {
+                ingress.report("the Ingress is not served", &denial);
+                continue;
+            }
+        };
+        for (name, paths) in paths_by_host {
+            if !name.is_empty() && !is_host_pattern(name) {
+                ingress.warn(
+                    Reason::Denied,
+                    format!("the host `{name}` is not served: it must be a DNS name in lower case"),
+                );
+                continue;
+            }
+            let host = hosts.entry(name.to_owned()).or_insert_with(|| Host {
+                name: name.to_owned(),
+                rule_name: name,
+                ..Host::default()
+            });
+            if is_canary { &mut host.canaries } else { &mut host.members }.push(Member { ingress, paths });
+        }
+    }
+    for ingress in ingresses {
+        add_derived_hosts(&mut hosts, ingress);
+    }
+    hosts
+}
+
+/// Adds the hosts of `server-alias` and `from-to-www-redirect`. They never replace a host that a rule names.
+fn add_derived_hosts<'a>(hosts: &mut Hosts<'a>, ingress: &'a Ingress<'a>) {
+    if ingress.strict_flag("canary").map_or(true, |flag| flag == Some(true)) {
+        return;
+    }
+    let mut names = ingress.object.spec.rules.iter().flatten().filter_map(|rule| rule.host.as_deref());
+    let mut derive = |name: String, from: &str, is_redirect: bool| {
+        let Some(origin) = hosts.get(from) else { return };
+        let annotation = if is_redirect { "from-to-www-redirect" } else { "server-alias" };
+        if !is_host_pattern(&name) {
+            ingress.report(
+                "a host is not served",
+                &Denial::annotation(annotation, format!("`{name}` must be a DNS name")),
+            );
+        } else if origin.owner() != Some(ingress.namespace()) {
+            ingress.ignore(annotation, &format!("the oldest Ingress of `{from}` is in another namespace"));
+        } else if !hosts.contains_key(&name) {
+            hosts.insert(name.clone(), Host { name, is_redirect, ..origin.clone() });
+        }
+    };
+    if ingress.is_enabled("from-to-www-redirect") {
+        for name in names.clone().filter(|name| is_dns_name(name)) {
+            derive(
+                name.strip_prefix("www.").map_or_else(|| format!("www.{name}"), str::to_owned),
+                name,
+                true,
+            );
+        }
+    }
+    if let (Some(aliases), Some(name)) = (ingress.text("server-alias"), names.next()) {
+        let mut aliases = split_list(aliases).flat_map(str::split_whitespace);
+        aliases.by_ref().take(ALIASES_MAX).for_each(|alias| derive(alias.to_ascii_lowercase(), name, false));
+        if aliases.next().is_some() {
+            ingress.warn(
+                Reason::Denied,
+                format!("only {ALIASES_MAX} names of `server-alias` are served; write rules for the others"),
+            );
+        }
+    }
+}
+
+fn is_host_pattern(name: &str) -> bool {
+    name.len() <= 253 && is_dns_name(name.strip_prefix("*.").unwrap_or(name))
+}
+
+/// Returns whether `name` is a DNS name in lower case. The last label must begin with a letter, which excludes
+/// every spelling of an IP address.
+pub(super) fn is_dns_name(name: &str) -> bool {
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label.trim_matches('-') == label
+            && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+    };
+    name.split('.').all(is_label)
+        && name.rsplit('.').next().is_some_and(|last| last.starts_with(char::is_alphabetic))
+}

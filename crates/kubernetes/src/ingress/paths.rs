@@ -1,0 +1,186 @@
+//! Converts the paths of a host into route matches that have the same precedence as nginx's locations.
+
+use std::cmp::Reverse;
+
+use gogate_config::{path_regex, spec::MatchSpec};
+use k8s_openapi::api::networking::v1::{HTTPIngressPath, IngressBackend};
+
+use super::{hosts::Host, model::Ingress};
+use crate::part::values::{exact_path, normalize_path, path_prefix};
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum PathType {
+    Exact,
+    /// Matches whole segments.
+    Prefix,
+    /// Matches every path that begins with the text, so `/app` matches `/apple`.
+    ImplementationSpecific,
+}
+
+/// A path as an Ingress specifies it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Path<'a> {
+    pub text: &'a str,
+    pub r#type: PathType,
+}
+
+impl<'a> Path<'a> {
+    pub const ROOT: Self = Self { text: "/", r#type: PathType::Prefix };
+
+    pub fn of(path: &'a HTTPIngressPath) -> Self {
+        let text = path.path.as_deref().filter(|text| !text.is_empty()).unwrap_or("/");
+        match path.path_type.as_str() {
+            "Exact" => Self { text, r#type: PathType::Exact },
+            _ if text == "/" => Self::ROOT,
+            "Prefix" => Self { text, r#type: PathType::Prefix },
+            _ => Self { text, r#type: PathType::ImplementationSpecific },
+        }
+    }
+
+    /// Returns whether the path serves only HTTP-01 challenges, which a CA requests without TLS or credentials.
+    pub fn is_acme_challenge(self) -> bool {
+        let rest = self.text.strip_prefix("/.well-known/acme-challenge");
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) && path_regex::is_grouped(self.text)
+    }
+
+    pub fn rewrite_target<'i>(self, ingress: &Ingress<'i>) -> Option<&'i str> {
+        ingress.text("rewrite-target").filter(|target| *target != self.text)
+    }
+
+    fn is_regex(self, ingress: &Ingress<'_>) -> bool {
+        ingress.is_enabled("use-regex") || self.rewrite_target(ingress).is_some()
+    }
+
+    /// Matches at least every request that this path could match, by using only its literal beginning.
+    pub fn widened(self) -> MatchSpec {
+        let start = path_regex::start(self.text);
+        let plain = start.split(|c: char| !c.is_ascii_alphanumeric() && !"/-_".contains(c)).next();
+        regex_match(prefix_regex(plain.filter(|plain| plain.starts_with('/')).unwrap_or("/")))
+    }
+}
+
+pub(super) struct Location<'a> {
+    /// The index of the Ingress among the members of the host.
+    pub member: usize,
+    pub path: Path<'a>,
+    pub backend: Option<&'a IngressBackend>,
+    /// Whether this location only receives the requests that match no path of the host.
+    pub is_default: bool,
+    pub conditions: Result<MatchSpec, String>,
+}
+
+/// Returns the locations of a host in the order in which they must be tried. The last location matches every
+/// path, so that no request falls through to a wildcard host or to the rules without a host.
+pub(super) fn locations<'a>(host: &Host<'a>) -> Vec<Location<'a>> {
+    let mut locations = Vec::new();
+    for (member, rules) in host.members.iter().enumerate() {
+        locations.extend(rules.paths.iter().map(|rule| {
+            let path = Path::of(rule);
+            Location {
+                member,
+                path,
+                backend: Some(&rule.backend),
+                is_default: false,
+                conditions: literal_match(path),
+            }
+        }));
+    }
+    if locations.iter().any(|location| location.path.is_regex(host.members[location.member].ingress)) {
+        locations = into_regex_locations(host, locations);
+    } else {
+        order_literal_locations(&mut locations);
+    }
+    let has_root = locations.iter().any(|location| location.conditions == Ok(MatchSpec::default()));
+    if !has_root && !host.members.is_empty() {
+        let mut backends =
+            host.ingresses().map(|ingress| ingress.object.spec.default_backend.as_ref()).enumerate();
+        let (member, backend) = backends.find(|(_, backend)| backend.is_some()).unwrap_or_default();
+        if backend.is_some() || !host.name.is_empty() {
+            locations.push(Location {
+                member,
+                path: Path::ROOT,
+                backend,
+                is_default: true,
+                conditions: Ok(MatchSpec::default()),
+            });
+        }
+    }
+    locations
+}
+
+fn literal_match(path: Path<'_>) -> Result<MatchSpec, String> {
+    match path.r#type {
+        PathType::Exact => exact_path(path.text),
+        PathType::Prefix => path_prefix(path.text),
+        PathType::ImplementationSpecific => {
+            Ok(regex_match(format!("{}.*", regex::escape(&normalize_path(path.text)?))))
+        }
+    }
+}
+
+fn order_literal_locations(locations: &mut [Location<'_>]) {
+    locations.sort_by_key(|Location { path, .. }| match path.r#type {
+        PathType::Exact => Reverse(usize::MAX),
+        PathType::Prefix => Reverse(path.text.trim_end_matches('/').len() + 1),
+        PathType::ImplementationSpecific => Reverse(path.text.len()),
+    });
+    // The gateway tries all prefixes before any expression, so a prefix that must come after an expression has
+    // to become an expression too.
+    let is_indexed = |location: &&mut Location<'_>| {
+        location.conditions.as_ref().is_ok_and(|conditions| conditions.path_regex.is_none())
+    };
+    for conditions in
+        locations.iter_mut().skip_while(is_indexed).flat_map(|location| &mut location.conditions)
+    {
+        if let Some(prefix) = conditions.path_prefix.take() {
+            conditions.path_regex = Some(format!("{}(?:/.*)?", regex::escape(&prefix)));
+        }
+    }
+}
+
+/// If one path of a host is a regular expression, ingress-nginx treats all its paths as expressions, whatever
+/// their type. The longest expression is tried first.
+fn into_regex_locations<'a>(host: &Host<'a>, locations: Vec<Location<'a>>) -> Vec<Location<'a>> {
+    let mut ranked = Vec::new();
+    for location in locations {
+        let Location { path, member, .. } = location;
+        let mut add = |text: String, loses_ties: bool| {
+            let conditions =
+                Ok(if text == "/" { MatchSpec::default() } else { regex_match(prefix_regex(&text)) });
+            ranked.push(((Reverse((text.len(), text)), loses_ties), Location { conditions, ..location }));
+        };
+        // ingress-nginx splits a plain prefix into `/app/` and `/app`, and an expression can rank between the two.
+        let is_split = path.r#type == PathType::Prefix
+            && !path.text.ends_with('/')
+            && !path.is_regex(host.members[member].ingress);
+        if is_split {
+            add(format!("{}/", path.text), false);
+        }
+        add(path.text.to_owned(), is_split || (path.text == "/" && path.r#type == PathType::Exact));
+    }
+    ranked.sort_by(|(one, _), (other, _)| one.cmp(other));
+    ranked.into_iter().map(|(_, location)| location).collect()
+}
+
+/// Converts nginx's case-insensitive expression for the beginning of a path into one for the whole path.
+pub(super) fn prefix_regex(text: &str) -> String {
+    // nginx matches the decoded path, whereas the gateway matches the percent-encoded path.
+    let mut encoded = String::new();
+    for byte in text.bytes() {
+        if byte.is_ascii_graphic() {
+            encoded.push(byte.into());
+        } else {
+            encoded += &format!("%{byte:02X}");
+        }
+    }
+    // In nginx's `^/a|/b`, only the first alternative is anchored.
+    if path_regex::is_grouped(text) {
+        format!("(?i)(?:{encoded}).*")
+    } else {
+        format!("(?i).*?(?:^{encoded}).*")
+    }
+}
+
+fn regex_match(regex: String) -> MatchSpec {
+    MatchSpec { path_regex: Some(regex), ..MatchSpec::default() }
+}

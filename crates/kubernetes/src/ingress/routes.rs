@@ -1,0 +1,260 @@
+//! Adds the routes of one host.
+
+use std::collections::{BTreeMap, HashMap};
+
+use gogate_config::{
+    path_regex,
+    spec::{MatchSpec, RouteSpec},
+};
+
+use super::{
+    backends,
+    canary::{self, Canary},
+    hosts::Host,
+    listeners::{HTTP, HTTPS, Listeners},
+    model::{Denial, Ingress, Reason},
+    paths::{self, Location},
+    policies::RouteSettings,
+    rewrite,
+    tls::{ClientAuth, HostTls},
+};
+use crate::part::{PartBuilder, RouteOutcome, names::entry_name, values::fixed_response};
+
+/// ingress-nginx responds with the same status if it cannot configure a location.
+const DENIED_STATUS: u16 = 503;
+const DENIED: &str = "requests receive 503";
+
+struct HostRoutes<'a, 's> {
+    builder: &'a mut PartBuilder<'s>,
+    host: &'a Host<'a>,
+    listeners: &'a Listeners,
+    requires_certificate: bool,
+}
+
+pub(super) fn add_host<'a>(
+    builder: &mut PartBuilder<'_>,
+    host: &Host<'a>,
+    tls: &HostTls<'a>,
+    listeners: &Listeners,
+) {
+    let locations = paths::locations(host);
+    let canaries = canary::by_path(host, &locations);
+    let Some(oldest) = host.ingresses().next() else { return };
+    let mut routes = HostRoutes {
+        builder,
+        host,
+        listeners,
+        requires_certificate: tls.client_auth == Some(ClientAuth::Required),
+    };
+    if host.is_redirect {
+        routes.add(
+            oldest,
+            &[HTTP, HTTPS],
+            rewrite::redirect(format!("{{scheme}}://{}{{uri}}", host.rule_name), 308),
+        );
+        return;
+    }
+    if routes.requires_certificate {
+        routes.add(oldest, &[HTTP], rewrite::redirect("https://{host}{uri}".into(), 308));
+    }
+    let mut owned = host.ingresses().filter(|ingress| ingress.namespace() == oldest.namespace());
+    if let Some((ingress, route)) = owned.find_map(|ingress| Some((ingress, rewrite::app_root(ingress)?))) {
+        let root = MatchSpec { path: Some("/".into()), ..MatchSpec::default() };
+        routes.add(ingress, routes.listener_names(false), RouteSpec { r#match: Some(root), ..route });
+    }
+
+    let settings: Vec<_> =
+        host.ingresses().map(|ingress| RouteSettings::new(routes.builder, ingress, host, tls)).collect();
+    for (ingress, settings) in host.ingresses().zip(&settings) {
+        settings.denials.iter().for_each(|denial| ingress.report(DENIED, denial));
+    }
+    let failures = HostFailures::new(host, tls);
+    let mut winners = HashMap::new();
+    for location in &locations {
+        let (ingress, settings) = (host.members[location.member].ingress, &settings[location.member]);
+        if let Ok(MatchSpec { path, path_prefix, path_regex, .. }) = &location.conditions {
+            let winner = *winners.entry([path, path_prefix, path_regex]).or_insert(ingress.name());
+            if winner != ingress.name() {
+                let url = format!("{}{}", host.name, location.path.text);
+                ingress.warn(
+                    Reason::Differs,
+                    format!(
+                        "`{url}` is served by Ingress {winner}, which has the same path and takes precedence"
+                    ),
+                );
+                continue;
+            }
+        }
+        let is_denied =
+            (!location.path.is_acme_challenge() && failures.denies(ingress)) || !settings.denials.is_empty();
+        routes.add_location(location, settings, canaries.get(&location.path), is_denied);
+    }
+}
+
+/// The protections for a whole host that cannot be enforced, by the namespace that specifies them.
+///
+/// A failure in the namespace that owns the host denies all of the host's routes. A failure in another namespace
+/// denies only the routes of that namespace, so that a tenant cannot disable the host of another tenant.
+struct HostFailures<'a> {
+    owner: Option<&'a str>,
+    by_namespace: BTreeMap<&'a str, (&'a Ingress<'a>, &'static str, Reason)>,
+}
+
+impl<'a> HostFailures<'a> {
+    fn new(host: &Host<'a>, tls: &HostTls<'a>) -> Self {
+        let mut by_namespace = BTreeMap::new();
+        for ingress in host.ingresses().filter(|ingress| ingress.text("server-snippet").is_some()) {
+            by_namespace.entry(ingress.namespace()).or_insert((ingress, "server-snippet", Reason::Denied));
+        }
+        for (ingress, denial) in &tls.failures {
+            ingress.report(DENIED, denial);
+            by_namespace.entry(ingress.namespace()).or_insert((*ingress, "auth-tls-*", denial.reason));
+        }
+        Self { owner: host.owner(), by_namespace }
+    }
+
+    /// Returns whether the routes of `ingress` are denied, and warns it about a failure of another Ingress.
+    fn denies(&self, ingress: &Ingress<'_>) -> bool {
+        let denying =
+            self.by_namespace.get(ingress.namespace()).or_else(|| self.by_namespace.get(self.owner?));
+        if let Some((cause, annotation, reason)) = denying.or(self.by_namespace.values().next())
+            && cause.name() != ingress.name()
+        {
+            let problem = format!(
+                "`{annotation}` of Ingress {} concerns the whole host, and cannot be applied; correct that Ingress",
+                cause.name()
+            );
+            match denying {
+                Some(_) => ingress.warn(*reason, format!("{DENIED}: {problem}")),
+                None => ingress.warn(Reason::Differs, format!("requests are still served, but {problem}")),
+            }
+        }
+        denying.is_some()
+    }
+}
+
+impl HostRoutes<'_, '_> {
+    fn add_location(
+        &mut self,
+        location: &Location<'_>,
+        settings: &RouteSettings,
+        canary: Option<&Canary<'_>>,
+        is_denied: bool,
+    ) {
+        let ingress = self.host.members[location.member].ingress;
+        let is_challenge = location.path.is_acme_challenge();
+        let listeners = self.listener_names(is_challenge);
+        let conditions = match &location.conditions {
+            Ok(conditions) => conditions,
+            Err(problem) => return self.reject_path(ingress, location, problem),
+        };
+        let action = self.action(ingress, location, settings);
+        let failure = action.as_ref().err().cloned();
+        let mut route = action.ok().filter(|_| !is_denied).unwrap_or_else(|| fixed_response(DENIED_STATUS));
+        route.r#match = Some(conditions.clone());
+        route.policies.extend(settings.https_redirect.clone().filter(|_| !is_challenge));
+        let canary =
+            canary.map(|canary| (canary.ingress, canary.apply(self.builder, &mut route, &settings.service)));
+
+        let outcome = self.try_add(ingress, listeners, route);
+        // Expressions are compiled only after a refusal, because every translation would repeat that work.
+        if outcome.is_err()
+            && let Some(Err((problem, _))) = conditions.path_regex.as_deref().map(path_regex::check)
+        {
+            return self.reject_path(ingress, location, &problem);
+        }
+        if let Some(denial) = failure {
+            ingress.report(&format!("{DENIED} at `{}{}`", self.host.name, location.path.text), &denial);
+        }
+        match (outcome, canary) {
+            (Err(problem), _) => self.report_refusal(ingress, &problem),
+            (Ok(RouteOutcome::Added), Some((canary, Ok(routes)))) => {
+                routes.into_iter().for_each(|route| self.add(canary, listeners, route))
+            }
+            (Ok(_), Some((canary, Err(denial)))) => canary.report("the canary receives no requests", &denial),
+            (Ok(_), _) => {}
+        }
+    }
+
+    /// Returns a route with the action and the policies of a location.
+    fn action(
+        &mut self,
+        ingress: &Ingress<'_>,
+        location: &Location<'_>,
+        settings: &RouteSettings,
+    ) -> Result<RouteSpec, Denial> {
+        let is_challenge = location.path.is_acme_challenge();
+        let is_catch_all = location.is_default && self.host.name.is_empty();
+        let mut route = if is_challenge || is_catch_all {
+            RouteSpec::default()
+        } else {
+            rewrite::translate(self.builder, ingress, location.path)?
+        };
+        if route.redirect.is_none() {
+            let Some(backend) = location.backend else { return Ok(fixed_response(404)) };
+            route.service = Some(backends::add(self.builder, ingress, backend, settings.service.clone())?);
+        }
+        route.policies.extend_from_slice(if is_challenge {
+            &settings.challenge_policies
+        } else {
+            &settings.policies
+        });
+        Ok(route)
+    }
+
+    /// Handles a path that the gateway cannot match. If the Ingress restricts access, everything that the path
+    /// might match is denied, because those requests would otherwise reach a shorter, unprotected path.
+    fn reject_path(&mut self, ingress: &Ingress<'_>, location: &Location<'_>, problem: &str) {
+        let mut message = format!(
+            "the path `{}` is not served: {problem}; rewrite it, or split it into several paths",
+            location.path.text
+        );
+        if ingress.is_protected {
+            let route = RouteSpec { r#match: Some(location.path.widened()), ..fixed_response(DENIED_STATUS) };
+            self.add(ingress, self.listener_names(false), route);
+            message +=
+                ". Because this Ingress restricts access, all requests that begin like this path receive 503";
+        }
+        ingress.warn(Reason::Denied, message);
+    }
+
+    /// Routes that require a client certificate exist only on the HTTPS listener. A policy would not suffice,
+    /// because `https_only` accepts plain HTTP from a trusted proxy that has terminated TLS.
+    fn listener_names(&self, is_challenge: bool) -> &'static [&'static str] {
+        if self.requires_certificate && !is_challenge { &[HTTPS] } else { &[HTTP, HTTPS] }
+    }
+
+    fn add(&mut self, ingress: &Ingress<'_>, listeners: &[&str], route: RouteSpec) {
+        if let Err(problem) = self.try_add(ingress, listeners, route) {
+            self.report_refusal(ingress, &problem);
+        }
+    }
+
+    fn try_add(
+        &mut self,
+        ingress: &Ingress<'_>,
+        listeners: &[&str],
+        mut route: RouteSpec,
+    ) -> Result<RouteOutcome, String> {
+        route.listeners = self.listeners.available(listeners);
+        // A route with an empty list would apply on every listener of the gateway.
+        if route.listeners.is_empty() {
+            return Err("its listener is unavailable".into());
+        }
+        let conditions = route.r#match.get_or_insert_default();
+        conditions.host = Some(self.host.name.clone()).filter(|name| !name.is_empty());
+        conditions.one_level = self.host.is_wildcard().then_some(true);
+        let MatchSpec { host, path, path_prefix, path_regex, headers, headers_regex, cookies, .. } =
+            conditions;
+        let identity = (listeners, host, path, path_prefix, path_regex, headers, headers_regex, cookies);
+        route.name = Some(entry_name(&format!("ingress/{}", ingress.name()), &identity));
+        self.builder.add_route(route)
+    }
+
+    fn report_refusal(&self, ingress: &Ingress<'_>, problem: &str) {
+        ingress.warn(
+            Reason::Denied,
+            format!("the gateway refused a route for `{}/`: {problem}", self.host.name),
+        );
+    }
+}

@@ -1,0 +1,228 @@
+//! Translates the TLS settings of a host: its certificate, client authentication and passthrough.
+
+use std::collections::BTreeMap;
+
+use gogate_config::spec::{Credential, ServerNameSpec, ServiceSpec};
+
+use super::{
+    backends,
+    hosts::{Host, Hosts, Member},
+    model::{Denial, Ingress, Reason},
+    paths::Path,
+};
+use crate::{
+    part::PartBuilder,
+    resources::{Kind, ObjectId, QualifiedName},
+};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ClientAuth {
+    Optional,
+    Required,
+}
+
+#[derive(Default)]
+pub(super) struct HostTls<'a> {
+    /// The host's entry in the `server_names` of the HTTPS listener, if the host needs one.
+    pub entry: Option<ServerNameSpec>,
+    /// Whether an Ingress requests TLS for the host, even if its certificate is unusable.
+    pub is_requested: bool,
+    pub client_auth: Option<ClientAuth>,
+    /// The Ingresses whose client authentication cannot be enforced.
+    pub failures: Vec<(&'a Ingress<'a>, Denial)>,
+    /// The Ingresses whose client authentication contradicts that of an older Ingress.
+    pub conflicts: BTreeMap<&'a QualifiedName, Denial>,
+}
+
+struct ClientVerification<'a> {
+    mode: ClientAuth,
+    ca_text: &'a str,
+    ca: Credential,
+}
+
+pub(super) fn translate<'a>(
+    builder: &mut PartBuilder<'_>,
+    host: &Host<'a>,
+    hosts: &Hosts<'a>,
+) -> HostTls<'a> {
+    let wildcard_above = |(dot, _): (usize, &str)| hosts.get(&format!("*{}", &host.name[dot..]));
+    let parent = host.name.match_indices('.').next().and_then(wildcard_above);
+    let source = [Some(host), parent].into_iter().flatten().find(|host| host.ingresses().any(has_tls));
+    let mut tls = HostTls { is_requested: source.is_some() && !host.name.is_empty(), ..HostTls::default() };
+    let mut entry = ServerNameSpec::default();
+    if !host.is_redirect {
+        add_client_auth(builder, host, &mut tls, &mut entry);
+    }
+    if let Some(service) = passthrough_service(builder, host) {
+        entry =
+            ServerNameSpec { passthrough: Some(true), service: Some(service), ..ServerNameSpec::default() };
+    } else if let Some(source) = source.filter(|_| tls.is_requested) {
+        entry.certificates.extend(certificate(builder, host, source));
+    }
+    // An empty entry prevents a wildcard's settings from applying to this host.
+    let is_below_wildcard = host.name.match_indices('.').any(|dot| wildcard_above(dot).is_some());
+    tls.entry = (!host.members.is_empty() && (is_below_wildcard || entry != ServerNameSpec::default()))
+        .then_some(entry);
+    tls
+}
+
+fn has_tls(ingress: &Ingress<'_>) -> bool {
+    ingress.object.spec.tls.as_ref().is_some_and(|entries| !entries.is_empty())
+}
+
+/// Selects the certificate of `host` from the Ingresses of `source`, which is that host or the wildcard above it.
+fn certificate(builder: &mut PartBuilder<'_>, host: &Host<'_>, source: &Host<'_>) -> Option<String> {
+    let consequence = format!("`{}` is served with the default certificate", host.name);
+    let candidates = source.ingresses().filter(|ingress| has_tls(ingress));
+    // Another namespace may provide the certificate only if it shares the host and the owner provides none.
+    let (own, foreign): (Vec<_>, Vec<_>) =
+        candidates.partition(|ingress| Some(ingress.namespace()) == host.owner());
+    if own.is_empty() && source.name != host.name {
+        let message = format!(
+            "{consequence}: the certificate of `{}` belongs to another namespace; add `spec.tls`",
+            source.name
+        );
+        host.ingresses().for_each(|ingress| ingress.warn(Reason::Differs, message.clone()));
+        return None;
+    }
+    let mut failures = Vec::new();
+    for ingress in if own.is_empty() { foreign } else { own } {
+        let entries = ingress.object.spec.tls.iter().flatten();
+        let (listed, unlisted): (Vec<_>, Vec<_>) =
+            entries.partition(|entry| entry.hosts.iter().flatten().any(|name| *name == source.name));
+        let is_listed = !listed.is_empty();
+        let secrets = if is_listed { listed } else { unlisted }
+            .into_iter()
+            .filter_map(|entry| entry.secret_name.as_deref());
+        for name in secrets.filter(|name| !name.is_empty()) {
+            match add_certificate(
+                builder,
+                QualifiedName::new(ingress.namespace(), name),
+                &host.name,
+                is_listed,
+            ) {
+                Ok(certificate) => return Some(certificate),
+                Err(failure) => failures.push((ingress, failure)),
+            }
+        }
+    }
+    for (ingress, (reason, problem)) in failures {
+        ingress.warn(reason, format!("{consequence}: {problem}"));
+    }
+    None
+}
+
+fn add_certificate(
+    builder: &mut PartBuilder<'_>,
+    name: QualifiedName,
+    host: &str,
+    is_listed: bool,
+) -> Result<String, (Reason, String)> {
+    let id = ObjectId { kind: Kind::Secret, name };
+    let secret = builder.contents(&id).map_err(|problem| (Reason::MissingCertificate, problem))?;
+    if let Ok(certificate) = secret.spec.certificate() {
+        // ingress-nginx also accepts a certificate that has its host only in the common name.
+        let is_usable =
+            certificate.covers(host) || (is_listed && certificate.covered_names().next().is_none());
+        if !is_usable {
+            return Err((Reason::Differs, format!("the certificate in {id} does not cover this host")));
+        }
+    }
+    builder.add_certificate(&id.name).map_err(|problem| (Reason::Differs, problem))
+}
+
+fn add_client_auth<'a>(
+    builder: &mut PartBuilder<'_>,
+    host: &Host<'a>,
+    tls: &mut HostTls<'a>,
+    entry: &mut ServerNameSpec,
+) {
+    let mut oldest: Option<ClientVerification<'_>> = None;
+    for ingress in host.ingresses() {
+        match (client_verification(builder, host, ingress), &oldest) {
+            (Err(denial), _) => tls.failures.push((ingress, denial)),
+            (Ok(verification), None) => oldest = verification,
+            (Ok(Some(own)), Some(oldest)) if (own.mode, own.ca_text) != (oldest.mode, oldest.ca_text) => {
+                let problem = format!(
+                    "an older Ingress of `{}` has another CA or mode; use the same, or another host",
+                    host.name
+                );
+                tls.conflicts.insert(ingress.name(), Denial::annotation("auth-tls-secret", problem));
+            }
+            (Ok(_), Some(_)) => {}
+        }
+    }
+    if let Some(ClientVerification { mode, ca, .. }) = oldest {
+        tls.client_auth = Some(mode);
+        entry.client_auth = Some(if mode == ClientAuth::Required { "required" } else { "optional" }.into());
+        entry.client_ca_file = Some(ca);
+    }
+}
+
+fn client_verification<'s>(
+    builder: &mut PartBuilder<'s>,
+    host: &Host<'_>,
+    ingress: &Ingress<'_>,
+) -> Result<Option<ClientVerification<'s>>, Denial> {
+    const SECRET: &str = "auth-tls-secret";
+    if ingress.text("auth-tls-match-cn").is_some() {
+        let problem = "subjects cannot be matched; use a CA for these clients only, or check X-Forwarded-Client-Cert in the backend";
+        return Err(Denial::annotation("auth-tls-match-cn", problem));
+    }
+    let mode = match (ingress.raw("auth-tls-verify-client"), ingress.raw(SECRET)) {
+        (None, None) | (Some("off"), _) => return Ok(None),
+        (None | Some("on"), _) => ClientAuth::Required,
+        (Some("optional"), _) => ClientAuth::Optional,
+        (Some(_), _) => {
+            return Err(Denial::annotation(
+                "auth-tls-verify-client",
+                "the value must be on, off or optional",
+            ));
+        }
+    };
+    if host.name.is_empty() {
+        return Err(Denial::annotation(
+            SECRET,
+            "client certificates are requested by host; add a host to every rule",
+        ));
+    }
+    let difference = "the backend receives the client's subject in X-Forwarded-Client-Cert instead of ssl-client-subject-dn";
+    ingress.warn(Reason::Differs, format!("annotation `{SECRET}`: {difference}"));
+    let secret = ingress.referenced(builder, Kind::Secret, SECRET)?;
+    if secret.spec.data.contains_key("ca.crl") {
+        return Err(Denial::annotation(
+            SECRET,
+            "revocation lists are not supported; replace the CA, and remove `ca.crl`",
+        ));
+    }
+    let ca = builder
+        .add_ca_bundle(std::slice::from_ref(&secret.id))
+        .map_err(|problem| Denial::annotation(SECRET, problem))?;
+    Ok(Some(ClientVerification { mode, ca, ca_text: secret.spec.value("ca.crt")? }))
+}
+
+/// Returns the service that receives the host's TLS connections undecrypted.
+fn passthrough_service(builder: &mut PartBuilder<'_>, host: &Host<'_>) -> Option<String> {
+    let is_requested = |member: &&Member<'_>| {
+        !host.is_redirect && matches!(member.ingress.strict_flag("ssl-passthrough"), Ok(Some(true)))
+    };
+    let Member { ingress, paths } = host.members.iter().find(is_requested)?;
+    let is_solver = |member: &Member<'_>| {
+        !member.paths.is_empty() && member.paths.iter().all(|path| Path::of(path).is_acme_challenge())
+    };
+    let root = paths.iter().find(|path| Path::of(path).text == "/").map(|path| &path.backend);
+    let problem = if host.owner() != Some(ingress.namespace()) {
+        "the rule needs a host whose oldest Ingress is in this namespace".to_owned()
+    } else if let Some(member) =
+        host.members.iter().find(|member| member.ingress.is_protected && !is_solver(member))
+    {
+        format!("passthrough would bypass the access restrictions of Ingress {}", member.ingress.name())
+    } else if let Some(backend) = root.or(ingress.object.spec.default_backend.as_ref()) {
+        // The route for the same backend reports a failure.
+        return backends::add(builder, ingress, backend, ServiceSpec::default()).ok();
+    } else {
+        "the rule has no backend for the path `/`".to_owned()
+    };
+    ingress.ignore("ssl-passthrough", &format!("gogate terminates TLS, because {problem}"));
+    None
+}

@@ -1,0 +1,18 @@
+//! Builds the controller's part of the gateway document.
+//!
+//! The gateway accepts or refuses a document as a whole, so one invalid entry could block every other object.
+//! To prevent that, refused entries are recorded in [`Rejections`] and the objects are translated again. Adding
+//! such an entry then fails, and the translation reports the gateway's message on the responsible object.
+
+pub(crate) mod names;
+pub(crate) mod values;
+
+mod backends;
+mod builder;
+mod rejections;
+mod secrets;
+
+pub(crate) use backends::{Backend, PortSelector};
+pub use builder::Part;
+pub(crate) use builder::{PartBuilder, RouteOutcome};
+pub use rejections::Rejections;

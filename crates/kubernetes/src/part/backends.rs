@@ -1,0 +1,71 @@
+//! Turns the ports of Kubernetes Services into gogate services.
+
+use std::fmt;
+
+use gogate_config::spec::ServiceSpec;
+use k8s_openapi::api::core::v1::ServicePort;
+
+use super::builder::PartBuilder;
+use crate::resources::{QualifiedName, endpoints::EndpointSource};
+
+#[derive(Clone, Copy)]
+pub(crate) enum PortSelector<'a> {
+    Number(i32),
+    Name(&'a str),
+}
+
+impl fmt::Display for PortSelector<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Number(number) => write!(f, "{number}"),
+            Self::Name(name) => write!(f, "`{name}`"),
+        }
+    }
+}
+
+/// An existing TCP port of a Kubernetes Service.
+#[derive(Clone, Copy)]
+pub(crate) struct Backend<'a> {
+    pub service: &'a QualifiedName,
+    pub port: &'a ServicePort,
+}
+
+impl<'a> PartBuilder<'a> {
+    pub fn find_backend(
+        &self,
+        name: &QualifiedName,
+        selector: PortSelector<'_>,
+    ) -> Result<Backend<'a>, String> {
+        let service =
+            self.snapshot.services.get(name).ok_or_else(|| format!("Service {name} does not exist"))?;
+        if service.spec.type_.as_deref() == Some("ExternalName") {
+            return Err(format!(
+                "Service {name} has the type ExternalName; use a Service with EndpointSlices"
+            ));
+        }
+        let mut ports = service
+            .spec
+            .ports
+            .iter()
+            .flatten()
+            .filter(|port| port.protocol.as_deref().is_none_or(|protocol| protocol == "TCP"));
+        let port = ports.find(|port| match selector {
+            PortSelector::Number(number) => port.port == number,
+            PortSelector::Name(name) => port.name.as_deref() == Some(name),
+        });
+        let port = port.ok_or_else(|| format!("Service {name} has no TCP port {selector}"))?;
+        Ok(Backend { service: &service.id.name, port })
+    }
+
+    /// Adds a service whose instances are the endpoints of `backend`, and returns its name. Routes that need
+    /// different `options` for the same backend get separate services.
+    pub fn add_backend(&mut self, backend: Backend<'_>, options: ServiceSpec) -> Result<String, String> {
+        let name = self.add_service(&format!("{}/{}", backend.service, backend.port.port), options)?;
+        let source = EndpointSource {
+            service: backend.service.clone(),
+            port_name: backend.port.name.clone().unwrap_or_default(),
+        };
+        self.part.endpoint_sources.insert(name.clone(), source);
+        Ok(name)
+    }
+}

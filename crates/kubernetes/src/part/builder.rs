@@ -1,0 +1,142 @@
+//! Collects listeners, routes, policies and services.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, hash_map::Entry};
+
+use gogate_config::spec::{BudgetSpec, DocumentSpec, ListenerSpec, PolicySpec, RouteSpec, ServiceSpec};
+
+use super::{
+    names::entry_name,
+    rejections::{HostAndPath, Rejections, host_and_path, match_same_requests},
+    values::fixed_response,
+};
+use crate::{
+    resources::{ObjectId, Snapshot, endpoints::EndpointSource},
+    settings::Settings,
+};
+
+/// Everything that the controller stores in the gogate cluster.
+#[derive(Default)]
+pub struct Part {
+    /// The controller's part of the gateway document.
+    pub document: DocumentSpec,
+    /// The values of the stored secrets, by name.
+    pub secrets: BTreeMap<String, String>,
+    /// The source of each service's instances, by the name of the service.
+    pub endpoint_sources: BTreeMap<String, EndpointSource>,
+    /// The Secrets and ConfigMaps that the translation looked up, including those that were missing.
+    pub referenced: BTreeSet<ObjectId>,
+}
+
+pub(crate) enum RouteOutcome {
+    Added,
+    /// An earlier route has the same listeners and match, and receives the requests.
+    Duplicate,
+}
+
+/// Builds a [`Part`]. The errors of its methods are messages for the owner of the Kubernetes object.
+pub(crate) struct PartBuilder<'a> {
+    pub snapshot: &'a Snapshot,
+    pub settings: &'a Settings,
+    pub(super) rejections: &'a Rejections,
+    pub(super) part: Part,
+    shared_policies: &'a BTreeSet<String>,
+    /// Indexes into the document's routes, by host and path.
+    routes_by_url: HashMap<HostAndPath, Vec<usize>>,
+}
+
+impl<'a> PartBuilder<'a> {
+    pub fn new(
+        snapshot: &'a Snapshot,
+        settings: &'a Settings,
+        shared_policies: &'a BTreeSet<String>,
+        rejections: &'a Rejections,
+    ) -> Self {
+        Self {
+            snapshot,
+            settings,
+            rejections,
+            shared_policies,
+            part: Part::default(),
+            routes_by_url: HashMap::new(),
+        }
+    }
+
+    pub fn finish(self) -> Part {
+        self.part
+    }
+
+    /// Fails if the gateway has refused this listener. Neither the listener nor routes for it may be added then.
+    pub fn check_listener(&self, name: &str) -> Result<(), String> {
+        self.rejections.check_entry(name)
+    }
+
+    pub fn add_listener(&mut self, name: String, listener: ListenerSpec) {
+        self.part.document.listeners.insert(name, listener);
+    }
+
+    /// Adds a policy and returns its name. Equal policies with the same label share one entry.
+    pub fn add_policy(&mut self, label: &str, policy: PolicySpec) -> Result<String, String> {
+        let name = self.accepted_name(label, &policy)?;
+        self.part.document.policies.insert(name.clone(), policy);
+        Ok(name)
+    }
+
+    /// Adds a budget and returns its name. Equal budgets with the same label share one limit.
+    pub fn add_budget(&mut self, label: &str, budget: BudgetSpec) -> Result<String, String> {
+        let name = self.accepted_name(label, &budget)?;
+        self.part.document.budgets.insert(name.clone(), budget);
+        Ok(name)
+    }
+
+    /// Adds a service and returns its name.
+    pub fn add_service(&mut self, label: &str, service: ServiceSpec) -> Result<String, String> {
+        // Leaving the defaults out of the hash keeps the name stable when a release adds a key.
+        let name = self.accepted_name(label, &(service != ServiceSpec::default()).then_some(&service))?;
+        self.part.document.services.insert(name.clone(), service);
+        Ok(name)
+    }
+
+    /// Returns `name` if another part of the document offers a policy of that name to Kubernetes objects.
+    pub fn shared_policy(&self, name: &str) -> Result<String, String> {
+        let missing = || format!("the gateway document has no policy `{name}` with `shared: true`");
+        self.shared_policies.get(name).cloned().ok_or_else(missing)
+    }
+
+    /// Returns the shared policies that an object lists in its annotation `gogate.dev/policies`.
+    pub fn annotated_policies(&self, annotations: &BTreeMap<String, String>) -> Result<Vec<String>, String> {
+        let names = annotations.get("gogate.dev/policies").into_iter().flat_map(|names| names.split(','));
+        names.map(str::trim).filter(|name| !name.is_empty()).map(|name| self.shared_policy(name)).collect()
+    }
+
+    /// Adds a route. If the gateway has refused the route, its requests receive 500, so that they do not fall
+    /// through to a route with less protection. If even the match was refused, nothing is added.
+    pub fn add_route(&mut self, route: RouteSpec) -> Result<RouteOutcome, String> {
+        let Err(reason) = self.rejections.check_route(&route) else { return Ok(self.push_route(route)) };
+        let RouteSpec { name, listeners, r#match, allow_encoded_slash, .. } = route;
+        let denying = RouteSpec { name, listeners, r#match, allow_encoded_slash, ..fixed_response(500) };
+        if self.rejections.check_route(&denying).is_ok() {
+            self.push_route(denying);
+        }
+        Err(reason)
+    }
+
+    fn push_route(&mut self, route: RouteSpec) -> RouteOutcome {
+        let routes = &mut self.part.document.routes;
+        let is_same = |index: &usize| match_same_requests(&routes[*index], &route);
+        match self.routes_by_url.entry(host_and_path(&route)) {
+            Entry::Occupied(earlier) if earlier.get().iter().any(is_same) => return RouteOutcome::Duplicate,
+            entry => entry.or_default().push(routes.len()),
+        }
+        routes.push(route);
+        RouteOutcome::Added
+    }
+
+    pub(super) fn accepted_name(
+        &self,
+        label: &str,
+        content: &impl std::fmt::Debug,
+    ) -> Result<String, String> {
+        let name = entry_name(label, content);
+        self.rejections.check_entry(&name).map(|()| name)
+    }
+}

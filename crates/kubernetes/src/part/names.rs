@@ -1,0 +1,23 @@
+//! Generates the names of document entries and stored secrets.
+
+use std::fmt::Debug;
+
+use gogate_config::sha256_hex;
+
+/// Every generated name begins with this prefix. The controller deletes unused secrets and instances that have it.
+pub(crate) const PREFIX: &str = "k8s.";
+
+/// Leaves space for the prefix and the hash within the gateway's limit of 128 bytes.
+const LABEL_BYTES_MAX: usize = 100;
+
+/// Returns a hash of 64 bits, which is too long for one tenant to find a collision with another tenant's entry.
+pub(crate) fn short_hash(content: &impl Debug) -> String {
+    sha256_hex(format!("{content:?}").as_bytes())[..16].to_owned()
+}
+
+/// Returns a valid name that consists of a readable `label` and a hash of the label and `content`.
+pub(crate) fn entry_name(label: &str, content: &impl Debug) -> String {
+    let sanitize = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '.' };
+    let readable: String = label.chars().map(sanitize).take(LABEL_BYTES_MAX).collect();
+    format!("{PREFIX}{readable}.{}", short_hash(&(label, content)))
+}

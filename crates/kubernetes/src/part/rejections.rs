@@ -1,0 +1,117 @@
+//! Records the entries that the gateway has refused.
+
+use std::collections::HashMap;
+
+use gogate_config::spec::{DocumentSpec, RouteSpec};
+
+/// The entries that the gateway has refused, with the reasons.
+///
+/// The names of services, policies and secrets contain a hash of their content, and routes are compared by
+/// content. A corrected object is therefore submitted again immediately.
+#[derive(Default)]
+pub struct Rejections {
+    entries: HashMap<String, String>,
+    /// Routes are not indexed by name, so that one refusal covers all copies of a mistake.
+    routes: HashMap<HostAndPath, Vec<RejectedRoute>>,
+}
+
+struct RejectedRoute {
+    route: RouteSpec,
+    reason: String,
+    cause: Cause,
+}
+
+#[derive(PartialEq)]
+enum Cause {
+    /// The route conflicts with another route.
+    Conflict,
+    Match,
+    Action,
+}
+
+pub(super) type HostAndPath = [Option<String>; 2];
+
+pub(super) fn host_and_path(route: &RouteSpec) -> HostAndPath {
+    route.r#match.as_ref().map_or([None, None], |conditions| {
+        let path =
+            conditions.path.as_ref().or(conditions.path_prefix.as_ref()).or(conditions.path_regex.as_ref());
+        [conditions.host.clone(), path.cloned()]
+    })
+}
+
+pub(super) fn match_same_requests(one: &RouteSpec, other: &RouteSpec) -> bool {
+    one.listeners == other.listeners && one.r#match == other.r#match
+}
+
+impl Rejections {
+    /// Records a problem at a key path of `document`, such as `routes[3].match`. Returns `false` if the path
+    /// names no entry.
+    pub(crate) fn record_problem(&mut self, document: &DocumentSpec, path: &str, problem: &str) -> bool {
+        let describe = |key: &str| match key.trim_start_matches('.') {
+            "" => problem.to_owned(),
+            key => format!("{key}: {problem}"),
+        };
+        if let Some((index, key)) = path.strip_prefix("routes[").and_then(|rest| rest.split_once(']')) {
+            let Some(route) = index.parse().ok().and_then(|index: usize| document.routes.get(index)) else {
+                return false;
+            };
+            let cause = match key {
+                // A redirect loop is reported without a key too.
+                "" if route.redirect.is_none() => Cause::Conflict,
+                key if key.starts_with(".match") => Cause::Match,
+                _ => Cause::Action,
+            };
+            let rejected = RejectedRoute { route: route.clone(), reason: describe(key), cause };
+            self.routes.entry(host_and_path(route)).or_default().push(rejected);
+            return true;
+        }
+        let Some((_section, rest)) = path.split_once('.') else { return false };
+        // Names contain dots, so the longest matching name is the right one.
+        let Some(name) =
+            entry_names(document).filter(|name| rest.starts_with(*name)).max_by_key(|name| name.len())
+        else {
+            return false;
+        };
+        self.record_entry(name, describe(&rest[name.len()..]));
+        true
+    }
+
+    /// Records a node's failure to run `document`, such as a port that is in use. Returns `false` if the message
+    /// names no entry.
+    pub(crate) fn record_node_error(&mut self, document: &DocumentSpec, message: &str) -> bool {
+        let name = entry_names(document).filter(|name| message.contains(*name)).max_by_key(|name| name.len());
+        name.inspect(|name| self.record_entry(name, message.to_owned())).is_some()
+    }
+
+    pub(crate) fn record_entry(&mut self, name: &str, reason: String) {
+        self.entries.entry(name.to_owned()).or_insert(reason);
+    }
+
+    /// Forgets conflicts between routes, because a change to any other route may resolve them.
+    pub(crate) fn forget_conflicts(&mut self) {
+        self.routes.retain(|_, versions| versions.iter().all(|rejected| rejected.cause != Cause::Conflict));
+    }
+
+    pub(super) fn check_entry(&self, name: &str) -> Result<(), String> {
+        self.entries.get(name).cloned().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn check_route(&self, route: &RouteSpec) -> Result<(), String> {
+        let applies = |rejected: &&RejectedRoute| match rejected.cause {
+            Cause::Conflict | Cause::Match => match_same_requests(&rejected.route, route),
+            Cause::Action => rejected.route == *route,
+        };
+        self.routes
+            .get(&host_and_path(route))
+            .into_iter()
+            .flatten()
+            .find(applies)
+            .map_or(Ok(()), |rejected| Err(rejected.reason.clone()))
+    }
+}
+
+fn entry_names(document: &DocumentSpec) -> impl Iterator<Item = &str> {
+    let DocumentSpec { listeners, certificates, services, policies, budgets, .. } = document;
+    let names = listeners.keys().chain(certificates.keys()).chain(services.keys());
+    names.chain(policies.keys()).chain(budgets.keys()).map(String::as_str)
+}

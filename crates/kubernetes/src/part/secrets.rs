@@ -1,0 +1,99 @@
+//! Copies values from Secrets and ConfigMaps into the cluster's secret store.
+//!
+//! The name of a stored secret depends on its value. A restarted controller can therefore tell which values are
+//! already stored, although the admin API never returns them.
+
+use gogate_config::{
+    pem,
+    references::parse_secret_value,
+    sha256_hex,
+    spec::{AcmeSpec, CertificateSpec, Credential},
+};
+
+use super::builder::PartBuilder;
+use crate::resources::{Kind, ObjectId, QualifiedName, object::Object, secret::Contents};
+
+/// A document may have 4,000 references to secrets, and a certificate needs two.
+const SECRETS_MAX: usize = 1800;
+
+impl<'a> PartBuilder<'a> {
+    /// Looks up a Secret or ConfigMap, and makes the controller watch that object.
+    pub fn contents(&mut self, id: &ObjectId) -> Result<&'a Object<Contents>, String> {
+        if id.name.is_valid() {
+            self.part.referenced.insert(id.clone());
+        }
+        self.snapshot
+            .contents(id)
+            .ok_or_else(|| format!("{id} does not exist, or the controller may not read it"))
+    }
+
+    /// Stores a value that was derived from `source`.
+    pub fn add_secret(&mut self, source: &Object<Contents>, value: String) -> Result<Credential, String> {
+        let id = &source.id;
+        parse_secret_value(value.as_bytes()).map_err(|problem| format!("{id}: {}", problem.problem))?;
+        // The UID salts the hash, so that the name does not help to guess a password.
+        let name = self.accepted_name(&id.name.to_string(), &(&source.uid, sha256_hex(value.as_bytes())))?;
+        if self.part.secrets.len() >= SECRETS_MAX && !self.part.secrets.contains_key(&name) {
+            return Err(format!(
+                "{id} cannot be stored, because the limit of {SECRETS_MAX} secrets is reached"
+            ));
+        }
+        self.part.secrets.insert(name.clone(), value);
+        Ok(Credential::Stored(name))
+    }
+
+    /// Stores the certificate chain and the private key of a TLS Secret together.
+    pub fn add_key_pair(&mut self, name: &QualifiedName) -> Result<Credential, String> {
+        let secret = self.contents(&ObjectId { kind: Kind::Secret, name: name.clone() })?;
+        secret.spec.certificate().map_err(|problem| format!("{}: {problem}", secret.id))?;
+        self.add_secret(
+            secret,
+            format!("{}\n{}", secret.spec.value("tls.crt")?, secret.spec.value("tls.key")?),
+        )
+    }
+
+    /// Adds a TLS Secret as a certificate for listeners, and returns the certificate's name.
+    pub fn add_certificate(&mut self, secret: &QualifiedName) -> Result<String, String> {
+        let pair = self.add_key_pair(secret)?;
+        let name = self.accepted_name(&secret.to_string(), &pair)?;
+        let certificate =
+            CertificateSpec { cert: Some(pair.clone()), key: Some(pair), ..CertificateSpec::default() };
+        self.part.document.certificates.insert(name.clone(), certificate);
+        Ok(name)
+    }
+
+    /// Adds a certificate from the cluster's own CA, for hosts that have no other, and returns its name.
+    pub fn add_internal_certificate(&mut self) -> Result<String, String> {
+        let name = self.accepted_name("ingress-fallback", &())?;
+        let acme = AcmeSpec {
+            domains: vec!["ingress.local".into()],
+            directory: Some("internal".into()),
+            ..AcmeSpec::default()
+        };
+        self.part
+            .document
+            .certificates
+            .insert(name.clone(), CertificateSpec { acme: Some(acme), ..CertificateSpec::default() });
+        Ok(name)
+    }
+
+    /// Stores the CA certificates in the key `ca.crt` of several Secrets or ConfigMaps as one bundle.
+    pub fn add_ca_bundle(&mut self, ids: &[ObjectId]) -> Result<Credential, String> {
+        let sources = ids.iter().map(|id| self.contents(id)).collect::<Result<Vec<_>, _>>()?;
+        let mut bundle = Vec::new();
+        for source in &sources {
+            let text = source.spec.value("ca.crt").and_then(check_ca_certificates);
+            bundle.push(text.map_err(|problem| format!("{}: {problem}", source.id))?);
+        }
+        self.add_secret(sources.first().ok_or("no CA certificate is named")?, bundle.join("\n"))
+    }
+}
+
+/// Checks CA certificates as a node would, because a node's refusal would affect the whole listener.
+fn check_ca_certificates(text: &str) -> Result<&str, String> {
+    let mut roots = gogate_client::rustls::RootCertStore::empty();
+    for certificate in pem::certificates(text).map_err(|(problem, _)| problem)? {
+        roots.add(certificate).map_err(|error| format!("`ca.crt` is not a CA certificate: {error}"))?;
+    }
+    Ok(text)
+}

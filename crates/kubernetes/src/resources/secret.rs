@@ -1,0 +1,52 @@
+//! The contents of Secrets and ConfigMaps.
+
+use std::{collections::BTreeMap, sync::OnceLock};
+
+use gogate_config::certificates::ValidatedCertificate;
+use k8s_openapi::ByteString;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::kind::Kind;
+
+/// The text values of a Secret or ConfigMap. Binary values are left out, because the gateway cannot use them.
+pub(crate) struct Contents {
+    pub data: BTreeMap<String, String>,
+    /// Checking a private key is too slow to repeat in every translation.
+    certificate: OnceLock<Result<ValidatedCertificate, String>>,
+}
+
+impl PartialEq for Contents {
+    fn eq(&self, other: &Self) -> bool {
+        self.data == other.data
+    }
+}
+
+impl Contents {
+    pub fn parse(kind: Kind, object: &Value) -> serde_json::Result<Self> {
+        let mut data = BTreeMap::new();
+        let mut text = &object["data"];
+        if kind == Kind::Secret {
+            let encoded = Option::<BTreeMap<String, ByteString>>::deserialize(text)?.unwrap_or_default();
+            data.extend(
+                encoded.into_iter().filter_map(|(key, bytes)| Some((key, String::from_utf8(bytes.0).ok()?))),
+            );
+            text = &object["stringData"];
+        }
+        data.extend(Option::<BTreeMap<String, String>>::deserialize(text)?.unwrap_or_default());
+        Ok(Self { data, certificate: OnceLock::new() })
+    }
+
+    pub fn value(&self, key: &str) -> Result<&str, String> {
+        self.data.get(key).map(String::as_str).ok_or_else(|| format!("the key `{key}` is missing"))
+    }
+
+    /// Parses `tls.crt` and `tls.key`, and checks that they belong together.
+    pub fn certificate(&self) -> Result<&ValidatedCertificate, String> {
+        let parse = || {
+            ValidatedCertificate::new(self.value("tls.crt")?, self.value("tls.key")?)
+                .map_err(|(problem, _)| problem)
+        };
+        self.certificate.get_or_init(parse).as_ref().map_err(String::clone)
+    }
+}

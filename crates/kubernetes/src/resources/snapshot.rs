@@ -1,0 +1,162 @@
+//! An in-memory copy of the Kubernetes objects, filled by watches or from manifests.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    net::SocketAddr,
+};
+
+use k8s_openapi::api::{
+    core::v1::ServiceSpec,
+    networking::v1::{IngressClassSpec, IngressSpec},
+};
+use kube::core::{DynamicObject, ObjectMeta};
+use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::Value;
+
+use super::{
+    endpoints::{EndpointIndex, EndpointSlice, EndpointSource},
+    gateway_api::{BackendTlsPolicy, Gateway, GatewayClass, ListenerSet, ReferenceGrant},
+    kind::Kind,
+    object::{Object, ObjectId, QualifiedName, StoredStatus},
+    routes::Route,
+    secret::Contents,
+};
+
+pub(crate) type Table<S> = BTreeMap<QualifiedName, Object<S>>;
+
+/// All Kubernetes objects that the controller knows at one moment.
+#[derive(Default)]
+pub struct Snapshot {
+    pub(crate) namespaces: Table<()>,
+    pub(crate) services: Table<ServiceSpec>,
+    pub(crate) ingress_classes: Table<IngressClassSpec>,
+    pub(crate) ingresses: Table<IngressSpec>,
+    pub(crate) gateway_classes: Table<GatewayClass>,
+    pub(crate) gateways: Table<Gateway>,
+    pub(crate) listener_sets: Table<ListenerSet>,
+    pub(crate) reference_grants: Table<ReferenceGrant>,
+    pub(crate) backend_tls_policies: Table<BackendTlsPolicy>,
+    pub(crate) routes: BTreeMap<Kind, Table<Route>>,
+    /// Has an entry for every object, including objects without a status.
+    pub(crate) statuses: HashMap<ObjectId, StoredStatus>,
+    contents: BTreeMap<Kind, Table<Contents>>,
+    endpoints: EndpointIndex,
+}
+
+/// The effect of an update to a [`Snapshot`].
+#[derive(Debug, PartialEq, Eq)]
+pub enum Change {
+    /// The objects must be translated again.
+    Configuration,
+    /// The endpoints of these Services may have changed.
+    Endpoints(Vec<QualifiedName>),
+    /// At most the object's status has changed.
+    Status,
+}
+
+impl Snapshot {
+    /// Adds or replaces an object.
+    ///
+    /// # Errors
+    /// Fails if the object does not have the structure of its kind.
+    pub fn insert(&mut self, kind: Kind, mut object: DynamicObject) -> serde_json::Result<Change> {
+        let id = ObjectId::of(kind, &object);
+        let stored = StoredStatus {
+            uid: object.metadata.uid.clone().unwrap_or_default(),
+            resource_version: object.metadata.resource_version.take().unwrap_or_default(),
+            status: object.data.get_mut("status").map(Value::take).unwrap_or_default(),
+        };
+        let change = self.update(&id, Some((object.metadata, object.data)))?;
+        // The address of a load balancer is copied into the status of Gateways and Ingresses.
+        let has_new_address =
+            kind == Kind::Service && self.statuses.get(&id).is_some_and(|old| old.status != stored.status);
+        self.statuses.insert(id, stored);
+        Ok(if has_new_address { Change::Configuration } else { change })
+    }
+
+    /// Removes an object if it is present.
+    pub fn remove(&mut self, id: &ObjectId) -> Change {
+        self.statuses.remove(id);
+        self.update(id, None).unwrap_or(Change::Configuration)
+    }
+
+    /// Returns the ready endpoints of a Service port. If none is ready, returns the terminating endpoints that
+    /// still serve.
+    #[must_use]
+    pub fn endpoints(&self, source: &EndpointSource) -> BTreeSet<SocketAddr> {
+        self.endpoints.addresses(source)
+    }
+
+    pub(crate) fn contents(&self, id: &ObjectId) -> Option<&Object<Contents>> {
+        self.contents.get(&id.kind)?.get(&id.name)
+    }
+
+    /// Returns the IP addresses or host names of a Service's load balancer. For other types of Service, returns
+    /// the external IP addresses or else the cluster IP address.
+    pub(crate) fn service_addresses(&self, name: &QualifiedName) -> Vec<String> {
+        let Some(Object { id, spec, .. }) = self.services.get(name) else { return Vec::new() };
+        if spec.type_.as_deref() != Some("LoadBalancer") {
+            return spec
+                .external_ips
+                .clone()
+                .unwrap_or_else(|| spec.cluster_ip.iter().filter(|ip| *ip != "None").cloned().collect());
+        }
+        let entries =
+            self.statuses.get(id).and_then(|stored| stored.status["loadBalancer"]["ingress"].as_array());
+        let address = |entry: &Value| Some(entry["ip"].as_str().or(entry["hostname"].as_str())?.to_owned());
+        entries.into_iter().flatten().filter_map(address).collect()
+    }
+
+    fn update(&mut self, id: &ObjectId, new: Option<(ObjectMeta, Value)>) -> serde_json::Result<Change> {
+        match id.kind {
+            Kind::Namespace => update_table(&mut self.namespaces, id, new, |_| Ok(())),
+            Kind::Service => update_table(&mut self.services, id, new, parse_spec),
+            Kind::IngressClass => update_table(&mut self.ingress_classes, id, new, parse_spec),
+            Kind::Ingress => update_table(&mut self.ingresses, id, new, parse_spec),
+            Kind::GatewayClass => update_table(&mut self.gateway_classes, id, new, parse_spec),
+            Kind::Gateway => update_table(&mut self.gateways, id, new, parse_spec),
+            Kind::ListenerSet => update_table(&mut self.listener_sets, id, new, parse_spec),
+            Kind::ReferenceGrant => update_table(&mut self.reference_grants, id, new, parse_spec),
+            Kind::BackendTlsPolicy => update_table(&mut self.backend_tls_policies, id, new, parse_spec),
+            Kind::HttpRoute | Kind::GrpcRoute | Kind::TlsRoute | Kind::TcpRoute => {
+                update_table(self.routes.entry(id.kind).or_default(), id, new, parse_spec)
+            }
+            Kind::Secret | Kind::ConfigMap => {
+                update_table(self.contents.entry(id.kind).or_default(), id, new, |object| {
+                    Contents::parse(id.kind, object)
+                })
+            }
+            Kind::EndpointSlice => {
+                let mut services = Vec::from_iter(self.endpoints.remove(&id.name));
+                if let Some((metadata, object)) = new
+                    && let Some(service) =
+                        metadata.labels.unwrap_or_default().get("kubernetes.io/service-name")
+                {
+                    let service = QualifiedName::new(&id.name.namespace, service);
+                    self.endpoints.insert(&id.name, service.clone(), EndpointSlice::deserialize(&object)?);
+                    services.push(service);
+                }
+                Ok(Change::Endpoints(services))
+            }
+        }
+    }
+}
+
+fn parse_spec<S: DeserializeOwned + Default>(object: &Value) -> serde_json::Result<S> {
+    Option::deserialize(&object["spec"]).map(Option::unwrap_or_default)
+}
+
+fn update_table<S: PartialEq>(
+    table: &mut Table<S>,
+    id: &ObjectId,
+    new: Option<(ObjectMeta, Value)>,
+    parse: impl FnOnce(&Value) -> serde_json::Result<S>,
+) -> serde_json::Result<Change> {
+    let old = match new {
+        Some((metadata, object)) => {
+            table.insert(id.name.clone(), Object::new(id.clone(), metadata, parse(&object)?))
+        }
+        None => table.remove(&id.name),
+    };
+    Ok(if old.as_ref() == table.get(&id.name) { Change::Status } else { Change::Configuration })
+}

@@ -1,0 +1,112 @@
+//! Gateways: their listeners, Secrets, ports and Services.
+
+use gogate_kubernetes::resources::Kind;
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, condition, id, is_named_after, only_entry};
+
+const HTTPS: &str = "{ name: secure, protocol: HTTPS, port: 443, tls: { certificateRefs: [{ name: tls }] } }";
+
+fn service_of(cluster: &Cluster, gateway: &str) -> Value {
+    cluster.translate().feedback.services[&id(Kind::Gateway, gateway)].clone()
+}
+
+fn store_service(cluster: &mut Cluster, service: &Value) {
+    cluster.add(
+        Kind::Service,
+        &format!("default/{}", service["metadata"]["name"].as_str().unwrap()),
+        &service.to_string(),
+    );
+}
+
+#[test]
+fn a_gateway_is_programmed_once_its_service_has_an_address() {
+    let mut cluster = Cluster::new();
+    assert_eq!(
+        condition(&cluster.status(Kind::Gateway, "shop/edge"), "Programmed"),
+        "False AddressNotAssigned"
+    );
+    let mut service = service_of(&cluster, "shop/edge");
+    service["status"] = json!({ "loadBalancer": { "ingress": [{ "hostname": "balancer.test" }] } });
+    store_service(&mut cluster, &service);
+    let status = cluster.status(Kind::Gateway, "shop/edge");
+    assert_eq!(condition(&status, "Programmed"), "True Programmed");
+    assert_eq!(status["addresses"], json!([{ "type": "Hostname", "value": "balancer.test" }]));
+}
+
+#[test]
+fn a_gateway_keeps_the_node_port_in_its_service() {
+    let mut cluster = Cluster::new();
+    let mut service = service_of(&cluster, "shop/edge");
+    service["spec"]["ports"][0]["targetPort"] = json!(23456);
+    store_service(&mut cluster, &service);
+    assert_eq!(only_entry(&cluster.document()["listeners"])["address"], "0.0.0.0:23456");
+}
+
+#[test]
+fn a_node_port_is_not_reused_while_an_old_service_points_at_it() {
+    let mut cluster = Cluster::new();
+    cluster.settings.gateway_ports = 20000..=20000;
+    let service = service_of(&cluster, "shop/edge");
+    store_service(&mut cluster, &service);
+    cluster.snapshot.remove(&id(Kind::Gateway, "shop/edge"));
+    cluster.gateway("shop/internal", "[{ name: web, protocol: HTTP, port: 80 }]");
+    assert_eq!(
+        condition(&cluster.status(Kind::Gateway, "shop/internal")["listeners"][0], "Accepted"),
+        "False PortUnavailable"
+    );
+}
+
+#[test]
+fn a_secret_is_read_only_with_permission_and_stays_out_of_the_document() {
+    let mut cluster = Cluster::new();
+    cluster.tls_secret("vault/tls");
+    cluster.tls_secret("shop/unrelated");
+    cluster.gateway("shop/edge", &format!("[{}]", HTTPS.replace("name: tls", "name: tls, namespace: vault")));
+    assert!(cluster.translate().part.referenced.is_empty());
+    cluster.grant("vault", "Gateway", "Secret");
+    let part = cluster.translate().part;
+    assert_eq!(Vec::from_iter(part.referenced), [id(Kind::Secret, "vault/tls")]);
+    assert!(part.secrets.values().any(|value| value.contains("PRIVATE KEY")));
+    assert!(!part.document.to_yaml().contains("PRIVATE KEY"));
+}
+
+#[test]
+fn a_listener_without_its_secret_keeps_its_host_and_affects_no_other_listener() {
+    let mut cluster = Cluster::new();
+    cluster.tls_secret("shop/tls");
+    let broken = "{ name: broken, hostname: a.test, protocol: HTTPS, port: 443, tls: { certificateRefs: [{ name: missing }] } }";
+    cluster.gateway("shop/edge", &format!("[{broken}, {HTTPS}]"));
+    let listeners = &cluster.status(Kind::Gateway, "shop/edge")["listeners"];
+    assert_eq!(condition(&listeners[0], "ResolvedRefs"), "False InvalidCertificateRef");
+    assert_eq!(condition(&listeners[1], "Programmed"), "True Programmed");
+    assert_eq!(
+        only_entry(&cluster.document()["listeners"])["server_names"]["a.test"]["split"],
+        json!([{ "weight": 1 }])
+    );
+}
+
+#[test]
+fn passthrough_and_termination_share_a_port() {
+    let mut cluster = Cluster::new();
+    cluster.tls_secret("shop/tls");
+    cluster.gateway("shop/edge", &format!("[{{ name: raw, hostname: '*.db.test', protocol: TLS, port: 443, tls: {{ mode: Passthrough }} }}, {HTTPS}]"));
+    let route = "spec: { parentRefs: [{ name: edge }], hostnames: [a.db.test, other.test], rules: [{ backendRefs: [{ name: old, port: 80 }] }] }";
+    cluster.add(Kind::TlsRoute, "shop/db", route);
+    let document = cluster.document();
+    let names = &only_entry(&document["listeners"])["server_names"];
+    assert_eq!(names["a.db.test"]["passthrough"], true);
+    assert!(is_named_after(&names["a.db.test"]["split"][0]["service"], "shop/old"));
+    assert!(names["other.test"].is_null());
+}
+
+#[test]
+fn a_route_cannot_take_the_hosts_of_a_more_specific_listener() {
+    let mut cluster = Cluster::new();
+    cluster.gateway("shop/edge", "[{ name: any, protocol: HTTP, port: 80 }, { name: own, hostname: '*.own.test', protocol: HTTP, port: 80 }]");
+    cluster.add(Kind::HttpRoute, "shop/all", "spec: { parentRefs: [{ name: edge, sectionName: any }], hostnames: [a.own.test, b.test], rules: [{}] }");
+    let hosts: Vec<_> =
+        cluster.routes_of("shop/all").iter().map(|route| route["match"]["host"].clone()).collect();
+    assert_eq!(hosts, ["b.test"]);
+    assert_eq!(cluster.routes_of("not-found")[0]["match"]["host"], "*.own.test");
+}

@@ -1,0 +1,173 @@
+//! Tests the translation of Ingress classes, hosts, paths, backends and TLS.
+
+#[path = "ingress_annotations.rs"]
+mod annotations;
+#[path = "ingress_fixture.rs"]
+mod fixture;
+
+use gogate_kubernetes::resources::Kind;
+use serde_json::json;
+
+use self::fixture::{backend, cluster, manifest};
+use crate::harness::{Cluster, is_named_after};
+
+#[test]
+fn listeners_exist_only_with_an_ingress_class() {
+    assert!(Cluster::new().document()["listeners"]["k8s.ingress-http"].is_null());
+    assert_eq!(cluster().document()["listeners"]["k8s.ingress-https"]["address"], "0.0.0.0:10443");
+}
+
+#[test]
+fn the_class_field_takes_precedence_over_the_annotation_and_the_default() {
+    for (field, annotation, expected) in [
+        (None, "gogate", "old"),
+        (None, "nginx", "none"),
+        (Some("nginx"), "gogate", "none"),
+        (Some("gogate"), "nginx", "old"),
+    ] {
+        let mut cluster = cluster();
+        let mut ingress = manifest("Prefix shop.test/ old", &[("kubernetes.io/ingress.class", annotation)]);
+        ingress["spec"]["ingressClassName"] = json!(field);
+        cluster.add(Kind::Ingress, "shop/a", &ingress.to_string());
+        assert_eq!(cluster.targets(["shop.test/"]), [expected]);
+    }
+}
+
+#[test]
+fn the_status_contains_the_address_of_the_ingress_service() {
+    let mut cluster = cluster();
+    cluster.settings.ingress_service = Some("edge".into());
+    cluster.add(Kind::Service, "default/edge", "spec: { clusterIP: 192.0.2.1 }");
+    cluster.ingress("shop/a", "Prefix shop.test/ old", &[]);
+    assert_eq!(
+        cluster.status(Kind::Ingress, "shop/a")["loadBalancer"]["ingress"],
+        json!([{ "ip": "192.0.2.1" }])
+    );
+}
+
+#[test]
+fn the_longest_path_wins_across_path_types() {
+    let mut cluster = cluster();
+    cluster.ingress("shop/a", "Prefix shop.test/a old", &[]);
+    cluster.ingress("shop/b", "ImplementationSpecific shop.test/a/b new", &[]);
+    cluster.ingress("shop/c", "Exact shop.test/a/b old", &[]);
+    cluster.ingress("shop/d", "Prefix shop.test/a/:id new", &[]);
+    let urls = ["shop.test/a", "shop.test/ab", "shop.test/a/bc", "shop.test/a/b", "shop.test/a/:id/x"];
+    assert_eq!(cluster.targets(urls), ["old", "404", "new", "old", "new"]);
+}
+
+#[test]
+fn the_oldest_ingress_wins_a_duplicate_path() {
+    let mut cluster = cluster();
+    cluster.ingress("shop/z", "Prefix shop.test/a old", &[]);
+    cluster.ingress("shop/a", "Prefix shop.test/a/ new", &[]);
+    assert_eq!(cluster.targets(["shop.test/a"]), ["old"]);
+    cluster.assert_warning("shop/a", "Differs", "shop/z");
+}
+
+#[test]
+fn use_regex_affects_all_paths_of_its_host_only() {
+    let mut cluster = cluster();
+    cluster.ingress("shop/a", "Exact shop.test/a old", &[]);
+    cluster.ingress("shop/b", "ImplementationSpecific shop.test/a/[0-9]+ new", &[("use-regex", "true")]);
+    cluster.ingress("shop/c", "Exact other.test/a old", &[]);
+    assert_eq!(cluster.targets(["shop.test/Abc", "shop.test/A/1x", "other.test/Abc"]), ["old", "new", "404"]);
+}
+
+#[test]
+fn a_look_ahead_is_denied_only_if_its_ingress_is_protected() {
+    let mut cluster = cluster();
+    cluster.ingress("shop/a", "Prefix shop.test/ old", &[]);
+    let annotations = [("use-regex", "true"), ("allowlist-source-range", "192.0.2.0/24")];
+    cluster.ingress("shop/b", "ImplementationSpecific shop.test/admin/(?!open) new", &annotations);
+    cluster.ingress("shop/c", "ImplementationSpecific shop.test/(?!api) new", &[("rewrite-target", "/")]);
+    assert_eq!(cluster.targets(["shop.test/Admin/users", "shop.test/x"]), ["503", "old"]);
+    cluster.assert_warning("shop/b", "Denied", "look-around");
+    cluster.assert_warning("shop/c", "Denied", "look-around");
+}
+
+#[test]
+fn default_backends_receive_unmatched_requests() {
+    let mut cluster = cluster();
+    let mut ingress = manifest("Prefix shop.test/a old", &[]);
+    ingress["spec"]["defaultBackend"] = backend("new");
+    cluster.add(Kind::Ingress, "shop/a", &ingress.to_string());
+    assert_eq!(cluster.targets(["shop.test/x", "/x"]), ["new", "404"]);
+    cluster.add(
+        Kind::Ingress,
+        "shop/b",
+        &json!({ "spec": { "defaultBackend": backend("old") } }).to_string(),
+    );
+    assert_eq!(cluster.targets(["/x"]), ["old"]);
+}
+
+#[test]
+fn external_names_must_be_qualified_dns_names() {
+    let mut cluster = cluster();
+    cluster.ingress("shop/a", "Prefix shop.test/ far", &[]);
+    for name in ["localhost", "a.localhost.", "127.0.0.1", "0x7f.1", "api.test"] {
+        cluster.add(
+            Kind::Service,
+            "shop/far",
+            &json!({ "spec": { "type": "ExternalName", "externalName": name } }).to_string(),
+        );
+        assert_eq!(cluster.targets(["shop.test/"]) == ["503"], name != "api.test", "{name}");
+    }
+    assert_eq!(cluster.service("shop.test/")["endpoints"], json!(["api.test:80"]));
+}
+
+#[test]
+fn a_missing_certificate_preserves_the_redirect_and_client_authentication() {
+    let mut cluster = cluster();
+    cluster.tls_secret("shop/ca");
+    cluster.tls_ingress("shop/a", "Prefix shop.test/ old", &[("auth-tls-secret", "shop/ca")]);
+    assert_eq!(cluster.policy("shop.test/", "https_only"), true);
+    assert_eq!(cluster.server_name("shop.test")["client_auth"], "required");
+    assert_eq!(cluster.matching_route("shop.test/")["listeners"], json!(["k8s.ingress-https"]));
+    cluster.assert_warning("shop/a", "MissingCertificate", "shop/tls");
+}
+
+#[test]
+fn a_certificate_does_not_capture_the_host_of_another_namespace() {
+    let mut cluster = cluster();
+    cluster.tls_secret("rival/tls");
+    cluster.tls_ingress("rival/wildcard", "Prefix *.test/ old", &[]);
+    cluster.tls_ingress("shop/a", "Prefix shop.test/ old", &[]);
+    cluster.tls_ingress("rival/a", "Prefix shop.test/x old", &[]);
+    assert_eq!(cluster.server_name("shop.test"), json!({}));
+    cluster.tls_secret("shop/tls");
+    assert!(is_named_after(&cluster.server_name("shop.test")["certificates"][0], "shop/tls"));
+}
+
+#[test]
+fn a_failed_host_protection_denies_other_namespaces_only_if_the_owner_specifies_it() {
+    for annotation in [("server-snippet", "deny all;"), ("auth-tls-secret", "missing")] {
+        let mut cluster = cluster();
+        cluster.ingress("shop/a", "Prefix shop.test/ old", &[]);
+        cluster.ingress("rival/a", "Prefix shop.test/x old", &[annotation]);
+        assert_eq!(cluster.targets(["shop.test/", "shop.test/x"]), ["old", "503"]);
+        cluster.assert_warning("shop/a", "Differs", "rival/a");
+        cluster.ingress("rival/a", "Prefix shop.test/x old", &[]);
+        cluster.ingress("shop/b", "Prefix shop.test/y old", &[annotation]);
+        assert_eq!(cluster.targets(["shop.test/", "shop.test/x"]), ["503", "503"]);
+    }
+}
+
+#[test]
+fn passthrough_never_bypasses_an_access_restriction() {
+    let mut cluster = cluster();
+    cluster.ingress("shop/a", "Prefix shop.test/ old", &[("ssl-passthrough", "true")]);
+    assert_eq!(cluster.server_name("shop.test")["passthrough"], true);
+    cluster.ingress("shop/b", "Prefix shop.test/admin old", &[("gogate.dev/policies", "login")]);
+    assert!(cluster.server_name("shop.test").is_null());
+    cluster.assert_warning("shop/a", "Differs", "shop/b");
+}
+
+#[test]
+fn acme_challenges_are_exempt_from_redirects_and_authentication() {
+    let mut cluster = cluster();
+    let url = "shop.test/.well-known/acme-challenge/token";
+    cluster.tls_ingress("shop/a", &format!("Exact {url} new"), &[("auth-url", "http://auth.test/")]);
+    assert_eq!(cluster.targets([url]), ["new"]);
+    assert!(cluster.policy(url, "https_only").is_null() && cluster.policy(url, "forward_auth").is_null());
+}

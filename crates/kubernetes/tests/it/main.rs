@@ -1,0 +1,11 @@
+//! Tests of the translation, which need no Kubernetes cluster. tests/e2e/kubernetes runs the controller itself.
+
+#![allow(clippy::unwrap_used, reason = "a test helper should panic on failure")]
+
+mod check;
+mod endpoints;
+mod gateways;
+mod harness;
+mod ingress;
+mod routes;
+mod statuses;

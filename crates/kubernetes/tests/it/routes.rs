@@ -1,0 +1,187 @@
+//! HTTPRoutes, above all those that Kubernetes allows and the gateway document would refuse.
+
+use gogate_kubernetes::resources::Kind;
+use serde_json::json;
+
+use crate::harness::{Cluster, is_named_after, only_entry};
+
+const TO_OLD: &str = "backendRefs: [{ name: old, port: 80 }]";
+
+fn path_rule(r#type: &str, path: &str) -> String {
+    format!("{{ matches: [{{ path: {{ type: {type}, value: '{path}' }} }}], {TO_OLD} }}")
+}
+
+#[test]
+fn the_older_route_wins_a_duplicate_match() {
+    let mut cluster = Cluster::new();
+    cluster.route("shop/z", &format!("[{}]", path_rule("PathPrefix", "/cart")));
+    cluster.route("shop/a", &format!("[{}]", path_rule("PathPrefix", "/cart/")));
+    assert_eq!((cluster.routes_of("shop/z").len(), cluster.routes_of("shop/a").len()), (1, 0));
+    assert_eq!(cluster.route_condition("shop/a", "Accepted"), "True Accepted");
+}
+
+#[test]
+fn a_regex_ranks_between_exact_paths_and_prefixes() {
+    let mut cluster = Cluster::new();
+    let rules = [
+        ("PathPrefix", "/"),
+        ("PathPrefix", "/users"),
+        ("PathPrefix", "/users/:id"),
+        ("RegularExpression", "/users/[0-9]+"),
+        ("Exact", "/users/1"),
+    ];
+    cluster.route("shop/users", &format!("[{}]", rules.map(|(kind, path)| path_rule(kind, path)).join(", ")));
+    let routes = cluster.routes_of("shop/users");
+    assert_eq!(routes.len(), 5);
+    assert!(routes.is_sorted_by(|a, b| a["match"]["priority"].as_u64() < b["match"]["priority"].as_u64()));
+    assert_eq!(routes[2]["match"]["path_regex"], "/users/:id(?:/.*)?");
+}
+
+#[test]
+fn every_character_that_the_api_allows_in_a_path_is_served() {
+    for character in "-._~!$&()*+,;=:@".chars() {
+        for path in [format!("/a/{character}b"), format!("/a{character}")] {
+            let mut cluster = Cluster::new();
+            cluster.route(
+                "shop/odd",
+                &format!("[{}, {}]", path_rule("Exact", &path), path_rule("PathPrefix", &path)),
+            );
+            assert_eq!(
+                cluster.routes_of("shop/odd").len(),
+                2,
+                "{}",
+                cluster.status(Kind::HttpRoute, "shop/odd")
+            );
+        }
+    }
+}
+
+#[test]
+fn a_look_ahead_rejects_only_its_own_rule() {
+    let (mut cluster, bad) = (Cluster::new(), path_rule("RegularExpression", "/(?!admin).*"));
+    cluster.route("shop/bad", &format!("[{bad}]"));
+    cluster.route("shop/mixed", &format!("[{bad}, {}]", path_rule("Exact", "/good")));
+    assert_eq!(cluster.route_condition("shop/bad", "Accepted"), "False UnsupportedValue");
+    assert_eq!(cluster.route_condition("shop/bad", "Programmed"), "False UnsupportedValue");
+    assert_eq!(cluster.route_condition("shop/mixed", "PartiallyInvalid"), "True UnsupportedValue");
+    assert_eq!(cluster.routes_of("shop/mixed")[0]["match"]["path"], "/good");
+}
+
+#[test]
+fn many_copies_of_an_invalid_route_do_not_block_a_valid_route() {
+    let mut cluster = Cluster::new();
+    for copy in 0..100 {
+        cluster.route(
+            &format!("shop/bad-{copy}"),
+            &format!("[{}]", path_rule("RegularExpression", "/(?!admin).*")),
+        );
+    }
+    cluster.route("shop/good", &format!("[{{ {TO_OLD} }}]"));
+    assert_eq!(cluster.route_condition("shop/good", "Programmed"), "True Programmed");
+}
+
+#[test]
+fn a_rule_with_an_unusable_filter_denies_its_requests() {
+    for filter in [
+        "{ type: ExternalAuth }",
+        "{ type: ExtensionRef, extensionRef: { group: gogate.dev, kind: Policy, name: private } }",
+        "{ type: ExtensionRef, extensionRef: { group: other.test, kind: Policy, name: login } }",
+        "{ type: RequestHeaderModifier, requestHeaderModifier: { remove: [Content-Length] } }",
+        "{ type: CORS, cors: { allowOrigins: ['*'], allowCredentials: true } }",
+    ] {
+        let mut cluster = Cluster::new();
+        cluster.route("shop/admin", &format!("[{{ filters: [{filter}], {TO_OLD} }}]"));
+        assert_eq!(cluster.routes_of("shop/admin")[0]["respond"]["status"], 500, "{filter}");
+        assert_eq!(cluster.route_condition("shop/admin", "Accepted"), "False UnsupportedValue", "{filter}");
+    }
+}
+
+#[test]
+fn a_shared_policy_applies_by_filter_or_annotation() {
+    let mut cluster = Cluster::new();
+    let filter = "{ type: ExtensionRef, extensionRef: { group: gogate.dev, kind: Policy, name: login } }";
+    cluster.route("shop/admin", &format!("[{{ filters: [{filter}], {TO_OLD} }}]"));
+    assert_eq!(cluster.routes_of("shop/admin")[0]["policies"], json!(["login"]));
+    let annotated = format!(
+        "metadata: {{ annotations: {{ gogate.dev/policies: login }} }}\nspec: {{ parentRefs: [{{ name: edge }}], rules: [{{ {TO_OLD} }}] }}"
+    );
+    cluster.add(Kind::HttpRoute, "shop/admin", &annotated);
+    assert_eq!(cluster.routes_of("shop/admin")[0]["policies"], json!(["login"]));
+}
+
+#[test]
+fn extreme_weights_are_scaled_and_a_missing_backend_keeps_its_share() {
+    let mut cluster = Cluster::new();
+    cluster.route("shop/split", "[{ backendRefs: [{ name: old, port: 80, weight: 999999 }, { name: missing, port: 80 }, { name: new, port: 80, weight: 0 }] }]");
+    let split = &cluster.routes_of("shop/split")[0]["split"];
+    assert_eq!(split[0]["weight"], 9997);
+    assert_eq!(split.as_array().unwrap()[1..], [json!({ "status": 500, "weight": 1 })]);
+    assert_eq!(cluster.route_condition("shop/split", "ResolvedRefs"), "False BackendNotFound");
+}
+
+#[test]
+fn a_timeout_of_zero_becomes_the_maximum() {
+    let mut cluster = Cluster::new();
+    cluster.route("shop/slow", &format!("[{{ timeouts: {{ request: 0s }}, {TO_OLD} }}]"));
+    assert_eq!(
+        only_entry(&cluster.document()["services"])["timeouts"],
+        json!({ "request": "24h", "idle": "24h" })
+    );
+}
+
+#[test]
+fn a_header_value_cannot_refer_to_a_stored_secret() {
+    let mut cluster = Cluster::new();
+    let filter = "{ type: RequestHeaderModifier, requestHeaderModifier: { set: [{ name: X-Key, value: '${secret:key}' }] } }";
+    cluster.route("shop/leak", &format!("[{{ filters: [{filter}], {TO_OLD} }}]"));
+    assert_eq!(
+        only_entry(&cluster.document()["policies"])["request_headers"]["set"]["x-key"],
+        "$${secret:key}"
+    );
+}
+
+#[test]
+fn a_backend_in_another_namespace_requires_a_matching_grant() {
+    let mut cluster = Cluster::new();
+    cluster.add(Kind::Service, "billing/api", "spec: { ports: [{ port: 80 }] }");
+    cluster.route("shop/pay", "[{ backendRefs: [{ name: api, namespace: billing, port: 80 }] }]");
+    cluster.grant("billing", "GRPCRoute", "Service");
+    cluster.grant("billing-2", "HTTPRoute", "Service");
+    assert_eq!(cluster.route_condition("shop/pay", "ResolvedRefs"), "False RefNotPermitted");
+    assert_eq!(cluster.routes_of("shop/pay")[0]["respond"]["status"], 500);
+    cluster.grant("billing", "HTTPRoute", "Service");
+    assert!(is_named_after(&cluster.routes_of("shop/pay")[0]["service"], "billing/api"));
+}
+
+#[test]
+fn a_route_from_another_namespace_does_not_attach_by_default() {
+    let mut cluster = Cluster::new();
+    cluster.route("other/all", &format!("[{{ {TO_OLD} }}]"));
+    assert_eq!(cluster.route_condition("other/all", "Accepted"), "False NotAllowedByListeners");
+    assert!(cluster.routes_of("other/all").is_empty());
+}
+
+#[test]
+fn a_backend_with_an_invalid_tls_policy_receives_no_plain_text() {
+    let mut cluster = Cluster::new();
+    cluster.route("shop/all", &format!("[{{ {TO_OLD} }}]"));
+    let policy = "spec: { targetRefs: [{ name: old }], validation: { hostname: shop.test, caCertificateRefs: [{ kind: Secret, name: ca }] } }";
+    cluster.add(Kind::BackendTlsPolicy, "shop/tls", policy);
+    assert_eq!(cluster.routes_of("shop/all")[0]["respond"]["status"], 500);
+    cluster.tls_secret("shop/ca");
+    assert_eq!(only_entry(&cluster.document()["services"])["tls"]["server_name"], "shop.test");
+}
+
+#[test]
+fn a_route_with_too_many_combinations_is_rejected() {
+    let mut cluster = Cluster::new();
+    let hosts: Vec<_> = (0..16).map(|index| format!("{index}.shop.test")).collect();
+    let rule = json!({ "matches": vec![json!({}); 64], "backendRefs": vec![json!({ "name": "old", "port": 80 }); 16] });
+    cluster.add(
+        Kind::HttpRoute,
+        "shop/huge",
+        &json!({ "spec": { "parentRefs": [{ "name": "edge" }], "hostnames": hosts, "rules": [rule] } })
+            .to_string(),
+    );
+    assert_eq!(cluster.route_condition("shop/huge", "Accepted"), "False UnsupportedValue");
+}
