@@ -24,10 +24,11 @@ class Response:
 
 
 class Http3Client:
-    def __init__(self, port, certificate):
+    def __init__(self, port, certificate, /, **options):
         self.address, self.socket = ("127.0.0.1", port), None
         self.responses, self.is_connected, self.close_code = defaultdict(Response), False, None
-        configuration = QuicConfiguration(alpn_protocols=["h3"], server_name="127.0.0.1", cafile=str(certificate))
+        options = {"alpn_protocols": ["h3"], "server_name": "127.0.0.1", **options}
+        configuration = QuicConfiguration(cafile=str(certificate), **options)
         self.quic = QuicConnection(configuration=configuration)
         self.move("127.0.0.1")
         self.quic.connect(self.address, time.monotonic())

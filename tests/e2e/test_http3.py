@@ -8,6 +8,7 @@ import subprocess
 
 import httpx
 import pytest
+from aioquic.quic.configuration import QuicConfiguration
 
 from .gateway import BINARY, TIMEOUT, run_gateway
 from .http3_client import Http3Client
@@ -59,6 +60,24 @@ def test_alt_svc_replaces_the_services_header_and_obeys_policies(start, certific
             }
             client.put(f"http://127.0.0.1:{gateway.admin_port}/v1/config", json=document).raise_for_status()
             assert client.get(url).headers.get_list("alt-svc") == expected
+
+
+def test_the_server_name_selects_client_authentication(start, certificate):
+    gateway = start(server_names={"site": {"client_auth": "required", "client_ca_file": str(certificate)}})
+    loaded = QuicConfiguration()
+    loaded.load_cert_chain(certificate, certificate.with_suffix(".key"))
+    identity = {"certificate": loaded.certificate, "private_key": loaded.private_key}
+
+    def statuses(**options):
+        # The long list of protocols spreads the ClientHello over several packets.
+        options |= {"verify_mode": ssl.CERT_NONE, "alpn_protocols": ["h3", *["x" * 200] * 8]}
+        with contextlib.closing(Http3Client(gateway.tls_port, certificate, **options)) as client:
+            return client.get("/1").statuses
+
+    assert statuses(server_name="site", **identity) == [200]
+    assert statuses(server_name="other") == statuses() == [421]
+    with pytest.raises(AssertionError, match="close code"):
+        statuses(server_name="site")
 
 
 def test_large_bodies_arrive_whole_beside_a_stalled_upload(start, connect):

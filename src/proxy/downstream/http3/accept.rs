@@ -8,10 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quinn_proto::{
-    DatagramEvent, EcnCodepoint, Incoming, ServerConfig, Transmit, TransportConfig,
-    crypto::rustls::QuicServerConfig,
-};
+use quinn_proto::{DatagramEvent, EcnCodepoint, Incoming, ServerConfig, Transmit, TransportConfig};
 use quinn_udp::RecvMeta;
 use tokio::io::Interest;
 use tokio_rustls::rustls;
@@ -20,6 +17,7 @@ use super::{
     connection::Http3Connection,
     endpoint::Endpoint,
     ports::WorkerSockets,
+    server_names,
     steering::{self, Datagram, Forwarder},
 };
 use crate::{
@@ -161,22 +159,20 @@ impl Receiver {
     /// Applies the listener's current TLS settings and limits to new connections. Returns `None` if nothing changed.
     fn update_config(&mut self) -> Option<()> {
         let view = self.endpoint.server.view();
-        let tls = view.table.listener(self.endpoint.listener.state.id)?.tls.as_ref()?.config();
+        let listener = view.table.listener(self.endpoint.listener.state.id)?;
+        let tls = listener.tls.as_ref()?.config();
         let limits = &view.table.routing.limits;
         if self.config.as_ref().is_some_and(|(_, old_tls, old_limits)| {
             Arc::ptr_eq(old_tls, &tls) && Arc::ptr_eq(old_limits, limits)
         }) {
             return None;
         }
-        let mut quic_tls = rustls::ServerConfig::clone(&tls);
-        // 0-RTT stays off, because an attacker can replay early data.
-        (quic_tls.alpn_protocols, quic_tls.max_early_data_size) = (vec![b"h3".to_vec()], 0);
-        let crypto = Arc::new(QuicServerConfig::try_from(quic_tls).ok()?);
+        let crypto = server_names::select_by_sni(server_names::quic_config(&tls)?, listener);
         // Start from the previous configuration, so that the Retry tokens in flight stay valid.
         let mut config = self
             .config
             .take()
-            .map_or_else(|| ServerConfig::with_crypto(crypto.clone()), |(config, ..)| config);
+            .map_or_else(|| ServerConfig::with_crypto(Arc::clone(&crypto)), |(config, ..)| config);
         config.crypto = crypto;
         config.transport_config(Arc::new(transport_config(limits)));
         self.endpoint.quic.borrow_mut().set_server_config(Some(Arc::new(config.clone())));

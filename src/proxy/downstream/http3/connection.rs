@@ -19,6 +19,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 
 use super::{
     endpoint::{Endpoint, SendProgress, UnsentPackets},
+    server_names,
     stream::serve_stream,
 };
 use crate::{
@@ -206,7 +207,8 @@ impl Http3Connection {
         let identity = connection.crypto_session().peer_identity();
         let chain =
             identity.as_ref().and_then(|identity| identity.downcast_ref::<Vec<CertificateDer<'static>>>());
-        let tls = client_tls(chain.map(Vec::as_slice));
+        let mut tls = client_tls(chain.map(Vec::as_slice));
+        tls.selection = server_names::selection(connection);
         let Client { server, listener, ends, .. } = &*self.client;
         self.client = Client::new(Rc::clone(server), Rc::clone(listener), *ends, Some(tls), &self.limits);
         self.client.deadline.mark_idle();
@@ -315,6 +317,7 @@ impl Http3Connection {
         let client = Rc::clone(&self.client);
         client.deadline.set_waker(cx.waker());
         if self.endpoint.is_closing()
+            || client.has_outdated_tls()
             || client.retires_at.is_some_and(|at| client.deadline.is_reached(at, cx))
         {
             self.send_goaway();

@@ -8,5 +8,6 @@ pub(super) mod accept;
 mod connection;
 pub(super) mod endpoint;
 pub(in crate::proxy) mod ports;
+mod server_names;
 mod steering;
 mod stream;
