@@ -172,6 +172,7 @@ async fn handle_request(
         let mut respond = pin!(respond(client, parts, ClientBody::from_http1_reader(reader)));
         poll_fn(|cx| match respond.as_mut().poll(cx) {
             Poll::Ready(responded) => Poll::Ready(Some(responded)),
+            Poll::Pending if client.is_yielding.get() => Poll::Pending,
             Poll::Pending if reader.poll_disconnected(cx, &mut watch) => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         })

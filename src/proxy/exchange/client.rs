@@ -47,6 +47,9 @@ pub(crate) struct Client {
     /// Whether the current request yields before its writes. This is set for forwarded HTTP/1 requests that do not take
     /// the fast path of routes without policies. HTTP/2 streams become slower if they yield.
     pub(crate) batches_writes: Cell<bool>,
+    /// Whether the current request has yielded before it is forwarded. A disconnect does not cancel the request then,
+    /// because some clients send a request and close the connection without waiting for the response.
+    pub(crate) is_yielding: Cell<bool>,
     protocol: ProtocolState,
 }
 
@@ -81,6 +84,7 @@ impl Client {
             request_address: Cell::new(address),
             identity: Cell::default(),
             batches_writes: Cell::new(false),
+            is_yielding: Cell::new(false),
             protocol: ProtocolState::Connections(PrivateConnections::default()),
             listener,
             worker,
@@ -103,6 +107,7 @@ impl Client {
             request_address: Cell::new(self.address),
             identity: Cell::default(),
             batches_writes: Cell::new(false),
+            is_yielding: Cell::new(false),
             protocol: ProtocolState::Hints(RefCell::default()),
         })
     }

@@ -124,7 +124,9 @@ pub(crate) async fn forward(
     record: &Record,
 ) -> Result<UpstreamResponse, ProxyError> {
     if client.batches_writes.get() {
+        client.is_yielding.set(true);
         yield_to_ready_tasks().await;
+        client.is_yielding.set(false);
     }
     let log = record.log_fields().map(|log| &**log);
     let trace = record.trace();
