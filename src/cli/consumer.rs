@@ -147,7 +147,7 @@ impl Consumer {
                         }
                         // The role `consumers` may not read bans.
                         Err(error) => {
-                            eprintln!("warning: cannot check whether this consumer is banned: {error}")
+                            eprintln!("warning: cannot check whether this consumer is banned: {error}");
                         }
                     }
                 }

@@ -49,7 +49,7 @@ impl CaddyTranslator<'_> {
                 "tls_insecure_skip_verify" => service.tls.get_or_insert_default().verify = Some(false),
                 "tls_server_name" => service.tls.get_or_insert_default().server_name = Some(text.into()),
                 "tls_trusted_ca_certs" => {
-                    service.tls.get_or_insert_default().ca_file = Some(Credential::Text(text.into()))
+                    service.tls.get_or_insert_default().ca_file = Some(Credential::Text(text.into()));
                 }
                 "tls" if service.tls.is_none() => service.tls = Some(ServiceTlsSpec::default()),
                 "transport" if text == "http" => {}
