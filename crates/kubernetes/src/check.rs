@@ -16,7 +16,8 @@ use std::{
 
 use self::{cluster::Cluster, report::Report, selection::Selection};
 use crate::{
-    resources::Snapshot,
+    ingress::class_name,
+    resources::{QualifiedName, Snapshot},
     settings::Settings,
     translate::{Translation, Translator},
 };
@@ -56,6 +57,12 @@ async fn check(options: &CheckOptions) -> Result<Report, String> {
         Some(cluster) => cluster.list(namespace).await?,
         None => manifests::read(&options.paths, namespace)?,
     };
+    let is_used = |class: &str| snapshot.ingresses.values().any(|ingress| class_name(ingress) == Some(class));
+    if let Some(class) = options.class.iter().find(|class| {
+        !is_used(class) && !snapshot.ingress_classes.contains_key(&QualifiedName::new("", class))
+    }) {
+        return Err(format!("no Ingress has the class `{class}`; check the value of --class"));
+    }
     let selection = Selection::adopt(&mut snapshot, &options.class);
     let mut translation = translate(&snapshot)?;
     if let Some(cluster) = &cluster {

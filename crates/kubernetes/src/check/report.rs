@@ -33,7 +33,10 @@ impl Report {
             let is_any = |reasons: [Reason; 2]| reasons.map(Reason::as_str).contains(&reason);
             let (verdict, message) =
                 if !is_complete && is_any([Reason::MissingReference, Reason::MissingCertificate]) {
-                    (Verdict::Works, format!("only if also missing in the cluster: {message}"))
+                    (
+                        Verdict::Works,
+                        format!("an object is not in these manifests; unless the cluster has it, {message}"),
+                    )
                 } else if is_any([Reason::Denied, Reason::MissingReference]) {
                     (Verdict::Denied, message)
                 } else {

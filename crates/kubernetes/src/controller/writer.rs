@@ -101,7 +101,7 @@ impl<'a> FeedbackWriter<'a> {
             {
                 Ok(()) => {}
                 Err(WriteError::Invalid(message)) => {
-                    warnings.push(Warning { object: gateway.clone(), reason: "ServiceRefused", message })
+                    warnings.push(Warning { object: gateway.clone(), reason: "ServiceRefused", message });
                 }
                 Err(WriteError::Temporary) => self.needs_retry = true,
             }

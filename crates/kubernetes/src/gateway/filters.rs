@@ -18,7 +18,7 @@ pub(super) fn extend_policy(policy: &mut PolicySpec, filter: &Filter, prefix: &s
     match filter.r#type.as_str() {
         "RequestHeaderModifier" => edit_headers(&mut policy.request_headers, &filter.request_header_modifier),
         "ResponseHeaderModifier" => {
-            edit_headers(&mut policy.response_headers, &filter.response_header_modifier)
+            edit_headers(&mut policy.response_headers, &filter.response_header_modifier);
         }
         "URLRewrite" => {
             if let Some(host) = &filter.url_rewrite.hostname {

@@ -3,12 +3,19 @@
 use gogate_config::spec::RouteSpec;
 
 use super::{
-    backends::BackendResolver, listeners::ResolvedListener, matches::translate_match, ports::Port,
+    backends::BackendResolver,
+    listeners::ResolvedListener,
+    matches::{translate_match, widen},
+    ports::Port,
+    references::gogate_annotations,
     rules::translate_rule,
 };
 use crate::{
     part::{names::entry_name, values::fixed_response},
-    resources::routes::Match,
+    resources::{
+        object::Object,
+        routes::{Match, Route, Rule},
+    },
 };
 
 pub(super) fn add_routes<'a>(
@@ -30,20 +37,30 @@ pub(super) fn add_routes<'a>(
         let matches = if rule.matches.is_empty() { &match_all[..] } else { &rule.matches };
         for (match_index, source) in matches.iter().enumerate() {
             for host in &hosts {
-                let added = translate_match(source).and_then(|(conditions, rank)| {
-                    let name = entry_name(
-                        &label,
-                        &(route.id.kind, &port.listener_name, host, rule_index, match_index),
-                    );
-                    resolver.builder.add_route(RouteSpec {
-                        name: Some(name),
-                        ..port.place_route(action.clone(), host, conditions, rank)
-                    })
-                });
-                if let Err(problem) = added {
-                    resolver.report.reject_rule(rule_index, problem);
+                let name =
+                    entry_name(&label, &(route.id.kind, &port.listener_name, host, rule_index, match_index));
+                let place = |action, (conditions, rank)| RouteSpec {
+                    name: Some(name.clone()),
+                    ..port.place_route(action, host, conditions, rank)
+                };
+                let added = translate_match(source)
+                    .and_then(|matched| resolver.builder.add_route(place(action.clone(), matched)));
+                let Err(mut problem) = added else { continue };
+                if has_shared_policies(route, rule)
+                    && let Ok((conditions, rank)) = translate_match(source)
+                    && resolver.builder.has_invalid_match(host, &conditions)
+                    && resolver.builder.add_route(place(fixed_response(500), widen(conditions, rank))).is_ok()
+                {
+                    problem +=
+                        "; because the rule has policies, the requests that it might match receive 500";
                 }
+                resolver.report.reject_rule(rule_index, problem);
             }
         }
     }
+}
+
+fn has_shared_policies(route: &Object<Route>, rule: &Rule) -> bool {
+    gogate_annotations(route).next().is_some()
+        || rule.filters.iter().any(|filter| matches!(filter.r#type.as_str(), "ExtensionRef" | "ExternalAuth"))
 }

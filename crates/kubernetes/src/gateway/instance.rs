@@ -11,7 +11,7 @@ use super::{
     classes::unsupported_parameters,
     listeners::ResolvedListener,
     ports::Port,
-    references::{admits_namespace, resolve},
+    references::{admits_namespace, gogate_annotations, resolve},
     service::{PortAllocator, manifest, service_name},
 };
 use crate::{
@@ -43,7 +43,8 @@ impl<'a> GatewayInstance<'a> {
         allocator: &mut PortAllocator<'_>,
         object: &'a Object<Gateway>,
     ) -> Self {
-        let (snapshot, refusal) = (builder.snapshot, check_gateway(&object.spec).err());
+        let (snapshot, refusal) =
+            (builder.snapshot, check_gateway(&object.spec).err().or_else(|| misplaced_annotation(object)));
         let filter = &object.spec.allowed_listeners.namespaces;
         let check_set = |set: &Object<ListenerSet>| {
             if filter.from.is_none() || !admits_namespace(snapshot, filter, &object.id, set.namespace()) {
@@ -52,7 +53,10 @@ impl<'a> GatewayInstance<'a> {
                     format!("`allowedListeners` of {} does not include this namespace", object.id),
                 ));
             }
-            refusal.as_ref().map(|refusal| Failure::new("ParentNotAccepted", &refusal.message))
+            refusal
+                .as_ref()
+                .map(|refusal| Failure::new("ParentNotAccepted", &refusal.message))
+                .or_else(|| misplaced_annotation(set))
         };
         let sets = snapshot.listener_sets.values().filter(|set| {
             set.spec.parent_ref.target(Kind::Gateway, set.namespace()).as_ref() == Some(&object.id)
@@ -170,10 +174,12 @@ impl<'a> GatewayInstance<'a> {
                 .is_empty()
                 .then(|| Failure::new("AddressNotAssigned", format!("Service {service} has no address yet")))
         };
+        let unresolved = self.listeners_of(id).find_map(ResolvedListener::unresolved_reference);
+        let unresolved = unresolved.map(|failure| Failure::new("ListenersNotResolved", &failure.message));
         let mut conditions = vec![
             accepted,
             Condition::unless("Programmed", not_programmed.as_ref()),
-            Condition::unless("ResolvedRefs", self.client_certificate.as_ref().err()),
+            Condition::unless("ResolvedRefs", self.client_certificate.as_ref().err().or(unresolved.as_ref())),
         ];
         if self
             .ports
@@ -209,6 +215,15 @@ impl<'a> GatewayInstance<'a> {
     fn listeners_of(&self, owner: &ObjectId) -> impl Iterator<Item = &ResolvedListener<'a>> {
         self.listeners.iter().filter(move |listener| listener.owner == owner)
     }
+}
+
+/// Policies apply only to routes. Ignoring the annotation would leave the routes without the intended protection.
+fn misplaced_annotation<S>(object: &Object<S>) -> Option<Failure> {
+    let name = gogate_annotations(object).next()?;
+    Some(Failure::new(
+        "Invalid",
+        format!("the annotation `{name}` is not supported here; put `gogate.dev/policies` on each route"),
+    ))
 }
 
 fn check_gateway(gateway: &Gateway) -> Result<(), Failure> {

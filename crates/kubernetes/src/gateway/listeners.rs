@@ -109,6 +109,10 @@ impl<'a> ResolvedListener<'a> {
         self.conflict.as_ref().or(self.refusal.as_ref()).or(self.invalid_reference.as_ref())
     }
 
+    pub fn unresolved_reference(&self) -> Option<&Failure> {
+        self.invalid_reference.as_ref().or(self.invalid_route_kind.as_ref())
+    }
+
     pub fn status(&self) -> ListenerStatus {
         let invalid = self.failure().map(|failure| Failure::new("Invalid", &failure.message));
         let conflicted = match &self.conflict {
@@ -126,10 +130,7 @@ impl<'a> ResolvedListener<'a> {
             attached_routes: self.attached_routes,
             conditions: vec![
                 Condition::unless("Accepted", self.conflict.as_ref().or(self.refusal.as_ref())),
-                Condition::unless(
-                    "ResolvedRefs",
-                    self.invalid_reference.as_ref().or(self.invalid_route_kind.as_ref()),
-                ),
+                Condition::unless("ResolvedRefs", self.unresolved_reference()),
                 Condition::unless("Programmed", self.conflict.as_ref().or(invalid.as_ref())),
                 conflicted,
             ],
@@ -187,7 +188,7 @@ impl<'a> ResolvedListener<'a> {
                 "InvalidCACertificateKind",
             )
             .inspect_err(|failure| {
-                self.refusal = Some(Failure::new("NoValidCACertificate", &failure.message))
+                self.refusal = Some(Failure::new("NoValidCACertificate", &failure.message));
             })?;
             self.client_ca = (!validation.is_insecure()).then_some(bundle);
         }

@@ -4,7 +4,7 @@ use gogate_config::spec::{Map, MatchSpec};
 
 use super::hostnames::specificity;
 use crate::{
-    part::values::{exact_path, path_prefix},
+    part::values::{exact_path, literal_start, path_prefix},
     resources::routes::{GrpcMethod, Match, MethodMatch, Route, ValueMatch},
 };
 
@@ -43,6 +43,20 @@ pub(super) fn translate_match(source: &Match) -> Result<(MatchSpec, PathRank), S
         translate_values(&source.headers, str::to_ascii_lowercase)?;
     (conditions.query, conditions.query_regex) = translate_values(&source.query_params, str::to_owned)?;
     Ok((conditions, rank))
+}
+
+/// Replaces the regular expressions of an invalid match with conditions that accept at least the same requests.
+pub(super) fn widen(mut conditions: MatchSpec, mut rank: PathRank) -> (MatchSpec, PathRank) {
+    let any_value = |(name, _)| (name, "*".to_owned());
+    conditions.headers.extend(conditions.headers_regex.drain(..).map(any_value));
+    conditions.query.extend(conditions.query_regex.drain(..).map(any_value));
+    if let Some(regex) = &mut conditions.path_regex {
+        let start = literal_start(regex);
+        // Longer prefixes, which may belong to other routes, keep their requests.
+        rank = PathRank::Prefix(start.len());
+        *regex = format!("{start}.*");
+    }
+    (conditions, rank)
 }
 
 fn translate_path(source: &Match) -> Result<(MatchSpec, PathRank), String> {

@@ -8,6 +8,7 @@ use crate::{
     resources::{
         Kind, ObjectId, QualifiedName, Snapshot,
         gateway_api::{NamespaceFilter, Reference},
+        object::Object,
     },
     status::Failure,
 };
@@ -82,4 +83,9 @@ pub(super) fn admits_namespace(
         }
         Some(_) => false,
     }
+}
+
+/// Returns the names of an object's annotations that are meant for gogate.
+pub(super) fn gogate_annotations<S>(object: &Object<S>) -> impl Iterator<Item = &String> {
+    object.annotations.keys().filter(|name| name.starts_with("gogate.dev/"))
 }

@@ -10,6 +10,7 @@ use gogate_config::{
 use super::{
     backends::{BackendResolver, weighted_backends},
     filters::{extend_policy, mirror_percent, translate_redirect},
+    references::gogate_annotations,
 };
 use crate::{
     part::values::{fixed_response, timeout},
@@ -44,7 +45,16 @@ pub(super) fn translate_rule(
         .filters
         .iter()
         .filter(|filter| !matches!(filter.r#type.as_str(), "RequestRedirect" | "RequestMirror"));
-    let annotated = resolver.builder.annotated_policies(&resolver.route.annotations)?;
+    // A misspelled annotation must not leave the route without its policies.
+    if let Some(name) = gogate_annotations(resolver.route).find(|name| *name != "gogate.dev/policies") {
+        return Err(format!(
+            "the annotation `{name}` is unknown; correct it to `gogate.dev/policies`, or remove it"
+        ));
+    }
+    let annotated =
+        resolver.builder.annotated_policies(&resolver.route.annotations).inspect_err(|message| {
+            resolver.report.invalid_reference.get_or_insert_with(|| Failure::new("PolicyNotFound", message));
+        })?;
     for name in annotated.into_iter().chain(add_policies(resolver, filters, prefix)?) {
         if !route.policies.contains(&name) {
             route.policies.push(name);

@@ -6,6 +6,7 @@ use super::{
     backends::{BackendResolver, weighted_backends},
     listeners::{Protocol, ResolvedListener},
     ports::{Port, close_connections, tls_settings},
+    references::gogate_annotations,
 };
 use crate::part::values::check_server_name;
 
@@ -19,7 +20,7 @@ pub(super) fn add_destinations<'a>(
     // The API allows exactly one rule.
     let Some(rule) = route.spec.rules.first() else { return };
     let mut split = Vec::new();
-    if resolver.builder.annotated_policies(&route.annotations).is_ok_and(|policies| policies.is_empty()) {
+    if gogate_annotations(route).next().is_none() {
         let is_decrypted = listener.protocol == Some(Protocol::TlsTerminate);
         for (backend, weight) in weighted_backends(rule) {
             split.push(StreamShareSpec {

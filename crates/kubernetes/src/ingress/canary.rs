@@ -123,7 +123,7 @@ impl Canary<'_> {
                 (Some("*"), _) => add(canary, |on| &mut on.headers_regex, header, r"\*"),
                 (Some(value), _) => add(canary, |on| &mut on.headers, header, value),
                 (None, Some(pattern)) => {
-                    add(canary, |on| &mut on.headers_regex, header, &format!(".*(?:{pattern}).*"))
+                    add(canary, |on| &mut on.headers_regex, header, &format!(".*(?:{pattern}).*"));
                 }
                 (None, None) => {
                     add(canary, |on| &mut on.headers, header, "always");

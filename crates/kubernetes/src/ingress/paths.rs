@@ -6,7 +6,7 @@ use gogate_config::{path_regex, spec::MatchSpec};
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, IngressBackend};
 
 use super::{hosts::Host, model::Ingress};
-use crate::part::values::{exact_path, normalize_path, path_prefix};
+use crate::part::values::{exact_path, literal_start, normalize_path, path_prefix};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PathType {
@@ -53,9 +53,7 @@ impl<'a> Path<'a> {
 
     /// Matches at least every request that this path could match, by using only its literal beginning.
     pub fn widened(self) -> MatchSpec {
-        let start = path_regex::start(self.text);
-        let plain = start.split(|c: char| !c.is_ascii_alphanumeric() && !"/-_".contains(c)).next();
-        regex_match(prefix_regex(plain.filter(|plain| plain.starts_with('/')).unwrap_or("/")))
+        regex_match(prefix_regex(&literal_start(self.text)))
     }
 }
 

@@ -2,10 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use gogate_config::{
-    path_regex,
-    spec::{MatchSpec, RouteSpec},
-};
+use gogate_config::spec::{MatchSpec, RouteSpec};
 
 use super::{
     backends,
@@ -157,11 +154,10 @@ impl HostRoutes<'_, '_> {
             canary.map(|canary| (canary.ingress, canary.apply(self.builder, &mut route, &settings.service)));
 
         let outcome = self.try_add(ingress, listeners, route);
-        // Expressions are compiled only after a refusal, because every translation would repeat that work.
-        if outcome.is_err()
-            && let Some(Err((problem, _))) = conditions.path_regex.as_deref().map(path_regex::check)
+        if let Err(problem) = &outcome
+            && self.builder.has_invalid_match(&self.host.name, conditions)
         {
-            return self.reject_path(ingress, location, &problem);
+            return self.reject_path(ingress, location, problem);
         }
         if let Some(denial) = failure {
             ingress.report(&format!("{DENIED} at `{}{}`", self.host.name, location.path.text), &denial);
@@ -169,7 +165,7 @@ impl HostRoutes<'_, '_> {
         match (outcome, canary) {
             (Err(problem), _) => self.report_refusal(ingress, &problem),
             (Ok(RouteOutcome::Added), Some((canary, Ok(routes)))) => {
-                routes.into_iter().for_each(|route| self.add(canary, listeners, route))
+                routes.into_iter().for_each(|route| self.add(canary, listeners, route));
             }
             (Ok(_), Some((canary, Err(denial)))) => canary.report("the canary receives no requests", &denial),
             (Ok(_), _) => {}

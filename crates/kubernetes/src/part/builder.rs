@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, hash_map::Entry};
 
-use gogate_config::spec::{BudgetSpec, DocumentSpec, ListenerSpec, PolicySpec, RouteSpec, ServiceSpec};
+use gogate_config::spec::{
+    BudgetSpec, DocumentSpec, ListenerSpec, MatchSpec, PolicySpec, RouteSpec, ServiceSpec,
+};
 
 use super::{
     names::entry_name,
@@ -118,6 +120,13 @@ impl<'a> PartBuilder<'a> {
             self.push_route(denying);
         }
         Err(reason)
+    }
+
+    /// Returns whether the gateway has refused a match with this host and path, so that nothing was added for it.
+    pub fn has_invalid_match(&self, host: &str, conditions: &MatchSpec) -> bool {
+        let conditions =
+            MatchSpec { host: (!host.is_empty()).then(|| host.to_owned()), ..conditions.clone() };
+        self.rejections.has_invalid_match(&RouteSpec { r#match: Some(conditions), ..RouteSpec::default() })
     }
 
     fn push_route(&mut self, route: RouteSpec) -> RouteOutcome {

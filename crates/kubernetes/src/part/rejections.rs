@@ -1,8 +1,11 @@
 //! Records the entries that the gateway has refused.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use gogate_config::spec::{DocumentSpec, RouteSpec};
+use gogate_config::{
+    path_regex::{self, Automaton},
+    spec::{DocumentSpec, RouteSpec},
+};
 
 /// The entries that the gateway has refused, with the reasons.
 ///
@@ -55,14 +58,21 @@ impl Rejections {
             let Some(route) = index.parse().ok().and_then(|index: usize| document.routes.get(index)) else {
                 return false;
             };
+            let oversized =
+                if key.is_empty() { routes_beyond_regex_limit(document, route) } else { Vec::new() };
+            if !oversized.is_empty() {
+                for route in oversized {
+                    self.record_route(route, describe(key), Cause::Match);
+                }
+                return true;
+            }
             let cause = match key {
                 // A redirect loop is reported without a key too.
                 "" if route.redirect.is_none() => Cause::Conflict,
                 key if key.starts_with(".match") => Cause::Match,
                 _ => Cause::Action,
             };
-            let rejected = RejectedRoute { route: route.clone(), reason: describe(key), cause };
-            self.routes.entry(host_and_path(route)).or_default().push(rejected);
+            self.record_route(route, describe(key), cause);
             return true;
         }
         let Some((_section, rest)) = path.split_once('.') else { return false };
@@ -81,6 +91,23 @@ impl Rejections {
     pub(crate) fn record_node_error(&mut self, document: &DocumentSpec, message: &str) -> bool {
         let name = entry_names(document).filter(|name| message.contains(*name)).max_by_key(|name| name.len());
         name.inspect(|name| self.record_entry(name, message.to_owned())).is_some()
+    }
+
+    fn record_route(&mut self, route: &RouteSpec, reason: String, cause: Cause) {
+        self.routes.entry(host_and_path(route)).or_default().push(RejectedRoute {
+            route: route.clone(),
+            reason,
+            cause,
+        });
+    }
+
+    /// Returns whether the gateway has refused a match with this host and path as invalid.
+    pub(super) fn has_invalid_match(&self, route: &RouteSpec) -> bool {
+        self.routes
+            .get(&host_and_path(route))
+            .into_iter()
+            .flatten()
+            .any(|rejected| rejected.cause == Cause::Match)
     }
 
     pub(crate) fn record_entry(&mut self, name: &str, reason: String) {
@@ -108,6 +135,39 @@ impl Rejections {
             .find(applies)
             .map_or(Ok(()), |rejected| Err(rejected.reason.clone()))
     }
+}
+
+/// If the regular expressions of a host are too large together, the gateway reports only the host's last route.
+/// Returns all routes that do not fit, because removing one route per attempt could take hundreds of attempts.
+fn routes_beyond_regex_limit<'a>(document: &'a DocumentSpec, refused: &RouteSpec) -> Vec<&'a RouteSpec> {
+    let Some(own) = &refused.r#match else { return Vec::new() };
+    let regex_of_host = |route: &'a RouteSpec| {
+        let conditions = route
+            .r#match
+            .as_ref()
+            .filter(|other| other.host == own.host && other.one_level == own.one_level)?;
+        Some((route, conditions.path_regex.as_deref()?))
+    };
+    let (mut routes, regexes): (Vec<_>, Vec<_>) = document.routes.iter().filter_map(regex_of_host).unzip();
+    if routes.last() != Some(&refused) {
+        return Vec::new();
+    }
+    // Invalid expressions are reported separately, and take no space.
+    let valid: Vec<_> =
+        regexes.into_iter().map(|regex| path_regex::check(regex).is_ok().then_some(regex)).collect();
+    let fit = |count: &usize| {
+        let mut seen = HashSet::new();
+        Automaton::of(
+            &valid[..*count]
+                .iter()
+                .flatten()
+                .copied()
+                .filter(|regex| seen.insert(*regex))
+                .collect::<Vec<_>>(),
+        )
+        .is_ok()
+    };
+    routes.split_off(Vec::from_iter(1..=valid.len()).partition_point(fit))
 }
 
 fn entry_names(document: &DocumentSpec) -> impl Iterator<Item = &str> {

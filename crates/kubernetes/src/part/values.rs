@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use gogate_config::{
-    format_duration,
+    format_duration, path_regex,
     spec::{DocumentSpec, ListenerSpec, Map, MatchSpec, RespondSpec, RouteSpec, ServiceSpec},
     url_path::normalize_escapes,
 };
@@ -58,6 +58,13 @@ pub(crate) fn path_prefix(prefix: &str) -> Result<MatchSpec, String> {
     } else {
         MatchSpec { path_prefix: Some(prefix).filter(|prefix| !prefix.is_empty()), ..MatchSpec::default() }
     })
+}
+
+/// Returns the plain text with which every path that `regex` matches begins. The expression may be invalid.
+pub(crate) fn literal_start(regex: &str) -> String {
+    let start = path_regex::start(regex);
+    let plain = start.split(|c: char| !c.is_ascii_alphanumeric() && !"/-_".contains(c)).next();
+    plain.filter(|plain| plain.starts_with('/')).unwrap_or("/").to_owned()
 }
 
 /// The document refuses paths such as `/users/:id` as probable mistakes, but Kubernetes takes them literally.

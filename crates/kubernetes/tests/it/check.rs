@@ -51,6 +51,7 @@ fn each_ingress_of_ingress_nginx_gets_a_verdict() {
         1,
         &["default/a: works", "default/b: differs", "default/c: denied", "skipped 1"],
     );
+    assert_check(&["-", "--class=ngnix"], &list, 2, &["no Ingress has the class"]);
     assert_check(&["-", "--class=other", "--namespace=shop"], &list, 0, &["shop/d: works", "skipped 3"]);
 }
 

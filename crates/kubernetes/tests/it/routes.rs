@@ -185,3 +185,50 @@ fn a_route_with_too_many_combinations_is_rejected() {
     );
     assert_eq!(cluster.route_condition("shop/huge", "Accepted"), "False UnsupportedValue");
 }
+
+#[test]
+fn a_misspelled_or_misplaced_policy_annotation_opens_nothing() {
+    let mut cluster = Cluster::new();
+    let metadata = "metadata: { annotations: { gogate.dev/policy: login } }";
+    cluster.add(
+        Kind::HttpRoute,
+        "shop/admin",
+        &format!("{metadata}\nspec: {{ parentRefs: [{{ name: edge }}], rules: [{{ {TO_OLD} }}] }}"),
+    );
+    assert_eq!(cluster.routes_of("shop/admin")[0]["respond"]["status"], 500);
+    let spec = "spec: { gatewayClassName: gogate, listeners: [{ name: web, protocol: HTTP, port: 80 }] }";
+    cluster.add(Kind::Gateway, "shop/edge", &format!("{metadata}\n{spec}"));
+    assert!(cluster.document()["listeners"].is_null());
+}
+
+#[test]
+fn a_protected_rule_with_an_invalid_regex_denies_what_it_might_match() {
+    let mut cluster = Cluster::new();
+    cluster.route("shop/open", &format!("[{}]", path_rule("PathPrefix", "/admin")));
+    let rule = path_rule("RegularExpression", "/admin/(?!public).*");
+    let metadata = "metadata: { annotations: { gogate.dev/policies: login } }";
+    cluster.add(
+        Kind::HttpRoute,
+        "shop/admin",
+        &format!("{metadata}\nspec: {{ parentRefs: [{{ name: edge }}], rules: [{rule}] }}"),
+    );
+    let (denying, open) = (&cluster.routes_of("shop/admin")[0], &cluster.routes_of("shop/open")[0]);
+    assert_eq!(denying["match"]["path_regex"], "/admin/.*");
+    assert_eq!(denying["respond"]["status"], 500);
+    assert!(denying["match"]["priority"].as_u64() > open["match"]["priority"].as_u64());
+}
+
+#[test]
+fn regexes_that_are_too_large_together_do_not_block_other_routes() {
+    let mut cluster = Cluster::new();
+    for index in 0..250 {
+        let rule = path_rule("RegularExpression", &format!("/{index}([a-z]{{1,60}}/){{1,30}}"));
+        cluster.route(&format!("shop/large-{index}"), &format!("[{rule}]"));
+    }
+    cluster.route("shop/good", &format!("[{{ {TO_OLD} }}]"));
+    let document = cluster.document();
+    let is_served = |name| {
+        document["routes"].as_array().unwrap().iter().any(|route| is_named_after(&route["name"], name))
+    };
+    assert_eq!(["shop/large-0", "shop/large-249", "shop/good"].map(is_served), [true, false, true]);
+}
