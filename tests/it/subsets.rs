@@ -85,17 +85,22 @@ fn invalid_subsets_are_rejected() {
     let many = (0..65).map(|tag| {
         format!("{{ name: r{tag}, match: {{ path: /{tag} }}, service: a, subset: {{ tag: {tag} }} }}")
     });
-    let share = "{ service: a, subset: { tag: x }, weight: 1 }";
     for (routes, expected) in [
         ("{ name: r, service: a, subset: {} }".to_owned(), "it selects all instances"),
         ("{ name: r, respond: {}, subset: { tag: x } }".to_owned(), "`subset` requires `service`"),
         ("{ name: r, service: 'a[x]' }".to_owned(), "cannot be a name"),
-        (format!("{{ name: r, split: [{share}, {share}] }}"), "in the list already"),
         (many.collect::<Vec<_>>().join(", "), "more than 64 subsets"),
     ] {
         let problems = check::document(&format!("services: {{ a: }}\nroutes: [{routes}]")).unwrap_err();
         assert!(problems[0].problem.contains(expected), "{problems:?}");
     }
+}
+
+#[test]
+fn a_split_may_repeat_a_subset() {
+    let share = "{ service: a, subset: { tag: x }, weight: 1 }";
+    let text = format!("services: {{ a: }}\nroutes: [{{ name: r, split: [{share}, {share}] }}]");
+    assert_eq!(check::document(&text).err(), None);
 }
 
 #[test]
