@@ -1,6 +1,9 @@
 //! The statuses, events and Services that the controller writes to Kubernetes.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, HashMap},
+    net::IpAddr,
+};
 
 use serde_json::{Value, json};
 
@@ -13,7 +16,7 @@ pub const GATEWAY_CONTROLLER: &str = "gogate.dev/gateway-controller";
 #[derive(Default)]
 pub struct Feedback {
     /// The desired status of each object.
-    pub statuses: BTreeMap<ObjectId, Status>,
+    pub statuses: HashMap<ObjectId, Status>,
     /// The warnings to publish as events.
     pub warnings: Vec<Warning>,
     /// The manifest of each Gateway's Service, by Gateway.

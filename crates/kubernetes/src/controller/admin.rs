@@ -85,10 +85,12 @@ impl AdminApi {
     /// Replaces the controller's part, and returns once every live node runs it.
     pub async fn apply(&self, document: &DocumentSpec) -> Result<Result<Activation, DocumentRefusal>, Error> {
         let is_empty = *document == DocumentSpec::default();
+        // Freeing a large JSON tree takes milliseconds, so the tree lives until the gateway has responded.
+        let body = document.to_json();
         let call = if is_empty {
             Call::new(Method::DELETE, PART_PATH)
         } else {
-            Call::new(Method::PUT, PART_PATH).json(&document.to_json())
+            Call::new(Method::PUT, PART_PATH).json(&body)
         };
         let reply = self.0.send(&call.repeatable()).await?;
         match reply.status {

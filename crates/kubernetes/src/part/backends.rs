@@ -59,13 +59,18 @@ impl<'a> PartBuilder<'a> {
 
     /// Adds a service whose instances are the endpoints of `backend`, and returns its name. Routes that need
     /// different `options` for the same backend get separate services.
-    pub fn add_backend(&mut self, backend: Backend<'_>, options: ServiceSpec) -> Result<String, String> {
+    pub fn add_backend(&mut self, backend: Backend<'a>, options: ServiceSpec) -> Result<String, String> {
+        let key = (options == ServiceSpec::default()).then_some((backend.service, backend.port.port));
+        if let Some(name) = key.and_then(|key| self.default_services.get(&key)) {
+            return Ok(name.clone());
+        }
         let name = self.add_service(&format!("{}/{}", backend.service, backend.port.port), options)?;
         let source = EndpointSource {
             service: backend.service.clone(),
             port_name: backend.port.name.clone().unwrap_or_default(),
         };
         self.part.endpoint_sources.insert(name.clone(), source);
+        self.default_services.extend(key.map(|key| (key, name.clone())));
         Ok(name)
     }
 }

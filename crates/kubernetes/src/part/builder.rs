@@ -12,7 +12,7 @@ use super::{
     values::fixed_response,
 };
 use crate::{
-    resources::{ObjectId, Snapshot, endpoints::EndpointSource},
+    resources::{ObjectId, QualifiedName, Snapshot, endpoints::EndpointSource},
     settings::Settings,
 };
 
@@ -41,6 +41,8 @@ pub(crate) struct PartBuilder<'a> {
     pub settings: &'a Settings,
     pub(super) rejections: &'a Rejections,
     pub(super) part: Part,
+    /// The names of the services with default options, by Service and port. Most routes share such a service.
+    pub(super) default_services: HashMap<(&'a QualifiedName, i32), String>,
     shared_policies: &'a BTreeSet<String>,
     /// Indexes into the document's routes, by host and path.
     routes_by_url: HashMap<HostAndPath, Vec<usize>>,
@@ -53,13 +55,18 @@ impl<'a> PartBuilder<'a> {
         shared_policies: &'a BTreeSet<String>,
         rejections: &'a Rejections,
     ) -> Self {
+        // Routes are large, so growing their list would copy megabytes. Most objects have one or two routes.
+        let objects = snapshot.routes.values().map(BTreeMap::len).sum::<usize>() + snapshot.ingresses.len();
+        let mut part = Part::default();
+        part.document.routes.reserve(2 * objects);
         Self {
             snapshot,
             settings,
             rejections,
             shared_policies,
-            part: Part::default(),
-            routes_by_url: HashMap::new(),
+            part,
+            default_services: HashMap::new(),
+            routes_by_url: HashMap::with_capacity(objects),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use gogate_config::sha256_hex;
+use gogate_config::sha256;
 
 /// Every generated name begins with this prefix. The controller deletes unused secrets and instances that have it.
 pub(crate) const PREFIX: &str = "k8s.";
@@ -12,7 +12,8 @@ const LABEL_BYTES_MAX: usize = 100;
 
 /// Returns a hash of 64 bits, which is too long for one tenant to find a collision with another tenant's entry.
 pub(crate) fn short_hash(content: &impl Debug) -> String {
-    sha256_hex(format!("{content:?}").as_bytes())[..16].to_owned()
+    let hash = sha256(format!("{content:?}").as_bytes());
+    format!("{:016x}", u64::from_be_bytes(std::array::from_fn(|index| hash[index])))
 }
 
 /// Returns a valid name that consists of a readable `label` and a hash of the label and `content`.

@@ -124,6 +124,9 @@ impl Rejections {
     }
 
     pub(super) fn check_route(&self, route: &RouteSpec) -> Result<(), String> {
+        if self.routes.is_empty() {
+            return Ok(());
+        }
         let applies = |rejected: &&RejectedRoute| match rejected.cause {
             Cause::Conflict | Cause::Match => match_same_requests(&rejected.route, route),
             Cause::Action => rejected.route == *route,
