@@ -27,7 +27,8 @@ struct FlowLine<'a> {
 #[derive(Default)]
 struct Outline {
     text: String,
-    /// The nodes that replace each `{}`: its mapping, and the keys and mappings of the omitted lines after it.
+    /// One list of nodes for each `{}` placeholder in `text`. A list begins with the mapping that the placeholder represents,
+    /// followed by the keys and mappings of the lines that were omitted after the placeholder.
     replacements: Vec<Vec<Node>>,
     size: usize,
 }

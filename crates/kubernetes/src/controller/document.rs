@@ -25,7 +25,8 @@ use crate::{
 /// How often the controller checks whether an operator has changed the document.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often the controller compares everything with the gateway, and submits refused entries again.
+/// The interval at which the controller reloads the gateway's secrets, instances and shared policies, and submits refused
+/// entries again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(300);
 
 type SyncResult<T> = Result<T, Box<dyn std::error::Error>>;

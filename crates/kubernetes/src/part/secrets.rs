@@ -1,6 +1,6 @@
 //! Copies values from Secrets and ConfigMaps into the cluster's secret store.
 //!
-//! The name of a stored secret depends on its value. A restarted controller can therefore tell which values are
+//! The name of a stored secret depends on its value. A restarted controller can therefore determine which values are
 //! already stored, although the admin API never returns them.
 
 use gogate_config::{
