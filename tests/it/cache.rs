@@ -139,12 +139,15 @@ fn a_response_is_reused_only_if_its_headers_and_both_requests_allow_it() {
         ("", "Cache-Control: max-age=soon", "", false),
         ("", "Cache-Control: max-age=99999999999999999999999", "", true),
         ("", "Expires: 0", "", false),
+        ("", "X-Accel-Expires: 0", "", false),
         ("", "Pragma: no-cache", "", false),
         ("", "Content-Type: text/event-stream", "", false),
         ("", "Vary: *", "", false),
         ("Accept-Language: de", "Vary: Accept-Language", "Accept-Language: DE", true),
         ("Accept-Language: de", "Vary: Accept-Language", "", false),
         ("Accept-Encoding: br", "Content-Encoding: br", "", false),
+        ("", FRESH, "Origin: https://a.test", false),
+        ("Origin: https://a.test", "Access-Control-Allow-Origin: *", "Origin: https://b.test", true),
     ];
     for (number, case @ (first, response, second, is_reused)) in cases.into_iter().enumerate() {
         let path = format!("/{number}");
@@ -214,6 +217,25 @@ fn revalidation_renews_a_response_unless_it_sets_a_cookie() {
         assert_eq!((&*response.text(), response.field("set-cookie")), ("old", cookie));
         assert_eq!(site.get(path, "").text(), afterwards);
     }
+}
+
+#[test]
+fn revalidation_neither_shortens_vary_nor_strengthens_the_etag() {
+    let (site, german) = (CachedSite::start("cache: {}"), "Accept-Language: de");
+    site.prime("/", german, &STALE.replace("ETag: ", "Vary: Accept, Accept-Language\r\nETag: W/"));
+    let mut client = site.send("GET /", german);
+    site.service.next_request().reply(304, "Vary: Accept\r\nETag: \"old\"", "");
+    assert_eq!(client.response().field("etag"), Some("W/\"old\""));
+    assert_eq!(site.get("/", german).text(), "old");
+    assert_eq!(site.get("/", "Accept-Language: en").text(), "new");
+}
+
+#[test]
+fn a_range_of_an_empty_response_is_ignored() {
+    let site = CachedSite::start("cache: {}");
+    site.service.complete(site.send("GET /", ""), FRESH, "");
+    let hit = site.get("/", "Range: bytes=0-");
+    assert_eq!((hit.status(), &*hit.text()), (200, ""));
 }
 
 #[test]

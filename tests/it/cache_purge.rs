@@ -67,6 +67,17 @@ fn a_purge_reaches_all_variants_on_all_nodes_and_a_node_that_returns() {
 }
 
 #[test]
+fn spellings_of_percent_escapes_are_stored_apart_and_purged_together() {
+    let site = CachingCluster::start(1);
+    let hits = || ["/%C3%A4", "/%c3%a4"].map(|path| site.is_hit(0, path, ""));
+    assert_eq!([hits(), hits()], [[false; 2], [true; 2]]);
+    for (flag, value) in [("--url", "http://shop.test/ä"), ("--prefix", "http://shop.test/%c3")] {
+        site.purge(0, flag, value);
+        assert_eq!(hits(), [false; 2], "{flag}");
+    }
+}
+
+#[test]
 fn a_response_that_was_requested_before_a_purge_is_not_stored() {
     let site = CachingCluster::start(1);
     for (path, flag, value, is_stored) in [

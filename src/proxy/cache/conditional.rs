@@ -68,7 +68,10 @@ fn requested_range(request: &HeaderMap, response: &Response<Bytes>) -> Option<Ra
                 .iter()
                 .any(|name| response.headers().get(name) == Some(validator))
     };
-    if response.status() != StatusCode::OK || !request.get(header::IF_RANGE).is_none_or(is_current) {
+    if response.status() != StatusCode::OK
+        || response.body().is_empty()
+        || !request.get(header::IF_RANGE).is_none_or(is_current)
+    {
         return None;
     }
     Some(usize::try_from(range.start).ok()?..usize::try_from(range.end).ok()?)

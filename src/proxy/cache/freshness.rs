@@ -107,7 +107,9 @@ fn is_storable(status: StatusCode, headers: &HeaderMap, control: &CacheControl) 
         if control.must_understand { status.canonical_reason().is_none() } else { control.no_store };
     // Removing the cookie would not be enough, because the body often belongs to the new session.
     let sets_cookie = headers.contains_key(header::SET_COOKIE) || headers.contains_key("set-cookie2");
-    !(is_specific_to_request || is_forbidden || control.private || sets_cookie || is_live_stream(headers))
+    // Services that were written for nginx's cache exclude personal pages with `X-Accel-Expires`.
+    let is_private = control.private || headers.get("x-accel-expires").is_some_and(|value| value == "0");
+    !(is_specific_to_request || is_forbidden || is_private || sets_cookie || is_live_stream(headers))
 }
 
 fn is_live_stream(headers: &HeaderMap) -> bool {

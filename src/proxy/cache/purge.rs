@@ -5,7 +5,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    request::url_key,
+    request::{normalize_escapes, url_key},
     response::{StoredHead, is_tag_separator},
 };
 
@@ -74,7 +74,8 @@ fn parse_url(text: &str) -> Result<String, String> {
         return Err(SYNTAX_ERROR.to_owned());
     }
     let target = utf8_percent_encode(target.strip_prefix('/').unwrap_or(target), ENCODED_CHARACTERS);
-    let key = url_key(is_https, authority, &format!("/{target}"), None);
+    let mut key = url_key(is_https, authority, &format!("/{target}"), None);
+    normalize_escapes(&mut key);
     if key.len() > URL_BYTES_MAX {
         return Err(format!("the URL is longer than {URL_BYTES_MAX} bytes, and such URLs are not cached"));
     }

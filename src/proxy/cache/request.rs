@@ -9,7 +9,7 @@ use super::directives::CacheControl;
 /// Identifies the stored responses that a request may receive, apart from `Vary`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct CacheKey {
-    /// The URL that the client requested, in the form of [`url_key`].
+    /// The URL that the client requested, in the form of [`url_key`] and [`normalize_escapes`].
     pub(crate) url: String,
     pub(crate) partition: Partition,
     pub(crate) credentials: Credentials,
@@ -26,6 +26,10 @@ pub(crate) struct Partition {
     pub(crate) is_https: bool,
     /// Whether the request came through a trusted proxy, whose forwarding headers the service receives.
     pub(crate) is_proxied: bool,
+    /// Services such as S3 send CORS headers, and even `Vary: Origin`, only if the request has an `Origin`.
+    pub(crate) has_origin: bool,
+    /// The URL before [`normalize_escapes`], if that differs. A service may redirect from one spelling to another.
+    pub(crate) spelling: Option<Box<str>>,
 }
 
 /// The ways in which a request may identify its user.
@@ -86,4 +90,21 @@ pub(crate) fn url_key(is_https: bool, authority: &str, path: &str, query: Option
     let mut key = [authority, path, query.map_or("", |_| "?"), query.unwrap_or_default()].concat();
     key[..authority.len()].make_ascii_lowercase();
     key
+}
+
+/// Converts percent-escapes to upper case, so that a purge finds every spelling of a URL. Returns the original URL
+/// if it has changed.
+pub(crate) fn normalize_escapes(url: &mut str) -> Option<Box<str>> {
+    let (mut original, mut position) = (None, 0);
+    while let Some(offset) = url[position..].find('%') {
+        position += offset + 1;
+        let digits = url.get(position..position + 2).unwrap_or_default();
+        if digits.bytes().all(|byte| byte.is_ascii_hexdigit())
+            && digits.bytes().any(|byte| byte.is_ascii_lowercase())
+        {
+            original.get_or_insert_with(|| Box::from(&*url));
+            url[position..position + 2].make_ascii_uppercase();
+        }
+    }
+    original
 }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 
 use super::{
+    directives::list_items,
     file_copy::FileCopy,
     freshness::Freshness,
     memory::{CacheMemory, Reservation},
@@ -65,8 +66,8 @@ impl StoredHead {
         let headers = copy_headers(headers)?;
         let sizes =
             headers.iter().map(|(name, value)| HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len());
-        let bytes =
-            RESPONSE_OVERHEAD_BYTES + key.url.len() + variant.allocated_bytes() + sizes.sum::<usize>();
+        let url_bytes = key.url.len() + key.partition.spelling.as_deref().map_or(0, str::len);
+        let bytes = RESPONSE_OVERHEAD_BYTES + url_bytes + variant.allocated_bytes() + sizes.sum::<usize>();
         let reservation = memory.reserve(bytes)?;
         Some(Self { status, headers, freshness, partition: key.partition.clone(), variant, reservation })
     }
@@ -129,6 +130,7 @@ impl StoredResponse {
             not_modified.remove(name);
         }
         let mut response = self.copy();
+        preserve_variant_headers(response.headers(), &mut not_modified);
         // The previous date would make the response stale again if the 304 has no date.
         response.headers_mut().remove(header::DATE);
         response.headers_mut().extend(not_modified);
@@ -144,6 +146,25 @@ impl StoredResponse {
             headers.append(name, value.clone());
         }
         response
+    }
+}
+
+/// Keeps a 304 from making the stored body pass for another variant. Servers often generate a 304 before the code
+/// that compresses or translates the body has weakened `ETag` and extended `Vary`.
+fn preserve_variant_headers(stored: &HeaderMap, not_modified: &mut HeaderMap) {
+    let weak_tag = stored.get(header::ETAG).and_then(|tag| tag.as_bytes().strip_prefix(b"W/"));
+    if not_modified.get(header::ETAG).map(HeaderValue::as_bytes) == weak_tag {
+        not_modified.remove(header::ETAG);
+    }
+    if !not_modified.contains_key(header::VARY) {
+        return;
+    }
+    for name in list_items(stored, &header::VARY) {
+        let is_listed =
+            list_items(not_modified, &header::VARY).any(|listed| listed.eq_ignore_ascii_case(name));
+        if !is_listed && let Ok(name) = HeaderValue::from_bytes(name) {
+            not_modified.append(header::VARY, name);
+        }
     }
 }
 

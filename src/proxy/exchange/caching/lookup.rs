@@ -13,7 +13,9 @@ use crate::proxy::{
         conditional::{adapt_to_request, make_unconditional},
         fetches::{FetchResult, FetchWaiter},
         purge::URL_BYTES_MAX,
-        request::{CacheKey, Credentials, Partition, allows_storing, requires_service, url_key},
+        request::{
+            CacheKey, Credentials, Partition, allows_storing, normalize_escapes, requires_service, url_key,
+        },
         response::{FetchRequest, StoredResponse},
         status::CacheStatus,
         store::{Fetch, MissAction, ResponseCache},
@@ -78,16 +80,20 @@ impl<'a> CacheLookup<'a> {
         let is_https = if self.is_proxied { is_https(headers) } else { tls.is_some() };
         let host = self.request.host.as_ref().and_then(|host| host.to_str().ok()).unwrap_or_default();
         let has_certificate = tls.is_some_and(|tls| tls.certificate.is_some());
+        // The path is the client's, because purges name public URLs. The query is the service's, from which
+        // authentication has removed the credentials.
+        let mut url = url_key(is_https, host, self.parts.uri.path(), self.request.uri.query());
+        let spelling = normalize_escapes(&mut url);
         CacheKey {
-            // The path is the client's, because purges name public URLs. The query is the service's, from which
-            // authentication has removed the credentials.
-            url: url_key(is_https, host, self.parts.uri.path(), self.request.uri.query()),
+            url,
             partition: Partition {
                 route: Arc::clone(&self.request.route.name),
                 service: Arc::clone(&self.upstream.plan.name),
                 policies: self.policy.fingerprint ^ self.share_fingerprint,
                 is_https,
                 is_proxied: self.is_proxied,
+                has_origin: headers.contains_key(header::ORIGIN),
+                spelling,
             },
             credentials: Credentials::of_request(headers, self.policy.authenticates || has_certificate),
         }
