@@ -691,7 +691,7 @@ fn invalid_upstream_websocket_handshake_becomes_502() {
 fn early_hints_come_before_the_response() {
     let upstream = Upstream::start(|mut peer| {
         while peer.request().is_some() {
-            peer.send("HTTP/1.1 102 Processing\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\nConnection: x\r\n\r\n");
+            peer.send("HTTP/1.1 102 Processing\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\nContent-Length: 0\r\nConnection: x\r\n\r\n");
             peer.send("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok");
         }
     });
@@ -701,6 +701,7 @@ fn early_hints_come_before_the_response() {
         let mut response = client.send(get_request("/"), "");
         let hints = client.runtime.block_on(poll_fn(|cx| response.poll_informational(cx))).unwrap().unwrap();
         assert_eq!((hints.status().as_u16(), hints.headers().get("connection")), (103, None));
+        assert_eq!(hints.headers().get("content-length"), None);
         assert_eq!(hints.headers()["link"], "</a.css>; rel=preload");
         assert_eq!(client.read(response).unwrap().1, "ok");
     }

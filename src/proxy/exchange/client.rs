@@ -8,7 +8,7 @@ use std::{
 };
 
 use gogate_consumers::Identity;
-use http::response;
+use http::{header, response};
 
 use crate::{
     config::document::Limits,
@@ -143,6 +143,8 @@ impl Client {
         let mut hints = hints.borrow_mut();
         if hints.len() < QUEUED_EARLY_HINTS_MAX {
             headers::prepare_response(&mut head.headers, head.version);
+            // HTTP/2 clients treat an interim response with a length as malformed (RFC 9110, section 8.6).
+            head.headers.remove(header::CONTENT_LENGTH);
             hints.push(head);
         }
     }
