@@ -46,6 +46,22 @@ fn serve(files: &[(&str, &str)]) -> (TestCluster, SocketAddr) {
 }
 
 #[test]
+fn errors_do_not_receive_the_lifetime_of_the_files() {
+    let (cluster, web) = serve(&[("a.js", "script")]);
+    let lifetime = r#""response_headers":{"set":{"Cache-Control":"max-age=31536000"}}"#;
+    let document = document(&json!({ "root": cluster.dir.path().join("www") }));
+    cluster.apply(0, &document.replace(r#""compress":{}"#, lifetime));
+    for (path, range, status, cache_control) in [
+        ("/docs/a.js", "bytes=1-", 206, "max-age=31536000"),
+        ("/docs/a.js", "bytes=9-", 416, "no-store"),
+        ("/docs/b.js", "bytes=1-", 404, "no-store"),
+    ] {
+        let response = fetch(web, path, &[("range", range)]);
+        assert_eq!((response.status, response.header("cache-control")), (status, Some(cache_control)));
+    }
+}
+
+#[test]
 fn route_list_shows_the_directory_of_a_files_route() {
     let (cluster, _) = serve(&[("index.html", "home")]);
     let table = cluster.cli(None, &["route", "list"]).1;

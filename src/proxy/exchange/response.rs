@@ -22,7 +22,9 @@ use crate::proxy::{
         local_body::{LocalBody, LocalResponse},
     },
     head::{
-        alt_svc, grpc,
+        alt_svc,
+        cache_control::cancel_lifetime,
+        grpc,
         headers::{self, X_REQUEST_ID},
     },
     upstream::connection::Connection,
@@ -165,6 +167,9 @@ impl RequestContext {
         let (mut head, body) = response.into_parts();
         self.record.record_local_response(head.status);
         self.finish_response_headers(&mut head.headers);
+        if matches!(head.status, StatusCode::PRECONDITION_FAILED | StatusCode::RANGE_NOT_SATISFIABLE) {
+            cancel_lifetime(&mut head.headers);
+        }
         let length = body.length();
         self.respond_compressed(head, length, |context| ResponseBody::from_local_body(body, client, context))
     }
@@ -283,7 +288,9 @@ impl RequestContext {
         if let Some(web) = self.web.take() {
             web.translate_response(response.headers_mut());
         }
-        self.respond_locally(client, response)
+        let mut response = self.respond_locally(client, response);
+        cancel_lifetime(response.headers_mut());
+        response
     }
 
     fn respond_locally(

@@ -2,6 +2,7 @@
 //! and forwarding headers.
 
 pub(super) mod alt_svc;
+pub(super) mod cache_control;
 pub(super) mod client_address;
 pub(super) mod connection_login;
 pub(super) mod cookie;

@@ -11,7 +11,7 @@ use crate::{
     config::document::{BudgetKey, Coding, Compress, RequestIdPolicy},
     proxy::{
         framing::local_body::LocalResponse,
-        head::{origin, path::PathInterpretations},
+        head::{cache_control::forbid_caching, origin, path::PathInterpretations},
         policy::{
             authenticator::{AuthFailure, AuthRequest, Authenticator, Verifiers},
             cache::CachePolicy,
@@ -324,6 +324,7 @@ impl ResponsePolicies {
         }
         for cookie in &self.session_cookies {
             response.append(header::SET_COOKIE, cookie.clone());
+            // A shared cache would pass the session cookie to other users.
             forbid_caching(response);
         }
     }
@@ -338,18 +339,4 @@ impl ResponsePolicies {
         let policy = self.policies.compress.as_ref().filter(|_| !self.is_head)?;
         compress::start_compression(policy, self.coding, status, response, length)
     }
-}
-
-/// Prevents shared caches from passing a session cookie to other users. Headers such as `CDN-Cache-Control`
-/// (RFC 9213) are removed, because they take precedence over `Cache-Control`.
-#[cold]
-fn forbid_caching(response: &mut HeaderMap) {
-    let is_override = |name: &str| {
-        name.ends_with("-cache-control")
-            || matches!(name, "surrogate-control" | "edge-control" | "x-accel-expires")
-    };
-    while let Some(name) = response.keys().find(|name| is_override(name.as_str())).cloned() {
-        response.remove(name);
-    }
-    response.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
 }
