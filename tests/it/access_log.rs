@@ -388,7 +388,7 @@ fn line_with_settings(format: &str, fields: &str) -> String {
         ("referer", "http://a/?pass=k&b"),
         ("x-pass", "k"),
         ("x-a", "1"),
-        ("x-a", "2"),
+        ("x-a", "2?pass=k"),
     ];
     assert_eq!(crate::harness::call(cluster.web(0), "GET", "/x", &headers, "").unwrap().status, 200);
     cluster.stop(0);

@@ -1,6 +1,6 @@
 //! Copies the headers that `log.access_fields` names, without their credentials.
 
-use http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
+use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::proxy::policy::CredentialRedactor;
 
@@ -11,18 +11,17 @@ pub(super) fn copy(
     credentials: &CredentialRedactor,
 ) -> Vec<Option<HeaderValue>> {
     let value_of = |name: &HeaderName| {
-        let mut values = headers.get_all(name).iter().peekable();
+        let redacted = |value: &HeaderValue| credentials.redact_url(value).unwrap_or_else(|| value.clone());
+        let mut values = headers.get_all(name).iter().map(redacted).peekable();
         let first = values.next().filter(|_| !credentials.is_credential_header(name))?;
-        if (name == header::REFERER || name == header::LOCATION) && first.as_bytes().contains(&b'?') {
-            let mut url = Uri::try_from(first.as_bytes()).ok()?;
-            credentials.redact_query(&mut url);
-            return url.to_string().try_into().ok();
-        }
         if values.peek().is_none() {
-            return Some(first.clone());
+            return Some(first);
         }
-        let all: Vec<&[u8]> = [first].into_iter().chain(values).map(HeaderValue::as_bytes).collect();
-        all.join(&b", "[..]).try_into().ok()
+        let joined = values.fold(first.as_bytes().to_vec(), |mut joined, value| {
+            joined.extend(b", ".iter().chain(value.as_bytes()));
+            joined
+        });
+        joined.try_into().ok()
     };
     names.iter().map(value_of).collect()
 }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use http::{HeaderMap, HeaderName, Uri, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 
 use crate::{
     config::document::{CredentialPlace, Document, PolicyKind},
@@ -22,6 +22,10 @@ pub(crate) struct CredentialRedactor {
     parameters: BTreeSet<String>,
     /// The paths at which `oidc` policies receive authorization codes.
     callback_paths: BTreeSet<String>,
+}
+
+fn is_callback_secret(pair: &str) -> bool {
+    pair.starts_with("code=") || pair.starts_with("state=")
 }
 
 impl CredentialRedactor {
@@ -47,11 +51,34 @@ impl CredentialRedactor {
     /// Removes credentials from the query of a request target.
     pub(crate) fn redact_query(&self, target: &mut Uri) {
         if self.callback_paths.contains(target.path()) {
-            remove_parameters(target, |pair| pair.starts_with("code=") || pair.starts_with("state="));
+            remove_parameters(target, is_callback_secret);
         }
         if !self.parameters.is_empty() {
             remove_parameters(target, |pair| self.contains_credential(pair));
         }
+    }
+
+    /// Removes the user information, and the credentials in the query and the fragment, from a header that may
+    /// hold an absolute or relative URL. Returns `None` if the value cannot contain any of these.
+    pub(crate) fn redact_url(&self, value: &HeaderValue) -> Option<HeaderValue> {
+        memchr::memchr3(b'?', b'#', b'@', value.as_bytes())?;
+        let text = String::from_utf8_lossy(value.as_bytes());
+        let (location, parameters) = text.split_at(text.find(['?', '#']).unwrap_or(text.len()));
+        let (scheme, rest) = location.split_at(location.find("://").map_or(0, |index| index + 3));
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let is_absolute = !scheme.is_empty() && !scheme.contains(' ');
+        let host = authority.rsplit_once('@').filter(|_| is_absolute).map_or(authority, |(_, host)| host);
+        let mut redacted = [scheme, host, path].concat();
+        let is_callback = self.callback_paths.contains(path);
+        let is_secret =
+            |pair: &str| (is_callback && is_callback_secret(pair)) || self.contains_credential(pair);
+        let (query, fragment) = parameters.split_at(parameters.find('#').unwrap_or(parameters.len()));
+        for (delimiter, pairs) in [query, fragment].into_iter().filter_map(|part| part.split_at_checked(1)) {
+            for (index, pair) in pairs.split('&').filter(|pair| !is_secret(pair)).enumerate() {
+                redacted.extend([if index == 0 { delimiter } else { "&" }, pair]);
+            }
+        }
+        Some(redacted.try_into().unwrap_or(HeaderValue::from_static("")))
     }
 
     pub(crate) fn is_credential_header(&self, name: &HeaderName) -> bool {
@@ -79,6 +106,24 @@ impl CredentialRedactor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn urls_in_headers_lose_only_their_credentials() {
+        let credentials = CredentialRedactor {
+            parameters: BTreeSet::from(["key".to_owned()]),
+            callback_paths: BTreeSet::from(["/callback".to_owned()]),
+            ..CredentialRedactor::default()
+        };
+        let redacted = |url| credentials.redact_url(&HeaderValue::from_static(url)).unwrap();
+        assert_eq!(redacted("https://user:secret@a.test/@b?key=k&c#key=k&d"), "https://a.test/@b?c#d");
+        assert_eq!(redacted("https://a.test/callback?code=c&state=s"), "https://a.test/callback");
+        assert_eq!(redacted("../a?key=k"), "../a");
+        for harmless in
+            ["login?next=1", "?1", "https://a.test/#/x?code=1", "ada@a.test", "bot (http://a.test; b@a.test)"]
+        {
+            assert_eq!(redacted(harmless), harmless);
+        }
+    }
 
     #[test]
     fn misplaced_keys_are_also_redacted_from_the_query() {
