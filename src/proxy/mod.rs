@@ -752,14 +752,12 @@ impl Proxy {
         Ok(())
     }
 
-    /// Checks that a UDP port is free, unless this process is meant to share it with another.
+    /// Checks that a UDP port is free, or is held by a process with which this process is meant to share it.
     fn check_udp_port(&self, listener: &str, address: SocketAddr) -> Result<(), PublishError> {
-        if self.config.shares_ports || self.is_taking_over() {
-            return Ok(());
-        }
+        let is_shared = self.config.shares_ports || self.is_taking_over();
         self.udp_ports
             .lock()
-            .check_available(address)
+            .check_available(address, is_shared)
             .map_err(|error| PublishError::for_udp(listener, address, &error))
     }
 }

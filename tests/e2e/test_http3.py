@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import hashlib
+import socket
 import ssl
 import subprocess
 
@@ -100,6 +101,27 @@ def test_concurrent_downloads_finish_although_some_are_cancelled(start, connect)
     assert [len(client.responses[stream].body) for stream in streams[1::2]] == [300_000] * 8
 
 
+def test_downloads_finish_beside_one_whose_stream_window_is_full(start, certificate, monkeypatch):
+    with contextlib.closing(Http3Client(start().tls_port, certificate, max_stream_data=50_000)) as client:
+        stalled, *others = [client.begin("GET", "/300000") for _ in range(8)]
+        raise_window = client.quic._write_stream_limits
+
+        def raise_other_windows(builder, space, stream):
+            if stream.stream_id != stalled:
+                raise_window(builder, space, stream)
+
+        monkeypatch.setattr(client.quic, "_write_stream_limits", raise_other_windows)
+        for stream in (stalled, *others):
+            client.http.send_data(stream, b"", end_stream=True)
+        client.run_until(lambda: all(client.responses[stream].is_complete for stream in others))
+        assert not client.responses[stalled].is_complete
+        monkeypatch.undo()
+        # aioquic raises only the windows of streams in this queue.
+        client.quic._streams_queue[stalled] = client.quic._streams[stalled]
+        client.run_until(lambda: client.responses[stalled].is_complete)
+        assert {len(response.body) for response in client.responses.values()} == {300_000}
+
+
 def test_a_bad_request_fails_without_harming_the_connection(start, connect):
     client = connect(start())
     for headers, body, status in [
@@ -168,6 +190,17 @@ def test_requests_finish_while_another_process_takes_the_port(start, connect):
     idle.run_until(lambda: idle.close_code == NO_ERROR)
     assert [connect(old).get("/").statuses for _ in range(8)] == [[200]] * 8
     assert [client.finish(upload, b"abc").body for client, upload in zip(clients, uploads, strict=True)] == [b"3"] * 7
+
+
+def test_a_document_is_refused_if_another_program_has_the_udp_port(start):
+    gateway = start(http3=False)
+    url, patch = f"http://127.0.0.1:{gateway.admin_port}/v1/config", {"listeners": {"tls": {"http3": True}}}
+    with socket.socket(type=socket.SOCK_DGRAM) as other:
+        other.bind(("127.0.0.1", gateway.tls_port))
+        refusal = httpx.patch(url, json=patch, trust_env=False, timeout=TIMEOUT)
+    assert refusal.status_code == 409
+    assert "UDP, for `http3`: the port is in use" in refusal.text
+    assert httpx.patch(url, json=patch, trust_env=False, timeout=TIMEOUT).is_success
 
 
 def import_document(source_format, text):

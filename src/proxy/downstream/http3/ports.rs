@@ -30,10 +30,14 @@ pub(crate) struct WorkerSockets {
 pub(crate) struct UdpPorts(HashMap<SocketAddr, Weak<()>>);
 
 impl UdpPorts {
-    /// Checks that no other process uses the port. Binding with SO_REUSEPORT would not detect that.
-    pub(crate) fn check_available(&mut self, address: SocketAddr) -> io::Result<()> {
+    /// Checks that no other process uses the port. If `is_shared` is set, only a process without SO_REUSEPORT counts.
+    pub(crate) fn check_available(&mut self, address: SocketAddr, is_shared: bool) -> io::Result<()> {
         self.0.retain(|_, guard| guard.strong_count() > 0);
-        if self.0.contains_key(&address) { Ok(()) } else { UdpSocket::bind(address).map(drop) }
+        if self.0.contains_key(&address) {
+            return Ok(());
+        }
+        let probe = if is_shared { bind_udp(address) } else { UdpSocket::bind(address) };
+        probe.map(drop)
     }
 
     /// Binds one set of sockets for each worker.
