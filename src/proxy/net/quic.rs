@@ -41,13 +41,20 @@ pub(crate) struct Quic {
     wakers: HashMap<StreamId, [Option<Waker>; 2]>,
     /// The streams that wait for flow control, in the order in which they may write. quinn's own order would
     /// let one large response starve the others.
-    blocked: VecDeque<StreamId>,
+    blocked: VecDeque<BlockedWriter>,
     uploads: u32,
     /// The number of uploads that the receive window was raised for. A window cannot be taken back.
     upload_windows: u32,
     /// An upper bound of the written bytes that the client has not acknowledged.
     unacknowledged_bytes: u64,
     memory: UsedMemory,
+}
+
+#[derive(Debug)]
+struct BlockedWriter {
+    id: StreamId,
+    /// Whether the stream's own window is known to be open, so that only the connection's window can block it.
+    has_stream_credit: bool,
 }
 
 /// The client has reset or stopped the stream, or the connection is closed.
@@ -88,9 +95,25 @@ impl Quic {
         }
     }
 
-    pub(crate) fn wake_blocked_writers(&mut self) {
-        for index in 0..self.blocked.len() {
-            self.wake_stream(self.blocked[index], Interest::Write);
+    /// Records that both the connection's window and the window of this stream are open.
+    pub(crate) fn mark_writable(&mut self, id: StreamId) {
+        if let Some(writer) = self.blocked.iter_mut().find(|writer| writer.id == id) {
+            writer.has_stream_credit = true;
+        }
+    }
+
+    /// Wakes one blocked stream, which wakes the next after it has written. Waking all streams would cost a poll
+    /// of each for every acknowledgement, although the first stream usually fills the window.
+    pub(crate) fn wake_next_writer(&mut self) {
+        if let Some(writer) = self.blocked.iter().find(|writer| writer.has_stream_credit) {
+            self.wake_stream(writer.id, Interest::Write);
+        }
+    }
+
+    fn remove_blocked_writer(&mut self, id: StreamId) {
+        if let Some(index) = self.blocked.iter().position(|writer| writer.id == id) {
+            self.blocked.remove(index);
+            self.wake_next_writer();
         }
     }
 
@@ -141,15 +164,15 @@ impl Quic {
         self.wake_driver();
         match self.connection.send_stream(id).write_chunks(chunks) {
             Ok(written) => {
-                self.blocked.retain(|blocked| *blocked != id);
+                self.remove_blocked_writer(id);
                 let before = self.unacknowledged_bytes;
                 self.unacknowledged_bytes = (before + written.bytes as u64).min(window).max(before);
                 self.account_memory();
                 Poll::Ready(Ok(()))
             }
             Err(WriteError::Blocked) => {
-                if !self.blocked.contains(&id) {
-                    self.blocked.push_back(id);
+                if self.blocked.iter().all(|writer| writer.id != id) {
+                    self.blocked.push_back(BlockedWriter { id, has_stream_credit: false });
                 }
                 self.poll_stopped(id, cx).map(Err)
             }
@@ -175,7 +198,7 @@ impl Quic {
         }
         self.wake_stream(id, Interest::Read);
         self.wakers.remove(&id);
-        self.blocked.retain(|blocked| *blocked != id);
+        self.remove_blocked_writer(id);
         self.wake_driver();
     }
 

@@ -173,15 +173,14 @@ impl Http3Connection {
         quic.driver = None;
         quic.connection.handle_timeout(now);
         self.endpoint.exchange_events(self.handle, &mut quic.connection);
-        let mut has_woken_writers = false;
+        let mut is_writable = false;
         while let Some(event) = quic.connection.poll() {
             match event {
                 Event::Connected => self.begin_http(&mut quic.connection),
                 Event::Stream(StreamEvent::Readable { id }) => quic.wake_stream(id, Interest::Read),
-                Event::Stream(StreamEvent::Writable { .. })
-                    if !std::mem::replace(&mut has_woken_writers, true) =>
-                {
-                    quic.wake_blocked_writers();
+                Event::Stream(StreamEvent::Writable { id }) => {
+                    quic.mark_writable(id);
+                    is_writable = true;
                 }
                 // GOAWAY could not be sent without the control stream (RFC 9114, section 6.2.1).
                 Event::Stream(StreamEvent::Stopped { id, .. }) if self.control_stream == Some(id) => {
@@ -199,6 +198,9 @@ impl Http3Connection {
                 }
                 _ => {}
             }
+        }
+        if is_writable {
+            quic.wake_next_writer();
         }
     }
 
