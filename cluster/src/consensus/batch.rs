@@ -17,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use gogate_consumers::RestoreItem;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -527,7 +528,8 @@ impl Batcher {
         // the format thus stops an older build, which cannot read it.
         let format = commands.iter().map(Command::format).fold(current, u8::max);
         let batch = Batch { since_tick_ms, commands };
-        let encoded = codec::encode_in(format, &batch);
+        // The copy drops the encoder's spare capacity, which the log's cache would retain without counting it.
+        let encoded = Bytes::copy_from_slice(&codec::encode_in(format, &batch));
         flight.commands = batch.commands;
         let reply = self.group.core.submit(encoded).await;
         let commit = self.commit.clone();
