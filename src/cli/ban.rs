@@ -51,7 +51,7 @@ pub(super) enum Ban {
     },
     /// List the bans
     List {
-        /// Only bans with this text in their target or reason
+        /// Only bans with this text in their target or reason, or whose network contains this address
         #[arg(long, value_name = "TEXT")]
         search: Option<String>,
     },
@@ -116,6 +116,11 @@ impl Ban {
                 let network = network.map_err(|problem| CliError::Usage(problem.message()))?;
                 let target = api::NewBan { network, consumer, subject, jwt_id, ..api::NewBan::default() };
                 let ids = match id {
+                    Some(id) if parse_ip_network(&id).is_ok() => {
+                        return Err(CliError::Usage(format!(
+                            "{id} is not the id of a ban; write --network {id}"
+                        )));
+                    }
                     Some(id) => vec![id],
                     None => bans_of(client, &target).await?.into_iter().map(|ban| ban.id).collect(),
                 };
@@ -164,8 +169,15 @@ pub(super) async fn bans_of(client: &Client, wanted: &api::NewBan) -> Result<Vec
 fn parse_block_list(text: &str, terms: &Terms) -> Result<Vec<api::NewBan>, Problem> {
     let lines = (1..).zip(text.lines().map(|line| line.split(['#', ';']).next().unwrap_or_default().trim()));
     let bans = lines.filter(|(_, content)| !content.is_empty()).map(|(line, content)| {
-        let network = canonical_network(content).map_err(|problem| Problem { line, ..problem });
-        network.map(|network| api::NewBan { network: Some(network), ..terms.without_target() })
+        let network = canonical_network(content).map_err(|problem| Problem { line, ..problem })?;
+        if network.ends_with("/0") {
+            let suggestion = "remove this line, or use `gogate ban add` if you intend that".into();
+            return Err(Problem {
+                line,
+                ..Problem::general(format!("{network} would ban every client"), Some(suggestion))
+            });
+        }
+        Ok(api::NewBan { network: Some(network), ..terms.without_target() })
     });
     bans.collect()
 }

@@ -15,6 +15,7 @@ use super::{
     fetch::{fetch, fetch_pages, get},
     output::{self, Table, or_dash, show, text_or_dash},
 };
+use crate::config::document::{HOW_TO_HASH_A_KEY, sha256_hash};
 
 #[derive(Subcommand)]
 pub(super) enum Consumer {
@@ -92,7 +93,11 @@ pub(super) enum KeyCommand {
         /// Name of the consumer
         name: String,
         /// Id of the key, as `gogate consumer get` shows it
-        id: String,
+        #[arg(required_unless_present = "sha256")]
+        id: Option<String>,
+        /// Revoke the key with this hash instead
+        #[arg(long, value_name = "HASH", conflicts_with = "id")]
+        sha256: Option<String>,
     },
 }
 
@@ -176,7 +181,10 @@ impl Settings {
             Some(plan) => plan,
             None => match get::<api::Consumer>(client, &path).await {
                 Err(gogate_client::Error::Refused { status: 404, .. }) => {
-                    return Err(CliError::Usage("a new consumer requires --plan".into()));
+                    return Err(CliError::Usage(format!(
+                        "there is no consumer `{}`; add --plan to create it",
+                        output::printable(&self.name)
+                    )));
                 }
                 existing => existing?.plan,
             },
@@ -208,13 +216,14 @@ impl KeyCommand {
                 eprintln!("created the key {}; it is shown only now", created.id);
                 output::print(&format!("{key}\n"))
             }
-            Self::Revoke { name, id } => {
+            Self::Revoke { name, id, sha256 } => {
                 // A key must not reach the path of a call, because the audit log records the path.
-                if u32::from_str_radix(&id, 16).is_err() {
-                    return Err(CliError::Failed(
-                        "this is not the id of a key: `gogate consumer get` shows the ids".into(),
-                    ));
-                }
+                let id = id.filter(|id| u32::from_str_radix(id, 16).is_ok());
+                let Some(id) = id.or(sha256.filter(|hash| sha256_hash(hash).is_some())) else {
+                    return Err(CliError::Failed(format!(
+                        "give the id that `gogate consumer get` shows, or the key's hash with --sha256: {HOW_TO_HASH_A_KEY}"
+                    )));
+                };
                 client
                     .call(&Call::new(Method::DELETE, format!("{}/keys/{id}", consumer_path(&name))).once())
                     .await?;

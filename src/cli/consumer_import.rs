@@ -76,7 +76,10 @@ fn split_into_batches(
 fn parse(text: &str) -> Result<Consumers, Problem> {
     let consumers = match significant_lines(text).next().and_then(|(_, line)| parse_key_line(line)) {
         Some(_) => parse_keys_file(text)?,
-        None => yaml::parse(text)?.map(|root| parse_kong_file(&root)).transpose()?.unwrap_or_default(),
+        None => match yaml::parse(text)? {
+            Some(root) if matches!(root.value, Value::Map(_)) => parse_kong_file(&root)?,
+            _ => parse_keys_file(text)?,
+        },
     };
     if consumers.is_empty() {
         let suggestion = "use Kong's declarative file with `consumers`, or NAME:SHA256 lines";
@@ -154,10 +157,11 @@ fn parse_kong_file(root: &Node) -> Result<Consumers, Problem> {
         let consumer = consumers.entry(name.to_owned()).or_default();
         if section == "keyauth_credentials" {
             consumer.keys.push(parse_kong_key(item)?);
-        } else if text_at(item, "name") == Some("request-termination")
-            && text_at(item, "enabled") != Some("false")
-        {
-            // Kong suspends a consumer with this plugin.
+        } else if suspends_consumer(item) {
+            eprintln!(
+                "warning: `{}` is imported as disabled, because of its `request-termination`",
+                printable(name)
+            );
             consumer.disabled = Some(true);
         } else {
             ignored.insert(section);
@@ -167,6 +171,15 @@ fn parse_kong_file(root: &Node) -> Result<Consumers, Problem> {
         eprintln!("warning: the `{}` of Kong's consumers are not imported", printable(key));
     }
     Ok(consumers)
+}
+
+/// Returns whether a consumer's plugin refuses all its requests, not only those of one route or with a trigger.
+fn suspends_consumer(plugin: &Node) -> bool {
+    let is_set = |node: &Node| scalar(node).is_some() || entries(node).next().is_some();
+    let trigger = child(plugin, "config").and_then(|config| child(config, "trigger"));
+    text_at(plugin, "name") == Some("request-termination")
+        && text_at(plugin, "enabled") != Some("false")
+        && ![child(plugin, "route"), child(plugin, "service"), trigger].into_iter().flatten().any(is_set)
 }
 
 fn parse_kong_key(node: &Node) -> Result<api::NewKey, Problem> {

@@ -178,12 +178,43 @@ fn bans_are_shown_and_lifted_by_their_exact_target() {
 }
 
 #[test]
+fn a_leaked_key_is_revoked_by_its_hash() {
+    let cluster = start(1);
+    let keys = [(); 2].map(|()| new_key(&cluster, "ann", "pro"));
+    cli(&cluster, &format!("consumer key revoke ann --sha256 {}", sha256_hex(&keys[1])));
+    assert_eq!(keys.map(|key| request(cluster.web(0), "/", &key).status), [200, 401]);
+}
+
+#[test]
+fn a_search_for_an_address_finds_the_ban_of_its_network() {
+    let cluster = start(1);
+    cli(&cluster, "ban add --network 192.0.2.0/25 --reason scraping");
+    let is_found = |address| cli(&cluster, &format!("ban list --search {address}")).contains("scraping");
+    assert_eq!(["192.0.2.127", "192.0.2.128"].map(is_found), [true, false]);
+}
+
+#[test]
+fn an_import_names_the_line_that_it_refuses() {
+    let cluster = start(1);
+    let file = cluster.dir.path().join("list").display().to_string();
+    for (command, text, place, reason) in [
+        (&["ban", "import"][..], "192.0.2.1\n0.0.0.0/0\n", "list:2", "would ban every client"),
+        (&["consumer", "import", "--plan=pro"][..], "ann:short\n", "list:1", "is not NAME:SHA256"),
+    ] {
+        std::fs::write(&file, text).unwrap();
+        let (code, _, error) = cluster.cli(None, &[command, &[file.as_str()]].concat());
+        assert!(code == Some(1) && error.contains(place) && error.contains(reason), "{error}");
+    }
+    assert_eq!(json(cluster.admin(0), "GET", "/v1/bans", "").1, json!([]));
+}
+
+#[test]
 fn imported_keys_work_and_names_stay_text_in_csv() {
     let cluster = start(1);
     let kong = "\u{feff}_format_version: '3.0'\r
 consumers:\r
 - { username: '=1+1', custom_id: 42, keyauth_credentials: [{ key: 007 }] }\r
-- { username: 'a,\"b\"', id: 5e1 }\r
+- { username: 'a,\"b\"', id: 5e1, plugins: [{ name: request-termination, route: old }] }\r
 - { custom_id: '0012', plugins: [{ name: request-termination }], keyauth_credentials: [{ key: off }] }\r
 keyauth_credentials: [{ consumer: 5e1, key: second }]\r
 ";

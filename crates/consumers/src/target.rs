@@ -134,6 +134,12 @@ impl Network {
         Self { first: (address.to_bits() & !host_mask).to_be_bytes(), bits }
     }
 
+    /// Returns whether a ban of this network refuses `address`.
+    #[must_use]
+    pub fn contains(self, address: IpAddr) -> bool {
+        self.size().network_of(address) == Some(self)
+    }
+
     fn first_address(self) -> IpAddr {
         Ipv6Addr::from(self.first).to_canonical()
     }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub enum ConsumerRefusal {
     #[error("there is no consumer `{0}`: `gogate consumer list` shows the consumers")]
     UnknownConsumer(Arc<str>),
-    #[error("the consumer `{0}` has no key with this id: `gogate consumer get` shows the ids")]
+    #[error("the consumer `{0}` has no key with this id or hash: `gogate consumer get` shows the ids")]
     UnknownKey(Arc<str>),
     #[error("there is no ban with this id; it may have ended: `gogate ban list` shows the bans")]
     UnknownBan,

@@ -101,7 +101,7 @@ pub(super) const REVOKE_KEY: Call =
         .named(CONSUMERS_TAG, "revokeKey", "Revoke an API key")
         .with_parameters(&[
             NAME,
-            path_parameter("id", "The id of the key."),
+            path_parameter("id", "The id of the key, or its SHA-256 hash."),
             TIMEOUT_PARAMETER,
             IDEMPOTENCY_KEY,
         ])

@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     config::{
+        document::sha256_hash,
         problem::{nearest, shown},
         sha256,
     },
@@ -107,7 +108,11 @@ pub(crate) async fn revoke_key(
     name: &str,
     id: &str,
 ) -> Result<ChangeResult<()>, ApiError> {
-    let id = u32::from_str_radix(id, 16).map_err(|_| ConsumerRefusal::UnknownKey(name.into()))?;
+    let id = match sha256_hash(id) {
+        Some(hash) => ConsumerSnapshot::read(call).await?.find(name)?.key(&hash).map(|key| key.id),
+        None => u32::from_str_radix(id, 16).ok(),
+    };
+    let id = id.ok_or_else(|| ConsumerRefusal::UnknownKey(name.into()))?;
     Ok(commit(call, ConsumerChange::RevokeKey(name.into(), id), &id).await?.with((), format!("key {id:08x}")))
 }
 

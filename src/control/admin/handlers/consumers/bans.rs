@@ -68,9 +68,11 @@ pub(crate) async fn list(
     let now_ms = cluster_time_ms(call.context);
     let _permit = acquire_full_scan_permit().await;
     run_on_blocking_thread("the bans could not be listed", move || {
-        let matches = |(_, ban): &&(u64, Arc<Ban>)| {
+        let address = search.parse().ok();
+ let covers_address = |ban: &Ban| matches!((&ban.target, address), (BanTarget::Network(network), Some(address)) if network.contains(address));
+ let matches = |(_, ban): &&(u64, Arc<Ban>)| {
             now_ms < ban.expires_ms
-                && (contains(&ban.reason, &search) || contains(&ban.target.to_string(), &search))
+                && (covers_address(ban) || contains(&ban.reason, &search) || contains(&ban.target.to_string(), &search))
         };
         let page = bans.after(after.unwrap_or(0)).filter(matches).take(limit);
         let total = bans.after(0).filter(matches).count() as u64;
