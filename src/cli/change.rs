@@ -1,4 +1,4 @@
-//! Summarizes the changes made by `gogate config apply`, and warns about services without endpoints.
+//! Summarizes the changes made by `gogate config apply`, and warns about missing endpoints and sites.
 //!
 //! Secrets are never compared or printed. The summary is best effort and never makes the command fail.
 
@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 use super::{client::Client, fetch::get};
 use crate::config::{
     self,
-    document::{Document, Route, declared_name},
+    document::{Action, Document, FileSource, Route, declared_name},
     problem::nearest,
 };
 
@@ -165,6 +165,33 @@ pub(super) async fn missing_endpoint_warnings(
         });
     }
     report
+}
+
+/// Returns a warning for each routed site that has not been published.
+pub(super) async fn missing_site_warnings(client: &Client, document: &Document) -> Vec<String> {
+    let mut routes_by_site: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for route in &document.routes {
+        if let Action::Files(files) = &route.action
+            && let FileSource::Site(site) = &files.source
+        {
+            routes_by_site.entry(site).or_default().push(&route.name);
+        }
+    }
+    if routes_by_site.is_empty() {
+        return Vec::new();
+    }
+    let Ok(sites) = get::<Vec<api::Site>>(client, "/v1/sites?stale=true").await else { return Vec::new() };
+    let published = || sites.iter().filter(|site| site.version > 0).map(|site| site.name.as_str());
+    routes_by_site.retain(|site, _| published().all(|name| name != *site));
+    let warnings = routes_by_site.iter().map(|(site, routes)| {
+        let hint =
+            nearest(site, published()).map(|near| format!("; did you mean `{near}`?")).unwrap_or_default();
+        format!(
+            "the site `{site}` has not been published: {} respond with 503{hint}",
+            describe_routes(routes)
+        )
+    });
+    warnings.collect()
 }
 
 /// Returns the canaries that have replaced their routes' stable services.

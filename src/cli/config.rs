@@ -314,7 +314,9 @@ async fn apply(
         warnings.extend(find_auth_bypasses(&document));
         warnings.extend(document_file::short_secret_file_warnings(&document));
         warnings.into_iter().for_each(warn);
-        for warning in change::missing_endpoint_warnings(client, before.as_ref(), &document).await {
+        let mut missing = change::missing_endpoint_warnings(client, before.as_ref(), &document).await;
+        missing.extend(change::missing_site_warnings(client, &document).await);
+        for warning in missing {
             eprintln!("{name}: warning: {}", printable(&warning));
         }
     } else {

@@ -45,6 +45,20 @@ fn await_content(cluster: &TestCluster, node: usize, path: &str, content: &str) 
 }
 
 #[test]
+fn a_wrong_directory_and_a_misspelled_site_cause_warnings() {
+    let cluster = TestCluster::start(1);
+    assert!(publish(&cluster, &[("dist/index.html", "1")]).contains("/dist?"));
+    assert!(!publish(&cluster, &[("index.html", "1"), ("a/index.html", "2")]).contains("warning"));
+    let file = cluster.dir.path().join("gateway.json");
+    let apply = |site| {
+        fs::write(&file, document(&json!({ "site": site }))).unwrap();
+        command(&cluster, &["config", "apply", file.to_str().unwrap()]).unwrap()
+    };
+    assert!(apply("shp").contains("respond with 503; did you mean `shop`?"));
+    assert!(!apply("shop").contains("503"));
+}
+
+#[test]
 fn all_nodes_switch_together_and_retain_the_scripts_of_the_previous_version() {
     let mut cluster = start_with_route(3);
     assert_eq!(fetch(cluster.web(0), "/", &[]).status, 503);

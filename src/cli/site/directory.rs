@@ -53,6 +53,13 @@ pub(super) fn scan(root: &Path) -> Result<Vec<LocalFile>, String> {
     if scanner.files.is_empty() {
         return Err(format!("{} has no files to publish: build the site first", root.display()));
     }
+    let indexes =
+        scanner.files.iter().map(|file| Path::new(&file.path)).filter(|path| path.ends_with("index.html"));
+    let outermost = indexes.filter_map(Path::parent).min_by_key(|directory| directory.iter().count());
+    if let Some(directory) = outermost.filter(|directory| !directory.as_os_str().is_empty()) {
+        let directory = printable(&root.join(directory).to_string_lossy());
+        eprintln!("warning: the site has no index.html at its top; did you mean to publish {directory}?");
+    }
     Ok(scanner.files)
 }
 

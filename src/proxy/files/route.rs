@@ -3,7 +3,7 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
 use http::{HeaderMap, HeaderValue, header};
@@ -36,6 +36,8 @@ pub(crate) struct FileRoute {
     /// The id of the directory to which the root last resolved. It is part of the cache key, so that all workers
     /// stop serving a release as soon as one lookup has seen the next release.
     root_id: AtomicU64,
+    /// Whether the last attempt to open the root failed. Only the first of several failures is logged.
+    is_root_unavailable: AtomicBool,
 }
 
 /// The result of looking up a path.
@@ -66,6 +68,7 @@ impl FileRoute {
             fallback,
             disk: DiskQueue::new(),
             root_id: AtomicU64::new(0),
+            is_root_unavailable: AtomicBool::new(false),
         }
     }
 
@@ -76,7 +79,13 @@ impl FileRoute {
     /// Resolves the root, and returns its directory and that directory's id.
     pub(super) fn open_root(&self, root: &Path, protected: &[PathBuf]) -> io::Result<(DirectoryTree, u64)> {
         let previous_id = self.root_id();
-        let tree = DirectoryTree::new(root, protected)?;
+        let tree = DirectoryTree::new(root, protected);
+        if !self.is_root_unavailable.swap(tree.is_err(), Ordering::Relaxed)
+            && let Err(error) = &tree
+        {
+            tracing::warn!(root = %root.display(), %error, "cannot open the root of a `files` route");
+        }
+        let tree = tree?;
         let id = tree.id()?;
         // A slow lookup must not overwrite the result of a later one.
         let _ = self.root_id.compare_exchange(previous_id, id, Ordering::Relaxed, Ordering::Relaxed);
