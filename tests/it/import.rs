@@ -291,6 +291,11 @@ fn nginx_serves_files_unless_that_would_expose_scripts_or_protected_pages() {
             &["index: [a.htm], browse: true", "ip_allow"],
         ),
         ("location / { fastcgi_pass 127.0.0.1:9000; }", &["translated: fastcgi_pass", "!files: {"]),
+        ("expires 1y;", &["`expires` is not translated", "files: {"]),
+        (
+            &format!("{application} location = /index.html {{ add_header X-Frame-Options DENY; }}"),
+            &["also add this header", "fallback: /index.html"],
+        ),
         ("index index.php;", &["runs no scripts", "!files: {"]),
         ("location / { try_files $uri /index.php?$args; }", &["!files: {"]),
         (&format!("{application} location = /index.html {{ deny all; }}"), &["!files: {"]),
@@ -322,7 +327,7 @@ fn caddy_file_servers_use_the_root_that_applies_to_the_request() {
 fn a_location_does_not_inherit_try_files() {
     let server =
         "server { try_files $uri @app; location @app { proxy_pass http://a; } location /b { alias /b; } }";
-    assert_translation(Format::Nginx, server, &["files: { root: /b }", "service: a"]);
+    assert_translation(Format::Nginx, server, &["files: { root: /b }", "service: a", "serves no files"]);
 }
 
 #[test]

@@ -15,7 +15,24 @@ use crate::{
 
 const ROOT_HINT: &str = "write `files` with an absolute `root`";
 
+const EXPIRES_ADVICE: &str =
+    "Files: `expires` is not translated. Set `Cache-Control` with `response_headers`.";
+pub(super) const NAMED_FALLBACK_ADVICE: &str =
+    "Files: `try_files` with a named location serves no files. Give their paths a route with `files`.";
+
 impl<'a> NginxTranslator<'a> {
+    /// Notes the headers that nginx adds to the fallback page, for which it selects another location.
+    fn note_headers_of_fallback(&mut self, fallback: &str, location: &Directive, scope: &Scope<'a>) {
+        let headers = locations_of_fallback(fallback, location, scope)
+            .flat_map(|other| other.children_named("add_header"));
+        // `files` already makes browsers revalidate pages.
+        for header in headers.filter(|header| {
+            !list_contains("cache-control expires pragma", &header.argument(0).to_ascii_lowercase())
+        }) {
+            self.output.add_note(header.note("also add this header to the route that has the `fallback`"));
+        }
+    }
+
     /// Translates a location that serves files. `policies` are its access rules.
     pub(super) fn translate_files(
         &mut self,
@@ -32,6 +49,13 @@ impl<'a> NginxTranslator<'a> {
                 .map_err(|hint| directive.note(hint))?,
             None => None,
         };
+        if fallback.is_some()
+            && let Some(path) =
+                try_files.and_then(|directive| directive.arguments.iter().find(|path| is_html_file(path)))
+        {
+            self.note_headers_of_fallback(path, location, scope);
+        }
+        self.output.advice.extend(scope.directive_value("expires").map(|_| EXPIRES_ADVICE));
         let browse = (scope.directive_value("autoindex") == Some("on")).then_some(true);
         let files = FilesSpec { root: Some(root), index: index_names(scope)?, fallback, browse, site: None };
         policies.extend(self.response_header_policy(scope));
@@ -92,18 +116,11 @@ fn find_fallback(
     rewrite: Option<&PathRewrite>,
 ) -> Result<Option<String>, &'static str> {
     let Some(fallback) = parse_try_files(&try_files.arguments, &["$uri"])? else { return Ok(None) };
-    let own_path = matched_path(location);
-    let takes_over = |other: &Directive| {
-        let path = matched_path(other);
-        let is_selected = match other.argument(0) {
-            "~" | "~*" => path.contains("htm"),
-            _ => path.len() > own_path.len() && fallback.starts_with(path),
-        };
-        let only_sets_headers =
-            other.children().iter().all(|one| list_contains("add_header expires", &one.name));
-        other.name == "location" && is_selected && !only_sets_headers
-    };
-    if !fallback.starts_with(own_path) || scope.blocks.iter().copied().flatten().any(takes_over) {
+    let only_sets_headers =
+        |other: &Directive| other.children().iter().all(|one| list_contains("add_header expires", &one.name));
+    if !fallback.starts_with(matched_path(location))
+        || !locations_of_fallback(fallback, location, scope).all(only_sets_headers)
+    {
         return Err("the fallback belongs to another location");
     }
     let below_root = match rewrite {
@@ -112,4 +129,20 @@ fn find_fallback(
         Some(_) => None,
     };
     below_root.map(|path| Some(path.into())).ok_or(TRY_FILES_HINT)
+}
+
+/// Returns the locations that nginx may select for `fallback` instead of `location`.
+fn locations_of_fallback<'a>(
+    fallback: &str,
+    location: &Directive,
+    scope: &Scope<'a>,
+) -> impl Iterator<Item = &'a Directive> {
+    let locations = scope.blocks.iter().copied().flatten().filter(|other| other.name == "location");
+    locations.filter(move |other| {
+        let path = matched_path(other);
+        match other.argument(0) {
+            "~" | "~*" => path.contains("htm"),
+            _ => path.len() > matched_path(location).len() && fallback.starts_with(path),
+        }
+    })
 }

@@ -5,6 +5,7 @@ use super::{
     NginxTranslator,
     conditions::{self, regex_to_path, translate_comparison},
     directives::{NOTE_ONLY_DIRECTIVES, is_harmless, is_ignorable},
+    files::NAMED_FALLBACK_ADVICE,
     scope::Scope,
 };
 use crate::{
@@ -296,6 +297,7 @@ impl<'a> NginxTranslator<'a> {
         let is_it = |other: &&Directive| other.name == "location" && other.argument(0) == last;
         let named = scope.blocks.iter().copied().flatten().find(is_it).filter(|_| last.starts_with('@'));
         if let Some(named) = named.filter(|_| !location.argument(0).starts_with('@')) {
+            self.output.advice.insert(NAMED_FALLBACK_ADVICE);
             // A named location inherits only from the `http` and `server` blocks.
             let server = Scope { blocks: scope.blocks[..2].to_vec(), ..scope.clone() };
             let cases = self.translate_location(named, &server, &RegexLocations::new());
