@@ -395,6 +395,26 @@ fn client_disconnect_cancels_the_upstream_request() {
 }
 
 #[test]
+fn a_route_with_policies_forwards_the_request_of_a_client_that_closes_at_once() {
+    let (sender, requests) = std::sync::mpsc::channel();
+    let upstream = Upstream::start(move |mut peer| {
+        peer.request();
+        peer.send("HTTP/1.1 204 No Content\r\n\r\n");
+        sender.send(peer.request()).unwrap();
+    });
+    let document = yaml(&crate::cache::cache_document(upstream.address, "ip_allow: [127.0.0.1]"));
+    let gateway = Gateway::start_with(1, Duration::ZERO, &document);
+    assert_eq!(gateway.client().get("/opens-the-pooled-connection").status(), 204);
+    let mut client = std::net::TcpStream::connect(gateway.address()).unwrap();
+    // The cork puts the request and the end of the stream into one packet.
+    socket2::SockRef::from(&client).set_tcp_cork(true).unwrap();
+    client.write_all(b"GET / HTTP/1.1\r\nHost: beacon\r\n\r\n").unwrap();
+    drop(client);
+    let request = requests.recv_timeout(crate::upstream::TIMEOUT).unwrap().unwrap();
+    assert_eq!(request.field("host"), Some("beacon"));
+}
+
+#[test]
 fn client_reset_is_detected_despite_unread_data() {
     const GET_REQUEST: &str = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
     const UPGRADE_REQUEST: &str = "GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n";
