@@ -116,6 +116,11 @@ impl InstanceHolds {
         was_there
     }
 
+    /// Returns whether the instance is excluded from load balancing for `reason`.
+    pub(super) fn has(&self, id: &str, reason: HoldReason) -> bool {
+        self.reasons.get(id).is_some_and(|reasons| reasons.contains_key(&reason))
+    }
+
     /// Returns whether the instance was already excluded from load balancing for `reason` before
     /// `received_ms`.
     pub(super) fn began_before(&self, id: &str, reason: HoldReason, received_ms: u64) -> bool {

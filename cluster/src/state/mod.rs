@@ -77,7 +77,9 @@ use self::{
     format::Format,
     held::HoldExpiry,
     once::{OutcomeCache, restore_metadata_and_tags, strip_metadata_and_tags},
-    registry::{ChecksSnapshot, INSTANCES_MAX, OldAndNewInstance, RegisteredBy, RegistrySnapshot},
+    registry::{
+        ChecksSnapshot, INSTANCES_MAX, OldAndNewInstance, RegisteredBy, RegistrationCounts, RegistrySnapshot,
+    },
     restore::{RestoreProgress, RestoreTracker, RestoredChecks},
     uploads::Uploads,
 };
@@ -435,6 +437,7 @@ impl State {
         changes: &mut Vec<Change>,
     ) -> Outcome {
         let lapsed = self.registry.expired_instance(&registration.id).cloned();
+        let claim = self.registry.plan_address_claim(&registration, self.format());
         let (was, now) = match self.registry.register(registration, checks, registrar, self.index + 1, now_ms)
         {
             Ok(registered) => registered,
@@ -442,12 +445,7 @@ impl State {
         };
         let expires_in_ms = (now.ttl_ms > 0).then_some(now.ttl_ms);
         let created = was.is_none();
-        let held = match self.format() {
-            ..6 => Vec::new(),
-            6.. => {
-                self.registry.hold_back_others_at_address(was.as_deref().or(lapsed.as_deref()), &now, now_ms)
-            }
-        };
+        let held = self.registry.apply_address_claim(claim, &now, now_ms);
         // Omit the instance's load-balancing exclusion (`held`) from the outcome. That field is not
         // serialized, so callers on the leader and on followers would otherwise get different outcomes.
         let instance = match now.held {
@@ -760,6 +758,13 @@ impl State {
         self
     }
 
+    pub(crate) fn with_registration_counts(mut self, counts: RegistrationCounts) -> Self {
+        for (id, count) in counts {
+            self.registry.set_registration_count(&id, count);
+        }
+        self
+    }
+
     pub(crate) fn with_holds(mut self, held: InstanceHolds) -> Self {
         self.registry.replace_holds(held);
         self
@@ -883,6 +888,10 @@ impl StateSnapshot {
 
     pub(crate) fn consul_details(&self) -> [ConsulDetailsList; 2] {
         [self.registry.consul_details(), self.restores.consul_details()]
+    }
+
+    pub(crate) fn registration_counts(&self) -> RegistrationCounts {
+        self.registry.registration_counts()
     }
 
     pub(crate) fn rollouts(&self) -> &Rollouts {

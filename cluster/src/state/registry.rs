@@ -4,6 +4,7 @@
 //! replicated clock advances (a tick), and a heartbeat renews only the registration that sent it. If most
 //! instances of a large service are overdue at once, their expiry is spread over [`SPREAD_TICKS`] ticks.
 
+mod address_reuse;
 mod addresses;
 mod agents;
 mod checks;
@@ -18,6 +19,7 @@ use std::{
 
 use serde::{Deserialize, Serialize, Serializer};
 
+pub(crate) use self::address_reuse::RegistrationCounts;
 use self::addresses::AddressIndex;
 pub(crate) use self::checks::ChecksSnapshot;
 pub use self::checks::InstanceHealth;
@@ -115,6 +117,9 @@ struct RegistryEntry {
     /// The instance's Consul attributes. Snapshots include them since storage format 7.
     #[serde(skip)]
     consul: Option<Arc<ConsulDetails>>,
+    /// The number of registrations since the instance's last heartbeat. It is 0 before storage format 7.
+    #[serde(skip)]
+    registrations_since_heartbeat: u8,
 }
 
 /// The client that registered an instance under a quota.
@@ -291,6 +296,7 @@ impl Registry {
             registered_by,
             checks,
             consul: None,
+            registrations_since_heartbeat: 0,
         });
         Ok((was, instance))
     }
@@ -345,7 +351,14 @@ impl Registry {
                 .get_mut(&instance.id)
                 .filter(|entry| entry.instance.address == instance.address);
             let registered_by = same.and_then(|entry| entry.registered_by.take());
-            self.insert(RegistryEntry { instance, deadline_ms, registered_by, checks: None, consul: None });
+            self.insert(RegistryEntry {
+                instance,
+                deadline_ms,
+                registered_by,
+                checks: None,
+                consul: None,
+                registrations_since_heartbeat: 0,
+            });
         }
         let held = std::mem::take(&mut before.held);
         self.replace_holds(held.retain_only_disabled());
@@ -354,41 +367,6 @@ impl Registry {
                 self.held.mark_unregistered(&id, entry.instance.epoch);
             }
         }
-    }
-
-    /// Handles a reused address: if `instance` is new at its address, the instances of other services there
-    /// get no requests until their next heartbeat.
-    ///
-    /// An instance without a TTL sends no heartbeats. It is excluded only if its health probes have failed,
-    /// because the new service would make those probes pass again. It then has to register again.
-    pub(super) fn hold_back_others_at_address(
-        &mut self,
-        was: Option<&Instance>,
-        instance: &Instance,
-        now_ms: u64,
-    ) -> Vec<OldAndNewInstance> {
-        let Instance { name, address, .. } = instance;
-        if !instance.has_port() || was.is_some_and(|was| (&was.name, &was.address) == (name, address)) {
-            return Vec::new();
-        }
-        let can_be_held = |id: &&Arc<str>| {
-            self.instances
-                .get(*id)
-                .is_some_and(|other| other.deadline_ms.is_some() || other.has_failed_check(now_ms))
-        };
-        // Sort the instances by id, because nodes of all releases must emit these changes in the same order.
-        let others: BTreeSet<_> = self
-            .addresses
-            .instance_ids_of_other_services(address, name)
-            .filter(can_be_held)
-            .cloned()
-            .collect();
-        let mut held = Vec::new();
-        for id in others {
-            self.held.add(id.clone(), HoldReason::AddressTaken, now_ms, None);
-            held.extend(self.refresh_hold(&id));
-        }
-        held
     }
 
     /// Replaces all exclusions from load balancing, and updates the affected instances.
@@ -500,6 +478,7 @@ impl Registry {
         if entry.instance.epoch != heartbeat.epoch {
             return None;
         }
+        entry.registrations_since_heartbeat = 0;
         let renewed_ms = now_ms.saturating_add(entry.instance.ttl_ms).saturating_sub(heartbeat.age_ms);
         if renewed_ms > deadline_ms {
             entry.deadline_ms = Some(renewed_ms);
@@ -689,8 +668,14 @@ mod tests {
         let Ok((_, instance)) = registry.register(registration(0), None, None, 1, 0) else {
             panic!("an empty registry refused an instance")
         };
-        let entry =
-            RegistryEntry { instance, deadline_ms: None, registered_by: None, checks: None, consul: None };
+        let entry = RegistryEntry {
+            instance,
+            deadline_ms: None,
+            registered_by: None,
+            checks: None,
+            consul: None,
+            registrations_since_heartbeat: 0,
+        };
         // Fill only the instance map, because the secondary indexes do not affect the instance limit and
         // would take seconds to fill.
         registry.instances.extend((1..INSTANCES_MAX).map(|n| (Arc::from(format!("i{n}")), entry.clone())));

@@ -190,11 +190,10 @@ fn an_instance_whose_address_is_reused_gets_no_traffic_until_its_next_heartbeat(
     );
     assert_eq!(apply(&mut state, tick(vec![heartbeat("hello", 3, 500)]), 0), 1);
     assert_eq!(held(&state), ["hello-2"]);
-    // An instance that registers again at its own address returns to load balancing, and excludes no other
-    // instance.
+    // Registering again excludes other instances only if the instance had lost its address.
     assert_eq!(apply(&mut state, register("time", "time", "10.0.0.1:80", 9000), 0), 1);
     apply(&mut state, register("hello-2", "hello", "10.0.0.1:80", 9000), 0);
-    assert_eq!(held(&state), [""; 0]);
+    assert_eq!(held(&state), ["time"]);
     let bytes = crate::storage::codec::encode_state(&state.freeze());
     assert_eq!(crate::storage::codec::decode_state(&bytes), Ok(state));
 }

@@ -202,6 +202,11 @@ const SNAPSHOT_SECTIONS: &[SnapshotSection] = &[
         write: |state, bytes| append_encoded(bytes, state.rollouts()),
         read: |state, bytes| read_section(state, bytes, State::with_rollouts),
     },
+    SnapshotSection {
+        since: 7,
+        write: |state, bytes| append_encoded(bytes, &state.registration_counts()),
+        read: |state, bytes| read_section(state, bytes, State::with_registration_counts),
+    },
     #[cfg(feature = "next-format")]
     SnapshotSection {
         since: 8,

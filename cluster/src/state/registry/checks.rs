@@ -367,6 +367,7 @@ impl Registry {
             registered_by,
             checks: Some(checks.into()),
             consul,
+            registrations_since_heartbeat: 0,
         });
         Some(expired)
     }
@@ -452,6 +453,7 @@ impl Registry {
                 registered_by,
                 checks,
                 consul: None,
+                registrations_since_heartbeat: 0,
             });
         }
     }
