@@ -108,15 +108,19 @@ def split_command(text: str, directory: Path) -> list[str]:
     return [word.replace("{dir}", str(directory)) for word in shlex.split(text)]
 
 
+def generate_load(case: Case, proxy: Proxy, seconds: int, directory: Path) -> LoadResult:
+    assert case.generator, "the idle case has no load generator"
+    scheme = "https" if case.port_offset == TLS_OFFSET else "http"
+    url = f"{scheme}://127.0.0.1:{proxy.port + case.port_offset}{case.path}"
+    return case.generator(url, seconds, split_command(case.arguments, directory))
+
+
 def measure_round(case: Case, proxy: Proxy, seconds: int, directory: Path) -> Figures:
-    port = proxy.port + case.port_offset
     cpu_before = harness.cpu_seconds(proxy.pid)
     if case.generator:
-        scheme = "https" if case.port_offset == TLS_OFFSET else "http"
-        load = case.generator(f"{scheme}://127.0.0.1:{port}{case.path}", seconds, split_command(case.arguments, directory))
-        idle_kib = 0.0
+        load, idle_kib = generate_load(case, proxy, seconds, directory), 0.0
     else:
-        load, idle_kib = hold_idle_connections(port, proxy.pid)
+        load, idle_kib = hold_idle_connections(proxy.port + case.port_offset, proxy.pid)
     return {
         "us": (harness.cpu_seconds(proxy.pid) - cpu_before) / max(load.requests, 1) * 1e6,
         "rps": load.rate,
