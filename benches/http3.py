@@ -52,15 +52,24 @@ def compare_cpu(proxies: list[Proxy], rounds: int) -> None:
         print(file, *(f"{name} {time:.0f} us," for name, time in harness.medians(results).items()), f"ratio {ratio:.2f}")
 
 
+def anonymous_mib(proxy: Proxy) -> float:
+    """Returns the resident memory without the program's own file, whose pages the kernel can evict during the measurement."""
+    return harness.sum_matches(r"RssAnon:\s+(\d+)", "".join(harness.read_proc(proxy.pid, "status"))) / 1024
+
+
 def compare_idle_memory(proxies: list[Proxy], _rounds: int) -> None:
     for proxy in proxies:
-        before_mib = harness.resident_mib(proxy.pid)
-        with contextlib.ExitStack() as clients:
+        before_mib = anonymous_mib(proxy)
+        with contextlib.ExitStack() as cleanup:
+            clients = []
             for _ in range(IDLE_CONNECTIONS):
-                clients.callback(harness.stop, subprocess.Popen(client(proxy, "1k")), 1)
+                clients.append(subprocess.Popen(client(proxy, "1k")))
+                cleanup.callback(harness.stop, clients[-1], 1)
                 time.sleep(0.02)
             time.sleep(2)
-            print(f"{proxy.name}: {(harness.resident_mib(proxy.pid) - before_mib) * 1024 / IDLE_CONNECTIONS:.0f} KiB")
+            if closed := sum(process.poll() is not None for process in clients):
+                raise SystemExit(f"{closed} connections to {proxy.name} closed before the measurement")
+            print(f"{proxy.name}: {(anonymous_mib(proxy) - before_mib) * 1024 / IDLE_CONNECTIONS:.0f} KiB")
 
 
 def compare_under_loss(proxies: list[Proxy], rounds: int) -> None:
