@@ -9,6 +9,7 @@ time, so they can judge a small change. The script needs valgrind in addition to
 
 import argparse
 import contextlib
+import dataclasses
 import os
 import shlex
 import subprocess
@@ -37,6 +38,9 @@ def node_under_callgrind(binary: Path, directory: Path) -> Iterator[Proxy]:
 
 
 def instructions_per_request(case: Case, node: Proxy, seconds: int, directory: Path) -> float:
+    if case.generator is harness.wrk:
+        # Under callgrind, a request can wait longer than wrk's default timeout of 2 s.
+        case = dataclasses.replace(case, arguments=f"{case.arguments} --timeout 60s")
     # The first load opens the connections to the origin, and is not counted.
     generate_load(case, node, 2, directory)
     subprocess.run(["callgrind_control", "--zero", str(node.pid)], check=True, capture_output=True)
