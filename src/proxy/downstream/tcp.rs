@@ -10,7 +10,7 @@ use crate::{
     clock::wall_clock_ms,
     config::document::{Balance, HashOn},
     proxy::{
-        downstream::{client_hello::ReceivedHello, permit::Permit, postgres},
+        downstream::{client_hello::ReceivedHello, large::box_pin_in_place, permit::Permit, postgres},
         exchange::{bans::until_banned, record::TcpStreamLogRecord, server::Server},
         framing::proxy_protocol::{self, Addresses},
         net::{io::Io, relay::Relay},
@@ -70,15 +70,15 @@ pub(crate) async fn serve(
         ends,
         record: record.clone(),
     };
-    let carried = match stream.route_and_connect(view, settings, hello).await {
-        Ok(Some((relay, slot))) => {
+    // Connecting needs several times as much state as relaying. The box keeps that state out of the task,
+    // which tokio copies repeatedly and which lives as long as the connection.
+    let carried = match box_pin_in_place(|| stream.route_and_connect(view, settings, hello)).await {
+        Ok(Some((ref mut relay, ref _load_guard))) => {
             let is_banned = || {
                 deadline.take_ban_check()
                     && server.node.enforcer.is_address_banned(|| address, Instant::now())
             };
-            let ended = until_banned(pin!(relay.run()), is_banned).await;
-            drop(slot);
-            ended
+            until_banned(pin!(relay.run()), is_banned).await
         }
         Ok(None) => Ok(()),
         Err(error) => Err(error),

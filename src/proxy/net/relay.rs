@@ -155,10 +155,10 @@ impl Relay {
         self.state.down.set_pending_bytes(bytes);
     }
 
-    /// Copies until both directions have ended.
-    pub(crate) async fn run(mut self) -> Result<(), ProxyError> {
-        // Borrow the fields of `self`, because moving them into locals would store them twice in this async
-        // function's state.
+    /// Copies until both directions have ended. The sockets close when the relay is dropped.
+    ///
+    /// The relay is borrowed, because moving it into this future would store it twice in the caller's task.
+    pub(crate) async fn run(&mut self) -> Result<(), ProxyError> {
         let state = &mut self.state;
         let mut client = (&self.client, DisconnectWatch::new(self.client.tcp()));
         let mut endpoint = (&self.endpoint, DisconnectWatch::new(self.endpoint.tcp()));
@@ -206,6 +206,10 @@ impl RelayState {
             (Err(_), _) | (_, Err(_)) => return self.reset_both_sockets([client, endpoint]),
             (Ok(false), Ok(false)) => {}
             (Ok(_), Ok(_)) => self.wait.restart(),
+        }
+        // Both sides have closed cleanly, so there is no disconnect left to watch for.
+        if self.up.state == DirectionState::Ended && self.down.state == DirectionState::Ended {
+            return Poll::Ready(Ok(()));
         }
         // Detect disconnects on sockets that are not being read, after EOF or under backpressure. The backend
         // socket is checked only after reading from it has ended, so that a slow client still gets the data
