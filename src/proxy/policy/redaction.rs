@@ -64,7 +64,10 @@ impl CredentialRedactor {
         memchr::memchr3(b'?', b'#', b'@', value.as_bytes())?;
         let text = String::from_utf8_lossy(value.as_bytes());
         let (location, parameters) = text.split_at(text.find(['?', '#']).unwrap_or(text.len()));
-        let (scheme, rest) = location.split_at(location.find("://").map_or(0, |index| index + 3));
+        // A scheme-relative URL, such as `//a.test/`, has an authority too.
+        let authority_start =
+            if location.starts_with("//") { 2 } else { location.find("://").map_or(0, |index| index + 3) };
+        let (scheme, rest) = location.split_at(authority_start);
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let is_absolute = !scheme.is_empty() && !scheme.contains(' ');
         let host = authority.rsplit_once('@').filter(|_| is_absolute).map_or(authority, |(_, host)| host);
@@ -117,6 +120,8 @@ mod tests {
         let redacted = |url| credentials.redact_url(&HeaderValue::from_static(url)).unwrap();
         assert_eq!(redacted("https://user:secret@a.test/@b?key=k&c#key=k&d"), "https://a.test/@b?c#d");
         assert_eq!(redacted("https://a.test/callback?code=c&state=s"), "https://a.test/callback");
+        assert_eq!(redacted("//user:secret@a.test/b://c"), "//a.test/b://c");
+        assert_eq!(redacted("//a.test/callback?code=c"), "//a.test/callback");
         assert_eq!(redacted("../a?key=k"), "../a");
         for harmless in
             ["login?next=1", "?1", "https://a.test/#/x?code=1", "ada@a.test", "bot (http://a.test; b@a.test)"]
