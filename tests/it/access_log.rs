@@ -2,6 +2,7 @@
 
 use std::{
     io::{Read, Write},
+    path::PathBuf,
     time::Duration,
 };
 
@@ -368,9 +369,9 @@ fn node_fails_to_start_if_the_access_log_cannot_be_opened() {
     assert!(stderr.contains("log.access: /nowhere/access.log cannot be opened: No such file"), "{stderr}");
 }
 
-/// Returns the line that a node with these `log` settings writes for one request with special characters.
-fn line_with_settings(format: &str, fields: &str) -> String {
-    let (mut cluster, service) = (TestCluster::prepare(1), crate::harness::TestService::start("hello"));
+/// Starts a node with these `log` settings, and returns it with the path of its access log.
+fn start_node_with_settings(format: &str, fields: &str) -> (TestCluster, PathBuf) {
+    let mut cluster = TestCluster::prepare(1);
     let (file, mut command) = (cluster.dir.path().join("access.log"), gogate());
     command
         .env("GOGATE_LOG_ACCESS", &file)
@@ -378,6 +379,13 @@ fn line_with_settings(format: &str, fields: &str) -> String {
         .env("GOGATE_LOG_ACCESS_FIELDS", fields);
     cluster.start_node_with_command(0, command);
     cluster.wait_until_ready();
+    (cluster, file)
+}
+
+/// Returns the line that a node with these `log` settings writes for one request with special characters.
+fn line_with_settings(format: &str, fields: &str) -> String {
+    let (mut cluster, file) = start_node_with_settings(format, fields);
+    let service = crate::harness::TestService::start("hello");
     let (address, hash) = (service.address, sha256("k"));
     cluster.apply(0, &format!(
     "services: {{ a: {{ endpoints: ['{address}'] }} }}\nroutes: [{{ name: a, service: a }}]\n\
@@ -403,6 +411,54 @@ fn a_line_has_only_the_chosen_fields_and_no_credentials() {
     );
     let expected = r#"{"status":200,"request_header.x-a":"1, 2","request_header.x-pass":null,"response_header.content-length":"5"}"#;
     assert_eq!(line.trim_end(), expected);
+}
+
+#[test]
+fn response_headers_are_logged_as_sent_for_every_kind_of_response() {
+    let upstream = Upstream::start(|mut peer| {
+        let Some(request) = peer.request() else { return };
+        peer.send(match request.field("upgrade") {
+            Some(_) => "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: echo\r\nContent-Type: a/b\r\n\r\n",
+            None => "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Type: c/d\r\nContent-Length: 5\r\n\r\nhello",
+        });
+    });
+    let fields =
+        "request_id,attempts,response_bytes,response_header.content-type,response_header.content-length";
+    let (mut cluster, file) = start_node_with_settings("json", fields);
+    cluster.apply(
+        0,
+        &format!(
+            "services: {{ a: {{ endpoints: ['{}'] }} }}\npolicies: {{ cache: {{ cache: {{ ttl: 1h }} }} }}\n\
+         routes: [{{ name: a, service: a, policies: [cache] }}]\n",
+            upstream.address
+        ),
+    );
+    let requests = [
+        ("miss", "GET /a HTTP/1.1", 200, 1),
+        ("hit", "GET /a HTTP/1.1", 200, 0),
+        ("upgrade", "GET /b HTTP/1.1\r\nConnection: Upgrade\r\nUpgrade: echo", 101, 1),
+        ("malformed", "GET /\x01 HTTP/1.1", 400, 0),
+    ];
+    let mut expected = Vec::new();
+    for (id, start, status, attempts) in requests {
+        let mut client = Peer::connect(cluster.web(0));
+        client.send(&format!("{start}\r\nHost: a\r\nX-Request-ID: {id}\r\n\r\n"));
+        let response = client.response();
+        assert_eq!(response.status(), status, "{id}");
+        expected.push(json!({
+            "request_id": response.field("x-request-id").unwrap_or(id),
+            "attempts": attempts,
+            "response_bytes": response.body.len(),
+            "response_header.content-type": response.field("content-type").unwrap(),
+            "response_header.content-length": response.field("content-length"),
+        }));
+    }
+    cluster.stop(0);
+    let text = std::fs::read_to_string(file).unwrap();
+    let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    for line in expected {
+        assert!(lines.contains(&line), "{line} is missing from {text}");
+    }
 }
 
 #[test]

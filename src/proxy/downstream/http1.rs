@@ -26,8 +26,9 @@ use crate::{
         },
         exchange::{
             client::Client,
+            early_rejection,
             reader::{ClientBody, Reader},
-            record, respond,
+            respond,
             server::Server,
             upgrade::{self, Tunnel},
             write_batching::yield_to_ready_tasks,
@@ -332,15 +333,13 @@ fn write_response_head(
 /// Sends the error response, if any, discards the client's remaining input, and closes the connection.
 async fn send_error_and_close(client: &Client, io: &Io, refusal: Option<ProxyError>) {
     if let Some(refusal) = &refusal {
-        let id = record::report_early_rejection(
+        let response = early_rejection::reject_http1(
             &client.worker,
             &client.listener,
             client.peer.ip.as_bytes(),
-            Version::HTTP_11,
             refusal,
         );
         client.worker.unrouted.count(OTHER, refusal.report_info().status.as_u16(), Duration::ZERO);
-        let response = refusal.raw_response(&id);
         let mut written = 0;
         let write = poll_fn(|cx| {
             while written < response.len() {

@@ -21,8 +21,9 @@ use crate::{
         downstream::{linger::Linger, permit::Permit},
         exchange::{
             client::Client,
+            early_rejection,
             reader::ClientBody,
-            record, respond,
+            respond,
             response_body::ResponseBody,
             stream::ClientStream,
             upgrade::{self, Tunnel},
@@ -179,15 +180,9 @@ async fn discard_request_body(client: &Client, stream: &ClientStream, linger: Li
 
 /// Responds to a request whose head is malformed or exceeds a limit.
 async fn send_rejection(client: &Client, stream: &ClientStream, refusal: &ProxyError, is_head: bool) {
-    let id = record::report_early_rejection(
-        &client.worker,
-        &client.listener,
-        client.peer.ip.as_bytes(),
-        Version::HTTP_2,
-        refusal,
-    );
+    let (head, content) =
+        early_rejection::reject_stream(client, Version::HTTP_2, refusal, is_head).into_parts();
     client.worker.unrouted.count(OTHER, refusal.report_info().status.as_u16(), Duration::ZERO);
-    let (head, content) = refusal.response(&id).into_parts();
     if stream.respond(&head, is_head).is_ok() && !is_head {
         send_chunk(client, stream, content, true, client.keep_alive.into()).await;
     }

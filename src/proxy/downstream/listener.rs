@@ -19,7 +19,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::Version;
 use rustix::net::{SocketFlags, acceptfrom_with};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::{
@@ -35,7 +34,7 @@ use crate::proxy::{
         permit::{Listener, Permit},
         tcp, tls,
     },
-    exchange::{client::Client, record, server::Server},
+    exchange::{client::Client, early_rejection, server::Server},
     framing::proxy_protocol::{self, Addresses, Header},
     net::{io::Io, socket::KEEPALIVE},
     routing::{listener::CompiledListener, view::View},
@@ -371,10 +370,10 @@ fn reject_connection(
         return worker.metrics.count_rejection(error.report_info().reason);
     }
     let client = client.ip().to_canonical().to_string();
-    let id = record::report_early_rejection(worker, state, client.as_bytes(), Version::HTTP_11, error);
+    let response = early_rejection::reject_http1(worker, state, client.as_bytes(), error);
     // Send the error response with a direct system call, because tokio has not yet seen the new socket become
     // writable. The connection is closed even if the write fails.
-    let _ = SockRef::from(tcp).send(&error.raw_response(&id));
+    let _ = SockRef::from(tcp).send(&response);
 }
 
 #[cfg(test)]

@@ -5,14 +5,14 @@
 
 use std::{io, net::IpAddr, rc::Rc, sync::Arc, time::Duration};
 
-use http::{HeaderValue, Version};
+use http::HeaderValue;
 use rustix::net::{Shutdown, shutdown};
 use tokio::{net::TcpStream, sync::Semaphore};
 use tokio_rustls::rustls::{self, Connection, ServerConnection, server::Acceptor};
 
 use crate::proxy::{
     downstream::postgres,
-    exchange::record,
+    exchange::early_rejection,
     head::headers::{ClientTls, TlsSelection},
     net::{io::Io, tls::TlsStream},
     routing::{listener_tls::ListenerTls, managed::ACME_TLS_ALPN_PROTOCOL},
@@ -109,14 +109,10 @@ pub(crate) async fn accept(
         }
         if error.kind() == io::ErrorKind::Unsupported {
             // The client did not send TLS, so explain the error in plain HTTP.
-            let id = record::report_early_rejection(
-                worker,
-                listener,
-                client.to_string().as_bytes(),
-                Version::HTTP_11,
-                &ProxyError::ClearText,
-            );
-            let _ = stream.tcp.try_write(&ProxyError::ClearText.raw_response(&id));
+            let client = client.to_string();
+            let response =
+                early_rejection::reject_http1(worker, listener, client.as_bytes(), &ProxyError::ClearText);
+            let _ = stream.tcp.try_write(&response);
         }
         let _ = tokio::time::timeout(LINGER_TIMEOUT, linger_close(&stream.tcp)).await;
     }

@@ -1,6 +1,7 @@
 //! Copies the headers that `log.access_fields` names, without their credentials.
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
+use http_body::Body;
 
 use crate::proxy::policy::CredentialRedactor;
 
@@ -24,4 +25,24 @@ pub(super) fn copy(
         joined.try_into().ok()
     };
     names.iter().map(value_of).collect()
+}
+
+/// Like [`copy`], but includes the `Content-Length` that is added when the response is written.
+pub(super) fn copy_response(
+    names: &[HeaderName],
+    method: &Method,
+    response: &Response<impl Body>,
+    credentials: &CredentialRedactor,
+) -> Vec<Option<HeaderValue>> {
+    let mut values = copy(names, response.headers(), credentials);
+    let has_body = method != Method::HEAD
+        && !response.status().is_informational()
+        && !matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
+    if has_body
+        && let Some(index) = names.iter().position(|name| name == header::CONTENT_LENGTH)
+        && let Some(length) = response.body().size_hint().exact()
+    {
+        values[index] = Some(HeaderValue::from(length));
+    }
+    values
 }

@@ -11,6 +11,7 @@ mod buffer;
 mod caching;
 pub(super) mod client;
 pub(super) mod context;
+pub(super) mod early_rejection;
 mod error_page;
 pub(super) mod explain;
 pub(super) mod find_listener;

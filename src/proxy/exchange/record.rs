@@ -12,7 +12,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header, request::Parts};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, Version, header, request::Parts};
+use http_body::Body;
 
 use crate::{
     clock::wall_clock_ms,
@@ -457,11 +458,11 @@ impl LogFields {
     }
 
     /// Copies the response headers that the access log includes.
-    pub(super) fn record_response_headers(&self, client: &Client, headers: &HeaderMap) {
+    pub(super) fn record_response_headers(&self, client: &Client, response: &Response<impl Body>) {
         if let names @ [_, ..] = logged_response_headers(&client.worker) {
             let view = client.server.view();
             self.headers.borrow_mut().response =
-                logged_headers::copy(names, headers, &view.table.routing.credentials);
+                logged_headers::copy_response(names, &self.method, response, &view.table.routing.credentials);
         }
     }
 
@@ -644,54 +645,11 @@ fn relay_end_reason(carried: &RelayStats, ended: &Result<(), ProxyError>) -> &'s
 }
 
 /// Returns the name of an HTTP version in the access log.
-fn http_version_name(version: Version) -> &'static str {
+pub(super) fn http_version_name(version: Version) -> &'static str {
     match version {
         Version::HTTP_10 => "HTTP/1.0",
         Version::HTTP_2 => "HTTP/2.0",
         Version::HTTP_3 => "HTTP/3.0",
         _ => "HTTP/1.1",
     }
-}
-
-/// Counts and logs a rejection that happens before a request is parsed. Returns a request id for the
-/// response.
-pub(crate) fn report_early_rejection(
-    worker: &Worker,
-    listener: &ListenerState,
-    client: &[u8],
-    version: Version,
-    refusal: &ProxyError,
-) -> HeaderValue {
-    let row = refusal.report_info();
-    worker.metrics.count_rejection(row.reason);
-    let id = RequestId::with_trace(&HeaderMap::new(), || worker.random(), |_| false).id;
-    if worker.failures.should_store_failure(row.status, worker.deadlines.last_tick_time()) {
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        worker.failures.add(FailedRequest {
-            at_ms: wall_clock_ms(),
-            request_id: text(id.as_bytes()),
-            client: text(client),
-            method: String::new(),
-            host: String::new(),
-            path: String::new(),
-            status: row.status.as_u16(),
-            reason: row.reason.to_owned(),
-            route: Arc::default(),
-            service: Arc::default(),
-            endpoint: Arc::default(),
-            duration_ms: 0.0,
-        });
-    }
-    if let Some(lines) = &worker.access_log {
-        lines.add(&Entry {
-            client,
-            listener: &listener.name.borrow(),
-            protocol: http_version_name(version),
-            status: Some(row.status.as_u16()),
-            reason: row.reason,
-            request_id: Some(id.as_bytes()),
-            ..Entry::default()
-        });
-    }
-    id
 }

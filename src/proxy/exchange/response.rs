@@ -112,7 +112,7 @@ impl RequestContext {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if let Some(log) = log {
-            log.record_response_headers(client, response.headers());
+            log.record_response_headers(client, &response);
         }
         (response, None)
     }
@@ -199,8 +199,12 @@ impl RequestContext {
         self.prepare_endpoint_response_head(&mut head, None);
         upgrade::restore_upgrade_headers(&mut head.headers, &opened);
         self.record.count_as_long_lived_stream();
+        let response = Response::from_parts(head, ResponseBody::empty(client));
+        if let Some(log) = self.record.log_fields() {
+            log.record_response_headers(client, &response);
+        }
         let tunnel = Tunnel { opened, record: self.record, policies: self.policies };
-        (Response::from_parts(head, ResponseBody::empty(client)), Some(Box::new(tunnel)))
+        (response, Some(Box::new(tunnel)))
     }
 
     fn prepare_endpoint_response_head(&mut self, head: &mut response::Parts, lines: Option<&mut FieldLines>) {

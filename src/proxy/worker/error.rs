@@ -654,21 +654,6 @@ impl ProxyError {
             _ => 2,
         }
     }
-
-    /// Serializes the error response as HTTP/1.1, for a connection without a parsed request.
-    pub(crate) fn raw_response(&self, request_id: &HeaderValue) -> Vec<u8> {
-        let response = self.response(request_id);
-        let mut raw = format!("HTTP/1.1 {}\r\n", response.status()).into_bytes();
-        for (name, value) in response.headers() {
-            raw.extend_from_slice(name.as_str().as_bytes());
-            raw.extend_from_slice(b": ");
-            raw.extend_from_slice(value.as_bytes());
-            raw.extend_from_slice(b"\r\n");
-        }
-        raw.extend_from_slice(b"\r\n");
-        raw.extend_from_slice(response.body());
-        raw
-    }
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ use crate::{
             linger::Linger,
         },
         exchange::{
-            client::Client, http3_request::Http3Request, reader::ClientBody, record, respond,
+            client::Client, early_rejection, http3_request::Http3Request, reader::ClientBody, respond,
             response_body::ResponseBody,
         },
         framing::{
@@ -210,13 +210,11 @@ impl Stream {
 
     /// Responds to a request whose head is malformed, late or too large.
     async fn send_rejection(&mut self, refusal: &ProxyError) {
-        let Client { worker, listener, peer, keep_alive, .. } = &*self.client;
-        let id =
-            record::report_early_rejection(worker, listener, peer.ip.as_bytes(), Version::HTTP_3, refusal);
-        worker.unrouted.count(OTHER, refusal.report_info().status.as_u16(), Duration::ZERO);
-        let ((head, content), timeout) = (refusal.response(&id).into_parts(), (*keep_alive).into());
+        let response = early_rejection::reject_stream(&self.client, Version::HTTP_3, refusal, self.is_head);
+        self.client.worker.unrouted.count(OTHER, response.status().as_u16(), Duration::ZERO);
+        let ((head, content), timeout) = (response.into_parts(), self.client.keep_alive.into());
         qpack::write_headers_frame(&mut self.unsent, Some(head.status), &head.headers);
-        self.finish(if self.is_head { Bytes::new() } else { content }, timeout).await;
+        self.finish(content, timeout).await;
     }
 
     /// Writes as much of the encoded frames as flow control allows.
