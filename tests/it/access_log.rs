@@ -473,8 +473,12 @@ fn credentials_and_unknown_names_are_refused_as_fields() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("node.yaml");
     for (field, message) in [
-        ("request_header.Authorization", "carries credentials"),
-        ("response_header.set-cookie", "carries credentials"),
+        ("request_header.Authorization", "may carry credentials"),
+        ("response_header.set-cookie", "may carry credentials"),
+        ("response_header.x-remaining-tokens", "its name contains `token`"),
+        ("request_header.x-*", "list each header by its name"),
+        ("remote_addr", "or one of time, client,"),
+        ("'[time'", "without brackets"),
         ("stauts", "did you mean `status`"),
         ("time, time", "already"),
     ] {

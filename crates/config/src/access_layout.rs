@@ -95,27 +95,36 @@ impl AccessField {
                 .find(|(known, _)| *known == name)
                 .map(|(_, field)| field.clone())
                 .ok_or_else(|| {
-                    let suggestion = nearest(name, NAMED_FIELDS.iter().map(|(known, _)| *known)).map_or_else(
-                        || {
-                            "use a field of the default log, request_header.NAME or response_header.NAME"
-                                .to_owned()
-                        },
-                        |known| format!("did you mean `{known}`?"),
-                    );
-                    (format!("the access log has no field `{}`", shown(name)), Some(suggestion))
+                    (format!("the access log has no field `{}`", shown(name)), Some(suggest_field(name)))
                 }),
         }
     }
 }
 
+fn suggest_field(unknown: &str) -> String {
+    let names = NAMED_FIELDS.each_ref().map(|(name, _)| *name);
+    if unknown.contains(['[', ']']) {
+        "separate the fields with commas, without brackets".to_owned()
+    } else if let Some(name) = nearest(unknown, names) {
+        format!("did you mean `{name}`?")
+    } else {
+        format!("use request_header.NAME, response_header.NAME or one of {}", names.join(", "))
+    }
+}
+
 fn parse_header(name: &str) -> Result<HeaderName, Refusal> {
+    // HTTP allows `*` in a header name, but an operator who writes it expects a wildcard.
+    if name.contains('*') {
+        let problem = format!("`{}` contains a wildcard, which is not supported", shown(name));
+        return Err((problem, Some("list each header by its name".into())));
+    }
     let header: HeaderName =
         name.parse().map_err(|_| (format!("`{}` is not a header name", shown(name)), None))?;
     let normalized = header.as_str().replace('_', "-");
-    if CREDENTIAL_WORDS.iter().any(|word| normalized.contains(word)) {
-        let suggestion = "use the field `user` to log the authenticated caller";
+    if let Some(word) = CREDENTIAL_WORDS.iter().find(|word| normalized.contains(*word)) {
+        let suggestion = "remove the field; `user` logs the authenticated caller";
         return Err((
-            format!("the header `{header}` carries credentials, which are never logged"),
+            format!("the header `{header}` may carry credentials, because its name contains `{word}`"),
             Some(suggestion.into()),
         ));
     }
