@@ -189,6 +189,26 @@ def start_proxies(options: argparse.Namespace, directory: Path, cleanup: context
     return proxies + [start(name, port, split_command(command, directory)) for name, port, command in options.extra]
 
 
+def measure_cases(names: list[str], round_count: int, options: argparse.Namespace) -> dict[str, dict[str, Figures]]:
+    """Starts the origin and the proxies, and reports the named cases."""
+    results = {}
+    with contextlib.ExitStack() as cleanup:
+        directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="rig-", ignore_cleanup_errors=True)))
+        write_fixtures(directory)
+        cleanup.enter_context(origin(directory))
+        proxies = start_proxies(options, directory, cleanup)
+        for name in names:
+            case = CASES[name]
+            participants = [proxy for proxy in proxies if warm_up(case, proxy, directory)]
+            rounds: dict[str, list[Figures]] = {}
+            for _ in range(round_count):
+                for proxy in participants:
+                    rounds.setdefault(proxy.name, []).append(measure_round(case, proxy, options.seconds, directory))
+            if rounds:
+                results[name] = report(name, rounds)
+    return results
+
+
 def extra_proxy(text: str) -> tuple[str, int, str]:
     name, port, command = text.split("=", 2)
     return name, int(port), command
@@ -213,22 +233,14 @@ def main() -> None:
         raise SystemExit(f"the hard limit on open files is {hard_limit}; {OPEN_FILES_MIN} are required")
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
-    results = {}
-    with contextlib.ExitStack() as cleanup:
-        directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="rig-", ignore_cleanup_errors=True)))
-        write_fixtures(directory)
-        cleanup.enter_context(origin(directory))
-        proxies = start_proxies(options, directory, cleanup)
-        for name in options.case or CASES:
-            case = CASES[name]
-            participants = [proxy for proxy in proxies if warm_up(case, proxy, directory)]
-            rounds: dict[str, list[Figures]] = {}
-            # The idle case runs once, because a second round would reuse the memory of the first.
-            for _ in range(options.rounds if case.generator else 1):
-                for proxy in participants:
-                    rounds.setdefault(proxy.name, []).append(measure_round(case, proxy, options.seconds, directory))
-            if rounds:
-                results[name] = report(name, rounds)
+    selected = options.case or list(CASES)
+    load_cases = [name for name in selected if CASES[name].generator]
+    idle_cases = [name for name in selected if not CASES[name].generator]
+    results: dict[str, dict[str, Figures]] = {}
+    # The idle case needs new processes and runs once, because its connections would otherwise reuse memory that earlier load has freed.
+    for names, round_count in ((load_cases, options.rounds), (idle_cases, 1)):
+        if names:
+            results |= measure_cases(names, round_count, options)
     if options.json:
         options.json.write_text(json.dumps(results, indent=1))
 
