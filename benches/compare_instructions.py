@@ -28,7 +28,9 @@ LOAD_CASES = [name for name, case in CASES.items() if case.generator]
 
 @contextlib.contextmanager
 def node_under_callgrind(binary: Path, directory: Path) -> Iterator[Proxy]:
-    callgrind = ["valgrind", "--quiet", "--tool=callgrind", "--separate-threads=yes", f"--callgrind-out-file={directory}/counts"]
+    # Valgrind runs one thread at a time. Without fair scheduling, a sled thread that spins can starve the thread that it waits for.
+    valgrind = ["valgrind", "--quiet", "--fair-sched=yes"]
+    callgrind = [*valgrind, "--tool=callgrind", "--separate-threads=yes", f"--callgrind-out-file={directory}/counts"]
     wrapper = directory / "gogate-under-callgrind"
     wrapper.write_text(f'#!/bin/sh\nexec {shlex.join([*callgrind, str(binary.resolve())])} "$@"\n')
     wrapper.chmod(0o755)
