@@ -198,9 +198,11 @@ fn rejected_http2_request_is_logged() {
     let logged = LoggingGateway::start(&document(&[free_address()]));
     let mut client = crate::http2::Client::connect(logged.gateway.address());
     let response = client.send(http::Request::get("http://a.example/").header("x", "x".repeat(40_000)), "");
-    assert_eq!(client.read(response).unwrap().0.status(), 431);
+    let head = client.read(response).unwrap().0;
+    assert_eq!(head.status(), 431);
     drop(client);
     let lines = logged.lines();
+    assert_eq!(head.headers()["content-length"], lines[0]["response_bytes"].to_string());
     assert_eq!(
         (lines.len(), &lines[0]["status"], &lines[0]["protocol"]),
         (1, &json!(431), &json!("HTTP/2.0"))

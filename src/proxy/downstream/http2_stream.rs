@@ -16,25 +16,22 @@ use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, Version, header, response};
 use http_body::Body;
 
-use crate::{
-    proxy::{
-        downstream::{linger::Linger, permit::Permit},
-        exchange::{
-            client::Client,
-            early_rejection,
-            reader::ClientBody,
-            respond,
-            response_body::ResponseBody,
-            stream::ClientStream,
-            upgrade::{self, Tunnel},
-        },
-        framing::http2::{
-            frame::Code,
-            session::{Request, Session},
-        },
-        worker::{deadline::TimeLimit, error::ProxyError, listener_state::OpenStream},
+use crate::proxy::{
+    downstream::{linger::Linger, permit::Permit},
+    exchange::{
+        client::Client,
+        early_rejection,
+        reader::ClientBody,
+        respond,
+        response_body::ResponseBody,
+        stream::ClientStream,
+        upgrade::{self, Tunnel},
     },
-    telemetry::metrics::OTHER,
+    framing::http2::{
+        frame::Code,
+        session::{Request, Session},
+    },
+    worker::{deadline::TimeLimit, error::ProxyError, listener_state::OpenStream},
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -182,7 +179,6 @@ async fn discard_request_body(client: &Client, stream: &ClientStream, linger: Li
 async fn send_rejection(client: &Client, stream: &ClientStream, refusal: &ProxyError, is_head: bool) {
     let (head, content) =
         early_rejection::reject_stream(client, Version::HTTP_2, refusal, is_head).into_parts();
-    client.worker.unrouted.count(OTHER, refusal.report_info().status.as_u16(), Duration::ZERO);
     if stream.respond(&head, is_head).is_ok() && !is_head {
         send_chunk(client, stream, content, true, client.keep_alive.into()).await;
     }

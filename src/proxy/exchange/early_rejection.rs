@@ -1,6 +1,6 @@
 //! Builds, counts and logs the error response for a connection or stream that has no parsed request.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, Version};
@@ -14,12 +14,14 @@ use crate::{
             record::{http_version_name, logged_response_headers},
         },
         head::headers::RequestId,
+        net::sending::write_field,
         policy::CredentialRedactor,
         worker::{Worker, error::ProxyError, listener_state::ListenerState},
     },
     telemetry::{
         access_log::{Entry, LoggedHeaders},
         failures::FailedRequest,
+        metrics::OTHER,
     },
 };
 
@@ -35,9 +37,7 @@ pub(crate) fn reject_http1(
     report(worker, listener, client, Version::HTTP_11, refusal, &id, &response);
     let mut raw = format!("HTTP/1.1 {}\r\n", response.status()).into_bytes();
     for (name, value) in response.headers() {
-        for piece in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
-            raw.extend_from_slice(piece);
-        }
+        write_field(&mut raw, name.as_str(), value.as_bytes());
     }
     raw.extend_from_slice(b"\r\n");
     raw.extend_from_slice(response.body());
@@ -55,6 +55,7 @@ pub(crate) fn reject_stream(
     let id = new_request_id(&client.worker);
     let response = refusal.response(&id).map(|body| if is_head { Bytes::new() } else { body });
     report(&client.worker, &client.listener, client.peer.ip.as_bytes(), version, refusal, &id, &response);
+    client.worker.unrouted.count(OTHER, response.status().as_u16(), Duration::ZERO);
     response
 }
 

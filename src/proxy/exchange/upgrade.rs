@@ -168,6 +168,7 @@ pub(crate) async fn relay_tunnel(client: &Client, io: Io, first: Bytes, tunnel: 
     let carried = Rc::new(RelayStats::default());
     relay.report_stats_to(Rc::clone(&carried));
     let ended = until_banned(pin!(relay.run()), || client.is_newly_banned()).await;
+    // Close the sockets before `exchange` releases its slot in the endpoint's connection limit.
     drop(relay);
     if let Err(error) = &ended {
         client.worker.metrics.count_rejection(error.report_info().reason);

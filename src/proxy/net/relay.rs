@@ -207,7 +207,8 @@ impl RelayState {
             (Ok(false), Ok(false)) => {}
             (Ok(_), Ok(_)) => self.wait.restart(),
         }
-        // Both sides have closed cleanly, so there is no disconnect left to watch for.
+        // Return early if both sides have closed cleanly, because the disconnect watches below would allocate
+        // and register for nothing.
         if self.up.state == DirectionState::Ended && self.down.state == DirectionState::Ended {
             return Poll::Ready(Ok(()));
         }

@@ -7,7 +7,6 @@ use std::{
     rc::Rc,
     sync::Arc,
     task::{Context, Poll},
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -37,7 +36,6 @@ use crate::{
         net::quic::SharedQuic,
         worker::{deadline::TimeLimit, error::ProxyError, listener_state::OpenStream},
     },
-    telemetry::metrics::OTHER,
 };
 
 /// A smaller chunk is copied, because it would keep its whole read buffer alive until it is acknowledged.
@@ -211,7 +209,6 @@ impl Stream {
     /// Responds to a request whose head is malformed, late or too large.
     async fn send_rejection(&mut self, refusal: &ProxyError) {
         let response = early_rejection::reject_stream(&self.client, Version::HTTP_3, refusal, self.is_head);
-        self.client.worker.unrouted.count(OTHER, response.status().as_u16(), Duration::ZERO);
         let ((head, content), timeout) = (response.into_parts(), self.client.keep_alive.into());
         qpack::write_headers_frame(&mut self.unsent, Some(head.status), &head.headers);
         self.finish(content, timeout).await;
