@@ -8,7 +8,7 @@
 //! ([`Command::format`]), and is proposed only once the cluster uses that format. The effect of a command may
 //! also change only with the format, so that two builds compute identical states from the same log.
 //!
-//! Release 0.1.0 has format 4, 0.2.0 has format 5, and 0.3.0 has format 6.
+//! Release 0.1.0 has format 4, 0.2.0 has format 5, 0.3.0 has format 6, and 0.4.0 has format 7.
 //!
 //! | format | additions |
 //! |---|---|
@@ -17,8 +17,9 @@
 //! | 4 | [`Command::Lease`] and budget leases |
 //! | 5 | [`Command::RegisterLimited`] and the registrar of each instance |
 //! | 6 | [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`] and holds; hashes of past documents; the rolling log hash and its checkpoints; loopback instances from before the upgrade; [`Command::Seal`] and secrets; [`Command::Check`] and checks; leases of [`ANY_BUDGET`] |
-//! | 7 | [`Command::Rollout`], [`Command::EndTrial`] and trials; [`Command::WriteRecords`] and the record tables; [`Command::Consumers`], consumers, usage and bans; [`Command::ReplaceInstances`]; [`Command::PutDelta`]; the Consul attributes of instances; a restore keeps the registrations that send heartbeats; an instance can take its address back. Everything that the next release adds shares this number |
-//! | 8 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
+//! | 7 | [`Command::Rollout`], [`Command::EndTrial`] and trials; [`Command::WriteRecords`] and the record tables; [`Command::Consumers`], consumers, usage and bans; [`Command::ReplaceInstances`]; [`Command::PutDelta`]; the Consul attributes of instances; a restore keeps the registrations that send heartbeats; an instance can take its address back |
+//! | 8 | Everything that the next release adds shares this number |
+//! | 9 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
 
 use super::{
     budget::{ANY_BUDGET, Grant, WILDCARD_LEASE_SINCE_FORMAT},
@@ -31,7 +32,7 @@ use super::{
 };
 
 /// The newest wire and disk format version that this build supports.
-pub const FORMAT: u8 = if cfg!(feature = "next-format") { 8 } else { 7 };
+pub const FORMAT: u8 = if cfg!(feature = "next-format") { 9 } else { 8 };
 
 /// The oldest format that this build reads, and the initial format of every cluster. Older formats were never
 /// released.
@@ -79,7 +80,7 @@ impl Command {
             Self::Consumers(_) | Self::Restore { step: RestoreStep::Consumers(_), .. } => CONSUMERS_SINCE,
             Self::WriteRecords(_) | Self::Restore { step: RestoreStep::Records(_), .. } => RECORDS_SINCE,
             #[cfg(feature = "next-format")]
-            Self::DeregisterCounted { .. } => 8,
+            Self::DeregisterCounted { .. } => 9,
             Self::Tick { .. }
             | Self::Register(_)
             | Self::Deregister { .. }
@@ -107,7 +108,7 @@ impl Command {
     #[cfg(feature = "next-format")]
     pub(crate) fn written_in(self, format: u8) -> Self {
         match self {
-            Self::Deregister { id } if format >= 8 => Self::DeregisterCounted { id },
+            Self::Deregister { id } if format >= 9 => Self::DeregisterCounted { id },
             Self::Once { key, fingerprint, command } => {
                 Self::Once { key, fingerprint, command: Box::new(command.written_in(format)) }
             }

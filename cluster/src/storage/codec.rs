@@ -209,7 +209,7 @@ const SNAPSHOT_SECTIONS: &[SnapshotSection] = &[
     },
     #[cfg(feature = "next-format")]
     SnapshotSection {
-        since: 8,
+        since: 9,
         write: |state, bytes| append_encoded(bytes, &state.counted()),
         read: |state, bytes| read_section(state, bytes, State::with_deregistration_count),
     },
