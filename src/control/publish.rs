@@ -21,7 +21,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gogate_cluster::{Changes, Cluster, DryRun, state::Version};
+use gogate_cluster::{
+    Changes, Cluster, DryRun,
+    state::{State, Version},
+};
 use tokio::task::JoinSet;
 use tracing::{error, info, warn};
 
@@ -45,6 +48,7 @@ use crate::{
     config::{
         check, check_container_references,
         document::{Document, SecretReferences},
+        references::escape,
     },
     proxy::{Proxy, Reserved, RoutingTable},
 };
@@ -303,7 +307,12 @@ impl Publisher {
         content: &Arc<str>,
         parsed: Option<Document>,
     ) -> Result<PreparedDocument, PrepareError> {
+        let is_literal = self.cluster.read(State::has_literal_references);
         reject_settings_newer_than_storage_format(&self.cluster, content.clone()).await?;
+        let (content, parsed) = match is_literal {
+            true => (&Arc::from(escape(content)), None),
+            false => (content, parsed),
+        };
         let prepared = PreparedDocument::prepare(
             &self.cluster,
             &self.proxy,
@@ -352,10 +361,15 @@ impl Publisher {
 
     /// Runs the active document on this node. Reports the error and returns `false` if any of it cannot run.
     async fn load_active_document(&mut self) -> bool {
-        let Some(current) = self.cluster.read(|state| state.documents().current().cloned()) else {
+        let (current, is_literal) =
+            self.cluster.read(|state| (state.documents().current().cloned(), state.has_literal_references()));
+        let Some(mut current) = current else {
             self.set_placeholder_listener(true).await;
             return true;
         };
+        if is_literal && let Some(escaped) = current.with_escaped_references() {
+            current = Arc::new(escaped);
+        }
         self.set_placeholder_listener(false).await;
         let failure = match self.compile_and_activate_version(&current).await {
             Ok(()) => {

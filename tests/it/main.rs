@@ -58,6 +58,7 @@ mod instance_waits;
 mod json_schema;
 mod jwt;
 mod listener_policies;
+mod literal_references;
 mod logins;
 mod match_conditions;
 mod membership;

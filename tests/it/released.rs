@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use crate::harness::{Program, TestService, eventually, free_address, get, gogate, json, run};
 
-const SOON: Duration = Duration::from_secs(60);
+pub const SOON: Duration = Duration::from_secs(60);
 
 /// What may change in a description of an interface: what people read, defaults, and bounds.
 const FREE: [&str; 10] = [
@@ -50,7 +50,7 @@ fn all(name: &str) -> impl Iterator<Item = (PathBuf, String)> {
     releases().into_iter().filter_map(read)
 }
 
-fn copy(from: &Path, to: &Path) {
+pub fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let from = entry.unwrap().path();

@@ -66,6 +66,11 @@ pub struct Documents {
     contents: DocumentHashes,
 }
 
+/// Returns the SHA-256 of a document in hexadecimal.
+pub(super) fn content_hash(content: &str) -> String {
+    digest(&SHA256, content.as_bytes()).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 impl Documents {
     /// Returns the active version, if there is one.
     #[must_use]
@@ -141,8 +146,7 @@ impl Documents {
         }
         self.last += 1;
         let version = self.last;
-        let sha256 = digest(&SHA256, content.as_bytes());
-        let sha256 = sha256.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+        let sha256 = content_hash(&content);
         self.staged = Some(Arc::new(Version { version, content, sha256, by, at_ms }));
         Ok((version, true))
     }
@@ -189,12 +193,16 @@ impl Documents {
     /// Makes the staged version the current one.
     pub(super) fn activate(&mut self, version: u64) -> Result<(), Refusal> {
         let staged = self.take_staged(version)?;
-        self.versions.push_back(staged);
+        self.add_to_history(staged);
+        Ok(())
+    }
+
+    fn add_to_history(&mut self, version: Arc<Version>) {
+        self.versions.push_back(version);
         let mut bytes: usize = self.versions.iter().map(|version| version.content.len()).sum();
         while self.versions.len() > HISTORY || (bytes > HISTORY_BYTES_MAX && self.versions.len() > 2) {
             bytes -= self.versions.pop_front().map_or(0, |oldest| oldest.content.len());
         }
-        Ok(())
     }
 
     pub(super) fn last_assigned_version(&self) -> u64 {
@@ -236,6 +244,34 @@ impl Documents {
         while self.refused.len() > REFUSED_VERSIONS_MAX {
             self.refused.pop_front();
         }
+    }
+
+    /// Replaces each version for which `convert` returns another. Returns the numbers of the versions that this
+    /// refuses and activates.
+    ///
+    /// If the active version changes, it is added again under a new number, because callers cache a version by its
+    /// number. A staged version is refused if it or the active version changes, because it was checked in the old form.
+    pub(super) fn migrate(
+        &mut self,
+        convert: impl Fn(&Version) -> Option<Version>,
+        by: String,
+    ) -> (Option<u64>, Option<u64>) {
+        let active = self.current().and_then(|current| convert(current));
+        let is_outdated = |staged: &&Arc<Version>| active.is_some() || convert(staged).is_some();
+        let refused = self.staged().filter(is_outdated).map(|staged| staged.version);
+        let reason = "the cluster was upgraded meanwhile: apply the document again";
+        let refused = refused.filter(|version| self.refuse(*version, reason.to_owned()).is_ok());
+        for version in &mut self.versions {
+            if let Some(converted) = convert(version) {
+                *version = Arc::new(converted);
+            }
+        }
+        let activated = active.map(|active| {
+            self.last += 1;
+            self.add_to_history(Arc::new(Version { version: self.last, by, ..active }));
+            self.last
+        });
+        (refused, activated)
     }
 
     /// Discards the configuration version that awaits activation, and records why.

@@ -21,6 +21,7 @@ mod format;
 mod held;
 mod instance_set;
 mod lineage;
+mod literal_references;
 mod members;
 mod once;
 mod records;
@@ -377,6 +378,7 @@ impl State {
                         .take(LEGACY_LOOPBACK_INSTANCES_MAX)
                         .collect();
                 }
+                self.escape_literal_references(to, changes);
                 self.format = self.format.max(Format(to));
                 if self.format() >= 6 {
                     // Start the change counter at 1, because clients treat 0 as "no index" and would not wait

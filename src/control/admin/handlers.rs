@@ -2,6 +2,7 @@
 
 pub(crate) mod backends;
 pub(crate) mod backup;
+mod backup_syntax;
 pub(crate) mod budgets;
 pub(crate) mod cache;
 pub(crate) mod canaries;

@@ -13,8 +13,11 @@ use super::{
     degraded_config::{self, FailedPart, PrepareError},
 };
 use crate::{
-    config::{Problem, check_key_formats, document::Document},
-    control::{secrets::stored::StoredSecrets, sources::dns::Discovery},
+    config::{Problem, check, check_key_formats, document::Document},
+    control::{
+        secrets::stored::{STORED_SECRETS_SINCE, StoredSecrets},
+        sources::dns::Discovery,
+    },
     proxy::{Proxy, Reserved, RoutingTable},
 };
 
@@ -129,14 +132,34 @@ pub(super) async fn reject_settings_newer_than_storage_format(
     cluster: &Cluster,
     content: Arc<str>,
 ) -> Result<(), PrepareError> {
-    let (format, current) = cluster.read(|state| (state.format(), state.documents().current().cloned()));
+    let (format, is_literal, current) = cluster
+        .read(|state| (state.format(), state.has_literal_references(), state.documents().current().cloned()));
     let checked = tokio::task::spawn_blocking(move || {
-        check_key_formats(&content, current.as_ref().map_or("", |current| &current.content), format)
+        let current = current.as_ref().map_or("", |current| &current.content);
+        check_key_formats(&content, current, format)?;
+        if is_literal { reject_new_secret_references(&content, current) } else { Ok(()) }
     });
     checked
         .await
         .unwrap_or_else(|error| Err(format!("the document could not be read: {error}")))
         .map_err(PrepareError::Whole)
+}
+
+/// Rejects a reference that `current` does not have. The cluster would take the reference for literal text, so that a
+/// signing key, for example, would be the name of its secret.
+fn reject_new_secret_references(content: &str, current: &str) -> Result<(), String> {
+    let references = |text: &str| -> BTreeSet<_> {
+        let document = text.contains("${").then(|| check::stored_document(text).ok()).flatten();
+        let found = document.map(|(document, _)| document.secrets.0).unwrap_or_default();
+        found.into_iter().map(|reference| (reference.location(), reference.name)).collect()
+    };
+    match references(content).difference(&references(current)).next() {
+        None => Ok(()),
+        Some((location, name)) => Err(format!(
+            "{location} refers to the secret `{name}`, which requires the storage format {STORED_SECRETS_SINCE}: upgrade every \
+             node and run `gogate cluster upgrade --finish`"
+        )),
+    }
 }
 
 /// Rejects a new gateway document that lacks the plan of any consumer.

@@ -41,6 +41,11 @@ pub(crate) struct SecretDescription {
 #[derive(Clone)]
 pub(crate) struct StoredSecrets(pub(crate) Secrets);
 
+/// Returns whether an entry of the encrypted store is an operator's secret.
+pub(crate) fn is_stored_secret(entry_name: &str) -> bool {
+    entry_name.starts_with(NAME_PREFIX)
+}
+
 pub(crate) fn missing_secret_message(name: &str) -> String {
     let name = shown(name);
     format!("there is no secret `{name}`: store it with `gogate secret set {name}`")

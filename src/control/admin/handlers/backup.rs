@@ -11,7 +11,7 @@ use http::{HeaderValue, StatusCode, header};
 use http_body_util::Full;
 use tokio::time::Instant;
 
-use super::{config::wait_for_node_states, site_contents};
+use super::{backup_syntax::escape_literal_references, config::wait_for_node_states, site_contents};
 use crate::{
     clock::wall_clock_ms,
     control::{
@@ -65,8 +65,12 @@ pub(crate) async fn restore(
         Some((header, state, pack)) => (start.slice_ref(state), Some((header, start.slice_ref(pack)))),
         None => (start, None),
     };
-    let decoded =
-        run_on_blocking_thread("the backup could not be read", move || Backup::decode(&bytes)).await?;
+    let decoded = run_on_blocking_thread("the backup could not be read", move || {
+        let mut backup = Backup::decode(&bytes)?;
+        escape_literal_references(&mut backup);
+        Ok(backup)
+    })
+    .await?;
     let invalid = |problem: String| {
         ApiError::Malformed(format!("the body is not a valid backup: {problem}; nothing was changed"))
     };

@@ -23,6 +23,10 @@ pub(super) async fn check(context: &Context, caller: &Caller, content: &Arc<str>
     if !content.contains("${") && !content.contains('\\') {
         return Ok(());
     }
+    // While references are literal text, each node refuses a document that adds one.
+    if context.cluster.read(|state| state.has_literal_references()) {
+        return Ok(());
+    }
     let current = context.cluster.read(|state| state.documents().current().cloned());
     let (store, caller, content) = (context.stored_secrets(), caller.clone(), content.clone());
     let checked = run_on_blocking_thread("the secrets of the document could not be checked", move || {
