@@ -348,6 +348,10 @@ impl GlobalOptions {
             _ => return Err(CliError::Usage("--cert and --key must be used together".into())),
         };
         let Some(ca) = file(&self.ca, "GOGATE_CA") else {
+            // Without a CA there is no TLS, and the token would be sent in clear text.
+            if own.is_some() && !addresses.clone().all(|address| address.trim().starts_with("http://")) {
+                return Err(CliError::Usage("--cert and --key require --ca, which enables TLS".into()));
+            }
             return Ok(Client::new(addresses, token)?.on_unreached_nodes(output::warn_of_unreached_nodes));
         };
         let tls = crate::tls::client(&ca, own, &["http/1.1"]);

@@ -9,7 +9,7 @@ use std::{
 
 use crate::{
     guarded::new_token,
-    harness::{TestCluster, eventually, get, gogate, run},
+    harness::{TestCluster, eventually, free_address, get, gogate, run},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,7 +66,7 @@ impl Authority {
 }
 
 /// Adds keys to a section of a node file.
-fn add_node_settings(cluster: &TestCluster, node: usize, section: &str, keys: &str) {
+pub fn add_node_settings(cluster: &TestCluster, node: usize, section: &str, keys: &str) {
     let content = std::fs::read_to_string(cluster.file(node)).unwrap();
     let start = content.find(&format!("{section}: ")).unwrap();
     let end = start + content[start..].find(" }\n").unwrap();
@@ -74,7 +74,7 @@ fn add_node_settings(cluster: &TestCluster, node: usize, section: &str, keys: &s
 }
 
 /// Configures a peer secret, which is required when the admin API uses credentials.
-fn configure_peer_secret(cluster: &TestCluster) {
+pub fn configure_peer_secret(cluster: &TestCluster) {
     let secret = cluster.dir.path().join("peer-secret");
     std::fs::write(&secret, "between-us\n").unwrap();
     add_node_settings(cluster, 0, "peer", &format!("secret_file: \"{}\"", secret.display()));
@@ -171,6 +171,14 @@ fn client_ca_without_tokens_file_grants_admin_to_all_its_certificates() {
     let (code, _, stderr) = command(&[&["--cert", &cert, "--key", &key][..], &register].concat());
     assert_eq!(code, Some(0), "{stderr}");
     cluster.await_log(0, &["by=me.test", "outcome=201"], 1);
+}
+
+#[test]
+fn a_client_certificate_without_a_ca_is_refused_instead_of_calling_in_clear_text() {
+    let admin = free_address().to_string();
+    let (code, _, error) =
+        run(gogate().args(["--admin", &admin, "--cert", "me.pem", "--key", "me.key", "config", "log"]));
+    assert!(code == Some(2) && error.contains("require --ca"), "{error}");
 }
 
 /// Configures `peer.tls` for a node.
