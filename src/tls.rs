@@ -4,6 +4,7 @@
 //! external servers, such as services and ACME CAs. Error messages never contain key material.
 
 mod alt_names;
+mod client_trust;
 mod direct;
 pub mod self_signed;
 mod subject;
@@ -23,11 +24,12 @@ use tokio_rustls::rustls::{
     },
     crypto::{CryptoProvider, aws_lc_rs},
     pki_types::{CertificateDer, ServerName, UnixTime},
-    server::{ResolvesServerCert, WebPkiClientVerifier, danger::ClientCertVerifier},
+    server::{NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier, danger::ClientCertVerifier},
     sign::SingleCertAndKey,
     version::{TLS12, TLS13},
 };
 
+pub(crate) use self::client_trust::{ClientCas, ClientChain};
 pub use self::subject::described;
 use self::{alt_names::AltNameVerifier, direct::DirectTrustVerifier};
 
@@ -65,7 +67,10 @@ pub fn server(
         clients.as_ref().map(|(_, cas, is_required)| client_verifier(cas, *is_required)).transpose();
     verifier
         .and_then(|clients| {
-            server_config(Arc::new(SingleCertAndKey::from(own.key)), clients, false, protocols)
+            // A resumed session is not verified again, and would outlast the client's certificate.
+            let has_tickets = clients.is_none();
+            let config = server_config(Arc::new(SingleCertAndKey::from(own.key)), clients, false, protocols)?;
+            if has_tickets { with_session_tickets(config) } else { Ok(Arc::new(config)) }
         })
         .map_err(|refusal| file_error(&[clients.as_ref().map_or(cert, |(ca, ..)| ca)], refusal))
 }
@@ -81,10 +86,29 @@ pub fn listener(
     is_1_3_only: bool,
     protocols: &[&str],
 ) -> Result<Arc<ServerConfig>, Refusal> {
-    let clients = clients.map(|(cas, is_required)| -> Result<Arc<dyn ClientCertVerifier>, Refusal> {
-        Ok(Arc::new(direct_trust_verifier(client_verifier(cas, is_required)?, cas)?))
+    listener_with_client_cas(certificates, clients, is_1_3_only, protocols).map(|(config, _)| config)
+}
+
+/// Like [`listener`], but also returns the CAs, with which open connections can be verified again.
+pub(crate) fn listener_with_client_cas(
+    certificates: Arc<dyn ResolvesServerCert>,
+    clients: Option<(&str, bool)>,
+    is_1_3_only: bool,
+    protocols: &[&str],
+) -> Result<(Arc<ServerConfig>, Option<ClientCas>), Refusal> {
+    let cas = clients.map(|(cas, is_required)| -> Result<_, Refusal> {
+        Ok(ClientCas::new(Arc::new(direct_trust_verifier(client_verifier(cas, is_required)?, cas)?)))
     });
-    server_config(certificates, clients.transpose()?, is_1_3_only, protocols)
+    let cas = cas.transpose()?;
+    let verifier = cas.as_ref().map(|cas| Arc::clone(&cas.verifier));
+    Ok((with_session_tickets(server_config(certificates, verifier, is_1_3_only, protocols)?)?, cas))
+}
+
+/// Loads the CAs of a server at which a client certificate is optional.
+pub(crate) fn optional_client_cas(file: &Path) -> Result<ClientCas, String> {
+    client_verifier(&read_text(file)?, false)
+        .map(ClientCas::new)
+        .map_err(|refusal| file_error(&[file], refusal))
 }
 
 fn client_verifier(cas: &str, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, Refusal> {
@@ -103,11 +127,11 @@ fn server_config(
     clients: Option<Arc<dyn ClientCertVerifier>>,
     is_1_3_only: bool,
     protocols: &[&str],
-) -> Result<Arc<ServerConfig>, Refusal> {
-    let failed = |error: &dyn std::fmt::Display| (error.to_string(), None);
+) -> Result<ServerConfig, Refusal> {
+    let asks_for_certificates = clients.is_some();
     let versions: &[_] = if is_1_3_only { &[&TLS13] } else { &[&TLS13, &TLS12] };
     let builder = ServerConfig::builder_with_provider(provider());
-    let builder = builder.with_protocol_versions(versions).map_err(|error| failed(&error))?;
+    let builder = builder.with_protocol_versions(versions).map_err(|error| (error.to_string(), None))?;
     let builder = match clients {
         None => builder.with_no_client_auth(),
         Some(verifier) => builder.with_client_cert_verifier(verifier),
@@ -115,7 +139,15 @@ fn server_config(
     let mut config = builder.with_cert_resolver(certificates);
     config.ignore_client_order = true;
     config.alpn_protocols = alpn_protocol_ids(protocols);
-    config.ticketer = aws_lc_rs::Ticketer::new().map_err(|error| failed(&error))?;
+    if asks_for_certificates {
+        // A session that TLS 1.2 resumes by its id never expires, even if the client's certificate does.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+    }
+    Ok(config)
+}
+
+fn with_session_tickets(mut config: ServerConfig) -> Result<Arc<ServerConfig>, Refusal> {
+    config.ticketer = aws_lc_rs::Ticketer::new().map_err(|error| (error.to_string(), None))?;
     // One session ticket is enough for resumption, and each further ticket enlarges the handshake.
     config.send_tls13_tickets = 1;
     Ok(Arc::new(config))

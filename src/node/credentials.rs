@@ -1,6 +1,6 @@
 //! Loads tokens, TLS certificates and secrets at startup. An invalid file prevents the node from starting.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 use arc_swap::ArcSwap;
 use gogate_cluster::{PeerSecret, PeerTls};
@@ -20,6 +20,7 @@ use crate::{
         secrets::{KeyFiles, KeySource},
     },
     proxy::Proxy,
+    tls,
 };
 
 pub(super) struct Credentials {
@@ -46,6 +47,15 @@ pub(super) fn enable_admin_login(
     Ok(Some(login))
 }
 
+/// Loads the CAs with which the admin API verifies its open connections again, and returns their watcher.
+fn watch_client_cas(file: &Path, access: Arc<Access>) -> Result<WatchedCredentialFiles, String> {
+    let path = file.to_owned();
+    let load =
+        move || tls::optional_client_cas(&path).map(|cas| access.client_cas.store(Some(Arc::new(cas))));
+    load()?;
+    Ok(WatchedCredentialFiles::new("admin.tls.client_ca", vec![file.to_owned()], load))
+}
+
 impl Credentials {
     pub(super) fn read(config: &NodeConfig) -> Result<Self, NodeError> {
         let failed = |key| move |problem| NodeError::Credentials { key, problem };
@@ -65,6 +75,10 @@ impl Credentials {
             let server = credentials::read_admin_tls(tls).map_err(failed("admin.tls"))?;
             let server = admin_tls.insert(Arc::new(ArcSwap::new(server)));
             files.push(WatchedCredentialFiles::admin_tls(tls.clone(), server.clone()));
+            // A pipe cannot be read a second time.
+            if let Some(file) = tls.ca.as_ref().filter(|file| file.is_file()) {
+                files.push(watch_client_cas(file, access.clone()).map_err(failed("admin.tls"))?);
+            }
         } else if config.has_tokens_in_the_clear() {
             warn!("admin.listen is not loopback and admin.tls is missing: tokens are sent unencrypted");
         }

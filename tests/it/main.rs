@@ -103,3 +103,4 @@ mod upgrade;
 mod upstream;
 mod watch;
 mod wire;
+mod withdrawal;

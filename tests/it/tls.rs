@@ -59,11 +59,16 @@ impl TlsFixture {
         )
     }
 
-    /// Returns a client configuration that trusts the CA and presents the named certificate, if any.
-    pub fn client_config(&self, presented: Option<&str>) -> Arc<ClientConfig> {
+    /// Returns a trust store with the CA.
+    pub fn roots(&self) -> RootCertStore {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.ca.file()).unwrap()).unwrap();
-        let config = ClientConfig::builder().with_root_certificates(roots);
+        roots
+    }
+
+    /// Returns a client configuration that trusts the CA and presents the named certificate, if any.
+    pub fn client_config(&self, presented: Option<&str>) -> Arc<ClientConfig> {
+        let config = ClientConfig::builder().with_root_certificates(self.roots());
         let read = |name: &str| {
             let file = |end: &str| self.folder.path().join(format!("{name}.{end}"));
             let certificate = CertificateDer::from_pem_file(file("pem")).unwrap();

@@ -88,7 +88,9 @@ pub(crate) async fn accept(
         }
     }
     let is_ca = challenge_config.is_some();
-    let session = ServerConnection::new(challenge_config.unwrap_or_else(|| tls.config())).ok()?;
+    let loaded = tls.loaded();
+    let session =
+        ServerConnection::new(challenge_config.unwrap_or_else(|| Arc::clone(&loaded.server))).ok()?;
     let stream = TlsStream::new(tcp, Connection::Server(session));
     let outcome = deadline
         .run_with_timeout(time, detect_protocol_and_handshake(&stream, received, &worker.handshakes.turns))
@@ -135,6 +137,9 @@ pub(crate) async fn accept(
             session.alpn_protocol() == Some(b"h2"),
         )
     });
+    if let (Some(chain), Some(cas)) = (&tls.chain, &loaded.client_cas) {
+        chain.mark_verified_by(cas);
+    }
     Some(AcceptedTlsConnection { io: Io::Tls(Box::new(stream)), tls, is_http2 })
 }
 
@@ -186,6 +191,7 @@ pub(super) fn client_tls(chain: Option<&[rustls::pki_types::CertificateDer<'_>]>
     ClientTls {
         selection: TlsSelection::default(),
         is_outdated: false.into(),
+        chain: crate::tls::ClientChain::new(chain).map(Box::new),
         certificate: described.and_then(|text| HeaderValue::from_maybe_shared(bytes::Bytes::from(text)).ok()),
     }
 }

@@ -9,7 +9,7 @@ use http::{HeaderValue, Method, Uri, header, request::Parts};
 
 use crate::proxy::{
     head::{
-        headers::{TlsSelection, host_name, without_port},
+        headers::{ClientTls, TlsSelection, host_name, without_port},
         path::{self, PathInterpretations},
     },
     policy,
@@ -198,6 +198,25 @@ pub(super) fn preflight_method(parts: &Parts) -> Option<Method> {
     }
     let method = parts.headers.get(header::ACCESS_CONTROL_REQUEST_METHOD)?;
     Method::from_bytes(method.as_bytes()).ok()
+}
+
+/// Rejects a request that its connection's handshake does not permit under the current settings. Marks the connection as
+/// outdated if the connection can serve no further request.
+pub(super) fn check_handshake(
+    listener: &CompiledListener,
+    tls: &ClientTls,
+    parts: &Parts,
+) -> Result<(), ProxyError> {
+    let server_name = tls.selection.server_name.as_deref();
+    check_connection(listener, &tls.selection, parts).inspect_err(|_| {
+        tls.is_outdated.set(!listener.serves_host(server_name.unwrap_or_default(), &tls.selection));
+    })?;
+    let (settings, _) = listener.select(server_name);
+    if settings.is_some_and(|settings| !settings.accepts_client(tls.chain.as_deref())) {
+        tls.is_outdated.set(true);
+        return Err(ProxyError::WrongConnection);
+    }
+    Ok(())
 }
 
 /// Rejects a request whose host needs another entry of the listener's `server_names` than its connection has.

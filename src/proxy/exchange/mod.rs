@@ -141,14 +141,11 @@ async fn run_request_pipeline(
     if bans::is_address_banned(client, view, parts, &mut context.record) {
         return Err(ProxyError::Banned);
     }
-    if view.table.routing.has_server_names
+    if view.table.routing.checks_handshakes
         && let Some(tls) = &client.peer.tls
         && let Some(listener) = view.table.listener(client.listener.id)
     {
-        find_route::check_connection(listener, &tls.selection, parts).inspect_err(|_| {
-            let server_name = tls.selection.server_name.as_deref().unwrap_or_default();
-            tls.is_outdated.set(!listener.serves_host(server_name, &tls.selection));
-        })?;
+        find_route::check_handshake(listener, tls, parts)?;
     }
     if let Some(response) = automatic_https::challenge_or_redirect(&view.table, client.listener.id, parts) {
         return Ok(Outcome::Local(response.map(LocalBody::Full)));

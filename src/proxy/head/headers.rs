@@ -16,6 +16,7 @@ use crate::proxy::head::{
     },
     trace_context::{self, TRACEPARENT, TraceContext},
 };
+use crate::tls::ClientChain;
 
 pub(crate) const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// The common prefix of the headers in which a proxy describes its client.
@@ -61,8 +62,9 @@ pub(crate) struct Peer {
 pub(crate) struct ClientTls {
     /// The client certificate as an `X-Forwarded-Client-Cert` value.
     pub(crate) certificate: Option<HeaderValue>,
+    pub(crate) chain: Option<Box<ClientChain>>,
     pub(crate) selection: TlsSelection,
-    /// Whether a request was refused because the settings of the server name have changed since the handshake.
+    /// Whether a request was refused because the handshake would no longer succeed with the same result.
     pub(crate) is_outdated: Cell<bool>,
 }
 

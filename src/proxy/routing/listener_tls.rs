@@ -9,6 +9,7 @@ use tokio::sync::oneshot;
 use tokio_rustls::rustls::ServerConfig;
 
 use crate::{
+    clock::wall_clock,
     config::document::{ClientAuth, Listener, ServerNameTls, TlsVersion},
     proxy::{
         head::headers::ClientVerification,
@@ -19,16 +20,23 @@ use crate::{
             tickets::{ClusterTicketer, SharedTicketKeys, TicketScope},
         },
     },
-    tls,
+    tls::{self, ClientCas, ClientChain},
 };
 
 #[derive(Debug)]
 pub(crate) struct ListenerTls {
     options: HandshakeOptions,
     resolver: Arc<CertificateResolver>,
-    config: Arc<WatchedFiles<Arc<ServerConfig>>>,
+    config: Arc<WatchedFiles<LoadedTls>>,
     ticket_scope: TicketScope,
     answers: Arc<ArcSwap<ChallengeResponses>>,
+}
+
+/// The configuration that results from the current content of the file with the client CAs.
+#[derive(Debug)]
+pub(crate) struct LoadedTls {
+    pub(crate) server: Arc<ServerConfig>,
+    pub(crate) client_cas: Option<ClientCas>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -103,8 +111,12 @@ impl ListenerTls {
         let shared_scope = Arc::clone(&ticket_scope);
         let config = WatchedFiles::open_all(files, move |cas| {
             let clients = cas.first().map(|cas| (cas.as_str(), is_required));
-            tls::listener(shared_resolver.clone(), clients, is_1_3_only, protocols)
-                .map(|config| ClusterTicketer::install_ticketer(config, &shared_scope, clients))
+            let (server, client_cas) =
+                tls::listener_with_client_cas(shared_resolver.clone(), clients, is_1_3_only, protocols)?;
+            Ok(LoadedTls {
+                server: ClusterTicketer::install_ticketer(server, &shared_scope, clients),
+                client_cas,
+            })
         })?;
         Ok(Arc::new(Self {
             options,
@@ -142,7 +154,18 @@ impl ListenerTls {
 
     /// Returns the current rustls configuration.
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.config.value().server)
+    }
+
+    /// Returns the current rustls configuration together with its client CAs.
+    pub(crate) fn loaded(&self) -> Arc<LoadedTls> {
         Arc::clone(&self.config.value())
+    }
+
+    /// Returns whether the current settings accept a client that sent `chain` in an earlier handshake.
+    pub(crate) fn accepts_client(&self, chain: Option<&ClientChain>) -> bool {
+        self.options.clients.is_none()
+            || self.config.value().client_cas.as_ref().is_some_and(|cas| cas.accept(chain, wall_clock()))
     }
 
     fn refreshable(&self) -> Arc<dyn Refreshable> {

@@ -86,8 +86,8 @@ pub(crate) struct Routing {
     pub(crate) auths: PolicyResources,
     /// Whether the document has an `oidc` policy.
     pub(crate) has_oidc: bool,
-    /// Whether a listener has `server_names`.
-    pub(crate) has_server_names: bool,
+    /// Whether a listener has `server_names` or client authentication, so that a request must suit its connection.
+    pub(crate) checks_handshakes: bool,
     pub(crate) credentials: CredentialRedactor,
     pub(crate) certificates: Certificates,
     service_tls: ServiceTls,
@@ -485,7 +485,10 @@ impl Routing {
                 .any(|service| service.send_proxy_protocol.is_some()),
             services,
             has_oidc: auths.has_oidc(),
-            has_server_names: document.listeners.values().any(|listener| !listener.server_names.is_empty()),
+            checks_handshakes: document.listeners.values().any(|listener| {
+                !listener.server_names.is_empty()
+                    || listener.tls.as_ref().is_some_and(|tls| tls.client_ca_file.is_some())
+            }),
             auths,
             credentials: CredentialRedactor::new(document),
             certificates,

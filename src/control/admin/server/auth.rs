@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use gogate_cluster::state::Registrar;
 use http::{HeaderMap, HeaderName, Version, header};
@@ -32,6 +32,7 @@ use crate::{
         error::ApiError,
         login::{AdminLogin, SessionWatch},
     },
+    tls::ClientCas,
 };
 
 /// Maximum number of distinct invalid tokens from one address within [`AUTH_FAILURE_WINDOW`]. A repeated token
@@ -89,6 +90,8 @@ pub struct Access {
     changes: ChangeRate,
     hosts: Hosts,
     login: OnceLock<Arc<AdminLogin>>,
+    /// The current content of `admin.tls.client_ca`, with which open connections are verified again.
+    pub(crate) client_cas: ArcSwapOption<ClientCas>,
 }
 
 #[derive(Debug)]
@@ -137,7 +140,14 @@ impl Access {
             (None, false) => AuthMode::Anyone,
         };
         let (known, changes) = (ArcSwap::from_pointee(known), ChangeRate::new(change_rate));
-        Self { known, tracker: Mutex::default(), changes, hosts, login: OnceLock::new() }
+        Self {
+            known,
+            tracker: Mutex::default(),
+            changes,
+            hosts,
+            login: OnceLock::new(),
+            client_cas: ArcSwapOption::empty(),
+        }
     }
 
     /// Accepts the sessions of `login` in addition to the tokens file.

@@ -42,6 +42,7 @@ use super::{
     slot::{CallGuard, ConnectionSlot, TrackedBody},
 };
 use crate::{
+    clock::wall_clock,
     config::{certificates, document::Limits},
     control::{
         admin::{context::SharedStartupState, error::ApiError, response},
@@ -49,6 +50,7 @@ use crate::{
         watch::HEARTBEAT,
     },
     proxy::{Descriptors, Framing},
+    tls::ClientChain,
 };
 
 /// Size of the socket's send buffer, which bounds the kernel memory for a client that does not read.
@@ -63,6 +65,9 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
 /// How long a TLS handshake may take.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Interval at which the client certificate of an open connection is checked again.
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum number of concurrent streams on one HTTP/2 connection.
 const HTTP2_STREAMS_MAX: u32 = 256;
@@ -217,6 +222,17 @@ async fn is_http2(stream: &TcpStream, slot: &ConnectionSlot) -> io::Result<bool>
     }
 }
 
+/// Waits until the client's certificate is no longer valid. Never returns for a client without a certificate.
+async fn wait_until_untrusted(access: &Access, chain: Option<ClientChain>) {
+    let Some(chain) = chain else { return std::future::pending().await };
+    loop {
+        tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL).await;
+        if access.client_cas.load().as_ref().is_some_and(|cas| !cas.accept(Some(&chain), wall_clock())) {
+            return;
+        }
+    }
+}
+
 impl Connection {
     fn new(access: Arc<Access>, start: SharedStartupState, peer: SocketAddr) -> Self {
         let origin = Origin { address: peer, names: Arc::default() };
@@ -248,8 +264,14 @@ impl Connection {
         if let Some(certificate) = session.peer_certificates().and_then(<[_]>::first) {
             self.origin.names = certificates::names(certificate).into();
         }
+        let (access, chain) = (self.access.clone(), ClientChain::new(session.peer_certificates()));
         let is_http2 = session.alpn_protocol() == Some(b"h2");
-        self.serve(stream, is_http2, stop).await;
+        tokio::select! {
+            () = self.serve(stream, is_http2, stop) => {}
+            () = wait_until_untrusted(&access, chain) => {
+                warn!(%peer, "closing an admin connection, because its client certificate has expired or its CA was removed");
+            }
+        }
     }
 
     async fn serve_plain(self, stream: TcpStream, stop: Receiver<bool>) {

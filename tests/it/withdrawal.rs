@@ -1,0 +1,3 @@
+//! Tests that access stays withdrawn, as the tables in docs/security.md promise.
+
+mod client_certificates;
