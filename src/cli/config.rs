@@ -475,7 +475,8 @@ fn print_apply_result(output: Format, value: &Value) -> Result<(), CliError> {
     if output != Format::Table {
         return show(output, value, || Table::new(&[]));
     }
-    let api::Applied { version, dry_run, changed, nodes, impact, lost_container_hosts, .. } = parse(value)?;
+    let api::Applied { version, dry_run, changed, nodes, impact, lost_container_hosts, credentials_warning } =
+        parse(value)?;
     let mut report = match (dry_run, changed) {
         (true, true) if version == 0 => "valid; it would be the first version; nothing was changed\n".into(),
         (true, true) => format!("valid; it would replace version {version}; nothing was changed\n"),
@@ -490,6 +491,9 @@ fn print_apply_result(output: Format, value: &Value) -> Result<(), CliError> {
         report.push_str(&format!(
             "warning: containers no longer serve {host}; `gogate config status` shows why\n"
         ));
+    }
+    if !credentials_warning.is_empty() {
+        report.push_str(&format!("warning: {}\n", printable(&credentials_warning)));
     }
     if changed {
         report.push_str(&impact::describe(impact));

@@ -1,3 +1,4 @@
 //! Tests that access stays withdrawn, as the tables in docs/security.md promise.
 
 mod client_certificates;
+mod rollbacks;

@@ -36,6 +36,9 @@ responses! {
         /// The hosts that Docker containers served before this change, and no longer serve.
         #[serde(skip_serializing_if = "Vec::is_empty")]
         pub lost_container_hosts: Vec<String>,
+        /// Names the withdrawn credentials that this rollback accepts again, or that a revert of this change would.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        pub credentials_warning: String,
     }
 
     /// A stored version of the document.

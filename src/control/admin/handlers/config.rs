@@ -16,7 +16,7 @@ use http::{HeaderValue, StatusCode, header};
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::{
-    containers, dry_run, file_access, impact,
+    containers, dry_run, file_access, impact, returning_credentials,
     review::{Proposal, is_reviewer, review},
     rollouts::decisions_about,
     secret_use,
@@ -442,6 +442,7 @@ pub(crate) async fn wait_for_activation(
         nodes: describe_states(nodes),
         impact: None,
         lost_container_hosts,
+        credentials_warning: returning_credentials::trial_warning(context, version).await.unwrap_or_default(),
     })
 }
 

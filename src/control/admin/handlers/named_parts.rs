@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{
     config::{DocumentText, roll_back_document, stage_document, version_not_found, wait_for_activation},
     dry_run::dry_run,
-    file_access, generated_part, impact,
+    file_access, generated_part, impact, returning_credentials,
     review::{Proposal, is_reviewer, review},
     secret_use, trials,
 };
@@ -143,6 +143,20 @@ pub(crate) async fn delete(
 
 /// `POST /v1/config/rollback`. Rolls back one part or the whole document.
 pub(crate) async fn rollback(
+    call: Invocation<'_>,
+    request: api::Rollback,
+    once: Option<IdempotencyKey>,
+) -> Result<api::Applied, ApiError> {
+    let mut applied = roll_back_document_or_part(call, request, once).await?;
+    if applied.changed
+        && let Some(warning) = returning_credentials::rollback_warning(call.context, applied.version).await
+    {
+        applied.credentials_warning = warning;
+    }
+    Ok(applied)
+}
+
+async fn roll_back_document_or_part(
     call: Invocation<'_>,
     api::Rollback { version: to, part }: api::Rollback,
     once: Option<IdempotencyKey>,

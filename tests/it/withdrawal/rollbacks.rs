@@ -1,0 +1,52 @@
+//! Tests the warnings about credentials that a rollback or an automatic revert accepts again.
+
+use crate::{
+    auth::{BCRYPT_HASH, sha256},
+    harness::{TestCluster, json},
+    jwt::SECRET,
+};
+
+/// Returns a document in which each of `people` has an API key and a password.
+fn document(people: &[&str], signing_secret: &str) -> String {
+    let keys: String =
+        people.iter().map(|name| format!("{{ name: {name}, sha256: '{}' }},", sha256(name))).collect();
+    let users: String = people.iter().map(|name| format!("{name}: '{BCRYPT_HASH}',")).collect();
+    format!(
+        "policies:
+  keys: {{ api_key: {{ keys: [{keys}] }} }}
+  staff: {{ basic_auth: {{ users: {{ {users} }} }} }}
+  tokens: {{ jwt: {{ algorithms: [HS256], secret: '{signing_secret}' }} }}
+routes: [{{ name: a, respond: {{}}, policies: [keys] }}]
+"
+    )
+}
+
+const BOBS_CREDENTIALS: &str =
+    "the key `bob` in the policy `keys`, the password of `bob` in the policy `staff`";
+
+#[test]
+fn a_rollback_names_the_withdrawn_credentials_that_it_accepts_again() {
+    let cluster = TestCluster::start(1);
+    cluster.apply(0, &document(&["ada", "bob"], SECRET));
+    let applied = cluster.apply(0, &document(&["ada"], &format!("new-{SECRET}")));
+    assert!(applied.get("credentials_warning").is_none(), "{applied}");
+    let (code, output, error) = cluster.cli(None, &["config", "rollback", "1", "--yes"]);
+    assert_eq!(code, Some(0), "{error}");
+    let expected = format!(
+        "version 2 did not accept: {BOBS_CREDENTIALS}, the verification keys in the policy `tokens`\n"
+    );
+    assert!(output.contains(&expected), "{output}");
+
+    cluster.apply(0, &document(&["ada", "bob", "eve"], SECRET));
+    let (status, applied) = json(cluster.admin(0), "POST", "/v1/config/rollback", r#"{"version":1}"#);
+    assert!(status == 200 && applied.get("credentials_warning").is_none(), "{applied}");
+}
+
+#[test]
+fn a_change_on_trial_names_the_credentials_that_its_revert_would_accept_again() {
+    let cluster = TestCluster::start(1);
+    cluster.apply(0, &document(&["ada", "bob"], SECRET));
+    let (status, applied) = json(cluster.admin(0), "PUT", "/v1/config?watch=1h", &document(&["ada"], SECRET));
+    assert_eq!(status, 200, "{applied}");
+    assert!(applied["credentials_warning"].as_str().unwrap().contains(BOBS_CREDENTIALS), "{applied}");
+}
