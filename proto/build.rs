@@ -24,6 +24,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 .message_attribute(&path, "#[serde(default)]");
         }
     }
+    // prost derives these traits only for messages without lists of messages, and 0.3.0 had them for these two.
+    for message in [".gogate.v1.CompareRequest", ".gogate.v1.ConfigVersion"] {
+        builder = builder.message_attribute(message, "#[derive(Eq, Hash)]");
+    }
     builder.compile_fds(descriptors)?;
     Ok(())
 }

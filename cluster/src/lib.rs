@@ -56,6 +56,7 @@ mod bugs;
 mod compatibility;
 mod config;
 mod consensus;
+mod deprecated;
 mod error;
 mod handle;
 mod membership;
@@ -87,6 +88,14 @@ pub use raft::{Survivor, check_owner, has_other_members, owner_of, recover, surv
 pub use secret::PeerSecret;
 pub use storage::SITES_DIRECTORY;
 pub use tls::{PeerTls, certificate_is_for};
+
+/// A deprecated alias of [`LeaseDemand`].
+#[deprecated(since = "0.4.0", note = "renamed to `LeaseDemand`")]
+pub type Ask = LeaseDemand;
+
+/// A deprecated alias of [`LeaseTracker`].
+#[deprecated(since = "0.4.0", note = "renamed to `LeaseTracker`")]
+pub type Questions = LeaseTracker;
 
 /// The build version that appears in messages and in the cluster status.
 pub const BUILD: &str = match cfg!(feature = "next-format") {

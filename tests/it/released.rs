@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use gogate::config::{check, node_file};
+use gogate::config::{check, document::RetryOn, node_file};
 use serde_json::Value;
 
 use crate::harness::{Program, TestService, eventually, free_address, get, gogate, json, run};
@@ -287,5 +287,17 @@ fn calls_and_messages_of_a_release_are_there() {
             let lost: Vec<_> = before.difference(&now).collect();
             assert_eq!(lost, [""; 0], "{}: {name}", release.display());
         }
+    }
+}
+
+#[test]
+#[expect(deprecated, reason = "programs for 0.3.0 read these fields")]
+fn the_retry_statuses_of_0_3_can_be_read() {
+    for status in [500, 502, 503, 504] {
+        let on = RetryOn::default().with_status(status);
+        assert_eq!(
+            [on.bad_gateway, on.service_unavailable, on.gateway_timeout],
+            [502, 503, 504].map(|own| own == status)
+        );
     }
 }

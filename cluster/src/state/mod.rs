@@ -85,6 +85,22 @@ use self::{
     uploads::Uploads,
 };
 
+/// A deprecated alias of [`ActivationStatus`].
+#[deprecated(since = "0.4.0", note = "renamed to `ActivationStatus`")]
+pub type Fate = ActivationStatus;
+
+/// A deprecated alias of [`StateSnapshot`].
+#[deprecated(since = "0.4.0", note = "renamed to `StateSnapshot`")]
+pub type Frozen = StateSnapshot;
+
+/// A deprecated alias of [`GrantedLeases`].
+#[deprecated(since = "0.4.0", note = "renamed to `GrantedLeases`")]
+pub type Holding = GrantedLeases;
+
+/// A deprecated alias of [`InstanceHealth`].
+#[deprecated(since = "0.4.0", note = "renamed to `InstanceHealth`")]
+pub type Listed = InstanceHealth;
+
 /// Everything the cluster agrees on.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {

@@ -87,7 +87,7 @@ pub use self::{
         ErrorPage, HeaderEdit, Policy, PolicyKind, ReplacePath, ReplaceValue, RequestIdPolicy, TrustId,
     },
     redirect::{Part, Redirect},
-    retries::{Retries, RetryOn},
+    retries::{GatewayStatuses, Retries, RetryOn},
     route::Route,
     route_match::{Match, PathPattern, Wanted, is_literal_path},
     secret_references::{SecretReference, SecretReferences},

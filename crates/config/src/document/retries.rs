@@ -1,6 +1,9 @@
 //! `retries` of a route: when a request is sent again.
 
-use std::{ops::RangeInclusive, time::Duration};
+use std::{
+    ops::{Deref, RangeInclusive},
+    time::Duration,
+};
 
 use serde_json::Value;
 
@@ -94,6 +97,47 @@ impl RetryOn {
     #[must_use]
     pub fn is_after_sending(self) -> bool {
         Self { connect: false, ..self } != Self::NO_FAILURES
+    }
+}
+
+/// The fields by which release 0.3.0 described three statuses. They can be read through a [`RetryOn`].
+#[derive(Debug)]
+pub struct GatewayStatuses {
+    /// Whether 502 triggers a retry.
+    #[deprecated(since = "0.4.0", note = "use `has_status(502)`")]
+    pub bad_gateway: bool,
+    /// Whether 503 triggers a retry.
+    #[deprecated(since = "0.4.0", note = "use `has_status(503)`")]
+    pub service_unavailable: bool,
+    /// Whether 504 triggers a retry.
+    #[deprecated(since = "0.4.0", note = "use `has_status(504)`")]
+    pub gateway_timeout: bool,
+}
+
+// Real fields would break the programs for 0.4.0 that list all fields of a `RetryOn`.
+impl Deref for RetryOn {
+    type Target = GatewayStatuses;
+
+    #[expect(deprecated, reason = "this provides the deprecated fields")]
+    fn deref(&self) -> &GatewayStatuses {
+        const fn from_bits(bits: u8) -> GatewayStatuses {
+            GatewayStatuses {
+                bad_gateway: bits & 1 != 0,
+                service_unavailable: bits & 2 != 0,
+                gateway_timeout: bits & 4 != 0,
+            }
+        }
+        static ALL: [GatewayStatuses; 8] = [
+            from_bits(0),
+            from_bits(1),
+            from_bits(2),
+            from_bits(3),
+            from_bits(4),
+            from_bits(5),
+            from_bits(6),
+            from_bits(7),
+        ];
+        &ALL[(502..=504).rev().fold(0, |bits, status| bits << 1 | usize::from(self.has_status(status)))]
     }
 }
 
