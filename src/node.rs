@@ -377,7 +377,7 @@ fn start_telemetry(
         Some(traces) => match Traces::open(traces, &config.name, BUILD) {
             Ok(opened) => Some(opened),
             Err(error) if traces.is_optional => {
-                warn!(%error, "cannot start the trace exporter that the OTEL_ variables configure");
+                warn!(%error, "cannot start the trace exporter; running without traces");
                 None
             }
             Err(error) => return Err(NodeError::Traces(error)),

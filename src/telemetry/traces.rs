@@ -75,7 +75,7 @@ pub struct Spans {
 /// Sends batches to the collector.
 struct Sender {
     exporter: SpanExporter,
-    collector: String,
+    collector: Uri,
     dropped: Arc<AtomicU64>,
     losses: LossWarningLimiter,
 }
@@ -105,7 +105,7 @@ impl Traces {
         let (close, closing) = oneshot::channel();
         let (end, ended) = oneshot::channel();
         let dropped = Arc::new(AtomicU64::new(0));
-        let collector = config.endpoint.to_string();
+        let collector = config.endpoint.clone();
         let sender = Sender {
             exporter,
             collector,
@@ -140,7 +140,11 @@ impl Traces {
 
 fn build_exporter(config: &TracesConfig) -> Result<SpanExporter, String> {
     let is_https = config.endpoint.scheme_str() == Some("https");
-    let connector = http_client::connector(is_https, config.ca_file.as_deref(), config.is_grpc)?;
+    if !is_https && config.ca_file.is_some() {
+        warn!(collector = %config.endpoint, "traces are sent in clear text although a CA file is set; write the endpoint with https:// to use TLS");
+    }
+    let connector = http_client::connector(is_https, config.ca_file.as_deref(), config.is_grpc)
+        .map_err(|error| with_tls_advice(&error, &config.endpoint))?;
     let exporter = if config.is_grpc {
         let endpoint = Endpoint::from(config.endpoint.clone());
         let channel = endpoint.connect_with_connector_lazy(connector);
@@ -154,6 +158,18 @@ fn build_exporter(config: &TracesConfig) -> Result<SpanExporter, String> {
             .build()
     };
     exporter.map_err(|error| error.to_string())
+}
+
+/// Adds the remedies for a failed TLS connection to an error, because an endpoint without a scheme uses TLS and the
+/// errors of the TLS library do not reveal that the collector expects clear text.
+fn with_tls_advice(error: &str, collector: &Uri) -> String {
+    match collector.authority().filter(|_| collector.scheme_str() == Some("https")) {
+        Some(address) => format!(
+            "{error} (the connection uses TLS: if the collector has a private CA, set telemetry.ca_file; if it has no \
+             TLS, begin its endpoint with http://{address}, which sends spans and headers in clear text)"
+        ),
+        None => error.to_owned(),
+    }
 }
 
 fn collector_http_url(endpoint: &Uri) -> String {
@@ -264,6 +280,7 @@ impl Sender {
     fn report_dropped_spans(&mut self, spans: u64, error: &str) {
         self.dropped.fetch_add(spans, Ordering::Relaxed);
         if let Some(lost) = self.losses.record_loss(spans) {
+            let error = with_tls_advice(error, &self.collector);
             warn!(collector = %self.collector, lost, %error, "traces cannot be sent: dropping spans; requests are not affected");
         }
     }

@@ -1,5 +1,7 @@
 //! Tests the spans that a collector receives and the trace context that endpoints receive.
 
+mod transport;
+
 use std::{
     collections::BTreeMap,
     net::SocketAddr,

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use http::Uri;
+use http::{Uri, uri::Scheme};
 
 use super::{
     address,
@@ -24,6 +24,9 @@ const BUG_INJECTION_VARIABLE: &str = "GOGATE_BUG";
 
 /// The variable for the complete traces URL. `OTEL_EXPORTER_OTLP_ENDPOINT` is only a base URL.
 const TRACES_ENDPOINT_VARIABLE: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
+
+/// The variables that turn off TLS for a collector's endpoint without a scheme. The first that is set applies.
+const INSECURE_VARIABLES: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_INSECURE", "OTEL_EXPORTER_OTLP_INSECURE"];
 
 /// An internal suffix that marks a trace collector's URL as complete, so that `/v1/traces` is not appended.
 const COMPLETE_URL_MARKER: &str = "#";
@@ -45,8 +48,19 @@ const OPENTELEMETRY_VARIABLES: &[(&str, &str)] = &[
 pub struct Collector {
     /// The export URL. A default path is added only if the URL has none.
     pub url: Uri,
-    /// Whether the endpoint was given as `host:port`, which implies gRPC.
+    /// Whether the endpoint was given as `host:port`, which implies gRPC. `url` then has the scheme `https`.
     pub is_address: bool,
+}
+
+impl Collector {
+    /// Returns the export URL. `default_scheme` applies if the endpoint was given without a scheme.
+    pub fn into_url(self, default_scheme: Scheme) -> Uri {
+        let mut parts = self.url.clone().into_parts();
+        if self.is_address {
+            parts.scheme = Some(default_scheme);
+        }
+        Uri::from_parts(parts).unwrap_or(self.url)
+    }
 }
 
 /// A key of the node file that an environment variable or `--set` flag may override.
@@ -157,6 +171,24 @@ impl Overrides {
         self.add_override_or_warn("telemetry.sample_ratio", ratio, source, problem);
     }
 
+    /// Returns the scheme for a collector's endpoint that has none. As the OpenTelemetry specification requires,
+    /// only the value `true` turns off TLS.
+    pub fn default_collector_scheme(&mut self, environment: &BTreeMap<String, String>) -> Scheme {
+        let mut variables = INSECURE_VARIABLES.iter().filter_map(|name| environment.get_key_value(*name));
+        match variables.find(|(_, value)| !value.is_empty()) {
+            Some((_, value)) if value.eq_ignore_ascii_case("true") => return Scheme::HTTP,
+            Some((name, value)) if !value.eq_ignore_ascii_case("false") => {
+                let problem = Problem::general(
+                    unsupported_value_message(value),
+                    Some("write `true` or `false`".into()),
+                );
+                self.ignored.push(Problem { source: Some(name.clone()), ..problem });
+            }
+            _ => {}
+        }
+        Scheme::HTTPS
+    }
+
     fn add_override_or_warn(&mut self, path: &str, value: &str, source: &str, problem: Option<String>) {
         match problem {
             None => self.add_override(path, value, source.to_owned()),
@@ -247,7 +279,7 @@ impl Overrides {
 /// that has another path, unless the URL ends with [`COMPLETE_URL_MARKER`].
 pub fn parse_collector_endpoint(text: &str) -> Result<Collector, (String, String)> {
     let address = if text.contains("://") { None } else { address::reach(text).ok() };
-    if let Some(url) = address.and_then(|address| format!("http://{address}").parse().ok()) {
+    if let Some(url) = address.and_then(|address| format!("https://{address}").parse().ok()) {
         return Ok(Collector { url, is_address: true });
     }
     let (text, is_whole) = text.strip_suffix(COMPLETE_URL_MARKER).map_or((text, false), |text| (text, true));
@@ -267,7 +299,7 @@ pub fn parse_collector_endpoint(text: &str) -> Result<Collector, (String, String
         let suggestion = if has_scheme || text.contains("://") {
             "write it as http://127.0.0.1:4317".to_owned()
         } else {
-            format!("did you mean `http://{}`?", shown(text))
+            format!("did you mean `https://{}`?", shown(text))
         };
         (format!("`{}` is not an HTTP URL", shown(text)), suggestion)
     })?;

@@ -239,7 +239,7 @@ pub struct TracesConfig {
     /// The sampling ratio for traces that start at this node.
     pub sample_ratio: SampleRatio,
     /// Whether the node starts even if trace export cannot be set up. Set if the settings came from generic
-    /// `OTEL_*` variables.
+    /// `OTEL_*` variables, or if the endpoint has no scheme.
     pub is_optional: bool,
 }
 

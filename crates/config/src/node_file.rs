@@ -8,6 +8,8 @@ mod keys;
 
 use std::{collections::BTreeMap, net::SocketAddr, path::Path};
 
+use http::uri::Scheme;
+
 use self::keys::{Cluster, LogFormat, overridable_keys};
 use super::{
     document::Document,
@@ -45,6 +47,7 @@ pub fn load(
     let mut given = Overrides::new(overridable_keys());
     let environment: BTreeMap<String, String> = environment.into_iter().collect();
     given.add_opentelemetry_variables(&environment);
+    let collector_scheme = given.default_collector_scheme(&environment);
     for (name, value) in &environment {
         given.add_environment_variable(name, value, root.as_ref());
     }
@@ -54,7 +57,7 @@ pub fn load(
     let tree = root.get_or_insert_with(|| empty_mapping(Place::default()));
     given.apply_to_tree(tree);
     let report = Report::default();
-    let node = resolve_node_config(tree, &report, insecure);
+    let node = resolve_node_config(tree, &report, insecure, collector_scheme);
     let is_standard = ["otlp_endpoint", "ca_file"]
         .iter()
         .any(|key| given.is_from_otel_variable(tree, &format!("telemetry.{key}")));
@@ -66,7 +69,9 @@ pub fn load(
     problems.extend(refused);
     match node {
         Some(node) if problems.is_empty() => {
-            let traces = node.traces.map(|traces| TracesConfig { is_optional: is_standard, ..traces });
+            let traces = node
+                .traces
+                .map(|traces| TracesConfig { is_optional: traces.is_optional || is_standard, ..traces });
             Ok(NodeConfig { traces, ignored_variables, ..node })
         }
         _ => Err(problems),
@@ -82,12 +87,12 @@ pub fn check(text: &str) -> Result<Vec<Problem>, Vec<Problem>> {
     let root = yaml::parse(text).map_err(|problem| vec![problem])?;
     let root = root.filter(|root| !is_null(root)).unwrap_or_else(|| empty_mapping(Place::default()));
     let report = Report::default();
-    let node = resolve_node_config(&root, &report, true);
+    let node = resolve_node_config(&root, &report, true, Scheme::HTTPS);
     let Some(node) = node.filter(|_| report.is_empty()) else { return Err(report.into_problems()) };
     // Validate again without `--insecure`, and report the additional errors as warnings, because the node may
     // be started with that flag.
     let report = Report::default();
-    resolve_node_config(&root, &report, false);
+    resolve_node_config(&root, &report, false, Scheme::HTTPS);
     let mut warnings = report.into_problems();
     warnings.extend(node.warnings());
     Ok(warnings)
@@ -114,7 +119,12 @@ fn wrong_file_type_problem(root: &Node) -> Option<Problem> {
 // === defaults and validation ===
 
 /// Fills in machine-dependent defaults and validates rules that involve several sections.
-fn resolve_node_config(root: &Node, report: &Report, insecure: bool) -> Option<NodeConfig> {
+fn resolve_node_config(
+    root: &Node,
+    report: &Report,
+    insecure: bool,
+    collector_scheme: Scheme,
+) -> Option<NodeConfig> {
     let top = Field { node: root, path: String::new(), report };
     let NodeFile {
         node,
@@ -247,10 +257,11 @@ fn resolve_node_config(root: &Node, report: &Report, insecure: bool) -> Option<N
                 .map_or(collector.is_address || collector.url.port_u16() == Some(4317), |protocol| {
                     protocol == OtlpProtocol::Grpc
                 }),
-            endpoint: collector.url,
+            // The operator did not ask for TLS explicitly, so a machine without CA certificates must still start.
+            is_optional: collector.is_address,
+            endpoint: collector.into_url(collector_scheme),
             ca_file: telemetry.ca_file,
             sample_ratio: telemetry.sample_ratio,
-            is_optional: false,
         }),
         insecure,
         ignored_variables: Vec::new(),

@@ -247,7 +247,7 @@ section! {
 section! {
     /// The `telemetry` section.
     pub(crate) struct Telemetry: Default {
-        /// The URL of an OpenTelemetry collector, or its `host:port` for gRPC.
+        /// The URL of an OpenTelemetry collector, or its `host:port` for gRPC over TLS.
         otlp_endpoint: Option<Collector> = open(fn_parser(parse_otlp_endpoint, text_schema)),
         /// The export protocol; by default gRPC for port 4317 or a bare `host:port`, and HTTP otherwise.
         otlp_protocol: Option<OtlpProtocol> = open(keywords(&OtlpProtocol::WORDS)),

@@ -370,10 +370,10 @@ OTEL_TRACES_SAMPLER_ARG: `lots` is not supported"
     let base = ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c/otlp/");
     assert_eq!(traces("", &[base]), Some(("http://c/otlp/v1/traces".into(), false, 100)));
     let file = "telemetry: { otlp_endpoint: 'collector:9999' }";
-    assert_eq!(traces(file, &[]), Some(("http://collector:9999/".into(), true, 100)));
+    assert_eq!(traces(file, &[]), Some(("https://collector:9999/".into(), true, 100)));
     check_file(
         "telemetry: { otlp_endpoint: 'collector', otlp_protocol: http, sample_ratio: 5 }",
-        "f:1: telemetry.otlp_endpoint: `collector` is not an HTTP URL (did you mean `http://collector`?)
+        "f:1: telemetry.otlp_endpoint: `collector` is not an HTTP URL (did you mean `https://collector`?)
          f:1: telemetry.otlp_protocol: expected `grpc` or `http/protobuf`, found `http`
          f:1: telemetry.sample_ratio: expected a share from 0 to 1, found `5`",
     );
