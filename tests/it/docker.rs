@@ -1,5 +1,7 @@
 //! Tests of container discovery by labels, against a simulated Docker engine.
 
+mod network_namespace;
+
 use std::{fs, net::SocketAddr, time::Duration};
 
 use serde_json::{Value, json};

@@ -4,9 +4,13 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use serde::Deserialize;
 use serde_json::Value;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 /// Docker's default number of seconds between the stop signal and SIGKILL.
 const STOP_TIMEOUT_SECONDS: u64 = 10;
+
+/// Begins the network mode of a container that joins the network namespace of another container.
+const SHARED_NETWORK_PREFIX: &str = "container:";
 
 /// The Linux numbers of the signals that images use as their stop signal.
 const SIGNAL_NUMBERS: [(&str, &str); 8] = [
@@ -30,6 +34,8 @@ pub(super) struct Container {
     pub(super) has_health_check: bool,
     pub(super) labels: BTreeMap<String, String>,
     pub(super) is_running: bool,
+    /// The time of the latest start, if the engine reports it.
+    pub(super) started_at: Option<OffsetDateTime>,
     /// Whether the container is not paused, and its health status is neither `starting` nor `unhealthy`.
     pub(super) is_healthy: bool,
     /// Whether the container runs a gogate node, of any cluster.
@@ -39,6 +45,12 @@ pub(super) struct Container {
     pub(super) networks: BTreeMap<String, Network>,
     /// The exposed TCP ports, each with the host addresses at which it is published.
     pub(super) ports: BTreeMap<u16, Vec<(IpAddr, u16)>>,
+    /// The port to use if no label names one, which is the lowest exposed port.
+    pub(super) default_port: Option<u16>,
+    /// The id of the container whose network namespace this container has joined.
+    pub(super) network_owner: Option<String>,
+    /// Whether the container has joined a network namespace whose owner has since stopped or restarted.
+    pub(super) has_lost_network: bool,
     pub(super) stop_timeout: Duration,
     stop_signal: String,
 }
@@ -76,6 +88,11 @@ fn array_items(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
+/// Parses a port such as `80/tcp`. Returns `None` for other protocols.
+fn tcp_port(text: &str) -> Option<u16> {
+    text.strip_suffix("/tcp")?.parse().ok()
+}
+
 fn signal_number(signal: &str) -> &str {
     let name = signal.trim_start_matches("SIG");
     SIGNAL_NUMBERS.iter().find(|(known, _)| *known == name).map_or(name, |(_, number)| number)
@@ -94,12 +111,18 @@ impl Container {
             Some((host, str_or_empty(&binding["HostPort"]).parse().ok()?))
         };
         let ports = object_fields(&config["ExposedPorts"]).chain(object_fields(&settings["Ports"]));
-        let ports = ports.filter_map(|(port, bindings)| {
-            Some((
-                port.strip_suffix("/tcp")?.parse().ok()?,
-                array_items(bindings).filter_map(binding).collect(),
-            ))
-        });
+        let ports: BTreeMap<u16, _> = ports
+            .filter_map(|(port, bindings)| {
+                Some((tcp_port(port)?, array_items(bindings).filter_map(binding).collect()))
+            })
+            .collect();
+        let network_mode = str_or_empty(&json["HostConfig"]["NetworkMode"]);
+        // The ports in `NetworkSettings` describe the whole network namespace, which may be shared.
+        let default_port = if network_mode.starts_with(SHARED_NETWORK_PREFIX) {
+            object_fields(&config["ExposedPorts"]).filter_map(|(port, _)| tcp_port(port)).min()
+        } else {
+            ports.keys().next().copied()
+        };
         let aliases =
             object_fields(&settings["Networks"]).flat_map(|(_, network)| array_items(&network["Aliases"]));
         let aliases = aliases.chain([&config["Labels"]["com.docker.compose.service"]]);
@@ -113,12 +136,16 @@ impl Container {
             has_health_check: !str_or_empty(&state["Health"]["Status"]).is_empty(),
             labels: labels.collect(),
             is_running: is_running && state["Restarting"] != true,
+            started_at: OffsetDateTime::parse(str_or_empty(&state["StartedAt"]), &Rfc3339).ok(),
             is_healthy: state["Paused"] != true
                 && !matches!(str_or_empty(&state["Health"]["Status"]), "starting" | "unhealthy"),
             is_gateway: is_gateway(json),
-            network_mode: str_or_empty(&json["HostConfig"]["NetworkMode"]).to_owned(),
+            network_mode: network_mode.to_owned(),
             networks: networks.collect(),
-            ports: ports.collect(),
+            ports,
+            default_port,
+            network_owner: None,
+            has_lost_network: false,
             stop_timeout: Duration::from_secs(stop_timeout.min(3600)),
             stop_signal: config["StopSignal"].as_str().unwrap_or("SIGTERM").to_owned(),
         }
@@ -128,9 +155,9 @@ impl Container {
         self.labels.get(key).map(String::as_str)
     }
 
-    /// Returns the port to use if no label names one, which is the lowest exposed port.
-    pub(super) fn default_port(&self) -> Option<u16> {
-        self.ports.keys().next().copied()
+    /// Returns the id or name of the container that `network_mode` refers to.
+    pub(super) fn joined_container(&self) -> Option<&str> {
+        self.network_mode.strip_prefix(SHARED_NETWORK_PREFIX)
     }
 
     pub(super) fn compose_service(&self) -> Option<(&str, &str)> {
@@ -159,7 +186,9 @@ impl Container {
         let is_renamed = listed.names.is_array()
             && !array_items(&listed.names)
                 .any(|name| str_or_empty(name).trim_start_matches('/') == self.name);
-        is_healthy != self.is_healthy || is_health_unlisted || has_moved || is_renamed
+        // The list does not show the addresses of a shared network namespace, nor a restart of its owner.
+        let is_network_unlisted = self.joined_container().is_some();
+        is_healthy != self.is_healthy || is_health_unlisted || has_moved || is_renamed || is_network_unlisted
     }
 
     /// Returns whether `signal` stops the container. Other signals usually make it reload or reopen files.

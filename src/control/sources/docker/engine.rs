@@ -22,6 +22,7 @@ use tokio::{
 use super::{
     container::{Container, ContainerSummary},
     names::short_hash,
+    network_namespace,
 };
 use crate::{config::docker::DockerEndpoint, http_client::send_over};
 
@@ -30,6 +31,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const BODY_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of concurrent "inspect container" requests to the Docker API.
 const CONCURRENT_INSPECTIONS_MAX: usize = 8;
+/// Maximum length of a chain of containers in which each joins the network namespace of the next.
+const JOINED_CONTAINERS_MAX: usize = 8;
 /// Maximum size of a response head.
 const RESPONSE_HEAD_BYTES_MAX: usize = 408 << 10;
 /// Maximum size of one event, which includes the container's labels.
@@ -146,23 +149,36 @@ impl Engine {
 
     /// Inspects a container. Returns `None` if it does not exist.
     async fn inspect(&self, id: &str) -> Result<Option<Container>, String> {
-        let Some(mut container) = self.fetch_container(id).await? else { return Ok(None) };
-        if let Some(other) = container.network_mode.strip_prefix("container:")
-            && let Some(other) = self.fetch_container(other).await?
-        {
-            container.network_mode = other.network_mode;
-            container.networks = other.networks;
-            container.ports.extend(other.ports);
+        let Some(json) = self.fetch_container(id).await? else { return Ok(None) };
+        let mut container = Container::from_inspect_json(id, &json);
+        if container.joined_container().is_some() {
+            let chain = self.fetch_joined_containers(&container).await?;
+            network_namespace::join(&mut container, &chain);
         }
         Ok(Some(container))
     }
 
-    async fn fetch_container(&self, id: &str) -> Result<Option<Container>, String> {
+    /// Follows `network_mode` from container to container. The result ends with the owner of the network
+    /// namespace, unless a container no longer exists or the chain is too long.
+    async fn fetch_joined_containers(&self, container: &Container) -> Result<Vec<Container>, String> {
+        let mut chain = Vec::new();
+        while chain.len() < JOINED_CONTAINERS_MAX
+            && let Some(reference) = chain.last().unwrap_or(container).joined_container()
+            && let Some(json) = self.fetch_container(reference).await?
+        {
+            // The reference may be a name, whereas events identify a container by its id.
+            let joined = Container::from_inspect_json(json["Id"].as_str().unwrap_or(reference), &json);
+            chain.push(joined);
+        }
+        Ok(chain)
+    }
+
+    async fn fetch_container(&self, id: &str) -> Result<Option<Value>, String> {
         if crate::config::check_name(id).is_err() {
             return Ok(None);
         }
         match self.get_json::<Value>(&format!("/containers/{id}/json")).await? {
-            Ok(json) if json["State"].is_object() => Ok(Some(Container::from_inspect_json(id, &json))),
+            Ok(json) if json["State"].is_object() => Ok(Some(json)),
             // A malformed response must not be mistaken for a stopped container, which would cut off its
             // traffic.
             Ok(_) => Err("GET /containers/ID/json: this is not Docker's API".to_owned()),

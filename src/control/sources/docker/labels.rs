@@ -135,7 +135,7 @@ pub(super) fn parse_container_labels(container: &Container, config: &DockerConfi
         has_labels = true;
     }
     let is_enabled = is_enabled.unwrap_or(config.exposed_by_default || !parser.shorthand.is_empty());
-    let can_serve = !container.is_gateway && !container.ports.is_empty();
+    let can_serve = !container.is_gateway && container.default_port.is_some();
     (is_enabled && (has_labels || can_serve)).then(|| parser.apply_defaults(container, config))
 }
 
@@ -338,7 +338,7 @@ impl LabelParser {
         let mut notices = Vec::new();
         for (name, service) in &mut labels.services {
             let port =
-                ports.get(&names::http_service_name(name)).copied().flatten().or(container.default_port());
+                ports.get(&names::http_service_name(name)).copied().flatten().or(container.default_port);
             if let Some(option) =
                 service_options::disable_unsupported_health_check(&mut service.options, port)
             {

@@ -24,6 +24,7 @@ mod generator;
 mod known;
 mod labels;
 mod names;
+mod network_namespace;
 pub mod orphans;
 mod part;
 mod records;

@@ -3,8 +3,8 @@
 //!
 //! A container is registered once it is healthy, and deregistered when it receives its stop signal.
 //! Deregistrations are written first, because Docker may give a stopped container's address to a new
-//! container. A Docker event causes work only for the container that it names. Registrations stay unchanged
-//! while Docker is unreachable.
+//! container. A Docker event causes work only for the container that it names, and for the containers in its
+//! network namespace. Registrations stay unchanged while Docker is unreachable.
 //!
 //! Several nodes may watch the same engine. Each node writes only missing data, and corrects another node's
 //! writes only every few seconds, so that two nodes that disagree cannot flood the cluster with writes.
@@ -37,7 +37,7 @@ use super::{
     catalog::{LabelCatalog, LabelChanges},
     container::Container,
     engine::{Engine, Event, EventKind},
-    names,
+    names, network_namespace,
     records::{self, Record},
     status::{Notice, Status},
 };
@@ -211,6 +211,15 @@ impl Reporter {
     }
 }
 
+/// Removes a container's addresses if the owner of its network namespace has received a stop signal. The engine
+/// reports the owner as running until it has exited, and may then reassign its addresses at once.
+fn disconnect_if_owner_stops(mut container: Container, stopping: &BTreeMap<String, Instant>) -> Container {
+    if container.network_owner.as_ref().is_some_and(|owner| stopping.contains_key(owner)) {
+        network_namespace::disconnect(&mut container);
+    }
+    container
+}
+
 impl<'a> EngineSession<'a> {
     async fn from_running_containers(
         reporter: &'a Reporter,
@@ -233,7 +242,7 @@ impl<'a> EngineSession<'a> {
         containers
             .into_iter()
             .filter(|container| !stopping.contains_key(&container.id))
-            .for_each(|container| wanted.insert(container));
+            .for_each(|container| wanted.insert(disconnect_if_owner_stops(container, stopping)));
         let (changed, labels_awaiting_routes) = Default::default();
         let catalog = LabelCatalog::default();
         let mut session = Self {
@@ -292,6 +301,9 @@ impl<'a> EngineSession<'a> {
 
     async fn inspect_changed_containers(&mut self) {
         let mut ids = mem::take(&mut self.changed);
+        let members = self.wanted.network_members(|owner| ids.contains(owner));
+        let members: Vec<String> = members.map(|member| member.id.clone()).collect();
+        ids.extend(members);
         self.failed_inspections.retain(|id| !ids.contains(id));
         ids.retain(|id| !self.stopping.contains_key(id));
         let (read, failed_inspections) = self.engine.inspect_containers(ids.into_iter().collect()).await;
@@ -306,7 +318,7 @@ impl<'a> EngineSession<'a> {
                         };
                         self.wanted.set_location(location);
                     }
-                    self.wanted.insert(container);
+                    self.wanted.insert(disconnect_if_owner_stops(container, self.stopping));
                 }
                 Some(_) => self.wanted.stop(&id),
                 None => self.wanted.destroy(&id),

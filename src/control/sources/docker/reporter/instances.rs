@@ -15,6 +15,9 @@ use crate::control::sources::docker::{
 /// The highest weight that the registry accepts.
 const WEIGHT_MAX: u16 = 1000;
 
+const LOST_NETWORK_WARNING: &str = "the container has no network, because the container in its `network_mode` has \
+    stopped, restarted or been replaced: start that container, then restart or recreate this one";
+
 /// An instance that should be registered.
 #[derive(Debug)]
 pub(super) struct DesiredInstance {
@@ -119,9 +122,13 @@ impl InstanceBuilder {
         }
         for (service, port) in &reading.ports {
             let mut report = |text: &str| notices.push(Notice::new(&container.name, text));
-            let Some(port) = port.or(container.default_port()) else {
+            if container.has_lost_network {
+                report(LOST_NETWORK_WARNING);
+                continue;
+            }
+            let Some(port) = port.or(container.default_port) else {
                 report(
-                    "the container exposes no port: name one with the label `gogate.port` or `….loadbalancer.server.port`",
+                    "the container exposes no port of its own: name one with the label `gogate.port` or `….loadbalancer.server.port`",
                 );
                 continue;
             };

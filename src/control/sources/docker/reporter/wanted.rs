@@ -19,7 +19,7 @@ use crate::{
         address::NodeLocation,
         container::Container,
         labels::{self, Labels},
-        records,
+        network_namespace, records,
         status::Notice,
     },
 };
@@ -170,7 +170,8 @@ impl<'a> DesiredState<'a> {
         self.pending.digests.insert(digest);
     }
 
-    /// Removes a container that has stopped or is stopping. Its labels keep their names in case it restarts.
+    /// Removes a container that has stopped or is stopping. Its labels keep their names in case it restarts. The
+    /// containers in its network namespace lose their addresses.
     pub(super) fn stop(&mut self, id: &str) {
         if let Some(RunningContainer { container, digest: Some(digest), .. }) = self.containers.get(id) {
             let stopped = StoppedContainer {
@@ -182,6 +183,25 @@ impl<'a> DesiredState<'a> {
             self.stopped.insert(id.to_owned(), stopped);
         }
         self.remove(id);
+        self.disconnect_network_members(id);
+    }
+
+    /// Returns the containers that have joined the network namespace of a container for which `is_owner` is true.
+    pub(super) fn network_members(
+        &self,
+        is_owner: impl Fn(&str) -> bool,
+    ) -> impl Iterator<Item = &Container> {
+        let containers = self.containers.values().map(|running| &running.container);
+        containers.filter(move |container| container.network_owner.as_deref().is_some_and(&is_owner))
+    }
+
+    fn disconnect_network_members(&mut self, owner: &str) {
+        let members = self.network_members(|id| id == owner).filter(|member| !member.has_lost_network);
+        let members: Vec<Container> = members.cloned().collect();
+        for mut member in members {
+            network_namespace::disconnect(&mut member);
+            self.insert(member);
+        }
     }
 
     /// Removes a container that no longer exists.
