@@ -1,6 +1,8 @@
 //! Tests of the `cache` policy on one node. A response is made stale by its `Age`, so that no test waits for
 //! expiry.
 
+mod users;
+
 use std::{net::SocketAddr, sync::mpsc, time::Duration};
 
 use crate::upstream::{Gateway, Message, Peer, TIMEOUT, Upstream, eventually, yaml};

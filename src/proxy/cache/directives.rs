@@ -4,6 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use http::{HeaderMap, HeaderName, header};
 
+use crate::proxy::head::cache_control::overrides_cache_control;
+
 /// Larger numbers of seconds are reduced to this value (RFC 9111, section 1.2.2).
 const SECONDS_MAX: u64 = 1 << 31;
 
@@ -25,15 +27,33 @@ pub(super) struct CacheControl {
 
 impl CacheControl {
     pub(super) fn parse(headers: &HeaderMap) -> Self {
+        let mut control = Self::parse_header(headers, &header::CACHE_CONTROL);
+        // Applications that predate `Cache-Control` mark their dynamic pages with `Pragma`.
+        control.no_cache |= !headers.contains_key(header::CACHE_CONTROL)
+            && list_items(headers, &header::PRAGMA).any(|item| item.eq_ignore_ascii_case(b"no-cache"));
+        control
+    }
+
+    /// Also applies the restrictions in headers for CDNs, such as `CDN-Cache-Control`. Their permissions and
+    /// lifetimes are ignored, because they may rely on purges that only the CDN receives.
+    pub(super) fn parse_response(headers: &HeaderMap) -> Self {
+        let mut control = Self::parse(headers);
+        for name in headers.keys().filter(|name| overrides_cache_control(name)) {
+            let targeted = Self::parse_header(headers, name);
+            // `no-store` counts as `private`, so that `must-understand` in `Cache-Control` cannot cancel it.
+            control.private |= targeted.private || targeted.no_store;
+            control.no_cache |= targeted.no_cache;
+        }
+        control
+    }
+
+    fn parse_header(headers: &HeaderMap, name: &HeaderName) -> Self {
         let mut control = Self::default();
-        for directive in list_items(headers, &header::CACHE_CONTROL) {
+        for directive in list_items(headers, name) {
             let mut halves = directive.splitn(2, |byte| *byte == b'=');
             let name = halves.next().unwrap_or_default().trim_ascii().to_ascii_lowercase();
             control.add(&name, halves.next().unwrap_or_default());
         }
-        // Applications that predate `Cache-Control` mark their dynamic pages with `Pragma`.
-        control.no_cache |= !headers.contains_key(header::CACHE_CONTROL)
-            && list_items(headers, &header::PRAGMA).any(|item| item.eq_ignore_ascii_case(b"no-cache"));
         control
     }
 

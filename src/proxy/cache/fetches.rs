@@ -28,7 +28,7 @@ pub(crate) enum FetchResult {
 }
 
 /// Identifies the requests for a URL that are expected to receive the same response.
-pub(super) type RequestGroup = (Partition, Credentials, Variant);
+pub(super) type RequestGroup = (Partition, Credentials, Option<Variant>);
 
 /// Waits for the fetch of another request.
 #[derive(Debug, Clone)]

@@ -38,7 +38,7 @@ impl Freshness {
         settings: &Cache,
         delay: Duration,
     ) -> Option<Self> {
-        let control = CacheControl::parse(headers);
+        let control = CacheControl::parse_response(headers);
         if !is_storable(status, headers, &control) {
             return None;
         }

@@ -4,6 +4,8 @@
 //! `exchange::caching` connects it to requests and services.
 
 pub(super) mod conditional;
+pub(super) mod credential_headers;
+pub(super) mod digest;
 mod directives;
 pub(super) mod fetches;
 mod file_copy;
@@ -14,4 +16,4 @@ pub(super) mod request;
 pub(super) mod response;
 pub(super) mod status;
 pub(super) mod store;
-mod variant;
+pub(super) mod variant;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use http::{HeaderMap, HeaderName, header};
+use http::{HeaderMap, header};
 
-use super::directives::CacheControl;
+use super::{credential_headers::is_credential_header, digest::Digest, directives::CacheControl};
 
 /// Identifies the stored responses that a request may receive, apart from `Vary`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -30,6 +30,8 @@ pub(crate) struct Partition {
     pub(crate) has_origin: bool,
     /// The URL before [`normalize_escapes`], if that differs. A service may redirect from one spelling to another.
     pub(crate) spelling: Option<Box<str>>,
+    /// The query that the client sent, if the service receives another query, for example without an API key.
+    pub(crate) presented_query: Option<Digest>,
 }
 
 /// The ways in which a request may identify its user.
@@ -52,18 +54,6 @@ impl Credentials {
     pub(super) fn is_subset_of(self, allowed: Self) -> bool {
         (allowed.cookies || !self.cookies) && (allowed.authentication || !self.authentication)
     }
-}
-
-/// Recognizes credentials by their header's name, because services also verify headers such as `X-Api-Key`,
-/// which the gateway document does not mention.
-fn is_credential_header(name: &HeaderName) -> bool {
-    let name = name.as_str().as_bytes();
-    name.split(|byte| matches!(byte, b'-' | b'_')).any(|word| match word {
-        b"user" => !matches!(name, b"user-agent" | b"sec-fetch-user"),
-        b"key" | b"apikey" | b"token" | b"jwt" | b"secret" | b"password" | b"session" | b"cert"
-        | b"email" => true,
-        _ => word.starts_with(b"auth"),
-    })
 }
 
 /// Returns whether a GET or HEAD request has a header that only the service can evaluate.

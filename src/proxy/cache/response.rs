@@ -9,12 +9,13 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 
 use super::{
+    credential_headers::AuthenticationHeaders,
     directives::list_items,
     file_copy::FileCopy,
     freshness::Freshness,
     memory::{CacheMemory, Reservation},
     request::{CacheKey, Partition},
-    variant::Variant,
+    variant::{Variant, VariantSelector},
 };
 use crate::{config::document::Cache, proxy::net::file_body::FileBody};
 
@@ -46,8 +47,18 @@ pub(crate) struct StoredResponse {
 #[derive(Debug)]
 pub(crate) struct FetchRequest {
     pub(crate) key: CacheKey,
+    /// The headers that the service receives.
     pub(crate) headers: HeaderMap,
+    /// The headers that the client sent, including its credentials. A stored response retains only a digest.
+    pub(crate) presented_headers: HeaderMap,
+    pub(crate) authentication: AuthenticationHeaders,
     pub(crate) settings: Cache,
+}
+
+impl FetchRequest {
+    pub(crate) fn selector(&self) -> VariantSelector<'_> {
+        VariantSelector::new(&self.presented_headers, &self.headers)
+    }
 }
 
 impl StoredHead {
@@ -62,7 +73,8 @@ impl StoredHead {
         let key = &request.key;
         let freshness = Freshness::evaluate(status, headers, &request.settings, delay)
             .filter(|freshness| key.credentials.is_subset_of(freshness.allowed_credentials))?;
-        let variant = Variant::new(&request.headers, headers, key.partition.is_proxied)?;
+        let variant =
+            Variant::new(&request.selector(), headers, &request.authentication, key.partition.is_proxied)?;
         let headers = copy_headers(headers)?;
         let sizes =
             headers.iter().map(|(name, value)| HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len());
@@ -73,7 +85,7 @@ impl StoredHead {
     }
 
     /// Returns whether a request may receive this response, regardless of its age.
-    pub(super) fn matches(&self, key: &CacheKey, request: &HeaderMap) -> bool {
+    pub(super) fn matches(&self, key: &CacheKey, request: &VariantSelector<'_>) -> bool {
         self.partition == key.partition
             && key.credentials.is_subset_of(self.freshness.allowed_credentials)
             && self.variant.matches(request)

@@ -26,6 +26,7 @@ use super::{
     request::CacheKey,
     response::{FetchRequest, StoredHead, StoredResponse},
     status::CacheStatus,
+    variant::VariantSelector,
 };
 use crate::telemetry::metrics::{CACHE_BYTES, CACHE_LIMIT_BYTES, gauge};
 
@@ -115,7 +116,7 @@ impl ResponseCache {
     pub(crate) fn look_up(
         &self,
         key: &CacheKey,
-        request: &HeaderMap,
+        request: &VariantSelector<'_>,
     ) -> Result<Arc<StoredResponse>, CacheStatus> {
         let variants = self.responses.get(key.url.as_str()).ok_or(CacheStatus::UrlMiss)?;
         variants
@@ -152,9 +153,9 @@ impl ResponseCache {
         request: &Arc<FetchRequest>,
         may_wait: bool,
     ) -> MissAction {
-        let (key, started) = (&request.key, Instant::now());
+        let (key, selector, started) = (&request.key, request.selector(), Instant::now());
         let variants = self.responses.peek(key.url.as_str()).unwrap_or_default();
-        let stored = variants.iter().find(|response| response.head.matches(key, &request.headers));
+        let stored = variants.iter().find(|response| response.head.matches(key, &selector));
         if let Some(stored) = stored.filter(|stored| stored.head.freshness.is_fresh(started)) {
             return MissAction::Respond(Arc::clone(stored));
         }
@@ -247,8 +248,8 @@ impl ResponseCache {
 fn request_group(request: &FetchRequest, variants: &Variants) -> RequestGroup {
     let key = &request.key;
     let newest = variants.iter().find(|response| response.head.partition == key.partition);
-    let variant = newest.map(|response| response.head.variant.for_request(&request.headers));
-    (key.partition.clone(), key.credentials, variant.unwrap_or_default())
+    let variant = newest.map(|response| response.head.variant.for_request(&request.selector()));
+    (key.partition.clone(), key.credentials, variant)
 }
 
 impl fmt::Debug for ResponseCache {
@@ -273,13 +274,13 @@ impl Fetch {
 
     /// Stores the response in place of its predecessors, unless it has been purged in the meantime.
     pub(crate) fn store(self, head: StoredHead, body: Bytes) {
-        let FetchRequest { key, headers, .. } = &*self.request;
+        let (key, selector) = (&self.request.key, self.request.selector());
         self.remember_sharing(head.freshness.was_usable_on_arrival());
         let fetches = self.cache.fetches.lock();
         if !fetches.is_outdated(&key.url, &self.registration, &head) {
             self.cache.replace_variants(
                 &key.url,
-                |old| old.matches(key, headers),
+                |old| old.matches(key, &selector),
                 Some(StoredResponse::new(head, body)),
             );
         }
@@ -288,11 +289,11 @@ impl Fetch {
     /// Ends a fetch whose response cannot be stored, and removes the stale response that it supersedes.
     pub(crate) fn discard(mut self) {
         self.stop_sharing();
-        let (FetchRequest { key, headers, .. }, now) = (&*self.request, Instant::now());
+        let (key, selector, now) = (&self.request.key, self.request.selector(), Instant::now());
         let _exclusive = self.cache.fetches.lock();
         self.cache.replace_variants(
             &key.url,
-            |old| old.matches(key, headers) && !old.freshness.is_fresh(now),
+            |old| old.matches(key, &selector) && !old.freshness.is_fresh(now),
             None,
         );
     }

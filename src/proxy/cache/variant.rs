@@ -1,10 +1,13 @@
 //! Selects among the responses for one URL by the request headers that `Vary` names (RFC 9111, section 4.1).
+//!
+//! The headers must match both as the client presented them and as the service receives them. A service may name a
+//! credential that the gateway removes, or an identity header that the gateway adds.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, cell::RefCell, sync::Arc};
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-use super::directives::list_items;
+use super::{credential_headers::AuthenticationHeaders, digest::Digest, directives::list_items};
 
 /// A response that varies by more headers is not stored.
 const VARY_HEADERS_MAX: usize = 32;
@@ -20,18 +23,37 @@ const FORWARDING_HEADERS: [&str; 6] = [
     "x-forwarded-ssl",
 ];
 
-/// The request headers that selected a response, each with its value if the request had the header.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
-pub(super) struct Variant(Vec<(HeaderName, Option<Vec<u8>>)>);
+/// The names of the request headers that selected a response, and a digest of their values.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct Variant {
+    names: Arc<[HeaderName]>,
+    values: Digest,
+}
+
+/// Compares the headers of one request with variants.
+#[derive(Debug)]
+pub(crate) struct VariantSelector<'a> {
+    presented: &'a HeaderMap,
+    forwarded: &'a HeaderMap,
+    /// The variant that was computed last. The responses for a URL usually vary by the same headers, so that a
+    /// lookup hashes the request only once.
+    latest: RefCell<Option<Variant>>,
+}
 
 impl Variant {
     /// Returns `None` if no other request can match the response, as with `Vary: *`.
-    pub(super) fn new(request: &HeaderMap, response: &HeaderMap, is_proxied: bool) -> Option<Self> {
+    pub(super) fn new(
+        request: &VariantSelector<'_>,
+        response: &HeaderMap,
+        authentication: &AuthenticationHeaders,
+        is_proxied: bool,
+    ) -> Option<Self> {
         let parse = |name: &[u8]| HeaderName::from_bytes(name).ok().filter(|_| name != b"*");
         let mut names = list_items(response, &header::VARY).map(parse).collect::<Option<Vec<_>>>()?;
         if names.len() > VARY_HEADERS_MAX {
             return None;
         }
+        authentication.extend_vary(&mut names);
         // These responses depend on the request even if the service forgets to declare that.
         if response.contains_key(header::CONTENT_ENCODING) {
             names.push(header::ACCEPT_ENCODING);
@@ -44,26 +66,38 @@ impl Variant {
         }
         names.sort_by(|one, other| one.as_str().cmp(other.as_str()));
         names.dedup();
-        Some(Self::select(names.iter(), request))
-    }
-
-    fn select<'a>(names: impl Iterator<Item = &'a HeaderName>, request: &HeaderMap) -> Self {
-        Self(names.map(|name| (name.clone(), normalized_value(request, name).map(Cow::into_owned))).collect())
+        Some(request.select(names.into()))
     }
 
     /// Returns the variant that `request` needs, provided that its response varies by the same headers.
-    pub(super) fn for_request(&self, request: &HeaderMap) -> Self {
-        Self::select(self.0.iter().map(|(name, _)| name), request)
+    pub(super) fn for_request(&self, request: &VariantSelector<'_>) -> Self {
+        request.select(Arc::clone(&self.names))
     }
 
-    pub(super) fn matches(&self, request: &HeaderMap) -> bool {
-        self.0.iter().all(|(name, value)| normalized_value(request, name).as_deref() == value.as_deref())
+    pub(super) fn matches(&self, request: &VariantSelector<'_>) -> bool {
+        if self.names.is_empty() {
+            return true;
+        }
+        let mut latest = request.latest.borrow_mut();
+        latest.take_if(|latest| latest.names != self.names);
+        latest.get_or_insert_with(|| self.for_request(request)).values == self.values
     }
 
     pub(super) fn allocated_bytes(&self) -> usize {
-        let texts =
-            self.0.iter().map(|(name, value)| name.as_str().len() + value.as_ref().map_or(0, Vec::len));
-        size_of_val(&self.0[..]) + texts.sum::<usize>()
+        size_of_val(&self.names[..]) + self.names.iter().map(|name| name.as_str().len()).sum::<usize>()
+    }
+}
+
+impl<'a> VariantSelector<'a> {
+    pub(crate) fn new(presented: &'a HeaderMap, forwarded: &'a HeaderMap) -> Self {
+        Self { presented, forwarded, latest: RefCell::new(None) }
+    }
+
+    fn select(&self, names: Arc<[HeaderName]>) -> Variant {
+        let values = names.iter().flat_map(|name| {
+            [normalized_value(self.presented, name), normalized_value(self.forwarded, name)]
+        });
+        Variant { values: Digest::of(values), names }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use http::{HeaderName, header};
+use http::{HeaderMap, HeaderName, header};
 
 use crate::proxy::{
     exchange::{
@@ -11,6 +11,7 @@ use crate::proxy::{
         forward::{ForwardOptions, UpstreamResponse, forward},
         response::{EndpointResponse, Outcome},
     },
+    head::cache_control::overrides_cache_control,
     policy::ErrorPageRequest,
     routing::view::View,
     upstream::{body::RequestBody, outgoing::OutgoingRequest},
@@ -20,7 +21,8 @@ use crate::proxy::{
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Headers that describe the failure or its caching, and therefore come from the original response.
-static PRESERVED_HEADERS: [HeaderName; 8] = [
+static PRESERVED_HEADERS: [HeaderName; 9] = [
+    header::AGE,
     header::ALLOW,
     header::CACHE_CONTROL,
     header::ETAG,
@@ -34,7 +36,7 @@ static PRESERVED_HEADERS: [HeaderName; 8] = [
 /// Replaces an error response with the page for its status. The outcome stays unchanged if there is no page.
 pub(super) async fn replace_error(
     page: Box<ErrorPageRequest>,
-    outcome: Result<Outcome, ProxyError>,
+    mut outcome: Result<Outcome, ProxyError>,
     client: &Client,
     view: &View,
     context: &mut RequestContext,
@@ -70,14 +72,10 @@ pub(super) async fn replace_error(
     let response = response.ok().filter(|page| page.head.status == 200 || page.head.status == status);
     let Some(UpstreamResponse { mut head, exchange }) = response else { return outcome };
     head.status = status;
-    for name in &PRESERVED_HEADERS {
-        head.headers.remove(name);
-        if let Ok(Outcome::Endpoint(original)) = &outcome {
-            head.headers.extend(
-                original.head.headers.get_all(name).iter().map(|value| (name.clone(), value.clone())),
-            );
-        }
-    }
+    let original = outcome.as_mut().ok().filter(|outcome| {
+        matches!(outcome, Outcome::Endpoint(_) | Outcome::Filling(..) | Outcome::Cached(_))
+    });
+    preserve_headers(original.map(|outcome| &*outcome.headers_mut()), &mut head.headers);
     if let Err(error) = &outcome {
         context.count_failure(client, error, request);
     }
@@ -87,4 +85,19 @@ pub(super) async fn replace_error(
         limit: TimeLimit::from(options.idle),
         upload: None,
     }))
+}
+
+/// Gives the page the headers of the service's response that it replaces. Otherwise, a cache in front of the
+/// gateway could reuse one user's error for other users.
+fn preserve_headers(original: Option<&HeaderMap>, page: &mut HeaderMap) {
+    let is_preserved = |name: &HeaderName| PRESERVED_HEADERS.contains(name) || overrides_cache_control(name);
+    while let Some(name) = page.keys().find(|name| is_preserved(name)).cloned() {
+        page.remove(name);
+    }
+    // The page keeps its own `Vary` too, because the response depends on the choices of both services.
+    for (name, value) in original.into_iter().flatten() {
+        if is_preserved(name) || name == header::VARY {
+            page.append(name, value.clone());
+        }
+    }
 }

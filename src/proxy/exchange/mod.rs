@@ -212,12 +212,14 @@ async fn run_request_pipeline(
     let upstream = &view.upstreams[branch.upstream];
     let mut options = forward_options(view, upstream, parts, &request, context);
     let mut uncached = None;
-    if let Some(policy) = request.policies.and_then(|policies| policies.cache())
+    if let Some(cache) = request.cache.take()
         && request.upgrade.is_none()
     {
+        let (policy, presented_headers) = *cache;
         let lookup = CacheLookup {
             policy,
             parts: &mut *parts,
+            presented_headers,
             request: &request,
             has_body: body.is_some(),
             share_fingerprint: context.share_edits.as_ref().map_or(0, |edits| edits.fingerprint),

@@ -19,7 +19,7 @@ use crate::proxy::{
         origin,
         path::PathInterpretations,
     },
-    policy::{self, RoutePolicies},
+    policy::{self, CachePolicy, RoutePolicies},
     routing::{
         action::{Action, CompiledRoute},
         listener_routes::ListenerRoutes,
@@ -53,6 +53,8 @@ pub(super) struct RoutedRequest<'a> {
     pub(super) is_preflight: bool,
     /// The headers for mirrors, if the policies of a split's share have since edited the request's own.
     pub(super) mirrored_headers: Option<Box<HeaderMap>>,
+    /// The route's `cache` policy, if it has one, and the headers before the gateway removed or added any.
+    pub(super) cache: Option<Box<(&'a CachePolicy, HeaderMap)>>,
 }
 
 impl<'a> RoutedRequest<'a> {
@@ -95,6 +97,9 @@ impl<'a> RoutedRequest<'a> {
             host,
             is_plain: false,
             mirrored_headers: None,
+            cache: policies
+                .and_then(|policies| policies.cache())
+                .map(|policy| Box::new((policy, parts.headers.clone()))),
             body_bytes_min,
             body_bytes_max,
             until: route.timeout.into_iter().chain(call_time).min().map(after),

@@ -3,7 +3,7 @@
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 /// Returns whether a header takes precedence over `Cache-Control`, as `CDN-Cache-Control` does (RFC 9213).
-fn overrides_cache_control(name: &HeaderName) -> bool {
+pub(crate) fn overrides_cache_control(name: &HeaderName) -> bool {
     name.as_str().ends_with("-cache-control")
         || matches!(name.as_str(), "surrogate-control" | "edge-control" | "x-accel-expires")
 }

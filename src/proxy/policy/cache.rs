@@ -1,8 +1,13 @@
 //! The `cache` policy's view of the other policies of its route. `exchange::caching` uses the result.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::{
+    hash::{DefaultHasher, Hash, Hasher},
+    sync::Arc,
+};
 
-use crate::config::document::{Cache, HeaderEdit, PolicyKind};
+use http::HeaderName;
+
+use crate::config::document::{Cache, Document, HeaderEdit, PolicyKind};
 
 #[derive(Debug)]
 pub(crate) struct CachePolicy {
@@ -12,11 +17,13 @@ pub(crate) struct CachePolicy {
     pub(crate) fingerprint: u64,
     /// Whether a policy of the route may identify the user.
     pub(crate) authenticates: bool,
+    /// The headers from which the route's policies read credentials.
+    pub(crate) credential_headers: Arc<[HeaderName]>,
     pub(crate) compresses: bool,
 }
 
 impl CachePolicy {
-    pub(super) fn new(settings: &Cache, kinds: &[(&str, &PolicyKind)]) -> Self {
+    pub(super) fn new(settings: &Cache, kinds: &[(&str, &PolicyKind)], document: &Document) -> Self {
         let (mut hasher, mut authenticates) = (DefaultHasher::new(), false);
         for (_, kind) in kinds {
             match kind {
@@ -50,6 +57,15 @@ impl CachePolicy {
         }
         authenticates.hash(&mut hasher);
         let compresses = kinds.iter().any(|(_, kind)| matches!(kind, PolicyKind::Compress(_)));
-        Self { settings: settings.clone(), fingerprint: hasher.finish(), authenticates, compresses }
+        let methods = kinds.iter().flat_map(|(name, kind)| kind.ways(name, &document.policies));
+        let places = methods.flat_map(|(_, method)| method.credential_places());
+        let credential_headers = places.filter_map(|place| place.field()).collect();
+        Self {
+            settings: settings.clone(),
+            fingerprint: hasher.finish(),
+            authenticates,
+            credential_headers,
+            compresses,
+        }
     }
 }

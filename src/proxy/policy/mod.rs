@@ -143,7 +143,7 @@ policy_order! { |document, route, name, kind|
     RequestId(settings) => route.policies.after_auth.push(request_id::request_step(settings.header.clone())),
     RequestHeaders(edit) => route.policies.after_auth.push(headers::request_step(edit)),
     Buffer(buffer) => route.policies.buffered_body_bytes_max = Some(buffer.request),
-    Cache(settings) => route.policies.cache = Some(Box::new(CachePolicy::new(settings, route.kinds))),
+    Cache(settings) => route.policies.cache = Some(Box::new(CachePolicy::new(settings, route.kinds, document))),
 
     // The entries from here on apply to the response. They run after the route's action, and after the
     // cookies of `forward_auth` and the rate limit headers have been added.

@@ -124,7 +124,7 @@ impl Miss {
     /// Repeats the lookup, because the stale response may have been purged during the request.
     fn stale_fallback(&self, cache: &ResponseCache) -> Option<Response<Bytes>> {
         let now = Instant::now();
-        let stored = cache.look_up(&self.request.key, &self.request.headers).ok()?;
+        let stored = cache.look_up(&self.request.key, &self.request.selector()).ok()?;
         let mut response = stored.head.freshness.is_usable_on_error(now).then(|| stored.to_response(now))?;
         adapt_to_request(&mut response, &self.request.headers, self.is_head);
         Some(response)

@@ -1,8 +1,8 @@
 //! Answers a request from the cache, or prepares it for the service.
 
-use std::{rc::Rc, sync::Arc, time::Instant};
+use std::{mem, rc::Rc, sync::Arc, time::Instant};
 
-use http::{Method, StatusCode, header, request::Parts};
+use http::{HeaderMap, Method, StatusCode, header, request::Parts};
 
 use super::{
     forwarded::{ForwardedRequest, Miss, Validators},
@@ -11,6 +11,8 @@ use super::{
 use crate::proxy::{
     cache::{
         conditional::{adapt_to_request, make_unconditional},
+        credential_headers::AuthenticationHeaders,
+        digest::Digest,
         fetches::{FetchResult, FetchWaiter},
         purge::URL_BYTES_MAX,
         request::{
@@ -19,6 +21,7 @@ use crate::proxy::{
         response::{FetchRequest, StoredResponse},
         status::CacheStatus,
         store::{Fetch, MissAction, ResponseCache},
+        variant::VariantSelector,
     },
     exchange::{forward::ForwardOptions, record::Record, routed::RoutedRequest},
     framing::local_body::{LocalBody, LocalResponse},
@@ -36,6 +39,8 @@ const WAITS_MAX: usize = 3;
 pub(in crate::proxy::exchange) struct CacheLookup<'a> {
     pub(crate) policy: &'a CachePolicy,
     pub(crate) parts: &'a mut Parts,
+    /// The headers that the client sent. `parts` has the headers for the service.
+    pub(crate) presented_headers: HeaderMap,
     pub(crate) request: &'a RoutedRequest<'a>,
     pub(crate) has_body: bool,
     /// The fingerprint of the header edits of a split's share, or 0 if there are none.
@@ -62,7 +67,9 @@ impl<'a> CacheLookup<'a> {
             return Ok(LookupResult::Forward(Box::new(ForwardedRequest::Bypass)));
         }
         let now = self.record.started;
-        match self.cache().look_up(&key, &self.parts.headers) {
+        let found =
+            self.cache().look_up(&key, &VariantSelector::new(&self.presented_headers, &self.parts.headers));
+        match found {
             Ok(stored) if stored.head.freshness.is_fresh(now) => {
                 Ok(self.respond(&stored, CacheStatus::Hit, now))
             }
@@ -81,8 +88,9 @@ impl<'a> CacheLookup<'a> {
         let host = self.request.host.as_ref().and_then(|host| host.to_str().ok()).unwrap_or_default();
         let has_certificate = tls.is_some_and(|tls| tls.certificate.is_some());
         // The path is the client's, because purges name public URLs. The query is the service's, from which
-        // authentication has removed the credentials.
-        let mut url = url_key(is_https, host, self.parts.uri.path(), self.request.uri.query());
+        // authentication has removed the credentials, so that one purge covers the responses of all users.
+        let (presented_query, query) = (self.parts.uri.query(), self.request.uri.query());
+        let mut url = url_key(is_https, host, self.parts.uri.path(), query);
         let spelling = normalize_escapes(&mut url);
         CacheKey {
             url,
@@ -94,6 +102,7 @@ impl<'a> CacheLookup<'a> {
                 is_proxied: self.is_proxied,
                 has_origin: headers.contains_key(header::ORIGIN),
                 spelling,
+                presented_query: (presented_query != query).then(|| Digest::of([presented_query])),
             },
             credentials: Credentials::of_request(headers, self.policy.authenticates || has_certificate),
         }
@@ -112,11 +121,20 @@ impl<'a> CacheLookup<'a> {
     }
 
     async fn resolve_miss(&mut self, key: CacheKey) -> Result<LookupResult, ProxyError> {
-        let (cache, settings) = (self.cache(), self.policy.settings.clone());
-        let request = Arc::new(FetchRequest { key, headers: self.parts.headers.clone(), settings });
+        let cache = self.cache();
+        let request = Arc::new(FetchRequest {
+            key,
+            headers: self.parts.headers.clone(),
+            presented_headers: mem::take(&mut self.presented_headers),
+            authentication: AuthenticationHeaders {
+                credentials: Arc::clone(&self.policy.credential_headers),
+                identity: Arc::clone(&self.request.route.reserved_fields),
+            },
+            settings: self.policy.settings.clone(),
+        });
         let (mut waits, mut last_fetch) = (0, FetchResult::LookUpAgain);
         loop {
-            let (found, now) = (cache.look_up(&request.key, &request.headers), Instant::now());
+            let (found, now) = (cache.look_up(&request.key, &request.selector()), Instant::now());
             if let Some(result) =
                 found.as_ref().ok().and_then(|stored| self.reuse(stored, &request, last_fetch, now))
             {
