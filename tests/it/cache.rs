@@ -169,6 +169,13 @@ fn authentication_precedes_hits_and_restricts_storing() {
 }
 
 #[test]
+fn error_service_does_not_count_as_authentication() {
+    let site = CachedSite::start("cache: { ttl: 1h }, error_service: { service: other }");
+    site.prime("/", "", "");
+    assert_eq!(site.get("/", "").text(), "old");
+}
+
+#[test]
 fn response_policies_apply_to_each_hit() {
     let cors = "cors: { allowed_origins: ['https://a.test', 'https://b.test'] }";
     let site = CachedSite::start(&format!("cache: {{ ttl: 1h }}, {cors}, compress: {{ min_bytes: 0 }}"));

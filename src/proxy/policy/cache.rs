@@ -50,7 +50,8 @@ impl CachePolicy {
                 | PolicyKind::Compress(_)
                 | PolicyKind::GrpcWeb
                 | PolicyKind::HttpsOnly
-                | PolicyKind::ErrorPages(_) => {}
+                | PolicyKind::ErrorPages(_)
+                | PolicyKind::ErrorService(_) => {}
                 // Every other kind counts as authentication, so that a new kind is safe without being listed.
                 _ => authenticates = true,
             }
