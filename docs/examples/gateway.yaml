@@ -188,7 +188,13 @@ policies:
       forward_credential: false
       realm: staff
   company:
-    oidc: { issuer: "https://issuer.example.com", client_id: shop, scopes: [email, groups], require: { groups: staff }, forward_claims: { email: X-Email } }
+    oidc:
+      issuer: https://issuer.example.com
+      client_id: shop
+      scopes: [email, groups]
+      require: { groups: staff }
+      forward_claims: { email: X-Email }
+      trust_unverified_email: false
   sessions:
     forward_auth: { service: api, path: /session, request_headers: [Cookie], response_headers: [X-User], timeout: 2s }
   office: { ip_allow: [10.0.0.0/8, "::1"], ip_deny: [10.0.0.13] }

@@ -1,12 +1,18 @@
 //! Tests single sign-on for routes and for the admin API.
 
+mod console;
+mod refreshes;
+mod unverified;
+mod withdrawal;
+
 use std::{net::SocketAddr, time::Duration};
 
 use gogate::config::{check, node_file, sha256_hex};
 use serde_json::{Value, json};
 
+use self::console::Console;
 use crate::{
-    harness::{TestCluster, call, eventually, gogate},
+    harness::{TestCluster, call, eventually},
     oidc_provider::{Browser, Provider, SITE, now},
 };
 
@@ -38,6 +44,11 @@ fn start(nodes: usize) -> (TestCluster, Provider, SocketAddr) {
     cluster.apply(0, &document(&provider));
     let first = cluster.web(0);
     (cluster, provider, first)
+}
+
+/// Returns so many groups that a session stores only the claims that the document needs.
+fn many_groups() -> Vec<String> {
+    (0..500).map(|number| sha256_hex(number.to_string())[..32].to_owned()).chain(["staff".into()]).collect()
 }
 
 #[track_caller]
@@ -223,10 +234,7 @@ fn a_browser_that_loses_its_session_does_not_loop() {
 #[test]
 fn cookies_stay_bounded_with_abandoned_logins_and_many_groups() {
     let (cluster, provider, node) = start(1);
-    let groups: Vec<String> = (0..500)
-        .map(|number| sha256_hex(number.to_string())[..32].to_owned())
-        .chain(["staff".into()])
-        .collect();
+    let groups = many_groups();
     provider.state.lock().userinfo["groups"] = json!(groups);
     let mut browser = Browser::default();
     for _ in 0..50 {
@@ -290,60 +298,29 @@ fn a_cluster_refreshes_once_and_replicates_a_logout_when_the_quorum_returns() {
 
 #[test]
 fn the_admin_api_maps_groups_to_roles_and_audits_people() {
-    let (mut cluster, provider, mut command) = (TestCluster::prepare(1), Provider::start(), gogate());
-    let (tokens, secret) =
-        (cluster.file(0).with_extension("tokens"), cluster.file(0).with_extension("secret"));
-    std::fs::write(
-        &tokens,
-        format!("tokens: [{{ name: root, role: admin, sha256: '{}' }}]", sha256_hex("root")),
-    )
-    .unwrap();
-    std::fs::write(&secret, sha256_hex("peers")).unwrap();
-    command.env("GOGATE_ADMIN_TOKENS_FILE", tokens).env("GOGATE_PEER_SECRET_FILE", secret);
-    let issuer = format!("http://{}", provider.address);
-    for (key, value) in
-        [("ISSUER", &*issuer), ("CLIENT_ID", "gateway"), ("CONSOLE_URL", SITE), ("ROLES_WRITE", "staff")]
-    {
-        command.env(format!("GOGATE_ADMIN_OIDC_{key}"), value);
-    }
-    cluster.start_node_with_command(0, command);
-    cluster.wait_until_ready();
-    let admin = cluster.admin(0);
-    let post = |step: &str, body: Value| {
-        call(admin, "POST", &format!("/v1/login{step}"), &[], &body.to_string()).unwrap()
-    };
-    let status = |token: &Value, method: &str, path: &str, body: &str| {
-        call(admin, method, path, &[("x-gogate-token", token.as_str().unwrap())], body).unwrap().status
-    };
-    let log_in = || {
-        let begun = eventually(TIMEOUT, "a login begins", || {
-            let response = call(admin, "POST", "/v1/login", &[], "").unwrap();
-            if response.status == 200 { Ok(response.json()) } else { Err(response.text()) }
-        });
-        post(
-            "/finish",
-            json!({ "pending": begun["pending"], "query": provider.approve(begun["url"].as_str().unwrap()) }),
-        )
-    };
-
+    let provider = Provider::start();
+    let console = Console::start(&provider, &[("ROLES_WRITE", "staff")]);
     provider.issue_expiring_tokens();
-    let expired = log_in().json()["token"].take();
-    assert_eq!(status(&expired, "GET", "/v1/caller", ""), 401);
-    let token = post("/refresh", json!({ "token": expired })).json()["token"].take();
-    assert_eq!(status(&token, "PUT", "/v1/config", &document(&provider)), 200);
-    assert_eq!(status(&token, "GET", "/v1/cluster/backup", ""), 403);
-    cluster.await_log(0, &["audit", "oidc:ada@example.com", "/v1/config"], 1);
+    let expired = console.log_in(&provider).json()["token"].take();
+    assert_eq!(console.status(&expired, "GET", "/v1/caller", ""), 401);
+    let token = console.post("/refresh", &json!({ "token": expired })).json()["token"].take();
+    assert_eq!(console.status(&token, "PUT", "/v1/config", &document(&provider)), 200);
+    assert_eq!(console.status(&token, "GET", "/v1/cluster/backup", ""), 403);
+    console.cluster.await_log(0, &["audit", "oidc:ada@example.com", "/v1/config"], 1);
 
     provider.state.lock().overrides = Value::Null;
-    for cookie in Browser::logged_in(cluster.web(0), &provider).cookies.values() {
-        assert_eq!(status(&json!(format!("gogate-session.{cookie}")), "GET", "/v1/caller", ""), 401);
+    for cookie in Browser::logged_in(console.cluster.web(0), &provider).cookies.values() {
+        assert_eq!(console.status(&json!(format!("gogate-session.{cookie}")), "GET", "/v1/caller", ""), 401);
     }
-    assert_eq!(post("/end", json!({ "token": token })).status, 204);
-    assert_eq!(status(&token, "GET", "/v1/caller", ""), 401);
+    assert_eq!(console.post("/end", &json!({ "token": token })).status, 204);
+    assert_eq!(console.status(&token, "GET", "/v1/caller", ""), 401);
     provider.state.lock().userinfo["groups"] = json!(["guests"]);
-    assert_eq!(log_in().status, 403);
+    assert_eq!(console.log_in(&provider).status, 403);
     provider.state.lock().refusal = Some((503, "down"));
-    assert_eq!([log_in().status, status(&json!("root"), "GET", "/v1/caller", "")], [503, 200]);
+    assert_eq!(
+        [console.log_in(&provider).status, console.status(&json!("root"), "GET", "/v1/caller", "")],
+        [503, 200]
+    );
 }
 
 #[test]

@@ -30,6 +30,10 @@ pub struct Provider {
 #[derive(Default)]
 pub struct ProviderState {
     pub userinfo: Value,
+    /// The status with which the userinfo endpoint refuses requests.
+    pub userinfo_refusal: Option<u16>,
+    /// Members that replace those of the discovery document.
+    pub metadata: Value,
     /// Claims that replace those of the next ID tokens.
     pub overrides: Value,
     pub breaks_signature: bool,
@@ -38,6 +42,13 @@ pub struct ProviderState {
     pub refusal: Option<(u16, &'static str)>,
     /// Every refresh token that the provider has received.
     pub refreshes: Vec<String>,
+    /// The parameter `scope` of every refresh, or an empty string if it was missing.
+    pub refresh_scopes: Vec<String>,
+    /// The `scope` of the token responses.
+    pub granted_scope: Option<&'static str>,
+    /// The error code with which the token endpoint refuses a request that has `scope`.
+    pub scope_refusal: Option<&'static str>,
+    pub refreshes_without_id_token: bool,
     pub requests: usize,
     issuer: String,
     codes: HashMap<String, HashMap<String, String>>,
@@ -51,6 +62,11 @@ pub struct Browser {
 
 pub fn now() -> f64 {
     UNIX_EPOCH.elapsed().unwrap().as_secs() as f64
+}
+
+/// Adds the members of `more` to the JSON object `object`.
+pub fn extend(object: &mut Value, more: &Value) {
+    object.as_object_mut().unwrap().extend(more.as_object().cloned().unwrap_or_default());
 }
 
 fn parse_form(text: &str) -> HashMap<String, String> {
@@ -88,10 +104,16 @@ impl Provider {
         format!("code={code}&state={state}")
     }
 
-    /// Makes the next ID tokens valid for less than a millisecond, so that the next request needs a refresh.
+    /// Makes the ID tokens of the next logins valid for less than a millisecond, so that the next request needs a
+    /// refresh.
     pub fn issue_expiring_tokens(&self) {
-        let now = now();
-        self.state.lock().overrides = json!({ "iat": now, "exp": now + 0.0001 });
+        self.issue_tokens_valid_for(0.0001);
+    }
+
+    pub fn issue_tokens_valid_for(&self, seconds: f64) {
+        let (now, mut state) = (now(), self.state.lock());
+        state.overrides["iat"] = now.into();
+        state.overrides["exp"] = (now + seconds).into();
     }
 }
 
@@ -114,15 +136,16 @@ impl ProviderState {
     /// Returns `None` for a request to the service.
     fn respond(&mut self, path: &str, body: &str) -> Option<(u16, Value)> {
         let url = |path: &str| format!("{}{path}", self.issuer);
-        let discovery = json!({
+        let mut discovery = json!({
             "issuer": url(""), "authorization_endpoint": url("/authorize"), "token_endpoint": url("/token"),
             "jwks_uri": url("/keys"), "userinfo_endpoint": url("/userinfo"), "end_session_endpoint": url("/logout"),
             "id_token_signing_alg_values_supported": ["EdDSA"],
         });
+        extend(&mut discovery, &self.metadata);
         let response = match path {
             "/.well-known/openid-configuration" => (200, discovery),
             "/keys" => (200, json!({ "keys": [eddsa_jwk(&self.key_id)] })),
-            "/userinfo" => (200, self.userinfo.clone()),
+            "/userinfo" => (self.userinfo_refusal.unwrap_or(200), self.userinfo.clone()),
             "/token" => self.issue_tokens(&parse_form(body)),
             _ => return None,
         };
@@ -130,10 +153,14 @@ impl ProviderState {
         Some(response)
     }
 
-    /// A refresh returns no ID token, which OpenID Connect allows.
+    /// A refresh returns an ID token only if it has the scope `openid`, which OpenID Connect allows.
     fn issue_tokens(&mut self, form: &HashMap<String, String>) -> (u16, Value) {
         self.refreshes.extend(form.get("refresh_token").cloned());
-        if let Some((status, error)) = self.refusal {
+        let scope = form.get("scope");
+        self.refresh_scopes.extend(form.get("refresh_token").map(|_| scope.cloned().unwrap_or_default()));
+        if let Some((status, error)) =
+            self.refusal.or(scope.and(self.scope_refusal).map(|error| (400, error)))
+        {
             return (status, json!({ "error": error }));
         }
         let mut tokens = json!({ "token_type": "bearer", "access_token": "a", "refresh_token": self.requests.to_string() });
@@ -144,16 +171,27 @@ impl ProviderState {
             else {
                 return (400, json!({ "error": "invalid_grant" }));
             };
-            tokens["id_token"] = self.id_token(&request["nonce"]).into();
+            let mut claims = self.id_claims();
+            claims["nonce"] = request["nonce"].as_str().into();
+            extend(&mut claims, &self.overrides);
+            tokens["id_token"] = self.sign(claims).into();
+        } else if !self.refreshes_without_id_token && scope.is_some_and(|scope| scope.contains("openid")) {
+            let mut claims = self.id_claims();
+            extend(&mut claims, &self.overrides);
+            extend(&mut claims, &json!({ "iat": now(), "exp": now() + 3600.0 }));
+            tokens["id_token"] = self.sign(claims).into();
+        }
+        if let Some(scope) = self.granted_scope {
+            tokens["scope"] = scope.into();
         }
         (200, tokens)
     }
 
-    fn id_token(&self, nonce: &str) -> String {
-        let mut claims = json!({
-            "iss": self.issuer, "sub": "ada", "aud": "gateway", "iat": now(), "exp": now() + 3600.0, "nonce": nonce, "team": "blue",
-        });
-        claims.as_object_mut().unwrap().extend(self.overrides.as_object().cloned().unwrap_or_default());
+    fn id_claims(&self) -> Value {
+        json!({ "iss": self.issuer, "sub": "ada", "aud": "gateway", "iat": now(), "exp": now() + 3600.0, "team": "blue" })
+    }
+
+    fn sign(&self, claims: Value) -> String {
         let header = json!({ "alg": "EdDSA", "kid": self.key_id });
         let message = [header, claims].map(|json| URL_SAFE_NO_PAD.encode(json.to_string())).join(".");
         let key = EncodingKey::from_ed_pem(include_bytes!("../data/ed25519.private.pem")).unwrap();

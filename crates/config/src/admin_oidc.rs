@@ -33,6 +33,8 @@ section! {
         groups_claim: String = open(TEXT).or("groups"),
         /// The claim that names a person in the audit log. If it is missing, `sub` is used.
         name_claim: String = open(TEXT).or("email"),
+        /// Accepts an email address or a phone number that the provider marks as unverified.
+        trust_unverified_email: bool = open(BOOLEAN).or("false"),
         /// The audiences that an ID token may have in addition to `client_id`.
         trusted_audiences: Vec<String> = open(list("audiences", TEXT)).or_empty(),
         /// The scopes to request in addition to `openid`.

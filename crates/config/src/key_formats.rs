@@ -22,7 +22,7 @@ const FIRST_RELEASED_FORMAT: u8 = 4;
 /// The configuration keys that each storage format version introduced. `*` matches any name or list item, and
 /// a key includes its nested keys. A test compares this table with the JSON Schemas of past releases, so that
 /// no new key is forgotten. A step in angle brackets matches a value of that kind.
-const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 3] = [
+const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 4] = [
     (
         5,
         &[
@@ -137,6 +137,7 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 3] = [
             "services.*.tls.subject_alt_names",
         ],
     ),
+    (8, &["policies.*.oidc.trust_unverified_email"]),
 ];
 
 /// Checks that `document` uses no configuration key that needs a newer storage format than the cluster's

@@ -17,8 +17,8 @@ use crate::{
         tokens::{Credential, Proof, Role},
     },
     proxy::oidc::{
-        ClientSettings, NeededClaims, Provider, RelyingParty, Session, SessionId, SessionKey, Sessions,
-        has_any_value,
+        ClaimMap, ClientSettings, NeededClaims, Provider, RelyingParty, Session, SessionId, SessionKey,
+        Sessions, has_any_value,
     },
 };
 
@@ -53,6 +53,7 @@ impl AdminLogin {
     ) -> Result<Self, String> {
         let mut needed_claims = NeededClaims::default();
         needed_claims.add_whole(&settings.name_claim);
+        // The flag is part of the fingerprint, which must equal that of release 0.4.0 during an upgrade.
         needed_claims.add_whole("email_verified");
         settings
             .roles
@@ -68,6 +69,7 @@ impl AdminLogin {
             session_lifetime: settings.session_lifetime,
             clock_skew: settings.clock_skew,
             needed_claims,
+            trusts_unverified: settings.trust_unverified_email,
         };
         let provider = Provider::new(settings.issuer.clone(), settings.ca_file.clone(), settings.allow_http)?;
         Ok(Self { settings: settings.clone(), party: RelyingParty::new(provider, client), sessions })
@@ -78,11 +80,11 @@ impl AdminLogin {
     }
 
     pub(super) fn authenticate(&self, token: &[u8]) -> Result<(Credential, SessionWatch), ApiError> {
-        let session = self.read_token(token)?;
+        let session = self.open_session(token)?;
         let watch = SessionWatch {
             sessions: Arc::clone(&self.sessions),
             id: session.id,
-            expires_ms: session.expires_ms,
+            expires_ms: self.party.valid_until_ms(&session),
         };
         watch.check()?;
         let credential = Credential {
@@ -99,27 +101,27 @@ impl AdminLogin {
 
     /// Returns the highest role of the person's groups, or the reason why there is none.
     pub(super) fn role(&self, session: &Session) -> Result<Role, String> {
-        let claim = &self.settings.groups_claim;
-        let found =
-            self.settings.roles.by_rank().find(|(_, groups)| has_any_value(&session.claims, claim, groups));
+        let (claim, claims) = (&self.settings.groups_claim, self.claims(session));
+        let found = self.settings.roles.by_rank().find(|(_, groups)| has_any_value(&claims, claim, groups));
         found.map(|(role, _)| role).ok_or_else(|| {
-            format!("the claim `{claim}` of `{}` has no group of `admin.oidc.roles`", self.name(session))
+            let is_unverified =
+                !claims.contains_key(claim) && session.trusted_claims(true).contains_key(claim);
+            let problem =
+                if is_unverified { "is not verified" } else { "has no group of `admin.oidc.roles`" };
+            format!("the claim `{claim}` of `{}` {problem}", self.name(session))
         })
     }
 
     pub(super) fn name(&self, session: &Session) -> String {
-        let claim = &self.settings.name_claim;
-        // An unverified address could be that of another person.
-        // Some providers send the claim as a string.
-        let is_false = |value: &Value| value.as_bool() == Some(false) || value.as_str() == Some("false");
-        let is_unverified = claim == "email" && session.claims.get("email_verified").is_some_and(is_false);
-        let name = session
-            .claims
-            .get(claim)
-            .and_then(Value::as_str)
-            .filter(|name| !name.is_empty() && !is_unverified);
+        let claims = self.claims(session);
+        let name =
+            claims.get(&self.settings.name_claim).and_then(Value::as_str).filter(|name| !name.is_empty());
         let name = name.unwrap_or(session.subject()).chars().filter(|character| !character.is_control());
         NAME_PREFIX.chars().chain(name.take(NAME_CHARACTERS_MAX)).collect()
+    }
+
+    fn claims(&self, session: &Session) -> ClaimMap {
+        session.trusted_claims(self.settings.trust_unverified_email)
     }
 
     /// Separates the admin API's encrypted values from those of routes, even if both use the same client.
@@ -132,13 +134,15 @@ impl AdminLogin {
     }
 
     /// Returns the session of a token, which may need a refresh.
-    pub(super) fn read_token(&self, token: &[u8]) -> Result<Session, ApiError> {
-        let read = || {
-            self.sessions
-                .key()?
-                .decrypt::<Session>(&self.purpose("session"), token.strip_prefix(TOKEN_PREFIX.as_bytes())?)
-        };
-        read().filter(|session| self.sessions.is_open(&self.party, session)).ok_or_else(session_ended_error)
+    pub(super) fn open_session(&self, token: &[u8]) -> Result<Session, ApiError> {
+        let session =
+            self.decrypt_session(token).filter(|session| self.sessions.is_open(&self.party, session));
+        session.ok_or_else(session_ended_error)
+    }
+
+    /// Returns the session of a token, even if it has ended.
+    pub(super) fn decrypt_session(&self, token: &[u8]) -> Option<Session> {
+        self.sessions.key()?.decrypt(&self.purpose("session"), token.strip_prefix(TOKEN_PREFIX.as_bytes())?)
     }
 }
 

@@ -125,7 +125,7 @@ impl Refresher {
     }
 
     async fn advance(&self, party: &RelyingParty, session: &mut Session) -> Result<(), String> {
-        while session.expires_ms <= wall_clock_ms() {
+        while session.expires_ms() <= wall_clock_ms() {
             match self.find_owner(session).await? {
                 Owner::Caller(revision) => {
                     *session = self.refresh_as_owner(party, session, revision).await?;

@@ -39,6 +39,7 @@ mod resources;
 mod rewrite;
 mod route_policies;
 mod step;
+mod unverified_claims;
 
 use std::sync::Arc;
 

@@ -45,6 +45,8 @@ section! {
         require: Vec<(String, Vec<String>)> = open(fn_parser(parse_required_claims, required_claims_schema)).or_empty(),
         /// Maps claims to the headers that pass them to the service.
         forward_claims: Vec<(String, HeaderName)> = open(fn_parser(parse_forward_claims, string_map_schema)).or_empty(),
+        /// Accepts an email address or a phone number that the provider marks as unverified.
+        trust_unverified_email: bool = open(BOOLEAN).or("false"),
         /// Additional parameters of the authorization request, such as `access_type: offline` for Google.
         login_parameters: Vec<(String, String)> = open(LOGIN_PARAMETERS).or_empty(),
         /// The time after a login at which the session ends, even if it could be refreshed.

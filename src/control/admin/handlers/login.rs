@@ -55,8 +55,9 @@ pub(crate) async fn finish(request: Request<'_>) -> Result<Response, ApiError> {
 
 /// `POST /v1/login/refresh`
 pub(crate) async fn refresh(request: Request<'_>) -> Result<Response, ApiError> {
-    let (login, mut session) = read_session(request).await?;
-    if session.expires_ms <= wall_clock_ms() {
+    let (login, token) = read_token(request).await?;
+    let mut session = login.open_session(token.as_bytes())?;
+    if session.expires_ms() <= wall_clock_ms() {
         session = login.sessions.refresh(&login.party, session).await.ok_or_else(session_ended_error)?;
     }
     session_response(login, &session, None)
@@ -64,7 +65,11 @@ pub(crate) async fn refresh(request: Request<'_>) -> Result<Response, ApiError> 
 
 /// `POST /v1/login/end`
 pub(crate) async fn end(request: Request<'_>) -> Result<Response, ApiError> {
-    let (login, session) = read_session(request).await?;
+    let (login, token) = read_token(request).await?;
+    // A session that this node's settings refuse is ended too, because other nodes may still accept it.
+    let session =
+        login.decrypt_session(token.as_bytes()).filter(|session| !login.sessions.has_ended(&session.id));
+    let session = session.ok_or_else(session_ended_error)?;
     login.sessions.end(session.id).await;
     Ok(audited(response::no_content(), login, &session))
 }
@@ -75,10 +80,10 @@ fn configured_login(context: &Context) -> Result<&AdminLogin, ApiError> {
     })
 }
 
-async fn read_session(request: Request<'_>) -> Result<(&AdminLogin, Session), ApiError> {
+async fn read_token(request: Request<'_>) -> Result<(&AdminLogin, String), ApiError> {
     let login = configured_login(request.context)?;
     let [token] = read_strings(request, ["token"]).await?;
-    Ok((login, login.read_token(token.as_bytes())?))
+    Ok((login, token))
 }
 
 async fn read_strings<const N: usize>(
@@ -99,7 +104,7 @@ fn session_response(
     let key = login.sessions.key().ok_or_else(session_ended_error)?;
     Ok(uncached_json(&api::LoginSession {
         token: login.issue_token(&key, session),
-        expires_at: rfc3339(session.expires_ms),
+        expires_at: rfc3339(login.party.valid_until_ms(session)),
         logout_url,
     }))
 }

@@ -179,7 +179,7 @@ impl BrowserRequest<'_> {
         // If another tab has logged in meanwhile, its session is retained, because a logout ends only the
         // session that is in the cookie.
         if current.is_some_and(|session| {
-            session.expires_ms > wall_clock_ms() && session.subject() == completed.session.subject()
+            session.expires_ms() > wall_clock_ms() && session.subject() == completed.session.subject()
         }) {
             return Ok(target);
         }

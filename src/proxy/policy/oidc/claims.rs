@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
-use crate::config::sha256_hex;
+use crate::{config::sha256_hex, proxy::policy::unverified_claims::VERIFIABLE_CLAIMS};
 
 pub(crate) type ClaimMap = Map<String, Value>;
 
@@ -37,8 +37,12 @@ impl NeededClaims {
         self.compared.entry(claim.to_owned()).or_default().extend_from_slice(values);
     }
 
+    /// Returns whether a claim is needed. A flag such as `email_verified` is needed if its address is.
     pub(super) fn contains(&self, claim: &str) -> bool {
-        claim == "sub" || self.whole.contains(claim) || self.compared.contains_key(claim)
+        let is_read = |name: &str| self.whole.contains(name) || self.compared.contains_key(name);
+        claim == "sub"
+            || is_read(claim)
+            || VERIFIABLE_CLAIMS.iter().any(|verifiable| verifiable.flag == claim && is_read(verifiable.name))
     }
 
     pub(super) fn are_all_in(&self, claims: &ClaimMap) -> bool {

@@ -50,3 +50,13 @@ impl LoginError {
 pub(super) fn quoted(text: &str) -> String {
     format!("`{}`", text.chars().take(QUOTED_CHARACTERS_MAX).collect::<String>().escape_debug())
 }
+
+/// Describes an OAuth error response for the log.
+pub(super) fn describe_refusal(code: &str, description: &str) -> String {
+    let hint = match code {
+        "invalid_client" | "unauthorized_client" => " (check `client_id` and the client secret)",
+        "invalid_scope" => " (check `scopes`)",
+        _ => "",
+    };
+    format!("{} {}{hint}", quoted(code), quoted(description))
+}

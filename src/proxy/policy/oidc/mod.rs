@@ -18,11 +18,13 @@ mod provider;
 mod relying_party;
 mod session;
 mod sessions;
+mod token_response;
+mod userinfo;
 
 pub(crate) use self::{
     browser::{BrowserRequest, is_navigation},
     cache::{Identity, SessionCache},
-    claims::{NeededClaims, has_any_value},
+    claims::{ClaimMap, NeededClaims, has_any_value},
     cookies::LoginCookies,
     ended::EndedSessions,
     endpoints::{LoginEndpoint, LoginEndpoints},

@@ -102,6 +102,7 @@ impl OidcPolicy {
             session_lifetime: settings.session_lifetime,
             clock_skew: settings.clock_skew,
             needed_claims: needed_claims(settings, document),
+            trusts_unverified: settings.trust_unverified_email,
         };
         Ok(Self {
             settings: settings.clone(),
@@ -143,13 +144,13 @@ impl OidcPolicy {
         let key = sessions.key().ok_or_else(no_session)?;
         let session = self.read_session(site, &key).filter(|session| sessions.is_open(&self.party, session));
         let session = session.ok_or_else(no_session)?;
-        if wall_clock_ms() >= session.expires_ms {
+        if wall_clock_ms() >= session.expires_ms() {
             let session = Box::pin(sessions.refresh(&self.party, session)).await.ok_or_else(no_session)?;
             let lines = self.session_cookies(site, &key, &session).map_err(|_| no_session())?;
             set_cookies.extend(lines.into_iter().filter_map(|line| HeaderValue::try_from(line).ok()));
-            return self.authorize(session);
+            return self.authorize(&session);
         }
-        let identity = self.authorize(session)?;
+        let identity = self.authorize(&session)?;
         let cookie = site.jar.get_chunked(self.cookie_name()).unwrap_or_default();
         context.cache.insert(
             CacheKey { policy: self.cache_id, host: site.host, cookie: &cookie },
@@ -160,13 +161,9 @@ impl OidcPolicy {
     }
 
     /// Checks `require`, and builds the identity headers.
-    fn authorize(&self, session: Session) -> Result<Rc<Identity>, Refusal> {
-        if !self
-            .settings
-            .require
-            .iter()
-            .all(|(claim, accepted)| has_any_value(&session.claims, claim, accepted))
-        {
+    fn authorize(&self, session: &Session) -> Result<Rc<Identity>, Refusal> {
+        let claims = session.trusted_claims(self.settings.trust_unverified_email);
+        if !self.settings.require.iter().all(|(claim, accepted)| has_any_value(&claims, claim, accepted)) {
             let error = ProxyError::login(
                 LoginStatus::Denied,
                 "your account does not have access to this page",
@@ -174,8 +171,8 @@ impl OidcPolicy {
             );
             return Err(Refusal { error, cause: RefusalCause::Claims });
         }
-        let expires_ms = session.expires_ms.min(self.party.session_end_ms(&session));
-        let (subject, claims) = (session.subject().to_owned(), Claims::from_map(session.claims));
+        let expires_ms = self.party.valid_until_ms(session);
+        let (subject, claims) = (session.subject().to_owned(), Claims::from_map(claims));
         let forwarded = self.settings.forward_claims.iter();
         let headers = forwarded
             .filter_map(|(claim, name)| Some((name.clone(), claim_to_header_value(claim, &claims)?)))

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use http::{Request, StatusCode, header, request::Builder};
 use http_body_util::Full;
 use serde::Deserialize;
+use serde_json::Value;
 use tokio::sync::Mutex;
 
 use super::error::{LoginError, quoted};
@@ -61,6 +62,9 @@ pub(super) struct Metadata {
     pub(super) end_session_endpoint: Option<String>,
     pub(super) token_endpoint_auth_methods_supported: Option<Vec<String>>,
     pub(super) authorization_response_iss_parameter_supported: Option<bool>,
+    /// The claims that the provider can send. It is only a hint, so any value is accepted.
+    #[serde(default)]
+    pub(super) claims_supported: Value,
     id_token_signing_alg_values_supported: Option<Vec<String>>,
     code_challenge_methods_supported: Option<Vec<String>>,
 }

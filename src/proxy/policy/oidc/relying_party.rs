@@ -9,23 +9,27 @@ use base64::{
     Engine,
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
-use http::{Request, StatusCode, header};
+use http::{Request, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tokio::sync::Semaphore;
 
 use super::{
     claims::{ClaimMap, NeededClaims},
-    error::{LoginError, quoted},
+    error::{LoginError, describe_refusal, quoted},
     id_token::{IdToken, IdTokenRules, TokenBinding},
-    provider::{Discovery, Provider, RequestError},
+    provider::{Discovery, Provider},
     session::{Session, SessionId},
+    token_response::{TokenError, TokenResponse},
+    userinfo::{collect_claims, distrust_lost_flags, fetch_current_claims},
 };
 use crate::{
     clock::wall_clock_ms,
-    config::{StrictJson, document::Secret, sha256, sha256_hex},
-    proxy::head::query::{decode_to_bytes, parameters},
+    config::{document::Secret, sha256, sha256_hex},
+    proxy::{
+        head::query::{decode_to_bytes, parameters},
+        policy::unverified_claims::VerifiableClaim,
+    },
 };
 
 /// How long a user may take to log in at the provider.
@@ -36,6 +40,8 @@ const CONCURRENT_LOGINS_MAX: usize = 256;
 const DEFAULT_TOKEN_LIFETIME: Duration = Duration::from_secs(300);
 /// Longer ID tokens are not used as logout hints, because they would fit neither a cookie nor a URL.
 const LOGOUT_HINT_BYTES_MAX: usize = 3600;
+/// A longer list of granted scopes is not stored in the session, whose refreshes then use the requested scopes.
+const GRANTED_SCOPE_BYTES_MAX: usize = 1024;
 const ESCAPED_IN_FORMS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// The gateway's registration at a provider.
@@ -51,6 +57,7 @@ pub(crate) struct ClientSettings {
     pub(crate) session_lifetime: Duration,
     pub(crate) clock_skew: Duration,
     pub(crate) needed_claims: NeededClaims,
+    pub(crate) trusts_unverified: bool,
 }
 
 /// The gateway in its role as a client of one provider.
@@ -97,17 +104,6 @@ pub(crate) struct RefreshError {
     pub(crate) is_token_unused: bool,
 }
 
-#[derive(Deserialize)]
-struct TokenResponse {
-    access_token: String,
-    token_type: String,
-    id_token: Option<String>,
-    refresh_token: Option<String>,
-    /// Some providers send this number as a string.
-    #[serde(default)]
-    expires_in: Value,
-}
-
 /// Returns a hash of the settings that determine a user's claims. Clients with the same hash share sessions.
 pub(super) fn session_scope(issuer: &str, client_id: &str, scopes: &[String]) -> String {
     sha256_hex(encode_form([("issuer", issuer), ("client", client_id), ("scope", &scope_parameter(scopes))]))
@@ -131,8 +127,13 @@ impl RelyingParty {
     }
 
     /// Returns the Unix time at which this client stops accepting a session, which another policy may have begun.
-    pub(crate) fn session_end_ms(&self, session: &Session) -> u64 {
+    pub(super) fn session_end_ms(&self, session: &Session) -> u64 {
         session.id.ends_ms.min(add_duration(session.id.login_ms, self.client.session_lifetime))
+    }
+
+    /// Returns the Unix time until which this client accepts a session without a refresh.
+    pub(crate) fn valid_until_ms(&self, session: &Session) -> u64 {
+        session.expires_ms().min(self.session_end_ms(session))
     }
 
     /// Returns `false` if the session stores only the claims that another configuration needed.
@@ -190,11 +191,9 @@ impl RelyingParty {
             ("code_verifier", &verifier),
         ];
         let tokens =
-            self.request_tokens(&discovery, &form).await.map_err(|RequestError { error, .. }| {
-                LoginError {
-                    cause: format!("{}; the redirect URI is {}", error.cause, login.redirect_uri),
-                    ..error
-                }
+            self.request_tokens(&discovery, &form).await.map_err(|TokenError { error, .. }| LoginError {
+                cause: format!("{}; the redirect URI is {}", error.cause, login.redirect_uri),
+                ..error
             })?;
         let missing =
             || LoginError::failed("the provider sent no ID token: allow the scope `openid` for this client");
@@ -204,7 +203,8 @@ impl RelyingParty {
         let login_ms = wall_clock_ms();
         let ends_ms = add_duration(login_ms, self.client.session_lifetime);
         let id = SessionId { login_ms, ends_ms, random: rand::random() };
-        let session = self.build_session(id, &discovery, &tokens, id_token).await?;
+        let claims = self.user_claims(&discovery, &tokens, id_token.claims).await?;
+        let session = self.build_session(id, &tokens, claims, id_token.lifetime);
         Ok(CompletedLogin {
             session,
             logout_hint: tokens.id_token.filter(|text| text.len() <= LOGOUT_HINT_BYTES_MAX),
@@ -262,74 +262,101 @@ impl RelyingParty {
         let failure =
             |error: LoginError, is_token_unused| RefreshError { cause: error.cause, is_token_unused };
         let discovery = self.provider.discovery().await.map_err(|error| failure(error, true))?;
-        let form = [
-            ("grant_type", "refresh_token"),
-            ("refresh_token", session.refresh_token.as_deref().unwrap_or_default()),
-        ];
-        let tokens = self.request_tokens(&discovery, &form).await;
+        let grant = ("grant_type", "refresh_token");
+        let token = ("refresh_token", session.refresh_token.as_deref().unwrap_or_default());
+        // Some providers return an ID token only if the request has the scope `openid`. The request must not
+        // name a scope that was not granted (RFC 6749, section 6).
+        let scope = session.granted_scope.clone().unwrap_or_else(|| scope_parameter(&self.client.scopes));
+        let mut tokens = self.request_tokens(&discovery, &[grant, token, ("scope", &scope)]).await;
+        // Other providers refuse the parameter. They have issued nothing then, so the token is still unused.
+        if tokens.as_ref().is_err_and(|refusal| refusal.may_concern_scope) {
+            tokens = self.request_tokens(&discovery, &[grant, token]).await;
+        }
         let tokens = tokens.map_err(|refusal| failure(refusal.error, refusal.had_no_effect))?;
         self.build_successor(session, &discovery, &tokens).await.map_err(|error| failure(error, false))
     }
 
+    /// Builds the next generation of a session. It takes over no claim, because any may have been withdrawn.
     async fn build_successor(
         &self,
         previous: &Session,
         discovery: &Discovery,
         tokens: &TokenResponse,
     ) -> Result<Session, LoginError> {
-        let id_token = match &tokens.id_token {
+        let (needed, subject) = (&self.client.needed_claims, previous.subject());
+        let has_id_token = tokens.id_token.is_some();
+        let (mut claims, lifetime) = match &tokens.id_token {
             Some(text) => {
-                self.validate_id_token(text, discovery, TokenBinding::Subject(previous.subject())).await?
+                let IdToken { claims, lifetime } =
+                    self.validate_id_token(text, discovery, TokenBinding::Subject(subject)).await?;
+                (self.user_claims(discovery, tokens, claims).await?, lifetime)
             }
-            // A refresh need not return an ID token. The claims that userinfo cannot supply are then retained.
-            None => {
-                let mut claims = previous.claims.clone();
-                claims.retain(|name, _| name == "sub" || previous.token_claims.contains(name));
-                IdToken { claims, lifetime: tokens.lifetime().unwrap_or(DEFAULT_TOKEN_LIFETIME) }
-            }
+            None => (
+                fetch_current_claims(discovery, &tokens.access_token, subject).await?,
+                tokens.lifetime().unwrap_or(DEFAULT_TOKEN_LIFETIME),
+            ),
         };
-        let mut next = self.build_session(previous.id, discovery, tokens, id_token).await?;
         // A missing claim was either withdrawn or merely omitted, and only a new login shows which.
-        let is_lost =
-            |name: &&String| self.client.needed_claims.contains(name) && !next.claims.contains_key(*name);
-        if let Some(name) = previous.claims.keys().find(is_lost) {
-            return Err(LoginError::failed(format!("the provider no longer sends the claim `{name}`")));
+        let lost: Vec<&String> = previous.claims.keys().filter(|name| !claims.contains_key(*name)).collect();
+        let lost_claim_error = |name: &str| {
+            let reason = if has_id_token { "" } else { ", because its refresh returns no ID token" };
+            LoginError::failed(format!("the provider no longer sends the claim `{name}`{reason}"))
+        };
+        if let Some(name) = lost.iter().find(|name| needed.contains(name)) {
+            return Err(lost_claim_error(name));
         }
+        let had_flag = |claim: VerifiableClaim| {
+            claim.is_verified(&previous.claims).is_some() || (!has_id_token && previous.may_have_lost_flags())
+        };
+        if let Some(flag) = distrust_lost_flags(&mut claims, needed, had_flag) {
+            return Err(lost_claim_error(flag));
+        }
+        let mut next = self.build_session(previous.id, tokens, claims, lifetime);
         next.generation = previous.generation + 1;
         next.refresh_token = next.refresh_token.or_else(|| previous.refresh_token.clone());
+        next.granted_scope = next.granted_scope.or_else(|| previous.granted_scope.clone());
         next.selected_by = next.selected_by.or_else(|| previous.selected_by.clone());
+        // A later configuration may need the claims that only ID tokens have. It must then cause a new login.
+        if !has_id_token && !lost.is_empty() {
+            next.selected_by = Some(needed.fingerprint());
+        }
         Ok(next)
     }
 
-    /// Combines the claims of the ID token with those of the userinfo endpoint. The ID token takes precedence.
-    async fn build_session(
+    async fn user_claims(
         &self,
-        id: SessionId,
         discovery: &Discovery,
         tokens: &TokenResponse,
-        id_token: IdToken,
-    ) -> Result<Session, LoginError> {
+        id_claims: ClaimMap,
+    ) -> Result<ClaimMap, LoginError> {
+        let ClientSettings { needed_claims, trusts_unverified, .. } = &self.client;
+        collect_claims(discovery, &tokens.access_token, id_claims, needed_claims, *trusts_unverified).await
+    }
+
+    /// Builds the first generation of a session, whose `claims` are valid for at most `lifetime`.
+    fn build_session(
+        &self,
+        id: SessionId,
+        tokens: &TokenResponse,
+        mut claims: ClaimMap,
+        lifetime: Duration,
+    ) -> Session {
         let needed = &self.client.needed_claims;
-        let mut claims = match fetch_userinfo(discovery, &tokens.access_token).await {
-            // OpenID Connect Core, section 5.3.2.
-            Ok(Some(userinfo)) if userinfo.get("sub") != id_token.claims.get("sub") => {
-                return Err(LoginError::failed(
-                    "the userinfo response has another subject than the ID token",
-                ));
-            }
-            Ok(userinfo) => userinfo.unwrap_or_default(),
-            Err(_) if needed.are_all_in(&id_token.claims) => ClaimMap::new(),
-            Err(error) => return Err(error),
-        };
-        let mut token_claims: Vec<String> =
-            id_token.claims.keys().filter(|name| !claims.contains_key(*name)).cloned().collect();
-        claims.extend(id_token.claims);
         let selected_by = needed.select(&mut claims).then(|| needed.fingerprint());
-        token_claims.retain(|name| claims.contains_key(name));
-        let lifetime = tokens.lifetime().unwrap_or(Duration::MAX).min(id_token.lifetime);
-        let expires_ms = add_duration(wall_clock_ms(), lifetime).min(id.ends_ms);
-        let refresh_token = tokens.refresh_token.clone().filter(|token| !token.is_empty());
-        Ok(Session { id, generation: 0, expires_ms, refresh_token, claims, token_claims, selected_by })
+        let lifetime = tokens.lifetime().unwrap_or(Duration::MAX).min(lifetime);
+        let granted_scope = tokens.granted_scopes().map(|scopes| scope_parameter(&scopes)).filter(|scope| {
+            scope.len() <= GRANTED_SCOPE_BYTES_MAX && *scope != scope_parameter(&self.client.scopes)
+        });
+        Session {
+            id,
+            generation: 0,
+            tokens_expire_ms: add_duration(wall_clock_ms(), lifetime).min(id.ends_ms),
+            refresh_token: tokens.refresh_token.clone().filter(|token| !token.is_empty()),
+            granted_scope,
+            claims,
+            selected_by,
+            retains_flags: true,
+        }
     }
 
     async fn validate_id_token(
@@ -349,7 +376,7 @@ impl RelyingParty {
         &self,
         discovery: &Discovery,
         grant: &[(&str, &str)],
-    ) -> Result<TokenResponse, RequestError> {
+    ) -> Result<TokenResponse, TokenError> {
         let (metadata, id, mut form) = (&discovery.metadata, self.client.id.as_str(), grant.to_vec());
         let mut request = Request::post(&metadata.token_endpoint)
             .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
@@ -408,53 +435,6 @@ impl CallbackQuery {
         }
         query
     }
-}
-
-impl TokenResponse {
-    fn parse(status: StatusCode, body: &[u8]) -> Result<Self, RequestError> {
-        let json: Value = serde_json::from_slice(body).unwrap_or_default();
-        if status == StatusCode::OK && json["error"].is_null() {
-            let tokens = Self::deserialize(json)
-                .ok()
-                .filter(|tokens| tokens.token_type.eq_ignore_ascii_case("bearer"));
-            let error = LoginError::failed("the response of the token endpoint has no bearer token");
-            return tokens.ok_or(RequestError { error, had_no_effect: false });
-        }
-        let [code, description] =
-            ["error", "error_description"].map(|name| json[name].as_str().unwrap_or_default());
-        let cause = format!(
-            "the token endpoint responded with status {status}: {}",
-            describe_refusal(code, description)
-        );
-        let error =
-            if code == "invalid_grant" { LoginError::invalid(cause) } else { LoginError::failed(cause) };
-        let is_overloaded = matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
-        Err(RequestError { error, had_no_effect: is_overloaded || code == "invalid_client" })
-    }
-
-    fn lifetime(&self) -> Option<Duration> {
-        let seconds = self.expires_in.as_u64().or_else(|| self.expires_in.as_str()?.parse().ok());
-        seconds.filter(|seconds| *seconds > 0).map(Duration::from_secs)
-    }
-}
-
-/// Returns `None` if the provider has no userinfo endpoint.
-async fn fetch_userinfo(discovery: &Discovery, access_token: &str) -> Result<Option<ClaimMap>, LoginError> {
-    let Some(url) = &discovery.metadata.userinfo_endpoint else { return Ok(None) };
-    let request = Request::get(url).header(header::AUTHORIZATION, format!("Bearer {access_token}"));
-    match serde_json::from_slice(&discovery.client.fetch(request).await?) {
-        Ok(StrictJson(Value::Object(claims))) => Ok(Some(claims)),
-        Ok(_) | Err(_) => Err(LoginError::failed(format!("{url} did not respond with a JSON object"))),
-    }
-}
-
-fn describe_refusal(code: &str, description: &str) -> String {
-    let hint = match code {
-        "invalid_client" | "unauthorized_client" => " (check `client_id` and the client secret)",
-        "invalid_scope" => " (check `scopes`)",
-        _ => "",
-    };
-    format!("{} {}{hint}", quoted(code), quoted(description))
 }
 
 fn scope_parameter(scopes: &[String]) -> String {

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::claims::ClaimMap;
+use crate::proxy::policy::unverified_claims::{VERIFIABLE_CLAIMS, remove_unverified};
 
 /// Identifies a session across its refreshes. Ids are ordered by the time of the login.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -29,17 +30,21 @@ pub(crate) struct Session {
     pub(crate) generation: u64,
     /// The Unix time at which the provider's tokens expire.
     #[serde(rename = "e")]
-    pub(crate) expires_ms: u64,
+    pub(super) tokens_expire_ms: u64,
     #[serde(rename = "r")]
     pub(super) refresh_token: Option<String>,
+    /// The scopes that the provider has granted, if they differ from the requested ones.
+    #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
+    pub(super) granted_scope: Option<String>,
+    /// The user's claims. They include unverified ones, because policies with different settings share a session.
     #[serde(rename = "c")]
-    pub(crate) claims: ClaimMap,
-    /// The names of the claims that were in the ID token but not in the userinfo response.
-    #[serde(rename = "t", default, skip_serializing_if = "Vec::is_empty")]
-    pub(super) token_claims: Vec<String>,
-    /// If the user has too many claims to store, the fingerprint of the rules that selected among them.
+    pub(super) claims: ClaimMap,
+    /// If the session has only some of the user's claims, the fingerprint of the claims that were needed.
     #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
     pub(super) selected_by: Option<String>,
+    /// Whether a selection of claims includes flags such as `email_verified`. Release 0.4.0 omits them.
+    #[serde(rename = "f", default)]
+    pub(super) retains_flags: bool,
 }
 
 impl SessionId {
@@ -58,10 +63,60 @@ impl Session {
     pub(crate) fn subject(&self) -> &str {
         self.claims.get("sub").and_then(Value::as_str).unwrap_or_default()
     }
+
+    /// Returns the Unix time from which the session needs a refresh.
+    pub(crate) fn expires_ms(&self) -> u64 {
+        if self.may_have_lost_flags() { 0 } else { self.tokens_expire_ms }
+    }
+
+    /// Returns the claims that may identify the user or grant access.
+    pub(crate) fn trusted_claims(&self, trusts_unverified: bool) -> ClaimMap {
+        let mut claims = self.claims.clone();
+        if !trusts_unverified {
+            remove_unverified(&mut claims);
+        }
+        claims
+    }
+
+    /// Returns whether the session may hold an unverified address without the flag that marks it.
+    pub(super) fn may_have_lost_flags(&self) -> bool {
+        !self.retains_flags
+            && self.selected_by.is_some()
+            && VERIFIABLE_CLAIMS.iter().any(|claim| claim.lacks_flag(&self.claims))
+    }
 }
 
 impl fmt::Debug for Session {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Session").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn session_of_v0_4(claims: &Value, selected_by: Option<&str>) -> Session {
+        let id = json!({ "l": 1, "e": 9, "r": 2 });
+        let session =
+            json!({ "i": id, "g": 0, "e": 5, "r": null, "c": claims, "t": ["team"], "s": selected_by });
+        serde_json::from_value(session).unwrap()
+    }
+
+    #[test]
+    fn a_session_of_v0_4_loses_its_unverified_address_without_a_refresh() {
+        let session = session_of_v0_4(&json!({ "email": "ada@example.com", "email_verified": false }), None);
+        assert_eq!(session.expires_ms(), 5);
+        assert!(!session.trusted_claims(false).contains_key("email"));
+    }
+
+    #[test]
+    fn a_session_of_v0_4_needs_a_refresh_only_if_its_selection_may_have_dropped_a_flag() {
+        let address = json!({ "email": "ada@example.com" });
+        assert_eq!(session_of_v0_4(&address, Some("rules")).expires_ms(), 0);
+        assert_eq!(session_of_v0_4(&address, None).expires_ms(), 5);
+        assert_eq!(session_of_v0_4(&json!({ "sub": "ada" }), Some("rules")).expires_ms(), 5);
     }
 }

@@ -1,0 +1,83 @@
+//! Parses the responses of a provider's token endpoint (RFC 6749, section 5).
+
+use std::time::Duration;
+
+use http::StatusCode;
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{
+    error::{LoginError, describe_refusal},
+    provider::RequestError,
+};
+
+#[derive(Deserialize)]
+pub(super) struct TokenResponse {
+    pub(super) access_token: String,
+    token_type: String,
+    pub(super) id_token: Option<String>,
+    pub(super) refresh_token: Option<String>,
+    /// Some providers send this number as a string.
+    #[serde(default)]
+    expires_in: Value,
+    /// The granted scopes. Some providers send a list instead of a string.
+    #[serde(default)]
+    scope: Value,
+}
+
+/// A request for tokens that did not succeed.
+pub(super) struct TokenError {
+    pub(super) error: LoginError,
+    /// Whether it is certain that the provider has not acted on the request.
+    pub(super) had_no_effect: bool,
+    /// Whether the provider has refused the request in a way that the parameter `scope` can cause.
+    pub(super) may_concern_scope: bool,
+}
+
+impl From<RequestError> for TokenError {
+    fn from(RequestError { error, had_no_effect }: RequestError) -> Self {
+        Self { error, had_no_effect, may_concern_scope: false }
+    }
+}
+
+impl TokenResponse {
+    pub(super) fn parse(status: StatusCode, body: &[u8]) -> Result<Self, TokenError> {
+        let json: Value = serde_json::from_slice(body).unwrap_or_default();
+        if status == StatusCode::OK && json["error"].is_null() {
+            let tokens = Self::deserialize(json)
+                .ok()
+                .filter(|tokens| tokens.token_type.eq_ignore_ascii_case("bearer"));
+            let error = LoginError::failed("the response of the token endpoint has no bearer token");
+            return tokens.ok_or(TokenError { error, had_no_effect: false, may_concern_scope: false });
+        }
+        let [code, description] =
+            ["error", "error_description"].map(|name| json[name].as_str().unwrap_or_default());
+        let cause = format!(
+            "the token endpoint responded with status {status}: {}",
+            describe_refusal(code, description)
+        );
+        let error =
+            if code == "invalid_grant" { LoginError::invalid(cause) } else { LoginError::failed(cause) };
+        let is_overloaded = matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
+        Err(TokenError {
+            error,
+            had_no_effect: is_overloaded || code == "invalid_client",
+            may_concern_scope: !status.is_server_error()
+                && matches!(code, "invalid_scope" | "invalid_request"),
+        })
+    }
+
+    pub(super) fn lifetime(&self) -> Option<Duration> {
+        let seconds = self.expires_in.as_u64().or_else(|| self.expires_in.as_str()?.parse().ok());
+        seconds.filter(|seconds| *seconds > 0).map(Duration::from_secs)
+    }
+
+    /// Returns `None` if the response names no scopes, which means that the requested ones were granted.
+    pub(super) fn granted_scopes(&self) -> Option<Vec<String>> {
+        let scopes: Vec<String> = match &self.scope {
+            Value::Array(scopes) => scopes.iter().filter_map(Value::as_str).map(str::to_owned).collect(),
+            scope => scope.as_str()?.split_ascii_whitespace().map(str::to_owned).collect(),
+        };
+        (!scopes.is_empty()).then_some(scopes)
+    }
+}
