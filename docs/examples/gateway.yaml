@@ -165,6 +165,7 @@ policies:
       audience: [shop]
       clock_skew: 30s
       require_exp: true
+      trust_unverified_email: false
       cookie: session
       query: access_token
       optional: false

@@ -206,6 +206,62 @@ fn only_skip_paths_are_exempt_from_verification() {
 }
 
 #[test]
+fn unverified_claims_are_neither_accepted_nor_forwarded_unless_they_are_trusted() {
+    for (claim, flag) in [("email", "email_verified"), ("phone_number", "phone_number_verified")] {
+        for is_trusted in [false, true] {
+            let policy =
+                format!("algorithms: [HS256], secret: '{SECRET}', trust_unverified_email: {is_trusted}");
+            let requiring = gateway_with_policy(&format!("jwt: {{ {policy}, require: {{ {claim}: ada }} }}"));
+            let forwarding =
+                gateway_with_policy(&format!("jwt: {{ {policy}, forward_claims: {{ {claim}: X-Id }} }}"));
+            for (more, is_accepted) in [
+                (json!({}), true),
+                (json!({ flag: true }), true),
+                (json!({ flag: false }), is_trusted),
+                (json!({ flag: "false" }), is_trusted),
+            ] {
+                let mut claims = more;
+                (claims[claim], claims["exp"]) = (json!("ada"), json!(unix_time_after(60)));
+                let header = bearer_header(&hs256_token(&claims));
+                let mut clients = [requiring.0.client(), forwarding.0.client()];
+                // The second request uses the worker's cache.
+                for _ in 0..2 {
+                    let [required, forwarded] =
+                        clients.each_mut().map(|client| get_with_headers(client, "/", &header));
+                    assert_eq!(required.status(), if is_accepted { 200 } else { 401 }, "{claims}");
+                    assert_eq!(
+                        (forwarded.status(), forwarded.text().contains("x-id: ada")),
+                        (200, is_accepted),
+                        "{claims}"
+                    );
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn an_unverified_address_names_no_consumer() {
+    let cluster = TestCluster::start(1);
+    let policy = format!("jwt: {{ algorithms: [HS256], secret: '{SECRET}', consumer_claim: email }}");
+    let document = format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+plans: {{ free: {{}} }}
+policies: {{ p: {{ {policy} }} }}
+routes: [{{ name: a, respond: {{ status: 200 }}, policies: [p] }}]"
+    );
+    cluster.apply(0, &document);
+    let (code, _, errors) = cluster.cli(Some(0), &["consumer", "set", "ada", "--plan", "free"]);
+    assert_eq!(code, Some(0), "{errors}");
+    let statuses = [true, false].map(|is_verified| {
+        let claims = json!({ "email": "ada", "email_verified": is_verified, "exp": unix_time_after(600) });
+        let bearer = format!("Bearer {}", hs256_token(&claims));
+        harness::call(cluster.web(0), "GET", "/", &[("authorization", &bearer)], "").unwrap().status
+    });
+    assert_eq!(statuses, [200, 403]);
+}
+
+#[test]
 fn other_claims_may_be_required() {
     let (gateway, _upstream) = gateway_with_policy(&format!(
         "jwt: {{ algorithms: [HS256], secret: '{SECRET}', require: {{ client_id: [web, app], token_use: access }} }}"

@@ -194,7 +194,11 @@ impl Jwt {
             }
             Err(jwks) => jwks.wait_for_key(token.key_id.as_deref()).await.ok_or(KEYS_UNAVAILABLE_ERROR)?,
         };
-        let claims = validate(token.verify(&keys).map_err(wrong)?)?;
+        let mut claims = token.verify(&keys).map_err(wrong)?;
+        if !self.policy.trust_unverified_email {
+            claims.remove_unverified();
+        }
+        let claims = validate(claims)?;
         verified::insert(&keys, text.as_bytes(), &claims);
         Ok(claims)
     }

@@ -56,6 +56,8 @@ section! {
         audience: Vec<String> = open(STRING_OR_LIST).or_empty(),
         /// Required claims and their accepted values. A claim that is a list must contain one of the values.
         require: Vec<(String, Vec<String>)> = open(fn_parser(parse_required_claims, required_claims_schema)).or_empty(),
+        /// Accepts an email address or a phone number that the token marks as unverified.
+        trust_unverified_email: bool = open(BOOLEAN).or("false"),
         /// Tolerance for clock differences when checking a token's validity period.
         clock_skew: Duration = open(duration_range(Duration::ZERO, CLOCK_SKEW_MAX)).or("60s"),
         /// Refuses tokens that never expire.
@@ -114,6 +116,8 @@ pub struct Jwt {
     pub audiences: Vec<String>,
     /// Other required claims, each with its accepted values.
     pub required: Vec<(String, Vec<String>)>,
+    /// Whether an email address or a phone number that the token marks as unverified is used. Default false.
+    pub trust_unverified_email: bool,
     /// Tolerance for clock differences when checking a token's validity period; 60 s by default.
     pub clock_skew: Duration,
     /// Whether a token without `exp` is refused. Default true.
@@ -288,6 +292,7 @@ pub(super) fn validate_jwt_policy(policy: JwtPolicy, section: &Section<'_>) -> O
         issuers: policy.issuer,
         audiences: policy.audience,
         required: policy.require,
+        trust_unverified_email: policy.trust_unverified_email,
         clock_skew: policy.clock_skew,
         require_exp: policy.require_exp,
         cookie: policy.cookie,

@@ -21,6 +21,7 @@ fn jwt_policy(algorithms: &[Algorithm]) -> Jwt {
         issuers: Vec::new(),
         audiences: Vec::new(),
         required: Vec::new(),
+        trust_unverified_email: false,
         clock_skew: Duration::from_secs(60),
         require_exp: true,
         cookie: None,

@@ -15,6 +15,7 @@ use crate::{
         jose::{self, Algorithm},
     },
     jose::KeySet,
+    proxy::policy::unverified_claims::remove_unverified,
 };
 
 /// Longer tokens are rejected without being parsed.
@@ -112,6 +113,10 @@ impl Claims {
 
     pub(crate) fn into_map(self) -> Map<String, Value> {
         Arc::unwrap_or_clone(self.0)
+    }
+
+    pub(super) fn remove_unverified(&mut self) {
+        remove_unverified(Arc::make_mut(&mut self.0));
     }
 
     /// Validates the claims against a policy at the Unix time `now`, in seconds.

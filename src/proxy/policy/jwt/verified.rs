@@ -1,8 +1,8 @@
 //! Each worker's cache of the tokens whose signatures it has verified.
 //!
-//! The cache replaces only the signature check, whose result depends on nothing but the token and the key
-//! set. Each policy has its own key set, and any change of the keys creates a new one. The claims are
-//! validated for every request.
+//! The cache replaces only the signature check and the removal of unverified claims, whose results depend on
+//! nothing but the token, the policy and the key set. Each policy has its own key set, and any change of the
+//! policy or the keys creates a new one. The claims are validated for every request.
 
 use std::{
     cell::RefCell,
