@@ -213,9 +213,11 @@ fn documents_and_keys_of_a_release_are_valid() {
     }
     for (release, keys) in all("keys.txt") {
         for key in keys.lines() {
-            // Whatever else is wrong with that.
-            let said = node_file::load(None, [], &[format!("{key}=x")], false).err().unwrap_or_default();
-            let is_known = !said.iter().any(|problem| problem.problem.contains("unknown key"));
+            // A key that holds a mapping is set one entry at a time. Other problems with the value do not matter.
+            let is_known = [format!("{key}=x"), format!("{key}.entry=x")].into_iter().any(|setting| {
+                let problems = node_file::load(None, [], &[setting], false).err().unwrap_or_default();
+                !problems.iter().any(|problem| problem.problem.contains("unknown key"))
+            });
             assert!(is_known, "{}: {key}", release.display());
         }
     }
