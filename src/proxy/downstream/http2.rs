@@ -202,7 +202,7 @@ impl<F: Future<Output = StreamOutcome>> ActiveStreams<'_, F> {
         let has_more = self.wire.read_from_socket(cx);
         let has_worked = self.accept_streams(begin) | self.poll_streams(cx);
         if client.worker.is_draining()
-            || client.has_outdated_tls()
+            || client.must_reconnect()
             || client.retires_at.is_some_and(|at| deadline.is_reached(at, cx))
         {
             self.begin_graceful_shutdown();

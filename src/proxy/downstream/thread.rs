@@ -219,6 +219,7 @@ impl WorkerThread {
                 for id in ids {
                     if let Some(listener) = self.listeners.borrow_mut().get_mut(&id) {
                         listener.open = None;
+                        listener.state.is_closed.set(true);
                     }
                 }
             }

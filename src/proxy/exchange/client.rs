@@ -115,13 +115,14 @@ impl Client {
     /// Returns whether the connection should be closed after the next response.
     pub(crate) fn should_close(&self) -> bool {
         self.worker.is_draining()
-            || self.has_outdated_tls()
+            || self.must_reconnect()
             || self.retires_at.is_some_and(|at| at <= self.worker.deadlines.last_tick_time())
     }
 
-    /// Returns whether the client must repeat its TLS handshake before it can be served again.
-    pub(crate) fn has_outdated_tls(&self) -> bool {
-        self.peer.tls.as_ref().is_some_and(|tls| tls.is_outdated.get())
+    /// Returns whether the client needs a new connection before it can be served again, because its listener was
+    /// closed or its TLS handshake is outdated.
+    pub(crate) fn must_reconnect(&self) -> bool {
+        self.listener.is_closed.get() || self.peer.tls.as_ref().is_some_and(|tls| tls.is_outdated.get())
     }
 
     /// Returns whether a ban that was added since the last call applies to the current request.

@@ -70,7 +70,7 @@ impl<'a> RoutedRequest<'a> {
         headers::remove_underscore_aliases(&mut parts.headers);
         let host = request_host(parts);
         let target = Target::from_request(parts, host.as_ref())?;
-        let routes = view.table.routes(client.listener.id).ok_or(ProxyError::NoRoute)?;
+        let routes = view.table.routes(client.listener.id).ok_or(ProxyError::ListenerClosed)?;
         if client.worker.sampler.is_due() {
             sample_request(client, view, routes, &target, parts);
         }

@@ -86,6 +86,8 @@ pub(crate) enum ProxyError {
     UpstreamTimeout,
     /// The route depends on configuration that could not be activated on this node.
     PartUnavailable,
+    /// The request arrived on a connection of a listener that has since been closed.
+    ListenerClosed,
     /// The service has no endpoint.
     NoEndpoint,
     /// All endpoints of the service are unhealthy or ejected.
@@ -452,6 +454,13 @@ impl ProxyError {
                 Gateway,
                 "this route is not available on this gateway",
             ),
+            Self::ListenerClosed => closing(row(
+                503,
+                "listener_closed",
+                "proxy_configuration_error",
+                Gateway,
+                "this gateway no longer serves this connection: connect again",
+            )),
             Self::NoEndpoint => {
                 row(503, "no_endpoint", "destination_unavailable", Upstream, "the service has no endpoint")
             }

@@ -21,6 +21,8 @@ pub(crate) struct ListenerState {
     /// The bytes sent to clients on relayed connections.
     pub(crate) bytes_out: Counter,
     pub(crate) serves_http3: Cell<bool>,
+    /// Whether the listener has left the routing table, so that its connections cannot be served again.
+    pub(crate) is_closed: Cell<bool>,
     accepted: Cell<u64>,
     open: Cell<u64>,
     streams: Cell<u64>,
@@ -54,6 +56,7 @@ impl ListenerState {
             bytes_in: Counter::default(),
             bytes_out: Counter::default(),
             serves_http3: Cell::new(false),
+            is_closed: Cell::new(false),
             accepted: Cell::new(0),
             open: Cell::new(0),
             streams: Cell::new(0),

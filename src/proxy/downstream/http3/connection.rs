@@ -319,7 +319,7 @@ impl Http3Connection {
         let client = Rc::clone(&self.client);
         client.deadline.set_waker(cx.waker());
         if self.endpoint.is_closing()
-            || client.has_outdated_tls()
+            || client.must_reconnect()
             || client.retires_at.is_some_and(|at| client.deadline.is_reached(at, cx))
         {
             self.send_goaway();
