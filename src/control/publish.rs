@@ -221,6 +221,7 @@ impl Publisher {
         };
         let ExtendedTable { table, services, part } = containers.recompile(&base).await?;
         self.first_leases.wait(&table, &self.proxy.table(), false).await;
+        self.cluster.keep_applied().await;
         self.swap_table(table, Reserved::default(), services).await.map_err(|error| error.to_string())?;
         self.published.set_generated(part);
         self.certificates.refresh().await;

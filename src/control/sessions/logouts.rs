@@ -52,7 +52,7 @@ pub(super) fn start(cluster: Cluster, sessions: Arc<Sessions>) -> impl Future<Ou
     async move {
         loop {
             let mut revisions = cluster.record_revisions();
-            stored.load(&cluster, &sessions);
+            stored.load_and_persist(&cluster, &sessions).await;
             let writes = stored.writes_to_reach(&sessions.ended());
             if !writes.is_empty()
                 && let Err(error) = cluster.write_records(writes, TIMEOUT).await
@@ -60,7 +60,7 @@ pub(super) fn start(cluster: Cluster, sessions: Arc<Sessions>) -> impl Future<Ou
                 tracing::debug!(%error, "cannot replicate the ended sessions; retrying");
             }
             if timeout(RETRY_INTERVAL, revisions.changed()).await.is_ok() {
-                stored.load(&cluster, &sessions);
+                stored.load_and_persist(&cluster, &sessions).await;
                 sleep(MERGE_PAUSE).await;
             }
         }
@@ -69,13 +69,26 @@ pub(super) fn start(cluster: Cluster, sessions: Arc<Sessions>) -> impl Future<Ou
 
 /// Ends a session on all reachable nodes, and tries to make that durable. The merge repeats a failed write.
 pub(super) async fn announce(cluster: &Cluster, id: SessionId) {
-    let _ = tokio::join!(
-        cluster.call_live_members(TOPIC, encode(&id), TIMEOUT),
-        cluster.write_records(vec![record(&id)], TIMEOUT)
-    );
+    let persist = async {
+        let Ok(revision) = cluster.write_records(vec![record(&id)], TIMEOUT).await else { return };
+        let mut revisions = cluster.record_revisions();
+        let _ = timeout(TIMEOUT, revisions.wait_for(|applied| *applied >= revision)).await;
+        cluster.keep_applied().await;
+    };
+    tokio::join!(cluster.call_live_members(TOPIC, encode(&id), TIMEOUT), persist);
 }
 
 impl StoredList {
+    /// Like [`Self::load`], but also syncs the commit index after a change. A node that restarts without its peers
+    /// would otherwise accept the ended sessions again.
+    async fn load_and_persist(&mut self, cluster: &Cluster, sessions: &Sessions) {
+        let before = self.summary;
+        self.load(cluster, sessions);
+        if self.summary != before {
+            cluster.keep_applied().await;
+        }
+    }
+
     /// Reads the replicated list if it has changed, and adds it to this node's list.
     fn load(&mut self, cluster: &Cluster, sessions: &Sessions) {
         let changed = cluster.read(|state| {

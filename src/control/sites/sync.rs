@@ -91,10 +91,15 @@ fn stored_manifests(records: &Records) -> Vec<(&str, Content)> {
 impl Synchronizer {
     async fn run(mut self, mut caught_up: watch::Receiver<bool>) {
         let (mut retry_delay, mut maintain_at) = (RETRY_DELAY_MIN, Instant::now() + MAINTENANCE_INTERVAL);
+        let mut persisted_revision = 0;
         loop {
             let has_caught_up = *caught_up.borrow_and_update();
             let (revision, records) =
                 self.sites.cluster.read(|state| (sites_revision(state), SiteRecord::read_all(state)));
+            if std::mem::replace(&mut persisted_revision, revision) != revision {
+                // A node that restarts without its peers must not return to a version that it has replaced.
+                self.sites.cluster.keep_applied().await;
+            }
             let is_complete = self.synchronize(revision, &records).await;
             if has_caught_up {
                 self.sites.status.lock().has_caught_up = true;
