@@ -23,6 +23,7 @@ mod credentials;
 mod error;
 mod listeners;
 mod signals;
+mod systemd;
 
 use std::{
     fs::File,
@@ -52,6 +53,7 @@ use self::{
     credentials::Credentials,
     listeners::{advertised_address, listen, listen_for_dns, listen_for_peers, own_address, write_admin_url},
     signals::Signals,
+    systemd::{notify_systemd, notify_when_ready},
 };
 pub use self::{
     error::NodeError,
@@ -226,13 +228,6 @@ async fn hand_over_sockets_and_drain(
     }
 }
 
-/// Sends a status notification to systemd, if systemd started this process.
-fn notify_systemd(states: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(states) {
-        warn!(%error, "cannot notify systemd of this node's state");
-    }
-}
-
 impl Node {
     /// Starts all components. Returns `None` if a stop signal arrives before the cluster has formed.
     async fn start(
@@ -292,7 +287,7 @@ impl Node {
         let start = api.start.clone();
         let published = Arc::new(ActiveConfigStatus::default());
         if predecessor.is_none() {
-            control.start("ready", notify_when_ready(published.clone(), start.waits_for.subscribe()));
+            control.start("ready", notify_when_ready(published.clone(), start.clone()));
         }
         if is_temporary {
             let in_use = prepare_temporary_data_dir(&mut config.data_dir)?;
@@ -335,7 +330,7 @@ impl Node {
         proxy.files().protected.store(Arc::new(protected_paths(&config, &data_dir)));
         proxy.take_over(sockets);
         let metering = Arc::new(Metering::new(cluster.clone(), proxy.enforcer().clone()));
-        let usage = UsageSpool { metering, directory: config.data_dir.clone() };
+        let usage = UsageSpool { metering: metering.clone(), directory: config.data_dir.clone() };
         control.start("usage", usage.clone().run());
         control.on_stop(usage.clone().flush());
         data.on_stop(usage.save());
@@ -349,6 +344,7 @@ impl Node {
             cluster_name,
             cluster: cluster.clone(),
             proxy: proxy.clone(),
+            metering,
             published,
             drain: drain.clone(),
             keys,
@@ -456,15 +452,4 @@ async fn shut_down_cluster_member(cluster: Cluster, is_temporary: bool) {
         warn!(%error, "this node could not leave the cluster, which removes it after ten minutes");
     }
     cluster.shutdown().await;
-}
-
-/// Reports readiness to systemd once the node serves or is waiting for its peers, so that waiting for the
-/// cluster to form does not count as a failed start.
-async fn notify_when_ready(published: Arc<ActiveConfigStatus>, mut waits: watch::Receiver<String>) {
-    tokio::select! {
-        () = published.first() => {}
-        Ok(_) = waits.wait_for(|waits| !waits.is_empty()) => {}
-    }
-    notify_systemd(&[NotifyState::Ready]);
-    std::future::pending::<()>().await;
 }

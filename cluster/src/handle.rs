@@ -130,6 +130,7 @@ impl Cluster {
             tracing::warn!(role, "`cluster.role` is ignored: a node keeps the role of its first start");
         }
         let learner = dir.identity.learner;
+        let is_current = watch::Sender::new(dir.has_caught_up());
         let stores = RaftStores::from_data_dir(&dir);
         let configured =
             NodeSettings { name, cluster_name, expect, peers, learner, advertise, admin, secret, format };
@@ -174,8 +175,11 @@ impl Cluster {
             }
         };
         let id = node.id;
-        let published =
-            Arc::new(CurrentNode { node: watch::Sender::new(node), absence: watch::Sender::new(absence) });
+        let published = Arc::new(CurrentNode {
+            node: watch::Sender::new(node),
+            absence: watch::Sender::new(absence),
+            is_current,
+        });
         let part = participation::supervise_raft(
             settings,
             node_identity.clone(),
@@ -649,6 +653,20 @@ impl Cluster {
     /// The node serves its last known state meanwhile, and rejoins automatically.
     pub fn absence(&self) -> Option<String> {
         self.inner.published.absence.borrow().clone()
+    }
+
+    /// Returns whether this node's state may be served.
+    ///
+    /// A new node, and a node that has discarded its state, is current once it has applied a commit index that
+    /// the leader confirmed. It then stays current across restarts, even without a quorum, so its state may be
+    /// stale. Before that, [`Self::read`] may show any earlier state of the cluster.
+    pub fn is_current(&self) -> bool {
+        *self.inner.published.is_current.borrow()
+    }
+
+    /// Watches [`Self::is_current`].
+    pub fn watch_is_current(&self) -> watch::Receiver<bool> {
+        self.inner.published.is_current.subscribe()
     }
 
     /// Stops Raft, the peer server and the log writer, and returns when the store is closed.

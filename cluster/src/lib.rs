@@ -8,6 +8,7 @@
 //! - An acknowledged write is on the disks of a majority.
 //! - Any node accepts any call, and forwards it to the leader if necessary.
 //! - A read that follows [`Cluster::linearizable`] sees every write that was acknowledged before.
+//! - Once [`Cluster::is_current`] returns true, a new node has finished replaying the cluster's history.
 //! - A write that may or may not have happened fails with [`ProposeError::Unknown`].
 //!
 //! # Example
@@ -84,7 +85,7 @@ pub use node::backup::Backup;
 pub use node::leases::{Lease, LeaseTracker, Leases};
 pub use node::readiness::DryRun;
 pub use node::status::{BudgetReport, Member, MemberReport, Status};
-pub use raft::{Survivor, check_owner, has_other_members, owner_of, recover, survivor};
+pub use raft::{Survivor, check_owner, has_ever_caught_up, has_other_members, owner_of, recover, survivor};
 pub use secret::PeerSecret;
 pub use storage::SITES_DIRECTORY;
 pub use tls::{PeerTls, certificate_is_for};

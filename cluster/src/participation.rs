@@ -6,9 +6,10 @@
 //!
 //! The process keeps running meanwhile. Readers see the last known state until the new session has caught up,
 //! so the state does not go backwards. A node that has diverged from the majority saves its state to a backup
-//! file and replicates the majority's state from scratch.
+//! file and replicates the majority's state from scratch. Like a new node, it is not current until it has
+//! caught up.
 
-use std::{sync::Arc, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::{sync::watch, task::JoinHandle, time::Instant};
@@ -16,7 +17,7 @@ use tokio::{sync::watch, task::JoinHandle, time::Instant};
 use crate::{
     assemble::{RaftStores, StartupSettings, Tasks, open_node},
     error::StartError,
-    membership::bootstrap::NodeIdentity,
+    membership::{bootstrap::NodeIdentity, catch_up},
     node::{Divergence, Node, set_aside},
     platform::{self, ThreadExitReceiver},
     storage::{DataDir, StorageError},
@@ -69,6 +70,15 @@ pub(crate) struct CurrentNode {
     /// The reason why Raft is unavailable on this node, such as a disk failure, or `None` in normal
     /// operation.
     pub(crate) absence: watch::Sender<Option<String>>,
+    /// Whether the state of `node` may be served. It is false until a new or emptied node has caught up.
+    pub(crate) is_current: watch::Sender<bool>,
+}
+
+impl CurrentNode {
+    /// Sets whether the state may be served. Subscribers are notified only of a real change.
+    fn set_current(&self, is_current: bool) {
+        self.is_current.send_if_modified(|known| std::mem::replace(known, is_current) != is_current);
+    }
 }
 
 impl DivergedState {
@@ -158,6 +168,8 @@ pub(crate) async fn supervise_raft(
     mut session: Option<RaftSession>,
     mut stop: watch::Receiver<bool>,
 ) {
+    // The index that replaces a discarded state. It is retained if Raft stops again before reaching the index.
+    let mut majority_index = None;
     loop {
         let mut diverged_state = None;
         if let Some(present) = session.take() {
@@ -167,6 +179,8 @@ pub(crate) async fn supervise_raft(
                 divergence = wait_for_divergence(&present.node) => match DivergedState::stop_raft_and_capture(&present.node, divergence).await {
                     Ok(found) => {
                         present.node.differences.increment();
+                        published.set_current(false);
+                        majority_index = Some(found.divergence.majority_index);
                         diverged_state = Some(found);
                         DIVERGED_REASON.to_owned()
                     }
@@ -175,11 +189,16 @@ pub(crate) async fn supervise_raft(
                     Err(error) => format!("its state differs from the majority's and cannot be saved: {error}"),
                 },
                 reason = core.wait_until_stopped() => reason,
+                never = become_current(&node_identity, &published, &present.node) => match never {},
             };
-            tracing::error!(
-                %reason,
-                "this node has left the consensus: it serves its last known state and rejoins by itself"
-            );
+            if *published.is_current.borrow() {
+                tracing::error!(
+                    %reason,
+                    "this node has left the consensus: it serves its last known state and rejoins by itself"
+                );
+            } else {
+                tracing::error!(%reason, "this node has left the consensus and rejoins by itself");
+            }
             published.absence.send_replace(Some(reason));
             present.shutdown(&node_identity).await;
         }
@@ -187,8 +206,8 @@ pub(crate) async fn supervise_raft(
             () = wait_for_stop(&mut stop) => return drop(node_identity.close()),
             next = restart_raft_with_retries(&settings, &node_identity, &published, diverged_state.as_ref()) => next,
         };
-        let (why, target_index) = match &diverged_state {
-            Some(diverged_state) => (DIVERGED_REASON, diverged_state.divergence.majority_index),
+        let (why, target_index) = match majority_index {
+            Some(index) => (DIVERGED_REASON, index),
             None => (CATCHING_UP_REASON, *published.node.borrow().replica.applied().borrow()),
         };
         published.absence.send_replace(Some(why.to_owned()));
@@ -204,6 +223,7 @@ pub(crate) async fn supervise_raft(
             if published.node.borrow().election.is_draining() {
                 next.node.election.mark_draining();
             }
+            majority_index = None;
             published.node.send_replace(next.node.clone());
             next.node.replica.announce_records();
             published.absence.send_replace(None);
@@ -211,6 +231,20 @@ pub(crate) async fn supervise_raft(
         }
         session = Some(next);
     }
+}
+
+/// Marks this node as current once `node` has caught up, unless readers still see an earlier `Node`.
+async fn become_current(
+    node_identity: &NodeIdentity,
+    published: &CurrentNode,
+    node: &Arc<Node>,
+) -> Infallible {
+    let is_published = Arc::ptr_eq(&published.node.borrow(), node);
+    if is_published {
+        catch_up::wait_until_caught_up(node_identity, node).await;
+        published.set_current(true);
+    }
+    std::future::pending().await
 }
 
 async fn wait_for_divergence(node: &Node) -> Divergence {

@@ -35,7 +35,14 @@ pub fn inspect(bytes: &[u8]) -> Result<Value, String> {
 /// Fails if the directory cannot be recovered.
 pub fn survivor(data_dir: &Path) -> Result<(String, String), String> {
     let survivor = gogate_cluster::survivor(data_dir).map_err(|error| error.to_string())?;
-    Ok((survivor.cluster.clone(), describe_surviving_node(&survivor)))
+    let mut description = describe_surviving_node(&survivor);
+    if !gogate_cluster::has_ever_caught_up(data_dir) {
+        description.push_str(
+            "warning: this node never caught up with its cluster, so its state may be very old and accept keys that \
+             were revoked; recover from another node if you can\n",
+        );
+    }
+    Ok((survivor.cluster, description))
 }
 
 /// Makes the node of this data directory the only member of a new cluster.

@@ -19,6 +19,7 @@
 pub mod admin;
 pub mod backup;
 pub(crate) mod cache_purges;
+pub(crate) mod catch_up;
 pub mod certificates;
 pub mod consul;
 pub mod credentials;

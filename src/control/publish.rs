@@ -5,9 +5,11 @@
 //!   and retried.
 //! - A version is served only after its activation is on disk, so that a restart never serves an older
 //!   version.
+//! - No listener is open while the node has not caught up with its cluster.
 //! - Endpoint changes have their own task and never wait for a document to compile.
 
 mod activation;
+mod catch_up;
 mod changes;
 pub mod compile;
 mod containers;
@@ -25,7 +27,7 @@ use gogate_cluster::{
     Changes, Cluster, DryRun,
     state::{State, Version},
 };
-use tokio::task::JoinSet;
+use tokio::{sync::watch, task::JoinSet};
 use tracing::{error, info, warn};
 
 pub use self::published::ActiveConfigStatus;
@@ -83,6 +85,8 @@ pub struct Publisher {
     secrets: StoredSecrets,
     /// The stored secrets with which the running document was compiled.
     secrets_in_use: SecretReferences,
+    /// Whether this node has caught up with its cluster, so that it may run the active document.
+    has_caught_up: watch::Receiver<bool>,
 }
 
 /// A deprecated alias of [`ActiveConfigStatus`].
@@ -132,7 +136,13 @@ impl Publisher {
             ready: None,
             retries_at: None,
             warned: BTreeMap::new(),
+            has_caught_up: watch::channel(true).1,
         }
+    }
+
+    /// Makes the publisher run a document only while `has_caught_up` is true.
+    pub(crate) fn with_catch_up(self, has_caught_up: watch::Receiver<bool>) -> Self {
+        Self { has_caught_up, ..self }
     }
 
     /// Makes the publisher serve the routes of Docker containers, too.
@@ -168,8 +178,7 @@ impl Publisher {
             self.published.clone(),
             pending.clone(),
         ));
-        self.process_document_changes(DocumentChanges { active: true, staged: true }).await;
-        self.published.once.send_replace(true);
+        self.follow_catch_up().await;
         let mut retry = retry_timer();
         let mut secret_changes = self.secrets.0.changes();
         secret_changes.mark_changed();
@@ -177,6 +186,7 @@ impl Publisher {
             let mut work = DocumentChanges::default();
             tokio::select! {
                 _ = follower.join_next() => return,
+                Ok(()) = self.has_caught_up.changed() => self.follow_catch_up().await,
                 () = pending.added.notified() => work = pending.take(),
                 () = labels_changed(self.containers.as_mut()) => {}
                 _ = retry.tick() => {
@@ -350,7 +360,7 @@ impl Publisher {
             return;
         }
         let has_none = self.cluster.read(|state| state.documents().current().is_none());
-        let table = match (is_enabled && has_none, self.proxy.addresses().is_empty()) {
+        let table = match (is_enabled && has_none && self.may_serve(), self.proxy.addresses().is_empty()) {
             (true, true) => placeholder_table(),
             (false, false) => RoutingTable::default(),
             _ => return,
@@ -362,6 +372,9 @@ impl Publisher {
 
     /// Runs the active document on this node. Reports the error and returns `false` if any of it cannot run.
     async fn load_active_document(&mut self) -> bool {
+        if !self.may_serve() {
+            return true;
+        }
         let (current, is_literal) =
             self.cluster.read(|state| (state.documents().current().cloned(), state.has_literal_references()));
         let Some(mut current) = current else {

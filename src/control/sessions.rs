@@ -10,6 +10,7 @@ use gogate_cluster::{Cluster, state::RECORDS_SINCE};
 use parking_lot::Mutex;
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
+pub(crate) use self::logouts::load_ended;
 use self::refresh::Refresher;
 use crate::{
     control::secrets::{SecretError, Secrets},

@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use gogate_cluster::{BUILD, Changes, Cluster, state::State};
+use gogate_cluster::{BUILD, Changes, Cluster, Metering, state::State};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{Notify, mpsc, watch},
@@ -18,6 +18,7 @@ use crate::{
             views::Views,
         },
         cache_purges,
+        catch_up::CatchUp,
         certificates::{Certificates, leader::Leader},
         consul,
         credentials::{self, WatchedCredentialFiles},
@@ -52,6 +53,7 @@ pub(super) struct ControlPlane {
     pub(super) cluster_name: String,
     pub(super) cluster: Cluster,
     pub(super) proxy: Arc<Proxy>,
+    pub(super) metering: Arc<Metering>,
     pub(super) published: Arc<ActiveConfigStatus>,
     pub(super) drain: Arc<Drain>,
     pub(super) keys: Arc<KeyFiles>,
@@ -79,6 +81,7 @@ impl ControlPlane {
             cluster_name,
             cluster,
             proxy,
+            metering,
             published,
             drain,
             keys,
@@ -87,14 +90,15 @@ impl ControlPlane {
             dns,
             hangup,
         } = self;
+        let catch_up = Arc::new(CatchUp::new(cluster.clone(), proxy.clone(), metering));
+        components.start("catch-up", catch_up.clone().run());
         let (caught_up, has_caught_up) = watch::channel(false);
         components.start("quorum", watch_quorum(cluster.clone(), caught_up));
         if let Some(predecessor) = predecessor {
-            let is_temporary = config.cluster.as_ref().is_some_and(|cluster| cluster.is_temporary);
             let (published, proxy, caught_up) = (published.clone(), proxy.clone(), has_caught_up.clone());
             let cluster = cluster.clone();
             components.start("succession", async move {
-                wait_until_serving(&cluster, &published, &caught_up, is_temporary).await;
+                wait_until_serving(&cluster, &published, &caught_up).await;
                 predecessor.dismiss();
                 // Close the inherited sockets that no listener uses.
                 proxy.take_over(Sockets::default());
@@ -115,8 +119,8 @@ impl ControlPlane {
                 .with_resolvers(config.dns_servers.clone());
         components.start("orders", leader.run());
         let sites = Sites::new(cluster.clone(), &config.data_dir);
-        components
-            .start("sites", sites::sync::task(sites.clone(), proxy.files().clone(), has_caught_up.clone()));
+        let synchronize = sites::sync::task(sites.clone(), proxy.files().clone(), has_caught_up.clone());
+        components.start("sites", after_catch_up(catch_up.clone(), synchronize));
         let first_leases = Arc::new(FirstLeases::default());
         let Sources { tasks, discovery, status, file_error } =
             Sources::new(&config, cluster.clone(), published.clone(), secrets.clone(), hangup);
@@ -127,7 +131,8 @@ impl ControlPlane {
             first_leases.clone(),
             discovery.clone(),
             certificates.clone(),
-        );
+        )
+        .with_catch_up(catch_up.subscribe());
         let containers =
             DerivedRoutes::new(config.name.clone(), cluster.clone(), secrets.clone(), status.clone());
         components.start("publish", publisher.with_containers(containers).run(cluster.changes()));
@@ -182,6 +187,8 @@ impl ControlPlane {
             watches: watches.clone(),
             drain,
             caught_up: has_caught_up,
+            catch_up,
+            peer_comparison: tokio::sync::Mutex::default(),
             file_error,
             redacted: RedactedConfigCache::default(),
             part_versions: PartVersions::default(),
@@ -194,6 +201,12 @@ impl ControlPlane {
         api.open(context, watches, components);
         Ok(())
     }
+}
+
+/// Starts `task` when this node has caught up, so that the task never acts on the cluster's history.
+async fn after_catch_up(catch_up: Arc<CatchUp>, task: impl Future<Output = ()>) {
+    catch_up.wait_until_complete().await;
+    task.await;
 }
 
 /// Forwards changes of the replicated state to this node's watchers.
@@ -218,13 +231,10 @@ async fn wait_until_serving(
     cluster: &Cluster,
     published: &ActiveConfigStatus,
     caught_up: &watch::Receiver<bool>,
-    is_temporary: bool,
 ) {
     loop {
-        let is_caught_up = *caught_up.borrow();
         let is_empty = || cluster.read(|state| state.documents().current().is_none());
-        let runs = published.version() > 0;
-        if (runs && !is_temporary) || (is_caught_up && (runs || is_empty())) {
+        if published.has_cluster_state(*caught_up.borrow()) && (published.version() > 0 || is_empty()) {
             return;
         }
         tokio::time::sleep(QUORUM_CHECK_RETRY_DELAY).await;

@@ -162,8 +162,8 @@ fn node_with_a_corrupt_store_stays_live_serves_no_data_and_reports_the_remedy() 
     });
     assert_eq!(get(cluster.admin(0), "/livez").unwrap().status, 200);
     assert_eq!(get(cluster.admin(0), "/readyz").unwrap().status, 503);
-    let (status, response) = json(cluster.admin(0), "GET", "/v1/services?stale", "");
-    assert_eq!((status, response.as_array().map(Vec::len)), (200, Some(0)));
+    let (status, response) = json(cluster.admin(0), "GET", "/v1/services?stale&timeout=50ms", "");
+    assert_eq!(status, 503, "{response}");
 }
 
 /// Corrupts the largest file below `folder`.

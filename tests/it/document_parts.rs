@@ -3,8 +3,11 @@
 
 use std::{fs, net::TcpListener, time::Duration};
 
+use tonic_health::pb::health_check_response::ServingStatus;
+
 use crate::{
     auth::BCRYPT_HASH,
+    grpc::health,
     harness::{TestCluster, eventually, free_address, get, has_metric},
 };
 
@@ -66,6 +69,25 @@ fn missing_users_file_fails_closed_without_affecting_other_routes() {
             if metrics.contains("gogate_document_parts_failed{") { Err(metrics) } else { Ok(()) }
         });
     }
+}
+
+#[test]
+fn grpc_health_and_readyz_both_fail_if_only_another_node_runs_the_whole_document() {
+    let mut cluster = TestCluster::start(2);
+    cluster
+        .apply(0, "listeners: { web: { address: '127.0.0.1:0' } }\nroutes: [{ name: all, respond: {} }]\n");
+    cluster.stop(1);
+    let _taken = TcpListener::bind(cluster.web(1)).unwrap();
+    cluster.start_node(1);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    eventually(TIMEOUT, "both probes fail", || {
+        let report = get(cluster.admin(1), "/readyz?verbose").map_err(|error| error.to_string())?;
+        let has_better_peer = report.status == 503 && report.text().contains("another node runs all of it");
+        match runtime.block_on(health(cluster.admin(1), "")) {
+            Ok(ServingStatus::NotServing) if has_better_peer => Ok(()),
+            status => Err(format!("{status:?}: {}", report.text())),
+        }
+    });
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Tests cluster operations on real nodes: planned stops, drains, and adding and removing members.
 
+mod catch_up;
+
 use std::{
     net::SocketAddr,
     sync::atomic::{AtomicBool, AtomicUsize, Ordering},

@@ -2,6 +2,7 @@
 
 pub(super) mod admin_port;
 pub(super) mod bootstrap;
+pub(super) mod catch_up;
 pub(super) mod join;
 pub(super) mod manage;
 pub(super) mod moves;

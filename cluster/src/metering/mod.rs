@@ -91,10 +91,13 @@ impl Metering {
         self.published.borrow().catalog().directory.count() > 0
     }
 
-    fn publish(&self) {
-        let state = self.cluster.read(|state| state.consumers().clone());
-        self.enforcer.publish(&state, self.reporter);
-        self.published.send_replace(state);
+    /// Publishes this node's state to the enforcer now. [`Self::run`] does so shortly after each change.
+    pub fn publish(&self) {
+        // The channel's lock keeps a concurrent call from replacing the state with an older one.
+        self.published.send_modify(|published| {
+            *published = self.cluster.read(|state| state.consumers().clone());
+            self.enforcer.publish(published, self.reporter);
+        });
     }
 
     async fn follow_state(&self) {

@@ -47,7 +47,9 @@ use openraft::{
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, watch};
 
-pub use self::recovery::{Survivor, check_owner, has_other_members, owner_of, recover, survivor};
+pub use self::recovery::{
+    Survivor, check_owner, has_ever_caught_up, has_other_members, owner_of, recover, survivor,
+};
 pub(crate) use self::{
     convert::log_position_from_message,
     latency::LatencyTracker,

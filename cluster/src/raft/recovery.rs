@@ -23,7 +23,7 @@ use crate::{
         codec::{
             self, Batch, CodecError, EntryRecord, LogPosition, MembershipRecord, NodeRecord, PayloadRecord,
         },
-        new_uuid,
+        is_catching_up, new_uuid,
     },
 };
 
@@ -68,6 +68,12 @@ struct ReplayedDataDir {
 /// Summarizes the data directory of a stopped node without changing its data.
 pub fn survivor(data_dir: &Path) -> Result<Survivor, StartError> {
     Ok(ReplayedDataDir::open_and_replay(data_dir)?.survivor())
+}
+
+/// Returns whether the node of `data_dir` has ever caught up with its cluster. If not, the directory may hold any
+/// earlier state of the cluster.
+pub fn has_ever_caught_up(data_dir: &Path) -> bool {
+    !is_catching_up(data_dir)
 }
 
 /// Checks that `data_dir` holds the data of the named node, so that a process which takes over from that node
@@ -131,7 +137,7 @@ pub fn recover(data_dir: &Path) -> Result<Survivor, StartError> {
     // have issued are not issued again.
     replayed.state.skip_used_numbers();
 
-    let ReplayedDataDir { dir, node, last, state, membership, .. } = replayed;
+    let ReplayedDataDir { mut dir, node, last, state, membership, .. } = replayed;
     let own = membership.nodes.get(&node).cloned().unwrap_or_else(|| NodeRecord {
         name: dir.identity.name.clone(),
         incarnation: dir.identity.incarnation,
@@ -155,6 +161,8 @@ pub fn recover(data_dir: &Path) -> Result<Survivor, StartError> {
     dir.log.barrier()?;
     dir.log.purge(last.index)?;
     dir.log.barrier()?;
+    // The recovered state is the new cluster's state, even if this node never caught up with the old cluster.
+    dir.mark_caught_up()?;
     Ok(survivor)
 }
 

@@ -11,6 +11,7 @@ use std::{
 };
 
 use super::{
+    catch_up_marker,
     codec::FORMAT,
     disk::disk,
     error::StorageError,
@@ -62,6 +63,8 @@ pub struct DataDir {
     pub snapshots: Arc<Snapshots>,
     /// Whether the directory contained a vote, log entries or a snapshot when it was opened.
     pub used: bool,
+    /// Whether the node has ever caught up with its cluster since the directory was created or emptied.
+    has_caught_up: bool,
     path: PathBuf,
     _lock: DirectoryLock,
     /// The temporary copy of the data directory that is used after a disk failure. It is removed on drop.
@@ -101,6 +104,9 @@ impl DataDir {
             )));
         }
         let used = log_was_ever_written(&*log)? || snapshots.newest_index().is_some();
+        if !used {
+            catch_up_marker::create(path)?;
+        }
         let identity = match stored_identity {
             Some(identity) => identity,
             None if used => {
@@ -108,7 +114,7 @@ impl DataDir {
             }
             None => {
                 let identity = Identity::new(owner.cluster_name, owner.name, owner.learner, owner.temporary);
-                disk.sync_directory(path)?;
+                // Creating the marker has synced the directory, and with it the names of the log and the snapshots.
                 if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
                     disk.sync_directory(parent)?;
                 }
@@ -117,7 +123,8 @@ impl DataDir {
             }
         };
         let (formats, snapshots) = (Arc::new(formats), Arc::new(snapshots));
-        Ok(Self { identity, formats, log, snapshots, used, path: path.to_owned(), _lock: lock, _copy: None })
+        let (has_caught_up, path) = (!catch_up_marker::exists(path), path.to_owned());
+        Ok(Self { identity, formats, log, snapshots, used, has_caught_up, path, _lock: lock, _copy: None })
     }
 
     /// Reopens `path` after a disk failure, rewriting the log. A missing directory or log is an error.
@@ -217,6 +224,18 @@ impl DataDir {
         }
     }
 
+    /// Returns whether the node has ever caught up with its cluster since the directory was created or emptied.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.has_caught_up
+    }
+
+    /// Records durably that the node has caught up. The commit index must already be on the disk.
+    pub(crate) fn mark_caught_up(&mut self) -> Result<(), StorageError> {
+        catch_up_marker::remove(&self.path)?;
+        self.has_caught_up = true;
+        Ok(())
+    }
+
     /// Replaces the node's identity durably.
     pub fn save_identity(&mut self, identity: Identity) -> Result<(), StorageError> {
         identity.save(&self.path)?;
@@ -227,6 +246,7 @@ impl DataDir {
 
 /// Removes the log entries and the snapshots. If a crash interrupts the removal, the next start repeats it.
 fn clear_log_and_snapshots(path: &Path, identity: Identity) -> Result<Identity, StorageError> {
+    catch_up_marker::create(path)?;
     renewal::replace_with_empty_log(&path.join("log"))?;
     Snapshots::remove_all(&path.join("snapshots"))?;
     disk().sync_directory(path)?;

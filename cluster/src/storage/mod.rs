@@ -3,12 +3,14 @@
 //! A data directory contains:
 //! - `identity`, which names the node and its cluster
 //! - `format`, which records the newest format in use
+//! - `catching-up`, until the node has caught up with its cluster for the first time
 //! - `log/`, a sled database with the Raft log and the vote
 //! - `snapshots/`, with the latest snapshot of the state
 //!
 //! This layer knows nothing of Raft's rules. It stores bytes and reports when they are durable. A record that
 //! fails its checksum is reported as damage and is never returned.
 
+mod catch_up_marker;
 mod checked_text;
 pub mod codec;
 mod data_dir;
@@ -26,6 +28,7 @@ mod renewal;
 mod sled;
 mod snapshot;
 
+pub(crate) use catch_up_marker::exists as is_catching_up;
 pub use data_dir::{DataDir, Owner};
 pub use disk::{Disk, install_disk};
 pub use error::StorageError;

@@ -28,6 +28,7 @@ async fn a_node_with_unreadable_storage_recovers_later_and_never_appears_pristin
     config.secret = None;
     let node = Cluster::start(config).await.unwrap();
     assert!(node.absence().is_some() && !has_instance(&node, "a"));
+    assert!(!node.is_current(), "an empty state must not be served");
     let mut peer = PeerClient::connect(format!("http://{}", fixtures[0].address)).await.unwrap();
     let reply = peer.identify(IdentifyRequest::default()).await;
     assert!(!reply.is_ok_and(|reply| reply.into_inner().pristine), "the node must not appear pristine");
@@ -35,6 +36,7 @@ async fn a_node_with_unreadable_storage_recovers_later_and_never_appears_pristin
     fs::remove_dir(obstacle).unwrap();
     wait_for_rejoin(&node).await;
     assert!(has_instance(&node, "a"));
+    eventually("the node serves its state again", || node.is_current().then_some(())).await;
     register(&node, "b").await;
     node.shutdown().await;
 }

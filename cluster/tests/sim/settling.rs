@@ -72,7 +72,8 @@ async fn has_converged(world: &World) -> bool {
         members == intended && status.format == format && status.leader.is_some()
     };
     let looks_settled = |machine: &usize| {
-        world.machine(*machine).inspect(Cluster::status).is_some_and(|status| is_as_intended(&status))
+        let is_settled = |cluster: &Cluster| cluster.is_current() && is_as_intended(&cluster.status());
+        world.machine(*machine).inspect(is_settled) == Some(true)
     };
     if !machines.iter().all(|machine| looks_settled(machine) && may_vote(&world.machine(*machine))) {
         return false;

@@ -46,7 +46,8 @@ const NODES_MIN: usize = 3;
 /// How long the proxies may take to agree on the active document after all faults have ended.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(15);
 
-const STALE_READ_PATH: &str = "/v1/services?name=none&stale=true";
+/// A path that responds as soon as a node has started, even if the node has no quorum or has never caught up.
+const STARTED_PATH: &str = "/backends";
 
 pub(super) fn run(
     mut testbed: Testbed,
@@ -172,9 +173,9 @@ fn inject_and_undo_faults(
         let mut context = fault_context(testbed, links, &nodes, leader, overlap);
         let fault = nemesis.inject(&mut context, rng)?;
         // No program can start without file descriptors, and a file size limit kills a process that has not yet
-        // installed its signal handler. A stale read needs no quorum, so it succeeds during the other faults.
+        // installed its signal handler. The probe needs no quorum, so it succeeds during the other faults.
         if nemeses[position + 1..].iter().any(|later| later.limits_resources()) {
-            context.await_status_200(fault.restarted_nodes(), STALE_READ_PATH, "the node has not started");
+            context.await_status_200(fault.restarted_nodes(), STARTED_PATH, "the node has not started");
         }
         faults.push(fault);
     }

@@ -289,6 +289,14 @@ impl Call {
         !self.path.starts_with("/v1/") || self.path == "/v1/node/drain"
     }
 
+    /// Returns whether the call is served only by a node that has caught up with its cluster. The exceptions let an
+    /// operator inspect the node and repair the membership.
+    pub(crate) fn needs_current_state(&self) -> bool {
+        !self.is_about_this_node()
+            && !["/v1/cluster", "/v1/cluster/transfer-leader"].contains(&self.path)
+            && !self.path.starts_with("/v1/cluster/members")
+    }
+
     pub(crate) async fn handle(
         &'static self,
         context: &Context,

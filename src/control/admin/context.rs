@@ -15,6 +15,7 @@ use tokio::{
 use super::{login::AdminLogin, part_versions::PartVersions, redacted::RedactedConfigCache, views::Views};
 use crate::{
     control::{
+        catch_up::CatchUp,
         certificates::Certificates,
         discovery::Discovery,
         drain::Drain,
@@ -62,6 +63,11 @@ pub struct Context {
     pub drain: Arc<Drain>,
     /// Becomes true once this node has applied all writes that were committed before it started.
     pub caught_up: Receiver<bool>,
+    /// Decides whether this node may serve its replicated state.
+    pub(crate) catch_up: Arc<CatchUp>,
+    /// The time and result of the latest check whether another node runs the whole document. Health checks share
+    /// it, because their callers need no token and must not cause a call to every node each.
+    pub(crate) peer_comparison: Mutex<Option<(Instant, bool)>>,
     /// The reason why this node's gateway file is rejected, or an empty string if the file is accepted.
     /// `None` if the node has no gateway file.
     pub file_error: Option<Receiver<String>>,

@@ -35,7 +35,7 @@ use super::{
     error::ApiError,
     grpc,
     handlers::{console, health, login},
-    query::Query,
+    query::{Query, TIMEOUT_DEFAULT},
     response::{Response, text},
 };
 use crate::{control::consul::api as consul, telemetry::metrics};
@@ -119,6 +119,7 @@ async fn respond(
     let standard = if is_grpc { StandardCall::find(&mut received.head) } else { None };
     let is_own = is_grpc && standard.is_none();
     let grpc_call = if is_own { Some(GrpcCall::find(&mut received.head)?) } else { None };
+    let had_caught_up = context.catch_up.is_complete();
     let (call, caller) = authorize(received)?;
     let body = body::Incoming { body, revocation: caller.revocation().clone() };
     if let Some(standard) = standard {
@@ -129,6 +130,9 @@ async fn respond(
             "this node was removed from its cluster: use another node; nothing was done".into(),
         ));
     }
+    if !had_caught_up {
+        wait_for_catch_up(context, call, &caller, &received.head).await?;
+    }
     let response = match grpc_call {
         Some(grpc_call) => grpc_call.handle(context, &caller, &mut received.head, body).await?,
         None => call.handle(context, &caller, &received.head, body).await?,
@@ -136,8 +140,40 @@ async fn respond(
     if call.method == "GET" {
         // Check the credential again, because it may have been revoked while a blocking query waited.
         caller.revocation().check()?;
+        if call.needs_current_state() {
+            check_caught_up(context)?;
+        }
     }
     Ok(response)
+}
+
+/// Delays a call until this node has caught up with its cluster, or fails after the call's timeout. The delay hides
+/// the first election of a new cluster from clients.
+async fn wait_for_catch_up(
+    context: &Context,
+    call: &Call,
+    caller: &Caller,
+    head: &Parts,
+) -> Result<(), ApiError> {
+    if caller.has_session() && call.role.is_some() {
+        return Err(ApiError::Unavailable(
+            "this node has not caught up with its cluster, so it cannot know whether this session has ended; nothing was done".into(),
+        ));
+    }
+    if !call.needs_current_state() {
+        return Ok(());
+    }
+    let timeout = Query::new(head.uri.query(), call.parameters).and_then(|query| query.timeout());
+    let _ = tokio::time::timeout(timeout.unwrap_or(TIMEOUT_DEFAULT), context.catch_up.wait_until_complete())
+        .await;
+    check_caught_up(context)
+}
+
+fn check_caught_up(context: &Context) -> Result<(), ApiError> {
+    match context.catch_up.reason_to_wait() {
+        None => Ok(()),
+        Some(reason) => Err(ApiError::Unavailable(format!("{reason}; use another node; nothing was done"))),
+    }
 }
 
 /// Routes the request, then authenticates and authorizes the caller. Only the request head is used.

@@ -367,8 +367,9 @@ impl ConsulDnsResponder {
         };
         let mut instances = match parse_query_name(name, &self.cluster_name) {
             QueryName::OutsideZone => return Err(RCODE::Refused),
-            // A removed node's data is no longer updated. SERVFAIL makes the resolver try its next server.
-            _ if self.cluster.is_removed() => return Err(RCODE::ServerFailure),
+            // A removed node's data is no longer updated, and a new node's data is incomplete. SERVFAIL makes the
+            // resolver try its next server.
+            _ if self.cluster.is_removed() || !self.cluster.is_current() => return Err(RCODE::ServerFailure),
             QueryName::Nonexistent => return Err(RCODE::NameError),
             QueryName::Parent => return Ok(Vec::new()),
             QueryName::Address(address) => return Ok(vec![(address.to_string(), 0, 0)]),

@@ -45,18 +45,23 @@ impl ActiveConfigStatus {
         self.version.load(Ordering::Acquire)
     }
 
-    /// Returns whether this node has finished its first attempt since startup to load the stored
-    /// configuration into the proxy.
+    /// Returns whether this node has caught up with its cluster, and has then finished its first attempt to load
+    /// the stored configuration into the proxy. The result becomes false again if the node discards its state.
     #[must_use]
     pub fn once(&self) -> bool {
         *self.once.borrow()
     }
 
-    /// Waits until this node has finished its first attempt since startup to load the stored configuration
-    /// into the proxy.
+    /// Waits until [`Self::once`] is true.
     pub async fn first(&self) {
         // The wait cannot fail, because `self` holds the sender.
         let _ = self.once.subscribe().wait_for(|once| *once).await;
+    }
+
+    /// Returns whether the proxy has the cluster's state. `has_read` specifies whether a linearizable read has
+    /// succeeded since startup, without which a node that runs no document cannot know that there is none.
+    pub(crate) fn has_cluster_state(&self, has_read: bool) -> bool {
+        self.once() && (self.version() > 0 || has_read)
     }
 
     /// Returns why this node cannot run the active document, or an empty string if it can.

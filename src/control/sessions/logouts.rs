@@ -67,6 +67,11 @@ pub(super) fn start(cluster: Cluster, sessions: Arc<Sessions>) -> impl Future<Ou
     }
 }
 
+/// Adds the replicated list of ended sessions to this node's list now.
+pub(crate) fn load_ended(cluster: &Cluster, sessions: &Sessions) {
+    StoredList::default().load(cluster, sessions);
+}
+
 /// Ends a session on all reachable nodes, and tries to make that durable. The merge repeats a failed write.
 pub(super) async fn announce(cluster: &Cluster, id: SessionId) {
     let persist = async {

@@ -140,6 +140,18 @@ impl NodeIdentity {
         })
     }
 
+    /// Returns whether the data directory records that this node has caught up with its cluster. Returns false if
+    /// the node has stopped.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.dir.lock().as_ref().is_some_and(DataDir::has_caught_up)
+    }
+
+    /// Persists that this node has caught up with its cluster.
+    pub(crate) fn mark_caught_up(&self) -> Result<(), String> {
+        let mut dir = self.dir.lock();
+        dir.as_mut().ok_or(STOPPED_MESSAGE)?.mark_caught_up().map_err(|error| error.to_string())
+    }
+
     /// Updates the in-memory copies of the identity that incoming and outgoing peer calls use.
     fn update_cached_identity(&self, identity: &Identity) {
         if let Some(uuid) = &identity.cluster_uuid {

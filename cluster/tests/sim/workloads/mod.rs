@@ -3,6 +3,7 @@
 //! Each kind of replicated state has one file with an implementation of [`Workload`], and one entry in [`Workloads::new`].
 
 mod budgets;
+mod catch_up;
 mod consumers;
 mod documents;
 mod instances;
@@ -16,8 +17,8 @@ mod writes;
 use std::rc::Rc;
 
 use self::{
-    budgets::RateLimitWorkload, consumers::ConsumerWorkload, documents::DocumentWorkload,
-    instances::InstanceExpiryWorkload, participation::RaftParticipationChecker,
+    budgets::RateLimitWorkload, catch_up::CatchUpChecker, consumers::ConsumerWorkload,
+    documents::DocumentWorkload, instances::InstanceExpiryWorkload, participation::RaftParticipationChecker,
     progress::WriteProgressChecker, replicas::ReplicaEqualityChecker, rollouts::RolloutWorkload,
 };
 pub use self::{
@@ -39,6 +40,7 @@ impl Workloads {
             Rc::new(WriteProgressChecker::new(writes.clone())),
             Rc::new(RaftParticipationChecker::default()),
             Rc::new(ReplicaEqualityChecker::default()),
+            Rc::new(CatchUpChecker::default()),
             Rc::new(InstanceExpiryWorkload::default()),
             Rc::new(DocumentWorkload::new(plan.document_bytes)),
             Rc::new(RateLimitWorkload::default()),

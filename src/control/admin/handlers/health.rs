@@ -6,6 +6,7 @@
 use std::{fmt::Write as _, time::Duration};
 
 use http::StatusCode;
+use tokio::time::Instant;
 
 use crate::control::admin::{
     call::Request,
@@ -16,6 +17,9 @@ use crate::control::admin::{
 
 /// How long the probe waits before it reports that there is no quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How long the result of comparing this node with its peers is reused.
+const PEER_COMPARISON_TTL: Duration = Duration::from_millis(250);
 
 /// `GET /livez`
 pub(crate) async fn liveness(_: Request<'_>) -> Result<Response, ApiError> {
@@ -39,7 +43,9 @@ struct ReadinessConditions {
     /// Whether this node was started from an outdated copy of its data directory, made before other members
     /// joined the cluster.
     is_outdated: bool,
-    /// Whether this node has loaded a document or caught up with its cluster.
+    /// The reason why this node serves nothing, while it has not caught up with its cluster.
+    catch_up_reason: Option<String>,
+    /// Whether the proxy has loaded the document, or this node knows that the cluster has none.
     has_cluster_state: bool,
     /// Whether this node runs a gateway configuration, or has none only because none has been provided yet.
     is_serving: bool,
@@ -48,16 +54,17 @@ struct ReadinessConditions {
     error: String,
     /// The reason why this node's gateway file is rejected.
     file_error: String,
+    /// Whether a component of the document cannot run on this node.
+    has_failed_parts: bool,
+    /// Whether another node runs the components that fail on this node.
+    has_better_peer: bool,
+    is_loading_sites: bool,
 }
 
 /// `GET /readyz`
 pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let conditions = ReadinessConditions::from_context(context);
-    let failed_parts = context.published.failed_parts();
-    let has_better_peer =
-        !failed_parts.is_empty() && peer_runs_complete_document(context, conditions.version).await;
-    let is_loading_sites = context.sites.is_loading();
-    let is_ready = conditions.are_met() && !has_better_peer && !is_loading_sites;
+    let conditions = ReadinessConditions::from_context(context).await;
+    let is_ready = conditions.are_met();
     let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     if !query.flag("verbose")? {
         return Ok(text(status, if is_ready { "ok\n" } else { "not ready\n" }));
@@ -67,11 +74,15 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
         is_draining,
         is_removed,
         copied,
+        catch_up_reason,
         has_cluster_state,
         is_serving,
         version,
         error,
         file_error,
+        has_failed_parts,
+        has_better_peer,
+        is_loading_sites,
         ..
     } = conditions;
     let mut lines = String::new();
@@ -86,19 +97,23 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
     if let Some(reason) = copied.or_else(|| context.cluster.vote_problem()) {
         line(false, "member", &reason);
     }
+    match &catch_up_reason {
+        Some(reason) => line(false, "state", reason),
+        None if has_cluster_state => line(true, "state", "ok"),
+        None if !context.published.once() => line(false, "state", "this node is loading its configuration"),
+        None => line(false, "state", "this node has not heard from its cluster yet"),
+    }
+    let is_document_pending =
+        version == 0 && context.cluster.read(|state| state.documents().current().is_some());
     line(
-        has_cluster_state,
-        "state",
-        if has_cluster_state { "ok" } else { "this node has not heard from its cluster yet" },
-    );
-    line(
-        is_serving && error.is_empty(),
+        is_serving && error.is_empty() && !is_document_pending,
         "config",
         &match (version, error.as_str()) {
+            (0, "") if is_document_pending => "the gateway document does not run yet".to_owned(),
             (0, "") => "there is no gateway document yet".to_owned(),
             (_, "") => format!("version {version} runs"),
             (0, error) => format!("nothing runs: {error}"),
-            (_, error) if !failed_parts.is_empty() => {
+            (_, error) if has_failed_parts => {
                 let advice =
                     if has_better_peer { "another node runs all of it" } else { "the rest is served" };
                 format!("not all can run on this node, {advice}; {error}")
@@ -117,6 +132,7 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
     }
     match quorum {
         Ok(()) => line(true, "quorum", "ok"),
+        Err(error) if catch_up_reason.is_some() => line(false, "quorum", &error.reason),
         Err(error) => line(false, "quorum", &format!("{}; serving what this node last knew", error.reason)),
     }
     match context.cluster.write_problem() {
@@ -127,13 +143,16 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
     Ok(text(status, lines))
 }
 
-/// Returns whether this node should receive traffic, judging by its own state only.
-pub(crate) fn is_ready(context: &Context) -> bool {
-    ReadinessConditions::from_context(context).are_met()
+/// Returns whether this node should receive traffic, which is the decision that `/readyz` reports.
+pub(crate) async fn is_ready(context: &Context) -> bool {
+    ReadinessConditions::from_context(context).await.are_met()
 }
 
 impl ReadinessConditions {
-    fn from_context(context: &Context) -> Self {
+    async fn from_context(context: &Context) -> Self {
+        let has_failed_parts = !context.published.failed_parts().is_empty();
+        // Query the peers first, so that the local conditions are not outdated by the wait.
+        let has_better_peer = has_failed_parts && peer_runs_complete_document(context).await;
         let (version, error) = (context.published.version(), context.published.error());
         let file_error = context.file_error.as_ref().map(|error| error.borrow().clone());
         Self {
@@ -141,29 +160,40 @@ impl ReadinessConditions {
             is_removed: context.cluster.is_removed(),
             copied: context.cluster.copied(),
             is_outdated: context.cluster.is_outdated(),
-            has_cluster_state: context.published.once() && (version > 0 || *context.caught_up.borrow()),
+            catch_up_reason: context.catch_up.reason_to_wait(),
+            has_cluster_state: context.published.has_cluster_state(*context.caught_up.borrow()),
             // A node without a document is ready, so that the first document can be applied through it. A
             // node that has a gateway file is ready only once some document is active.
             is_serving: version > 0 || (error.is_empty() && file_error.is_none()),
             version,
             error,
             file_error: file_error.unwrap_or_default(),
+            has_failed_parts,
+            has_better_peer,
+            is_loading_sites: context.sites.is_loading(),
         }
     }
 
     fn are_met(&self) -> bool {
         let is_member = !self.is_removed && self.copied.is_none() && !self.is_outdated;
-        self.has_cluster_state && self.is_serving && !self.is_draining && is_member
+        let has_state = self.catch_up_reason.is_none() && self.has_cluster_state && !self.is_loading_sites;
+        has_state && self.is_serving && !self.has_better_peer && !self.is_draining && is_member
     }
 }
 
 /// Returns whether another reachable node runs this configuration version without any failed component. If
 /// so, that node should receive the traffic instead of this one.
-async fn peer_runs_complete_document(context: &Context, version: u64) -> bool {
-    let own = context.cluster.node_id();
+async fn peer_runs_complete_document(context: &Context) -> bool {
+    let mut latest = context.peer_comparison.lock().await;
+    if let Some((_, result)) = latest.filter(|(at, _)| at.elapsed() < PEER_COMPARISON_TTL) {
+        return result;
+    }
+    let (own, version) = (context.cluster.node_id(), context.published.version());
     let reports = context.cluster.member_reports(QUORUM_TIMEOUT).await;
-    reports.into_iter().any(|(member, report)| {
+    let result = reports.into_iter().any(|(member, report)| {
         member.id != own
             && report.is_some_and(|report| report.config_version >= version && report.config_error.is_empty())
-    })
+    });
+    *latest = Some((Instant::now(), result));
+    result
 }

@@ -472,6 +472,11 @@ impl Caller {
         &self.revocation
     }
 
+    /// Returns whether the caller has logged in with single sign-on.
+    pub(crate) fn has_session(&self) -> bool {
+        self.revocation.session.is_some()
+    }
+
     /// Returns the caller's role, which is `Admin` if no credential was required.
     pub(crate) fn role(&self) -> Role {
         self.who.as_ref().map_or(Role::Admin, |who| who.role)

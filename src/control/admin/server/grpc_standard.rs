@@ -1,7 +1,7 @@
 //! The standard gRPC services for health checking and reflection.
 //!
 //! Health checks have the access rules of `/readyz`, and reflection has those of `/`. A health check
-//! evaluates the same local conditions as `/readyz`, but does not compare this node with its peers.
+//! reports the same decision as `/readyz`.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -81,7 +81,7 @@ impl StandardCall {
             Self::Check if !is_known => {
                 Err(ApiError::NotFound(format!("there is no service `{}`", shown(&service))))
             }
-            Self::Check => Ok(unary_reply(&health_message(serving_status(start)))),
+            Self::Check => Ok(unary_reply(&health_message(serving_status(start).await))),
             _ => stream_health_status(start.clone(), is_known),
         }
     }
@@ -111,9 +111,11 @@ async fn serve_reflection(request: Request<Incoming>) -> Response {
     })
 }
 
-fn serving_status(start: &SharedStartupState) -> ServingStatus {
-    let is_ready = start.context.get().is_some_and(health::is_ready);
-    if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing }
+async fn serving_status(start: &SharedStartupState) -> ServingStatus {
+    match start.context.get() {
+        Some(context) if health::is_ready(context).await => ServingStatus::Serving,
+        _ => ServingStatus::NotServing,
+    }
 }
 
 fn health_message(status: ServingStatus) -> HealthCheckResponse {
@@ -129,7 +131,7 @@ fn stream_health_status(start: SharedStartupState, is_known: bool) -> Result<Res
     };
     let changes = stream::unfold((start, permit, None), move |(start, permit, last_sent)| async move {
         loop {
-            let status = if is_known { serving_status(&start) } else { ServingStatus::ServiceUnknown };
+            let status = if is_known { serving_status(&start).await } else { ServingStatus::ServiceUnknown };
             if last_sent != Some(status) {
                 let mut message = BytesMut::new();
                 encode_with_prefix(&health_message(status), &mut message);
