@@ -30,7 +30,7 @@ use crate::{
     metrics::ClusterMetrics,
     node::{
         Node, activation,
-        backup::{self, Backup},
+        backup::{self, Backup, RestoreOptions},
         heartbeats,
         leases::Leases,
         readiness::DryRun,
@@ -427,8 +427,34 @@ impl Cluster {
 
     /// Atomically replaces the cluster's data with a backup. The cluster must be empty unless `force` is set.
     /// Returns the index of the change, after waiting for this node to apply it.
+    ///
+    /// Below storage format 8, this gives back the access that the cluster has withdrawn since the backup.
+    /// [`Self::restore_with`] refuses such a restore.
     pub async fn restore(&self, backup: Backup, force: bool, timeout: Duration) -> Result<u64, ManageError> {
-        let index = backup::restore(&self.node(), backup, force, timeout).await?;
+        self.commit_restore(backup, RestoreOptions { force, revives_withdrawn: false }, timeout).await
+    }
+
+    /// Like [`Self::restore`], but withdrawn access returns only if `options` ask for it. The caller should first
+    /// call [`Self::linearizable`], because the local state determines whether the restore is refused.
+    pub async fn restore_with(
+        &self,
+        backup: Backup,
+        options: RestoreOptions,
+        timeout: Duration,
+    ) -> Result<u64, ManageError> {
+        if !options.revives_withdrawn {
+            backup::check_withdrawals_can_be_kept(&self.node(), &backup)?;
+        }
+        self.commit_restore(backup, options, timeout).await
+    }
+
+    async fn commit_restore(
+        &self,
+        backup: Backup,
+        options: RestoreOptions,
+        timeout: Duration,
+    ) -> Result<u64, ManageError> {
+        let index = backup::restore(&self.node(), backup, options, timeout).await?;
         // Wait for the local replica too, so that the caller's next read on this node sees the restored data.
         let mut applied = self.node().replica.applied();
         let seen = applied.wait_for(|_| self.read(|state| state.index() >= index));

@@ -73,7 +73,10 @@ pub(super) enum ClusterCommand {
         #[arg(long)]
         stale: bool,
     },
-    /// Restore instances and documents from a file into an empty cluster
+    /// Restore a backup; the cluster must be empty unless you add --force
+    ///
+    /// Access that this cluster has withdrawn stays withdrawn: revoked keys, bans, disabled and deleted consumers,
+    /// and replaced or deleted secrets. The command lists them, and warns about access that may have returned.
     Restore {
         /// A file written by `backup`; `-` reads standard input
         file: PathBuf,
@@ -83,6 +86,9 @@ pub(super) enum ClusterCommand {
         /// Overwrite the existing data of a non-empty cluster
         #[arg(long)]
         force: bool,
+        /// Also undo the revocations, bans, deletions and changes of secrets since the backup
+        #[arg(long)]
+        revive_withdrawn: bool,
     },
     /// Recover from the permanent loss of a majority: one stopped node becomes the only member of a new cluster
     Recover {
@@ -169,8 +175,15 @@ impl ClusterCommand {
                 })
             }
             Self::Backup { file, stale } => backup(client, output, &file, stale).await,
-            Self::Restore { file, force, without_secrets } => {
-                restore(client, output, &file, force, without_secrets).await
+            Self::Restore { file, force, without_secrets, revive_withdrawn } => {
+                let flags = [
+                    ("&force", force),
+                    ("&without_secrets", without_secrets),
+                    ("&revive_withdrawn", revive_withdrawn),
+                ];
+                let query: String =
+                    flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)).collect();
+                restore(client, output, &file, &query).await
             }
             Self::Recover { data_dir, confirm } => recover(&data_dir, confirm.as_deref()),
             Self::Upgrade { hold, finish } => {
@@ -324,8 +337,12 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(65);
 
 const BACKUP_EXCLUSIONS_NOTICE: &str = "note: a backup lacks node files, the files that the document names (such as certificates), and which instances are disabled";
 
+const OLD_NODE_WARNING: &str = "the node runs an earlier release, whose restore undoes every revocation, ban and \
+    deletion since the backup: repeat them";
+
 async fn backup(client: &Client, output: Format, file: &Path, stale: bool) -> Result<(), CliError> {
-    let call = Call::get(if stale { "/v1/cluster/backup?stale" } else { "/v1/cluster/backup" });
+    let mut call = Call::get(if stale { "/v1/cluster/backup?stale" } else { "/v1/cluster/backup" });
+    call.headers.push((http::HeaderName::from_static(api::COMPACT_BACKUP_HEADER), "true".into()));
     let download = client.with_timeout(BACKUP_TIMEOUT).download(&call).await?;
     let saved = backup_file::save(download, file).await;
     let summary = saved.map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))?;
@@ -345,13 +362,7 @@ async fn backup(client: &Client, output: Format, file: &Path, stale: bool) -> Re
     show(output, &summary, || backup_table(&summary))
 }
 
-async fn restore(
-    client: &Client,
-    output: Format,
-    file: &Path,
-    force: bool,
-    without_secrets: bool,
-) -> Result<(), CliError> {
+async fn restore(client: &Client, output: Format, file: &Path, flags: &str) -> Result<(), CliError> {
     let failed = |problem: String| CliError::Failed(format!("{}: {problem}", file.display()));
     let mut chunks = backup_file::open(file).map_err(|error| failed(error.to_string()))?;
     let start = BackupStart::read(&mut chunks).map_err(|error| failed(error.to_string()))?;
@@ -362,12 +373,8 @@ async fn restore(
         cell(&summary["cluster"]),
         summary["index"]
     );
-    let force = if force { "&force" } else { "" };
-    let without = if without_secrets { "&without_secrets" } else { "" };
-    let mut call = Call::new(
-        Method::POST,
-        format!("/v1/cluster/restore?timeout={RESTORE_SERVER_TIMEOUT}{force}{without}"),
-    );
+    let mut call =
+        Call::new(Method::POST, format!("/v1/cluster/restore?timeout={RESTORE_SERVER_TIMEOUT}{flags}"));
     call.headers.push((http::header::CONTENT_TYPE, "application/octet-stream".into()));
     let client = client.with_timeout(BACKUP_TIMEOUT);
     let reply = if start.has_sites() {
@@ -376,10 +383,22 @@ async fn restore(
         client.call(&Call { body: start.0.into(), ..call }).await?
     };
     let value = reply.json()?;
-    let api::Restored { nodes, .. } = parse(&value)?;
+    let api::Restored { nodes, kept, warnings, .. } = parse(&value)?;
     eprintln!("{BACKUP_EXCLUSIONS_NOTICE}");
     for (node, state) in nodes {
         eprintln!("{node}: {state}");
+    }
+    for api::KeptWithdrawals { kind, count, examples, .. } in &kept {
+        eprintln!("kept {} ({count}): {}", kind.replace('_', " "), api::list_examples(*count, examples));
+    }
+    if !kept.is_empty() {
+        eprintln!("note: to undo these withdrawals too, restore again with --force --revive-withdrawn");
+    }
+    if value.get("kept").is_none() {
+        eprintln!("warning: {OLD_NODE_WARNING}");
+    }
+    for warning in warnings {
+        eprintln!("warning: {warning}");
     }
     show(output, &value, || backup_table(&value))
 }

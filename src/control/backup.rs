@@ -14,7 +14,7 @@ pub const BYTES_MAX: usize = 256 << 20;
 /// # Errors
 /// Fails if the bytes are not a valid backup.
 pub fn inspect(bytes: &[u8]) -> Result<Value, String> {
-    let backup = Backup::decode(bytes)?;
+    let backup = Backup::decode_known_state(bytes)?;
     Ok(json!({
         "cluster": backup.cluster,
         "node": backup.node,

@@ -1,5 +1,8 @@
 //! Tests backup, restore and recovery from a single data directory, on real nodes.
 
+mod releases;
+mod withdrawals;
+
 use std::time::Duration;
 
 use crate::harness::{TestCluster, call, eventually, get, gogate, json, run};
@@ -11,6 +14,14 @@ const DOCUMENT: &str = "listeners: { web: { address: \"127.0.0.1:8080\" } }\n\
 
 fn path_str(path: &std::path::Path) -> &str {
     path.to_str().unwrap()
+}
+
+/// Runs a command that must succeed, and returns its output and its diagnostics.
+#[track_caller]
+fn cli(cluster: &TestCluster, command: &str) -> (String, String) {
+    let (code, output, diagnostics) = cluster.cli(None, &command.split(' ').collect::<Vec<_>>());
+    assert_eq!(code, Some(0), "{command}: {diagnostics}");
+    (output, diagnostics)
 }
 
 #[test]

@@ -116,7 +116,7 @@ fn plans_limit_consumers_and_only_admitted_requests_are_usage() {
     cli(&cluster, &format!("cluster backup {backup}"));
     cli(&cluster, "consumer delete acme");
     assert_eq!(status("/"), 401);
-    cli(&cluster, &format!("cluster restore {backup} --force"));
+    cli(&cluster, &format!("cluster restore {backup} --force --revive-withdrawn"));
     await_usage(&cluster, "acme", 6);
     assert!(cli(&cluster, "ban list").contains("eve"));
 }

@@ -6,6 +6,10 @@
 //!
 //! A file consists of a magic number, a version, the body length, the body, and a CRC-32C of all these. The
 //! checksum is verified before the body is decoded.
+//!
+//! A new file version may only append to the body of the previous version, because the command line of an older
+//! release decodes the start of the body to verify and describe the file. The commands that predate this rule
+//! receive a [`PortableBackup`](crate::PortableBackup).
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,13 +26,13 @@ use crate::{
     profile::NodeProfile,
     state::{
         Checks, Command, ConsulDetailsList, Instance, Outcome, RecordWrite, Refusal, RestoreStep,
-        SealedBackup, State, Version,
+        RestoreTerms, STORED_SECRET_PREFIX, SealedBackup, State, Version, WITHDRAWALS_SINCE,
     },
     storage::codec,
 };
 
 const MAGIC: &[u8; 8] = b"gogatebk";
-const VERSION: u8 = 1;
+pub(super) const VERSION: u8 = 1;
 /// The format version of a backup file that contains secrets. A backup without secrets or health checks uses
 /// version 1, so that older builds can read it.
 const VERSION_WITH_SECRETS: u8 = 2;
@@ -36,8 +40,8 @@ const VERSION_WITH_SECRETS: u8 = 2;
 const VERSION_WITH_HEALTH_CHECKS: u8 = 3;
 /// The file version of a backup with state of storage format 7, which is stored after the health checks.
 const VERSION_WITH_RECORDS: u8 = 4;
-const HEADER_BYTES: usize = 8 + 1 + 8;
-const CHECKSUM_BYTES: usize = 4;
+pub(super) const HEADER_BYTES: usize = 8 + 1 + 8;
+pub(super) const CHECKSUM_BYTES: usize = 4;
 
 /// The size of one restore chunk, small enough to replicate within a heartbeat interval.
 const RESTORE_CHUNK_BYTES: usize = 512 << 10;
@@ -83,6 +87,26 @@ pub struct Backup {
     pub consumers: Catalog,
 }
 
+/// The operator's choices for a restore.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RestoreOptions {
+    /// Whether existing instances and documents may be overwritten.
+    pub force: bool,
+    /// Whether consumers, keys, bans and stored secrets return to the backup's state even if that gives access back.
+    pub revives_withdrawn: bool,
+}
+
+/// The treatment of a file whose version is newer than this build.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NewerVersions {
+    Refuse,
+    SkipAdditions,
+}
+
+pub(super) fn file_header(version: u8, body_bytes: u64) -> Vec<u8> {
+    [&MAGIC[..], &[version], &body_bytes.to_le_bytes()].concat()
+}
+
 impl Backup {
     /// Returns a backup of `state`. `made_at_ms` is the caller's wall clock.
     pub(crate) fn from_state(profile: &NodeProfile, state: &State, made_at_ms: u64) -> Self {
@@ -103,32 +127,42 @@ impl Backup {
         }
     }
 
-    /// Serializes the backup into the file format.
+    /// Returns the oldest file version that can hold the backup.
+    pub(super) fn file_version(&self) -> u8 {
+        let has_consumer_state = self.consumers.restore_items().next().is_some();
+        if has_consumer_state || !self.records.is_empty() || !self.consul.is_empty() {
+            VERSION_WITH_RECORDS
+        } else if !self.checks.is_empty() {
+            VERSION_WITH_HEALTH_CHECKS
+        } else if self.sealed.is_some() {
+            VERSION_WITH_SECRETS
+        } else {
+            VERSION
+        }
+    }
+
+    /// Serializes the backup into a binary file.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let (version, body) = match &self.sealed {
-            sealed if !self.records.is_empty() || !self.consul.is_empty() || !self.consumers.is_empty() => (
-                VERSION_WITH_RECORDS,
-                codec::encode(&(self, sealed, &self.checks, &self.consul, &self.records, &self.consumers)),
-            ),
-            sealed if !self.checks.is_empty() => {
-                (VERSION_WITH_HEALTH_CHECKS, codec::encode(&(self, sealed, &self.checks)))
+        let version = self.file_version();
+        let body = match (version, &self.sealed) {
+            (VERSION, _) => codec::encode(self),
+            (VERSION_WITH_SECRETS, Some(sealed)) => codec::encode(&(self, sealed)),
+            (VERSION_WITH_HEALTH_CHECKS, sealed) => codec::encode(&(self, sealed, &self.checks)),
+            (_, sealed) => {
+                codec::encode(&(self, sealed, &self.checks, &self.consul, &self.records, &self.consumers))
             }
-            None => (VERSION, codec::encode(self)),
-            Some(sealed) => (VERSION_WITH_SECRETS, codec::encode(&(self, sealed))),
         };
         let mut bytes = BytesMut::with_capacity(HEADER_BYTES + body.len() + CHECKSUM_BYTES);
-        bytes.put_slice(MAGIC);
-        bytes.put_u8(version);
-        bytes.put_u64_le(body.len() as u64);
+        bytes.put_slice(&file_header(version, body.len() as u64));
         bytes.put_slice(&body);
         let checksum = crc32c::crc32c(&bytes);
         bytes.put_u32_le(checksum);
         bytes.freeze()
     }
 
-    /// Validates and parses a backup file.
-    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
+    /// Validates and parses a binary file.
+    pub(super) fn decode_binary(bytes: &[u8], newer: NewerVersions) -> Result<Self, String> {
         if !bytes.starts_with(MAGIC) {
             return Err("it is not a gogate backup".to_owned());
         }
@@ -139,7 +173,7 @@ impl Backup {
         let (mut header, body) = checked.split_at(HEADER_BYTES);
         header.advance(MAGIC.len());
         let version = header.get_u8();
-        if !(VERSION..=VERSION_WITH_RECORDS).contains(&version) {
+        if version < VERSION || (version > VERSION_WITH_RECORDS && newer == NewerVersions::Refuse) {
             return Err(format!("its version is {version}, this build reads up to {VERSION_WITH_RECORDS}"));
         }
         let len = header.get_u64_le();
@@ -152,19 +186,29 @@ impl Backup {
         if checksum.get_u32_le() != crc32c::crc32c(checked) {
             return Err("its checksum does not match: it is damaged".to_owned());
         }
-        let decoded = match version {
-            VERSION => codec::decode("a backup", body),
-            VERSION_WITH_HEALTH_CHECKS => {
-                codec::decode("a backup", body).map(|(rest, sealed, checks)| Self { sealed, checks, ..rest })
-            }
-            VERSION_WITH_RECORDS => {
-                codec::decode("a backup", body).map(|(rest, sealed, checks, consul, records, consumers)| {
-                    Self { consumers, sealed, checks, consul, records, ..rest }
-                })
-            }
-            _ => codec::decode("a backup", body).map(|(rest, sealed)| Self { sealed: Some(sealed), ..rest }),
+        let with_records = |(rest, sealed, checks, consul, records, consumers): (Self, _, _, _, _, _)| Self {
+            sealed,
+            checks,
+            consul,
+            records,
+            consumers,
+            ..rest
         };
+        let decoded =
+            match version {
+                VERSION => codec::decode("a backup", body),
+                VERSION_WITH_SECRETS => codec::decode("a backup", body)
+                    .map(|(rest, sealed)| Self { sealed: Some(sealed), ..rest }),
+                VERSION_WITH_HEALTH_CHECKS => codec::decode("a backup", body)
+                    .map(|(rest, sealed, checks)| Self { sealed, checks, ..rest }),
+                VERSION_WITH_RECORDS => codec::decode("a backup", body).map(with_records),
+                _ => codec::decode_start("a backup", body).map(with_records),
+            };
         decoded.map_err(|error| error.to_string())
+    }
+
+    fn was_made_by_cluster_of(&self, node: &Node) -> bool {
+        self.cluster_uuid == node.profile.identity().cluster_uuid
     }
 
     /// Splits the backup into the steps that a restore commits in order.
@@ -233,16 +277,43 @@ fn split_text_into_chunks(mut text: &str) -> Vec<&str> {
     chunks
 }
 
-/// Atomically replaces the cluster's data with `backup`, and returns the index of that change. A cluster with
-/// instances or a document is overwritten only if `force` is set.
+/// Fails if the cluster's storage format cannot keep withdrawals, and the cluster may have made some.
+///
+/// Any past change of consumers or bans counts, because an older format does not remember deletions, and because a
+/// key can be revoked between this check and the end of the restore.
+pub(crate) fn check_withdrawals_can_be_kept(node: &Node, backup: &Backup) -> Result<(), ManageError> {
+    let is_own_backup = backup.was_made_by_cluster_of(node);
+    let mut secrets = backup.sealed.iter().flat_map(|sealed| &sealed.values).map(|(name, _)| name);
+    node.replica.read(|state| {
+        let format = state.format();
+        let may_revive_secret = secrets.any(|name| {
+            name.starts_with(STORED_SECRET_PREFIX) && (is_own_backup || state.sealed().values().contains_key(name))
+        });
+        if format >= WITHDRAWALS_SINCE || (state.consumers().revision() == 0 && !may_revive_secret) {
+            return Ok(());
+        }
+        Err(ManageError::Refused(format!(
+            "in storage format {format}, a restore undoes every revocation, ban and deletion since the backup: \
+             upgrade every node and run `gogate cluster upgrade --finish` first, or accept that with \
+             --revive-withdrawn (HTTP: ?revive_withdrawn)"
+        )))
+    })
+}
+
+/// Atomically replaces the cluster's data with `backup`, and returns the index of that change.
 pub(crate) async fn restore(
     node: &Node,
     backup: Backup,
-    force: bool,
+    RestoreOptions { force, revives_withdrawn }: RestoreOptions,
     timeout: Duration,
 ) -> Result<u64, ManageError> {
+    let terms = RestoreTerms { revives_withdrawn, is_own_backup: backup.was_made_by_cluster_of(node) };
+    let mut steps = backup.into_restore_steps(force);
+    if node.replica.read(State::format) >= WITHDRAWALS_SINCE {
+        steps.insert(1, RestoreStep::Terms(terms));
+    }
     let propose = |command, timeout| node.proposer.propose(command, timeout);
-    commit_restore_steps(backup.into_restore_steps(force), Instant::now() + timeout, propose).await
+    commit_restore_steps(steps, Instant::now() + timeout, propose).await
 }
 
 /// Commits the restore steps one after another, retrying each until `deadline`.

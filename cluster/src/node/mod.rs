@@ -10,6 +10,7 @@ pub(super) mod inbox;
 pub(super) mod leader;
 pub(super) mod leases;
 pub(super) mod live_members;
+pub(super) mod portable_backup;
 pub(super) mod readiness;
 pub(super) mod set_aside;
 pub(super) mod status;

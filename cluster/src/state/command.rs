@@ -305,6 +305,17 @@ pub enum RestoreStep {
     ConsulDetails(ConsulDetailsList),
     /// A batch of consumers and bans.
     Consumers(Vec<RestoreItem>),
+    /// Sets the terms of the restore. A restore without this step has the default terms.
+    Terms(RestoreTerms),
+}
+
+/// Determines how a restore treats the access that the cluster has withdrawn.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreTerms {
+    /// Whether consumers, keys, bans and stored secrets return to the backup's state even if that gives access back.
+    pub revives_withdrawn: bool,
+    /// Whether this cluster made the backup.
+    pub is_own_backup: bool,
 }
 
 /// A heartbeat that a node has received from an instance.

@@ -1,6 +1,6 @@
 //! Applies changes of consumers, usage and bans, whose rules are in `gogate_consumers`.
 
-use gogate_consumers::{ConsumerChange, ConsumerRefusal, ConsumerState};
+use gogate_consumers::{ConsumerChange, ConsumerRefusal, ConsumerState, Removals};
 
 use super::{
     command::{Outcome, Refusal},
@@ -8,18 +8,24 @@ use super::{
     members::Members,
 };
 
+/// `removals` is `None` if the storage format does not remember deletions.
 pub(super) fn apply(
     state: &mut ConsumerState,
+    removals: Option<&mut Removals>,
     change: ConsumerChange,
     documents: &Documents,
     members: &Members,
 ) -> Outcome {
+    let settled_document = documents.staged().is_none().then(|| documents.current_version());
     let result = match change {
         // The sequence numbers of a removed node are discarded, so its repeated reports could not be recognized.
         ConsumerChange::Report(report) if !members.has(report.reporter.node) => {
             Err(ConsumerRefusal::UnknownReporter)
         }
-        change => state.apply(change, documents.staged().is_none().then(|| documents.current_version())),
+        change => match removals {
+            Some(removals) => removals.apply(state, change, settled_document),
+            None => state.apply(change, settled_document),
+        },
     };
     result.map_or_else(|refusal| Outcome::Refused(Refusal::Consumer(refusal)), Outcome::ConsumersChanged)
 }

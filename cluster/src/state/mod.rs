@@ -34,6 +34,7 @@ mod tests;
 mod trials;
 mod types;
 mod uploads;
+mod withdrawals;
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -48,7 +49,7 @@ pub use check::{
 pub use clock::{ELAPSED_MS_MAX, LogClock, TICK_PERIOD};
 pub use command::{
     CheckChange, Command, Heartbeat, NewDocument, NewNode, Outcome, Refusal, Registrar, Registration,
-    RestoreStep, RolloutStep, Seal,
+    RestoreStep, RestoreTerms, RolloutStep, Seal,
 };
 pub use config::{ActivationStatus, Documents, HISTORY};
 pub use consul::{
@@ -59,7 +60,7 @@ pub use decision::{Cause, Decision, Verdict};
 pub(crate) use delta::DELTAS_SINCE;
 pub use delta::DocumentDelta;
 pub use format::{CONSUMERS_SINCE, FORMAT, OLDEST, SEALED_SINCE};
-use gogate_consumers::ConsumerState;
+use gogate_consumers::{ConsumerRefusal, ConsumerState};
 pub(crate) use held::InstanceHolds;
 pub use held::{Hold, HoldReason};
 pub use instance_set::{INSTANCE_SETS_SINCE, InstanceSet, SetMember};
@@ -72,6 +73,7 @@ use serde::{Deserialize, Serialize};
 pub use trials::{ROLLOUTS_SINCE, Rollouts, Trial, TrialRefusal, TrialTerms};
 pub use types::{Instance, NodeId, Version};
 pub use uploads::PART_BYTES;
+pub use withdrawals::{RestoreReport, STORED_SECRET_PREFIX, WITHDRAWALS_SINCE};
 
 use self::{
     chain::LogHash,
@@ -83,6 +85,7 @@ use self::{
     },
     restore::{RestoreProgress, RestoreTracker, RestoredChecks},
     uploads::Uploads,
+    withdrawals::Withdrawals,
 };
 
 /// A deprecated alias of [`ActivationStatus`].
@@ -140,6 +143,9 @@ pub struct State {
     /// The record tables, stored since storage format 7. Changing them does not advance `index`.
     #[serde(skip)]
     records: Records,
+    /// The deletions that a restore must keep, stored since storage format 8.
+    #[serde(skip)]
+    withdrawals: Withdrawals,
     /// A counter of deregistrations, which upgrade tests use as the state of a future release.
     #[cfg(feature = "next-format")]
     #[serde(skip)]
@@ -188,6 +194,8 @@ pub struct StateSnapshot {
     consumers: ConsumerState,
     #[serde(skip)]
     records: Records,
+    #[serde(skip)]
+    withdrawals: Withdrawals,
     #[cfg(feature = "next-format")]
     #[serde(skip)]
     counted: u64,
@@ -394,6 +402,9 @@ impl State {
                         .take(LEGACY_LOOPBACK_INSTANCES_MAX)
                         .collect();
                 }
+                if self.format() == CONSUMERS_SINCE && to >= WITHDRAWALS_SINCE {
+                    self.withdrawals.has_unrecorded_deletions = true;
+                }
                 self.escape_literal_references(to, changes);
                 self.format = self.format.max(Format(to));
                 if self.format() >= 6 {
@@ -409,12 +420,11 @@ impl State {
                 self.budgets.grant(grants, now_ms);
                 Outcome::Leased
             }
-            Command::Seal(change) => match self.sealed.apply(change, &self.members) {
-                Ok(revision) => Outcome::Sealed { revision },
-                Err(refusal) => Outcome::Refused(refusal),
-            },
+            Command::Seal(change) => self.change_secrets(change),
             Command::Consumers(change) => {
-                consumers::apply(&mut self.consumers, change, &self.documents, &self.members)
+                let removals =
+                    (self.format() >= WITHDRAWALS_SINCE).then_some(&mut self.withdrawals.consumers);
+                consumers::apply(&mut self.consumers, removals, change, &self.documents, &self.members)
             }
             Command::WriteRecords(writes) => match self.records.write(writes, now_ms) {
                 Ok(revision) => Outcome::RecordsWritten { revision },
@@ -519,6 +529,22 @@ impl State {
         }
     }
 
+    fn change_secrets(&mut self, change: Seal) -> Outcome {
+        let deleted = match &change {
+            Seal::Remove { name, .. } if self.format() >= WITHDRAWALS_SINCE => Some(name.clone()),
+            _ => None,
+        };
+        match self.sealed.apply(change, &self.members) {
+            Ok(revision) => {
+                if let Some(name) = deleted {
+                    self.withdrawals.record_deleted_secret(name);
+                }
+                Outcome::Sealed { revision }
+            }
+            Err(refusal) => Outcome::Refused(refusal),
+        }
+    }
+
     fn record_hold_change(
         &mut self,
         result: Result<Option<OldAndNewInstance>, Refusal>,
@@ -589,6 +615,11 @@ impl State {
                 self.sealed.discard_restore();
                 self.consumers.discard_restore();
                 self.records.discard_restore();
+                self.withdrawals.terms = RestoreTerms::default();
+                Outcome::Gathered
+            }
+            RestoreProgress::Terms(terms) => {
+                self.withdrawals.terms = terms;
                 Outcome::Gathered
             }
             RestoreProgress::Sealed(key, values) => match self.sealed.buffer_restored_secrets(key, values) {
@@ -619,6 +650,11 @@ impl State {
                 if let Some(refusal) = self.refusal_if_not_empty().filter(|_| !gathered.force) {
                     return Outcome::Refused(refusal);
                 }
+                // Restore the consumers first, because no later part of the restore can be refused.
+                let report = match self.restore_consumers_and_secrets() {
+                    Ok(report) => report,
+                    Err(refusal) => return Outcome::Refused(Refusal::Consumer(refusal)),
+                };
                 // Move the change counter past the registration numbers (epochs) of all restored instances,
                 // because new registrations are numbered from that counter.
                 let newest = gathered.instances.iter().map(|instance| instance.epoch).max().unwrap_or(0);
@@ -641,15 +677,23 @@ impl State {
                 };
                 self.documents.replace(gathered.versions, last_assigned, skips_old_numbers);
                 self.record_document_hashes();
-                self.sealed.finish_restore();
-                self.consumers.finish_restore();
                 self.records.finish_restore();
                 self.record_change(ChangeKind::Reset, changes);
                 self.rollouts.on_restore(self.index);
                 self.restores.mark_finished(restore, self.index);
+                self.withdrawals.report = report.map(|report| (self.index, Arc::new(report)));
                 Outcome::Restored { index: self.index }
             }
         }
+    }
+
+    fn restore_consumers_and_secrets(&mut self) -> Result<Option<RestoreReport>, ConsumerRefusal> {
+        if self.format() >= WITHDRAWALS_SINCE {
+            return self.withdrawals.finish_restore(&mut self.consumers, &mut self.sealed);
+        }
+        self.sealed.finish_restore();
+        self.consumers.finish_restore();
+        Ok(None)
     }
 
     fn record_document_hashes(&mut self) {
@@ -697,6 +741,7 @@ impl State {
             sealed,
             consumers,
             records,
+            withdrawals,
             #[cfg(feature = "next-format")]
             counted,
         } = self;
@@ -720,6 +765,7 @@ impl State {
             sealed: sealed.clone(),
             consumers: consumers.clone(),
             records: records.clone(),
+            withdrawals: withdrawals.clone(),
             #[cfg(feature = "next-format")]
             counted: *counted,
         }
@@ -817,6 +863,10 @@ impl State {
         Self { records, ..self }
     }
 
+    pub(crate) fn with_withdrawals(self, withdrawals: Withdrawals) -> Self {
+        Self { withdrawals, ..self }
+    }
+
     pub(crate) fn with_checks(mut self, (stored, gathered): (ChecksSnapshot, RestoredChecks)) -> Self {
         self.registry.load_checks(stored);
         self.restores.set_checks(gathered);
@@ -869,6 +919,14 @@ impl State {
     #[must_use]
     pub fn records(&self) -> &Records {
         &self.records
+    }
+
+    /// Returns the report of the restore with the change index `index`. Returns `None` if that restore did not keep
+    /// withdrawals, or if it is not the latest restore of this state.
+    #[must_use]
+    pub fn restore_report(&self, index: u64) -> Option<&RestoreReport> {
+        let (restored_at, report) = self.withdrawals.report.as_ref()?;
+        (*restored_at == index).then_some(&**report)
     }
 
     pub(crate) fn records_for_backup(&self) -> Vec<RecordWrite> {
@@ -946,6 +1004,10 @@ impl StateSnapshot {
 
     pub(crate) fn records(&self) -> &Records {
         &self.records
+    }
+
+    pub(crate) fn withdrawals(&self) -> &Withdrawals {
+        &self.withdrawals
     }
 
     pub(crate) fn checks(&self) -> (ChecksSnapshot, &[(Arc<str>, Checks)]) {

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     check::Checks,
-    command::RestoreStep,
+    command::{RestoreStep, RestoreTerms},
     consul::ConsulDetailsList,
     records::RecordWrite,
     registry::{INSTANCES_MAX, Registry},
@@ -65,6 +65,8 @@ pub(super) enum RestoreProgress {
     Records(Vec<RecordWrite>),
     /// The caller must buffer these consumers and bans until the restore finishes.
     Consumers(Vec<RestoreItem>),
+    /// The caller must apply these terms when the restore finishes.
+    Terms(RestoreTerms),
     /// The command is a retry for a finished restore. The number is the state's change counter after that
     /// restore.
     Done(u64),
@@ -137,6 +139,7 @@ impl RestoreTracker {
             RestoreStep::Sealed { key, values } => return RestoreProgress::Sealed(key, values),
             RestoreStep::Consumers(items) => return RestoreProgress::Consumers(items),
             RestoreStep::Records(writes) => return RestoreProgress::Records(writes),
+            RestoreStep::Terms(terms) => return RestoreProgress::Terms(terms),
             RestoreStep::Finish { instances, versions, index } => {
                 let complete = gathered.instances.len() as u64 == instances
                     && gathered.versions.len() as u64 == versions;

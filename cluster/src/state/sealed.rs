@@ -177,6 +177,12 @@ impl Sealed {
         check_size_limits(others.map(|(name, value)| (name, &value.bytes)).chain(&self.restored))
     }
 
+    /// Discards the buffered secrets that `filter` rejects. It receives a secret's name, and whether the cluster has
+    /// a secret of that name.
+    pub(super) fn filter_restored(&mut self, mut filter: impl FnMut(&Arc<str>, bool) -> bool) {
+        self.restored.retain(|name, _| filter(name, self.values.contains_key(name)));
+    }
+
     /// Stores the buffered secrets, replacing those with the same names. Other secrets are retained, so that
     /// a certificate that the backup lacks need not be ordered again.
     pub(super) fn finish_restore(&mut self) {

@@ -207,6 +207,11 @@ const SNAPSHOT_SECTIONS: &[SnapshotSection] = &[
         write: |state, bytes| append_encoded(bytes, &state.registration_counts()),
         read: |state, bytes| read_section(state, bytes, State::with_registration_counts),
     },
+    SnapshotSection {
+        since: 8,
+        write: |state, bytes| append_encoded(bytes, state.withdrawals()),
+        read: |state, bytes| read_section(state, bytes, State::with_withdrawals),
+    },
     #[cfg(feature = "next-format")]
     SnapshotSection {
         since: 9,
@@ -246,6 +251,11 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T
     let (value, left) = decode_prefix(what, rest)?;
     check_no_trailing_bytes(what, left)?;
     Ok(value)
+}
+
+/// Like [`decode`], but ignores trailing bytes.
+pub(crate) fn decode_start<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, CodecError> {
+    decode_prefix(what, strip_format_byte(what, bytes)?).map(|(value, _)| value)
 }
 
 /// Decodes a state that [`encode_state`] wrote. Trailing bytes are an error.

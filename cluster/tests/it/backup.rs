@@ -1,5 +1,8 @@
 //! Tests of taking backups and restoring them.
 
+mod portable;
+mod withdrawals;
+
 use std::collections::BTreeMap;
 
 use gogate_cluster::{

@@ -103,6 +103,32 @@ responses! {
         /// The activation status of the restored gateway document on each node. Activation can fail, because
         /// a backup does not include the files that the document references.
         pub nodes: BTreeMap<String, String>,
+        /// The access that the backup grants, and that stays withdrawn because this cluster has withdrawn it.
+        pub kept: Vec<KeptWithdrawals>,
+        /// Descriptions of the access that the restore may have given back.
+        pub warnings: Vec<String>,
+    }
+
+    /// The withdrawals of one kind that a restore has kept.
+    pub struct KeptWithdrawals {
+        /// One of `revoked_keys`, `shortened_keys`, `disabled_consumers`, `deleted_consumers`, `bans`,
+        /// `replaced_secrets` and `deleted_secrets`.
+        pub kind: String,
+        pub count: u64,
+        /// The names of the first 20.
+        pub examples: Vec<String>,
+    }
+}
+
+/// The request header with which a client accepts a backup in the compact encoding, which older commands cannot read.
+pub const COMPACT_BACKUP_HEADER: &str = "x-gogate-compact";
+
+/// Formats the names of the first of `count` items as `a, b and 3 more`.
+#[must_use]
+pub fn list_examples(count: u64, examples: &[String]) -> String {
+    match count.saturating_sub(examples.len() as u64) {
+        0 => examples.join(", "),
+        more => format!("{} and {more} more", examples.join(", ")),
     }
 }
 

@@ -27,6 +27,8 @@ pub use self::{
         consumer::{Consumer, ConsumerId, ConsumerUpdate, KEYS_PER_CONSUMER_MAX, Key, Metadata},
         directory::{CONSUMERS_MAX, Directory},
         refusal::ConsumerRefusal,
+        removals::Removals,
+        restore_merge::{MergeSummary, Tally},
         usage::{PAST_PERIODS_MAX, Reporter, Usage, UsageReport},
     },
     target::{BanTarget, Identity, Network},

@@ -29,6 +29,7 @@ pub(crate) mod named_parts;
 pub(crate) mod observed;
 pub(crate) mod page;
 mod required_format;
+mod restore_report;
 mod returning_credentials;
 mod review;
 pub(crate) mod rollouts;

@@ -5,7 +5,9 @@ use std::{ops::Bound, sync::Arc, time::Duration};
 use bytes::Bytes;
 use gogate_cluster::{
     Cluster, ProposeError,
-    state::{Command, Outcome, Refusal, SEALED_SINCE, Seal, Sealed, SealedBackup, State},
+    state::{
+        Command, Outcome, Refusal, SEALED_SINCE, STORED_SECRET_PREFIX, Seal, Sealed, SealedBackup, State,
+    },
 };
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::timeout};
@@ -130,18 +132,40 @@ impl Secrets {
     /// cluster, secrets that still exist are skipped, because a certificate may have been renewed or revoked
     /// since the backup.
     pub async fn adopt(&self, backup: SealedBackup) -> Result<SealedBackup, SecretError> {
+        self.reencrypt(backup, |name, _, is_same_key| is_same_key && self.revision(name).is_some()).await
+    }
+
+    /// Like [`Self::adopt`], but skips an operator's stored secret only if this cluster has the same value. The
+    /// restore then decides whether a replaced value returns, and reports it.
+    pub(crate) async fn adopt_with_replaced(
+        &self,
+        backup: SealedBackup,
+    ) -> Result<SealedBackup, SecretError> {
+        self.reencrypt(backup, |name, clear, is_same_key| match name.starts_with(STORED_SECRET_PREFIX) {
+            true => self.get(name).is_some_and(|(_, current)| current == clear),
+            false => is_same_key && self.revision(name).is_some(),
+        })
+        .await
+    }
+
+    /// `is_skipped` receives a secret's name and value, and whether the backup has this cluster's encryption key.
+    async fn reencrypt(
+        &self,
+        backup: SealedBackup,
+        is_skipped: impl Fn(&str, &[u8], bool) -> bool + Send,
+    ) -> Result<SealedBackup, SecretError> {
         let cached = self.cluster.read(|state| self.key(state.sealed())).filter(|key| key.id() == backup.key);
         let theirs = cached.or_else(|| self.unwrap_key(backup.key, &backup.wraps));
         let theirs = theirs.ok_or_else(|| SecretError::NotDone(UNDECRYPTABLE_BACKUP_MESSAGE.to_owned()))?;
         let ours = self.get_or_create_key().await?;
         let mut values = Vec::with_capacity(backup.values.len());
         for (name, sealed) in backup.values {
-            if theirs.id() == ours.id() && self.revision(&name).is_some() {
-                continue;
-            }
             let damaged = || SecretError::NotDone(format!("the backup's secret {name:?} is damaged"));
-            let bytes = ours.encrypt(&name, &theirs.decrypt(&name, &sealed).ok_or_else(damaged)?);
-            values.push((name, bytes));
+            let clear = theirs.decrypt(&name, &sealed).ok_or_else(damaged)?;
+            if !is_skipped(&name, &clear, theirs.id() == ours.id()) {
+                let bytes = ours.encrypt(&name, &clear);
+                values.push((name, bytes));
+            }
             tokio::task::coop::consume_budget().await;
         }
         Ok(SealedBackup { key: ours.id(), wraps: Vec::new(), values })

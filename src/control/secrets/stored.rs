@@ -1,5 +1,6 @@
 //! The secrets that operators store for `${secret:NAME}`. Each is encrypted together with its description.
 
+use gogate_cluster::state::STORED_SECRET_PREFIX as NAME_PREFIX;
 use serde::{Deserialize, Serialize};
 
 use super::store::{SecretError, Secrets};
@@ -14,8 +15,6 @@ pub(crate) const ENFORCEMENT_TOPIC: &str = "secrets";
 
 /// The first storage format in which every node resolves references.
 pub(crate) const STORED_SECRETS_SINCE: u8 = 7;
-
-const NAME_PREFIX: &str = "stored/";
 
 /// A decrypted secret.
 pub(crate) struct StoredSecret {

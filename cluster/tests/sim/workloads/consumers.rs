@@ -13,7 +13,7 @@ use std::{
 
 use gogate_cluster::{
     CONSUMERS_TOPIC, Cluster, Metering,
-    state::{Command, Outcome, State},
+    state::{Command, Outcome, State, WITHDRAWALS_SINCE},
 };
 use gogate_consumers::{
     Catalog, Clock, ConsumerChange, ConsumerUpdate, Enforcer, Hour, Key, PartitionRule, PeriodUnit, Quota,
@@ -57,6 +57,8 @@ pub struct ConsumerWorkload {
 struct Revocation {
     sha256: [u8; 32],
     began: Duration,
+    /// Whether the cluster's storage format keeps the revocation when a backup is restored.
+    survives_restores: bool,
     /// The names of the nodes that have confirmed the revocation.
     confirmed_by: Vec<String>,
 }
@@ -163,7 +165,7 @@ impl ConsumerWorkload {
             };
             commit(&client.cluster, ConsumerChange::AddKey(name.clone(), key)).await;
             client.sleep_up_to(KEY_CHANGE_PAUSE_MAX).await;
-            let began = now();
+            let (began, survives_restores) = (now(), client.cluster.read(State::format) >= WITHDRAWALS_SINCE);
             let Some(revision) =
                 commit(&client.cluster, ConsumerChange::RevokeKey(name.clone(), key.id)).await
             else {
@@ -172,7 +174,12 @@ impl ConsumerWorkload {
             let members = client.cluster.status().members.into_iter().map(|member| member.name);
             let unreached = client.cluster.wait_until_enforced(CONSUMERS_TOPIC, revision).await;
             let confirmed_by = members.filter(|name| !unreached.contains(name)).collect();
-            self.revocations.borrow_mut().push(Revocation { sha256: key.sha256, began, confirmed_by });
+            self.revocations.borrow_mut().push(Revocation {
+                sha256: key.sha256,
+                began,
+                survives_restores,
+                confirmed_by,
+            });
         }
     }
 
@@ -187,7 +194,8 @@ impl ConsumerWorkload {
     fn check_revocations(&self, view: &SimulationView<'_>) {
         let mut revocations = self.revocations.borrow_mut();
         revocations.retain(|revocation| {
-            !view.may_have_diverged_since(revocation.began) && !view.was_backup_restored(revocation.began)
+            !view.may_have_diverged_since(revocation.began)
+                && (revocation.survives_restores || !view.was_backup_restored(revocation.began))
         });
         for (index, enforcer) in self.running_enforcers() {
             let (machine, current) = (&view.machines[index], enforcer.view());

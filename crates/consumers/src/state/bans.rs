@@ -85,6 +85,10 @@ impl Bans {
         self.first_ended(now_ms).is_some()
     }
 
+    pub(super) fn get(&self, id: u64) -> Option<&Arc<Ban>> {
+        self.by_id.get(&id)
+    }
+
     fn first_ended(&self, now_ms: u64) -> Option<u64> {
         let ((end_ms, id), ()) = self.by_end.iter().next()?;
         (*end_ms <= now_ms).then_some(*id)

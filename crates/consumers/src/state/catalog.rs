@@ -8,10 +8,13 @@ use super::{
     bans::{Ban, Bans},
     consumer::Consumer,
     directory::Directory,
+    recent_map::RecentMap,
     refusal::ConsumerRefusal,
-    revoked_keys::RevokedKeys,
     usage::{ConsumerUsage, Usage},
 };
+
+/// Maximum number of remembered revocations. At the limit, a revocation evicts the oldest.
+const REVOKED_KEYS_MAX: usize = 1_000_000;
 
 /// The consumers with their usage, and the bans. Cloning takes constant time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +25,8 @@ pub struct Catalog {
     pub usage: Usage,
     /// The bans.
     pub bans: Bans,
-    pub(super) revoked_keys: RevokedKeys,
+    /// The shortened hashes of revoked keys, so that an import or a restore does not make them valid again.
+    pub(super) revoked_keys: RecentMap<u64, (), REVOKED_KEYS_MAX>,
 }
 
 /// One consumer, ban or revoked key of a backup that is being restored.
@@ -62,7 +66,7 @@ impl Catalog {
             .after("")
             .map(|consumer| Item::Consumer(consumer.clone(), self.usage.export(consumer.id)));
         let bans = self.bans.after(0).map(|(id, ban)| Item::Ban(*id, ban.clone()));
-        consumers.chain(bans).chain(self.revoked_keys.iter().map(Item::RevokedKey)).map(RestoreItem)
+        consumers.chain(bans).chain(self.revoked_keys.keys().copied().map(Item::RevokedKey)).map(RestoreItem)
     }
 
     /// Adds an item of a backup, and raises `last_id` to the item's id.
@@ -81,7 +85,7 @@ impl Catalog {
                 self.bans.insert(id, ban)
             }
             Item::RevokedKey(key) => {
-                self.revoked_keys.insert(key);
+                self.revoked_keys.insert(key, ());
                 Ok(())
             }
         }

@@ -6,8 +6,10 @@ pub(crate) mod catalog;
 pub(crate) mod change;
 pub(crate) mod consumer;
 pub(crate) mod directory;
+mod recent_map;
 pub(crate) mod refusal;
-mod revoked_keys;
+pub(crate) mod removals;
+pub(crate) mod restore_merge;
 pub(crate) mod usage;
 
 use std::sync::Arc;
@@ -154,7 +156,7 @@ impl ConsumerState {
         };
         for key in keys {
             if consumer.key(&key.sha256).is_none()
-                && !self.catalog.revoked_keys.contains(index_key(&key.sha256))
+                && !self.catalog.revoked_keys.contains(&index_key(&key.sha256))
             {
                 consumer.add_key(key)?;
             }
@@ -176,7 +178,7 @@ impl ConsumerState {
             return Err(ConsumerRefusal::KeyTaken { consumer: name, owner: consumer.name });
         }
         consumer.add_key(key)?;
-        self.catalog.revoked_keys.remove(index_key(&key.sha256));
+        self.catalog.revoked_keys.remove(&index_key(&key.sha256));
         self.catalog.directory.insert(consumer)
     }
 
@@ -186,7 +188,7 @@ impl ConsumerState {
             return Err(ConsumerRefusal::UnknownKey(name));
         }
         for key in consumer.keys.iter().filter(|key| key.id == id) {
-            self.catalog.revoked_keys.insert(index_key(&key.sha256));
+            self.catalog.revoked_keys.insert(index_key(&key.sha256), ());
         }
         consumer.retain_keys(|key| key.id != id);
         self.restriction_revision = self.revision;

@@ -6,12 +6,16 @@
 use std::time::Duration;
 
 use gogate_api as api;
-use gogate_cluster::Backup;
+use gogate_cluster::{Backup, ManageError, RestoreOptions, state::State};
 use http::{HeaderValue, StatusCode, header};
-use http_body_util::Full;
 use tokio::time::Instant;
 
-use super::{backup_syntax::escape_literal_references, config::wait_for_node_states, site_contents};
+use super::{
+    backup_syntax::escape_literal_references,
+    config::wait_for_node_states,
+    restore_report::{FinishedRestore, PreviousState, current_document},
+    site_contents,
+};
 use crate::{
     clock::wall_clock_ms,
     control::{
@@ -32,17 +36,22 @@ use crate::{
 /// How long a completed restore waits for the nodes to activate the restored document.
 const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The first storage format in which a backup is portable by default. In an older format, a backup must remain
+/// restorable by the nodes of the release that has this format, and they refuse a portable file.
+const PORTABLE_SINCE: u8 = 8;
+
 /// `GET /v1/cluster/backup`
-pub(crate) async fn backup(Request { context, invocation, .. }: Request<'_>) -> Result<Response, ApiError> {
+pub(crate) async fn backup(
+    Request { context, head, invocation, .. }: Request<'_>,
+) -> Result<Response, ApiError> {
     invocation.ensure_consistent().await?;
     let (contents, sites) = site_contents::back_up(context).await?;
     let index = contents.index;
     let name = format!("{}-{index}.gogate-backup", context.cluster_name);
-    let bytes = run_on_blocking_thread("the backup could not be encoded", move || contents.encode()).await?;
-    let mut response = match sites {
-        Some(pack) => site_contents::backup_response(bytes, pack),
-        None => Response::new(Full::new(bytes).into()),
-    };
+    let accepts_compact = head.headers.get(api::COMPACT_BACKUP_HEADER).is_some_and(|value| value == "true");
+    let is_portable = !accepts_compact && context.cluster.read(State::format) >= PORTABLE_SINCE;
+    let encode = move || site_contents::backup_response(&contents, sites, is_portable);
+    let mut response = run_on_blocking_thread("the backup could not be encoded", encode).await?;
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     headers.insert(CHANGE_INDEX_HEADER, HeaderValue::from(index));
@@ -57,7 +66,8 @@ pub(crate) async fn restore(
     Request { context, query, mut body, .. }: Request<'_>,
 ) -> Result<Response, ApiError> {
     let (mut deadline, force) = (query.deadline()?, query.flag("force")?);
-    let without_secrets = query.flag("without_secrets")?;
+    let (without_secrets, revives_withdrawn) =
+        (query.flag("without_secrets")?, query.flag("revive_withdrawn")?);
     let start =
         read_body_until(&mut body, backup::BYTES_MAX, deadline, |read| BackupHeader::split(read).is_some())
             .await?;
@@ -66,25 +76,31 @@ pub(crate) async fn restore(
         None => (start, None),
     };
     let decoded = run_on_blocking_thread("the backup could not be read", move || {
-        let mut backup = Backup::decode(&bytes)?;
+        let (mut backup, attachment) = Backup::decode_with_attachment(&bytes)?;
         escape_literal_references(&mut backup);
-        Ok(backup)
+        Ok((backup, attachment))
     })
     .await?;
     let invalid = |problem: String| {
         ApiError::Malformed(format!("the body is not a valid backup: {problem}; nothing was changed"))
     };
-    let mut contents = decoded.map_err(invalid)?;
-    let has_sites = sites.is_some();
+    let (mut contents, attached_sites) = decoded.map_err(invalid)?;
+    let has_sites = sites.is_some() || attached_sites.is_some();
+    if let Some(pack) = attached_sites {
+        site_contents::store_attached_pack(context, pack).await?;
+        deadline = query.deadline()?;
+    }
     if let Some((header, first_chunk)) = sites {
         let size = site_contents::receive_pack(context, first_chunk, &mut body, header.pack_bytes).await?;
         header.check_pack_size(size).map_err(invalid)?;
         deadline = query.deadline()?;
     }
+    let caught_up = context.cluster.linearizable(time_left(deadline)).await;
+    caught_up.map_err(|error| ManageError::NotDone(error.reason))?;
     if let Some(sealed) = contents.sealed.take()
         && !without_secrets
     {
-        let adopted = context.secrets.adopt(sealed).await;
+        let adopted = context.secrets.adopt_with_replaced(sealed).await;
         let refused = |error| ApiError::Refused(format!("{error}; nothing was changed"));
         contents.sealed = Some(adopted.map_err(refused)?);
     }
@@ -93,7 +109,21 @@ pub(crate) async fn restore(
     // index used before, even after an earlier restore.
     contents.index = contents.index.max(wall_clock_ms() * 1000);
     let (instances, versions) = (contents.instances.len(), contents.versions.len());
-    let index = context.cluster.restore(contents, force, time_left(deadline)).await?;
+    let is_own_backup = contents.cluster_uuid == context.cluster.status().cluster_uuid;
+    let (previous, options) =
+        (context.cluster.read(PreviousState::read), RestoreOptions { force, revives_withdrawn });
+    let index = context.cluster.restore_with(contents, options, time_left(deadline)).await?;
+    let (report, document) =
+        context.cluster.read(|state| (state.restore_report(index).cloned(), current_document(state)));
+    let finished = FinishedRestore { previous, is_own_backup, revives_withdrawn, report, document };
+    let kept = finished.kept();
+    let warnings = tokio::task::spawn_blocking(move || finished.warnings()).await;
+    let warnings =
+        warnings.unwrap_or_else(|error| vec![format!("cannot list the access that was given back: {error}")]);
+    // Log the warnings too, because the commands of earlier releases do not print them.
+    for warning in &warnings {
+        tracing::warn!(index, warning, "a restore may have given access back");
+    }
     if has_sites {
         context.sites.wait_for_restored(deadline).await?;
     }
@@ -102,7 +132,7 @@ pub(crate) async fn restore(
     // backup does not contain.
     let nodes =
         wait_for_node_states(context, version, deadline.min(Instant::now() + ACTIVATION_TIMEOUT)).await;
-    Ok(json(StatusCode::OK, &api::Restored { index, instances, versions, version, nodes }))
+    Ok(json(StatusCode::OK, &api::Restored { index, instances, versions, version, nodes, kept, warnings }))
 }
 
 /// `POST /v1/cluster/snapshot`

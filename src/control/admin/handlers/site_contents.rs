@@ -8,9 +8,9 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use gogate_cluster::Backup;
+use gogate_cluster::{Backup, BackupAttachment, PortableBackup};
 use http_body::Frame;
-use http_body_util::{BodyExt, StreamBody};
+use http_body_util::{BodyExt, Full, StreamBody};
 use tokio::time::Instant;
 
 use crate::{
@@ -87,21 +87,49 @@ pub(super) async fn back_up(context: &Context) -> Result<(Backup, Option<PackEnc
     Ok((backup, pack.await.map_err(store_error)?))
 }
 
-/// Streams a backup with sites. After a read error the body is shorter than its `Content-Length`, so that the
-/// client notices the failure.
-pub(super) fn backup_response(state: Bytes, pack: PackEncoder) -> Response {
-    let header = BackupHeader { state_bytes: state.len() as u64, pack_bytes: pack.bytes_left() };
-    let chunks = stream::unfold(pack, |mut pack| async move {
-        let (chunk, pack) = tokio::task::spawn_blocking(move || (pack.next(), pack)).await.ok()?;
+/// Stores the pack that a portable backup contains.
+pub(super) async fn store_attached_pack(context: &Context, pack: BackupAttachment) -> Result<(), ApiError> {
+    let mut writer = context.sites.store.pack_writer();
+    for chunk in pack {
+        let chunk = chunk.map_err(|problem| store_error(io::Error::new(ErrorKind::InvalidData, problem)))?;
+        writer = writer.write(chunk).await.map_err(store_error)?;
+    }
+    writer.finish().map_err(store_error)
+}
+
+/// Encodes a backup with the contents of its sites. Unless the file would be too large for the commands of earlier
+/// releases, `is_portable` selects the encoding that all of them accept. Call it on a blocking thread.
+pub(super) fn backup_response(backup: &Backup, pack: Option<PackEncoder>, is_portable: bool) -> Response {
+    let pack_bytes = pack.as_ref().map_or(0, PackEncoder::bytes_left);
+    let mut pack = pack.into_iter().flatten();
+    if is_portable {
+        match PortableBackup::new(backup, pack, pack_bytes) {
+            Ok(file) => return streamed_response(file.file_bytes(), file),
+            Err(unread) => pack = unread,
+        }
+    }
+    let state = backup.encode();
+    if pack_bytes == 0 {
+        return Response::new(Full::new(state).into());
+    }
+    let header = BackupHeader { state_bytes: state.len() as u64, pack_bytes };
+    let length = BackupHeader::BYTES as u64 + header.state_bytes + pack_bytes;
+    streamed_response(length, [Ok(header.encode().into()), Ok(state)].into_iter().chain(pack))
+}
+
+/// After a read error the body is shorter than its `Content-Length`, so that the client notices the failure.
+fn streamed_response(
+    length: u64,
+    chunks: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
+) -> Response {
+    let chunks = stream::unfold(chunks, |mut chunks| async move {
+        let (chunk, chunks) = tokio::task::spawn_blocking(move || (chunks.next(), chunks)).await.ok()?;
         let chunk =
             chunk?.inspect_err(|error| tracing::warn!(%error, "cannot add a site to a backup")).ok()?;
-        Some((chunk, pack))
+        Some((chunk, chunks))
     });
-    let frames = stream::iter([header.encode().into(), state])
-        .chain(chunks)
-        .map(|chunk| Ok::<_, Infallible>(Frame::data(chunk)));
+    let frames = chunks.map(|chunk| Ok::<_, Infallible>(Frame::data(chunk)));
     let mut response = Response::new(Body::Stream(StreamBody::new(frames).boxed_unsync()));
-    let length = BackupHeader::BYTES as u64 + header.state_bytes + header.pack_bytes;
     response.headers_mut().insert(http::header::CONTENT_LENGTH, length.into());
     response
 }

@@ -696,7 +696,15 @@ pub static CALLS: &[Call] = &[
     // A backup requires the admin role, because it contains all secrets.
     get("/v1/cluster/backup", Some(Admin), |call| Box::pin(backup::backup(call)))
         .named("cluster", "backUp", "All instances and documents as one file")
-        .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_parameters(&[
+            STALE_READ_PARAMETER,
+            TIMEOUT_PARAMETER,
+            header_parameter(
+                "X-Gogate-Compact",
+                "With `true`, the file is smaller, but the commands of earlier releases may be unable to read it.",
+            )
+            .with_schema(r#"{ "type": "string" }"#),
+        ])
         .with_responses(&[success_with_content_types::<Binary>(
             200,
             "The backup, with secrets.",
@@ -704,12 +712,16 @@ pub static CALLS: &[Call] = &[
         )
         .with_headers(INDEX_HEADERS)]),
     post("/v1/cluster/restore", Some(Admin), |call| Box::pin(backup::restore(call)))
-        .named("cluster", "restore", "Restore a backup into an empty cluster")
+        .named("cluster", "restore", "Restore a backup, and keep withdrawn access withdrawn")
         .with_parameters(&[
             boolean_parameter("force", "Replace the contents of a cluster that is not empty."),
             boolean_parameter(
                 "without_secrets",
                 "Leaves out the old cluster's certificates and stored secrets, whose key is lost.",
+            ),
+            boolean_parameter(
+                "revive_withdrawn",
+                "Also undo the revocations, bans, deletions and changes of secrets since the backup.",
             ),
             TIMEOUT_PARAMETER,
         ])

@@ -1,0 +1,103 @@
+//! Remembers the consumers and keys that have left the catalog, so that a restore does not give them access again.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{
+    ConsumerState,
+    change::{ConsumerChange, Receipt},
+    consumer::ConsumerUpdate,
+    directory::{Directory, index_key},
+    recent_map::RecentMap,
+    refusal::ConsumerRefusal,
+};
+
+/// Maximum number of remembered consumers, and of remembered keys. At the limit, a removal evicts the oldest.
+const REMOVALS_MAX: usize = 100_000;
+
+/// The expiry time of a key that is not valid at any time.
+pub(super) const NEVER_VALID: u64 = 0;
+
+/// The way in which a consumer has lost its access. This type is stored, so add variants only at the end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Restriction {
+    Deleted,
+    Disabled,
+}
+
+/// The restrictions of consumers and keys that a deletion or a restore has removed. Cloning takes constant time.
+///
+/// An entry applies only while the catalog lacks its consumer or key, so creating them again needs no update here.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Removals {
+    pub(super) consumers: RecentMap<Arc<str>, Restriction, REMOVALS_MAX>,
+    /// The expiry time of each key, by its shortened hash.
+    pub(super) keys: RecentMap<u64, u64, REMOVALS_MAX>,
+}
+
+impl Removals {
+    /// Like [`ConsumerState::apply`], but also remembers a deletion. A consumer or key that a restore has removed is
+    /// created with the restriction that it had.
+    pub fn apply(
+        &mut self,
+        state: &mut ConsumerState,
+        mut change: ConsumerChange,
+        settled_document: Option<u64>,
+    ) -> Result<Receipt, ConsumerRefusal> {
+        let directory = &state.catalog.directory;
+        if let ConsumerChange::Put { updates, .. } = &mut change {
+            for update in updates {
+                self.restrict_update(update, directory);
+            }
+        }
+        let deleted = match &change {
+            ConsumerChange::Delete(name) => directory.get(name).cloned(),
+            _ => None,
+        };
+        let receipt = state.apply(change, settled_document)?;
+        if let Some(consumer) = deleted {
+            self.consumers.insert(consumer.name.clone(), Restriction::Deleted);
+            for key in &consumer.keys {
+                self.keys.insert(index_key(&key.sha256), NEVER_VALID);
+            }
+        }
+        Ok(receipt)
+    }
+
+    /// Keeps a consumer disabled unless `update` enables it, and keeps the expiry times of its keys. A deletion is no
+    /// restriction here, because an import may create a deleted consumer again.
+    fn restrict_update(&self, update: &mut ConsumerUpdate, directory: &Directory) {
+        if self.consumers.get(&update.name) == Some(&Restriction::Disabled)
+            && directory.get(&update.name).is_none()
+        {
+            update.is_disabled = update.is_disabled.or(Some(true));
+        }
+        for key in &mut update.keys {
+            let remembered = self.keys.get(&index_key(&key.sha256)).filter(|end_ms| **end_ms != NEVER_VALID);
+            key.expires_ms = remembered.map_or(key.expires_ms, |end_ms| key.expires_ms.min(*end_ms));
+        }
+    }
+
+    /// Remembers the restrictions of the consumers and keys in `live` that `restored` lacks, because a later
+    /// restore or import may bring them back.
+    pub(super) fn record_restore(&mut self, live: &Directory, restored: &Directory) {
+        for consumer in live.after("") {
+            let successor = restored.get(&consumer.name);
+            match successor {
+                Some(_) => {}
+                None if consumer.is_disabled => {
+                    self.consumers.insert(consumer.name.clone(), Restriction::Disabled);
+                }
+                None => self.consumers.remove(&consumer.name),
+            }
+            for key in &consumer.keys {
+                match successor.and_then(|successor| successor.key(&key.sha256)) {
+                    Some(_) => {}
+                    None if key.expires_ms == u64::MAX => self.keys.remove(&index_key(&key.sha256)),
+                    None => self.keys.insert(index_key(&key.sha256), key.expires_ms),
+                }
+            }
+        }
+    }
+}

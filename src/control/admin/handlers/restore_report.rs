@@ -1,0 +1,153 @@
+//! Describes the withdrawals that a restore has kept, and the access that it may have given back.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use gogate_api as api;
+use gogate_cluster::state::{RestoreReport, State, WITHDRAWALS_SINCE};
+use gogate_consumers::Tally;
+
+use crate::config::{check, document::Document};
+
+const OTHER_CLUSTER_WARNING: &str = "this cluster cannot know what the original cluster withdrew after the backup: repeat \
+    those revocations, bans, deletions and changes of secrets, because the keys and consumers of the backup are valid again";
+
+const REVIVAL_WARNING: &str = "revocations, bans, deletions and changes of secrets since the backup were undone as \
+    requested: repeat those that you still need";
+
+const OLD_FORMAT_WARNING: &str = "the cluster's storage format cannot keep revocations, bans and deletions across a \
+    restore: repeat any that were made while the restore ran";
+
+const NO_REPORT_WARNING: &str = "withdrawn access stays withdrawn, but this node cannot list it, because the node is \
+    behind or another restore has followed";
+
+/// The properties of the cluster before a restore that determine the warnings.
+pub(super) struct PreviousState {
+    format: u8,
+    is_empty: bool,
+    document: Option<Arc<str>>,
+}
+
+impl PreviousState {
+    pub(super) fn read(state: &State) -> Self {
+        let document = current_document(state);
+        let is_empty = document.is_none() && state.consumers().catalog().is_empty();
+        Self { format: state.format(), is_empty, document }
+    }
+}
+
+/// The facts about a finished restore.
+pub(super) struct FinishedRestore {
+    pub(super) previous: PreviousState,
+    pub(super) is_own_backup: bool,
+    pub(super) revives_withdrawn: bool,
+    pub(super) report: Option<RestoreReport>,
+    pub(super) document: Option<Arc<str>>,
+}
+
+pub(super) fn current_document(state: &State) -> Option<Arc<str>> {
+    state.documents().current().map(|version| version.content.clone())
+}
+
+impl FinishedRestore {
+    pub(super) fn kept(&self) -> Vec<api::KeptWithdrawals> {
+        let Some(RestoreReport { consumers, replaced_secrets, deleted_secrets, .. }) = &self.report else {
+            return Vec::new();
+        };
+        let kinds = [
+            ("revoked_keys", &consumers.revoked_keys),
+            ("shortened_keys", &consumers.shortened_keys),
+            ("disabled_consumers", &consumers.disabled_consumers),
+            ("deleted_consumers", &consumers.deleted_consumers),
+            ("bans", &consumers.bans),
+            ("replaced_secrets", replaced_secrets),
+            ("deleted_secrets", deleted_secrets),
+        ];
+        let describe = |(kind, tally): (&str, &Tally)| api::KeptWithdrawals {
+            kind: kind.to_owned(),
+            count: tally.count,
+            examples: tally.examples.clone(),
+        };
+        kinds.into_iter().filter(|(_, tally)| tally.count > 0).map(describe).collect()
+    }
+
+    /// Returns the warnings for the operator. Call it on a blocking thread, because it parses two documents.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if !self.is_own_backup {
+            warnings.push(OTHER_CLUSTER_WARNING.to_owned());
+        }
+        if self.previous.is_empty && !self.is_own_backup {
+            return warnings;
+        }
+        match &self.report {
+            Some(report) => warnings.extend(report_warnings(report)),
+            None if self.revives_withdrawn => warnings.push(REVIVAL_WARNING.to_owned()),
+            None if self.previous.format < WITHDRAWALS_SINCE => warnings.push(OLD_FORMAT_WARNING.to_owned()),
+            None => warnings.push(NO_REPORT_WARNING.to_owned()),
+        }
+        let replaced =
+            self.previous.document.as_deref().filter(|text| self.document.as_deref() != Some(*text));
+        warnings.extend(replaced.map(|text| document_warning(text, self.document.as_deref())));
+        warnings
+    }
+}
+
+fn report_warnings(report: &RestoreReport) -> impl Iterator<Item = String> {
+    let RestoreReport { consumers, unknown_secrets, .. } = report;
+    let warnings = [
+        ("consumers of which this cluster had no record exist again", &consumers.unknown_consumers),
+        ("keys of which this cluster had no record are valid again", &consumers.unknown_keys),
+        ("stored secrets of which this cluster had no record exist again", unknown_secrets),
+        ("consumers have the plan and metadata of the backup again", &consumers.changed_consumers),
+    ];
+    let warnings = warnings.into_iter().filter(|(_, tally)| tally.count > 0);
+    warnings.map(|(text, tally)| format!("{text}: {}", api::list_examples(tally.count, &tally.examples)))
+}
+
+fn document_warning(previous: &str, restored: Option<&str>) -> String {
+    let mut warning =
+        "the gateway document was replaced with that of the backup, which may lack a policy or contain \
+        a key or password that was removed since"
+            .to_owned();
+    let parse = |text: &str| check::stored_document(text).ok().map(|(document, _)| document);
+    if let Some((previous, restored)) = parse(previous).zip(restored.and_then(parse)) {
+        let changes = policy_changes(&previous, &restored);
+        if changes.count > 0 {
+            warning.push_str(": ");
+            warning.push_str(&api::list_examples(changes.count, &changes.examples));
+        }
+    }
+    warning
+}
+
+/// Lists the policies of `previous` that `restored` lacks, defines differently or no longer applies.
+fn policy_changes(previous: &Document, restored: &Document) -> Tally {
+    let mut changes = Tally::default();
+    for (name, policy) in &previous.policies {
+        match restored.policies.get(name) {
+            None => changes.add(|| format!("the policy `{name}` is missing")),
+            Some(other) if other != policy => changes.add(|| format!("the policy `{name}` differs")),
+            Some(_) => {}
+        }
+    }
+    let (previous_uses, restored_uses) = (policy_uses(previous), policy_uses(restored));
+    let restored_users: BTreeSet<_> = policy_users(restored).map(|(kind, name, _)| (kind, name)).collect();
+    for (kind, name, policy) in previous_uses.difference(&restored_uses) {
+        if restored_users.contains(&(*kind, *name)) {
+            changes.add(|| format!("the {kind} `{name}` lacks the policy `{policy}`"));
+        }
+    }
+    changes
+}
+
+/// Returns the kind, the name and the policies of each listener and route.
+fn policy_users(document: &Document) -> impl Iterator<Item = (&'static str, &String, &Vec<String>)> {
+    let listeners = document.listeners.iter().map(|(name, listener)| ("listener", name, &listener.policies));
+    listeners.chain(document.routes.iter().map(|route| ("route", &route.name, &route.policies)))
+}
+
+fn policy_uses(document: &Document) -> BTreeSet<(&'static str, &String, &String)> {
+    policy_users(document)
+        .flat_map(|(kind, name, policies)| policies.iter().map(move |policy| (kind, name, policy)))
+        .collect()
+}
