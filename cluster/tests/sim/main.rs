@@ -23,7 +23,7 @@ use std::{str::FromStr, thread, time::Duration};
 use gogate_cluster::state::FORMAT;
 
 use crate::{
-    plan::{Fault, SimulationPlan},
+    plan::{Fault, Operation, SimulationPlan},
     run::{simulate, simulate_until},
     sweep::sweep,
 };
@@ -94,6 +94,25 @@ fn quotas_and_revocations_hold_with_and_without_faults() {
             "{report}"
         );
     }
+}
+
+#[test]
+fn revocations_survive_the_restore_of_a_backup() {
+    let report = simulate(SimulationPlan {
+        has_consumers: true,
+        duration: Duration::from_secs(30),
+        step: Duration::from_millis(10),
+        voters: 3,
+        learners: 0,
+        grows: false,
+        format: FORMAT,
+        document_bytes: 100,
+        faults: Vec::new(),
+        operations: vec![Operation::RestoreBackup],
+        ..SimulationPlan::from_seed(58)
+    });
+    assert_eq!(report.timeline.violation, None, "{report}");
+    assert!(report.timeline.lines.iter().any(|line| line.contains("a backup of index")), "{report}");
 }
 
 #[test]
