@@ -88,6 +88,24 @@ impl KeySet {
     /// # Errors
     /// Fails if the JSON is not a JWK set or contains no usable key.
     pub fn of_jwks(json: &[u8], algorithms: &[Algorithm]) -> Result<KeySet, Refusal> {
+        let (keys, no_usable_key) = Self::parse_jwks(json, algorithms)?;
+        if keys.is_empty() {
+            return Err(no_usable_key.unwrap_or_else(|| (no_key_problem(algorithms), None)));
+        }
+        Ok(keys)
+    }
+
+    /// Creates a key set that verifies no token.
+    pub(crate) fn empty() -> KeySet {
+        KeySet { keys: Vec::new(), is_jwk_set: true, unusable: 0 }
+    }
+
+    /// Like [`Self::of_jwks`], but accepts a set without usable keys. If the set has keys and all of them are
+    /// unusable, the reason is returned with the empty key set.
+    pub(crate) fn parse_jwks(
+        json: &[u8],
+        algorithms: &[Algorithm],
+    ) -> Result<(KeySet, Option<Refusal>), Refusal> {
         let set: JwkSet = serde_json::from_slice(json).map_err(|error| {
             let form = "a JWK set is JSON: {\"keys\": [{\"kty\": \"RSA\", …}]}";
             ("this is not a JWK set".to_owned(), Some(format!("see line {}; {form}", error.line())))
@@ -100,13 +118,11 @@ impl KeySet {
                 Err(reason) => why = why.or(Some(reason)),
             }
         }
-        if keys.is_empty() {
-            let names: Vec<_> = algorithms.iter().map(|algorithm| name(*algorithm)).collect();
-            let problem = format!("the JWK set has no key for {}", names.join(", "));
-            return Err((problem, why.map(|why| format!("its first key: {why}"))));
-        }
+        let no_usable_key = why
+            .filter(|_| keys.is_empty())
+            .map(|why| (no_key_problem(algorithms), Some(format!("its first key: {why}"))));
         let unusable = all - keys.len();
-        Ok(KeySet { keys, is_jwk_set: true, unusable })
+        Ok((KeySet { keys, is_jwk_set: true, unusable }, no_usable_key))
     }
 
     /// Returns the number of keys in the JWK set that were ignored.
@@ -140,6 +156,11 @@ impl KeySet {
             move |key: &&Key| key.algorithms.contains(&algorithm) && id.is_none_or(|id| key.matches_id(id));
         self.keys.iter().filter(fits).take(KEYS_TRIED_PER_TOKEN_MAX)
     }
+}
+
+fn no_key_problem(algorithms: &[Algorithm]) -> String {
+    let names: Vec<_> = algorithms.iter().map(|algorithm| name(*algorithm)).collect();
+    format!("the JWK set has no key for {}", names.join(", "))
 }
 
 impl Key {

@@ -24,6 +24,7 @@ mod http_client;
 mod jose;
 pub mod node;
 pub mod proxy;
+mod reloading;
 mod site;
 pub mod takeover;
 pub mod telemetry;

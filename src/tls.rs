@@ -6,6 +6,7 @@
 mod alt_names;
 mod client_trust;
 mod direct;
+mod no_clients;
 pub mod self_signed;
 mod subject;
 
@@ -31,7 +32,8 @@ use tokio_rustls::rustls::{
 
 pub(crate) use self::client_trust::{ClientCas, ClientChain};
 pub use self::subject::described;
-use self::{alt_names::AltNameVerifier, direct::DirectTrustVerifier};
+use self::{alt_names::AltNameVerifier, direct::DirectTrustVerifier, no_clients::NoTrustedClients};
+use crate::reloading::is_blank;
 
 /// Maximum size of a CA file. A system's whole bundle has about 200 KiB.
 const CA_BYTES_MAX: u64 = 4 << 20;
@@ -97,7 +99,12 @@ pub(crate) fn listener_with_client_cas(
     protocols: &[&str],
 ) -> Result<(Arc<ServerConfig>, Option<ClientCas>), Refusal> {
     let cas = clients.map(|(cas, is_required)| -> Result<_, Refusal> {
-        Ok(ClientCas::new(Arc::new(direct_trust_verifier(client_verifier(cas, is_required)?, cas)?)))
+        let verifier = client_verifier(cas, is_required)?;
+        Ok(ClientCas::new(if is_blank(cas) {
+            verifier
+        } else {
+            Arc::new(direct_trust_verifier(verifier, cas)?)
+        }))
     });
     let cas = cas.transpose()?;
     let verifier = cas.as_ref().map(|cas| Arc::clone(&cas.verifier));
@@ -111,7 +118,12 @@ pub(crate) fn optional_client_cas(file: &Path) -> Result<ClientCas, String> {
         .map_err(|refusal| file_error(&[file], refusal))
 }
 
+/// A blank CA file is valid and trusts no client, so that the last CA can be withdrawn.
 fn client_verifier(cas: &str, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, Refusal> {
+    if is_blank(cas) {
+        let schemes = provider().signature_verification_algorithms.supported_schemes();
+        return Ok(Arc::new(NoTrustedClients { is_required, schemes }));
+    }
     let verifier = WebPkiClientVerifier::builder_with_provider(root_store(cas)?.into(), provider());
     let verifier = if is_required { verifier } else { verifier.allow_unauthenticated() };
     verifier.build().map_err(|error| (error.to_string(), None))

@@ -135,6 +135,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses its gateway file"
           runbook: docs/runbook.md#gogatefilerefused
+      - alert: GogateReloadFailed
+        expr: gogate_reload_failed == 1
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot reload {{ $labels.source }} completely: withdrawn credentials may still be accepted"
+          runbook: docs/runbook.md#gogatereloadfailed
       - alert: GogateCertificateEnds
         expr: min by (job, certificate) (gogate_certificate_not_after_seconds unless gogate_acme_life_left_ratio) < 14 * 86400
         for: 1h

@@ -146,9 +146,10 @@ fn check_file(file: &Path, text: &str) -> Result<CheckReport, Vec<Problem>> {
         }
         Kind::Tokens => config::tokens::parse(text).map(|tokens| {
             let open = permissions::open_file(file);
-            let warning = open.map(|problem| Problem::general(problem, None));
+            let empty = tokens.is_empty().then(|| "there is no token in it, so none is accepted".to_owned());
+            let warnings = open.into_iter().chain(empty).map(|problem| Problem::general(problem, None));
             let what = format!("a valid tokens file: {}", pluralize(tokens.len(), "token"));
-            (what, warning.into_iter().collect())
+            (what, warnings.collect())
         }),
     }
 }

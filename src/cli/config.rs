@@ -181,12 +181,14 @@ impl Config {
                     fetch::<api::DocumentStatus>(client, &Call::get("/v1/config/status")).await?;
                 show(output, &value, || {
                     let mut table = Table::new(&["NODE", "STATE", "VERSION", "ERROR", "GATEWAY FILE"]);
-                    for (name, node) in status.nodes {
+                    for (name, node) in &status.nodes {
                         let (version, error) = (or_dash(&node.version), or_dash(&node.error));
-                        table.row([name, node.state, version, error, text_or_dash(&node.file_error)]);
+                        let file_error = text_or_dash(&node.file_error);
+                        table.row([name.clone(), node.state.clone(), version, error, file_error]);
                     }
                     table
                 })?;
+                print_reload_problems(output, status.nodes)?;
                 print_container_problems(output, status.containers)
             }
             Self::Rollback { version: None, previous: false, part, .. } => {
@@ -231,7 +233,26 @@ async fn roll_back(
     Ok(submit_change(client, &change.add_message(call), if_version).await?)
 }
 
-/// Prints the problems that Docker discovery found in containers, as a second table of `config status`. JSON
+/// Prints the files and JWKS URLs that nodes could not reload, as another table of `config status`. JSON and
+/// YAML output already include them.
+fn print_reload_problems(output: Format, nodes: BTreeMap<String, api::NodeConfig>) -> Result<(), CliError> {
+    if output != Format::Table || nodes.values().all(|node| node.reload_problems.is_empty()) {
+        return Ok(());
+    }
+    print("\n")?;
+    show(output, &Value::Null, || {
+        let mut table = Table::new(&["NODE", "CANNOT RELOAD", "SINCE", "IN USE", "PROBLEM"]);
+        for (name, node) in nodes {
+            for api::ReloadProblem { source, problem, keeps_previous, since, .. } in node.reload_problems {
+                let in_use = if keeps_previous { "previous content" } else { "usable entries" };
+                table.row([name.clone(), source, since, in_use.to_owned(), problem]);
+            }
+        }
+        table
+    })
+}
+
+/// Prints the problems that Docker discovery found in containers, as another table of `config status`. JSON
 /// and YAML output already include them.
 fn print_container_problems(output: Format, notices: Vec<api::ContainerNotice>) -> Result<(), CliError> {
     if output != Format::Table || notices.is_empty() {

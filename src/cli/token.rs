@@ -129,12 +129,11 @@ fn revoke(file: &Path, name: &str) -> Result<(), CliError> {
     if credentials.iter().all(|credential| credential.name != name) {
         return Err(failed(format!("there is no token `{name}`: see `gogate token list`")));
     }
-    // A node would reject the empty file and keep accepting the token.
-    if credentials.iter().all(|credential| credential.name == name) {
-        return Err(failed(format!("`{name}` is the only token: create another one first")));
-    }
     let text = config::remove_token(&text, name).map_err(|problem| failure(file, &[problem]))?;
     replace_tokens_file(file, &text).map_err(|error| failed(error.to_string()))?;
+    if credentials.len() == 1 {
+        eprintln!("warning: no token is left; `gogate token new --file {}` adds one", file.display());
+    }
     print(&format!("revoked {name}: copy {} to every node; each reloads it within seconds\n", file.display()))
 }
 
@@ -204,9 +203,14 @@ fn append_entry(file: &Path, entry: &str) -> Result<(), CliError> {
     let failed = |problem: String| CliError::Failed(format!("{}: {problem}", file.display()));
     let mut text = match std::fs::read_to_string(file) {
         Ok(text) => text,
-        Err(error) if error.kind() == ErrorKind::NotFound => "tokens:\n".to_owned(),
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
         Err(error) => return Err(failed(error.to_string())),
     };
+    if tokens::parse(&text).is_ok_and(|credentials| credentials.is_empty()) {
+        // Keep only the comments, because an entry can follow neither `tokens: []` nor an empty file.
+        let comments = text.lines().filter(|line| line.trim_start().starts_with('#'));
+        text = comments.chain(["tokens:"]).collect::<Vec<_>>().join("\n");
+    }
     if !text.ends_with('\n') {
         text.push('\n');
     }

@@ -12,6 +12,7 @@ import { draft } from './draft.js';
 import { editor, fill, jump } from './editor.js';
 import { merged, overlap } from './overlaps.js';
 import { notice, reveal, state } from './parts.js';
+import { reloadProblems } from './reloads.js';
 import { impactPreview } from './rollouts.js';
 
 /** After the last key, until the text is checked. */
@@ -260,6 +261,7 @@ function view({ status }, context) {
   return [
     h('p', { class: 'lead', id: 'version' }, version ? `Version ${version}. ` : 'There is no configuration yet. ', h('a', { href: '#/history' }, 'View history')),
     nodes(status),
+    reloadProblems(status),
     containers(status),
     !mayWrite && notice('', `You cannot edit: your role is ${context.caller().role}. Changes require a token with the write or admin role.`),
     editor({ label: 'Gateway document', text: draft.text, isChanged: draft.isChanged(), oninput: mayWrite && ((text) => edit({ text }, context)), draw: context.draw }),

@@ -56,6 +56,7 @@ const FILES: &[File] = files![
     SCRIPT_CONTENT_TYPE "overlaps.js",
     SCRIPT_CONTENT_TYPE "overview.js",
     SCRIPT_CONTENT_TYPE "parts.js",
+    SCRIPT_CONTENT_TYPE "reloads.js",
     SCRIPT_CONTENT_TYPE "rollouts.js",
     SCRIPT_CONTENT_TYPE "route.js",
     SCRIPT_CONTENT_TYPE "routes.js",

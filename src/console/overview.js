@@ -5,6 +5,7 @@ import { chart, versions } from './chart.js';
 import { h } from './dom.js';
 import { target } from './failures.js';
 import { address, breakable, link, state } from './parts.js';
+import { reloadNotices } from './reloads.js';
 import { canaries, canaryState, regressionBanners, rollouts, trialBanners } from './rollouts.js';
 import { trouble } from './services.js';
 import { table } from './table.js';
@@ -44,7 +45,7 @@ function load() {
 
 /** Each as `{level, text, page}`, the worst first. */
 function concerns({ cluster, stats, backends, certificates, status, canaries }) {
-  const found = [...ofCluster(cluster), ...ofStatus(status), ...ofContainers(status), ...ofMissing(cluster, stats, backends), ...ofServices(backends), ...ofTraffic(stats), ...ofCanaries(canaries), ...ofCertificates(certificates)];
+  const found = [...ofCluster(cluster), ...ofStatus(status), ...ofReloads(status), ...ofContainers(status), ...ofMissing(cluster, stats, backends), ...ofServices(backends), ...ofTraffic(stats), ...ofCanaries(canaries), ...ofCertificates(certificates)];
   return found.sort((one, other) => (one.level === 'bad' ? 0 : 1) - (other.level === 'bad' ? 0 : 1));
 }
 
@@ -66,6 +67,12 @@ function ofStatus(status) {
     error && { level: 'bad', text: `Node ${name} cannot run the current configuration: ${error}`, page: 'configuration' },
     refused && { level: 'warn', text: `The gateway file of node ${name} was rejected: ${refused}`, page: 'configuration' },
   ].filter(Boolean));
+}
+
+/** Omits certificates, because `ofCertificates` reports them. */
+function ofReloads(status) {
+  const notices = reloadNotices(status).filter(({ source }) => !source.startsWith('certificate '));
+  return notices.map(({ level, text, problem }) => ({ level, text: `${text}: ${problem}`, page: 'configuration' }));
 }
 
 function ofContainers({ containers = [] }) {

@@ -1,7 +1,7 @@
 //! Reloads the files with tokens, TLS certificates and secrets when they change, and on SIGHUP.
 //!
-//! If a file is invalid, the error is logged and the previous credentials stay in use. No message quotes a
-//! file's content.
+//! If a file is invalid, the previous credentials stay in use, and the failure is logged and recorded for the
+//! admin API. No message quotes a secret.
 
 use std::{
     path::{Path, PathBuf},
@@ -20,45 +20,87 @@ use super::{
 };
 use crate::{
     config::{
-        self,
-        named_file::{FileChangeDebouncer, LOOK, LOST_ITS_NAME, Stamp, stamp},
+        self, Problem,
+        named_file::{LOOK, stamp},
         node::TlsFiles,
         permissions,
-        tokens::{self, Credential},
+        tokens::{self, Credential, Proof},
     },
+    reloading::{FileState, ReloadStatus, ReloadTrigger, poll_on_blocking_thread, significant_lines},
     tls::{self, Clients},
 };
 
 /// A set of credential files that are watched and reloaded together.
 pub struct WatchedCredentialFiles {
-    /// The configuration key that names the files, such as `admin.tokens_file`, for log messages.
+    /// The configuration key that names the files, such as `admin.tokens_file`.
     key: &'static str,
-    files: Vec<PathBuf>,
-    seen: Vec<Option<Stamp>>,
-    changing: FileChangeDebouncer,
-    load: Box<dyn FnMut() -> Result<(), String> + Send>,
+    trigger: ReloadTrigger,
+    status: Arc<ReloadStatus>,
+    load: Box<dyn FnMut() -> Result<(), LoadError> + Send>,
+    /// The latest error in the log, which retries do not repeat.
+    logged_error: Option<String>,
+}
+
+/// The reason why credential files cannot be loaded.
+struct LoadError {
+    /// The complete error, for the node's log.
+    detail: String,
+    /// The text that readers of the admin API see.
+    summary: String,
 }
 
 /// A deprecated alias of [`WatchedCredentialFiles`].
 #[deprecated(since = "0.4.0", note = "renamed to `WatchedCredentialFiles`")]
 pub type Watched = WatchedCredentialFiles;
 
-/// Reads and parses a tokens file.
+/// Reads and parses a tokens file, which may have no entries.
 ///
 /// # Errors
 /// Returns all problems of the file, one per line.
 pub fn read_tokens(file: &Path) -> Result<Vec<Credential>, String> {
-    warn_of_permissions(file);
-    let problems = match config::read(file) {
-        Ok(text) => match tokens::parse(&text) {
-            Ok(credentials) => return Ok(credentials),
-            Err(problems) => problems,
-        },
-        Err(problem) => vec![problem],
+    let text = read_tokens_text(file)?;
+    parse_tokens(file, &text).map_err(|error| error.detail)
+}
+
+fn read_tokens_text(file: &Path) -> Result<String, String> {
+    let text = read_secret(file)?;
+    // A pipe is empty once it has been read, which is no request to revoke all tokens.
+    if text.is_empty() && !file.is_file() {
+        return Err(format!("{}: it is empty and not a regular file", file.display()));
+    }
+    Ok(text)
+}
+
+fn parse_tokens(file: &Path, text: &str) -> Result<Vec<Credential>, LoadError> {
+    let credentials = tokens::parse(text).map_err(|problems| LoadError::of_tokens_file(file, &problems))?;
+    if credentials.is_empty() {
+        warn!(file = %file.display(), "admin.tokens_file has no entries, so the admin API accepts no token");
+    }
+    Ok(credentials)
+}
+
+/// Revokes the credentials that an invalid tokens file no longer mentions, so that an error in one entry does
+/// not keep a removed token valid.
+///
+/// Nothing is revoked if the text ends within a line or mentions no credential at all, because the file was
+/// then cut off or overwritten by mistake.
+fn revoke_unmentioned_credentials(text: &str, access: &Access) {
+    let lines = significant_lines(text).collect::<Vec<_>>().join("\n").to_ascii_lowercase();
+    let is_mentioned = |credential: &Credential| {
+        let proof: String = match &credential.proof {
+            Proof::Token(hash) => hash.iter().map(|byte| format!("{byte:02x}")).collect(),
+            Proof::Certificate(name) => name.to_ascii_lowercase(),
+        };
+        lines.contains(&proof)
     };
-    let shown = file.display().to_string();
-    let lines: Vec<String> = problems.iter().map(|problem| problem.in_file(&shown)).collect();
-    Err(lines.join("\n"))
+    let (mentioned, removed): (Vec<_>, Vec<_>) = access.credentials().into_iter().partition(is_mentioned);
+    if mentioned.is_empty() || !text.ends_with('\n') {
+        return;
+    }
+    access.replace(mentioned);
+    for credential in removed {
+        info!(name = %credential.name, "token revoked, because the invalid admin.tokens_file no longer lists it");
+    }
 }
 
 /// Reads a file that contains the peer secret or encryption keys.
@@ -117,22 +159,45 @@ pub fn warn_of_open_folder(folder: &Path) {
 
 /// Polls the credential files and reloads those that changed. SIGHUP reloads all of them.
 pub async fn keep(mut all: Vec<WatchedCredentialFiles>, mut hangup: Signal) {
+    let statuses: Vec<_> = all.iter().map(WatchedCredentialFiles::key_and_status).collect();
+    let report = |reason: String| {
+        error!("credential files are not reloaded: {reason}");
+        for (_, status) in &statuses {
+            status.record_failure(&reason);
+        }
+    };
     loop {
         let is_forced = tokio::select! {
             () = tokio::time::sleep(LOOK) => false,
             _ = hangup.recv() => true,
         };
-        let polled = tokio::task::spawn_blocking(move || {
+        let poll = move || {
             all.iter_mut().for_each(|watched| watched.reload_if_changed(is_forced));
             all
-        });
-        match polled.await {
-            Ok(polled) => all = polled,
-            Err(error) => {
-                error!(%error, "credential files are no longer reloaded: restart the node");
-                return std::future::pending().await;
-            }
-        }
+        };
+        let Some(polled) = poll_on_blocking_thread(poll, report).await else {
+            error!("credential files are no longer reloaded: restart the node");
+            return std::future::pending().await;
+        };
+        all = polled;
+    }
+}
+
+impl LoadError {
+    /// The summary has only the position of the first problem, because a problem may quote a misplaced token.
+    fn of_tokens_file(file: &Path, problems: &[Problem]) -> Self {
+        let file = file.display().to_string();
+        let lines: Vec<String> = problems.iter().map(|problem| problem.in_file(&file)).collect();
+        let position = problems.first().map_or_else(|| file.clone(), |first| first.place_in(&file));
+        let summary =
+            format!("{position}: the file is invalid (`gogate check` and the node's log list the errors)");
+        Self { detail: lines.join("\n"), summary }
+    }
+}
+
+impl From<String> for LoadError {
+    fn from(detail: String) -> Self {
+        Self { summary: detail.clone(), detail }
     }
 }
 
@@ -142,19 +207,41 @@ impl WatchedCredentialFiles {
     pub fn new(
         key: &'static str,
         files: Vec<PathBuf>,
-        load: impl FnMut() -> Result<(), String> + Send + 'static,
+        mut load: impl FnMut() -> Result<(), String> + Send + 'static,
     ) -> Self {
-        let seen = files.iter().map(|file| stamp(file)).collect();
-        Self { key, files, seen, changing: FileChangeDebouncer::default(), load: Box::new(load) }
+        Self::with_loader(key, files, Box::new(move || load().map_err(LoadError::from)))
+    }
+
+    fn with_loader(
+        key: &'static str,
+        files: Vec<PathBuf>,
+        load: Box<dyn FnMut() -> Result<(), LoadError> + Send>,
+    ) -> Self {
+        let stamps = files.iter().map(|file| stamp(file)).collect();
+        Self {
+            key,
+            trigger: ReloadTrigger::new(files, stamps),
+            status: Arc::default(),
+            load,
+            logged_error: None,
+        }
+    }
+
+    /// Returns the configuration key that names the files, and the outcome of their latest reload.
+    pub(crate) fn key_and_status(&self) -> (&'static str, Arc<ReloadStatus>) {
+        (self.key, Arc::clone(&self.status))
     }
 
     /// Watches `admin.tokens_file` and updates the tokens in `access`.
     pub fn tokens(file: PathBuf, access: Arc<Access>) -> Self {
         let path = file.clone();
-        Self::new("admin.tokens_file", vec![file], move || {
-            access.replace(read_tokens(&path)?);
+        let load = move || -> Result<(), LoadError> {
+            let text = read_tokens_text(&path)?;
+            let parsed = parse_tokens(&path, &text);
+            access.replace(parsed.inspect_err(|_| revoke_unmentioned_credentials(&text, &access))?);
             Ok(())
-        })
+        };
+        Self::with_loader("admin.tokens_file", vec![file], Box::new(load))
     }
 
     /// Watches the TLS files of the admin API.
@@ -194,21 +281,26 @@ impl WatchedCredentialFiles {
     }
 
     fn reload_if_changed(&mut self, is_forced: bool) {
-        let now: Vec<Option<Stamp>> = self.files.iter().map(|file| stamp(file)).collect();
-        if !self.changing.is_done(&self.seen, &now) && !is_forced {
-            return;
-        }
-        let before = std::mem::replace(&mut self.seen, now);
-        if before.iter().zip(&self.seen).any(|(before, now)| Stamp::lost_its_name(*before, *now)) {
-            return error!(key = self.key, "cannot reload a credential file: {LOST_ITS_NAME}");
-        }
-        match (self.load)() {
-            Ok(()) => info!(key = self.key, "credential files reloaded"),
-            Err(problem) => {
-                error!(
-                    key = self.key,
-                    "credential files cannot be reloaded, the previous content stays in use: {problem}"
-                );
+        let outcome = match self.trigger.poll(&self.status, is_forced) {
+            FileState::NotDue => return,
+            FileState::Due => (self.load)(),
+            FileState::Unusable(reason) => Err(reason.into()),
+        };
+        match outcome {
+            Ok(()) => {
+                self.status.record_success();
+                self.logged_error = None;
+                info!(key = self.key, "credential files reloaded");
+            }
+            Err(LoadError { detail, summary }) => {
+                self.status.record_failure(&summary);
+                if is_forced || self.logged_error.as_ref() != Some(&detail) {
+                    error!(
+                        key = self.key,
+                        "credential files cannot be reloaded, the previous content stays in use: {detail}"
+                    );
+                }
+                self.logged_error = Some(detail);
             }
         }
     }

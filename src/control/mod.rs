@@ -30,6 +30,7 @@ pub mod limits;
 pub mod named_parts;
 pub mod observation;
 pub mod publish;
+pub(crate) mod reload_problems;
 mod resolver;
 pub mod rollouts;
 mod search;

@@ -30,6 +30,7 @@ use crate::{
         },
         observation::Observer,
         publish::{ActiveConfigStatus, Publisher},
+        reload_problems::ReloadProblems,
         rollouts,
         secrets::{self, KeyFiles, Secrets, tickets},
         sessions,
@@ -163,6 +164,7 @@ impl ControlPlane {
             let sockets = sockets.with_dns_servers(config.dns_servers.clone());
             components.start("dns", consul::dns::serve(sockets, cluster.clone(), cluster_name.clone()));
         }
+        let reload_problems = ReloadProblems::start(&cluster, proxy.clone(), &credentials);
         if !credentials.is_empty() {
             components.start("credentials", credentials::keep(credentials, signal(SignalKind::hangup())?));
         }
@@ -190,6 +192,7 @@ impl ControlPlane {
             catch_up,
             peer_comparison: tokio::sync::Mutex::default(),
             file_error,
+            reload_problems,
             redacted: RedactedConfigCache::default(),
             part_versions: PartVersions::default(),
             merging: tokio::sync::Mutex::default(),

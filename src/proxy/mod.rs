@@ -80,6 +80,7 @@ use self::{
 use crate::{
     clock::wall_clock_ms,
     config::document::{Document, Listener},
+    reloading::{ReloadProblem, ReloadStatus},
     takeover::Sockets,
     telemetry::{
         access_log,
@@ -176,6 +177,8 @@ pub struct Proxy {
     next_listener: AtomicUsize,
     /// The background thread that reloads files and JWKS URLs. It starts when a routing table first needs it.
     refresher: Mutex<Option<FileRefresher>>,
+    /// Records a failure to start the thread of `refresher`.
+    refresher_status: ReloadStatus,
     draining: AtomicBool,
     /// The listening sockets inherited from the previous process.
     taken_over: Mutex<Sockets>,
@@ -260,6 +263,7 @@ impl Proxy {
             publishing: tokio::sync::Mutex::default(),
             next_listener: AtomicUsize::new(0),
             refresher: Mutex::default(),
+            refresher_status: ReloadStatus::default(),
             draining: AtomicBool::new(false),
             taken_over: Mutex::default(),
             ticket_keys: SharedTicketKeys::default(),
@@ -414,19 +418,33 @@ impl Proxy {
 
     /// Makes the refresher reload the files and URLs of `table` instead of those of the previous table.
     fn update_refresher(&self, table: &RoutingTable) {
-        let kept = table.routing.refreshables();
+        let kept: Vec<_> = table.routing.refreshables().into_iter().map(|(_, value)| value).collect();
         let mut refresher = self.refresher.lock();
+        self.refresher_status.record_success();
         if refresher.is_none() && !kept.is_empty() {
             match FileRefresher::start() {
                 Ok(started) => *refresher = Some(started),
                 Err(error) => {
                     tracing::error!(%error, "cannot start the reload thread; certificates, keys and user files will not be reloaded");
+                    self.refresher_status.record_failure(&format!("cannot start the reload thread: {error}"));
                 }
             }
         }
         if let Some(refresher) = &*refresher {
             refresher.set_refreshables(kept);
         }
+    }
+
+    /// Returns the files and JWKS URLs of the active routing table whose latest reload had a problem, each
+    /// with the name of the component that uses it.
+    pub(crate) fn reload_problems(&self) -> Vec<(String, Arc<ReloadProblem>)> {
+        let of_thread = self.refresher_status.problem().map(|problem| ("all files".to_owned(), problem));
+        let refreshables = self.table().routing.refreshables().into_iter();
+        let of_table = refreshables.filter_map(|(name, value)| Some((name, value.status().problem()?)));
+        let mut problems: Vec<_> = of_thread.into_iter().chain(of_table).collect();
+        // Several server names of a listener may use the same CA file.
+        problems.dedup_by(|one, other| one.0 == other.0 && one.1.reason == other.1.reason);
+        problems
     }
 
     /// Returns the addresses that are forbidden for instances registered with restricted permissions.

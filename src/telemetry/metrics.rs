@@ -88,6 +88,8 @@ pub const CONFIG_VERSION: &str = "gogate_config_version";
 pub const DOCUMENT_PARTS_FAILED: &str = "gogate_document_parts_failed";
 /// 1 while the configuration in this node's `gateway.file` is rejected.
 pub const GATEWAY_FILE_REFUSED: &str = "gogate_gateway_file_refused";
+/// 1 for each file or JWKS URL whose latest reload failed or skipped unusable entries; by source.
+pub const RELOAD_FAILED: &str = "gogate_reload_failed";
 /// Registered instances; by service.
 pub const REGISTRY_INSTANCES: &str = "gogate_registry_instances";
 /// Instances that expired.

@@ -1,5 +1,7 @@
 //! Tests the `api_key`, `basic_auth` and `forward_auth` policies, as seen by clients and endpoints.
 
+mod key_files;
+
 use std::{
     fs,
     net::SocketAddr,

@@ -98,7 +98,7 @@ fn the_gateway_file_has_variables_and_is_not_applied_when_cut_off() {
 }
 
 #[test]
-fn a_revoked_token_leaves_the_file_but_the_last_token_stays() {
+fn a_revoked_token_leaves_the_file_and_comments_stay() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("tokens.yaml").display().to_string();
     fs::write(&file, "# Ask the platform team.\ntokens:\n").unwrap();
@@ -107,6 +107,10 @@ fn a_revoked_token_leaves_the_file_but_the_last_token_stays() {
     new_token(&file, &["--name", "bob", "--role", "read"]);
     let token = |arguments: &[&str]| run(gogate().current_dir(&directory).arg("token").args(arguments));
     assert!(token(&["list"]).1.contains("bob   read"));
-    assert_eq!(["bob", "bob", "ann"].map(|name| token(&["revoke", name]).0), [0, 1, 1].map(Some));
+    assert_eq!(["bob", "bob"].map(|name| token(&["revoke", name]).0), [0, 1].map(Some));
     assert_eq!(fs::read_to_string(&file).unwrap(), before);
+    assert_eq!(token(&["revoke", "ann"]).0, Some(0));
+    new_token(&file, &["--name", "eve", "--role", "admin"]);
+    let after = fs::read_to_string(&file).unwrap();
+    assert!(after.starts_with("# Ask the platform team.\ntokens:\n  - { name: eve,"), "{after}");
 }

@@ -55,7 +55,7 @@ pub fn good_claims() -> Value {
 }
 
 /// Returns a token signed with the Ed25519 test key.
-fn eddsa_token(key_id: &str, claims: &Value) -> String {
+pub fn eddsa_token(key_id: &str, claims: &Value) -> String {
     let key = EncodingKey::from_ed_pem(include_bytes!("../data/ed25519.private.pem")).unwrap();
     token(&json!({ "alg": "EdDSA", "kid": key_id }), claims, Algorithm::EdDSA, &key)
 }
@@ -357,7 +357,7 @@ fn unusable_key_file_rejects_the_document_with_a_reason() {
 }
 
 /// A mock JWKS server with a replaceable response and a fetch counter.
-struct JwksServer {
+pub struct JwksServer {
     response: Arc<Mutex<String>>,
     fetches: Arc<AtomicUsize>,
     upstream: Upstream,
@@ -378,11 +378,11 @@ impl JwksServer {
         JwksServer { response, fetches, upstream }
     }
 
-    fn with_keys(ids: &[&str]) -> JwksServer {
+    pub fn with_keys(ids: &[&str]) -> JwksServer {
         JwksServer::start(&JwksServer::jwks_response(ids))
     }
 
-    fn jwks_response(ids: &[&str]) -> String {
+    pub fn jwks_response(ids: &[&str]) -> String {
         let body = json!({ "keys": ids.iter().map(|id| eddsa_jwk(id)).collect::<Vec<_>>() }).to_string();
         format!(
             "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nCache-Control: max-age=3600\r\n\r\n{body}",
@@ -390,7 +390,7 @@ impl JwksServer {
         )
     }
 
-    fn set_response(&self, response: &str) {
+    pub fn set_response(&self, response: &str) {
         *self.response.lock().unwrap() = response.to_owned();
     }
 
@@ -398,7 +398,7 @@ impl JwksServer {
         self.fetches.load(Ordering::SeqCst)
     }
 
-    fn jwt_policy_yaml(&self) -> String {
+    pub fn jwt_policy_yaml(&self) -> String {
         format!("jwt: {{ algorithms: [EdDSA], jwks_url: 'http://{}/keys' }}", self.upstream.address)
     }
 }
@@ -463,7 +463,7 @@ fn failed_jwks_fetch_retains_the_cached_keys() {
     for response in [
         "HTTP/1.1 500 No\r\nContent-Length: 0\r\n\r\n",
         "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}",
-        "HTTP/1.1 200 OK\r\nContent-Length: 12\r\n\r\n{\"keys\": []}",
+        "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n",
         "HTTP/1.1 200 OK\r\nContent-Length: 999\r\n\r\n{\"keys\"",
         "HTTP/1.1 302 Found\r\nLocation: http://127.0.0.1:1/\r\nContent-Length: 0\r\n\r\n",
         "nonsense",

@@ -92,6 +92,22 @@ responses! {
         /// The reason why the node's own `gateway.file` is refused.
         #[serde(skip_serializing_if = "String::is_empty")]
         pub file_error: String,
+        /// The first 100 files and JWKS URLs that the node does not use as they are now.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub reload_problems: Vec<ReloadProblem>,
+    }
+
+    /// A file or JWKS URL whose latest reload failed or skipped unusable entries.
+    pub struct ReloadProblem => v1::ReloadProblem {
+        /// What uses the file or URL, such as `policy partners.api_key` or `admin.tokens_file`.
+        pub source: String,
+        pub problem: String,
+        /// True if the previous content stays in use, so that withdrawn credentials may still be accepted.
+        /// False if the new content is in use without its unusable entries.
+        pub keeps_previous: bool,
+        /// The time since which every reload has had a problem.
+        #[schemars(extend("format" = "date-time"))]
+        pub since: String,
     }
 
     /// A problem that prevents a container from being served as its labels specify.

@@ -63,8 +63,8 @@ pub use self::{
     acme::{Acme, Challenge, Directory, ExternalAccount, KeyType, OnDemand},
     action::{Action, Mirror, Respond},
     auth::{
-        ApiKey, BasicAuth, CredentialPlace, ForwardAuth, HOW_TO_HASH_A_KEY, Secret, parse_api_keys,
-        sha256_hash,
+        ApiKey, BasicAuth, CredentialPlace, ForwardAuth, HOW_TO_HASH_A_KEY, Secret, parse_api_key_lines,
+        parse_api_keys, sha256_hash,
     },
     balance::{Balance, HashOn},
     budget::{Budget, BudgetKey, BudgetScope, OnPartition},

@@ -36,6 +36,8 @@ pub const LOST_ITS_NAME: &str = "the file was replaced outside the container, an
 pub struct Stamp {
     inode: u64,
     modified: (i64, i64),
+    /// The inode's change time. It reveals new permissions, and content that was copied with its modification time.
+    changed: (i64, i64),
     /// The file's size.
     pub bytes: u64,
     has_name: bool,
@@ -117,13 +119,14 @@ fn require_regular_file(data: &Metadata) -> io::Result<()> {
 
 /// The stamp of a stored secret is constant, because a new value gets a new path.
 fn stamp_of_secret(file: &SecretFile) -> Stamp {
-    Stamp { inode: 0, modified: (0, 0), bytes: file.content.len() as u64, has_name: true }
+    Stamp { inode: 0, modified: (0, 0), changed: (0, 0), bytes: file.content.len() as u64, has_name: true }
 }
 
 fn stamp_from_metadata(data: &Metadata) -> Stamp {
     Stamp {
         inode: data.ino(),
         modified: (data.mtime(), data.mtime_nsec()),
+        changed: (data.ctime(), data.ctime_nsec()),
         bytes: data.len(),
         has_name: data.nlink() > 0,
     }
@@ -198,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_changed_file_is_used_after_three_stable_polls() {
-        let of = |bytes| [Some(Stamp { inode: 1, modified: (0, 0), bytes, has_name: true })];
+        let of = |bytes| [Some(Stamp { inode: 1, modified: (0, 0), changed: (0, 0), bytes, has_name: true })];
         let mut changing = FileChangeDebouncer::default();
         let mut look = |now: [Option<Stamp>; 1]| changing.is_done(&of(0), &now);
         for _ in 0..5 {

@@ -158,33 +158,55 @@ pub fn is_user(name: &str) -> bool {
 /// Parses the `name:hash` lines of an htpasswd file, skipping empty lines and `#` comments. Invalid lines and
 /// weak hashes are passed to `report` and do not affect other users.
 pub fn htpasswd(text: &str, mut report: impl FnMut(Refusal)) -> BTreeMap<String, PasswordHash> {
+    parse_htpasswd(text, |_, refusal| report(refusal))
+}
+
+/// The effect of a problem in a line of an htpasswd file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LineProblem {
+    /// The line is not of the form `NAME:HASH`, and is skipped.
+    Malformed,
+    /// The line repeats a user or has an unusable hash, and is skipped.
+    Unusable,
+    /// The line is used, although its hash is easy to crack.
+    WeakHash,
+}
+
+/// Like [`htpasswd`], but also passes the effect of each problem to `report`.
+pub fn parse_htpasswd(
+    text: &str,
+    mut report: impl FnMut(LineProblem, Refusal),
+) -> BTreeMap<String, PasswordHash> {
     let mut users = BTreeMap::new();
     for (index, line) in text.lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let on_line = |(problem, suggestion): Refusal| (format!("line {}: {problem}", index + 1), suggestion);
+        let mut report = |effect, (problem, suggestion): Refusal| {
+            report(effect, (format!("line {}: {problem}", index + 1), suggestion));
+        };
         let Some((name, hash)) = line.split_once(':') else {
             // Do not quote the line, because it may be a password.
-            report(on_line(("there is no `:`".into(), Some("a line is NAME:HASH".into()))));
+            report(LineProblem::Malformed, ("there is no `:`".into(), Some("a line is NAME:HASH".into())));
             continue;
         };
         if !is_user(name) {
-            report(on_line((
-                "the name cannot be a user's".into(),
-                Some("use no spaces or control characters".into()),
-            )));
+            let suggestion = Some("use no spaces or control characters".into());
+            report(LineProblem::Malformed, ("the name cannot be a user's".into(), suggestion));
         } else if users.contains_key(name) {
-            report(on_line((format!("`{name}` is a user already"), Some("keep one of them".into()))));
+            let suggestion = Some("keep one of them".into());
+            report(LineProblem::Unusable, (format!("`{name}` is a user already"), suggestion));
         } else {
             // Ignore anything after a second colon, because nginx allows `name:hash:comment`.
             match PasswordHash::new(hash.split_once(':').map_or(hash, |(hash, _)| hash)) {
                 Ok(hash) => {
-                    hash.warning().map(on_line).into_iter().for_each(&mut report);
+                    if let Some(warning) = hash.warning() {
+                        report(LineProblem::WeakHash, warning);
+                    }
                     users.insert(name.to_owned(), hash);
                 }
-                Err(refusal) => report(on_line(refusal)),
+                Err(refusal) => report(LineProblem::Unusable, refusal),
             }
         }
     }

@@ -56,8 +56,7 @@ section! {
 }
 
 const TOKEN_ENTRY_LIST: List<NestedSection<TokenFileEntry, TokenFileEntry>> =
-    list("entries", nested_section())
-        .not_empty("the list is empty, so nobody would be accepted", CREATE_TOKEN_HINT);
+    list("entries", nested_section());
 const SERVICE_PATTERN_LIST: List<FnParser<ServicePattern>> =
     list("names of services", fn_parser(parse_service_pattern, text_schema))
         .not_empty("the list is empty", "name a service, or \"*\" for all");
@@ -144,16 +143,14 @@ pub struct ServicePattern {
     is_prefix: bool,
 }
 
-/// Reads a tokens file.
+/// Reads a tokens file. A file without entries is valid, so that the last token can be revoked.
 ///
 /// # Errors
 /// Every problem, in the order of the text.
 pub fn parse(text: &str) -> Result<Vec<Credential>, Vec<Problem>> {
     let root = yaml::parse(text).map_err(|problem| vec![problem])?;
     let report = Report::default();
-    let Some(root) = root.filter(|root| !is_null(root)) else {
-        return Err(vec![Problem::general("there is no token in it", Some(CREATE_TOKEN_HINT.into()))]);
-    };
+    let Some(root) = root.filter(|root| !has_no_list(root)) else { return Ok(Vec::new()) };
     let field = Field { node: &root, path: String::new(), report: &report };
     let mut credentials = Vec::new();
     if TokensFile::of(&field).is_some()
@@ -162,6 +159,16 @@ pub fn parse(text: &str) -> Result<Vec<Credential>, Vec<Problem>> {
         credentials = parse_credentials(&field);
     }
     if report.is_empty() { Ok(credentials) } else { Err(report.into_problems()) }
+}
+
+/// Returns whether the file is empty, or has nothing after `tokens:`.
+fn has_no_list(root: &yaml::Node) -> bool {
+    match &root.value {
+        yaml::Value::Map(keys) => {
+            matches!(&keys[..], [(key, list)] if key.scalar_text() == Some("tokens") && is_null(list))
+        }
+        _ => is_null(root),
+    }
 }
 
 const CREATE_TOKEN_HINT: &str = "`gogate token new --name NAME --role ROLE` makes a token and its entry";
@@ -390,8 +397,15 @@ f:3: tokens[1]: `max_bytes` limits the role `register` only (remove it, or choos
 f:3: tokens[1]: the name `a` is taken on line 2 (give each its own name: the audit log tells them by it)
 f:3: tokens[1]: this token or certificate is there already, on line 2 (keep one of them)",
         );
-        for nothing in ["", "tokens: []\n", "tokens: [x, y]\n", "{}\n", "a: [\n"] {
-            parse(nothing).unwrap_err();
+        for invalid in ["tokens: [x, y]\n", "{}\n", "a: [\n"] {
+            parse(invalid).unwrap_err();
+        }
+    }
+
+    #[test]
+    fn a_file_without_entries_has_no_credentials() {
+        for empty in ["", "# nobody\n", "tokens:\n", "tokens: []\n"] {
+            assert!(parse(empty).unwrap().is_empty(), "{empty}");
         }
     }
 }

@@ -21,6 +21,7 @@ use crate::{
         drain::Drain,
         heartbeats::Heartbeats,
         publish::ActiveConfigStatus,
+        reload_problems::ReloadProblems,
         secrets::{Secrets, stored::StoredSecrets},
         sites::Sites,
         watch::Watches,
@@ -71,6 +72,8 @@ pub struct Context {
     /// The reason why this node's gateway file is rejected, or an empty string if the file is accepted.
     /// `None` if the node has no gateway file.
     pub file_error: Option<Receiver<String>>,
+    /// The files and JWKS URLs that this node could not reload.
+    pub(crate) reload_problems: Arc<ReloadProblems>,
     /// The cache of documents with their secrets redacted.
     pub redacted: RedactedConfigCache,
     /// Caches the change history of each named part of the gateway configuration.

@@ -11,7 +11,8 @@ use http::{HeaderMap, HeaderValue, Uri, header};
 
 use crate::{
     config::{
-        document::{self, ConsumerAccess, parse_api_keys},
+        self,
+        document::{self, ConsumerAccess, parse_api_key_lines},
         sha256,
     },
     proxy::{
@@ -21,7 +22,7 @@ use crate::{
                 AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
                 query_parameter_values, www_authenticate_value,
             },
-            refresher::{Refreshable, WatchedFiles},
+            refresher::{ParsedContent, Refreshable, WatchedFiles},
         },
         worker::error::ProxyError,
     },
@@ -58,9 +59,9 @@ impl ApiKey {
     pub(super) fn new(policy: &document::ApiKey) -> Result<ApiKey, String> {
         let keys = match &policy.keys_file {
             None => ApiKeySource::Fixed(KeyIndex::new(&policy.keys)),
-            Some(path) => ApiKeySource::File(WatchedFiles::open(path, |text| {
-                parse_api_keys(text).map(|keys| KeyIndex::new(&keys))
-            })?),
+            Some(path) => {
+                ApiKeySource::File(WatchedFiles::open_key_list(path, || KeyIndex::new(&[]), parse_keys_file)?)
+            }
         };
         let scheme = if policy.header == header::AUTHORIZATION { "Bearer" } else { "ApiKey" };
         Ok(ApiKey {
@@ -159,6 +160,24 @@ impl ApiKey {
 
     fn build_refusal(&self, cause: RefusalCause, reason: &'static str) -> Refusal {
         Refusal { error: ProxyError::unauthorized(self.challenge.clone(), reason), cause }
+    }
+}
+
+/// Parses a `keys_file`. Invalid lines are skipped, so that a typing error does not keep a removed key valid.
+/// Fails if no line is valid, or if the file ends within an invalid line, as it does when a write was cut off.
+fn parse_keys_file(text: &str) -> Result<ParsedContent<KeyIndex>, config::Refusal> {
+    let (mut keys, mut skipped, mut is_last_line_valid) = (Vec::new(), None, true);
+    for line in parse_api_key_lines(text) {
+        is_last_line_valid = line.is_ok();
+        match line {
+            Ok(key) => keys.push(key),
+            Err(refusal) => skipped = skipped.or(Some(refusal)),
+        }
+    }
+    let is_truncated = !is_last_line_valid && !text.ends_with('\n');
+    match skipped {
+        Some(refusal) if keys.is_empty() || is_truncated => Err(refusal),
+        skipped => Ok(ParsedContent { value: KeyIndex::new(&keys), skipped }),
     }
 }
 

@@ -2,14 +2,7 @@
 //!
 //! An unknown user takes as long to reject as a known user, so that timing does not reveal user names.
 
-use std::{
-    collections::BTreeMap,
-    net::IpAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-};
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use base64::{
     Engine, alphabet,
@@ -19,8 +12,8 @@ use http::{HeaderMap, HeaderValue, header};
 
 use crate::{
     config::{
-        document,
-        password::{self, PasswordHash},
+        self, document,
+        password::{self, LineProblem, PasswordHash},
     },
     proxy::{
         policy::{
@@ -29,7 +22,7 @@ use crate::{
                 www_authenticate_value,
             },
             passwords::{PasswordAttempt, PasswordCache, PasswordVerifier},
-            refresher::{Refreshable, WatchedFiles},
+            refresher::{ParsedContent, Refreshable, WatchedFiles},
         },
         worker::error::ProxyError,
     },
@@ -63,20 +56,9 @@ impl BasicAuth {
         let users = match &policy.users_file {
             None => UserSource::Fixed(policy.users.clone()),
             Some(path) => {
-                let (file, was_read) = (path.display().to_string(), AtomicBool::new(false));
-                let parse = move |text: &str| {
-                    let users = parse_users(&file, text);
-                    // Reject an empty users file only on the first load. A reload accepts it, so that
-                    // deleting the last user revokes that user's access.
-                    if users.is_empty() && !was_read.swap(true, Ordering::Relaxed) {
-                        let suggestion = "htpasswd -nB NAME prints a line for it".to_owned();
-                        let problem = "there is no user in it, so nobody would be accepted";
-                        return Err((problem.into(), Some(suggestion)));
-                    }
-                    was_read.store(true, Ordering::Relaxed);
-                    Ok(users)
-                };
-                UserSource::File(WatchedFiles::open(path, parse)?)
+                let file = path.display().to_string();
+                let parse = move |text: &str| parse_users(&file, text);
+                UserSource::File(WatchedFiles::open_key_list(path, BTreeMap::new, parse)?)
             }
         };
         Ok(BasicAuth {
@@ -138,11 +120,25 @@ impl BasicAuth {
     }
 }
 
-/// Parses an htpasswd file. Invalid lines are logged and skipped, so that other users can still log in.
-fn parse_users(file: &str, text: &str) -> PasswordHashesByUser {
-    password::htpasswd(text, |(problem, suggestion)| {
-        tracing::warn!(file, suggestion, "problem in a line of a users file: {problem}");
-    })
+/// Parses an htpasswd file. Invalid lines are skipped, so that other users can still log in.
+///
+/// Fails only if no line has the form `NAME:HASH`. A line with an unusable hash is enough for success, because
+/// replacing a hash with `!` is a common way to lock a user out, even the only one.
+fn parse_users(file: &str, text: &str) -> Result<ParsedContent<PasswordHashesByUser>, config::Refusal> {
+    let mut problems = Vec::new();
+    let users = password::parse_htpasswd(text, |effect, refusal| problems.push((effect, refusal)));
+    let is_malformed =
+        users.is_empty() && problems.iter().all(|(effect, _)| *effect == LineProblem::Malformed);
+    let mut skipped = problems.iter().filter(|(effect, _)| *effect != LineProblem::WeakHash);
+    match skipped.next().map(|(_, refusal)| refusal.clone()) {
+        Some(refusal) if is_malformed => Err(refusal),
+        skipped => {
+            for (_, (problem, suggestion)) in problems {
+                tracing::warn!(file, suggestion, "problem in a line of a users file: {problem}");
+            }
+            Ok(ParsedContent { value: users, skipped })
+        }
+    }
 }
 
 /// Decodes Basic credentials into the user name and the password.

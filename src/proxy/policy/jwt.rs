@@ -6,7 +6,7 @@ mod jwks;
 pub(super) mod token;
 mod verified;
 
-use std::{borrow::Cow, path::Path, sync::Arc, time::Duration};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
 use http::{HeaderMap, HeaderValue, Uri, header};
 
@@ -28,7 +28,7 @@ use crate::{
                 self, AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
                 query_parameter_values,
             },
-            refresher::{Refreshable, WatchedFiles},
+            refresher::{ParsedContent, Refreshable, WatchedFiles},
         },
         worker::error::ProxyError,
     },
@@ -236,28 +236,31 @@ impl VerificationKeySource {
         let fixed = |read: Result<KeySet, crate::config::Refusal>| {
             read.map(|keys| VerificationKeySource::Fixed(Arc::new(keys))).map_err(|(problem, _)| problem)
         };
-        let file = |path: &Path, parse: fn(&str, &[Algorithm]) -> Result<KeySet, crate::config::Refusal>| {
-            WatchedFiles::open(path, move |text| parse(text, &algorithms).map(Arc::new))
-                .map(VerificationKeySource::File)
-        };
+        let no_keys = || Arc::new(KeySet::empty());
         match &policy.keys {
             JwtKeys::Secret(Secret(secret)) => {
                 warn_of_short_secret(name, secret.len(), &policy.algorithms);
                 fixed(KeySet::of_secret(secret.as_bytes(), &policy.algorithms))
             }
             JwtKeys::PublicKey(pem) => fixed(KeySet::of_pem(pem, &policy.algorithms)),
-            // Strip the trailing newline that text editors add to a secret file.
             JwtKeys::SecretFile(path) => {
-                let (name, algorithms) = (name.to_owned(), policy.algorithms.clone());
-                let parse = move |text: &str| {
-                    warn_of_short_secret(&name, text.trim_end().len(), &algorithms);
-                    KeySet::of_secret(text.trim_end().as_bytes(), &algorithms).map(Arc::new)
-                };
-                WatchedFiles::open(path, parse).map(VerificationKeySource::File)
+                let name = name.to_owned();
+                let parse =
+                    move |texts: &[String]| parse_secret_file(&name, &texts[0], &algorithms).map(Arc::new);
+                WatchedFiles::open_all(vec![path.clone()], parse).map(VerificationKeySource::File)
             }
-            JwtKeys::PublicKeyFile(path) => file(path, KeySet::of_pem),
+            JwtKeys::PublicKeyFile(path) => {
+                let parse = move |text: &str| {
+                    KeySet::of_pem(text, &algorithms).map(|keys| ParsedContent::complete(Arc::new(keys)))
+                };
+                WatchedFiles::open_key_list(path, no_keys, parse).map(VerificationKeySource::File)
+            }
             JwtKeys::JwksFile(path) => {
-                file(path, |text, algorithms| KeySet::of_jwks(text.as_bytes(), algorithms))
+                let parse = move |text: &str| {
+                    KeySet::parse_jwks(text.as_bytes(), &algorithms)
+                        .map(|(keys, skipped)| ParsedContent { value: Arc::new(keys), skipped })
+                };
+                WatchedFiles::open_key_list(path, no_keys, parse).map(VerificationKeySource::File)
             }
             JwtKeys::JwksUrl { url, ca_file } => {
                 Jwks::new(url.clone(), ca_file.clone(), policy.algorithms.clone())
@@ -276,6 +279,22 @@ impl VerificationKeySource {
             }
         }
     }
+}
+
+/// Parses a `secret_file`, without the trailing newline that text editors add. An empty file means that there
+/// is no secret. The file has no comments, because a secret may begin with `#`.
+fn parse_secret_file(
+    policy: &str,
+    text: &str,
+    algorithms: &[Algorithm],
+) -> Result<KeySet, crate::config::Refusal> {
+    let secret = text.trim_end();
+    if secret.is_empty() {
+        tracing::warn!(policy, "the secret file of a JWT policy is empty, so no token is accepted");
+        return Ok(KeySet::empty());
+    }
+    warn_of_short_secret(policy, secret.len(), algorithms);
+    KeySet::of_secret(secret.as_bytes(), algorithms)
 }
 
 fn warn_of_short_secret(policy: &str, bytes: usize, algorithms: &[Algorithm]) {

@@ -1,7 +1,8 @@
 //! Reloads changed files and fetches key sets in the background.
 //!
 //! One thread per node, started on demand, runs a task for each [`Refreshable`] of the active routing table.
-//! Requests never wait for a file. A failed refresh is logged and leaves the previous value in use.
+//! Requests never wait for a file. A failed refresh leaves the previous value in use, and is recorded in the
+//! value's [`ReloadStatus`].
 
 use std::{
     collections::HashMap,
@@ -10,19 +11,25 @@ use std::{
     io,
     path::{Path, PathBuf},
     pin::Pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
     task::{AbortHandle, JoinSet},
 };
 
-use crate::config::{
-    Refusal,
-    named_file::{self, FileChangeDebouncer, LOOK, LOST_ITS_NAME, Stamp},
+use crate::{
+    config::{
+        Refusal,
+        named_file::{self, LOOK, Stamp},
+    },
+    reloading::{FileState, ReloadStatus, ReloadTrigger, lists_no_keys, poll_on_blocking_thread},
 };
 
 /// The maximum size of a watched file.
@@ -33,11 +40,15 @@ pub(crate) trait Refreshable: fmt::Debug + Send + Sync {
     /// Returns the refresh loop, which runs until its task is aborted.
     fn refresh_loop(self: Arc<Self>) -> Pin<Box<dyn Future<Output = ()> + Send>>;
 
-    /// Returns the total size of the source files, or `None` if there are none or one is unreadable.
-    fn total_file_size(&self) -> Option<u64> {
-        None
-    }
+    /// Returns the outcome of the latest refresh.
+    fn status(&self) -> &ReloadStatus;
+
+    /// Returns the total size of the loaded files, or `None` if the value does not come from files.
+    fn total_file_size(&self) -> Option<u64>;
 }
+
+/// A refreshable value, and the name under which its problems are reported, such as `certificate shop`.
+pub(crate) type NamedRefreshable = (String, Arc<dyn Refreshable>);
 
 /// The handle of the refresh thread, which stops when the handle is dropped.
 #[derive(Debug)]
@@ -51,12 +62,18 @@ pub(crate) struct WatchedFiles<T> {
     paths: Vec<PathBuf>,
     parse: Box<ParseFn<T>>,
     value: ArcSwap<T>,
-    stamps: ArcSwap<Vec<Option<Stamp>>>,
-    changing: Mutex<FileChangeDebouncer>,
-    problem: ArcSwapOption<String>,
+    loaded_bytes: AtomicU64,
+    trigger: Mutex<ReloadTrigger>,
+    status: ReloadStatus,
 }
 
-type ParseFn<T> = dyn Fn(&[String]) -> Result<T, Refusal> + Send + Sync;
+/// A parsed value, and the first problem if unusable entries were skipped.
+pub(crate) struct ParsedContent<T> {
+    pub(crate) value: T,
+    pub(crate) skipped: Option<Refusal>,
+}
+
+type ParseFn<T> = dyn Fn(&[String]) -> Result<ParsedContent<T>, Refusal> + Send + Sync;
 
 impl FileRefresher {
     pub(crate) fn start() -> io::Result<FileRefresher> {
@@ -94,13 +111,29 @@ async fn run_refresh_tasks(mut lists: watch::Receiver<Vec<Arc<dyn Refreshable>>>
     }
 }
 
+impl<T> ParsedContent<T> {
+    /// Wraps a value for which no entry was skipped.
+    pub(crate) fn complete(value: T) -> Self {
+        Self { value, skipped: None }
+    }
+}
+
 impl<T: Send + Sync + 'static> WatchedFiles<T> {
-    /// Reads and parses one file.
-    pub(crate) fn open(
+    /// Reads and parses a file of keys or users. If the file lists none, the value is `empty()`, which must
+    /// accept no client.
+    pub(crate) fn open_key_list(
         path: &Path,
-        parse: impl Fn(&str) -> Result<T, Refusal> + Send + Sync + 'static,
+        empty: fn() -> T,
+        parse: impl Fn(&str) -> Result<ParsedContent<T>, Refusal> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, String> {
-        Self::open_all(vec![path.to_owned()], move |texts| parse(&texts[0]))
+        let file = path.display().to_string();
+        Self::open_with(vec![path.to_owned()], move |texts| {
+            if !lists_no_keys(&texts[0]) {
+                return parse(&texts[0]);
+            }
+            tracing::warn!(file, "the file has no keys or users, so it grants no access");
+            Ok(ParsedContent::complete(empty()))
+        })
     }
 
     /// Reads several files and parses them together. `parse` receives their contents in the order of `paths`.
@@ -108,16 +141,25 @@ impl<T: Send + Sync + 'static> WatchedFiles<T> {
         paths: Vec<PathBuf>,
         parse: impl Fn(&[String]) -> Result<T, Refusal> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, String> {
+        Self::open_with(paths, move |texts| parse(texts).map(ParsedContent::complete))
+    }
+
+    fn open_with(
+        paths: Vec<PathBuf>,
+        parse: impl Fn(&[String]) -> Result<ParsedContent<T>, Refusal> + Send + Sync + 'static,
+    ) -> Result<Arc<Self>, String> {
         let (texts, stamps) = read_files(&paths)?;
-        let value = parse_files(&paths, &texts, &parse)?;
-        Ok(Arc::new(Self {
-            paths,
+        let ParsedContent { value, skipped } = parse(&texts).map_err(|refusal| describe(&paths, refusal))?;
+        let watched = Self {
             parse: Box::new(parse),
             value: ArcSwap::from_pointee(value),
-            stamps: ArcSwap::from_pointee(stamps),
-            changing: Mutex::default(),
-            problem: ArcSwapOption::empty(),
-        }))
+            loaded_bytes: AtomicU64::new(total_bytes(&texts)),
+            trigger: Mutex::new(ReloadTrigger::new(paths.clone(), stamps)),
+            status: ReloadStatus::default(),
+            paths,
+        };
+        watched.record_load(skipped);
+        Ok(Arc::new(watched))
     }
 
     /// Returns the last value that was parsed successfully.
@@ -125,44 +167,49 @@ impl<T: Send + Sync + 'static> WatchedFiles<T> {
         self.value.load()
     }
 
-    /// Returns the error if the latest reload failed. [`Self::value`] then still returns the last valid
-    /// value.
-    pub(crate) fn problem(&self) -> Option<Arc<String>> {
-        self.problem.load_full()
+    /// Returns the problem of the latest reload, if it had one.
+    pub(crate) fn problem(&self) -> Option<String> {
+        self.status.problem().map(|problem| problem.reason.clone())
     }
 
     fn poll_changes(&self) {
-        let before = self.stamps.load_full();
-        let now: Vec<_> = self.paths.iter().map(|path| named_file::stamp(path)).collect();
-        if !self.changing.lock().is_done(&before, &now) {
-            return;
-        }
-        if let Some(index) = (0..now.len()).find(|index| Stamp::lost_its_name(before[*index], now[*index])) {
-            let reason = format!("{}: {LOST_ITS_NAME}", self.paths[index].display());
-            tracing::warn!(%reason, "cannot reload a replaced file: the previous content stays in use");
-            self.stamps.store(Arc::new(now));
-            return self.problem.store(Some(Arc::new(reason)));
-        }
-        let (stamps, value) = match read_files(&self.paths) {
-            Ok((texts, stamps)) => (stamps, parse_files(&self.paths, &texts, &self.parse)),
-            // A file cannot be read. Clear the stored file metadata, so that later polls retry the read
-            // without logging the error again.
-            Err(reason) => (vec![None; self.paths.len()], Err(reason)),
-        };
-        let is_reported = stamps == *before;
-        self.stamps.store(Arc::new(stamps));
-        match value {
-            Ok(value) => {
-                self.value.store(Arc::new(value));
-                self.problem.store(None);
-                tracing::info!(file = %self.paths[0].display(), "file reloaded");
-            }
-            Err(reason) => {
-                if !is_reported {
-                    tracing::warn!(%reason, "the changed file cannot be used: the previous content stays in use");
+        let mut trigger = self.trigger.lock();
+        match trigger.poll(&self.status, false) {
+            FileState::NotDue => {}
+            FileState::Unusable(reason) => self.record_failure(&reason),
+            FileState::Due => {
+                let read = read_files(&self.paths);
+                if trigger.confirm_read()
+                    && let Err(reason) = read.and_then(|(texts, _)| self.replace_value(&texts))
+                {
+                    self.record_failure(&reason);
                 }
-                self.problem.store(Some(Arc::new(reason)));
             }
+        }
+    }
+
+    fn replace_value(&self, texts: &[String]) -> Result<(), String> {
+        let ParsedContent { value, skipped } =
+            (self.parse)(texts).map_err(|refusal| describe(&self.paths, refusal))?;
+        self.value.store(Arc::new(value));
+        self.loaded_bytes.store(total_bytes(texts), Ordering::Relaxed);
+        self.record_load(skipped);
+        tracing::info!(file = %self.paths[0].display(), "file reloaded");
+        Ok(())
+    }
+
+    fn record_load(&self, skipped: Option<Refusal>) {
+        let Some(refusal) = skipped else { return self.status.record_success() };
+        let reason = describe(&self.paths, refusal);
+        if self.status.record_skipped_entries(&reason) {
+            tracing::warn!(%reason, "unusable entries of a file are skipped");
+        }
+    }
+
+    fn record_failure(&self, reason: &str) {
+        if self.status.record_failure(reason) {
+            let file = self.paths[0].display();
+            tracing::warn!(%file, %reason, "the changed file cannot be used: the previous content stays in use");
         }
     }
 }
@@ -176,19 +223,21 @@ impl<T: Send + Sync + 'static> Refreshable for WatchedFiles<T> {
             }
             loop {
                 // Check the files before the first sleep, because they may have changed since the
-                // configuration was compiled. Use a blocking thread, so that a hung file system does not
-                // delay other files.
+                // configuration was compiled.
                 let watched = Arc::clone(&self);
-                if let Err(error) = tokio::task::spawn_blocking(move || watched.poll_changes()).await {
-                    tracing::error!(file = %self.paths[0].display(), %error, "a file could not be checked for changes: the previous content stays in use");
-                }
+                let report = |reason: String| self.record_failure(&reason);
+                poll_on_blocking_thread(move || watched.poll_changes(), report).await;
                 tokio::time::sleep(LOOK).await;
             }
         })
     }
 
+    fn status(&self) -> &ReloadStatus {
+        &self.status
+    }
+
     fn total_file_size(&self) -> Option<u64> {
-        self.stamps.load().iter().map(|stamps| stamps.map(|stamps| stamps.bytes)).sum()
+        Some(self.loaded_bytes.load(Ordering::Relaxed))
     }
 }
 
@@ -210,13 +259,17 @@ fn read_files(paths: &[PathBuf]) -> Result<(Vec<String>, Vec<Option<Stamp>>), St
     paths.iter().map(read).collect()
 }
 
-/// Parses the files' contents. An error names the files but does not quote them.
-fn parse_files<T>(paths: &[PathBuf], texts: &[String], parse: &ParseFn<T>) -> Result<T, String> {
+fn total_bytes(texts: &[String]) -> u64 {
+    texts.iter().map(|text| text.len() as u64).sum()
+}
+
+/// Formats a problem with the content of files. It names the files but does not quote them.
+fn describe(paths: &[PathBuf], (problem, suggestion): Refusal) -> String {
     let file = paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(" and ");
-    parse(texts).map_err(|(problem, suggestion)| match suggestion {
+    match suggestion {
         Some(suggestion) => format!("{file}: {problem} ({suggestion})"),
         None => format!("{file}: {problem}"),
-    })
+    }
 }
 
 #[cfg(test)]
@@ -230,18 +283,20 @@ mod tests {
         (0..4).for_each(|_| watched.poll_changes());
     }
 
-    fn parse_number(text: &str) -> Result<u32, Refusal> {
-        text.trim().parse().map_err(|_| ("this is not a number".to_owned(), Some("write one".to_owned())))
+    fn open_number(path: &Path) -> Result<Arc<WatchedFiles<u32>>, String> {
+        WatchedFiles::open_all(vec![path.to_owned()], |texts| {
+            texts[0].trim().parse().map_err(|_| ("this is not a number".to_owned(), None))
+        })
     }
 
     #[test]
     fn a_changed_file_is_reloaded_and_an_invalid_change_is_ignored() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("n");
-        let missing = WatchedFiles::open(&path, parse_number).unwrap_err();
+        let missing = open_number(&path).unwrap_err();
         assert!(missing.starts_with(&format!("cannot read {}: ", path.display())), "{missing}");
         fs::write(&path, "1").unwrap();
-        let watched = WatchedFiles::open(&path, parse_number).unwrap();
+        let watched = open_number(&path).unwrap();
         let next = |text: &str| {
             fs::write(path.with_extension("new"), text).unwrap();
             fs::rename(path.with_extension("new"), &path).unwrap();
@@ -266,7 +321,7 @@ mod tests {
         // Like a bind mount, an open descriptor still refers to the old file after it is replaced.
         let mount = fs::File::open(&path).unwrap();
         let mounted = format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(&mount));
-        let watched = WatchedFiles::open(Path::new(&mounted), parse_number).unwrap();
+        let watched = open_number(Path::new(&mounted)).unwrap();
         fs::write(path.with_extension("new"), "2").unwrap();
         fs::rename(path.with_extension("new"), &path).unwrap();
         poll_changes(&watched);
@@ -283,7 +338,7 @@ mod tests {
             (0..WATCHED_FILE_COUNT).map(|file| directory.path().join(file.to_string())).collect();
         let write = |text: &str| paths.iter().for_each(|path| fs::write(path, text).unwrap());
         write("1");
-        let all: Vec<_> = paths.iter().map(|path| WatchedFiles::open(path, parse_number).unwrap()).collect();
+        let all: Vec<_> = paths.iter().map(|path| open_number(path).unwrap()).collect();
         write("22");
         let together = std::sync::Barrier::new(WATCHED_FILE_COUNT);
         std::thread::scope(|threads| {

@@ -7,8 +7,12 @@ use std::{collections::BTreeMap, path::PathBuf, slice, sync::Arc};
 use crate::{
     config::document::{Document, PolicyKind},
     proxy::policy::{
-        api_key::ApiKey, basic_auth::BasicAuth, error_pages::ErrorPages, jwt::Jwt, oidc::OidcPolicy,
-        refresher::Refreshable,
+        api_key::ApiKey,
+        basic_auth::BasicAuth,
+        error_pages::ErrorPages,
+        jwt::Jwt,
+        oidc::OidcPolicy,
+        refresher::{NamedRefreshable, Refreshable},
     },
 };
 
@@ -130,8 +134,16 @@ impl PolicyResources {
     }
 
     /// Returns all files and key sets that need periodic refreshing.
-    pub(crate) fn refreshables(&self) -> Vec<Arc<dyn Refreshable>> {
-        self.0.values().flatten().filter_map(|(_, resource)| resource.refreshable()).collect()
+    pub(crate) fn refreshables(&self) -> Vec<NamedRefreshable> {
+        let mut all = Vec::new();
+        for (policy, resources) in &self.0 {
+            for (kind, resource) in resources {
+                all.extend(
+                    resource.refreshable().map(|value| (format!("policy {policy}.{}", kind.name()), value)),
+                );
+            }
+        }
+        all
     }
 }
 

@@ -23,7 +23,7 @@ use crate::{
         document::{Acme, Certificate, Document, ListenerTls},
     },
     proxy::{
-        policy::refresher::{Refreshable, WatchedFiles},
+        policy::refresher::{NamedRefreshable, Refreshable, WatchedFiles},
         routing::{
             certificate_store::CertificateStore,
             managed::{ChallengeResponses, ManagedCertificate},
@@ -192,9 +192,11 @@ impl Certificates {
     }
 
     /// Returns the certificates that the file refresher must watch.
-    pub(super) fn refreshables(&self) -> impl Iterator<Item = Arc<dyn Refreshable>> {
-        self.all.values().filter_map(|(_, source)| match source {
-            CertificateSource::Given(kept) => Some(Arc::clone(kept) as Arc<dyn Refreshable>),
+    pub(super) fn refreshables(&self) -> impl Iterator<Item = NamedRefreshable> {
+        self.all.iter().filter_map(|(name, (_, source))| match source {
+            CertificateSource::Given(kept) => {
+                Some((format!("certificate {name}"), Arc::clone(kept) as Arc<dyn Refreshable>))
+            }
             CertificateSource::Managed(_) => None,
         })
     }
@@ -264,7 +266,7 @@ impl CertificateSource {
     /// Returns the error from the latest reload of the certificate's files, if it failed.
     pub(crate) fn problem(&self) -> Option<String> {
         match self {
-            Self::Given(kept) => kept.problem().map(|problem| (*problem).clone()),
+            Self::Given(kept) => kept.problem(),
             Self::Managed(_) => None,
         }
     }

@@ -168,16 +168,8 @@ impl ListenerTls {
             || self.config.value().client_cas.as_ref().is_some_and(|cas| cas.accept(chain, wall_clock()))
     }
 
-    fn refreshable(&self) -> Arc<dyn Refreshable> {
-        Arc::clone(&self.config) as Arc<dyn Refreshable>
+    /// Returns the client CA file that the file refresher must watch, if there is one.
+    pub(super) fn refreshable(&self) -> Option<Arc<dyn Refreshable>> {
+        self.options.clients.is_some().then(|| Arc::clone(&self.config) as Arc<dyn Refreshable>)
     }
-}
-
-/// Returns the certificates and client CA bundles that the file refresher must watch.
-pub(super) fn refreshables<'a>(
-    certificates: &Certificates,
-    listeners: impl Iterator<Item = &'a Arc<ListenerTls>>,
-) -> Vec<Arc<dyn Refreshable>> {
-    let listeners = listeners.filter(|listener| listener.options.clients.is_some());
-    certificates.refreshables().chain(listeners.map(|listener| listener.refreshable())).collect()
 }

@@ -21,14 +21,13 @@ use crate::{
         limiter::ClusterBudgets,
         policy::{
             Compiler, CredentialRedactor, PolicyCounters, PolicyLoadError, PolicyResources, plan_limit_names,
-            refresher::Refreshable,
+            refresher::NamedRefreshable,
         },
         routing::{
             action::{Action, CompiledRoute, PreviousRoundRobins, RouteCompiler, canary::CanarySplit},
             certificates::Certificates,
             listener::{ClientCaError, CompiledListener},
             listener_routes::ListenerRoutes,
-            listener_tls,
             replay::SampledConditions,
             route_match::RouteIndex,
         },
@@ -502,13 +501,18 @@ impl Routing {
         !own.has_host(host) && self.indexes.values().any(|routes| routes.index.has_host(host))
     }
 
-    /// Returns the resources that the refresher must reload while this table is active.
-    pub(crate) fn refreshables(&self) -> Vec<Arc<dyn Refreshable>> {
-        let listeners = self.compiled.values().flat_map(|listener| listener.tls_configs());
-        let mut kept = listener_tls::refreshables(&self.certificates, listeners);
-        kept.extend(self.service_tls.reloadable_configs());
-        kept.extend(self.auths.refreshables());
-        kept
+    /// Returns the resources that the refresher must reload while this table is active. Those that grant
+    /// access come first, because a long report of problems is cut off.
+    pub(crate) fn refreshables(&self) -> Vec<NamedRefreshable> {
+        let mut all = self.auths.refreshables();
+        for (name, listener) in &self.compiled {
+            let ca_files = listener.tls_configs().filter_map(|tls| tls.refreshable());
+            all.extend(ca_files.map(|file| (format!("listener {name}"), file)));
+        }
+        // Services with the same TLS settings share one configuration, which therefore has no service's name.
+        all.extend(self.service_tls.reloadable_configs().map(|files| ("service TLS".to_owned(), files)));
+        all.extend(self.certificates.refreshables());
+        all
     }
 
     /// Compiles the routes of each listener. Listeners that no route names explicitly share one route index.

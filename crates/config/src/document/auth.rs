@@ -3,7 +3,7 @@
 //! Error messages must never quote a value that may be a secret, a key or a password.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     fmt,
     path::PathBuf,
     time::Duration,
@@ -169,12 +169,21 @@ impl fmt::Debug for Secret {
 /// # Errors
 /// Returns the problem and its line number. The line is not quoted, because it may contain a key.
 pub fn parse_api_keys(text: &str) -> Result<Vec<(String, [u8; 32])>, Refusal> {
-    let mut keys: Vec<(String, [u8; 32])> = Vec::new();
-    for (index, line) in text.lines().enumerate() {
-        let line = line.trim();
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
+    let keys: Vec<_> = parse_api_key_lines(text).collect::<Result<_, _>>()?;
+    if keys.is_empty() {
+        return Err((
+            "there is no key in it, so none would be accepted".into(),
+            Some(HOW_TO_HASH_A_KEY.into()),
+        ));
+    }
+    Ok(keys)
+}
+
+/// Like [`parse_api_keys`], but returns a separate result for each line.
+pub fn parse_api_key_lines(text: &str) -> impl Iterator<Item = Result<(String, [u8; 32]), Refusal>> {
+    let mut hashes = HashSet::new();
+    let lines = text.lines().map(str::trim).enumerate();
+    lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')).map(move |(index, line)| {
         let refuse = |problem: &str, suggestion: &str| {
             Err((format!("line {}: {problem}", index + 1), Some(suggestion.to_owned())))
         };
@@ -187,18 +196,11 @@ pub fn parse_api_keys(text: &str) -> Result<Vec<(String, [u8; 32])>, Refusal> {
         let Some(hash) = sha256_hash(hash.trim()) else {
             return refuse("this is not a SHA-256 hash", HOW_TO_HASH_A_KEY);
         };
-        if keys.iter().any(|(_, known)| *known == hash) {
+        if !hashes.insert(hash) {
             return refuse("this key is there already", "keep one of the lines");
         }
-        keys.push((name.to_owned(), hash));
-    }
-    if keys.is_empty() {
-        return Err((
-            "there is no key in it, so none would be accepted".into(),
-            Some(HOW_TO_HASH_A_KEY.into()),
-        ));
-    }
-    Ok(keys)
+        Ok((name.to_owned(), hash))
+    })
 }
 
 /// Parses a SHA-256 hash from 64 hexadecimal digits.

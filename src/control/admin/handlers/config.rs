@@ -43,6 +43,7 @@ use crate::{
         },
         compile,
         publish::refusal_of,
+        reload_problems,
         rollouts::past_canaries::extend_rollback,
     },
 };
@@ -376,14 +377,21 @@ pub(crate) async fn status(call: Invocation<'_>, wait: Option<u64>) -> Result<ap
             query_node_states(context, version, time_left(deadline)).await
         }
     };
-    let (nodes, containers) = tokio::join!(nodes, containers::collect_container_warnings(context, deadline));
+    let (nodes, containers, mut reload_problems) = tokio::join!(
+        nodes,
+        containers::collect_container_warnings(context, deadline),
+        reload_problems::query(&context.cluster, NODE_REPORT_TIMEOUT.min(time_left(deadline))),
+    );
     if wait.is_some() && nodes.iter().any(|node| node.running.is_pending()) {
         let detail = format!("not every node runs version {version} yet");
         return Err(ApiError::NotYet { detail, version, nodes: describe_states(nodes) });
     }
     let nodes = nodes
         .into_iter()
-        .map(|node| (node.name, node.running.into_api_node_config(node.file_error)))
+        .map(|node| {
+            let problems = reload_problems.remove(&node.name).unwrap_or_default();
+            (node.name, node.running.into_api_node_config(node.file_error, problems))
+        })
         .collect();
     let version = context.cluster.read(|state| state.documents().current_version());
     Ok(api::DocumentStatus { version, nodes, containers })
@@ -528,7 +536,11 @@ impl ActivationState {
         }
     }
 
-    fn into_api_node_config(self, file_error: String) -> api::NodeConfig {
+    fn into_api_node_config(
+        self,
+        file_error: String,
+        reload_problems: Vec<api::ReloadProblem>,
+    ) -> api::NodeConfig {
         let (state, version, error) = match self {
             Self::Active(runs) => ("active", Some(runs), None),
             Self::Pending(runs) => ("pending", Some(runs), None),
@@ -536,7 +548,7 @@ impl ActivationState {
             Self::Unreachable => ("unreachable", None, None),
             Self::TimedOut => ("unknown", None, None),
         };
-        api::NodeConfig { state: state.into(), version, error, file_error }
+        api::NodeConfig { state: state.into(), version, error, file_error, reload_problems }
     }
 }
 

@@ -155,6 +155,11 @@ impl Access {
         self.login.get_or_init(|| login);
     }
 
+    /// Returns the credentials of the tokens file that are accepted now.
+    pub(crate) fn credentials(&self) -> Vec<Credential> {
+        self.known.load().entries().iter().map(|entry| Credential::clone(&entry.credential)).collect()
+    }
+
     /// Replaces the accepted credentials. Calls in flight are notified if their credential is revoked.
     pub fn replace(&self, listed: Vec<Credential>) {
         let known = self.known.load_full();

@@ -4,8 +4,9 @@
 //! at most one fetch per [`NEW_KEY_FETCH_INTERVAL`]. Ids that an earlier fetch did not find have a separate, slower
 //! limit, so that stale tokens cannot delay an issuer's new key.
 //!
-//! Only one fetch runs at a time, and a failed fetch leaves the cached keys in use. Redirects are not
-//! followed, so that HTTPS cannot be downgraded.
+//! Only one fetch runs at a time, and a failed fetch leaves the cached keys in use. A set without usable
+//! keys is not a failure, and withdraws the cached keys. Redirects are not followed, so that HTTPS cannot be
+//! downgraded.
 
 use std::{
     collections::VecDeque,
@@ -31,6 +32,7 @@ use crate::{
     http_client::{read_body, root_cause, url_client},
     jose::KeySet,
     proxy::policy::refresher::Refreshable,
+    reloading::ReloadStatus,
     tls::connector,
 };
 
@@ -71,6 +73,7 @@ pub(super) struct Jwks {
     /// Notified when it is time to fetch again for a key id that is still missing.
     stale_key: Notify,
     unknown: Mutex<UnknownKeys>,
+    status: ReloadStatus,
 }
 
 #[derive(Debug)]
@@ -102,6 +105,7 @@ impl Jwks {
             new_key: Notify::new(),
             stale_key: Notify::new(),
             unknown: Mutex::new(UnknownKeys { ids: VecDeque::new(), requested_at: Instant::now() }),
+            status: ReloadStatus::default(),
         }))
     }
 
@@ -152,13 +156,28 @@ impl Jwks {
         let fetched = tokio::time::timeout(FETCH_TIMEOUT, self.fetch()).await;
         let outcome =
             fetched.unwrap_or_else(|_| Err("no response in time".into())).and_then(|(lifetime, body)| {
-                let keys = KeySet::of_jwks(&body, &self.algorithms).map_err(|(problem, _)| problem)?;
-                Ok((lifetime, keys))
+                let parsed = KeySet::parse_jwks(&body, &self.algorithms).map_err(|(problem, _)| problem)?;
+                Ok((lifetime, parsed))
             });
         match outcome {
-            Ok((lifetime, keys)) => {
+            Ok((lifetime, (keys, no_usable_key))) => {
+                let is_empty = keys.is_empty();
                 let known = self.keys.swap(Some(Arc::new(keys)));
-                if known.is_none() || failures > 0 {
+                match no_usable_key {
+                    Some((problem, _)) => {
+                        self.status
+                            .record_skipped_entries(&format!("the JWKS of {}: {problem}", self.url.host));
+                    }
+                    None => self.status.record_success(),
+                }
+                if is_empty {
+                    if known.is_none_or(|known| !known.is_empty()) {
+                        tracing::warn!(host = %self.url.host, "the JWKS has no usable key, so no token is accepted");
+                    }
+                    // Fetch again soon, because tokens without a key id do not trigger a fetch.
+                    return Ok(CACHE_LIFETIME_MIN);
+                }
+                if known.is_none_or(|known| known.is_empty()) || failures > 0 {
                     tracing::info!(host = %self.url.host, "JWKS fetched: the JWT verification keys are up to date");
                 }
                 Ok(lifetime)
@@ -166,6 +185,8 @@ impl Jwks {
             Err(reason) => {
                 let (host, known) = (&self.url.host, self.keys.load().is_some());
                 tracing::warn!(%host, %reason, known, "cannot fetch the JWKS; cached keys stay in use");
+                // Name only the host, because the URL's query may contain a secret.
+                self.status.record_failure(&format!("cannot fetch the JWKS of {host}: {reason}"));
                 let pause = RETRY_BACKOFF_MIN.saturating_mul(1 << failures.min(10)).min(RETRY_BACKOFF_MAX);
                 // Jitter keeps the nodes from retrying at the same moment.
                 Err(pause.mul_f64(rand::random_range(0.5..1.0)))
@@ -193,6 +214,10 @@ impl Jwks {
 }
 
 impl Refreshable for Jwks {
+    fn status(&self) -> &ReloadStatus {
+        &self.status
+    }
+
     /// Returns `Some(0)` for an HTTPS URL, so that its CA file counts towards the maximum number of policy
     /// files but not towards their total size, because it is not held in memory.
     fn total_file_size(&self) -> Option<u64> {
