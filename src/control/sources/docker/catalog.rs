@@ -116,6 +116,7 @@ impl LabelCatalog {
         }
         let (revision, names) =
             cluster.read(|state| (state.sealed().revision(), self.changed_label_secret_names(state)));
+        let mut has_later_record = false;
         for name in names {
             let loaded = records::load_label_set(secrets, &name);
             if loaded.is_none() && secrets.revision(&name).is_some() {
@@ -123,10 +124,13 @@ impl LabelCatalog {
                     .problem()
                     .unwrap_or_else(|| "labels of a newer gogate cannot be read".into()));
             }
+            has_later_record |= loaded.as_ref().is_some_and(|(own, _)| *own > revision);
             self.update_label_set(name, loaded, changed);
         }
         self.revision = revision;
-        Ok(())
+        // A record that was written during the load must be covered by `revision`. Otherwise the leader would announce
+        // a revision below the record's, and the container that waits for that announcement would never be registered.
+        if has_later_record { self.refresh(cluster, secrets, changed) } else { Ok(()) }
     }
 
     /// Returns the names of the secrets with container labels that were added, removed or updated since the
