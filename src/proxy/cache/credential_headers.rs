@@ -46,7 +46,7 @@ pub(crate) struct AuthenticationHeaders {
 }
 
 impl AuthenticationHeaders {
-    /// Adds the identity headers to `vary` if it names a credential. The service then intends one response for
+    /// Adds the route's credential and identity headers to `vary` if it names a credential. The service then intends one response for
     /// each user, but it cannot know in which form the gateway received the credential. For example, a service
     /// may send `Vary: X-API-Key` although the client sent its key as a bearer token.
     pub(super) fn extend_vary(&self, vary: &mut Vec<HeaderName>) {
@@ -55,7 +55,9 @@ impl AuthenticationHeaders {
         };
         // An identity header such as `X-User-Plan` may have the same value for many users, who share responses.
         if vary.iter().any(|name| is_credential(name) && !self.identity.contains(name)) {
-            vary.extend(self.identity.iter().cloned().chain([X_FORWARDED_CLIENT_CERT]));
+            vary.extend(
+                self.credentials.iter().chain(&*self.identity).cloned().chain([X_FORWARDED_CLIENT_CERT]),
+            );
         }
     }
 }

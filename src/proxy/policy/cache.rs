@@ -5,9 +5,9 @@ use std::{
     sync::Arc,
 };
 
-use http::HeaderName;
+use http::{HeaderName, header};
 
-use crate::config::document::{Cache, Document, HeaderEdit, PolicyKind};
+use crate::config::document::{Cache, CredentialPlace, Document, HeaderEdit, PolicyKind};
 
 #[derive(Debug)]
 pub(crate) struct CachePolicy {
@@ -60,7 +60,12 @@ impl CachePolicy {
         let compresses = kinds.iter().any(|(_, kind)| matches!(kind, PolicyKind::Compress(_)));
         let methods = kinds.iter().flat_map(|(name, kind)| kind.ways(name, &document.policies));
         let places = methods.flat_map(|(_, method)| method.credential_places());
-        let credential_headers = places.filter_map(|place| place.field()).collect();
+        let credential_headers = places
+            .filter_map(|place| match place {
+                CredentialPlace::Cookie(_) => Some(header::COOKIE),
+                place => place.field(),
+            })
+            .collect();
         Self {
             settings: settings.clone(),
             fingerprint: hasher.finish(),

@@ -107,6 +107,17 @@ fn vary_separates_users_who_send_their_credential_in_another_form() {
 }
 
 #[test]
+fn vary_separates_users_of_another_method_that_forwards_its_token_and_no_identity() {
+    let tokens = jwt("cookie: token").replace("forward_credential: false", "forward_credential: true");
+    let methods = format!("policies: {{ key: {{ {} }}, login: {{ {tokens} }}, ", api_key(""));
+    let site = start_with_edits("cache: {}, any_of: [key, login]", &[("policies: { ", &methods)]);
+    for prefix in ["Authorization: Bearer ", "Cookie: token="] {
+        let [ada, bob] = ["ada", "bob"].map(|user| format!("{prefix}{}", token(user)));
+        assert_separates(&site, "X-API-Key", &ada, &bob);
+    }
+}
+
+#[test]
 fn vary_separates_users_whom_a_listener_authenticates() {
     let key = format!("policies: {{ key: {{ {} }}, ", api_key(""));
     let site = start_with_edits("cache: {}", &[("policies: { ", &key), (":0' }", ":0', policies: [key] }")]);
