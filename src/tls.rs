@@ -100,6 +100,7 @@ pub(crate) fn listener_with_client_cas(
 ) -> Result<(Arc<ServerConfig>, Option<ClientCas>), Refusal> {
     let cas = clients.map(|(cas, is_required)| -> Result<_, Refusal> {
         let verifier = client_verifier(cas, is_required)?;
+        let cas = &without_comments(cas);
         Ok(ClientCas::new(if is_blank(cas) {
             verifier
         } else {
@@ -124,9 +125,15 @@ fn client_verifier(cas: &str, is_required: bool) -> Result<Arc<dyn ClientCertVer
         let schemes = provider().signature_verification_algorithms.supported_schemes();
         return Ok(Arc::new(NoTrustedClients { is_required, schemes }));
     }
-    let verifier = WebPkiClientVerifier::builder_with_provider(root_store(cas)?.into(), provider());
+    let verifier =
+        WebPkiClientVerifier::builder_with_provider(root_store(&without_comments(cas))?.into(), provider());
     let verifier = if is_required { verifier } else { verifier.allow_unauthenticated() };
     verifier.build().map_err(|error| (error.to_string(), None))
+}
+
+/// Empties the lines that begin with `#`, so that a client CA can be withdrawn by commenting it out.
+fn without_comments(cas: &str) -> String {
+    cas.lines().flat_map(|line| [if line.trim_start().starts_with('#') { "" } else { line }, "\n"]).collect()
 }
 
 fn direct_trust_verifier<V: ?Sized>(webpki: Arc<V>, cas: &str) -> Result<DirectTrustVerifier<V>, Refusal> {

@@ -417,7 +417,11 @@ fn an_invalid_admin_client_ca_is_reported_and_an_empty_one_trusts_nobody() {
     let certificate = ["--cert", &cert, "--key", &key];
     await_value("the certificate is accepted", &Some(json!([])), || problems(&certificate));
     replace_file(Path::new(&clients.file()), "nonsense\n");
-    await_value("the file is reported", &Some(json!([["admin.tls", true]])), || problems(&certificate));
+    await_value(
+        "the file is reported",
+        &Some(json!([["admin.tls", true], ["admin.tls.client_ca", true]])),
+        || problems(&certificate),
+    );
     replace_file(Path::new(&clients.file()), "");
     await_value("the report ends", &Some(json!([])), || problems(&["--token", &token]));
     assert_eq!(problems(&certificate), None);

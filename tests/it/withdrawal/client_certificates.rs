@@ -66,6 +66,21 @@ fn removing_a_ca_ends_the_connections_and_tickets_of_its_clients_only() {
 }
 
 #[test]
+fn a_ca_that_is_commented_out_is_not_trusted() {
+    let site = TlsFixture::new();
+    let (partner, file) =
+        (Authority::new(site.folder.path(), "partner"), site.folder.path().join("clients.pem"));
+    partner.issue("visitor", "visitor.example", false);
+    let commented: String = bundle(&[&partner]).lines().flat_map(|line| ["# ", line, "\n"]).collect();
+    fs::write(&file, commented + &bundle(&[&site.ca])).unwrap();
+    let gateway = Gateway::start(&site.document(&requiring(&file.display().to_string())));
+    for (client, status) in [("visitor", 0), ("a", 200)] {
+        let mut connection = connect(gateway.address(), &site.client_config(Some(client)), "a.example");
+        assert_eq!(get(&mut connection, "a.example").0, status, "{client}");
+    }
+}
+
+#[test]
 fn an_open_connection_is_refused_once_its_certificate_has_expired() {
     let site = TlsFixture::new();
     let gateway = Gateway::start(&site.document(&requiring(&site.ca.file())));
