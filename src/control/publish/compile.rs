@@ -91,8 +91,13 @@ pub fn check(content: &str) -> Result<Document, Vec<Problem>> {
 
 /// Like [`check()`], but ignores problems that `current` already has, because an older release accepted them.
 pub fn check_change(content: &str, current: &str) -> Result<Document, Vec<Problem>> {
+    ensure_document_compiles(parse_change(content, current)?)
+}
+
+/// Parses and validates a document, but ignores the problems that `current` already has.
+pub(crate) fn parse_change(content: &str, current: &str) -> Result<Document, Vec<Problem>> {
     let mut problems = match check::document(content) {
-        Ok(document) => return ensure_document_compiles(document),
+        Ok(document) => return Ok(document),
         Err(problems) => problems,
     };
     let existing = check::document(current).err().unwrap_or_default();
@@ -103,7 +108,7 @@ pub fn check_change(content: &str, current: &str) -> Result<Document, Vec<Proble
     if !problems.is_empty() {
         return Err(problems);
     }
-    ensure_document_compiles(check::stored_document(content)?.0)
+    Ok(check::stored_document(content)?.0)
 }
 
 /// Checks that the entries that `is_relevant` selects by section and name compile, even if other entries do not.

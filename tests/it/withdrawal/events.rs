@@ -159,3 +159,17 @@ fn a_restore_brings_back_only_the_keys_in_the_document() {
         assert_eq!(status(&cluster, 0, "/inline", "removed"), 200);
     }
 }
+
+#[test]
+fn a_missing_file_of_another_policy_does_not_block_a_withdrawal() {
+    let cluster = grant_access(1);
+    let file = cluster.dir.path().join("partners");
+    std::fs::write(&file, format!("partner:{}\n", sha256("partner"))).unwrap();
+    let policy = format!("  partners: {{ api_key: {{ keys_file: '{}' }} }}\nroutes:\n", file.display());
+    let route = "  - { name: partners, match: { path: /partners }, respond: {}, policies: [partners] }\n";
+    let with_partners = |keys: &[&str]| document(keys).replace("routes:\n", &policy) + route;
+    cluster.apply(0, &with_partners(&["kept", "removed"]));
+    std::fs::remove_file(&file).unwrap();
+    cluster.apply(0, &with_partners(&["kept"]));
+    assert_eq!(status(&cluster, 0, "/inline", "removed"), 401);
+}

@@ -150,9 +150,14 @@ async fn put_document(
     const VALIDATION_PANIC_MESSAGE: &str = "the document could not be checked";
     let Invocation { context, caller, deadline, .. } = call;
     let DocumentUpdate { content, expected, once, changes } = new;
-    let check = move |content: &str| match &changes {
-        Some(current) => compile::check_change(content, &current.content),
-        None => compile::check(content),
+    // Unchanged entries are not loaded again, so that a missing file of one policy does not block other changes.
+    let running = context.proxy.table();
+    let check = move |content: &str| {
+        let document = match &changes {
+            Some(current) => compile::parse_change(content, &current.content),
+            None => config::check::document(content),
+        };
+        compile::ensure_changes_compile(document?, &running)
     };
     // Validate the submitted text first, so that errors have the caller's line numbers and are reported even
     // without a quorum.

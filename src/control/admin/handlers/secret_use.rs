@@ -29,6 +29,7 @@ pub(super) async fn check(context: &Context, caller: &Caller, content: &Arc<str>
     }
     let current = context.cluster.read(|state| state.documents().current().cloned());
     let (store, caller, content) = (context.stored_secrets(), caller.clone(), content.clone());
+    let running = context.proxy.table();
     let checked = run_on_blocking_thread("the secrets of the document could not be checked", move || {
         let (document, _) = store.resolve(&content).map_err(ApiError::Invalid)?;
         if document.secrets.0.is_empty() {
@@ -44,7 +45,7 @@ pub(super) async fn check(context: &Context, caller: &Caller, content: &Arc<str>
         if !problems.is_empty() {
             return Err(ApiError::Invalid(problems));
         }
-        compile::ensure_document_compiles(document).map(drop).map_err(ApiError::Invalid)
+        compile::ensure_changes_compile(document, &running).map(drop).map_err(ApiError::Invalid)
     });
     checked.await?
 }
