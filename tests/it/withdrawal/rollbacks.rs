@@ -16,7 +16,10 @@ fn document(people: &[&str], signing_secret: &str) -> String {
   keys: {{ api_key: {{ keys: [{keys}] }} }}
   staff: {{ basic_auth: {{ users: {{ {users} }} }} }}
   tokens: {{ jwt: {{ algorithms: [HS256], secret: '{signing_secret}' }} }}
-routes: [{{ name: a, respond: {{}}, policies: [keys] }}]
+routes:
+  - {{ name: a, match: {{ path: /a }}, respond: {{}}, policies: [keys] }}
+  - {{ name: b, match: {{ path: /b }}, respond: {{}}, policies: [staff] }}
+  - {{ name: c, match: {{ path: /c }}, respond: {{}}, policies: [tokens] }}
 "
     )
 }
@@ -32,9 +35,8 @@ fn a_rollback_names_the_withdrawn_credentials_that_it_accepts_again() {
     assert!(applied.get("credentials_warning").is_none(), "{applied}");
     let (code, output, error) = cluster.cli(None, &["config", "rollback", "1", "--yes"]);
     assert_eq!(code, Some(0), "{error}");
-    let expected = format!(
-        "version 2 did not accept: {BOBS_CREDENTIALS}, the verification keys in the policy `tokens`\n"
-    );
+    let expected =
+        format!("version 2 did not accept: {BOBS_CREDENTIALS}, the tokens in the policy `tokens`\n");
     assert!(output.contains(&expected), "{output}");
 
     cluster.apply(0, &document(&["ada", "bob", "eve"], SECRET));
@@ -49,4 +51,29 @@ fn a_change_on_trial_names_the_credentials_that_its_revert_would_accept_again() 
     let (status, applied) = json(cluster.admin(0), "PUT", "/v1/config?watch=1h", &document(&["ada"], SECRET));
     assert_eq!(status, 200, "{applied}");
     assert!(applied["credentials_warning"].as_str().unwrap().contains(BOBS_CREDENTIALS), "{applied}");
+}
+
+#[test]
+fn a_rollback_names_the_access_that_a_route_lost_with_its_policy() {
+    let cluster = TestCluster::start(1);
+    let protected = document(&["ada"], SECRET);
+    let file = cluster.dir.path().join("keys");
+    std::fs::write(&file, "").unwrap();
+    let with_file = protected.replace(
+        "keys: { api_key",
+        &format!("keys: {{ api_key: {{ keys_file: '{}' }} }}\n  unused: {{ api_key", file.display()),
+    );
+    for (earlier, expected) in [
+        (protected.replace("[tokens]", "[]"), "any client on the route `c`"),
+        (protected.replace("[tokens]", "[staff]"), "the password of `ada` in the policy `staff`"),
+        (with_file, "the `keys_file` in the policy `keys`"),
+    ] {
+        let request = format!(r#"{{"version":{}}}"#, cluster.apply(0, &earlier)["version"]);
+        cluster.apply(0, &protected);
+        let (_, applied) = json(cluster.admin(0), "POST", "/v1/config/rollback", &request);
+        assert!(
+            applied["credentials_warning"].as_str().is_some_and(|text| text.ends_with(expected)),
+            "{applied}"
+        );
+    }
 }

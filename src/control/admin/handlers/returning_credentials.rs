@@ -1,13 +1,16 @@
 //! Warns if going back to an earlier version of the document accepts a credential that the later version has withdrawn.
 
-use std::{collections::BTreeSet, mem::discriminant, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use gogate_cluster::state::Version;
 
 use crate::{
     config::{
         check,
-        document::{Document, PolicyKind},
+        document::{Document, PolicyKind, Route},
     },
     control::admin::context::Context,
 };
@@ -56,39 +59,104 @@ async fn describe_difference(accepting: Arc<Version>, refusing: Arc<Version>) ->
     Some(credentials.join(", "))
 }
 
+/// Compares the routes by name. A route that `refusing` lacks accepts no credential there.
 fn credentials_only_in(accepting: &Document, refusing: &Document) -> Vec<String> {
-    let mut credentials = Vec::new();
-    for (name, policy) in &accepting.policies {
-        let others = refusing.policies.get(name).map_or(&[][..], |policy| &policy.kinds);
-        for kind in &policy.kinds {
-            let other = others.iter().find(|other| discriminant(*other) == discriminant(kind));
-            let described = credentials_only_in_policy(kind, other).into_iter();
+    let other_routes: BTreeMap<_, _> = refusing.routes.iter().map(|route| (&route.name, route)).collect();
+    let (mut credentials, mut compared) = (BTreeSet::new(), BTreeSet::new());
+    for route in &accepting.routes {
+        let own = policy_names(accepting, route);
+        let other = other_routes.get(&route.name).map(|other| policy_names(refusing, other));
+        let own_methods = authentication_methods(accepting, &own);
+        let other_methods = other.as_ref().map(|other| authentication_methods(refusing, other));
+        let others: Vec<_> = other_methods.iter().flatten().map(|(_, method)| *method).collect();
+        if own_methods.is_empty() && !others.is_empty() {
+            credentials.insert(format!("any client on the route `{}`", route.name));
+        }
+        let was_public = other.is_some() && others.is_empty();
+        // Many routes have the same policies, which may have many keys.
+        if was_public || !compared.insert((own, other)) {
+            continue;
+        }
+        for (name, method) in own_methods {
+            let described = credentials_only_in_method(method, &others).into_iter();
             credentials.extend(described.map(|credential| format!("{credential} in the policy `{name}`")));
         }
     }
-    credentials
+    credentials.into_iter().collect()
 }
 
-fn credentials_only_in_policy(accepting: &PolicyKind, refusing: Option<&PolicyKind>) -> Vec<String> {
+/// Returns the policies of a route, including those of its listeners.
+fn policy_names<'a>(document: &'a Document, route: &'a Route) -> BTreeSet<&'a String> {
+    let listeners = document.listeners.iter().filter(|(name, _)| route.is_on(name));
+    listeners
+        .flat_map(|(_, listener)| route.policies_with(&listener.policies))
+        .chain(&route.policies)
+        .collect()
+}
+
+fn authentication_methods<'a>(
+    document: &'a Document,
+    names: &BTreeSet<&String>,
+) -> Vec<(&'a str, &'a PolicyKind)> {
+    let policies = names.iter().filter_map(|name| document.policies.get_key_value(*name));
+    let methods = policies.flat_map(|(name, policy)| {
+        policy.kinds.iter().flat_map(move |kind| kind.ways(name, &document.policies))
+    });
+    let authenticates = |kind: &PolicyKind| {
+        matches!(kind, PolicyKind::ForwardAuth(_) | PolicyKind::Oidc(_))
+            || !kind.credential_places().is_empty()
+    };
+    methods.filter(|(_, kind)| authenticates(kind)).collect()
+}
+
+fn credentials_only_in_method(accepting: &PolicyKind, refusing: &[&PolicyKind]) -> Vec<String> {
+    let is_refused = |accepts: &dyn Fn(&PolicyKind) -> bool| !refusing.iter().any(|other| accepts(other));
+    let mut credentials = Vec::new();
     match accepting {
         PolicyKind::ApiKey(own) => {
-            let known: BTreeSet<_> = match refusing {
-                Some(PolicyKind::ApiKey(other)) => other.keys.iter().map(|(_, hash)| hash).collect(),
-                _ => BTreeSet::new(),
-            };
+            let mut known = BTreeSet::<&[u8; 32]>::new();
+            for other in refusing {
+                if let PolicyKind::ApiKey(other) = other {
+                    known.extend(other.keys.iter().map(|(_, hash)| hash));
+                }
+            }
             let keys = own.keys.iter().filter(|(_, hash)| !known.contains(hash));
-            keys.map(|(key, _)| format!("the key `{key}`")).collect()
+            credentials.extend(keys.map(|(key, _)| format!("the key `{key}`")));
+            if own.keys_file.is_some()
+                && is_refused(
+                    &|kind| matches!(kind, PolicyKind::ApiKey(other) if other.keys_file == own.keys_file),
+                )
+            {
+                credentials.push("the `keys_file`".to_owned());
+            }
+            if own.consumers
+                && is_refused(&|kind| matches!(kind, PolicyKind::ApiKey(other) if other.consumers))
+            {
+                credentials.push("the keys of consumers".to_owned());
+            }
         }
         PolicyKind::BasicAuth(own) => {
-            let users = own.users.iter().filter(|(user, hash)| {
-                !matches!(refusing, Some(PolicyKind::BasicAuth(other)) if other.users.get(*user) == Some(*hash))
-            });
-            users.map(|(user, _)| format!("the password of `{user}`")).collect()
+            for (user, hash) in &own.users {
+                if is_refused(
+                    &|kind| matches!(kind, PolicyKind::BasicAuth(other) if other.users.get(user) == Some(hash)),
+                ) {
+                    credentials.push(format!("the password of `{user}`"));
+                }
+            }
+            if own.users_file.is_some()
+                && is_refused(
+                    &|kind| matches!(kind, PolicyKind::BasicAuth(other) if other.users_file == own.users_file),
+                )
+            {
+                credentials.push("the `users_file`".to_owned());
+            }
         }
-        PolicyKind::Jwt(own) if !matches!(refusing, Some(PolicyKind::Jwt(other)) if other.keys == own.keys) =>
-        {
-            vec!["the verification keys".to_owned()]
+        PolicyKind::Jwt(own) => {
+            let is_same = |kind: &PolicyKind| matches!(kind, PolicyKind::Jwt(other) if other.keys == own.keys && other.required == own.required);
+            credentials.extend(is_refused(&is_same).then(|| "the tokens".to_owned()));
         }
-        _ => Vec::new(),
+        _ if is_refused(&|kind| kind == accepting) => credentials.push("the logins".to_owned()),
+        _ => {}
     }
+    credentials
 }
