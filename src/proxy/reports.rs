@@ -1,0 +1,185 @@
+//! Collects the workers' counters, and describes the services and routes of the active table.
+
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    time::{Duration, Instant},
+};
+
+use http::request::Parts;
+use tokio::sync::oneshot;
+
+use super::{
+    Activity, Backends, Explanation, Proxy, RequestSample, RoutingTable, ServiceView,
+    downstream::thread::Command,
+    exchange::{
+        explain::explain,
+        find_listener::{BoundListener, find_listener_for_url},
+    },
+    listeners::listener_key,
+    upstream::backends,
+    worker::gone::RetainedMetrics,
+};
+use crate::{
+    config::document::{Document, Listener},
+    telemetry::{
+        access_log,
+        failures::FailedRequest,
+        metrics::{TASKS, gauge},
+        outcomes::RouteOutcomes,
+        traces,
+        traffic::Traffic,
+    },
+};
+
+/// How long to wait for a worker thread to reply to a query, such as for its metrics.
+const WORKER_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Proxy {
+    /// Returns the metrics of the active table, summed over all workers.
+    pub async fn traffic(&self) -> Traffic {
+        let mut sum = self.dropped_telemetry_counts();
+        self.query_workers(Command::Gather, |metrics| sum.add(&metrics)).await;
+        sum
+    }
+
+    /// Returns the traffic totals of this node. This is much cheaper than the full metrics of
+    /// [`Proxy::traffic`].
+    pub async fn activity(&self) -> Activity {
+        let mut sum = Activity::default();
+        self.query_workers(Command::Activity, |own| sum.add(own)).await;
+        sum
+    }
+
+    /// Returns the counts of dropped log lines and spans, which are not kept per worker.
+    fn dropped_telemetry_counts(&self) -> Traffic {
+        Traffic {
+            access_log_dropped: self.config.access_log.as_ref().map(access_log::Handle::dropped),
+            spans_dropped: self.config.traces.as_ref().map(traces::Handle::dropped),
+            ..Traffic::default()
+        }
+    }
+
+    /// Returns the most recent failed requests, unsorted.
+    pub async fn failures(&self) -> Vec<FailedRequest> {
+        let mut failures = Vec::new();
+        self.query_workers(Command::Failures, |own| failures.extend(own)).await;
+        failures
+    }
+
+    /// Returns the number of requests and streams that are open to `address`.
+    pub(crate) async fn requests_in_flight_to(&self, address: &str) -> u64 {
+        let mut total = 0;
+        self.query_workers(|reply| Command::InFlight(address.into(), reply), |count| total += count).await;
+        total
+    }
+
+    /// Returns whether an endpoint is ready for requests, or `None` if the service does not have it.
+    pub(crate) fn endpoint_readiness(&self, service: &str, address: &str) -> Option<Result<(), String>> {
+        let table = self.table();
+        let upstream = table.upstreams.iter().find(|upstream| *upstream.name == *service)?;
+        Some(upstream.endpoints[upstream.index_of_address(address)?].state.readiness(&upstream.service))
+    }
+
+    /// Returns the outcomes of the requests since the previous call. A route may appear once for each worker.
+    pub(crate) async fn take_outcomes(&self) -> Vec<RouteOutcomes> {
+        let mut outcomes = Vec::new();
+        self.query_workers(Command::Outcomes, |own| outcomes.extend(own)).await;
+        outcomes
+    }
+
+    /// Returns the workers' samples of recent requests.
+    pub(crate) async fn request_samples(&self) -> Vec<RequestSample> {
+        let mut samples = Vec::new();
+        self.query_workers(Command::Samples, |own| samples.extend(own)).await;
+        samples
+    }
+
+    /// Sends a command to each worker and passes the replies to `take`. Skips a worker that has exited or
+    /// does not reply in time.
+    pub(super) async fn query_workers<T>(
+        &self,
+        command: impl Fn(oneshot::Sender<T>) -> Command,
+        mut take: impl FnMut(T),
+    ) {
+        for worker in &self.workers {
+            let (reply, replied) = oneshot::channel();
+            let ask = async {
+                worker.commands.send(command(reply)).await.ok()?;
+                replied.await.ok()
+            };
+            if let Ok(Some(value)) = tokio::time::timeout(WORKER_REPLY_TIMEOUT, ask).await {
+                take(value);
+            }
+        }
+    }
+
+    /// Returns the Prometheus metrics, including the counters of recently removed routes and services.
+    pub async fn gather(&self) -> Vec<prometheus::proto::MetricFamily> {
+        let (mut sum, mut gone) = (self.dropped_telemetry_counts(), RetainedMetrics::default());
+        let add = |(own, own_gone): (Traffic, _)| {
+            sum.add(&own);
+            gone.add(own_gone);
+        };
+        self.query_workers(Command::Scrape, add).await;
+        gone.merge_into(&mut sum, Instant::now());
+        let mut families = sum.families();
+        let routing = &self.table().routing;
+        let streamed = routing.listeners.values().flat_map(Listener::services).map(String::as_str);
+        let routed = routing.counted.iter().map(|(_, service)| &**service).chain(streamed).collect();
+        families.extend(backends::endpoint_metric_families(&self.backends(), &routed));
+        families.extend(routing.certificates.expiry_metric_family());
+        families.extend(self.shared.cache.get().into_iter().flat_map(|cache| cache.metric_families()));
+        families.extend(self.shared.sessions.metric_families());
+        // Count the control plane's tasks, because this method is called on the control plane's runtime.
+        let control = tokio::runtime::Handle::current().metrics().num_alive_tasks();
+        let tasks = [
+            ("proxy", sum.tasks),
+            ("health_checks", self.prober.runtime.num_alive_tasks()),
+            ("control", control),
+        ];
+        let tasks = tasks.map(|(part, tasks)| (vec![("part", part)], tasks as f64));
+        families.push(gauge(TASKS, "asynchronous tasks", tasks));
+        families
+    }
+
+    /// Every service's endpoints, as this node sees them.
+    #[must_use]
+    pub fn backends(&self) -> Vec<Backends> {
+        Backends::from_upstreams(&self.table().upstreams, Instant::now())
+    }
+
+    /// Returns a handle for each service, so that callers can inspect endpoints one service at a time.
+    #[must_use]
+    pub fn services(&self) -> Vec<ServiceView> {
+        self.table().upstreams.iter().cloned().map(ServiceView).collect()
+    }
+
+    /// Returns the endpoints of DNS-resolved services that failed a request or health check within `time`.
+    #[must_use]
+    pub fn failed_within(&self, time: Duration) -> BTreeSet<SocketAddr> {
+        backends::recently_failed_addresses(&self.table().upstreams, time)
+    }
+
+    /// Explains how `table`, compiled from `document`, would handle a request for an absolute URL. If
+    /// `listener` is `None`, the URL's port selects the listener.
+    pub fn explain(
+        &self,
+        document: &Document,
+        table: &RoutingTable,
+        request: &Parts,
+        listener: Option<&str>,
+    ) -> Result<Explanation, String> {
+        let open = self.lock_open_listeners().clone();
+        let bound = |name, address| {
+            let same = open
+                .iter()
+                .find(|open| listener_key(&open.name, open.requested) == listener_key(name, address));
+            BoundListener { name, address: same.map_or(address, |open| open.node.address) }
+        };
+        let listeners: Vec<BoundListener<'_>> =
+            self.listener_addresses(table).map(|(name, address)| bound(name, address)).collect();
+        let at = find_listener_for_url(document, &listeners, &request.uri, listener)?;
+        Ok(explain(document, table, at, request))
+    }
+}
