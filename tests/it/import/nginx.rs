@@ -1,0 +1,76 @@
+//! Tests the translation of nginx configurations.
+
+use gogate::import::Format;
+
+use super::{assert_translation, nginx_config};
+
+#[test]
+fn proxy_cache_becomes_a_cache_policy_unless_it_has_rules_for_users() {
+    let config = |more: &str| nginx_config(&format!("proxy_cache pages; {more}"));
+    let rules = "proxy_cache_valid 404 1s; proxy_cache_valid 200 302 5m; proxy_cache_use_stale error updating; \
+                 proxy_cache_key $scheme$host$request_uri; proxy_cache_bypass $http_upgrade;";
+    let whole = format!("proxy_cache_path /c keys_zone=pages:1m inactive=2h; {}", config(rules));
+    assert_translation(
+        Format::Nginx,
+        &whole,
+        &["ttl: 5m", "stale_while_revalidate: 2h", "stale_if_error: 2h"],
+    );
+    assert_translation(Format::Nginx, &config(""), &["cache: {}"]);
+    assert_translation(Format::Nginx, &config("proxy_cache off;"), &["!cache: {"]);
+    for rule in
+        ["proxy_cache_key $request_uri$cookie_user;", "proxy_no_cache $arg_preview;", "proxy_no_cache 1;"]
+    {
+        assert_translation(Format::Nginx, &config(rule), &["!cache: {", "responses are not cached"]);
+    }
+}
+
+#[test]
+fn an_nginx_rewrite_adds_or_replaces_the_query() {
+    for (target, expected) in [
+        ("/show?id=$1", ["id=${1}", "!keep_query"]),
+        ("/show?id=$1?", ["id=${1}", "keep_query: false"]),
+        ("/show?id=$remote_user", ["# by hand: ", "!replace_path"]),
+    ] {
+        let location = format!("location /a/ {{ rewrite ^/a/(.*) {target} break; proxy_pass http://a:1; }}");
+        assert_translation(Format::Nginx, &nginx_config(&location), &expected);
+    }
+}
+
+#[test]
+fn nginx_serves_files_unless_that_would_expose_scripts_or_protected_pages() {
+    let application = "location / { try_files $uri $uri/ /index.html; }";
+    for (directives, expected) in [
+        (application, &["files: { root: /srv, fallback: /index.html }", "!503"][..]),
+        ("location /a/ { alias /b/; try_files $uri /a/c.html; }", &["fallback: /c.html", "strip_prefix: /a"]),
+        (
+            "autoindex on; index a.htm; allow 10.0.0.1; deny all;",
+            &["index: [a.htm], browse: true", "ip_allow"],
+        ),
+        ("location / { fastcgi_pass 127.0.0.1:9000; }", &["translated: fastcgi_pass", "!files: {"]),
+        ("expires 1y;", &["`expires` is not translated", "files: {"]),
+        (
+            &format!("{application} location = /index.html {{ add_header X-Frame-Options DENY; }}"),
+            &["also add this header", "fallback: /index.html"],
+        ),
+        ("index index.php;", &["runs no scripts", "!files: {"]),
+        ("location / { try_files $uri /index.php?$args; }", &["!files: {"]),
+        (&format!("{application} location = /index.html {{ deny all; }}"), &["!files: {"]),
+    ] {
+        assert_translation(Format::Nginx, &format!("server {{ root /srv; {directives} }}"), expected);
+    }
+}
+
+#[test]
+fn a_location_does_not_inherit_try_files() {
+    let server =
+        "server { try_files $uri @app; location @app { proxy_pass http://a; } location /b { alias /b; } }";
+    assert_translation(Format::Nginx, server, &["files: { root: /b }", "service: a", "serves no files"]);
+}
+
+#[test]
+fn common_prefix_stripping_rewrites_translate_without_notes() {
+    for regex in ["^/a/(.*)$", "^/a(/.*)$", "^/a/?(.*)$"] {
+        let inner = format!("location /a/ {{ rewrite {regex} /$1 break; proxy_pass http://a; }}");
+        assert_translation(Format::Nginx, &nginx_config(&inner), &["!by hand", "replace_path"]);
+    }
+}
