@@ -6,6 +6,7 @@ use gogate_config::{
     masked_network,
     path_regex::{self, is_grouped},
 };
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 /// Validates an upstream address and returns it as `HOST:PORT`, with `port` as the default.
 pub(super) fn parse_upstream_address(text: &str, port: u16) -> Option<String> {
@@ -40,9 +41,20 @@ pub(super) fn normalize_networks<T: AsRef<str>>(texts: &[T]) -> Option<Vec<Strin
 
 /// Percent-encodes the characters that cannot appear literally in a request path.
 pub(super) fn percent_encode_path(text: &str) -> String {
-    let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"\"<>\\^`{|}?#".contains(&byte);
-    let encode = |byte| if is_allowed(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
-    text.bytes().map(encode).collect()
+    const ENCODED: &AsciiSet = &CONTROLS
+        .add(b' ')
+        .add(b'"')
+        .add(b'<')
+        .add(b'>')
+        .add(b'\\')
+        .add(b'^')
+        .add(b'`')
+        .add(b'{')
+        .add(b'|')
+        .add(b'}')
+        .add(b'?')
+        .add(b'#');
+    utf8_percent_encode(text, ENCODED).to_string()
 }
 
 /// Splits a string into a positive number and its unit.

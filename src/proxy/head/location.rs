@@ -4,9 +4,8 @@
 //! slash and has no backslash. Validation forbids path and query placeholders where a host could begin. A
 //! header value cannot contain a line break.
 
-use std::fmt::Write;
-
 use http::{HeaderMap, HeaderValue, Uri};
+use percent_encoding::percent_encode_byte;
 
 use crate::{
     config::document::Part,
@@ -113,7 +112,7 @@ fn push_percent_encoded(location: &mut String, byte: u8) {
     if byte.is_ascii_alphanumeric() || b"-._~/:".contains(&byte) {
         location.push(char::from(byte));
     } else {
-        write!(location, "%{byte:02X}").expect("writing to a String cannot fail");
+        location.push_str(percent_encode_byte(byte));
     }
 }
 

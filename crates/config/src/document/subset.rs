@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 
 use super::super::{
@@ -93,11 +94,8 @@ fn parse_metadata(field: &Field<'_>) -> Option<BTreeMap<String, String>> {
 
 /// Percent-encodes a label, so that it contains no separators and needs no quoting in logs or headers.
 fn percent_encode_label(label: &str) -> String {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-    label
-        .bytes()
-        .map(|byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
-        .collect()
+    const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+    utf8_percent_encode(label, ENCODED).to_string()
 }
 
 impl Subset {

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use gogate_config::{path_regex, spec::MatchSpec};
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, IngressBackend};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::{hosts::Host, model::Ingress};
 use crate::part::values::{exact_path, literal_start, normalize_path, path_prefix};
@@ -163,14 +164,8 @@ fn into_regex_locations<'a>(host: &Host<'a>, locations: Vec<Location<'a>>) -> Ve
 /// Converts nginx's case-insensitive expression for the beginning of a path into one for the whole path.
 pub(super) fn prefix_regex(text: &str) -> String {
     // nginx matches the decoded path, whereas the gateway matches the percent-encoded path.
-    let mut encoded = String::new();
-    for byte in text.bytes() {
-        if byte.is_ascii_graphic() {
-            encoded.push(byte.into());
-        } else {
-            encoded += &format!("%{byte:02X}");
-        }
-    }
+    const ENCODED: &AsciiSet = &CONTROLS.add(b' ');
+    let encoded = utf8_percent_encode(text, ENCODED);
     // In nginx's `^/a|/b`, only the first alternative is anchored.
     if path_regex::is_grouped(text) {
         format!("(?i)(?:{encoded}).*")
