@@ -24,8 +24,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 .message_attribute(&path, "#[serde(default)]");
         }
     }
-    // prost derives these traits only for messages without lists of messages, and 0.3.0 had them for these two.
-    for message in [".gogate.v1.CompareRequest", ".gogate.v1.ConfigVersion"] {
+    // prost derives these traits only for messages without lists of messages, but a release had them for these.
+    for message in [".gogate.v1.CompareRequest", ".gogate.v1.ConfigVersion", ".gogate.v1.NodeConfig"] {
         builder = builder.message_attribute(message, "#[derive(Eq, Hash)]");
     }
     builder.compile_fds(descriptors)?;
