@@ -140,7 +140,7 @@ impl ControlPlane {
         // Subscribe to state changes before reading the current index, so that watchers miss no change. A
         // change that happens between the two steps is still delivered only once.
         let changes = cluster.changes();
-        let watches = Arc::new(Watches::new(cluster.read(State::index)));
+        let watches = Arc::new(Watches::new(cluster.read(last_change_index)));
         components.start("watches", notify_watchers(cluster.clone(), watches.clone(), changes));
         components.start("history", Observer::start(proxy.clone(), status, &cluster).keep_history());
         components.start("cache purges", cache_purges::apply_purges(cluster.clone(), proxy.clone()));
@@ -204,6 +204,15 @@ impl ControlPlane {
         api.open(context, watches, components);
         Ok(())
     }
+}
+
+/// Returns the index of the latest change, or 0 if there was none. A new cluster moves to index 1 without a change,
+/// and a watch from index 0 must work whether that happens before or after this node starts.
+fn last_change_index(state: &State) -> u64 {
+    let is_empty = state.registry().is_empty()
+        && state.documents().staged().is_none()
+        && state.documents().current().is_none();
+    if state.index() == 1 && is_empty { 0 } else { state.index() }
 }
 
 /// Starts `task` when this node has caught up, so that the task never acts on the cluster's history.
