@@ -77,6 +77,9 @@ fn request_handshake_kind(address: SocketAddr, client: &Arc<ClientConfig>) -> Re
         let (mut stream, mut status) = (StreamOwned::new(session, tcp), [0; 12]);
         write!(stream, "GET / HTTP/1.1\r\nHost: {HOST}\r\n\r\n")?;
         stream.read_exact(&mut status)?;
+        if &status == b"HTTP/1.1 421" {
+            return Err(std::io::Error::other("the certificate expired after the handshake"));
+        }
         assert_eq!(&status, b"HTTP/1.1 200");
         std::io::Result::Ok(stream.conn.handshake_kind().unwrap())
     };
