@@ -199,7 +199,12 @@ pub(crate) async fn member_reports(
 ) -> Vec<(Member, Option<MemberReport>)> {
     let local = async { Some(to_member_report(node.status_reply(request))) };
     query_members(node, timeout, local, |link| async move {
-        query_status(&link, request).await.map(to_member_report)
+        // The first call can fail with the error of a connection attempt that began while the member was down.
+        let reply = match query_status(&link, request).await {
+            None => query_status(&link, request).await,
+            reply => reply,
+        };
+        reply.map(to_member_report)
     })
     .await
 }
