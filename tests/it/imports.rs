@@ -21,7 +21,7 @@ struct ModuleImports {
 }
 
 /// The layers (directories) of `src/proxy`, lowest first.
-const LAYERS: [&str; 12] = [
+const LAYERS: [&str; 14] = [
     "worker",
     "net",
     "framing",
@@ -34,6 +34,8 @@ const LAYERS: [&str; 12] = [
     "routing",
     "exchange",
     "downstream",
+    "listeners",
+    "reports",
 ];
 
 #[test]

@@ -210,10 +210,14 @@ fn the_example_has_every_section() {
 #[test]
 fn every_key_appears_in_an_integration_test() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/it");
-    // Skip the mock upstream, because its struct fields would be mistaken for configuration keys.
-    let tests = std::fs::read_dir(folder)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
+    let entries = |directory: &Path| -> Vec<_> {
+        std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect()
+    };
+    // Skip the harness and the mock upstream, because their struct fields would be mistaken for configuration keys.
+    let tests = entries(folder.as_ref())
+        .into_iter()
+        .filter(|path| !path.ends_with("harness"))
+        .flat_map(|path| if path.is_dir() { entries(&path) } else { vec![path] })
         .filter(|path| path.extension().is_some_and(|rs| rs == "rs") && !path.ends_with("upstream.rs"));
     let texts: Vec<_> = tests.map(|path| std::fs::read_to_string(path).unwrap()).collect();
     for (path, key) in all_keys("", Document::keys()) {
