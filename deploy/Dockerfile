@@ -16,11 +16,17 @@ COPY Cargo.toml Cargo.lock ./
 COPY proto proto
 COPY client/Cargo.toml client/
 COPY cluster/Cargo.toml cluster/
+COPY crates/admin/Cargo.toml crates/admin/
 COPY crates/api/Cargo.toml crates/api/
 COPY crates/config/Cargo.toml crates/config/
 COPY crates/consumers/Cargo.toml crates/consumers/
+COPY crates/control/Cargo.toml crates/control/
+COPY crates/http/Cargo.toml crates/http/
 COPY crates/import/Cargo.toml crates/import/
 COPY crates/kubernetes/Cargo.toml crates/kubernetes/
+COPY crates/proxy/Cargo.toml crates/proxy/
+COPY crates/telemetry/Cargo.toml crates/telemetry/
+COPY crates/tls/Cargo.toml crates/tls/
 COPY jepsen-lite/Cargo.toml jepsen-lite/
 RUN for package in . client cluster crates/*; do mkdir -p $package/src && touch $package/src/lib.rs; done \
     && mkdir -p jepsen-lite/src \

@@ -222,7 +222,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>, environment: Environment) -
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
         }
     };
-    crate::http_client::use_forward_proxy(&environment);
+    gogate_tls::http_client::use_forward_proxy(&environment);
     match cli.run(environment) {
         Ok(code) => code,
         Err(error) => {
@@ -354,7 +354,7 @@ impl GlobalOptions {
             }
             return Ok(Client::new(addresses, token)?.on_unreached_nodes(output::warn_of_unreached_nodes));
         };
-        let tls = crate::tls::client(&ca, own, &["http/1.1"]);
+        let tls = gogate_tls::client(&ca, own, &["http/1.1"]);
         Ok(Client::with_tls(addresses, token, tls.map_err(CliError::Failed)?)?
             .on_unreached_nodes(output::warn_of_unreached_nodes))
     }

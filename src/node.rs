@@ -6,7 +6,7 @@
 //! | proxy helpers | health checks, password hashing, and refreshing the files and URLs that policies use |
 //! | access log, traces | writing log lines and exporting spans; each gets 2 s to flush at shutdown |
 //! | `consensus` | Raft and the replicated state |
-//! | `control` | the admin API, signals, and the tasks that `node/control_plane.rs` and [`crate::control::sources`] list |
+//! | `control` | the admin API, signals, and the tasks that `node/control_plane.rs` and [`gogate_control::sources`] list |
 //!
 //! The threads are separate so that the control plane can delay neither a request nor a Raft heartbeat. If a
 //! control plane task returns or panics, the process exits.
@@ -14,7 +14,7 @@
 //! SIGTERM or SIGINT drains the node, and a second signal stops it immediately. After the drain, components
 //! stop in the reverse order of their start: watches are closed, open admin calls get 2 s, and the other
 //! tasks are aborted. SIGHUP reloads the gateway file and the credentials, reopens the access log (as does
-//! SIGUSR1), and starts a [takeover](crate::takeover) if the binary was replaced.
+//! SIGUSR1), and starts a [takeover](gogate_http::takeover) if the binary was replaced.
 
 mod admin_api;
 mod components;
@@ -59,22 +59,23 @@ pub use self::{
     error::NodeError,
     listeners::{admin_url, own_ip},
 };
+use gogate_admin::credentials::warn_of_open_folder;
+use gogate_config::node::{NodeConfig, Role};
 /// Operations on backups and data directories that need no running node.
-pub use crate::control::backup as offline;
-use crate::{
-    config::node::{NodeConfig, Role},
-    control::{
-        credentials::warn_of_open_folder,
-        drain::{self, Drain},
-        publish::ActiveConfigStatus,
-        usage_spool::UsageSpool,
-    },
-    proxy::{Descriptors, Proxy, ProxyConfig},
+pub use gogate_control::backup as offline;
+use gogate_control::{
+    drain::{self, Drain},
+    published::ActiveConfigStatus,
+    usage_spool::UsageSpool,
+};
+use gogate_http::{
     takeover::{Binary, Handover, Predecessor, Successor},
-    telemetry::{
-        access_log::{self, AccessLog},
-        traces::{self, Traces},
-    },
+    worker::descriptors::Descriptors,
+};
+use gogate_proxy::{Proxy, ProxyConfig};
+use gogate_telemetry::{
+    access_log::{self, AccessLog},
+    traces::{self, Traces},
 };
 
 /// The version string of this build.

@@ -7,16 +7,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_proxy::site::{
+    backup_header::BackupHeader,
+    pack::{CHUNK_BYTES, PackDecoder},
+};
 use serde_json::Value;
 
 use super::client::Download;
-use crate::{
-    node::offline,
-    site::{
-        backup_header::BackupHeader,
-        pack::{CHUNK_BYTES, PackDecoder},
-    },
-};
+use crate::node::offline;
 
 /// The start of a backup, up to the chunk in which its state ends.
 #[derive(Default)]

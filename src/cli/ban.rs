@@ -7,6 +7,7 @@ use std::{
 
 use clap::{ArgGroup, Args, Subcommand};
 use gogate_api as api;
+use gogate_config::{Problem, parse_ip_network, read_argument};
 use gogate_consumers::Network;
 use http::Method;
 use serde_json::json;
@@ -17,7 +18,6 @@ use super::{
     fetch::{fetch, fetch_pages},
     output::{Table, or_dash, show, text_or_dash},
 };
-use crate::config::{Problem, parse_ip_network, read_argument};
 
 /// A change of bans or consumers can wait ten seconds for an unresponsive node, and an export can have a million rows.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);

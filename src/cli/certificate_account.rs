@@ -7,6 +7,7 @@ use std::{
 
 use clap::Subcommand;
 use gogate_api as api;
+use gogate_config::saved_text::without_mark;
 use http::Method;
 use serde_json::{Value, json};
 
@@ -16,7 +17,6 @@ use super::{
     fetch::fetch,
     output::{Table, or_dash, show, text_or_dash},
 };
-use crate::config::{self, saved_text::without_mark};
 
 const ACCOUNTS_PATH: &str = "/v1/acme-accounts";
 /// Client timeout for an import. It exceeds the node's own timeout, so that the node's error is received.
@@ -69,7 +69,7 @@ impl Account {
 
 /// Extracts the account key from Traefik's `acme.json`. Any other file is returned as it is.
 fn read_key(file: &Path, resolver: Option<&str>) -> Result<String, String> {
-    let text = config::read(file).map_err(|problem| problem.in_file(&file.display().to_string()))?;
+    let text = gogate_config::read(file).map_err(|problem| problem.in_file(&file.display().to_string()))?;
     let root: Value = serde_json::from_str(without_mark(&text)).unwrap_or_default();
     if !root.is_object() || root.get("kty").is_some() {
         return Ok(text);

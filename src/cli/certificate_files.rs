@@ -1,10 +1,10 @@
 //! Validates a document's certificates for `gogate check`.
 //!
 //! Each node reads its own copy of a certificate file, so a file that is missing on this machine is only a
-//! warning. `config::check` has already validated the inline certificates.
+//! warning. `gogate_config::check` has already validated the inline certificates.
 
-use crate::config::{
-    self, Problem,
+use gogate_config::{
+    Problem,
     certificates::ValidatedCertificate,
     document::{Certificate, Document, HostPattern},
 };
@@ -25,7 +25,7 @@ pub(super) fn validate(document: &Document) -> (Vec<Problem>, Vec<Problem>) {
             Certificate::Inline { cert, key } => Ok((cert.clone(), key.0.clone())),
             Certificate::Files { cert, key } => [cert, key]
                 .map(|file| {
-                    config::read(file).map_err(|problem| problem.in_file(&file.display().to_string()))
+                    gogate_config::read(file).map_err(|problem| problem.in_file(&file.display().to_string()))
                 })
                 .into_iter()
                 .collect::<Result<Vec<_>, _>>()
@@ -83,8 +83,9 @@ mod tests {
         time::{Duration, SystemTime},
     };
 
+    use gogate_config::check::document;
+
     use super::*;
-    use crate::config::check::document;
 
     #[test]
     fn mismatched_keys_missing_files_expiry_and_uncovered_hosts_are_reported() {

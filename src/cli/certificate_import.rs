@@ -8,6 +8,7 @@ use std::{
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use gogate_api as api;
+use gogate_config::{certificates::ValidatedCertificate, pem};
 use http::Method;
 use serde_json::{Value, json};
 
@@ -17,7 +18,6 @@ use super::{
     fetch::parse,
     output::{Table, show},
 };
-use crate::config::{self, certificates::ValidatedCertificate, pem};
 
 /// Maximum directory depth to search. Caddy needs three levels (`certificates/CA/HOST`).
 const DIRECTORY_DEPTH_MAX: usize = 3;
@@ -135,7 +135,7 @@ fn scan_directory(folder: &Path, depth: usize) -> Result<Vec<ImportCandidate>, S
 }
 
 fn read_text_file(file: &Path) -> Result<String, String> {
-    config::read(file).map_err(|problem| problem.in_file(&file.display().to_string()))
+    gogate_config::read(file).map_err(|problem| problem.in_file(&file.display().to_string()))
 }
 
 fn io_error_message(path: &Path, error: &std::io::Error) -> String {

@@ -5,14 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gogate_api as api;
-use serde_json::{Map, Value, json};
-
-use super::{client::Client, fetch::get};
-use crate::config::{
-    self,
+use gogate_config::{
     document::{Action, Document, FileSource, Route, declared_name},
     problem::nearest,
 };
+use serde_json::{Map, Value, json};
+
+use super::{client::Client, fetch::get};
 
 /// The document sections that contain named entries, as `(plural, singular)`.
 const DOCUMENT_SECTIONS: [(&str, &str); 7] = [
@@ -36,7 +35,7 @@ impl RedactedDocument {
     /// mapping.
     pub(super) fn parse(text: &str) -> Option<Self> {
         // Merging an empty patch converts the YAML to JSON.
-        let json = config::merge(&config::redact(text), &json!({})).ok()?;
+        let json = gogate_config::merge(&gogate_config::redact(text), &json!({})).ok()?;
         match serde_json::from_str(&json).ok()? {
             Value::Object(sections) => Some(Self(sections)),
             _ => None,

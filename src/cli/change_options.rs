@@ -3,12 +3,12 @@
 use std::io::{self, IsTerminal};
 
 use clap::Args;
+use gogate_config::named_parts::sweeping_removals;
 
 use super::{
     CliError,
     client::{Call, encode},
 };
-use crate::config::named_parts::sweeping_removals;
 
 #[derive(Args, Default)]
 pub(super) struct ChangeOptions {

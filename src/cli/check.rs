@@ -9,22 +9,20 @@ use std::{
 };
 
 use clap::Args;
+use gogate_config::{
+    Kind, Problem,
+    document::Document,
+    named_file,
+    named_parts::{Rights, refuse_empty, replace_part, truncation},
+    permissions,
+    problem::FileKey,
+    variables::Variables,
+};
+use gogate_proxy::find_auth_bypasses;
 
 use super::{
     CliError, certificate_files,
     document_file::{self, VariableOptions, parse_part_name},
-};
-use crate::{
-    config::{
-        self, Kind, Problem,
-        document::Document,
-        named_file,
-        named_parts::{Rights, refuse_empty, replace_part, truncation},
-        permissions,
-        problem::FileKey,
-        variables::Variables,
-    },
-    proxy::find_auth_bypasses,
 };
 
 /// The one-line summary of a valid file, and its warnings.
@@ -62,8 +60,10 @@ impl Check {
         let mut rest: Option<String> = None;
         for (number, file) in (1..).zip(&self.with) {
             let combined = document_file::read(file, variables).and_then(|text| {
-                let text = config::with_stand_ins(&text);
-                let Some(rest) = rest.take() else { return config::check::lone_part(&text).map(|_| text) };
+                let text = gogate_config::with_stand_ins(&text);
+                let Some(rest) = rest.take() else {
+                    return gogate_config::check::lone_part(&text).map(|_| text);
+                };
                 let merged = replace_part(&rest, &format!("with-{number}"), &text, &Rights::All)?;
                 Ok(merged.map_or(rest, |(whole, _)| whole))
             });
@@ -79,13 +79,13 @@ fn check_part(text: &str, part: &str, rest: Option<&str>) -> Result<CheckReport,
         Some(rest) => {
             refuse_empty(text).map_err(|problem| vec![problem])?;
             let merged = replace_part(rest, part, text, &Rights::All)?;
-            let mut warnings = config::check::own_warnings(text);
+            let mut warnings = gogate_config::check::own_warnings(text);
             warnings.extend(merged.iter().flat_map(|(_, document)| find_auth_bypasses(document)));
             warnings
         }
         None => {
-            config::named_parts::check_ownership(part, text)?;
-            config::check::lone_part(text)?
+            gogate_config::named_parts::check_ownership(part, text)?;
+            gogate_config::check::lone_part(text)?
         }
     };
     warnings.extend(truncation(text).into_iter().chain(unreadable_file_warnings(text)));
@@ -130,9 +130,9 @@ fn print_report(
 }
 
 fn check_file(file: &Path, text: &str) -> Result<CheckReport, Vec<Problem>> {
-    match config::kind(text) {
+    match gogate_config::kind(text) {
         Kind::Document => {
-            let (document, mut warnings) = config::check::document_and_warnings(text)?;
+            let (document, mut warnings) = gogate_config::check::document_and_warnings(text)?;
             warnings.extend(find_auth_bypasses(&document));
             let (problems, more) = certificate_files::validate(&document);
             warnings.extend(more);
@@ -142,9 +142,9 @@ fn check_file(file: &Path, text: &str) -> Result<CheckReport, Vec<Problem>> {
             if problems.is_empty() { Ok((summarize_document(&document), warnings)) } else { Err(problems) }
         }
         Kind::NodeFile => {
-            config::node_file::check(text).map(|warnings| ("a valid node file".to_owned(), warnings))
+            gogate_config::node_file::check(text).map(|warnings| ("a valid node file".to_owned(), warnings))
         }
-        Kind::Tokens => config::tokens::parse(text).map(|tokens| {
+        Kind::Tokens => gogate_config::tokens::parse(text).map(|tokens| {
             let open = permissions::open_file(file);
             let empty = tokens.is_empty().then(|| "there is no token in it, so none is accepted".to_owned());
             let warnings = open.into_iter().chain(empty).map(|problem| Problem::general(problem, None));
@@ -163,8 +163,8 @@ fn unreadable_file_warnings(text: &str) -> impl Iterator<Item = Problem> {
         key.path.starts_with("certificates.") && !key.path.contains(".acme.")
             || key.path.ends_with(".dns.command")
     };
-    config::check::files(text).into_iter().filter(move |key| !is_skipped(key)).filter_map(|key| {
-        let error = named_file::read(&key.file, config::TEXT_BYTES_MAX as u64).err()?;
+    gogate_config::check::files(text).into_iter().filter(move |key| !is_skipped(key)).filter_map(|key| {
+        let error = named_file::read(&key.file, gogate_config::TEXT_BYTES_MAX as u64).err()?;
         let advice =
             (error.kind() == io::ErrorKind::NotFound).then(|| "every node needs its own copy".into());
         Some(Problem::at(key.place, &key.path, format!("{}: {error}", key.file.display()), advice))
@@ -207,8 +207,9 @@ mod tests {
         os::unix::fs::PermissionsExt,
     };
 
+    use gogate_config::check::EXAMPLE;
+
     use super::*;
-    use crate::config::check::EXAMPLE;
 
     /// Runs `gogate check` on a file with this content, and asserts the output and the exit status.
     fn assert_check_output(content: &[u8], expected: &str, valid: bool) {

@@ -4,6 +4,8 @@ use std::{collections::BTreeMap, io::Write, path::PathBuf, process::Command, tim
 
 use clap::Subcommand;
 use gogate_api as api;
+use gogate_config::named_parts::{DEFAULT_PART, has_named_parts, truncation};
+use gogate_proxy::find_auth_bypasses;
 use http::{Method, header};
 use serde_json::{Value, json};
 
@@ -18,13 +20,6 @@ use super::{
     impact,
     output::{Table, or_dash, print, printable, show, text_or_dash},
     trial::{self, Confirm, TrialOptions},
-};
-use crate::{
-    config::{
-        self,
-        named_parts::{DEFAULT_PART, has_named_parts, truncation},
-    },
-    proxy::find_auth_bypasses,
 };
 
 /// Maximum number of attempts for a change that keeps conflicting with concurrent changes.
@@ -147,7 +142,7 @@ impl Config {
                     return print(&text);
                 }
                 // Merging an empty patch converts the YAML to JSON.
-                let json = config::merge(&text, &json!({}));
+                let json = gogate_config::merge(&text, &json!({}));
                 print(&json.map_err(|problem| CliError::Failed(problem.message()))?)
             }
             Self::Apply { file, dry_run, if_version, part, options } => {
@@ -174,7 +169,7 @@ impl Config {
             ),
             Self::Diff(diff) => diff.run(client).await,
             Self::Edit => edit(client, output, environment).await,
-            Self::Schema => print(&format!("{:#}\n", config::check::schema())),
+            Self::Schema => print(&format!("{:#}\n", gogate_config::check::schema())),
             Self::Log { part, stale } => print_version_history(client, output, part.as_deref(), stale).await,
             Self::Status => {
                 let (status, value) =
@@ -328,10 +323,11 @@ async fn apply(
     let current = fetch::text(client, &get_document_call(part, None, false, true)).await.unwrap_or_default();
     let before = Some(&*current).filter(|text| !text.is_empty()).and_then(RedactedDocument::parse);
     let name = file.display().to_string();
-    let warn =
-        |warning: config::Problem| eprintln!("{}: warning: {}", warning.place_in(&name), warning.message());
+    let warn = |warning: gogate_config::Problem| {
+        eprintln!("{}: warning: {}", warning.place_in(&name), warning.message())
+    };
     truncation(&content).into_iter().for_each(warn);
-    if let Ok((document, mut warnings)) = config::check::document_and_warnings(&content) {
+    if let Ok((document, mut warnings)) = gogate_config::check::document_and_warnings(&content) {
         warnings.extend(find_auth_bypasses(&document));
         warnings.extend(document_file::short_secret_file_warnings(&document));
         warnings.into_iter().for_each(warn);
@@ -342,7 +338,7 @@ async fn apply(
         }
     } else {
         // A part may be valid only together with the other parts, which the node checks.
-        config::check::own_warnings(&content).into_iter().for_each(warn);
+        gogate_config::check::own_warnings(&content).into_iter().for_each(warn);
     }
     options.change.confirm_removals(&current, &content, dry_run)?;
     let changes =

@@ -2,6 +2,10 @@
 
 use clap::Args;
 use gogate_api as api;
+use gogate_config::{
+    named_parts::{DEFAULT_PART, Entries, has_named_parts, keep_parts},
+    variables::Variables,
+};
 
 use super::{
     CliError,
@@ -9,11 +13,6 @@ use super::{
     document_file::{self, VariableOptions, parse_part_name},
     fetch, impact,
     output::print,
-};
-use crate::config::{
-    self,
-    named_parts::{DEFAULT_PART, Entries, has_named_parts, keep_parts},
-    variables::Variables,
 };
 
 #[derive(Args)]
@@ -73,7 +72,7 @@ impl Diff {
             eprintln!("note: inline secrets were not compared, because that requires the role admin");
         }
         let [old, new] = &sides;
-        let difference = config::diff_documents((&old.label, &old.text), (&new.label, &new.text));
+        let difference = gogate_config::diff_documents((&old.label, &old.text), (&new.label, &new.text));
         print(&difference.map_err(|problem| CliError::Failed(problem.to_string()))?)?;
         print(&impact)
     }
@@ -87,7 +86,7 @@ impl Diff {
         if let Some(file) = argument.filter(|_| !is_version(argument)) {
             let failed = |problems: &[_]| document_file::failure(file.as_ref(), problems);
             let text = document_file::read(file.as_ref(), variables).map_err(|problems| failed(&problems))?;
-            config::yaml::parse(&text).map_err(|problem| failed(&[problem]))?;
+            gogate_config::yaml::parse(&text).map_err(|problem| failed(&[problem]))?;
             return Ok(Side { label: file.to_owned(), text, is_version: false });
         }
         let version = argument.map(|version| format!("&version={version}")).unwrap_or_default();
@@ -133,5 +132,5 @@ impl Diff {
 }
 
 fn has_redacted_secrets(text: &str) -> bool {
-    !config::unrestorable_marks(text, "").is_empty()
+    !gogate_config::unrestorable_marks(text, "").is_empty()
 }

@@ -4,6 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use gogate_api as api;
+use gogate_config::document::{HOW_TO_HASH_A_KEY, sha256_hash};
 use http::Method;
 use serde_json::json;
 
@@ -15,7 +16,6 @@ use super::{
     fetch::{fetch, fetch_pages, get},
     output::{self, Table, or_dash, show, text_or_dash},
 };
-use crate::config::document::{HOW_TO_HASH_A_KEY, sha256_hash};
 
 #[derive(Subcommand)]
 pub(super) enum Consumer {

@@ -8,6 +8,12 @@ use std::{
 };
 
 use gogate_api as api;
+use gogate_config::{
+    Problem,
+    document::{HOW_TO_HASH_A_KEY, sha256_hash},
+    read_argument, sha256_hex,
+    yaml::{self, Node, Style, Value},
+};
 use http::Method;
 use serde_json::json;
 
@@ -16,12 +22,6 @@ use super::{
     client::{Call, Client},
     fetch::fetch,
     output::{Table, printable, show},
-};
-use crate::config::{
-    Problem,
-    document::{HOW_TO_HASH_A_KEY, sha256_hash},
-    read_argument, sha256_hex,
-    yaml::{self, Node, Style, Value},
 };
 
 /// The keys of a Kong consumer that are imported or have no effect on requests.

@@ -17,6 +17,7 @@ use std::{
 
 use clap::Args;
 use gogate_api as api;
+use gogate_config::{check, node_file};
 use http::StatusCode;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{process::Command, sync::mpsc, time::Instant};
@@ -27,7 +28,6 @@ use super::{
     fetch,
     stop::StopSignal,
 };
-use crate::config::{check, node_file};
 
 /// Preferred ports. If a port is in use, the next free port is chosen.
 const WEB_PORT: u16 = 8081;

@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-
-use super::CliError;
-use crate::config::{
-    self, Problem,
+use gogate_config::{
+    Problem,
     document::{Document, JwtKeys, PolicyKind},
     jose, named_file,
     variables::{self, Variables},
 };
+
+use super::CliError;
 
 /// The options that supply values for `${var:NAME}`.
 #[derive(Args, Default)]
@@ -27,7 +27,7 @@ impl VariableOptions {
     pub(super) fn load(&self) -> Result<Variables, CliError> {
         let mut values = Variables::new();
         for file in &self.variable_files {
-            let read = config::read(file).and_then(|text| variables::parse_file(&text));
+            let read = gogate_config::read(file).and_then(|text| variables::parse_file(&text));
             values.extend(read.map_err(|problem| failure(file, &[problem]))?);
         }
         values.extend(self.assignments.iter().cloned());
@@ -37,7 +37,7 @@ impl VariableOptions {
 
 /// Reads `file`, or standard input for `-`, and fills in its variables.
 pub(super) fn read(file: &Path, values: &Variables) -> Result<String, Vec<Problem>> {
-    let text = config::read_argument(file).map_err(|problem| vec![problem])?;
+    let text = gogate_config::read_argument(file).map_err(|problem| vec![problem])?;
     Ok(variables::substitute(&text, values)?.into_owned())
 }
 
@@ -54,7 +54,7 @@ pub(super) fn short_secret_file_warnings(document: &Document) -> Vec<Problem> {
         .filter_map(|(name, kind)| {
             let PolicyKind::Jwt(jwt) = kind else { return None };
             let JwtKeys::SecretFile(file) = &jwt.keys else { return None };
-            let (secret, _) = named_file::read(file, config::TEXT_BYTES_MAX as u64).ok()?;
+            let (secret, _) = named_file::read(file, gogate_config::TEXT_BYTES_MAX as u64).ok()?;
             let (problem, suggestion) =
                 jose::check_secret_length(secret.trim_end(), &jwt.algorithms).err()?;
             Some(Problem {
@@ -66,5 +66,5 @@ pub(super) fn short_secret_file_warnings(document: &Document) -> Vec<Problem> {
 }
 
 pub(super) fn parse_part_name(name: &str) -> Result<String, &'static str> {
-    config::check_name(name).map(|()| name.to_owned())
+    gogate_config::check_name(name).map(|()| name.to_owned())
 }

@@ -1,6 +1,7 @@
 //! Shows the effect of a document on recent requests, for `gogate config apply` and `gogate config diff`.
 
 use gogate_api as api;
+use gogate_config::named_parts::{DEFAULT_PART, has_named_parts};
 use http::{HeaderName, Method, header};
 
 use super::{
@@ -8,7 +9,6 @@ use super::{
     fetch::fetch,
     output::printable,
 };
-use crate::config::named_parts::{DEFAULT_PART, has_named_parts};
 
 /// Maximum number of differences that are printed. `--output json` has all of them.
 const PRINTED_CHANGES_MAX: usize = 10;

@@ -7,12 +7,9 @@ use std::{
 };
 
 use clap::Args;
+use gogate_import::{Format, Source, translate};
 
 use super::{CliError, output};
-use crate::{
-    config,
-    import::{Format, Source, translate},
-};
 
 /// The maximum number of files that one glob pattern expands to.
 const GLOB_MATCHES_MAX: usize = 1000;
@@ -31,8 +28,8 @@ impl Import {
     pub(super) fn run(&self) -> Result<(), CliError> {
         let source = |file: &PathBuf| {
             let name = file.display().to_string();
-            let text =
-                config::read_argument(file).map_err(|problem| CliError::Failed(problem.in_file(&name)))?;
+            let text = gogate_config::read_argument(file)
+                .map_err(|problem| CliError::Failed(problem.in_file(&name)))?;
             // Report an unreadable `.env` here, because the translation would silently use default values.
             if matches!(self.format, Format::Caddy | Format::Compose) && file.with_file_name(".env").is_file()
             {
@@ -43,7 +40,7 @@ impl Import {
         let sources = self.files.iter().map(source).collect::<Result<Vec<Source>, CliError>>()?;
         let document = translate(self.format, &sources, &read_included_files).map_err(CliError::Failed)?;
         output::print(&document)?;
-        if let Err(problems) = config::check::document(&document) {
+        if let Err(problems) = gogate_config::check::document(&document) {
             // The exit code stays 0, because an imported document may need manual completion.
             let problems = problems.iter().map(|problem| problem.in_file("the document"));
             eprintln!("To be completed:\n{}", problems.collect::<Vec<_>>().join("\n"));
@@ -77,7 +74,7 @@ fn read_included_files(from: &str, pattern: &str) -> Result<Vec<Source>, String>
         }
         let source = |path: &PathBuf| {
             let name = path.display().to_string();
-            let text = config::read(path).map_err(|problem| problem.in_file(&name))?;
+            let text = gogate_config::read(path).map_err(|problem| problem.in_file(&name))?;
             Ok(Source { name, text })
         };
         return paths.iter().map(source).collect();

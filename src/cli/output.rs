@@ -132,7 +132,7 @@ pub(super) fn printable(text: &str) -> String {
 
 /// The time of day in UTC.
 pub(super) fn time_of_day() -> String {
-    let seconds = crate::clock::wall_clock_s() % 86_400;
+    let seconds = gogate_telemetry::clock::wall_clock_s() % 86_400;
     format!("{:02}:{:02}:{:02}Z", seconds / 3600, seconds / 60 % 60, seconds % 60)
 }
 

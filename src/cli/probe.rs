@@ -2,11 +2,13 @@
 
 use std::path::Path;
 
+use gogate_config::node_file;
+
 use super::{
     CliError, Environment,
     client::{Call, Client},
 };
-use crate::{config::node_file, node, tls};
+use crate::node;
 
 /// Returns a client for the node on this machine. Its admin address is found by loading the node's settings
 /// from `environment`.
@@ -23,7 +25,7 @@ pub(super) fn local_node_client(environment: &Environment) -> Result<Client, Cli
     }
     // Skip TLS certificate verification, because the node's certificate covers only its external name. No
     // secret is sent.
-    let tls = tls::for_service(false, None, None, &["http/1.1"]);
+    let tls = gogate_tls::for_service(false, None, None, &["http/1.1"]);
     Ok(Client::with_tls([url], None, tls.map_err(|(problem, _)| CliError::Failed(problem))?)?)
 }
 

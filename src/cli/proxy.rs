@@ -12,13 +12,13 @@ use std::{
 };
 
 use clap::Args;
-use serde_json::{Value, json};
-
-use super::{CliError, Environment, output, serve};
-use crate::config::{
+use gogate_config::{
     check,
     document::{Certificate, Directory},
 };
+use serde_json::{Value, json};
+
+use super::{CliError, Environment, output, serve};
 
 #[derive(Args)]
 pub(super) struct Proxy {
@@ -169,7 +169,7 @@ impl Proxy {
                 "http" | "https" | "address" => "--https",
                 _ => "--from",
             };
-            let line = |problem: &crate::config::Problem| {
+            let line = |problem: &gogate_config::Problem| {
                 problem.message().replacen(&problem.path, flag(&problem.path), 1)
             };
             CliError::Usage(problems.iter().map(line).collect::<Vec<_>>().join("\n"))

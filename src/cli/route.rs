@@ -2,6 +2,7 @@
 
 use clap::Subcommand;
 use gogate_api as api;
+use gogate_config::problem::nearest;
 use serde_json::Value;
 
 use super::{
@@ -10,7 +11,6 @@ use super::{
     fetch::fetch,
     output::{Table, cell, printable, show, text_or_dash},
 };
-use crate::config::problem::nearest;
 
 #[derive(Subcommand)]
 pub(super) enum Route {

@@ -109,7 +109,7 @@ impl Sample {
             }
         }
         let address = self.advertise.unwrap_or_else(|| local.to_string());
-        let ttl = crate::config::parse_duration(&self.ttl);
+        let ttl = gogate_config::parse_duration(&self.ttl);
         let ttl = ttl.map_err(|_| {
             CliError::Usage(format!("--ttl {} is not a duration: use a value such as 10s", self.ttl))
         })?;

@@ -16,7 +16,6 @@ use super::{
     fetch::fetch,
     output::{Table, or_dash, print, printable, show, text_or_dash},
 };
-use crate::config;
 
 /// A node responds only when all nodes have compiled the document with the new value.
 const SET_TIMEOUT: Duration = Duration::from_secs(25);
@@ -77,8 +76,8 @@ fn read_value(file: Option<PathBuf>) -> Result<String, CliError> {
         );
     }
     let source = file.as_ref().map_or_else(|| "standard input".to_owned(), |file| file.display().to_string());
-    config::read_argument(&file.unwrap_or_else(|| "-".into()))
-        .and_then(|text| config::references::parse_secret_value(text.as_bytes()))
+    gogate_config::read_argument(&file.unwrap_or_else(|| "-".into()))
+        .and_then(|text| gogate_config::references::parse_secret_value(text.as_bytes()))
         .map(|secret| secret.0)
         .map_err(|problem| CliError::Failed(problem.in_file(&source)))
 }

@@ -3,14 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use gogate_config::{node::NodeConfig, node_file};
+use gogate_http::takeover::Binary;
 
 use super::{CliError, Environment};
-use crate::{
-    config::{node::NodeConfig, node_file},
-    node,
-    takeover::Binary,
-    telemetry,
-};
+use crate::node;
 
 #[derive(Args)]
 pub(super) struct Serve {
@@ -63,7 +60,7 @@ pub(super) fn load(
 
 /// Starts logging and runs a node with [`node::run`] until it exits.
 pub(super) fn run(config: NodeConfig, takes_over: bool, binary: Option<Binary>) -> Result<(), CliError> {
-    let log = telemetry::start(&config.log).map_err(CliError::Failed)?;
+    let log = gogate_telemetry::start(&config.log).map_err(CliError::Failed)?;
     if config.insecure {
         tracing::warn!("--insecure: anyone who reaches the admin or the peer address can change everything");
     }

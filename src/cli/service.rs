@@ -219,7 +219,7 @@ impl Register {
         let Self { name, address, id, ttl, weight, tag, meta, keep: _ } = self;
         let mut instance = Instance { weight, tags: tag, ..Instance::new(name, address) };
         instance.id = id.unwrap_or(instance.id);
-        instance.ttl = crate::config::parse_duration(&ttl).map_err(|_| {
+        instance.ttl = gogate_config::parse_duration(&ttl).map_err(|_| {
             CliError::Usage(format!("--ttl {ttl} is not a duration: use a value such as 30s"))
         })?;
         for pair in meta {

@@ -7,6 +7,7 @@ use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use gogate_api as api;
+use gogate_proxy::site::pack::PackEncoder;
 use http::{Method, header};
 use serde_json::{Value, json};
 
@@ -20,7 +21,6 @@ use super::{
     fetch::fetch,
     output::{Table, show},
 };
-use crate::site::pack::PackEncoder;
 
 /// The client waits longer than the node, so that it receives the node's error.
 const SERVER_TIMEOUT: &str = "60s";

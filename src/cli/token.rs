@@ -8,16 +8,16 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use clap::{Args, Subcommand};
+use gogate_config::{
+    check_name, sha256_hex,
+    tokens::{self, Credential, Proof, ServicePattern},
+};
 use serde_json::json;
 
 use super::{
     CliError, Environment, Format,
     document_file::failure,
     output::{Table, cell, print, replace, show, text_or_dash},
-};
-use crate::config::{
-    self, check_name, sha256_hex,
-    tokens::{self, Credential, Proof, ServicePattern},
 };
 
 /// Prefix that lets users and secret scanners recognize a gogate token.
@@ -91,7 +91,7 @@ impl TokensFile {
 }
 
 fn read_tokens(file: &Path) -> Result<(String, Vec<Credential>), CliError> {
-    let text = config::read(file).map_err(|problem| {
+    let text = gogate_config::read(file).map_err(|problem| {
         CliError::Failed(format!(
             "{}: {problem}; name the nodes' `admin.tokens_file` with --file",
             file.display()
@@ -129,7 +129,7 @@ fn revoke(file: &Path, name: &str) -> Result<(), CliError> {
     if credentials.iter().all(|credential| credential.name != name) {
         return Err(failed(format!("there is no token `{name}`: see `gogate token list`")));
     }
-    let text = config::remove_token(&text, name).map_err(|problem| failure(file, &[problem]))?;
+    let text = gogate_config::remove_token(&text, name).map_err(|problem| failure(file, &[problem]))?;
     replace_tokens_file(file, &text).map_err(|error| failed(error.to_string()))?;
     if credentials.len() == 1 {
         eprintln!("warning: no token is left; `gogate token new --file {}` adds one", file.display());

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use gogate_api as api;
+use gogate_config::{format_duration, parse_duration};
 use http::Method;
 use serde_json::Value;
 
@@ -13,7 +14,6 @@ use super::{
     fetch::{fetch, get, parse},
     output::{Table, or_dash, print, printable, show, text_or_dash},
 };
-use crate::config::{format_duration, parse_duration};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -3,18 +3,16 @@
 use std::{io, net::TcpListener, sync::Arc};
 
 use arc_swap::ArcSwap;
+use gogate_admin::{
+    auth::Access,
+    context::{Context, SharedStartupState, Start},
+    server::connection::{Serves, serve},
+};
+use gogate_control::watch::Watches;
 use tokio::sync::{mpsc, watch};
 use tokio_rustls::rustls::ServerConfig;
 
 use super::components::Components;
-use crate::control::{
-    admin::{
-        auth::Access,
-        connection::{Serves, serve},
-        context::{Context, SharedStartupState, Start},
-    },
-    watch::Watches,
-};
 
 pub(super) struct AdminApi {
     /// The startup progress that the API reports until the node has joined its cluster.

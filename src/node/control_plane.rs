@@ -2,7 +2,40 @@
 
 use std::{io, sync::Arc, time::Duration};
 
+use gogate_admin::{
+    consul,
+    context::Context,
+    credentials::{self, WatchedCredentialFiles},
+    login::AdminLogin,
+    part_versions::PartVersions,
+    redacted::RedactedConfigCache,
+    reload_problems::ReloadProblems,
+    views::Views,
+};
 use gogate_cluster::{BUILD, Changes, Cluster, Metering, state::State};
+use gogate_config::node::NodeConfig;
+use gogate_control::{
+    cache_purges,
+    catch_up::CatchUp,
+    certificates::{Certificates, leader::Leader},
+    drain::Drain,
+    heartbeats,
+    limits::{
+        leases::{FirstLeases, LeaseKeeper},
+        owners,
+    },
+    observation::Observer,
+    publish::Publisher,
+    published::ActiveConfigStatus,
+    rollouts,
+    secrets::{self, KeyFiles, Secrets, tickets},
+    sessions,
+    sites::{self, Sites},
+    sources::{Sources, docker::derived::DerivedRoutes},
+    watch::Watches,
+};
+use gogate_http::takeover::{Predecessor, Sockets};
+use gogate_proxy::Proxy;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{Notify, mpsc, watch},
@@ -10,37 +43,6 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{admin_api::AdminApi, components::Components};
-use crate::{
-    config::node::NodeConfig,
-    control::{
-        admin::{
-            context::Context, login::AdminLogin, part_versions::PartVersions, redacted::RedactedConfigCache,
-            views::Views,
-        },
-        cache_purges,
-        catch_up::CatchUp,
-        certificates::{Certificates, leader::Leader},
-        consul,
-        credentials::{self, WatchedCredentialFiles},
-        drain::Drain,
-        heartbeats,
-        limits::{
-            leases::{FirstLeases, LeaseKeeper},
-            owners,
-        },
-        observation::Observer,
-        publish::{ActiveConfigStatus, Publisher},
-        reload_problems::ReloadProblems,
-        rollouts,
-        secrets::{self, KeyFiles, Secrets, tickets},
-        sessions,
-        sites::{self, Sites},
-        sources::{Sources, docker::derived::DerivedRoutes},
-        watch::Watches,
-    },
-    proxy::Proxy,
-    takeover::{Predecessor, Sockets},
-};
 
 /// Interval and timeout of the quorum check.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -155,7 +157,7 @@ impl ControlPlane {
         components.start("leases", keeper.run());
         components.start("owners", owners::ask_owners(cluster.clone(), proxy.clone(), questions));
         components.start("keys", owners::share_keys(cluster.clone(), proxy.clone(), has_budgets));
-        crate::control::endpoint_use::serve(&cluster, proxy.clone());
+        gogate_control::endpoint_use::serve(&cluster, proxy.clone());
         let (heartbeats, forwarder) = heartbeats::channel();
         components.start("heartbeats", forwarder.run(cluster.clone()));
         components

@@ -3,25 +3,20 @@
 use std::{path::Path, sync::Arc};
 
 use arc_swap::ArcSwap;
+use gogate_admin::{
+    auth::Access,
+    credentials::{self, WatchedCredentialFiles},
+    hosts::{self, Hosts},
+    login::AdminLogin,
+};
 use gogate_cluster::{PeerSecret, PeerTls};
+use gogate_config::node::NodeConfig;
+use gogate_control::secrets::{KeyFiles, KeySource};
+use gogate_proxy::Proxy;
 use tokio_rustls::rustls::ServerConfig;
 use tracing::warn;
 
 use super::error::NodeError;
-use crate::{
-    config::node::NodeConfig,
-    control::{
-        admin::{
-            auth::Access,
-            hosts::{self, Hosts},
-            login::AdminLogin,
-        },
-        credentials::{self, WatchedCredentialFiles},
-        secrets::{KeyFiles, KeySource},
-    },
-    proxy::Proxy,
-    tls,
-};
 
 pub(super) struct Credentials {
     pub(super) access: Arc<Access>,
@@ -50,8 +45,9 @@ pub(super) fn enable_admin_login(
 /// Loads the CAs with which the admin API verifies its open connections again, and returns their watcher.
 fn watch_client_cas(file: &Path, access: Arc<Access>) -> Result<WatchedCredentialFiles, String> {
     let path = file.to_owned();
-    let load =
-        move || tls::optional_client_cas(&path).map(|cas| access.client_cas.store(Some(Arc::new(cas))));
+    let load = move || {
+        gogate_tls::optional_client_cas(&path).map(|cas| access.client_cas.store(Some(Arc::new(cas))))
+    };
     load()?;
     Ok(WatchedCredentialFiles::new("admin.tls.client_ca", vec![file.to_owned()], load))
 }

@@ -7,6 +7,9 @@ use std::{
     time::Duration,
 };
 
+use gogate_admin::consul::dns;
+use gogate_config::node::NodeConfig;
+use gogate_http::takeover::Sockets;
 use tokio::{
     net::lookup_host,
     time::{sleep, timeout},
@@ -14,7 +17,6 @@ use tokio::{
 use tracing::warn;
 
 use super::error::NodeError;
-use crate::{config::node::NodeConfig, control::consul::dns, takeover::Sockets};
 
 /// Timeout for resolving the host name of a peer.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);

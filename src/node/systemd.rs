@@ -2,11 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
+use gogate_admin::context::SharedStartupState;
+use gogate_control::published::ActiveConfigStatus;
 use sd_notify::NotifyState;
 use tokio::time::sleep;
 use tracing::warn;
-
-use crate::control::{admin::context::SharedStartupState, publish::ActiveConfigStatus};
 
 /// The interval at which systemd receives the progress of a node that is catching up.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);

@@ -20,22 +20,26 @@ struct ModuleImports {
     reexported: Vec<String>,
 }
 
-/// The layers (directories) of `src/proxy`, lowest first.
-const LAYERS: [&str; 14] = [
-    "worker",
-    "net",
-    "framing",
-    "limiter",
-    "head",
-    "cache",
-    "policy",
-    "upstream",
-    "files",
-    "routing",
-    "exchange",
-    "downstream",
-    "listeners",
-    "reports",
+/// The source directories of the data plane, each with its layers, lowest first.
+const LAYERS: [(&str, &[&str]); 2] = [
+    ("crates/http/src", &["takeover", "worker", "net", "framing", "head"]),
+    (
+        "crates/proxy/src",
+        &[
+            "reloading",
+            "site",
+            "limiter",
+            "cache",
+            "policy",
+            "upstream",
+            "files",
+            "routing",
+            "exchange",
+            "downstream",
+            "listeners",
+            "reports",
+        ],
+    ),
 ];
 
 #[test]
@@ -51,24 +55,23 @@ fn modules_have_no_import_cycles() {
 
 #[test]
 fn each_layer_of_the_data_plane_uses_only_those_below() {
-    let layer = |module: &str| {
-        let folder = module.strip_prefix("proxy::")?.split("::").next()?;
-        Some(
-            LAYERS
-                .iter()
-                .position(|layer| *layer == folder)
-                .unwrap_or_else(|| panic!("{folder} is not listed in LAYERS")),
-        )
-    };
-    let broken: Vec<String> = module_import_graph(&root().join("src"))
-        .iter()
-        .flat_map(|(module, imports)| imports.iter().map(move |import| (module, import)))
-        .filter(|(module, import)| {
-            layer(module).is_some_and(|own| layer(import).is_some_and(|other| other > own))
-        })
-        .map(|(module, import)| format!("{module} uses {import}"))
-        .collect();
-    assert!(broken.is_empty(), "{}", broken.join("\n"));
+    for (sources, layers) in LAYERS {
+        // The crate's root has an empty name, and belongs to no layer.
+        let layer = |module: &str| {
+            let directory = module.split("::").next().filter(|name| !name.is_empty())?;
+            let position = layers.iter().position(|layer| *layer == directory);
+            Some(position.unwrap_or_else(|| panic!("{sources}/{directory} is not listed in LAYERS")))
+        };
+        let broken: Vec<String> = module_import_graph(&root().join(sources))
+            .iter()
+            .flat_map(|(module, imports)| imports.iter().map(move |import| (module, import)))
+            .filter(|(module, import)| {
+                layer(module).is_some_and(|own| layer(import).is_some_and(|other| other > own))
+            })
+            .map(|(module, import)| format!("{sources}: {module} uses {import}"))
+            .collect();
+        assert!(broken.is_empty(), "{}", broken.join("\n"));
+    }
 }
 
 #[test]

@@ -53,7 +53,7 @@ fn documented_metrics_and_reasons_match_the_source() {
     let found = |pattern: &str, text: &'static str| -> BTreeSet<&str> {
         Regex::new(pattern).unwrap().captures_iter(text).map(|found| found.extract::<1>().1[0]).collect()
     };
-    let names = found(r#""(gogate_\w+)""#, include_str!("../../src/telemetry/metrics.rs"));
+    let names = found(r#""(gogate_\w+)""#, include_str!("../../crates/telemetry/src/metrics.rs"));
     assert!(names.len() > 30, "{names:?}");
     let documented = documented_metrics().into_keys().collect();
     let missing: Vec<_> = names.difference(&documented).collect();
@@ -61,7 +61,7 @@ fn documented_metrics_and_reasons_match_the_source() {
     assert!(
         missing.is_empty() && gone.is_empty(),
         "docs/metrics.md lacks {missing:?}: add rows `| `name{{labels}}` | type | meaning |`; \
-         src/telemetry/metrics.rs lacks {gone:?}: remove their rows"
+         crates/telemetry/src/metrics.rs lacks {gone:?}: remove their rows"
     );
     // Example queries may use the `_bucket`, `_sum` and `_count` series of a histogram.
     for name in found(r"(gogate_\w+)", METRICS_DOC) {
@@ -69,13 +69,14 @@ fn documented_metrics_and_reasons_match_the_source() {
         assert!(names.contains(family.unwrap_or(name)), "there is no {name}");
     }
 
-    let mut reasons = found(r#"row\(\s*\d+,\s*"(\w+)""#, include_str!("../../src/proxy/worker/error.rs"));
+    let mut reasons =
+        found(r#"row\(\s*\d+,\s*"(\w+)""#, include_str!("../../crates/http/src/worker/error.rs"));
     assert!(reasons.len() > 30, "{reasons:?}");
     // Also collect the rejection reason codes of connections that are closed without a response.
     for text in [
-        include_str!("../../src/proxy/downstream/permit.rs"),
-        include_str!("../../src/proxy/downstream/http2.rs"),
-        include_str!("../../src/proxy/downstream/http3/connection.rs"),
+        include_str!("../../crates/proxy/src/downstream/permit.rs"),
+        include_str!("../../crates/proxy/src/downstream/http2.rs"),
+        include_str!("../../crates/proxy/src/downstream/http3/connection.rs"),
     ] {
         reasons.extend(found(r#"const \w+_REASON: &str = "(\w+)""#, text));
     }

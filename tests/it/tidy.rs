@@ -1,4 +1,4 @@
-//! Checks the sources against the import rules of ARCHITECTURE.md, and checks the links in Markdown pages.
+//! Checks the rules of ARCHITECTURE.md that the boundaries of crates do not enforce, and the links in Markdown pages.
 
 use std::path::{Path, PathBuf};
 
@@ -9,10 +9,16 @@ pub(crate) const PACKAGE_SOURCES: &[&str] = &[
     "src",
     "client/src",
     "cluster/src",
+    "crates/admin/src",
     "crates/api/src",
     "crates/config/src",
     "crates/consumers/src",
+    "crates/control/src",
+    "crates/http/src",
     "crates/import/src",
+    "crates/proxy/src",
+    "crates/telemetry/src",
+    "crates/tls/src",
     "jepsen-lite/src",
 ];
 
@@ -27,30 +33,14 @@ struct ForbiddenTextRule {
     why: &'static str,
 }
 
+const METRIC_NAMES_REASON: &str = "a metric's name is spelled once, in crates/telemetry/src/metrics.rs";
+
 const RULES: &[ForbiddenTextRule] = &[
     ForbiddenTextRule {
-        text: "gogate_cluster",
-        under: "src",
-        except: &["src/control", "src/node", "src/node.rs", "src/lib.rs"],
-        why: "only node and control may use the cluster: requests are served while it is away",
-    },
-    ForbiddenTextRule {
-        text: "crate::control",
-        under: "src",
-        except: &["src/control", "src/node", "src/node.rs"],
-        why: "nothing below the control plane may know it",
-    },
-    ForbiddenTextRule {
         text: "import::",
-        under: "src/control",
-        except: &["src/control/sources/docker/translation.rs"],
+        under: "crates/control/src",
+        except: &["crates/control/src/sources/docker/translation.rs"],
         why: "labels are untrusted: one file decides what the translation gets to see",
-    },
-    ForbiddenTextRule {
-        text: "crate::node",
-        under: "src",
-        except: &["src/cli", "src/cli.rs"],
-        why: "the wiring is known to the command line alone",
     },
     ForbiddenTextRule {
         text: "openraft",
@@ -64,17 +54,16 @@ const RULES: &[ForbiddenTextRule] = &[
         except: &["cluster/src/storage"],
         why: "one folder absorbs a library's changes",
     },
+    ForbiddenTextRule { text: "\"gogate_", under: "src", except: &[], why: METRIC_NAMES_REASON },
     ForbiddenTextRule {
         text: "\"gogate_",
-        under: "src",
-        except: &["src/telemetry/metrics.rs"],
-        why: "a metric's name is spelled once, in telemetry/metrics.rs",
-    },
-    ForbiddenTextRule {
-        text: "gogate_cluster",
-        under: "jepsen-lite",
-        except: &[],
-        why: "what judges must not share the code that it judges",
+        under: "crates",
+        except: &[
+            "crates/telemetry/src/metrics.rs",
+            "crates/telemetry/src/log_filter.rs",
+            "crates/kubernetes",
+        ],
+        why: METRIC_NAMES_REASON,
     },
     ForbiddenTextRule {
         text: "env::var",

@@ -5,19 +5,17 @@
 //! may still be applied. Only the directive `audit=off` in `log.level` disables the log. Lines about
 //! unauthenticated and rate-limited calls are limited per address.
 
+use gogate_config::problem::shown;
 use http::{HeaderMap, StatusCode, request::Parts};
 
 use super::auth::{Access, Caller, Origin};
 use crate::{
-    config::problem::shown,
-    control::admin::{
-        call::Call,
-        response::{CONFIG_VERSION_HEADER, Response},
-    },
+    call::Call,
+    response::{CONFIG_VERSION_HEADER, Response},
 };
 
 /// The tracing target of audit log lines.
-const AUDIT_LOG_TARGET: &str = crate::telemetry::AUDIT;
+const AUDIT_LOG_TARGET: &str = gogate_telemetry::AUDIT;
 
 /// A response extension that names the affected resource for the audit log.
 #[derive(Debug, Clone)]

@@ -14,6 +14,12 @@ use std::{
 use arc_swap::{ArcSwap, ArcSwapOption};
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use gogate_cluster::state::Registrar;
+use gogate_config::{
+    problem::shown,
+    sha256,
+    tokens::{Credential, PartGrant, Proof, Role},
+};
+use gogate_tls::ClientCas;
 use http::{HeaderMap, HeaderName, Version, header};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -23,16 +29,8 @@ use super::{
     rate::{ChangeRate, RateKey},
 };
 use crate::{
-    config::{
-        problem::shown,
-        sha256,
-        tokens::{Credential, PartGrant, Proof, Role},
-    },
-    control::admin::{
-        error::ApiError,
-        login::{AdminLogin, SessionWatch},
-    },
-    tls::ClientCas,
+    error::ApiError,
+    login::{AdminLogin, SessionWatch},
 };
 
 /// Maximum number of distinct invalid tokens from one address within [`AUTH_FAILURE_WINDOW`]. A repeated token
@@ -91,7 +89,7 @@ pub struct Access {
     hosts: Hosts,
     login: OnceLock<Arc<AdminLogin>>,
     /// The current content of `admin.tls.client_ca`, with which open connections are verified again.
-    pub(crate) client_cas: ArcSwapOption<ClientCas>,
+    pub client_cas: ArcSwapOption<ClientCas>,
 }
 
 #[derive(Debug)]
@@ -151,7 +149,7 @@ impl Access {
     }
 
     /// Accepts the sessions of `login` in addition to the tokens file.
-    pub(crate) fn accept_sessions(&self, login: Arc<AdminLogin>) {
+    pub fn accept_sessions(&self, login: Arc<AdminLogin>) {
         self.login.get_or_init(|| login);
     }
 
@@ -560,10 +558,10 @@ impl fmt::Display for Caller {
 
 #[cfg(test)]
 mod tests {
+    use gogate_config::{sha256_hex, tokens};
     use http::HeaderValue;
 
     use super::*;
-    use crate::config::{sha256_hex, tokens};
 
     fn address(text: &str) -> IpAddr {
         text.parse().unwrap()

@@ -10,16 +10,15 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use gogate_config::{Problem, StrictJson, problem::shown};
+use gogate_http::worker::memory::memory_max;
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde_json::{Map, Value};
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::{error::ApiError, server::auth::RevocationWatch};
-use crate::{
-    config::{Problem, StrictJson, problem::shown},
-    proxy::memory_max,
-};
+use super::error::ApiError;
+use crate::auth::RevocationWatch;
 
 /// The body of an admin API request. Reading fails once the caller's credential is revoked.
 pub(crate) struct Incoming {

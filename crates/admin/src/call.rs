@@ -4,6 +4,7 @@
 use std::{borrow::Cow, pin::Pin, time::Duration};
 
 use bytes::Bytes;
+use gogate_config::{percent::decode_strict, tokens::Role};
 use http::{Method, request::Parts};
 use prost::Message;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
@@ -16,10 +17,9 @@ use super::{
     invocation::Invocation,
     query::{Parameter, Query},
     response::Response,
-    server::auth::Caller,
     trial_options::TrialOptions,
 };
-use crate::{config::percent::decode_strict, config::tokens::Role};
+use crate::auth::Caller;
 
 /// Maximum length in bytes of an id, a name, a tag, or a metadata key or value.
 pub(crate) const TEXT_BYTES_MAX: usize = 255;

@@ -3,6 +3,19 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use gogate_cluster::Cluster;
+use gogate_control::{
+    catch_up::CatchUp,
+    certificates::Certificates,
+    drain::Drain,
+    heartbeats::Heartbeats,
+    published::ActiveConfigStatus,
+    secrets::{Secrets, stored::StoredSecrets},
+    sites::Sites,
+    sources::dns::Discovery,
+    watch::Watches,
+};
+use gogate_proxy::Proxy;
+use gogate_telemetry::metrics;
 use prometheus::{IntCounterVec, Opts};
 use tokio::{
     sync::{
@@ -13,22 +26,7 @@ use tokio::{
 };
 
 use super::{login::AdminLogin, part_versions::PartVersions, redacted::RedactedConfigCache, views::Views};
-use crate::{
-    control::{
-        catch_up::CatchUp,
-        certificates::Certificates,
-        discovery::Discovery,
-        drain::Drain,
-        heartbeats::Heartbeats,
-        publish::ActiveConfigStatus,
-        reload_problems::ReloadProblems,
-        secrets::{Secrets, stored::StoredSecrets},
-        sites::Sites,
-        watch::Watches,
-    },
-    proxy::Proxy,
-    telemetry::metrics,
-};
+use crate::reload_problems::ReloadProblems;
 
 /// The node's components and caches that the admin API's handlers use.
 pub struct Context {
@@ -55,7 +53,7 @@ pub struct Context {
     /// The certificates that the cluster orders through ACME.
     pub certificates: Certificates,
     /// Single sign-on, if the node file has `admin.oidc`.
-    pub(crate) login: Option<Arc<AdminLogin>>,
+    pub login: Option<Arc<AdminLogin>>,
     /// Forwards the heartbeats of instances to the leader.
     pub heartbeats: Heartbeats,
     /// Distributes change events to this node's watchers.
@@ -65,15 +63,15 @@ pub struct Context {
     /// Becomes true once this node has applied all writes that were committed before it started.
     pub caught_up: Receiver<bool>,
     /// Decides whether this node may serve its replicated state.
-    pub(crate) catch_up: Arc<CatchUp>,
+    pub catch_up: Arc<CatchUp>,
     /// The time and result of the latest check whether another node runs the whole document. Health checks share
     /// it, because their callers need no token and must not cause a call to every node each.
-    pub(crate) peer_comparison: Mutex<Option<(Instant, bool)>>,
+    pub peer_comparison: Mutex<Option<(Instant, bool)>>,
     /// The reason why this node's gateway file is rejected, or an empty string if the file is accepted.
     /// `None` if the node has no gateway file.
     pub file_error: Option<Receiver<String>>,
     /// The files and JWKS URLs that this node could not reload.
-    pub(crate) reload_problems: Arc<ReloadProblems>,
+    pub reload_problems: Arc<ReloadProblems>,
     /// The cache of documents with their secrets redacted.
     pub redacted: RedactedConfigCache,
     /// Caches the change history of each named part of the gateway configuration.
@@ -104,10 +102,6 @@ pub struct Start {
 
 /// The startup state, shared by all admin connections.
 pub type SharedStartupState = Arc<Start>;
-
-/// A deprecated alias of [`SharedStartupState`].
-#[deprecated(since = "0.4.0", note = "renamed to `SharedStartupState`")]
-pub type Starting = SharedStartupState;
 
 /// Maximum time that calls wait while one process takes over from another.
 const TAKEOVER_WAIT_MAX: Duration = Duration::from_secs(10);

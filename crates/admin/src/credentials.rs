@@ -10,25 +10,22 @@ use std::{
 
 use arc_swap::ArcSwap;
 use gogate_cluster::{PeerSecret, PeerTls, certificate_is_for};
+use gogate_config::{
+    Problem,
+    named_file::{LOOK, stamp},
+    node::TlsFiles,
+    permissions,
+    saved_text::significant_lines,
+    tokens::{self, Credential, Proof},
+};
+use gogate_control::secrets::{KeyFiles, KeySource};
+use gogate_proxy::reloading::{FileState, ReloadStatus, ReloadTrigger, poll_on_blocking_thread};
+use gogate_tls::Clients;
 use tokio::signal::unix::Signal;
 use tokio_rustls::rustls::{ClientConfig, ServerConfig};
 use tracing::{error, info, warn};
 
-use super::{
-    admin::auth::Access,
-    secrets::{KeyFiles, KeySource},
-};
-use crate::{
-    config::{
-        self, Problem,
-        named_file::{LOOK, stamp},
-        node::TlsFiles,
-        permissions,
-        tokens::{self, Credential, Proof},
-    },
-    reloading::{FileState, ReloadStatus, ReloadTrigger, poll_on_blocking_thread, significant_lines},
-    tls::{self, Clients},
-};
+use crate::auth::Access;
 
 /// A set of credential files that are watched and reloaded together.
 pub struct WatchedCredentialFiles {
@@ -48,10 +45,6 @@ struct LoadError {
     /// The text that readers of the admin API see.
     summary: String,
 }
-
-/// A deprecated alias of [`WatchedCredentialFiles`].
-#[deprecated(since = "0.4.0", note = "renamed to `WatchedCredentialFiles`")]
-pub type Watched = WatchedCredentialFiles;
 
 /// Reads and parses a tokens file, which may have no entries.
 ///
@@ -109,7 +102,7 @@ fn revoke_unmentioned_credentials(text: &str, access: &Access) {
 /// Fails if the file cannot be read.
 pub fn read_secret(file: &Path) -> Result<String, String> {
     warn_of_permissions(file);
-    config::read(file).map_err(|problem| problem.in_file(&file.display().to_string()))
+    gogate_config::read(file).map_err(|problem| problem.in_file(&file.display().to_string()))
 }
 
 /// Builds the TLS configuration of the admin API. A client certificate is optional in the handshake, because
@@ -120,7 +113,7 @@ pub fn read_secret(file: &Path) -> Result<String, String> {
 pub fn read_admin_tls(files: &TlsFiles) -> Result<Arc<ServerConfig>, String> {
     warn_of_permissions(&files.key);
     let clients = files.ca.as_deref().map_or(Clients::Unasked, Clients::Asked);
-    tls::server(&files.cert, &files.key, clients, &["h2", "http/1.1"])
+    gogate_tls::server(&files.cert, &files.key, clients, &["h2", "http/1.1"])
 }
 
 /// Builds the client and server TLS configurations for peer connections.
@@ -134,12 +127,12 @@ pub fn read_peer_tls(
     warn_of_permissions(&files.key);
     let TlsFiles { cert, key, ca } = files;
     let ca = ca.as_deref().ok_or("`ca` is missing")?;
-    if let Some(certificate) = tls::certified(cert, key)?.key.cert.first() {
+    if let Some(certificate) = gogate_tls::certified(cert, key)?.key.cert.first() {
         let fits = certificate_is_for(certificate, advertise);
         fits.map_err(|problem| format!("{}: {problem}, which peer.advertise has", cert.display()))?;
     }
-    let client = tls::client(ca, Some((cert, key)), &["h2"])?;
-    Ok((client, tls::server(cert, key, Clients::Required(ca), &["h2"])?))
+    let client = gogate_tls::client(ca, Some((cert, key)), &["h2"])?;
+    Ok((client, gogate_tls::server(cert, key, Clients::Required(ca), &["h2"])?))
 }
 
 /// Logs a warning if a credential file has loose permissions, because write access to it gives full control

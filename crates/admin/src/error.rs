@@ -10,19 +10,17 @@ use gogate_cluster::{
     ManageError, ProposeError, ReadError, RecordError,
     state::{NodeId, Refusal},
 };
+use gogate_config::problem::{Problem, shown};
 use gogate_consumers::ConsumerRefusal;
+use gogate_control::{
+    compile::THIS_NODE,
+    sites::switch::SwitchError,
+    watch::{LEADERLESS_MAX, Refused},
+};
 use http::{HeaderValue, StatusCode, header};
 use http_body_util::Full;
 
 use super::response::{Response, json_bytes};
-use crate::{
-    config::problem::{Problem, shown},
-    control::{
-        compile::THIS_NODE,
-        sites::switch::SwitchError,
-        watch::{LEADERLESS_MAX, Refused},
-    },
-};
 
 /// The reason why a call of the admin API failed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]

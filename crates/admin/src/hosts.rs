@@ -10,9 +10,10 @@
 
 use std::net::IpAddr;
 
+use gogate_config::problem::shown;
 use http::{HeaderMap, Version, header};
 
-use crate::{config::problem::shown, control::admin::error::ApiError};
+use crate::error::ApiError;
 
 /// Top-level domains in which an attacker cannot register a name, because they are reserved for private use
 /// or internal to Kubernetes.

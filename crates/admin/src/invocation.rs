@@ -7,9 +7,10 @@ use http::{HeaderMap, header, request::Parts};
 use tokio::time::Instant;
 
 use super::{
-    context::Context, error::ApiError, once::IdempotencyKey, query::TIMEOUT_DEFAULT, server::auth::Caller,
+    context::Context, error::ApiError, once::IdempotencyKey, query::TIMEOUT_DEFAULT,
     trial_options::TrialOptions,
 };
+use crate::auth::Caller;
 
 /// An authorized admin API request, with the options that HTTP and gRPC have in common, such as the deadline.
 #[derive(Clone, Copy)]

@@ -1,25 +1,45 @@
-//! The admin API, which every node serves to operators and services as JSON over HTTP and as gRPC.
+//! The interfaces through which operators and services talk to a node: the admin API as JSON over HTTP and as gRPC,
+//! Consul's API and DNS, and the web console.
 //!
-//! `server` accepts and authorizes requests, and `handlers` executes them. Both use the other modules here. The API runs
-//! on the control plane's runtime, never on a worker of the proxy. Connections, heads, bodies and waits are all bounded.
+//! A call takes these steps:
+//! 1. [`server::connection`] accepts the connection, and [`server::calls`] finds the call in the table of all calls.
+//! 2. [`auth`] identifies the caller. The body is read only if the caller's role permits the call.
+//! 3. An adapter decodes the HTTP request or the gRPC message, and passes typed values to a function in `handlers`.
+//! 4. The handler reads the replicated state or proposes a command, through the components in [`context::Context`].
+//!
+//! [`consul`] translates Consul's calls for the same handlers, and [`console`] embeds the files of the web console.
+//! [`credentials`] reloads the tokens and certificates of the node.
+//!
+//! Everything here runs on the control plane's runtime, never on a worker of the proxy. Connections, heads, bodies and
+//! waits are all bounded.
+//!
+//! This crate is internal to gogate. Other programs should use the paths under `gogate::`, which releases keep stable.
 
-pub(crate) mod body;
-pub(crate) mod call;
+#![forbid(unsafe_code)]
+
+mod audit;
+pub mod auth;
+mod body;
+mod call;
+pub mod console;
+pub mod consul;
 pub mod context;
-pub(crate) mod error;
-pub(crate) mod grpc;
-pub(crate) mod handlers;
-pub(crate) mod invocation;
-pub(crate) mod login;
-pub(crate) mod once;
+pub mod credentials;
+mod error;
+mod grpc;
+mod handlers;
+pub mod hosts;
+mod invocation;
+pub mod login;
+mod once;
 pub mod part_versions;
-pub(crate) mod query;
+mod query;
+mod rate;
 pub mod redacted;
-pub(crate) mod response;
-pub(crate) mod server;
+pub mod reload_problems;
+mod response;
+pub mod server;
 mod time;
 mod trial_options;
 pub mod views;
-pub(crate) mod work;
-
-pub use self::server::{auth, calls, connection, hosts, openapi};
+mod work;

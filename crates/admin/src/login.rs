@@ -5,22 +5,20 @@
 
 use std::{sync::Arc, time::Duration};
 
+use gogate_config::{
+    admin_oidc::AdminOidc,
+    document::Secret,
+    sha256,
+    tokens::{Credential, Proof, Role},
+};
+use gogate_proxy::oidc::{
+    ClaimMap, ClientSettings, NeededClaims, Provider, RelyingParty, Session, SessionId, SessionKey, Sessions,
+    has_any_value,
+};
+use gogate_telemetry::clock::wall_clock_ms;
 use serde_json::Value;
 
 use super::error::ApiError;
-use crate::{
-    clock::wall_clock_ms,
-    config::{
-        admin_oidc::AdminOidc,
-        document::Secret,
-        sha256,
-        tokens::{Credential, Proof, Role},
-    },
-    proxy::oidc::{
-        ClaimMap, ClientSettings, NeededClaims, Provider, RelyingParty, Session, SessionId, SessionKey,
-        Sessions, has_any_value,
-    },
-};
 
 /// Distinguishes sessions from the tokens of the tokens file.
 const TOKEN_PREFIX: &str = "gogate-session.";
@@ -31,7 +29,7 @@ const NAME_CHARACTERS_MAX: usize = 200;
 const END_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
-pub(crate) struct AdminLogin {
+pub struct AdminLogin {
     pub(super) settings: AdminOidc,
     pub(super) party: Arc<RelyingParty>,
     pub(super) sessions: Arc<Sessions>,
@@ -46,11 +44,7 @@ pub(super) struct SessionWatch {
 }
 
 impl AdminLogin {
-    pub(crate) fn new(
-        settings: &AdminOidc,
-        secret: Option<&str>,
-        sessions: Arc<Sessions>,
-    ) -> Result<Self, String> {
+    pub fn new(settings: &AdminOidc, secret: Option<&str>, sessions: Arc<Sessions>) -> Result<Self, String> {
         let mut needed_claims = NeededClaims::default();
         needed_claims.add_whole(&settings.name_claim);
         // The flag is part of the fingerprint, which must equal that of release 0.4.0 during an upgrade.

@@ -10,13 +10,10 @@ use std::{
 };
 
 use gogate_cluster::state::{HISTORY, Version};
+use gogate_config::named_parts::{Entries, redacted_part, text_of_part};
 use tokio::sync::Mutex;
 
 use super::{error::ApiError, work::run_on_blocking_thread};
-use crate::config::{
-    self,
-    named_parts::{Entries, redacted_part, text_of_part},
-};
 
 /// Computes the history of each named part from the stored document versions.
 #[derive(Default)]
@@ -119,7 +116,7 @@ impl DigestCache {
         }
         let entries = Entries::parse(&version.content).unwrap_or_default();
         let digest = |(part, count): (&str, usize)| {
-            (part.to_owned(), (config::sha256(entries.json_of(part).to_string().as_bytes()), count))
+            (part.to_owned(), (gogate_config::sha256(entries.json_of(part).to_string().as_bytes()), count))
         };
         let digests: Arc<DigestsByPartName> = Arc::new(entries.parts().into_iter().map(digest).collect());
         self.0.retain(|(cached, _)| cached.strong_count() > 0);

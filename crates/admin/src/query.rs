@@ -5,13 +5,10 @@
 
 use std::{borrow::Cow, time::Duration};
 
+use gogate_config::{parse_duration, percent::decode_strict, problem::shown};
 use tokio::time::Instant;
 
 use super::error::ApiError;
-use crate::{
-    config::percent::decode_strict,
-    config::{parse_duration, problem::shown},
-};
 
 /// The declaration of a call's parameter, used for validation and for the OpenAPI document.
 #[derive(Debug, Clone, Copy)]

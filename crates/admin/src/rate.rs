@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::proxy::ClientRates;
+use gogate_proxy::ClientRates;
 
 /// The burst size, in seconds of the allowed rate.
 const BURST_SECONDS: u32 = 4;

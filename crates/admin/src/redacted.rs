@@ -7,7 +7,6 @@ use gogate_cluster::state::Version;
 use tokio::sync::Mutex;
 
 use super::{error::ApiError, work::run_on_blocking_thread};
-use crate::config;
 
 /// Caches the text of configuration versions with their secrets redacted. Each version is redacted only once,
 /// even if the client disconnects, so that repeated reads cannot waste CPU.
@@ -16,10 +15,6 @@ pub struct RedactedConfigCache {
     /// Entries for versions that the cluster has dropped are removed at the next insertion.
     cached: Arc<Mutex<Vec<CacheEntry>>>,
 }
-
-/// A deprecated alias of [`RedactedConfigCache`].
-#[deprecated(since = "0.4.0", note = "renamed to `RedactedConfigCache`")]
-pub type Redacted = RedactedConfigCache;
 
 struct CacheEntry {
     version: Weak<Version>,
@@ -47,8 +42,8 @@ impl RedactedConfigCache {
             return Ok(cached.shown.clone());
         }
         run_on_blocking_thread("the document could not be redacted", move || {
-            let text = Bytes::from(config::redact(&document.content).into_owned());
-            let shown = RedactedDocument { sha256: config::sha256_hex(&text).into(), text };
+            let text = Bytes::from(gogate_config::redact(&document.content).into_owned());
+            let shown = RedactedDocument { sha256: gogate_config::sha256_hex(&text).into(), text };
             cached.retain(|cached| cached.version.strong_count() > 0);
             cached.push(CacheEntry { version: Arc::downgrade(&document), shown: shown.clone() });
             shown

@@ -9,15 +9,15 @@ use std::{
 use bytes::Bytes;
 use gogate_api as api;
 use gogate_cluster::Cluster;
+use gogate_proxy::{
+    Proxy,
+    reloading::{ReloadProblem, ReloadStatus},
+};
+use gogate_telemetry::{access_log::date_and_time, metrics};
 use prometheus::proto::MetricFamily;
 use serde_json::json;
 
 use super::credentials::WatchedCredentialFiles;
-use crate::{
-    proxy::Proxy,
-    reloading::{ReloadProblem, ReloadStatus},
-    telemetry::{access_log::date_and_time, metrics},
-};
 
 const TOPIC: &str = "reload problems";
 
@@ -25,7 +25,7 @@ const TOPIC: &str = "reload problems";
 const REPORTED_PROBLEMS_MAX: usize = 100;
 
 /// Collects the reload problems of this node's credential files and of its active routing table.
-pub(crate) struct ReloadProblems {
+pub struct ReloadProblems {
     proxy: Arc<Proxy>,
     /// The status of each group of credential files, with the key of the node file that names it.
     credentials: Vec<(&'static str, Arc<ReloadStatus>)>,
@@ -33,11 +33,7 @@ pub(crate) struct ReloadProblems {
 
 impl ReloadProblems {
     /// Creates the collector, and lets all nodes query it.
-    pub(crate) fn start(
-        cluster: &Cluster,
-        proxy: Arc<Proxy>,
-        credentials: &[WatchedCredentialFiles],
-    ) -> Arc<Self> {
+    pub fn start(cluster: &Cluster, proxy: Arc<Proxy>, credentials: &[WatchedCredentialFiles]) -> Arc<Self> {
         let credentials = credentials.iter().map(WatchedCredentialFiles::key_and_status).collect();
         let problems = Arc::new(Self { proxy, credentials });
         let served = Arc::clone(&problems);

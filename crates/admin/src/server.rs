@@ -1,33 +1,25 @@
-//! The admin API's server: connections, authentication, the audit log and routing.
+//! The admin API's server: connections, routing, and the adapters of both protocols.
 //!
 //! A request's body is not read until `auth` has identified the caller and checked the caller's role.
 
-pub(crate) mod audit;
-pub mod auth;
 pub mod calls;
 pub mod connection;
 mod consumers;
 mod grpc_adapters;
 mod grpc_calls;
 mod grpc_standard;
-pub mod hosts;
 mod http_adapters;
 pub mod openapi;
-mod rate;
 mod rollout_calls;
 mod secret_adapters;
 mod site_adapters;
 mod slot;
 
+use gogate_telemetry::metrics;
 use http::{HeaderValue, Method, Request, StatusCode, Version, header, request::Parts};
 use hyper::body::Incoming;
 
-use self::{
-    audit::ReceivedCall,
-    auth::{Access, Caller, Origin},
-    grpc_calls::GrpcCall,
-    grpc_standard::StandardCall,
-};
+use self::{grpc_calls::GrpcCall, grpc_standard::StandardCall};
 use super::{
     body,
     call::Call,
@@ -38,7 +30,11 @@ use super::{
     query::{Query, TIMEOUT_DEFAULT},
     response::{Response, text},
 };
-use crate::{control::consul::api as consul, telemetry::metrics};
+use crate::{
+    audit::ReceivedCall,
+    auth::{Access, Caller, Origin},
+    consul::api as consul,
+};
 
 async fn handle_request(
     start: &SharedStartupState,

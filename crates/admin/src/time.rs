@@ -1,6 +1,6 @@
 //! Formats timestamps for responses.
 
-use crate::telemetry::access_log::date_and_time;
+use gogate_telemetry::access_log::date_and_time;
 
 /// Formats a Unix timestamp in milliseconds as RFC 3339 in UTC.
 pub(crate) fn rfc3339(at_ms: u64) -> String {

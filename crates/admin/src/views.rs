@@ -7,15 +7,15 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use gogate_cluster::{Cluster, Member};
+use gogate_control::{
+    observation::{FAILURES, Fresh, endpoints::Selection},
+    rollouts::measurements::Measurements,
+};
+use gogate_telemetry::failures::FailedRequest;
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::response::json_bytes;
-use crate::{
-    control::observation::{FAILURES, Fresh, endpoints::Selection},
-    control::rollouts::measurements::Measurements,
-    telemetry::failures::FailedRequest,
-};
 
 /// Timeout for a node's report.
 const NODE_REPORT_TIMEOUT: Duration = Duration::from_millis(500);

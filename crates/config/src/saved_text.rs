@@ -67,6 +67,17 @@ impl fmt::Display for NotText {
     }
 }
 
+/// Returns whether a file has nothing but blank lines and `#` comments.
+#[must_use]
+pub fn is_blank(text: &str) -> bool {
+    significant_lines(text).next().is_none()
+}
+
+/// Returns the trimmed lines that are neither blank nor `#` comments.
+pub fn significant_lines(text: &str) -> impl Iterator<Item = &str> + Clone {
+    text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

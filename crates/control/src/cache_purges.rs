@@ -9,8 +9,7 @@ use gogate_cluster::{
     Cluster, RecordError,
     state::{RecordWrite, Records, Table},
 };
-
-use crate::proxy::{Proxy, Purge};
+use gogate_proxy::{Proxy, Purge};
 
 const ENFORCEMENT_TOPIC: &str = "cache purges";
 /// This many purges of the maximum size fit into their table.
@@ -25,7 +24,7 @@ struct PurgeCursor {
 }
 
 /// Commits a purge and waits until every live node has applied it. Returns the names of the other nodes.
-pub(crate) async fn purge_all_nodes(
+pub async fn purge_all_nodes(
     cluster: &Cluster,
     purge: &Purge,
     timeout: Duration,
@@ -45,7 +44,7 @@ fn remove_oldest_purges(records: &Records) -> Vec<RecordWrite> {
 }
 
 /// Applies the cluster's purges to this node's cache for as long as the node runs.
-pub(crate) async fn apply_purges(cluster: Cluster, proxy: Arc<Proxy>) {
+pub async fn apply_purges(cluster: Cluster, proxy: Arc<Proxy>) {
     let (mut revisions, mut cursor) = (cluster.record_revisions(), PurgeCursor::default());
     loop {
         let purges = cluster.read(|state| cursor.advance(state.records()));

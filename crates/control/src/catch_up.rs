@@ -7,17 +7,17 @@
 use std::{sync::Arc, time::Duration};
 
 use gogate_cluster::{Cluster, Metering};
+use gogate_proxy::Proxy;
 use tokio::{sync::watch, time::timeout};
 use tracing::{info, warn};
 
 use super::sessions;
-use crate::proxy::Proxy;
 
 /// The interval at which a node logs why it does not serve yet.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Tracks whether this node has caught up with its cluster, and the proxy has the resulting access rules.
-pub(crate) struct CatchUp {
+pub struct CatchUp {
     cluster: Cluster,
     proxy: Arc<Proxy>,
     metering: Arc<Metering>,
@@ -26,7 +26,7 @@ pub(crate) struct CatchUp {
 
 impl CatchUp {
     /// Creates the tracker. The catch-up of a restarted member is complete from the start.
-    pub(crate) fn new(cluster: Cluster, proxy: Arc<Proxy>, metering: Arc<Metering>) -> Self {
+    pub fn new(cluster: Cluster, proxy: Arc<Proxy>, metering: Arc<Metering>) -> Self {
         let catch_up = Self { cluster, proxy, metering, is_complete: watch::Sender::new(false) };
         if catch_up.cluster.is_current() {
             catch_up.complete();
@@ -35,23 +35,23 @@ impl CatchUp {
     }
 
     /// Returns whether this node may serve its state.
-    pub(crate) fn is_complete(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         *self.is_complete.borrow() && self.cluster.is_current()
     }
 
     /// Watches [`Self::is_complete`], which becomes false again if the node discards its state.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<bool> {
+    pub fn subscribe(&self) -> watch::Receiver<bool> {
         self.is_complete.subscribe()
     }
 
     /// Waits until this node may serve its state.
-    pub(crate) async fn wait_until_complete(&self) {
+    pub async fn wait_until_complete(&self) {
         // The wait cannot fail, because `self` holds the sender.
         let _ = self.subscribe().wait_for(|is_complete| *is_complete && self.cluster.is_current()).await;
     }
 
     /// Returns why this node serves nothing, or `None` if it may serve its state.
-    pub(crate) fn reason_to_wait(&self) -> Option<String> {
+    pub fn reason_to_wait(&self) -> Option<String> {
         if self.is_complete() {
             return None;
         }
@@ -67,7 +67,7 @@ impl CatchUp {
     }
 
     /// Follows the cluster until the future is dropped.
-    pub(crate) async fn run(self: Arc<Self>) {
+    pub async fn run(self: Arc<Self>) {
         let mut is_current = self.cluster.watch_is_current();
         loop {
             while !*is_current.borrow_and_update() {

@@ -6,18 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gogate_cluster::state::{Instance, Registry};
-
-use super::degraded_config::{PrepareError, remove_entries_without_secrets, remove_failed_component};
-use crate::{
-    config::{
-        Problem, check,
-        document::{Document, Endpoint, Listener, Route, Subset, declared_name},
-    },
-    proxy::{CompileError, RoutingTable},
+use gogate_config::{
+    Problem, check,
+    document::{Document, Endpoint, Listener, Route, Subset, declared_name},
 };
+use gogate_proxy::{CompileError, RoutingTable};
+
+use crate::degraded_config::{PrepareError, remove_entries_without_secrets, remove_failed_component};
 
 /// The `source` of a problem that compiling found, and that other nodes may not have, such as a missing file.
-pub(crate) const THIS_NODE: &str = "this node";
+pub const THIS_NODE: &str = "this node";
 
 /// Returns the registered endpoints of each service in `names`, with an empty list for a service that has
 /// none.
@@ -95,7 +93,7 @@ pub fn check_change(content: &str, current: &str) -> Result<Document, Vec<Proble
 }
 
 /// Parses and validates a document, but ignores the problems that `current` already has.
-pub(crate) fn parse_change(content: &str, current: &str) -> Result<Document, Vec<Problem>> {
+pub fn parse_change(content: &str, current: &str) -> Result<Document, Vec<Problem>> {
     let mut problems = match check::document(content) {
         Ok(document) => return Ok(document),
         Err(problems) => problems,
@@ -112,7 +110,7 @@ pub(crate) fn parse_change(content: &str, current: &str) -> Result<Document, Vec
 }
 
 /// Checks that the entries that `is_relevant` selects by section and name compile, even if other entries do not.
-pub(crate) fn ensure_entries_compile(
+pub fn ensure_entries_compile(
     mut document: Document,
     is_relevant: impl Fn(&str, &str) -> bool,
 ) -> Result<(), Vec<Problem>> {
@@ -140,10 +138,7 @@ pub(crate) fn ensure_document_compiles(document: Document) -> Result<Document, V
 }
 
 /// Like [`ensure_document_compiles`], but does not load the components again that the `running` table already has.
-pub(crate) fn ensure_changes_compile(
-    document: Document,
-    running: &RoutingTable,
-) -> Result<Document, Vec<Problem>> {
+pub fn ensure_changes_compile(document: Document, running: &RoutingTable) -> Result<Document, Vec<Problem>> {
     if document.secrets.unresolved().next().is_some() {
         return Ok(document);
     }

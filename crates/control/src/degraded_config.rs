@@ -7,10 +7,8 @@
 
 use std::fmt;
 
-use crate::{
-    config::document::{Document, PolicyKind, Protocol, Route, declared_name},
-    proxy::{CompileError, PublishError},
-};
+use gogate_config::document::{Document, PolicyKind, Protocol, Route, declared_name};
+use gogate_proxy::{CompileError, PublishError};
 
 /// A component of the active document that cannot run on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,7 +21,7 @@ pub struct FailedPart {
 
 /// The reason why this node cannot run a document.
 #[derive(Debug)]
-pub(super) enum PrepareError {
+pub(crate) enum PrepareError {
     Compile(CompileError),
     Listener(PublishError),
     /// A failure that cannot be attributed to a single component.
@@ -31,7 +29,7 @@ pub(super) enum PrepareError {
 }
 
 /// Removes the component that caused the error. Returns `None` if no single component is at fault.
-pub(super) fn remove_failed_component(document: &mut Document, failure: &PrepareError) -> Option<FailedPart> {
+pub(crate) fn remove_failed_component(document: &mut Document, failure: &PrepareError) -> Option<FailedPart> {
     let failed = |part: String, reason: &str| Some(FailedPart { part, reason: reason.to_owned() });
     match failure {
         PrepareError::Compile(CompileError::Policy { policy, pages, reason }) if !pages.is_empty() => {
@@ -76,7 +74,7 @@ pub(super) fn remove_failed_component(document: &mut Document, failure: &Prepare
 }
 
 /// Removes the components that refer to a stored secret that is missing or unusable on this node.
-pub(super) fn remove_entries_without_secrets(document: &mut Document) -> Vec<FailedPart> {
+pub(crate) fn remove_entries_without_secrets(document: &mut Document) -> Vec<FailedPart> {
     let references = document.secrets.clone();
     let failed = references.unresolved().map(|(reference, reason)| {
         if let ("listeners", [key, host, ..]) = (&*reference.section, &reference.keys[..])
@@ -217,7 +215,7 @@ fn remove_service(document: &mut Document, name: &str) {
 }
 
 /// Formats the failed components as one line.
-pub(super) fn describe_failed_components(parts: &[FailedPart]) -> String {
+pub(crate) fn describe_failed_components(parts: &[FailedPart]) -> String {
     parts.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
@@ -239,8 +237,9 @@ impl fmt::Display for PrepareError {
 
 #[cfg(test)]
 mod tests {
+    use gogate_config::{check, document::Action};
+
     use super::*;
-    use crate::config::{check, document::Action};
 
     const DOCUMENT: &str = "
 listeners:

@@ -6,10 +6,9 @@
 use std::{sync::Arc, time::Duration};
 
 use gogate_cluster::{Cluster, ManageError};
+use gogate_proxy::Proxy;
 use tokio::sync::watch;
 use tracing::{info, warn};
-
-use crate::proxy::Proxy;
 
 /// Timeout of the leadership transfer. After it, the other nodes hold an election as they would after a
 /// crash.

@@ -5,9 +5,8 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use gogate_api as api;
 use gogate_cluster::Cluster;
+use gogate_proxy::Proxy;
 use serde_json::json;
-
-use crate::proxy::Proxy;
 
 const TOPIC: &str = "endpoint use";
 
@@ -15,7 +14,7 @@ const TOPIC: &str = "endpoint use";
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lets other nodes query this node.
-pub(crate) fn serve(cluster: &Cluster, proxy: Arc<Proxy>) {
+pub fn serve(cluster: &Cluster, proxy: Arc<Proxy>) {
     cluster.serve_calls(TOPIC, move |request| {
         let proxy = Arc::clone(&proxy);
         async move {
@@ -28,7 +27,7 @@ pub(crate) fn serve(cluster: &Cluster, proxy: Arc<Proxy>) {
 }
 
 /// Queries all live nodes.
-pub(crate) async fn query(cluster: &Cluster, service: &str, address: &str) -> api::EndpointUse {
+pub async fn query(cluster: &Cluster, service: &str, address: &str) -> api::EndpointUse {
     let request = json!([service, address]).to_string().into();
     let mut all = api::EndpointUse::default();
     for (member, reply) in cluster.call_live_members(TOPIC, request, REPORT_TIMEOUT).await {

@@ -2,51 +2,44 @@
 //! runs.
 //!
 //! A change of the gateway document takes these steps:
-//! 1. [`admin`] or one of the [`sources`] validates the document.
+//! 1. The admin API (`gogate-admin`) or one of the [`sources`] validates the document.
 //! 2. `Cluster::propose` sends it to the leader, and returns once a majority has it on disk.
 //! 3. The state machine numbers and stages it, or rejects it because the caller expected another version.
 //! 4. On every node, [`publish`] compiles the staged document and reports whether the node can run it.
 //! 5. The leader activates the document once all live nodes are ready, or rejects it if one cannot run it.
 //! 6. Each node swaps its routing table and reports the version that it runs, which the caller then receives.
 //!
-//! A registration is validated and proposed by [`admin`], and [`publish`] updates only the affected service.
+//! A registration is validated and proposed by the admin API, and [`publish`] updates only the affected service.
 //! [`heartbeats`] are sent to the leader in batches. [`limits`] supplies the rate limiters with this node's
 //! share of the cluster-wide budgets, and [`watch`] streams changes to clients.
 //!
 //! Only [`publish`] writes the proxy's routing table. A request never waits for the control plane, except for
 //! budgets that are too small to divide ([`limits::owners`]). Every wait has a deadline.
+//!
+//! This crate is internal to gogate. Other programs should use the paths under `gogate::`, which releases keep stable.
 
-pub mod admin;
+#![forbid(unsafe_code)]
+
 pub mod backup;
-pub(crate) mod cache_purges;
-pub(crate) mod catch_up;
+pub mod cache_purges;
+pub mod catch_up;
 pub mod certificates;
-pub mod consul;
-pub mod credentials;
+pub mod compile;
+mod degraded_config;
 pub mod drain;
-pub(crate) mod endpoint_use;
+pub mod endpoint_use;
 pub mod heartbeats;
 pub mod limits;
 pub mod named_parts;
 pub mod observation;
 pub mod publish;
-pub(crate) mod reload_problems;
-mod resolver;
+pub mod published;
+pub mod resolver;
 pub mod rollouts;
-mod search;
+pub mod search;
 pub mod secrets;
-pub(crate) mod sessions;
+pub mod sessions;
 pub mod sites;
 pub mod sources;
-pub(crate) mod usage_spool;
+pub mod usage_spool;
 pub mod watch;
-
-// Earlier releases export these modules under the following paths.
-pub use self::sources::dns as discovery;
-pub use self::sources::file as reload;
-pub use self::{
-    limits::{leases, owners},
-    publish::compile,
-    secrets::tickets,
-    sources::docker,
-};

@@ -11,19 +11,17 @@ use gogate_cluster::{
     Cluster,
     state::{ActivationStatus, Command, NewDocument, Outcome, Refusal, State, Version},
 };
+use gogate_config::{
+    Problem,
+    document::Document,
+    named_parts::{DEFAULT_PART, Rights, has_named_parts, replace_part_with_secrets},
+    references::SecretLookup,
+};
+use gogate_proxy::RoutingTable;
+use gogate_telemetry::clock::wall_clock_ms;
 use tokio::time::Instant;
 
-use super::publish::{compile, published::ActiveConfigStatus};
-use crate::{
-    clock::wall_clock_ms,
-    config::{
-        Problem,
-        document::Document,
-        named_parts::{DEFAULT_PART, Rights, has_named_parts, replace_part_with_secrets},
-        references::SecretLookup,
-    },
-    proxy::RoutingTable,
-};
+use crate::{compile, published::ActiveConfigStatus};
 
 /// The first version of the cluster's storage format that supports dividing the configuration into named
 /// parts.
@@ -32,7 +30,7 @@ const NAMED_PARTS_MIN_FORMAT: u8 = 6;
 const FORMAT_UPGRADE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The error message for a configuration update that timed out because other updates kept committing first.
-pub(super) const CONTENTION_TIMEOUT_MESSAGE: &str =
+pub const CONTENTION_TIMEOUT_MESSAGE: &str =
     "other changes of the document came first; nothing was changed: try again";
 
 /// The whole document after one part has been replaced.
@@ -44,10 +42,6 @@ pub struct MergedDocument {
     pub document: Document,
 }
 
-/// A deprecated alias of [`MergedDocument`].
-#[deprecated(since = "0.4.0", note = "renamed to `MergedDocument`")]
-pub type Merged = MergedDocument;
-
 /// The result of successfully replacing a named part of the gateway configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartReplacementOutcome {
@@ -56,10 +50,6 @@ pub struct PartReplacementOutcome {
     /// Whether the replacement created a new version.
     pub changed: bool,
 }
-
-/// A deprecated alias of [`PartReplacementOutcome`].
-#[deprecated(since = "0.4.0", note = "renamed to `PartReplacementOutcome`")]
-pub type Replaced = PartReplacementOutcome;
 
 /// An error from replacing a named part of the gateway configuration.
 #[derive(Debug, thiserror::Error)]
@@ -76,9 +66,9 @@ pub enum ReplaceError {
 }
 
 /// The version of the gateway configuration into which a partial update is merged.
-pub(super) struct MergeBase {
+pub struct MergeBase {
     /// The active version, or `None` if the cluster has no document yet.
-    pub(super) current: Option<Arc<Version>>,
+    pub current: Option<Arc<Version>>,
 }
 
 /// Returns the document `current` with `part` replaced by `text`, or `None` if nothing changes. Call it on a
@@ -96,7 +86,7 @@ pub fn merged(
 }
 
 /// Like [`merged`], but reuses the unchanged components of the `running` table, and tries to fill in stored secrets.
-pub(super) fn merged_on_node(
+pub fn merged_on_node(
     current: &str,
     part: &str,
     text: &str,
@@ -188,7 +178,7 @@ fn unavailable(error: impl ToString) -> ReplaceError {
 impl MergeBase {
     /// Reads the active configuration version, after waiting for any pending version to be activated or
     /// rejected.
-    pub(super) async fn read(cluster: &Cluster, part: &str, deadline: Instant) -> Result<Self, ReplaceError> {
+    pub async fn read(cluster: &Cluster, part: &str, deadline: Instant) -> Result<Self, ReplaceError> {
         if part != DEFAULT_PART {
             wait_for_format_upgrade(cluster, deadline).await?;
         }
@@ -205,7 +195,7 @@ impl MergeBase {
     }
 
     /// Returns the number of the base version, or 0 if there is no document.
-    pub(super) fn version(&self) -> u64 {
+    pub fn version(&self) -> u64 {
         self.current.as_ref().map_or(0, |current| current.version)
     }
 }

@@ -16,6 +16,8 @@ use std::{
 
 use bytes::Bytes;
 use gogate_cluster::Cluster;
+use gogate_proxy::Proxy;
+use gogate_telemetry::{histogram::Histogram, traffic::Traffic};
 use serde::{Deserialize, Serialize};
 use tokio::{runtime::Handle, task::spawn_blocking};
 
@@ -23,11 +25,7 @@ use self::{
     endpoints::{AllEndpoints, Selection},
     history::{History, counter_rate_per_second},
 };
-use super::docker::status::{self as docker, Status as DockerStatus};
-use crate::{
-    proxy::Proxy,
-    telemetry::{histogram::Histogram, traffic::Traffic},
-};
+use crate::sources::docker::status::{self as docker, Status as DockerStatus};
 
 /// The name under which peers request a node's traffic statistics.
 pub const TRAFFIC: &str = "traffic";
@@ -73,10 +71,6 @@ pub struct RequestStatistics {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub cache: BTreeMap<String, u64>,
 }
-
-/// A deprecated alias of [`RequestStatistics`].
-#[deprecated(since = "0.4.0", note = "renamed to `RequestStatistics`")]
-pub type Flow = RequestStatistics;
 
 /// A node's report of its traffic.
 #[derive(Debug, Default, Serialize, Deserialize)]

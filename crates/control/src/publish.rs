@@ -11,11 +11,8 @@
 mod activation;
 mod catch_up;
 mod changes;
-pub mod compile;
 mod containers;
-mod degraded_config;
 mod endpoints;
-pub(super) mod published;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,29 +27,28 @@ use gogate_cluster::{
 use tokio::{sync::watch, task::JoinSet};
 use tracing::{error, info, warn};
 
-pub use self::published::ActiveConfigStatus;
+use gogate_config::{
+    check, check_container_references,
+    document::{Document, SecretReferences},
+    references::escape,
+};
+use gogate_proxy::{Proxy, Reserved, RoutingTable};
+
 use self::{
     activation::{
         PreparedDocument, reject_removal_of_plans_in_use, reject_settings_newer_than_storage_format,
     },
     changes::{DocumentChanges, PendingChanges, RETRY_INTERVAL, follow_state_changes, retry_timer},
     containers::{ContainerRoutes, ExtendedTable, labels_changed},
-    degraded_config::{FailedPart, PrepareError},
     endpoints::Endpoints,
 };
 use super::{
     certificates::Certificates,
+    degraded_config::{self, FailedPart, PrepareError},
     limits::leases::FirstLeases,
+    published::ActiveConfigStatus,
     secrets::stored::{ENFORCEMENT_TOPIC, StoredSecrets},
     sources::{dns::Discovery, docker::derived::DerivedRoutes},
-};
-use crate::{
-    config::{
-        check, check_container_references,
-        document::{Document, SecretReferences},
-        references::escape,
-    },
-    proxy::{Proxy, Reserved, RoutingTable},
 };
 
 /// Maximum delay before retrying a configuration that failed to load. The delay grows with the compile time,
@@ -88,10 +84,6 @@ pub struct Publisher {
     /// Whether this node has caught up with its cluster, so that it may run the active document.
     has_caught_up: watch::Receiver<bool>,
 }
-
-/// A deprecated alias of [`ActiveConfigStatus`].
-#[deprecated(since = "0.4.0", note = "renamed to `ActiveConfigStatus`")]
-pub type Published = ActiveConfigStatus;
 
 /// Formats the error that a node reports for a version that it cannot run. [`refusal_of`] parses it.
 #[must_use]
@@ -141,12 +133,12 @@ impl Publisher {
     }
 
     /// Makes the publisher run a document only while `has_caught_up` is true.
-    pub(crate) fn with_catch_up(self, has_caught_up: watch::Receiver<bool>) -> Self {
+    pub fn with_catch_up(self, has_caught_up: watch::Receiver<bool>) -> Self {
         Self { has_caught_up, ..self }
     }
 
     /// Makes the publisher serve the routes of Docker containers, too.
-    pub(crate) fn with_containers(mut self, routes: DerivedRoutes) -> Self {
+    pub fn with_containers(mut self, routes: DerivedRoutes) -> Self {
         let (cluster, proxy, discovery) = (self.cluster.clone(), self.proxy.clone(), self.discovery.clone());
         self.endpoints.restrict_to(routes.machine().clone());
         self.containers =

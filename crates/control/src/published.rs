@@ -9,14 +9,14 @@ use std::{
 };
 
 use gogate_cluster::CertificateReport;
+use gogate_config::document::{Document, generated::GeneratedPart};
+use gogate_proxy::Proxy;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::degraded_config::FailedPart;
 use crate::{
-    config::document::{Document, generated::GeneratedPart},
-    control::rollouts::{outline::OutlineCache, recorder::Recorder},
-    proxy::Proxy,
+    degraded_config::FailedPart,
+    rollouts::{outline::OutlineCache, recorder::Recorder},
 };
 
 /// The status of this node's configuration, as reported by `/readyz`, `/metrics` and the admin API.
@@ -25,8 +25,8 @@ pub struct ActiveConfigStatus {
     pub(super) version: AtomicU64,
     pub(super) once: watch::Sender<bool>,
     /// Counts the responses before and after each activation.
-    pub(crate) recorder: Arc<Recorder>,
-    pub(crate) outlines: Arc<OutlineCache>,
+    pub recorder: Arc<Recorder>,
+    pub outlines: Arc<OutlineCache>,
     pub(super) error: Mutex<String>,
     pub(super) failed_parts: Mutex<Vec<FailedPart>>,
     pub(super) services: Mutex<Arc<BTreeSet<String>>>,
@@ -60,7 +60,7 @@ impl ActiveConfigStatus {
 
     /// Returns whether the proxy has the cluster's state. `has_read` specifies whether a linearizable read has
     /// succeeded since startup, without which a node that runs no document cannot know that there is none.
-    pub(crate) fn has_cluster_state(&self, has_read: bool) -> bool {
+    pub fn has_cluster_state(&self, has_read: bool) -> bool {
         self.once() && (self.version() > 0 || has_read)
     }
 
@@ -101,17 +101,17 @@ impl ActiveConfigStatus {
     }
 
     /// Returns the entries that this node has derived from container labels and added to the running document.
-    pub(crate) fn generated(&self) -> Arc<GeneratedPart> {
+    pub fn generated(&self) -> Arc<GeneratedPart> {
         self.generated_with_revision().1
     }
 
     /// Like [`Self::generated`], but also returns a number that changes whenever the entries are replaced.
-    pub(crate) fn generated_with_revision(&self) -> (u64, Arc<GeneratedPart>) {
+    pub fn generated_with_revision(&self) -> (u64, Arc<GeneratedPart>) {
         self.generated.lock().clone()
     }
 
     /// Returns the hosts that containers served before `version`, but not with it.
-    pub(crate) fn lost_container_hosts(&self, version: u64) -> Vec<String> {
+    pub fn lost_container_hosts(&self, version: u64) -> Vec<String> {
         let lost = self.lost_container_hosts.lock();
         if lost.0 == version { lost.1.clone() } else { Vec::new() }
     }

@@ -45,7 +45,7 @@ const CNAME_CHAIN_MAX: usize = 8;
 /// TTL for entries of the hosts file. It can be long because the file is reloaded when it changes.
 const HOSTS_TTL: Duration = Duration::from_secs(24 * 3600);
 
-pub(super) struct Resolver {
+pub struct Resolver {
     servers: Vec<SocketAddr>,
     /// The entries of the hosts file, by lowercase name.
     hosts: HashMap<String, Vec<IpAddr>>,
@@ -57,8 +57,8 @@ pub(super) struct Resolver {
 
 /// The records that a lookup returned, with their lowest TTL.
 #[derive(Debug, PartialEq)]
-pub(super) struct Records<T> {
-    pub(super) records: Vec<T>,
+pub struct Records<T> {
+    pub records: Vec<T>,
     pub(super) ttl: Duration,
 }
 
@@ -73,15 +73,15 @@ pub(super) struct SrvRecord {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct LookupError {
+pub struct LookupError {
     pub(super) reason: String,
     /// Whether the name does not exist (NXDOMAIN) or has no record of the requested type.
-    pub(super) is_gone: bool,
+    pub is_gone: bool,
 }
 
 impl Resolver {
     /// Reads the system configuration. If `servers` is not empty, it replaces the system's name servers.
-    pub(super) fn new(servers: &[SocketAddr]) -> Self {
+    pub fn new(servers: &[SocketAddr]) -> Self {
         // Either file may be missing, because a machine can resolve names with only one of them.
         let [settings, hosts] = SYSTEM_CONFIG_FILES.map(|file| fs::read(file).unwrap_or_default());
         let [settings, hosts] = [&settings, &hosts].map(|text| String::from_utf8_lossy(text));
@@ -127,7 +127,7 @@ impl Resolver {
 
     /// Returns the IPv4 addresses of a host, or its IPv6 addresses if it has none, so that a dual-stack host
     /// counts as one endpoint.
-    pub(super) async fn addresses(&self, host: &str) -> Result<Records<IpAddr>, LookupError> {
+    pub async fn addresses(&self, host: &str) -> Result<Records<IpAddr>, LookupError> {
         let entries = self.hosts.get(&host.trim_end_matches('.').to_ascii_lowercase());
         if let Some(entries) = entries {
             let is_v4 = entries.iter().any(IpAddr::is_ipv4);

@@ -6,15 +6,15 @@
 //!
 //! The public modules are pure functions of counts, so that tests can run them in simulated time.
 
-pub(crate) mod canaries;
+pub mod canaries;
 pub mod canary_analysis;
 pub mod change_analysis;
-pub(crate) mod controller;
-pub(crate) mod impact;
-pub(crate) mod measurements;
-pub(crate) mod outline;
-pub(crate) mod past_canaries;
-pub(crate) mod progress;
+pub mod controller;
+pub mod impact;
+pub mod measurements;
+pub mod outline;
+pub mod past_canaries;
+pub mod progress;
 pub(crate) mod recorder;
 mod statistics;
-pub(crate) mod trials;
+pub mod trials;

@@ -2,7 +2,7 @@
 
 /// Returns whether `text` contains the lowercase `needle`, ignoring case. ASCII text is not copied, because
 /// one search may scan a million strings.
-pub(super) fn contains(text: &str, needle: &str) -> bool {
+pub fn contains(text: &str, needle: &str) -> bool {
     if needle.is_empty() {
         return true;
     }

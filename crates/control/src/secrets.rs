@@ -9,7 +9,7 @@ mod keeper;
 mod key;
 mod key_files;
 mod store;
-pub(crate) mod stored;
+pub mod stored;
 pub mod tickets;
 
 pub use self::{

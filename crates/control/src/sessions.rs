@@ -11,14 +11,13 @@ use parking_lot::Mutex;
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
 pub(crate) use self::logouts::load_ended;
-use self::refresh::Refresher;
-use crate::{
-    control::secrets::{SecretError, Secrets},
-    proxy::{
-        Proxy,
-        oidc::{SessionJob, SessionKey, Sessions},
-    },
+use gogate_proxy::{
+    Proxy,
+    oidc::{SessionJob, SessionKey, Sessions},
 };
+
+use self::refresh::Refresher;
+use crate::secrets::{SecretError, Secrets};
 
 /// The name of the session key in the cluster's encrypted store.
 const KEY_NAME: &str = "sessions";
@@ -36,7 +35,7 @@ struct SessionKeeper {
 }
 
 /// Loads the session state from this node's replica, and returns the task that maintains it.
-pub(crate) fn start(
+pub fn start(
     cluster: Cluster,
     secrets: Secrets,
     proxy: Arc<Proxy>,

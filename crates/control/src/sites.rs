@@ -9,9 +9,9 @@
 
 mod node;
 mod peers;
-pub(crate) mod record;
+pub mod record;
 pub(crate) mod store;
-pub(crate) mod switch;
-pub(crate) mod sync;
+pub mod switch;
+pub mod sync;
 
 pub use self::node::Sites;

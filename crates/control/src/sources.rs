@@ -17,27 +17,28 @@ pub mod status;
 use std::sync::Arc;
 
 use gogate_cluster::Cluster;
+use gogate_config::node::NodeConfig;
 use tokio::sync::{Notify, watch};
 
 use self::{
     source::{Sink, Source, Task},
     status::Status,
 };
-use super::{publish::ActiveConfigStatus, secrets::Secrets};
-use crate::config::node::NodeConfig;
+use super::secrets::Secrets;
+use crate::published::ActiveConfigStatus;
 
 /// The tasks for DNS discovery, Docker discovery and the gateway file, and the handles through which the node
 /// reads their results.
-pub(crate) struct Sources {
-    pub(crate) tasks: Vec<Task>,
-    pub(crate) discovery: dns::Discovery,
-    pub(crate) status: Arc<Status>,
+pub struct Sources {
+    pub tasks: Vec<Task>,
+    pub discovery: dns::Discovery,
+    pub status: Arc<Status>,
     /// The reason why the gateway file is rejected, or an empty string. `None` if the node has no gateway file.
-    pub(crate) file_error: Option<watch::Receiver<String>>,
+    pub file_error: Option<watch::Receiver<String>>,
 }
 
 impl Sources {
-    pub(crate) fn new(
+    pub fn new(
         node: &NodeConfig,
         cluster: Cluster,
         published: Arc<ActiveConfigStatus>,

@@ -26,24 +26,24 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The files with unreported usage in a node's data directory.
 #[derive(Clone)]
-pub(crate) struct UsageSpool {
-    pub(crate) metering: Arc<Metering>,
-    pub(crate) directory: PathBuf,
+pub struct UsageSpool {
+    pub metering: Arc<Metering>,
+    pub directory: PathBuf,
 }
 
 impl UsageSpool {
     /// Reports the usage of this process and of earlier processes, until the future is dropped.
-    pub(crate) async fn run(self) {
+    pub async fn run(self) {
         tokio::join!(self.metering.run(), self.submit_files());
     }
 
     /// Reports the latest counts, if the cluster responds promptly.
-    pub(crate) async fn flush(self) {
+    pub async fn flush(self) {
         let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.metering.flush()).await;
     }
 
     /// Writes the unreported counts to a file. Call this after the last request.
-    pub(crate) async fn save(self) {
+    pub async fn save(self) {
         let reports = self.metering.unconfirmed_reports();
         if let Err(error) = write_reports(&self.directory, &reports) {
             warn!(%error, "cannot save the unreported usage of consumers; these requests are not counted");

@@ -32,6 +32,7 @@ use gogate_cluster::{
     Changes,
     state::{Change, ChangeKind},
 };
+use gogate_http::worker::descriptors::Descriptors;
 use parking_lot::{Mutex, RwLock};
 use ring::{Cursor, ReadOutcome, Ring};
 use tokio::{
@@ -39,8 +40,6 @@ use tokio::{
     task,
     time::{Instant, MissedTickBehavior},
 };
-
-use crate::proxy::Descriptors;
 
 /// Maximum number of watchers on one node, including blocking queries.
 pub const WATCHERS_MAX: usize = 10_000;

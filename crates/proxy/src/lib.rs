@@ -3,7 +3,10 @@
 //! [`Proxy`] owns the worker threads and their routing table. It does not depend on the cluster or the
 //! control plane. Requests are decided from local memory, except under a rate limit too small to divide among
 //! nodes, for which a request waits up to 0.1 s for another node. ARCHITECTURE.md lists the layers, and
-//! `tests/it/imports.rs` enforces them.
+//! `tests/it/imports.rs` enforces them. The modules `framing`, `head`, `net` and `worker` are in [`gogate_http`].
+//!
+//! The control plane compiles a [`RoutingTable`] and passes it to [`Proxy::publish`]. It also uses [`reloading`] for
+//! its own files, and shares the formats in [`site`].
 //!
 //! # HTTP requests
 //!
@@ -28,21 +31,26 @@
 //! 2. `downstream::tcp` selects the service by listener or by SNI.
 //! 3. `upstream` selects an endpoint. Another endpoint is tried if connecting fails.
 //! 4. `net::relay` copies data until both directions have closed, regardless of later routing tables.
+//!
+//! This crate is internal to gogate. Other programs should use the paths under `gogate::`, which releases keep stable.
+
+#![forbid(unsafe_code)]
 
 mod cache;
+#[cfg(test)]
+#[path = "../../../benches/cost.rs"]
+mod cost;
 mod downstream;
 mod exchange;
 mod files;
-mod framing;
-mod head;
 mod limiter;
 mod listeners;
-mod net;
 mod policy;
+pub mod reloading;
 mod reports;
 mod routing;
+pub mod site;
 mod upstream;
-mod worker;
 
 use std::{
     collections::BTreeMap,
@@ -56,7 +64,10 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use gogate_config::document::Listener;
 use gogate_consumers::{Clock, Enforcer};
+use gogate_http::takeover::Sockets;
+use gogate_telemetry::{access_log, clock::wall_clock_ms, traces};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -72,57 +83,30 @@ use self::{
     routing::tickets::SharedTicketKeys,
     upstream::health::Prober,
 };
-use crate::{
-    clock::wall_clock_ms,
-    config::document::Listener,
-    reloading::{ReloadProblem, ReloadStatus},
-    takeover::Sockets,
-    telemetry::{access_log, traces},
-};
+use crate::reloading::{ReloadProblem, ReloadStatus};
 
-#[expect(deprecated, reason = "released name")]
-pub use self::routing::auth_bypass::ways_round;
-pub(crate) use self::routing::certificate_store::{CertificateStore, OnDemandRequest};
-pub(crate) use self::{
-    cache::purge::Purge,
-    files::{site::ServedSite, sources::FileSources},
-    head::grpc::parse_timeout as grpc_timeout,
-    limiter::client_rates::ClientRates,
-    policy::{oidc, plan_period_unit},
-    upstream::health::http2::check_grpc_health,
-};
 pub use self::{
-    exchange::explain::Explanation,
-    framing::Framing,
-    limiter::{BudgetShare, ClusterBudget, ClusterBudgets, OwnerQuestion},
+    cache::purge::Purge,
+    exchange::explain::{Explanation, split_shares},
+    files::{site::ServedSite, sources::FileSources},
+    limiter::{BudgetShare, ClusterBudget, ClusterBudgets, OwnerQuestion, client_rates::ClientRates},
     listeners::{PublishError, Reserved},
+    policy::{oidc, plan_period_unit, steps_in_execution_order},
     routing::{
         auth_bypass::find_auth_bypasses,
+        certificate_store::{CertificateStore, OnDemandRequest},
         managed::ChallengeResponses,
+        replay::{Replay, ReplayResult},
         table::{CompileError, RoutingTable},
         tickets::{LIFETIME as TICKET_LIFETIME, TicketKeys},
     },
     upstream::{
         backends::{Backend, Backends, ServiceView},
         forbidden::ForbiddenAddresses,
+        health::http2::check_grpc_health,
         names::{Names, ResolvedAddress},
     },
-    worker::{activity::Activity, descriptors::Descriptors, memory::memory_max},
 };
-pub(crate) use self::{
-    exchange::explain::split_shares,
-    policy::steps_in_execution_order,
-    routing::replay::{Replay, ReplayResult},
-    worker::samples::RequestSample,
-};
-
-/// Deprecated name of [`ForbiddenAddresses`].
-#[deprecated(since = "0.4.0", note = "renamed to `ForbiddenAddresses`")]
-pub type Forbidden = ForbiddenAddresses;
-
-/// Deprecated name of [`ResolvedAddress`].
-#[deprecated(since = "0.4.0", note = "renamed to `ResolvedAddress`")]
-pub type Found = ResolvedAddress;
 
 /// The startup settings of the data plane.
 #[derive(Debug, Clone)]
@@ -240,19 +224,19 @@ impl Proxy {
     }
 
     /// Removes responses from this node's cache. This may visit every response, so it can block.
-    pub(crate) fn purge_cache(&self, purges: &[Purge]) {
+    pub fn purge_cache(&self, purges: &[Purge]) {
         if let Some(cache) = self.shared.cache.get() {
             cache.purge(purges);
         }
     }
 
     /// Returns the state of single sign-on, which the control plane maintains.
-    pub(crate) fn sessions(&self) -> &Arc<oidc::Sessions> {
+    pub fn sessions(&self) -> &Arc<oidc::Sessions> {
         &self.shared.sessions
     }
 
     /// Returns whether the active document has an `oidc` policy.
-    pub(crate) fn has_oidc(&self) -> bool {
+    pub fn has_oidc(&self) -> bool {
         self.table().routing.has_oidc
     }
 
@@ -294,7 +278,7 @@ impl Proxy {
 
     /// Returns the files and JWKS URLs of the active routing table whose latest reload had a problem, each
     /// with the name of the component that uses it.
-    pub(crate) fn reload_problems(&self) -> Vec<(String, Arc<ReloadProblem>)> {
+    pub fn reload_problems(&self) -> Vec<(String, Arc<ReloadProblem>)> {
         let of_thread = self.refresher_status.problem().map(|problem| ("all files".to_owned(), problem));
         let refreshables = self.table().routing.refreshables().into_iter();
         let of_table = refreshables.filter_map(|(name, value)| Some((name, value.status().problem()?)));
@@ -317,7 +301,7 @@ impl Proxy {
     }
 
     /// Returns the published sites and the protected paths that `files` routes use.
-    pub(crate) fn files(&self) -> &Arc<FileSources> {
+    pub fn files(&self) -> &Arc<FileSources> {
         &self.shared.files
     }
 

@@ -7,13 +7,14 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
+use gogate_http::takeover::Sockets;
+
 use super::{
     OpenListener, Proxy, RoutingTable,
     downstream::{
         http3::ports::WorkerSockets, listener::BoundSockets, permit::NodeListener, thread::Command,
     },
 };
-use crate::takeover::Sockets;
 
 /// A routing table could not be activated because a listener failed to open.
 #[derive(Debug, thiserror::Error)]

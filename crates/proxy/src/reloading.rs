@@ -9,7 +9,9 @@ mod writers;
 
 use std::time::Duration;
 
-pub(crate) use self::{
+use gogate_config::saved_text::significant_lines;
+
+pub use self::{
     status::{ReloadProblem, ReloadStatus},
     trigger::{FileState, ReloadTrigger},
 };
@@ -19,7 +21,7 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs `poll` on a blocking thread, so that a hung file system does not delay other tasks. Calls `report` if
 /// `poll` hangs or panics, and returns `None` if it panics.
-pub(crate) async fn poll_on_blocking_thread<T: Send + 'static>(
+pub async fn poll_on_blocking_thread<T: Send + 'static>(
     poll: impl FnOnce() -> T + Send + 'static,
     report: impl Fn(String),
 ) -> Option<T> {
@@ -34,19 +36,9 @@ pub(crate) async fn poll_on_blocking_thread<T: Send + 'static>(
     outcome.map_err(|error| report(format!("cannot check for changes: {error}"))).ok()
 }
 
-/// Returns whether a file has nothing but blank lines and `#` comments.
-pub(crate) fn is_blank(text: &str) -> bool {
-    significant_lines(text).next().is_none()
-}
-
 /// Returns whether a file of keys or users is blank, or has only an empty list of keys in JSON or YAML. Every
 /// kind of key file accepts all of these forms, so that no way of emptying one leaves the old keys in use.
 pub(crate) fn lists_no_keys(text: &str) -> bool {
     let characters = significant_lines(text).flat_map(str::chars).filter(|c| !c.is_whitespace());
     ["", r#"{"keys":[]}"#, "keys:[]"].iter().any(|empty| characters.clone().eq(empty.chars()))
-}
-
-/// Returns the trimmed lines that are neither blank nor `#` comments.
-pub(crate) fn significant_lines(text: &str) -> impl Iterator<Item = &str> + Clone {
-    text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'))
 }

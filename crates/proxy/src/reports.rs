@@ -6,11 +6,21 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_config::document::{Document, Listener};
+use gogate_http::worker::{activity::Activity, gone::RetainedMetrics, samples::RequestSample};
+use gogate_telemetry::{
+    access_log,
+    failures::FailedRequest,
+    metrics::{TASKS, gauge},
+    outcomes::RouteOutcomes,
+    traces,
+    traffic::Traffic,
+};
 use http::request::Parts;
 use tokio::sync::oneshot;
 
 use super::{
-    Activity, Backends, Explanation, Proxy, RequestSample, RoutingTable, ServiceView,
+    Backends, Explanation, Proxy, RoutingTable, ServiceView,
     downstream::thread::Command,
     exchange::{
         explain::explain,
@@ -18,18 +28,6 @@ use super::{
     },
     listeners::listener_key,
     upstream::backends,
-    worker::gone::RetainedMetrics,
-};
-use crate::{
-    config::document::{Document, Listener},
-    telemetry::{
-        access_log,
-        failures::FailedRequest,
-        metrics::{TASKS, gauge},
-        outcomes::RouteOutcomes,
-        traces,
-        traffic::Traffic,
-    },
 };
 
 /// How long to wait for a worker thread to reply to a query, such as for its metrics.
@@ -68,28 +66,28 @@ impl Proxy {
     }
 
     /// Returns the number of requests and streams that are open to `address`.
-    pub(crate) async fn requests_in_flight_to(&self, address: &str) -> u64 {
+    pub async fn requests_in_flight_to(&self, address: &str) -> u64 {
         let mut total = 0;
         self.query_workers(|reply| Command::InFlight(address.into(), reply), |count| total += count).await;
         total
     }
 
     /// Returns whether an endpoint is ready for requests, or `None` if the service does not have it.
-    pub(crate) fn endpoint_readiness(&self, service: &str, address: &str) -> Option<Result<(), String>> {
+    pub fn endpoint_readiness(&self, service: &str, address: &str) -> Option<Result<(), String>> {
         let table = self.table();
         let upstream = table.upstreams.iter().find(|upstream| *upstream.name == *service)?;
         Some(upstream.endpoints[upstream.index_of_address(address)?].state.readiness(&upstream.service))
     }
 
     /// Returns the outcomes of the requests since the previous call. A route may appear once for each worker.
-    pub(crate) async fn take_outcomes(&self) -> Vec<RouteOutcomes> {
+    pub async fn take_outcomes(&self) -> Vec<RouteOutcomes> {
         let mut outcomes = Vec::new();
         self.query_workers(Command::Outcomes, |own| outcomes.extend(own)).await;
         outcomes
     }
 
     /// Returns the workers' samples of recent requests.
-    pub(crate) async fn request_samples(&self) -> Vec<RequestSample> {
+    pub async fn request_samples(&self) -> Vec<RequestSample> {
         let mut samples = Vec::new();
         self.query_workers(Command::Samples, |own| samples.extend(own)).await;
         samples

@@ -28,12 +28,15 @@ use std::{
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
-pub(crate) use self::layout::{Layout, LoggedHeaders};
-pub use self::line::Entry;
-pub(crate) use self::line::date_and_time;
+pub(crate) use self::layout::Layout;
+pub use self::{
+    layout::LoggedHeaders,
+    line::{Entry, date_and_time},
+};
+use gogate_config::node::{AccessFormat, AccessLayout, AccessTarget, LogConfig};
+
 use self::line::{Format, TimestampCache};
 use super::loss_reports::LossWarningLimiter;
-use crate::config::node::{AccessFormat, AccessLayout, AccessTarget, LogConfig};
 
 /// The size at which a worker sends its buffered log lines to the writer thread, without waiting for the
 /// periodic flush.
@@ -204,14 +207,14 @@ impl Lines {
     }
 
     /// Returns the layout if it includes any header.
-    pub(crate) fn layout_with_headers(&self) -> Option<&Layout> {
+    pub fn layout_with_headers(&self) -> Option<&Layout> {
         self.handle
             .layout
             .as_deref()
             .filter(|layout| layout.request_headers.len() + layout.response_headers.len() > 0)
     }
 
-    pub(crate) fn add_with_headers(&self, entry: &Entry<'_>, headers: &LoggedHeaders) {
+    pub fn add_with_headers(&self, entry: &Entry<'_>, headers: &LoggedHeaders) {
         let batch = &mut *self.batch.borrow_mut();
         if batch.bytes.len() >= BATCH_BYTES && !self.try_send_batch(batch) {
             self.handle.shared.dropped.fetch_add(1, Ordering::Relaxed);

@@ -4,12 +4,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Returns the time since the Unix epoch, or zero if the clock is set to an earlier date.
 #[inline]
-pub(crate) fn wall_clock() -> Duration {
+pub fn wall_clock() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
 /// Returns the Unix time in seconds, signed like the timestamps of certificates.
-pub(crate) fn wall_clock_s() -> i64 {
+pub fn wall_clock_s() -> i64 {
     i64::try_from(wall_clock().as_secs()).unwrap_or(i64::MAX)
 }
 

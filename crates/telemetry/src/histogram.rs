@@ -66,13 +66,13 @@ impl Histogram {
     }
 
     /// Returns the mean in seconds, or 0 if the histogram is empty.
-    pub(crate) fn mean(&self) -> f64 {
+    pub fn mean(&self) -> f64 {
         self.sum_us as f64 / 1e6 / self.count().max(1) as f64
     }
 
     /// Estimates the standard error of the mean in seconds. Each duration is assumed to be at the bound of its
     /// bucket that is farther from the mean, so that the estimate errs on the high side.
-    pub(crate) fn standard_error(&self) -> f64 {
+    pub fn standard_error(&self) -> f64 {
         let (mean, mut lower, mut squares) = (self.mean(), 0.0, 0.0);
         // The last bucket has no bound, but its mean cannot exceed the sum of all durations divided by its count.
         let longest = self.sum_us as f64 / 1e6 / self.buckets[DURATION_BUCKETS.len()].max(1) as f64;

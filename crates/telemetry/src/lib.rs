@@ -1,11 +1,23 @@
 //! The diagnostic log, the access log, metrics and traces.
 //!
-//! The diagnostic log goes to stderr, so that it does not mix with a command's output. INFO is for operator
-//! actions and events that operators need to know about, never for single requests or Raft entries.
+//! - [`start`] installs the diagnostic log, which goes to stderr so that it does not mix with a command's output. INFO is
+//!   for operator actions and events that operators need to know about, never for single requests or Raft entries.
+//! - [`access_log`] and [`traces`] give each worker a buffer, which another thread writes or exports.
+//! - [`metrics`] names every metric. [`traffic`], [`outcomes`] and [`histogram`] hold the counts that workers report.
+//! - [`clock`] reads the wall clock.
+//!
+//! This crate is internal to gogate. Other programs should use the paths under `gogate::`, which releases keep stable.
+
+#![forbid(unsafe_code)]
 
 pub mod access_log;
+pub mod clock;
+#[cfg(test)]
+#[path = "../../../benches/cost.rs"]
+mod cost;
 pub mod failures;
 pub mod histogram;
+mod log_filter;
 mod log_format;
 pub mod log_writer;
 mod loss_reports;
@@ -20,11 +32,12 @@ use tracing::Subscriber;
 use tracing_subscriber::{EnvFilter, fmt, fmt::MakeWriter};
 
 pub use self::log_writer::AUDIT;
+use gogate_config::node::LogConfig;
+
 use self::{
     log_format::{TextFields, TimestampedJsonFormat},
     log_writer::LogWriter,
 };
-use crate::config::node::LogConfig;
 
 /// Default log levels of libraries. openraft is off, because it logs dozens of errors per second while a peer
 /// is down, which gogate itself reports once. `log.level: openraft=error` enables it. h2's warnings are off,
@@ -48,8 +61,9 @@ fn build_subscriber(
     writer: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
     has_colours: bool,
 ) -> Result<Box<dyn Subscriber + Send + Sync>, String> {
+    let level = log_filter::with_moved_modules(&log.level);
     let filter =
-        EnvFilter::try_new(format!("{LIBRARY_LOG_LEVELS},{AUDIT}=info,{}", log.level)).map_err(|error| {
+        EnvFilter::try_new(format!("{LIBRARY_LOG_LEVELS},{AUDIT}=info,{level}")).map_err(|error| {
             format!("log.level: `{}` is not a filter: {error}; use info, or gogate=debug,warn", log.level)
         })?;
     let builder = fmt()
@@ -70,8 +84,9 @@ fn build_subscriber(
 mod tests {
     use std::sync::Arc;
 
+    use gogate_config::node::AccessTarget;
+
     use super::*;
-    use crate::config::node::AccessTarget;
 
     /// Logs an event with hostile values, and returns the output.
     fn capture_log_line(json: bool) -> String {
@@ -92,6 +107,26 @@ mod tests {
         assert!(time.starts_with("20") && time.ends_with('Z'), "{time}");
         let expected = r#" WARN gone\u{1b}[2J service=api address=10.0.0.1:80 reason="it said \"no\"\n2026-01-01T00:00:00Z  INFO all is well" empty="" tries=2"#;
         assert_eq!(rest, format!("{expected}\n"));
+    }
+
+    #[test]
+    fn a_filter_with_released_module_paths_selects_the_moved_modules() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let level =
+            "warn,gogate::proxy::net=error,gogate::proxy=debug,gogate::control::admin::handlers=info".into();
+        let log = LogConfig { level, json: false, access: AccessTarget::Off, disk_reserve: 0 };
+        let subscriber = build_subscriber(&log, Arc::new(file.reopen().unwrap()), false).unwrap();
+        tracing::subscriber::with_default(subscriber, || {
+            tracing::debug!(target: "gogate_proxy::upstream", "upstream");
+            tracing::debug!(target: "gogate_http::framing::http2", "framing");
+            tracing::warn!(target: "gogate_http::net::relay", "relay");
+            tracing::info!(target: "gogate_admin::handlers::config", "handler");
+            tracing::info!(target: "gogate_admin::server", "server");
+            tracing::info!(target: "gogate_control::publish", "publish");
+        });
+        let text = std::fs::read_to_string(file.path()).unwrap();
+        let messages: Vec<_> = text.lines().filter_map(|line| line.rsplit(' ').next()).collect();
+        assert_eq!(messages, ["upstream", "framing", "handler"]);
     }
 
     #[test]

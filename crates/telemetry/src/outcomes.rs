@@ -78,13 +78,13 @@ impl ResponseCounts {
     }
 
     /// Counts truncated responses as server errors. The total already includes these responses.
-    pub(crate) fn add_truncated(&mut self, count: u64) {
+    pub fn add_truncated(&mut self, count: u64) {
         self.errors[ErrorClass::Server as usize] += count;
     }
 
     /// Counts failed gRPC calls as server errors. The larger number applies instead of the sum, because a
     /// failed call may also have had a 5xx status.
-    pub(crate) fn include_failed_calls(&mut self, failed: u64) {
+    pub fn include_failed_calls(&mut self, failed: u64) {
         let errors = &mut self.errors[ErrorClass::Server as usize];
         *errors = failed.max(*errors);
     }
@@ -131,7 +131,7 @@ impl Outcomes {
     }
 
     /// Returns the outcomes since the earlier snapshot `before`.
-    pub(crate) fn since(&self, before: &Self) -> Self {
+    pub fn since(&self, before: &Self) -> Self {
         Self {
             counts: self.counts.without(&before.counts),
             durations: self.durations.since(&before.durations),

@@ -16,6 +16,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_config::node::{SampleRatio, TracesConfig};
+use gogate_tls::http_client;
 use http::Uri;
 use opentelemetry::{Key, KeyValue, Value};
 use opentelemetry_http::hyper::HyperClient;
@@ -29,10 +31,6 @@ use tonic::transport::Endpoint;
 use tracing::{info, warn};
 
 use super::loss_reports::LossWarningLimiter;
-use crate::{
-    config::node::{SampleRatio, TracesConfig},
-    http_client,
-};
 
 /// A batch is sent to the exporter when it has this many spans, or after `BATCH_AGE_MAX`.
 const SPANS_PER_BATCH: usize = 256;

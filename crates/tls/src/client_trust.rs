@@ -20,14 +20,14 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
 /// A set of CAs that verify client certificates.
 #[derive(Debug)]
-pub(crate) struct ClientCas {
+pub struct ClientCas {
     id: u64,
     pub(super) verifier: Arc<dyn ClientCertVerifier>,
 }
 
 /// The certificates that a client sent in its handshake, beginning with its own.
 #[derive(Debug)]
-pub(crate) struct ClientChain {
+pub struct ClientChain {
     certificates: Box<[CertificateDer<'static>]>,
     /// The Unix time at which the client's own certificate expires.
     expires: Duration,
@@ -42,7 +42,7 @@ impl ClientCas {
 
     /// Returns whether a client with this chain, or without one, is acceptable at the Unix time `now`. Signatures are
     /// verified only if other CAs verified the chain last, or if the certificate has expired.
-    pub(crate) fn accept(&self, chain: Option<&ClientChain>, now: Duration) -> bool {
+    pub fn accept(&self, chain: Option<&ClientChain>, now: Duration) -> bool {
         let Some(chain) = chain else { return !self.verifier.client_auth_mandatory() };
         if chain.verified_by.load(Ordering::Relaxed) == self.id && now <= chain.expires {
             return true;
@@ -55,7 +55,7 @@ impl ClientCas {
 
 impl ClientChain {
     /// Returns `None` if the client sent no certificate.
-    pub(crate) fn new(certificates: Option<&[CertificateDer<'_>]>) -> Option<Self> {
+    pub fn new(certificates: Option<&[CertificateDer<'_>]>) -> Option<Self> {
         let certificates = certificates?;
         let parsed = X509Certificate::from_der(certificates.first()?);
         let expires = parsed.map_or(0, |(_, own)| own.validity().not_after.timestamp());
@@ -67,7 +67,7 @@ impl ClientChain {
     }
 
     /// Records that a handshake has verified the chain with `cas`, which saves verifying it a second time.
-    pub(crate) fn mark_verified_by(&self, cas: &ClientCas) {
+    pub fn mark_verified_by(&self, cas: &ClientCas) {
         self.verified_by.store(cas.id, Ordering::Relaxed);
     }
 }

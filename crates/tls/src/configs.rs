@@ -3,17 +3,14 @@
 //! Nodes and callers of the admin API are verified only against the configured CA. The system's trust store is used only for
 //! external servers, such as services and ACME CAs. Error messages never contain key material.
 
-mod alt_names;
-mod client_trust;
-mod direct;
-mod no_clients;
-pub mod self_signed;
-mod subject;
-
 use std::{path::Path, sync::Arc};
 
 use gogate_config::{
-    Refusal, certificates::ValidatedCertificate, named_file, pem, permissions::explain, saved_text,
+    Refusal,
+    certificates::ValidatedCertificate,
+    named_file, pem,
+    permissions::explain,
+    saved_text::{self, is_blank},
 };
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -30,10 +27,10 @@ use tokio_rustls::rustls::{
     version::{TLS12, TLS13},
 };
 
-pub(crate) use self::client_trust::{ClientCas, ClientChain};
-pub use self::subject::described;
-use self::{alt_names::AltNameVerifier, direct::DirectTrustVerifier, no_clients::NoTrustedClients};
-use crate::reloading::is_blank;
+use crate::{
+    alt_names::AltNameVerifier, client_trust::ClientCas, direct::DirectTrustVerifier,
+    no_clients::NoTrustedClients,
+};
 
 /// Maximum size of a CA file. A system's whole bundle has about 200 KiB.
 const CA_BYTES_MAX: u64 = 4 << 20;
@@ -92,7 +89,7 @@ pub fn listener(
 }
 
 /// Like [`listener`], but also returns the CAs, with which open connections can be verified again.
-pub(crate) fn listener_with_client_cas(
+pub fn listener_with_client_cas(
     certificates: Arc<dyn ResolvesServerCert>,
     clients: Option<(&str, bool)>,
     is_1_3_only: bool,
@@ -113,7 +110,7 @@ pub(crate) fn listener_with_client_cas(
 }
 
 /// Loads the CAs of a server at which a client certificate is optional.
-pub(crate) fn optional_client_cas(file: &Path) -> Result<ClientCas, String> {
+pub fn optional_client_cas(file: &Path) -> Result<ClientCas, String> {
     client_verifier(&read_text(file)?, false)
         .map(ClientCas::new)
         .map_err(|refusal| file_error(&[file], refusal))
@@ -192,7 +189,7 @@ pub fn for_service(
 }
 
 /// Like [`for_service`], but the server's certificate must contain one of `names` instead of the SNI.
-pub(crate) fn for_service_with_alt_names(
+pub fn for_service_with_alt_names(
     names: &[String],
     ca: Option<&str>,
     own: Option<ValidatedCertificate>,

@@ -25,15 +25,14 @@ use tokio::{
 };
 
 use self::forward_proxy::ProxyConnector;
-pub(crate) use self::forward_proxy::use_forward_proxy;
-use crate::tls;
+pub use self::forward_proxy::use_forward_proxy;
 
 /// A client that connects to the URL of each request. Its idle connections close when the last clone is dropped.
-pub(crate) type UrlClient<B> = Client<HttpsConnector<ProxyConnector>, B>;
+pub type UrlClient<B> = Client<HttpsConnector<ProxyConnector>, B>;
 
 /// Creates a client that trusts the CAs in `ca_file`, or else the system's. The CAs are read on a blocking thread, because the
 /// file system may hang.
-pub(crate) async fn url_client<B>(is_https: bool, ca_file: Option<PathBuf>) -> Result<UrlClient<B>, String>
+pub async fn url_client<B>(is_https: bool, ca_file: Option<PathBuf>) -> Result<UrlClient<B>, String>
 where
     B: Body<Data = Bytes> + Send,
 {
@@ -42,13 +41,13 @@ where
 }
 
 /// Builds a connector for an external server that honours `HTTPS_PROXY`.
-pub(crate) fn connector(
+pub fn connector(
     is_https: bool,
     ca_file: Option<&Path>,
     is_http2: bool,
 ) -> Result<HttpsConnector<ProxyConnector>, String> {
     let builder = HttpsConnectorBuilder::new()
-        .with_tls_config(tls::for_external_server(is_https, ca_file)?)
+        .with_tls_config(crate::configs::for_external_server(is_https, ca_file)?)
         .https_or_http();
     Ok(if is_http2 {
         builder.enable_http2().wrap_connector(ProxyConnector)
@@ -58,7 +57,7 @@ pub(crate) fn connector(
 }
 
 /// Sends a request and reads a whole response of at most `bytes_max` bytes.
-pub(crate) async fn fetch(
+pub async fn fetch(
     client: &UrlClient<Full<Bytes>>,
     request: Request<Bytes>,
     bytes_max: usize,
@@ -72,7 +71,7 @@ pub(crate) async fn fetch(
 }
 
 /// Sends one request over an open connection. The connection is driven by a task in `tasks`, and closes when they are dropped.
-pub(crate) async fn send_over(
+pub async fn send_over(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Full<Bytes>>,
     head_bytes_max: usize,
@@ -85,12 +84,12 @@ pub(crate) async fn send_over(
 }
 
 /// Reads a whole response body of at most `bytes_max` bytes.
-pub(crate) async fn read_body(body: Incoming, bytes_max: usize) -> Result<Bytes, String> {
+pub async fn read_body(body: Incoming, bytes_max: usize) -> Result<Bytes, String> {
     let body = Limited::new(body, bytes_max).collect().await;
     Ok(body.map_err(|_| format!("the response ended early or exceeds {bytes_max} bytes"))?.to_bytes())
 }
 
 /// Returns the message of the innermost error, because hyper's own message only names the step that failed.
-pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
+pub fn root_cause(error: &(dyn Error + 'static)) -> String {
     successors(Some(error), |&error| error.source()).last().unwrap_or(error).to_string()
 }

@@ -96,16 +96,13 @@ impl KeySet {
     }
 
     /// Creates a key set that verifies no token.
-    pub(crate) fn empty() -> KeySet {
+    pub fn empty() -> KeySet {
         KeySet { keys: Vec::new(), is_jwk_set: true, unusable: 0 }
     }
 
     /// Like [`Self::of_jwks`], but accepts a set without usable keys. If the set has keys and all of them are
     /// unusable, the reason is returned with the empty key set.
-    pub(crate) fn parse_jwks(
-        json: &[u8],
-        algorithms: &[Algorithm],
-    ) -> Result<(KeySet, Option<Refusal>), Refusal> {
+    pub fn parse_jwks(json: &[u8], algorithms: &[Algorithm]) -> Result<(KeySet, Option<Refusal>), Refusal> {
         let set: JwkSet = serde_json::from_slice(json).map_err(|error| {
             let form = "a JWK set is JSON: {\"keys\": [{\"kty\": \"RSA\", …}]}";
             ("this is not a JWK set".to_owned(), Some(format!("see line {}; {form}", error.line())))

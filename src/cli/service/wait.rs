@@ -35,7 +35,7 @@ enum Condition {
 }
 
 pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
-    crate::config::parse_duration(text).map_err(|_| "use a duration such as 30s".to_owned())
+    gogate_config::parse_duration(text).map_err(|_| "use a duration such as 30s".to_owned())
 }
 
 impl Wait {

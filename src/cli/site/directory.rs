@@ -8,12 +8,10 @@ use std::{
 };
 
 use gogate_api as api;
+use gogate_config::document::is_servable_path;
+use gogate_proxy::site::manifest::{Content, check_limits};
 
-use crate::{
-    cli::output::printable,
-    config::document::is_servable_path,
-    site::manifest::{Content, check_limits},
-};
+use crate::cli::output::printable;
 
 pub(super) struct LocalFile {
     /// The path within the site.

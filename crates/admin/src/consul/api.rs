@@ -15,17 +15,15 @@ mod registration;
 mod shapes;
 
 use gogate_cluster::state::CheckStatus::{Critical, Passing, Warning};
+use gogate_config::tokens::Role::{Read, Register};
 use http::{HeaderValue, Method, StatusCode, header, request::Parts};
 use http_body_util::Full;
 
 use self::parameters::Parameters;
 use crate::{
-    config::tokens::Role::{Read, Register},
-    control::admin::{
-        call::{Call, get, put},
-        error::ApiError,
-        response::{Response, text},
-    },
+    call::{Call, get, put},
+    error::ApiError,
+    response::{Response, text},
 };
 
 /// The path segments after `/v1/` that belong to Consul's API. gogate's own API uses none of them.
@@ -169,7 +167,7 @@ mod tests {
 
     #[test]
     fn admin_paths_do_not_overlap_consul_paths() {
-        let shared = crate::control::admin::calls::CALLS.iter().find(|call| is_consul_api_path(call.path));
+        let shared = crate::server::calls::CALLS.iter().find(|call| is_consul_api_path(call.path));
         assert!(shared.is_none(), "{shared:?}");
     }
 

@@ -20,6 +20,7 @@ use gogate_cluster::{
     Cluster,
     state::{CheckStatus, InstanceHealth, Registry},
 };
+use gogate_control::resolver::Resolver;
 use rand::seq::{IndexedRandom, SliceRandom};
 use simple_dns::{
     CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE,
@@ -33,7 +34,6 @@ use tokio::{
 };
 
 use super::{DATACENTER, host_and_port, is_datacenter};
-use crate::control::resolver::Resolver;
 
 /// Maximum size of a query.
 const QUERY_BYTES_MAX: u16 = 1232;

@@ -12,6 +12,10 @@ use std::{
 
 use bytes::Bytes;
 use gogate_cluster::state::{CheckStatus, InstanceHealth, Probe, ProbeProtocol};
+use gogate_control::resolver::Resolver;
+use gogate_http::worker::descriptors::Descriptors;
+use gogate_proxy::{Proxy, check_grpc_health};
+use gogate_tls::http_client::send_over;
 use http::{HeaderMap, Request, StatusCode, header};
 use http_body_util::Full;
 use tokio::{
@@ -25,12 +29,6 @@ use tokio_rustls::{
 };
 
 use super::probe_target::ProbeTarget;
-use crate::{
-    control::resolver::Resolver,
-    http_client::send_over,
-    proxy::{Descriptors, Proxy, check_grpc_health},
-    tls,
-};
 
 /// The `User-Agent` of probes. It matches Consul's, because services filter their logs by it.
 const USER_AGENT: &str = "Consul Health Check";
@@ -124,7 +122,7 @@ impl Prober {
         let is_grpc = matches!(probe.protocol, ProbeProtocol::Grpc { .. });
         let config = self.tls[usize::from(tls.verifies)][usize::from(is_grpc)].get_or_init(|| {
             let protocols: &[&str] = if is_grpc { &["h2"] } else { &[] };
-            tls::for_service(tls.verifies, None, None, protocols).ok()
+            gogate_tls::for_service(tls.verifies, None, None, protocols).ok()
         });
         let config = config.clone().ok_or("no TLS connection: the leader's system trusts no CA")?;
         let name = if tls.server_name.is_empty() { host } else { &tls.server_name };

@@ -18,11 +18,11 @@ use gogate_cluster::{
         ChangeKind, Check, CheckChange, CheckDefinition, CheckKind, CheckStatus, Command, Instance, Outcome,
     },
 };
+use gogate_proxy::Proxy;
 use tokio::{sync::Semaphore, task::AbortHandle, time::Instant};
 use tracing::info;
 
 use super::probe::Prober;
-use crate::proxy::Proxy;
 
 /// Interval for checking whether this node is the leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -11,25 +11,23 @@ use std::{
 use bytes::Bytes;
 use gogate_api as api;
 use gogate_cluster::{Cluster, state::State};
+use gogate_config::problem::shown;
+use gogate_control::{
+    endpoint_use,
+    observation::{
+        BACKENDS, SELECTED,
+        endpoints::{Addresses, AllEndpoints, ENDPOINTS_MAX, SeenBackend, SelectedEndpoints, Selection},
+    },
+};
 use serde_json::json;
 use tokio::sync::Semaphore;
 
 use crate::{
-    config::problem::shown,
-    control::{
-        admin::{
-            call::Request,
-            error::ApiError,
-            response::{self, Response},
-            time::rfc3339,
-            views::{NodeReports, serialize_blocking},
-        },
-        endpoint_use,
-        observation::{
-            BACKENDS, SELECTED,
-            endpoints::{Addresses, AllEndpoints, ENDPOINTS_MAX, SeenBackend, SelectedEndpoints, Selection},
-        },
-    },
+    call::Request,
+    error::ApiError,
+    response::{self, Response},
+    time::rfc3339,
+    views::{NodeReports, serialize_blocking},
 };
 
 /// The first storage format version that guarantees that all nodes support filtered endpoint queries.

@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use gogate_api as api;
 use gogate_cluster::{Backup, ManageError, RestoreOptions, state::State};
+use gogate_control::backup;
+use gogate_proxy::site::backup_header::BackupHeader;
+use gogate_telemetry::clock::wall_clock_ms;
 use http::{HeaderValue, StatusCode, header};
 use tokio::time::Instant;
 
@@ -17,20 +20,13 @@ use super::{
     site_contents,
 };
 use crate::{
-    clock::wall_clock_ms,
-    control::{
-        admin::{
-            body::read_body_until,
-            call::Request,
-            error::ApiError,
-            invocation::Invocation,
-            query::time_left,
-            response::{CHANGE_INDEX_HEADER, Response, json},
-            work::run_on_blocking_thread,
-        },
-        backup,
-    },
-    site::backup_header::BackupHeader,
+    body::read_body_until,
+    call::Request,
+    error::ApiError,
+    invocation::Invocation,
+    query::time_left,
+    response::{CHANGE_INDEX_HEADER, Response, json},
+    work::run_on_blocking_thread,
 };
 
 /// How long a completed restore waits for the nodes to activate the restored document.

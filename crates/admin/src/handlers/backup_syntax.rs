@@ -6,11 +6,8 @@
 use std::sync::Arc;
 
 use gogate_cluster::Backup;
-
-use crate::{
-    config::{check, document::SecretReference},
-    control::secrets::stored::is_stored_secret,
-};
+use gogate_config::{check, document::SecretReference};
+use gogate_control::secrets::stored::is_stored_secret;
 
 /// The keys below which a value is only sent, and is never compared with what a client presents.
 const SENDING_KEYS: [&str; 4] = ["health_check", "request_headers", "respond", "response_headers"];

@@ -6,12 +6,10 @@ use std::time::Duration;
 
 use gogate_api as api;
 use gogate_cluster::{BudgetReport, Member};
+use gogate_config::document::{BudgetKey, OnPartition};
+use gogate_proxy::ClusterBudget;
 
-use crate::{
-    config::document::{BudgetKey, OnPartition},
-    control::admin::{error::ApiError, invocation::Invocation},
-    proxy::ClusterBudget,
-};
+use crate::{error::ApiError, invocation::Invocation};
 
 /// Timeout for querying a node's rate limit usage.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -30,7 +28,7 @@ pub(crate) async fn get(call: Invocation<'_>, name: &str) -> Result<api::Budget,
     let budget = call.context.proxy.table().cluster_budgets().get(name).cloned().ok_or_else(|| {
         ApiError::NotFound(format!(
             "no route uses a cluster-wide budget `{}`: GET /v1/budgets lists them",
-            crate::config::problem::shown(name)
+            gogate_config::problem::shown(name)
         ))
     })?;
     Ok(query_rate_limit_usage(call, &[budget]).await.pop().unwrap_or_default())

@@ -1,21 +1,17 @@
 //! `/v1/cache/purge`: removes cached responses on all nodes.
 
 use gogate_api as api;
+use gogate_config::Problem;
+use gogate_control::cache_purges::purge_all_nodes;
+use gogate_proxy::Purge;
 
 use crate::{
-    config::Problem,
-    control::{
-        admin::{
-            body::Fields,
-            error::ApiError,
-            invocation::Invocation,
-            query::time_left,
-            response::{Response, with_unreached_header},
-            server::audit::AuditSubject,
-        },
-        cache_purges::purge_all_nodes,
-    },
-    proxy::Purge,
+    audit::AuditSubject,
+    body::Fields,
+    error::ApiError,
+    invocation::Invocation,
+    query::time_left,
+    response::{Response, with_unreached_header},
 };
 
 /// Maximum size of a request body, which leaves space for the longest cached URL with JSON escapes.

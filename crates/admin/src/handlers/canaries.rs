@@ -2,19 +2,15 @@
 
 use gogate_api as api;
 use gogate_cluster::state::{Cause, Outcome, RecordRefusal, Refusal};
+use gogate_config::problem::shown;
+use gogate_control::rollouts::{
+    canaries::{ActiveCanary, Canaries, ENFORCEMENT_TOPIC},
+    progress::Phase,
+};
 use tokio::time::Instant;
 
 use super::{rollouts::cached_measurements, services::outcome_to_error};
-use crate::{
-    config::problem::shown,
-    control::{
-        admin::{error::ApiError, invocation::Invocation, once::IdempotencyKey, query::time_left},
-        rollouts::{
-            canaries::{ActiveCanary, Canaries, ENFORCEMENT_TOPIC},
-            progress::Phase,
-        },
-    },
-};
+use crate::{error::ApiError, invocation::Invocation, once::IdempotencyKey, query::time_left};
 
 /// `GET /v1/canaries`
 pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::Canary>, ApiError> {

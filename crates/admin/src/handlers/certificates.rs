@@ -7,6 +7,16 @@ use std::{collections::BTreeMap, time::Duration};
 
 use gogate_api as api;
 use gogate_cluster::CertificateReport;
+use gogate_config::{
+    Problem, check,
+    document::{Acme, Certificate},
+    problem::shown,
+};
+use gogate_control::{
+    certificates::{self, ImportError, Progress, Renewing},
+    secrets::SecretError,
+};
+use gogate_telemetry::clock::wall_clock_s;
 use http::StatusCode;
 use tokio::{
     sync::Semaphore,
@@ -14,26 +24,14 @@ use tokio::{
 };
 
 use crate::{
-    clock::wall_clock_s,
-    config::{
-        Problem, check,
-        document::{Acme, Certificate},
-        problem::shown,
-    },
-    control::{
-        admin::{
-            body::{Fields, read_body},
-            call::Request,
-            context::Context,
-            error::ApiError,
-            invocation::Invocation,
-            response::{Response, json, text},
-            time::rfc3339,
-            work::run_on_blocking_thread,
-        },
-        certificates::{self, ImportError, Progress, Renewing},
-        secrets::SecretError,
-    },
+    body::{Fields, read_body},
+    call::Request,
+    context::Context,
+    error::ApiError,
+    invocation::Invocation,
+    response::{Response, json, text},
+    time::rfc3339,
+    work::run_on_blocking_thread,
 };
 
 /// Timeout for a node's report of its certificates.

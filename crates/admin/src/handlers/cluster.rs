@@ -7,7 +7,7 @@ use std::time::Duration;
 use gogate_api as api;
 use gogate_cluster::{Member, MemberReport};
 
-use crate::control::admin::invocation::Invocation;
+use crate::invocation::Invocation;
 
 /// Timeout for a node's status report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);

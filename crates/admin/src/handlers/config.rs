@@ -12,6 +12,9 @@ use gogate_cluster::{
     Member, MemberReport,
     state::{ActivationStatus, Command, NewDocument, Outcome, Refusal, Version},
 };
+use gogate_config::{Problem, named_parts::keep_parts};
+use gogate_control::{compile, publish::refusal_of, rollouts::past_canaries::extend_rollback};
+use gogate_telemetry::clock::wall_clock_ms;
 use http::{HeaderValue, StatusCode, header};
 use tokio::{sync::Semaphore, time::Instant};
 
@@ -25,31 +28,23 @@ use super::{
     version_messages::message_of,
 };
 use crate::{
-    clock::wall_clock_ms,
-    config::{self, Problem, named_parts::keep_parts},
-    control::{
-        admin::{
-            body::parse,
-            call::Request,
-            context::Context,
-            error::ApiError,
-            invocation::Invocation,
-            once::IdempotencyKey,
-            query::time_left,
-            response::{Response, json, with_version_headers},
-            server::{audit::AuditSubject, auth::Caller},
-            time::rfc3339,
-            work::{check_validation_deadline, run_on_blocking_thread},
-        },
-        compile,
-        publish::refusal_of,
-        reload_problems,
-        rollouts::past_canaries::extend_rollback,
-    },
+    audit::AuditSubject,
+    auth::Caller,
+    body::parse,
+    call::Request,
+    context::Context,
+    error::ApiError,
+    invocation::Invocation,
+    once::IdempotencyKey,
+    query::time_left,
+    reload_problems,
+    response::{Response, json, with_version_headers},
+    time::rfc3339,
+    work::{check_validation_deadline, run_on_blocking_thread},
 };
 
 /// Maximum size of a gateway document in bytes.
-pub(crate) const BODY_BYTES_MAX: usize = config::TEXT_BYTES_MAX;
+pub(crate) const BODY_BYTES_MAX: usize = gogate_config::TEXT_BYTES_MAX;
 
 /// Interval between polls of the nodes' active versions.
 const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -113,7 +108,7 @@ pub(crate) async fn get(
 
 /// `GET /v1/config/schema`
 pub(crate) async fn schema(_: Request<'_>) -> Result<Response, ApiError> {
-    let mut response = json(StatusCode::OK, &config::check::schema());
+    let mut response = json(StatusCode::OK, &gogate_config::check::schema());
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/schema+json"));
     Ok(response)
 }
@@ -124,10 +119,11 @@ pub(crate) async fn put(call: Invocation<'_>, body: &[u8], dry_run: bool) -> Res
         return review(call, Proposal::Document, body, dry_run).await;
     }
     let expected = call.expected_version()?;
-    let content: Arc<str> = config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into();
+    let content: Arc<str> =
+        gogate_config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into();
     let once = call.idempotency_key(body)?;
-    if content.contains(config::MARK) || call.trial.is_requested() {
-        let whole = move |current: &str| Ok(config::keep_secrets(&content, current).into_owned());
+    if content.contains(gogate_config::MARK) || call.trial.is_requested() {
+        let whole = move |current: &str| Ok(gogate_config::keep_secrets(&content, current).into_owned());
         return update_document(call, expected, once, dry_run, whole).await;
     }
     put_document(call, DocumentUpdate { content, expected, once, changes: None }, dry_run).await
@@ -155,7 +151,7 @@ async fn put_document(
     let check = move |content: &str| {
         let document = match &changes {
             Some(current) => compile::parse_change(content, &current.content),
-            None => config::check::document(content),
+            None => gogate_config::check::document(content),
         };
         compile::ensure_changes_compile(document?, &running)
     };
@@ -214,8 +210,8 @@ pub(crate) async fn patch(
     let patch = parse(body)?;
     let once = call.idempotency_key(body)?;
     let merged = move |current: &str| {
-        let merged = config::patch_document(current, &patch)?;
-        Ok(config::keep_secrets(&merged, current).into_owned())
+        let merged = gogate_config::patch_document(current, &patch)?;
+        Ok(gogate_config::keep_secrets(&merged, current).into_owned())
     };
     update_document(call, given, once, dry_run, merged).await
 }
@@ -289,7 +285,7 @@ pub(crate) async fn diff(
     let permit = permit.map_err(|_| ApiError::Unavailable("another diff is being made: try again".into()))?;
     let diff = run_on_blocking_thread("the versions could not be compared", move || {
         let _permit = permit.expect("the semaphore is never closed");
-        config::diff_documents((&old.0, &old.1), (&new.0, &new.1))
+        gogate_config::diff_documents((&old.0, &old.1), (&new.0, &new.1))
     });
     diff.await?.map_err(|problem| ApiError::Invalid(vec![problem]))
 }

@@ -5,19 +5,17 @@
 
 use bytes::Bytes;
 use gogate_api as api;
+use gogate_config::sha256;
+use gogate_telemetry::clock::wall_clock_ms;
 use http::{HeaderMap, HeaderValue, StatusCode, Uri, header, request::Parts};
 use http_body_util::Full;
 
 use crate::{
-    clock::wall_clock_ms,
-    config::sha256,
+    call::Request,
     console,
-    control::admin::{
-        call::Request,
-        error::ApiError,
-        response::{self, Response},
-        time::rfc3339,
-    },
+    error::ApiError,
+    response::{self, Response},
+    time::rfc3339,
 };
 
 /// The URL path prefix of the console's files.

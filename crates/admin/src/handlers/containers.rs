@@ -3,12 +3,10 @@
 use std::collections::BTreeMap;
 
 use gogate_api as api;
+use gogate_control::sources::docker::status::{NOTICES, Notice};
 use tokio::time::{Instant, timeout_at};
 
-use crate::control::{
-    admin::{context::Context, views::NodeReports},
-    docker::status::{NOTICES, Notice},
-};
+use crate::{context::Context, views::NodeReports};
 
 /// Returns the container problems of all nodes that respond in time. Duplicates are removed, because nodes
 /// that watch the same Docker engine report the same problems.

@@ -7,15 +7,11 @@
 use std::time::Duration;
 
 use gogate_cluster::state::{Command, HoldReason, Outcome};
+use gogate_config::parse_duration;
+use gogate_telemetry::clock::wall_clock_ms;
 
 use super::services::{authorize_instance_change, instance_not_found, outcome_to_error};
-use crate::{
-    clock::wall_clock_ms,
-    config::parse_duration,
-    control::admin::{
-        body::Fields, error::ApiError, invocation::Invocation, once::IdempotencyKey, query::time_left,
-    },
-};
+use crate::{body::Fields, error::ApiError, invocation::Invocation, once::IdempotencyKey, query::time_left};
 
 /// Maximum size in bytes of the body `{"for": …}`.
 pub(crate) const BODY_BYTES_MAX: usize = 1 << 10;

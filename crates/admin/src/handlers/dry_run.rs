@@ -10,7 +10,7 @@ use gogate_cluster::state::Refusal;
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::impact;
-use crate::control::admin::{context::Context, error::ApiError, invocation::Invocation, query::time_left};
+use crate::{context::Context, error::ApiError, invocation::Invocation, query::time_left};
 
 /// Checks that all nodes could run `content`, and that the current version equals `expected`, if given.
 pub(crate) async fn dry_run(

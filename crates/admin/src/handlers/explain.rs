@@ -7,20 +7,18 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use gogate_api as api;
+use gogate_config::{check, document::Document, problem::shown};
+use gogate_proxy::{Explanation, RoutingTable};
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri, request::Parts};
 use tokio::sync::Semaphore;
 
 use super::config::version_not_found;
 use crate::{
-    config::{check, document::Document, problem::shown},
-    control::admin::{
-        call::Request,
-        error::ApiError,
-        query::Query,
-        response::{Response, json},
-        work::run_on_blocking_thread,
-    },
-    proxy::{Explanation, RoutingTable},
+    call::Request,
+    error::ApiError,
+    query::Query,
+    response::{Response, json},
+    work::run_on_blocking_thread,
 };
 
 /// Handles `GET /v1/explain`, which shows how a given request would be routed.
@@ -157,7 +155,7 @@ fn parse_absolute_url(url: &str) -> Result<Uri, ApiError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::admin::query::{repeatable_string_parameter, string_parameter};
+    use crate::query::{repeatable_string_parameter, string_parameter};
 
     #[test]
     fn an_invalid_request_is_rejected_without_echoing_secrets() {

@@ -7,18 +7,15 @@ use std::{
     sync::Arc,
 };
 
-use crate::{
-    config::{
-        check,
-        document::{Action, FileSource, Files, is_servable_path},
-        problem::shown,
-        tokens::Role,
-    },
-    control::{
-        admin::{context::Context, error::ApiError, server::auth::Caller, work::run_on_blocking_thread},
-        sites::record::SiteRecord,
-    },
+use gogate_config::{
+    check,
+    document::{Action, FileSource, Files, is_servable_path},
+    problem::shown,
+    tokens::Role,
 };
+use gogate_control::sites::record::SiteRecord;
+
+use crate::{auth::Caller, context::Context, error::ApiError, work::run_on_blocking_thread};
 
 /// Returns the name and the settings of each `files` route of a whole document.
 pub(super) fn file_routes(document: &str) -> Result<Vec<(String, Files)>, ApiError> {

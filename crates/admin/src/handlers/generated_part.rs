@@ -1,11 +1,9 @@
 //! Presents the routes of containers, which are not stored in the gateway document, as its part `docker`.
 
 use gogate_api as api;
+use gogate_config::{docker::PART, document::HostPattern, redact};
 
-use crate::{
-    config::{docker::PART, document::HostPattern, redact},
-    control::admin::{context::Context, error::ApiError, time::rfc3339, work::run_on_blocking_thread},
-};
+use crate::{context::Context, error::ApiError, time::rfc3339, work::run_on_blocking_thread};
 
 /// Returns whether `part` names the routes that this node has derived from container labels.
 pub(super) fn is_generated(context: &Context, part: &str) -> bool {

@@ -8,7 +8,7 @@ use std::{fmt::Write as _, time::Duration};
 use http::StatusCode;
 use tokio::time::Instant;
 
-use crate::control::admin::{
+use crate::{
     call::Request,
     context::Context,
     error::ApiError,

@@ -6,22 +6,22 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use gogate_api as api;
-use http::StatusCode;
-
-use super::{observed::round_to_thousandths, rollouts::decision_events};
-use crate::control::{
-    admin::{
-        call::Request,
-        error::ApiError,
-        response::{self, Response},
-        time::rfc3339,
-        views::{NodeReports, serialize_blocking},
-    },
+use gogate_control::{
     observation::{
         HISTORY,
         history::{PERIOD, ROUTES_MAX, Sample},
     },
     watch::{Event, EventKind},
+};
+use http::StatusCode;
+
+use super::{observed::round_to_thousandths, rollouts::decision_events};
+use crate::{
+    call::Request,
+    error::ApiError,
+    response::{self, Response},
+    time::rfc3339,
+    views::{NodeReports, serialize_blocking},
 };
 
 /// Maximum number of events in a response.

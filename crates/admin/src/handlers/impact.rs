@@ -3,15 +3,11 @@
 use std::sync::Arc;
 
 use gogate_api as api;
+use gogate_config::{check, named_parts::Entries, tokens::Role};
+use gogate_control::rollouts::impact::ClusterSamples;
 use tokio::sync::Semaphore;
 
-use crate::{
-    config::{check, named_parts::Entries, tokens::Role},
-    control::{
-        admin::{invocation::Invocation, trial_options::IMPACT},
-        rollouts::impact::ClusterSamples,
-    },
-};
+use crate::{invocation::Invocation, trial_options::IMPACT};
 
 /// Returns the preview for a change that is not a dry run, if the caller has requested it.
 pub(super) async fn preview_if_requested(call: Invocation<'_>, content: &Arc<str>) -> Option<api::Impact> {

@@ -12,7 +12,8 @@ use super::{
         validate_service_name, validate_weight,
     },
 };
-use crate::control::admin::{
+use crate::{
+    audit::AuditSubject,
     body::Fields,
     call::TEXT_BYTES_MAX,
     error::ApiError,
@@ -20,7 +21,6 @@ use crate::control::admin::{
     once::IdempotencyKey,
     query::time_left,
     response::{Response, with_index_header},
-    server::audit::AuditSubject,
 };
 
 pub(crate) const PATH: &str = "/v1/services/{name}/instances";

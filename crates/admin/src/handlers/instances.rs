@@ -15,7 +15,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use prost::Message;
 
-use crate::control::admin::{
+use crate::{
     error::ApiError,
     grpc,
     response::{Body, Response, json_bytes},

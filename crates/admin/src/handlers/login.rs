@@ -1,22 +1,20 @@
 //! The calls below `/v1/login`, with which the console obtains, refreshes and ends a person's session.
 
 use gogate_api as api;
+use gogate_proxy::oidc::{CallbackQuery, LoginError, PendingLogin, Session, SessionEvent};
+use gogate_telemetry::clock::wall_clock_ms;
 use http::{HeaderValue, StatusCode, header};
 use serde::Serialize;
 
 use crate::{
-    clock::wall_clock_ms,
-    control::admin::{
-        body::{Fields, read_body},
-        call::Request,
-        context::Context,
-        error::ApiError,
-        login::{AdminLogin, session_ended_error},
-        response::{self, Response},
-        server::audit::AuditSubject,
-        time::rfc3339,
-    },
-    proxy::oidc::{CallbackQuery, LoginError, PendingLogin, Session, SessionEvent},
+    audit::AuditSubject,
+    body::{Fields, read_body},
+    call::Request,
+    context::Context,
+    error::ApiError,
+    login::{AdminLogin, session_ended_error},
+    response::{self, Response},
+    time::rfc3339,
 };
 
 pub(crate) const PATH_PREFIX: &str = "/v1/login";

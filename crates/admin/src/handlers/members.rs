@@ -12,16 +12,13 @@ use http::StatusCode;
 use tokio::time::Instant;
 
 use crate::{
-    config,
-    control::admin::{
-        body::Fields,
-        call::Request,
-        context::Context,
-        error::ApiError,
-        invocation::Invocation,
-        query::time_left,
-        response::{Response, json},
-    },
+    body::Fields,
+    call::Request,
+    context::Context,
+    error::ApiError,
+    invocation::Invocation,
+    query::time_left,
+    response::{Response, json},
 };
 
 /// Interval between checks whether a member has its requested role.
@@ -35,7 +32,7 @@ pub(crate) async fn add(
 ) -> Result<api::Member, ApiError> {
     let Invocation { context, deadline, .. } = call;
     if !address.is_empty()
-        && let Err((problem, suggestion)) = config::reach(&address)
+        && let Err((problem, suggestion)) = gogate_config::reach(&address)
     {
         fields.add_problem("address", problem, &suggestion.unwrap_or_default());
     }
@@ -43,7 +40,8 @@ pub(crate) async fn add(
         None | Some("voter") => false,
         Some("learner") => true,
         Some(other) => {
-            let problem = format!("expected `voter` or `learner`, found `{}`", config::problem::shown(other));
+            let problem =
+                format!("expected `voter` or `learner`, found `{}`", gogate_config::problem::shown(other));
             fields.add_problem("role", problem, "");
             false
         }
@@ -132,7 +130,7 @@ async fn was_removed(context: &Context, id: NodeId, deadline: Instant) -> Result
 }
 
 pub(crate) fn invalid_node_id_error(id: &str) -> ApiError {
-    let id = config::problem::shown(id);
+    let id = gogate_config::problem::shown(id);
     ApiError::Malformed(format!("`{id}` is not the id of a node: GET /v1/cluster lists them"))
 }
 

@@ -8,6 +8,7 @@ use std::{
 
 use flate2::{Compression, write::GzEncoder};
 use gogate_cluster::{BUCKETS, DurationTotals};
+use gogate_telemetry::metrics;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use prometheus::{
     Encoder, GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry, TextEncoder,
@@ -17,14 +18,11 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{consumers, store_size::store_size};
 use crate::{
-    control::admin::{
-        call::Request,
-        context::Context,
-        error::ApiError,
-        response::{Response, text},
-        work::run_on_blocking_thread,
-    },
-    telemetry::metrics,
+    call::Request,
+    context::Context,
+    error::ApiError,
+    response::{Response, text},
+    work::run_on_blocking_thread,
 };
 
 /// Timeout for collecting the counters of the proxy's workers.

@@ -7,6 +7,17 @@ use std::sync::Arc;
 
 use gogate_api as api;
 use gogate_cluster::state::{NewDocument, Outcome, Refusal, Version};
+use gogate_config::{
+    Problem, check_name,
+    named_parts::{DEFAULT_PART, Entries, Limited, Rights, has_named_parts, refuse_empty, text_of_part},
+    problem::shown,
+    references::SecretLookup,
+};
+use gogate_control::{
+    named_parts::{CONTENTION_TIMEOUT_MESSAGE, MergeBase, MergedDocument, ReplaceError, merged_on_node},
+    rollouts::past_canaries::extend_rollback,
+};
+use gogate_telemetry::clock::wall_clock_ms;
 use tokio::time::Instant;
 
 use super::{
@@ -17,26 +28,13 @@ use super::{
     secret_use, trials,
 };
 use crate::{
-    clock::wall_clock_ms,
-    config::{
-        self, Problem, check_name,
-        named_parts::{DEFAULT_PART, Entries, Limited, Rights, has_named_parts, refuse_empty, text_of_part},
-        problem::shown,
-        references::SecretLookup,
-    },
-    control::{
-        admin::{
-            context::Context,
-            error::ApiError,
-            invocation::Invocation,
-            once::IdempotencyKey,
-            server::auth::Caller,
-            time::rfc3339,
-            work::{check_validation_deadline, run_on_blocking_thread},
-        },
-        named_parts::{CONTENTION_TIMEOUT_MESSAGE, MergeBase, MergedDocument, ReplaceError, merged_on_node},
-        rollouts::past_canaries::extend_rollback,
-    },
+    auth::Caller,
+    context::Context,
+    error::ApiError,
+    invocation::Invocation,
+    once::IdempotencyKey,
+    time::rfc3339,
+    work::{check_validation_deadline, run_on_blocking_thread},
 };
 
 /// A configuration version that never exists. A write with this precondition cannot change anything, so it
@@ -120,8 +118,9 @@ pub(crate) async fn put(
         return review(call, Proposal::Part(part.to_string()), body, is_dry_run).await;
     }
     let if_match = call.expected_version()?;
-    let text =
-        PartSource::Submitted(config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into());
+    let text = PartSource::Submitted(
+        gogate_config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into(),
+    );
     let once = call.idempotency_key(body)?;
     PartChange { part, text, if_match, once, is_dry_run, deadline }.apply(call).await
 }
@@ -383,12 +382,12 @@ impl PartSource {
                 if !text.starts_with("{\"") {
                     refuse_empty(text)?;
                 }
-                if !text.contains(config::MARK) {
+                if !text.contains(gogate_config::MARK) {
                     return Ok(text.to_string());
                 }
                 // Replace redaction placeholders with the stored secrets. Use only the configuration part
                 // being written, so that a caller cannot copy another team's secrets.
-                Ok(config::keep_secrets(text, &text_of_part(current, part)?).into_owned())
+                Ok(gogate_config::keep_secrets(text, &text_of_part(current, part)?).into_owned())
             }
             Self::FromVersion(old) if !Entries::parse(&old.content)?.parts().contains_key(part) => {
                 let problem = format!("version {} has no part `{part}`", old.version);

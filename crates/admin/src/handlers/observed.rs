@@ -6,20 +6,16 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use gogate_api as api;
+use gogate_control::observation::{BudgetRefusals, NodeTraffic, RequestStatistics, TRAFFIC};
+use gogate_telemetry::failures::FailedRequest;
 use http::StatusCode;
 
 use crate::{
-    control::{
-        admin::{
-            call::Request,
-            error::ApiError,
-            response::{self, Response},
-            time::rfc3339,
-            views::{NodeReports, serialize_blocking},
-        },
-        observation::{BudgetRefusals, NodeTraffic, RequestStatistics, TRAFFIC},
-    },
-    telemetry::failures::FailedRequest,
+    call::Request,
+    error::ApiError,
+    response::{self, Response},
+    time::rfc3339,
+    views::{NodeReports, serialize_blocking},
 };
 
 /// Default and maximum number of failed requests in a response.

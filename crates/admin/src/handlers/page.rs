@@ -7,12 +7,11 @@
 use std::sync::Arc;
 
 use gogate_cluster::state::{Instance, State};
+use gogate_config::problem::shown;
+use gogate_control::search::contains;
 
 use super::instances::ExpiringInstance;
-use crate::{
-    config::problem::shown,
-    control::{admin::error::ApiError, search::contains},
-};
+use crate::error::ApiError;
 
 /// The filters, order and page that a caller requests.
 pub(crate) struct PageRequest {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use gogate_cluster::state::State;
 use tokio::time::Instant;
 
-use crate::control::admin::{error::ApiError, invocation::Invocation, query::time_left};
+use crate::{error::ApiError, invocation::Invocation, query::time_left};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 

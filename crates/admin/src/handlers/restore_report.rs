@@ -4,9 +4,8 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use gogate_api as api;
 use gogate_cluster::state::{RestoreReport, State, WITHDRAWALS_SINCE};
+use gogate_config::{check, document::Document};
 use gogate_consumers::Tally;
-
-use crate::config::{check, document::Document};
 
 const OTHER_CLUSTER_WARNING: &str = "this cluster cannot know what the original cluster withdrew after the backup: repeat \
     those revocations, bans, deletions and changes of secrets, because the keys and consumers of the backup are valid again";

@@ -6,14 +6,12 @@ use std::{
 };
 
 use gogate_cluster::state::Version;
-
-use crate::{
-    config::{
-        check,
-        document::{Document, PolicyKind, Route},
-    },
-    control::admin::context::Context,
+use gogate_config::{
+    check,
+    document::{Document, PolicyKind, Route},
 };
+
+use crate::context::Context;
 
 /// Maximum number of credentials that a warning names.
 const NAMED_MAX: usize = 10;

@@ -5,22 +5,17 @@
 
 use gogate_api as api;
 use gogate_cluster::state::Refusal;
+use gogate_config::{
+    Problem, check,
+    document::Document,
+    named_parts::{Rights, keep_parts, refuse_empty, replace_part, text_of_part},
+    problem::PROBLEMS_MAX,
+    tokens::Role,
+};
+use gogate_control::{rollouts::impact::ClusterSamples, secrets::stored::missing_secret_message};
 use tokio::{sync::Mutex, time::timeout_at};
 
-use crate::{
-    config::{
-        self, Problem, check,
-        document::Document,
-        named_parts::{Rights, keep_parts, refuse_empty, replace_part, text_of_part},
-        problem::PROBLEMS_MAX,
-        tokens::Role,
-    },
-    control::{
-        admin::{body::parse, error::ApiError, invocation::Invocation, work::run_on_blocking_thread},
-        rollouts::impact::ClusterSamples,
-        secrets::stored::missing_secret_message,
-    },
-};
+use crate::{body::parse, error::ApiError, invocation::Invocation, work::run_on_blocking_thread};
 
 /// The meaning of the request's body.
 pub(super) enum Proposal {
@@ -47,7 +42,7 @@ pub(super) async fn review(
     if !is_dry_run {
         return Err(caller.permission_denied_error("a change other than a dry run requires the role write"));
     }
-    let text = config::text(body).map_err(invalid)?.to_owned();
+    let text = gogate_config::text(body).map_err(invalid)?.to_owned();
     call.ensure_consistent().await?;
     let (current, format) =
         context.cluster.read(|state| (state.documents().current().cloned(), state.format()));
@@ -62,18 +57,18 @@ pub(super) async fn review(
     let reviewed =
         run_on_blocking_thread("the document could not be checked", move || -> Result<_, ApiError> {
             let _permit = permit;
-            let current = &*config::redact(current.as_ref().map_or("", |current| &*current.content));
+            let current = &*gogate_config::redact(current.as_ref().map_or("", |current| &*current.content));
             let (part, text) = match &proposal {
                 Proposal::Document => (None, text),
                 Proposal::Patch => {
-                    (None, config::patch_document(current, &parse(text.as_bytes())?).map_err(invalid)?)
+                    (None, gogate_config::patch_document(current, &parse(text.as_bytes())?).map_err(invalid)?)
                 }
                 Proposal::Part(part) => (Some(part.as_str()), text),
             };
             let (document, changed) = validate(current, part, &text).map_err(ApiError::Invalid)?;
-            config::check_key_formats(&text, current, format).map_err(ApiError::Refused)?;
+            gogate_config::check_key_formats(&text, current, format).map_err(ApiError::Refused)?;
             check_secrets_exist(&document, &stored)?;
-            let before = check::stored_document(&config::with_stand_ins(current)).ok();
+            let before = check::stored_document(&gogate_config::with_stand_ins(current)).ok();
             let impact = before.map(|(before, _)| {
                 samples
                     .preview([before.clone(), if changed { document } else { before }], &generated, |_| false)
@@ -103,28 +98,35 @@ fn validate(current: &str, part: Option<&str>, text: &str) -> Result<(Document, 
     let single = |problem| vec![problem];
     refuse_empty(text).map_err(single)?;
     let before = part.map_or(Ok(current.into()), |part| text_of_part(current, part)).map_err(single)?;
-    let problems = config::unrestorable_marks(text, &before);
+    let problems = gogate_config::unrestorable_marks(text, &before);
     if !problems.is_empty() {
         return Err(problems);
     }
-    let submitted = if text.contains(config::MARK) { config::with_stand_ins(text) } else { text.to_owned() };
+    let submitted = if text.contains(gogate_config::MARK) {
+        gogate_config::with_stand_ins(text)
+    } else {
+        text.to_owned()
+    };
     let (document, after) = match part {
-        Some(part) => match replace_part(&config::with_stand_ins(current), part, &submitted, &Rights::All)? {
-            Some((_, document)) => (document, text.into()),
-            None => return Ok((Document::default(), false)),
-        },
+        Some(part) => {
+            match replace_part(&gogate_config::with_stand_ins(current), part, &submitted, &Rights::All)? {
+                Some((_, document)) => (document, text.into()),
+                None => return Ok((Document::default(), false)),
+            }
+        }
         None => {
             // Validate the submitted text first, so that errors have the caller's line numbers.
             check::document(&submitted)?;
             (check::document(&keep_parts(&submitted, current))?, keep_parts(text, current))
         }
     };
-    let difference = config::diff_documents(("", &before), ("", &after)).map_err(single)?;
+    let difference = gogate_config::diff_documents(("", &before), ("", &after)).map_err(single)?;
     Ok((document, !difference.is_empty()))
 }
 
 fn check_secrets_exist(document: &Document, stored: &[String]) -> Result<(), ApiError> {
-    let references = document.secrets.0.iter().filter(|own| !own.name.starts_with(config::STAND_IN_PREFIX));
+    let references =
+        document.secrets.0.iter().filter(|own| !own.name.starts_with(gogate_config::STAND_IN_PREFIX));
     let missing = references.filter(|own| stored.binary_search(&own.name).is_err());
     let problems: Vec<_> =
         missing.map(|own| own.problem(missing_secret_message(&own.name))).take(PROBLEMS_MAX).collect();

@@ -4,19 +4,15 @@ use std::sync::Arc;
 
 use gogate_api as api;
 use gogate_cluster::state::{Decision, State};
+use gogate_control::rollouts::{
+    change_analysis::TrafficCounts,
+    measurements::{ChangeMeasurements, Measurements},
+    trials::{ActiveTrial, active_trials},
+};
+use gogate_telemetry::metrics;
 use prometheus::proto::MetricFamily;
 
-use crate::{
-    control::{
-        admin::{context::Context, error::ApiError, invocation::Invocation, time::rfc3339},
-        rollouts::{
-            change_analysis::TrafficCounts,
-            measurements::{ChangeMeasurements, Measurements},
-            trials::{ActiveTrial, active_trials},
-        },
-    },
-    telemetry::metrics,
-};
+use crate::{context::Context, error::ApiError, invocation::Invocation, time::rfc3339};
 
 /// Maximum number of regressions that are reported for one version.
 const REGRESSIONS_MAX: usize = 20;

@@ -7,19 +7,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use gogate_api as api;
+use gogate_config::{
+    check,
+    document::{Action, Document, HostPattern, Listener, PathPattern, Protocol, Route, Wanted},
+};
+use gogate_proxy::{split_shares, steps_in_execution_order};
 
 use crate::{
-    config::{
-        check,
-        document::{Action, Document, HostPattern, Listener, PathPattern, Protocol, Route, Wanted},
-    },
-    control::admin::{
-        call::Request,
-        error::ApiError,
-        response::{self, Response},
-        work::run_on_blocking_thread,
-    },
-    proxy::{split_shares, steps_in_execution_order},
+    call::Request,
+    error::ApiError,
+    response::{self, Response},
+    work::run_on_blocking_thread,
 };
 
 /// `GET /v1/routes`

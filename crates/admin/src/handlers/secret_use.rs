@@ -2,19 +2,15 @@
 
 use std::sync::Arc;
 
-use crate::{
-    config::{
-        Problem, check,
-        document::{Document, SecretReference},
-        references::SecretDestinations,
-        tokens::Role,
-    },
-    control::{
-        admin::{context::Context, error::ApiError, server::auth::Caller, work::run_on_blocking_thread},
-        compile,
-        secrets::stored::StoredSecrets,
-    },
+use gogate_config::{
+    Problem, check,
+    document::{Document, SecretReference},
+    references::SecretDestinations,
+    tokens::Role,
 };
+use gogate_control::{compile, secrets::stored::StoredSecrets};
+
+use crate::{auth::Caller, context::Context, error::ApiError, work::run_on_blocking_thread};
 
 /// Checks the references of the whole document `content`, which is about to replace the current one. This node must
 /// have caught up with the leader.

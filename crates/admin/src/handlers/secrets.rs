@@ -3,29 +3,22 @@
 use std::sync::Arc;
 
 use gogate_api as api;
+use gogate_config::{
+    Problem, check, check_name,
+    document::{Secret, SecretReference},
+    problem::shown,
+    references::{SECRET_BYTES_MAX, parse_secret_value},
+};
+use gogate_control::secrets::{
+    SecretError,
+    stored::{ENFORCEMENT_TOPIC, STORED_SECRETS_SINCE, SecretDescription, StoredSecret, StoredSecrets},
+};
+use gogate_telemetry::clock::wall_clock_ms;
 use tokio::time::{Instant, timeout_at};
 
 use super::{required_format::require_format, secret_use};
 use crate::{
-    clock::wall_clock_ms,
-    config::{
-        Problem, check, check_name,
-        document::{Secret, SecretReference},
-        problem::shown,
-        references::{SECRET_BYTES_MAX, parse_secret_value},
-    },
-    control::{
-        admin::{
-            context::Context, error::ApiError, invocation::Invocation, time::rfc3339,
-            work::run_on_blocking_thread,
-        },
-        secrets::{
-            SecretError,
-            stored::{
-                ENFORCEMENT_TOPIC, STORED_SECRETS_SINCE, SecretDescription, StoredSecret, StoredSecrets,
-            },
-        },
-    },
+    context::Context, error::ApiError, invocation::Invocation, time::rfc3339, work::run_on_blocking_thread,
 };
 
 /// Leaves room for carriage returns, which are not stored.

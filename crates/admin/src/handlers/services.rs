@@ -7,6 +7,15 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
 
 use gogate_api as api;
 use gogate_cluster::state::{Command, Instance, Outcome, Refusal, Registration, State};
+use gogate_config::{
+    check_name, parse_duration,
+    problem::{nearest, shown},
+    reach,
+};
+use gogate_control::{
+    heartbeats::Renewal,
+    watch::{Event, Form, Notification, Watcher},
+};
 use http::{HeaderValue, StatusCode};
 
 use super::{
@@ -14,27 +23,17 @@ use super::{
     page::{Page, PageRequest},
 };
 use crate::{
-    config::{
-        check_name, parse_duration,
-        problem::{nearest, shown},
-        reach,
-    },
-    control::{
-        admin::{
-            body::Fields,
-            call::{Request, TEXT_BYTES_MAX},
-            context::Context,
-            error::ApiError,
-            invocation::Invocation,
-            once::IdempotencyKey,
-            query::time_left,
-            response::{Response, json, with_index_header},
-            server::{audit::AuditSubject, auth::Caller},
-            work::acquire_full_scan_permit,
-        },
-        heartbeats::Renewal,
-        watch::{Event, Form, Notification, Watcher},
-    },
+    audit::AuditSubject,
+    auth::Caller,
+    body::Fields,
+    call::{Request, TEXT_BYTES_MAX},
+    context::Context,
+    error::ApiError,
+    invocation::Invocation,
+    once::IdempotencyKey,
+    query::time_left,
+    response::{Response, json, with_index_header},
+    work::acquire_full_scan_permit,
 };
 
 /// Maximum size of a registration body in bytes.

@@ -9,25 +9,21 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use gogate_cluster::{Backup, BackupAttachment, PortableBackup};
+use gogate_control::sites::{record::SiteRecord, sync::sites_revision};
+use gogate_proxy::site::{
+    backup_header::BackupHeader,
+    pack::{CHUNK_BYTES, PackEncoder},
+};
+use gogate_telemetry::clock::wall_clock_ms;
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use tokio::time::Instant;
 
 use crate::{
-    clock::wall_clock_ms,
-    control::{
-        admin::{
-            body::{Incoming, read_body_until},
-            context::Context,
-            error::ApiError,
-            response::{Body, Response},
-        },
-        sites::{record::SiteRecord, sync::sites_revision},
-    },
-    site::{
-        backup_header::BackupHeader,
-        pack::{CHUNK_BYTES, PackEncoder},
-    },
+    body::{Incoming, read_body_until},
+    context::Context,
+    error::ApiError,
+    response::{Body, Response},
 };
 
 /// Timeout for each chunk of an upload. The whole upload may take longer than any other call.

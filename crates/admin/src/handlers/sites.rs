@@ -3,6 +3,17 @@
 use bytes::Bytes;
 use gogate_api as api;
 use gogate_cluster::state::Table;
+use gogate_config::{
+    Problem, check_name,
+    document::{DEFAULT_PART, FileSource},
+    problem::shown,
+};
+use gogate_control::sites::{
+    record::{Publication, SiteRecord},
+    switch::SwitchOutcome,
+};
+use gogate_proxy::site::{manifest::Manifest, pack::SITE_PACK_BYTES_MAX};
+use gogate_telemetry::clock::wall_clock_ms;
 use http::StatusCode;
 
 use super::{
@@ -10,29 +21,14 @@ use super::{
     site_contents::{receive_pack, store_error},
 };
 use crate::{
-    clock::wall_clock_ms,
-    config::{
-        Problem, check_name,
-        document::{DEFAULT_PART, FileSource},
-        problem::shown,
-    },
-    control::{
-        admin::{
-            body::read_body,
-            call::Request,
-            error::ApiError,
-            invocation::Invocation,
-            query::time_left,
-            response::{Response, json, no_content, with_unreached_header},
-            time::rfc3339,
-            work::run_on_blocking_thread,
-        },
-        sites::{
-            record::{Publication, SiteRecord},
-            switch::SwitchOutcome,
-        },
-    },
-    site::{manifest::Manifest, pack::SITE_PACK_BYTES_MAX},
+    body::read_body,
+    call::Request,
+    error::ApiError,
+    invocation::Invocation,
+    query::time_left,
+    response::{Response, json, no_content, with_unreached_header},
+    time::rfc3339,
+    work::run_on_blocking_thread,
 };
 
 const MANIFEST_BYTES_MAX: usize = 16 << 20;

@@ -5,18 +5,16 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use gogate_api as api;
+use gogate_proxy::{Backend, Backends};
+use gogate_telemetry::traffic::{Connections, RequestTotals, Traffic};
 use http::StatusCode;
 
 use super::metrics::gather_from_workers;
 use crate::{
-    control::admin::{
-        call::Request,
-        error::ApiError,
-        response::{self, Response},
-        work::acquire_full_scan_permit,
-    },
-    proxy::{Backend, Backends},
-    telemetry::traffic::{Connections, RequestTotals, Traffic},
+    call::Request,
+    error::ApiError,
+    response::{self, Response},
+    work::acquire_full_scan_permit,
 };
 
 /// `GET /stats`

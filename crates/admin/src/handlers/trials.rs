@@ -6,22 +6,18 @@ use gogate_api as api;
 use gogate_cluster::state::{
     Cause, Command, Decision, NewDocument, Outcome, ROLLOUTS_SINCE, RolloutStep, TrialTerms, Verdict,
 };
+use gogate_config::named_parts::DEFAULT_PART;
+use gogate_control::rollouts::{
+    measurements::Measurements,
+    outline::Outline,
+    trials::{ActiveTrial, active_trials},
+};
+use gogate_telemetry::clock::wall_clock_ms;
 
 use super::{required_format::require_format, services::outcome_to_error};
 use crate::{
-    clock::wall_clock_ms,
-    config::named_parts::DEFAULT_PART,
-    control::{
-        admin::{
-            error::ApiError, invocation::Invocation, once::IdempotencyKey, query::time_left,
-            trial_options::TrialOptions, work::run_on_blocking_thread,
-        },
-        rollouts::{
-            measurements::Measurements,
-            outline::Outline,
-            trials::{ActiveTrial, active_trials},
-        },
-    },
+    error::ApiError, invocation::Invocation, once::IdempotencyKey, query::time_left,
+    trial_options::TrialOptions, work::run_on_blocking_thread,
 };
 
 /// Returns the command that stages `document`, on trial if the caller has requested that. The trial covers

@@ -8,9 +8,7 @@ use gogate_api as api;
 use gogate_cluster::state::{RECORDS_SINCE, RecordWrite, State, Table, Version};
 
 use super::required_format::require_format;
-use crate::control::admin::{
-    context::Context, error::ApiError, invocation::Invocation, query::TIMEOUT_DEFAULT,
-};
+use crate::{context::Context, error::ApiError, invocation::Invocation, query::TIMEOUT_DEFAULT};
 
 const MESSAGE_BYTES_MAX: usize = 2048;
 

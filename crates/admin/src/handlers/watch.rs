@@ -17,6 +17,7 @@ use gogate_cluster::{
     Cluster,
     state::{Instance, State},
 };
+use gogate_control::watch::{Event, EventKind, Form, Notification, Snapshot, Watcher};
 use gogate_proto::v1::{self, watch_event};
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use http_body::Frame;
@@ -25,16 +26,13 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::instances::{self, ExpiringInstance, list_with_expiry};
-use crate::control::{
-    admin::{
-        error::ApiError,
-        grpc,
-        invocation::Invocation,
-        query::parse_non_negative_integer,
-        response::{Body, CHANGE_INDEX_HEADER, Response, WatchMarker, json_bytes},
-        server::auth::RevocationWatch,
-    },
-    watch::{Event, EventKind, Form, Notification, Snapshot, Watcher},
+use crate::{
+    auth::RevocationWatch,
+    error::ApiError,
+    grpc,
+    invocation::Invocation,
+    query::parse_non_negative_integer,
+    response::{Body, CHANGE_INDEX_HEADER, Response, WatchMarker, json_bytes},
 };
 
 /// The header in which a reconnecting client sends the id of the last event that it received.

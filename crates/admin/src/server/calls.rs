@@ -9,30 +9,28 @@ use gogate_api::{
     self as api,
     schema::{AnyObject, Binary},
 };
+use gogate_config::tokens::Role::{Admin, Read, Register, Write};
 use http::Method;
 
 use super::{
     consumers, grpc_adapters, http_adapters, openapi, rollout_calls, secret_adapters, site_adapters,
 };
 use crate::{
-    config::tokens::Role::{Admin, Read, Register, Write},
-    control::admin::{
-        call::{
-            Call, RequestBody, SuccessResponse, delete, empty_success, get, json_request_body, json_success,
-            patch, post, put, success_with_content_types, text_success,
-        },
-        error::ApiError,
-        handlers::{
-            backends, backup, certificates, config, console, explain, health, history, instance_sets, login,
-            members, metrics, observed, routes, services, sites, stats,
-        },
-        query::{
-            DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, MESSAGE, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER,
-            boolean_parameter, duration_parameter, header_parameter, integer_parameter, path_parameter,
-            repeatable_string_parameter, string_parameter,
-        },
-        trial_options::{CONFIRM_WITHIN, IMPACT, WATCH},
+    call::{
+        Call, RequestBody, SuccessResponse, delete, empty_success, get, json_request_body, json_success,
+        patch, post, put, success_with_content_types, text_success,
     },
+    error::ApiError,
+    handlers::{
+        backends, backup, certificates, config, console, explain, health, history, instance_sets, login,
+        members, metrics, observed, routes, services, sites, stats,
+    },
+    query::{
+        DRY_RUN, IDEMPOTENCY_KEY, IF_MATCH, MESSAGE, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER,
+        boolean_parameter, duration_parameter, header_parameter, integer_parameter, path_parameter,
+        repeatable_string_parameter, string_parameter,
+    },
+    trial_options::{CONFIRM_WITHIN, IMPACT, WATCH},
 };
 
 const INSTANCE_ID: Parameter = path_parameter("id", "The id of the instance.")

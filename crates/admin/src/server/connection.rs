@@ -18,6 +18,11 @@ use std::{
 
 use arc_swap::ArcSwap;
 use futures_util::FutureExt;
+use gogate_config::{certificates, document::Limits};
+use gogate_control::watch::HEARTBEAT;
+use gogate_http::{framing::Framing, worker::descriptors::Descriptors};
+use gogate_telemetry::clock::wall_clock;
+use gogate_tls::ClientChain;
 use http::{HeaderValue, Method, Request, Version, header};
 use http_body::Body as _;
 use hyper::{body::Incoming, service::service_fn};
@@ -37,20 +42,15 @@ use tokio_util::io::InspectReader;
 use tracing::{debug, warn};
 
 use super::{
-    auth::{Access, Origin},
     handle_request,
     slot::{CallGuard, ConnectionSlot, TrackedBody},
 };
 use crate::{
-    clock::wall_clock,
-    config::{certificates, document::Limits},
-    control::{
-        admin::{context::SharedStartupState, error::ApiError, response},
-        consul::api as consul,
-        watch::HEARTBEAT,
-    },
-    proxy::{Descriptors, Framing},
-    tls::ClientChain,
+    auth::{Access, Origin},
+    consul::api as consul,
+    context::SharedStartupState,
+    error::ApiError,
+    response,
 };
 
 /// Size of the socket's send buffer, which bounds the kernel memory for a client that does not read.
@@ -422,12 +422,10 @@ mod tests {
     };
 
     use super::{
-        super::{
-            hosts::Hosts,
-            slot::{BUSY_EVICTION_DELAY, IDLE_TIMEOUT, REQUEST_HEAD_TIMEOUT},
-        },
+        super::slot::{BUSY_EVICTION_DELAY, IDLE_TIMEOUT, REQUEST_HEAD_TIMEOUT},
         *,
     };
+    use crate::hosts::Hosts;
 
     /// Starts serving a new connection and returns the client's socket.
     async fn connect_client(
@@ -450,7 +448,7 @@ mod tests {
         let pair = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         std::fs::write(&cert, pair.cert.pem()).unwrap();
         std::fs::write(&key, pair.signing_key.serialize_pem()).unwrap();
-        certificates::server(&cert, &key, certificates::Clients::Unasked, &[]).unwrap().into()
+        gogate_tls::server(&cert, &key, gogate_tls::Clients::Unasked, &[]).unwrap().into()
     }
 
     #[tokio::test]

@@ -4,18 +4,16 @@ mod grpc;
 mod http;
 
 use gogate_api as api;
+use gogate_config::tokens::Role::{Consumers, Read, Write};
 
 use crate::{
-    config::tokens::Role::{Consumers, Read, Write},
-    control::admin::{
-        call::{
-            BANS_TAG, CONSUMERS_TAG, Call, RequestBody, delete, empty_success, get, json_request_body,
-            json_success, patch, post, put, success_with_content_types,
-        },
-        query::{
-            IDEMPOTENCY_KEY, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER, integer_parameter,
-            path_parameter, string_parameter,
-        },
+    call::{
+        BANS_TAG, CONSUMERS_TAG, Call, RequestBody, delete, empty_success, get, json_request_body,
+        json_success, patch, post, put, success_with_content_types,
+    },
+    query::{
+        IDEMPOTENCY_KEY, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER, integer_parameter,
+        path_parameter, string_parameter,
     },
 };
 

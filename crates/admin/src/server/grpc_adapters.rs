@@ -4,29 +4,27 @@ use std::time::Duration;
 
 use gogate_api::{self as api, IntoProto};
 use gogate_cluster::state::NodeId;
+use gogate_control::watch::Form;
 use gogate_proto::v1;
 use serde::Serialize;
 
-use crate::control::{
-    admin::{
-        body::{Fields, SMALL_BODY_BYTES_MAX},
-        call::GrpcRequest,
-        error::ApiError,
-        grpc::{self, unary_reply},
-        handlers::{
-            backup, budgets, cache, certificates, cluster,
-            config::{self, DocumentText},
-            disabled, instance_sets, members,
-            named_parts::{self, WritablePart},
-            page::PageRequest,
-            services,
-            version_messages::with_message,
-            watch,
-        },
-        response::{Response, json_bytes, with_index_header, with_version_headers},
-        trial_options::TrialOptions,
+use crate::{
+    body::{Fields, SMALL_BODY_BYTES_MAX},
+    call::GrpcRequest,
+    error::ApiError,
+    grpc::{self, unary_reply},
+    handlers::{
+        backup, budgets, cache, certificates, cluster,
+        config::{self, DocumentText},
+        disabled, instance_sets, members,
+        named_parts::{self, WritablePart},
+        page::PageRequest,
+        services,
+        version_messages::with_message,
+        watch,
     },
-    watch::Form,
+    response::{Response, json_bytes, with_index_header, with_version_headers},
+    trial_options::TrialOptions,
 };
 
 pub(super) async fn register_instance(request: GrpcRequest<'_>) -> Result<Response, ApiError> {

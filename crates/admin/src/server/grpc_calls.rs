@@ -6,23 +6,22 @@
 
 use std::time::Duration;
 
+use gogate_config::tokens::Role;
+use gogate_http::head::grpc::parse_timeout;
 use http::{HeaderMap, HeaderName, Uri, request::Parts};
 use tokio::time::Instant;
 
-use super::{auth::Caller, calls::CALLS};
+use super::calls::CALLS;
 use crate::{
-    config::{self, tokens::Role},
-    control::admin::{
-        body::{Incoming, read_body},
-        call::{Call, GrpcRequest, Rpc},
-        context::Context,
-        error::ApiError,
-        grpc::strip_length_prefix,
-        handlers::instance_sets,
-        query::TIMEOUT_MAX,
-        response::Response,
-    },
-    proxy::grpc_timeout,
+    auth::Caller,
+    body::{Incoming, read_body},
+    call::{Call, GrpcRequest, Rpc},
+    context::Context,
+    error::ApiError,
+    grpc::strip_length_prefix,
+    handlers::instance_sets,
+    query::TIMEOUT_MAX,
+    response::Response,
 };
 
 /// Maximum size in bytes of a gRPC request that needs only the `read` or `register` role.
@@ -30,7 +29,7 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum size in bytes of a request message for calls that require the write or admin role, which may carry
 /// a document.
-const DOCUMENT_MESSAGE_BYTES_MAX: usize = config::TEXT_BYTES_MAX + MESSAGE_BYTES_MAX;
+const DOCUMENT_MESSAGE_BYTES_MAX: usize = gogate_config::TEXT_BYTES_MAX + MESSAGE_BYTES_MAX;
 
 const GRPC_TIMEOUT_HEADER: HeaderName = HeaderName::from_static("grpc-timeout");
 
@@ -86,7 +85,7 @@ pub(crate) fn has_service(name: &str) -> bool {
 
 /// Returns the client's `grpc-timeout`, or `None` if the header is absent.
 fn parse_grpc_timeout(headers: &HeaderMap) -> Result<Option<Duration>, ApiError> {
-    match grpc_timeout(headers) {
+    match parse_timeout(headers) {
         None if headers.contains_key(GRPC_TIMEOUT_HEADER) => {
             Err(ApiError::Malformed("`grpc-timeout` is not a duration".into()))
         }

@@ -7,6 +7,7 @@ use std::{convert::Infallible, time::Duration};
 
 use bytes::BytesMut;
 use futures_util::stream::{self, StreamExt};
+use gogate_config::problem::shown;
 use http::{Method, Request, Uri, request::Parts};
 use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, Limited, StreamBody};
@@ -18,18 +19,13 @@ use tonic_reflection::server::Builder;
 
 use super::grpc_calls::has_service;
 use crate::{
-    config::problem::shown,
-    control::admin::{
-        body::{Incoming, read_body},
-        context::SharedStartupState,
-        error::ApiError,
-        grpc::{
-            encode_with_prefix, status_trailers, strip_length_prefix, unary_reply, with_grpc_content_type,
-        },
-        handlers::health,
-        query::TIMEOUT_DEFAULT,
-        response::{Body, Response},
-    },
+    body::{Incoming, read_body},
+    context::SharedStartupState,
+    error::ApiError,
+    grpc::{encode_with_prefix, status_trailers, strip_length_prefix, unary_reply, with_grpc_content_type},
+    handlers::health,
+    query::TIMEOUT_DEFAULT,
+    response::{Body, Response},
 };
 
 /// Maximum size of a health check request in bytes.

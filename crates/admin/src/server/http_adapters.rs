@@ -3,30 +3,28 @@
 
 use gogate_api as api;
 use gogate_cluster::state::NodeId;
+use gogate_control::watch::Form;
 use http::{HeaderValue, StatusCode, header};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::control::{
-    admin::{
-        body::{Fields, SMALL_BODY_BYTES_MAX, read_body},
-        call::Request,
-        error::ApiError,
-        handlers::{
-            backup, budgets, cache, certificates, cluster,
-            config::{self, DocumentText},
-            disabled, instance_sets, instances, members,
-            named_parts::{self, WritablePart},
-            page::PageRequest,
-            services,
-            version_messages::with_message,
-            watch,
-        },
-        invocation::Invocation,
-        query::Query,
-        response::{Response, json, no_content, text, with_index_header, with_version_headers},
+use crate::{
+    body::{Fields, SMALL_BODY_BYTES_MAX, read_body},
+    call::Request,
+    error::ApiError,
+    handlers::{
+        backup, budgets, cache, certificates, cluster,
+        config::{self, DocumentText},
+        disabled, instance_sets, instances, members,
+        named_parts::{self, WritablePart},
+        page::PageRequest,
+        services,
+        version_messages::with_message,
+        watch,
     },
-    watch::Form,
+    invocation::Invocation,
+    query::Query,
+    response::{Response, json, no_content, text, with_index_header, with_version_headers},
 };
 
 pub(super) async fn register_instance(request: Request<'_>) -> Result<Response, ApiError> {

@@ -11,7 +11,7 @@ use http::StatusCode;
 use schemars::SchemaGenerator;
 use serde_json::{Map, Value, json};
 
-use crate::control::admin::{
+use crate::{
     call::{Call, Request, RequestBody, SuccessResponse},
     error::ApiError,
     query::Parameter,

@@ -1,25 +1,21 @@
 //! The admin calls for versions on trial and canaries, with their HTTP and gRPC adapters.
 
 use gogate_api::{self as api, IntoProto};
+use gogate_config::tokens::Role::{Read, Write};
+use gogate_control::rollouts::progress::Phase;
 use gogate_proto::v1;
 use http::StatusCode;
 
 use crate::{
-    config::tokens::Role::{Read, Write},
-    control::{
-        admin::{
-            call::{Call, GrpcRequest, Handler, Request, SuccessResponse, get, json_success, post},
-            error::ApiError,
-            grpc::unary_reply,
-            handlers::{canaries, rollouts, trials},
-            query::{
-                IDEMPOTENCY_KEY, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER, integer_parameter,
-                path_parameter, string_parameter,
-            },
-            response::{Response, json, with_unreached_header},
-        },
-        rollouts::progress::Phase,
+    call::{Call, GrpcRequest, Handler, Request, SuccessResponse, get, json_success, post},
+    error::ApiError,
+    grpc::unary_reply,
+    handlers::{canaries, rollouts, trials},
+    query::{
+        IDEMPOTENCY_KEY, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER, integer_parameter,
+        path_parameter, string_parameter,
     },
+    response::{Response, json, with_unreached_header},
 };
 
 pub(super) const CONFIRM: Call = post("/v1/config/confirm", Some(Write), |call| Box::pin(confirm(call)))

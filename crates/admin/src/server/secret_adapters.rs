@@ -4,7 +4,7 @@ use gogate_api::IntoProto;
 use gogate_proto::v1;
 use http::StatusCode;
 
-use crate::control::admin::{
+use crate::{
     body::read_body,
     call::{GrpcRequest, Request},
     error::ApiError,

@@ -16,7 +16,7 @@ use http_body::{Body as _, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-use crate::control::admin::response::{Body, Response, WatchMarker};
+use crate::response::{Body, Response, WatchMarker};
 
 /// Maximum time from a response to the start of the next request. It also bounds the time for sending the
 /// response.

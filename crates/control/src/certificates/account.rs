@@ -10,6 +10,10 @@ use std::{
 };
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
+use gogate_config::{
+    document::{Acme, ExternalAccount},
+    sha256_hex,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -22,10 +26,6 @@ use super::{
         client::{Account, Client},
         messages::{AccountObject, Status},
     },
-};
-use crate::config::{
-    document::{Acme, ExternalAccount},
-    sha256_hex,
 };
 
 /// Prefix of the secrets that hold accounts.

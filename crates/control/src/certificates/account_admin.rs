@@ -1,6 +1,7 @@
 //! Lists the cluster's ACME accounts, and imports accounts that another program has created.
 
 use gogate_api::AcmeAccount;
+use gogate_config::document::{Acme, Directory};
 
 use super::{
     account::{ACCOUNT_PREFIX, AccountRecord, AccountSlot},
@@ -10,15 +11,12 @@ use super::{
     protocol::{account_key::AccountKey, client::Client},
     serving::Certificates,
 };
-use crate::{
-    config::document::{Acme, Directory},
-    control::secrets::{SecretError, Secrets},
-};
+use crate::secrets::{SecretError, Secrets};
 
 /// The first storage format in which every node can use all types of account keys.
 const ACCOUNT_IMPORT_SINCE: u8 = 7;
 
-pub(crate) fn list_accounts(secrets: &Secrets) -> Vec<AcmeAccount> {
+pub fn list_accounts(secrets: &Secrets) -> Vec<AcmeAccount> {
     let names = secrets.names(ACCOUNT_PREFIX);
     names
         .iter()
@@ -28,7 +26,7 @@ pub(crate) fn list_accounts(secrets: &Secrets) -> Vec<AcmeAccount> {
 }
 
 /// Uses the account of `key` for the settings `acme`, at the first of their CAs that knows the key.
-pub(crate) async fn import_account(
+pub async fn import_account(
     certificates: &Certificates,
     acme: &Acme,
     key: &str,

@@ -7,6 +7,11 @@
 
 use std::sync::Arc;
 
+use gogate_config::{
+    certificates::ValidatedCertificate,
+    document::{Acme, Challenge, Directory},
+    sha256_hex,
+};
 use tracing::{info, warn};
 
 use super::{
@@ -21,14 +26,7 @@ use super::{
     renewal::{self, CLOCK_SKEW_SECONDS_MAX},
     retry::RetryPolicy,
 };
-use crate::{
-    config::{
-        certificates::ValidatedCertificate,
-        document::{Acme, Challenge, Directory},
-        sha256_hex,
-    },
-    control::secrets::SecretError,
-};
+use crate::secrets::SecretError;
 
 /// Maximum number of attempts to remove TXT records. Their interval doubles from two seconds, so they span
 /// about three days.

@@ -16,17 +16,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use gogate_config::{
+    document::{DnsProvider, DnsSolver},
+    sha256,
+};
 use serde::{Deserialize, Serialize};
 
 use self::{cloudflare::Cloudflare, route53::Route53};
 use super::protocol::account_key::base64url;
-use crate::{
-    config::{
-        document::{DnsProvider, DnsSolver},
-        sha256,
-    },
-    control::resolver::Resolver,
-};
+use crate::resolver::Resolver;
 
 /// Maximum number of TXT records that are tracked for one certificate.
 pub(super) const TXT_RECORDS_MAX: usize = 120;

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
 
-use crate::control::secrets::SecretError;
+use crate::secrets::SecretError;
 
 /// The outside world of an attempt to obtain a certificate.
 pub trait Environment: Send + Sync {

@@ -3,10 +3,11 @@
 use std::fmt::Display;
 
 use aws_lc_rs::error::Unspecified;
+use gogate_config::document::Challenge;
 use http::StatusCode;
 
 use super::protocol::messages::Problem;
-use crate::{config::document::Challenge, control::secrets::SecretError};
+use crate::secrets::SecretError;
 
 /// Maximum size of an error, which must fit into the certificate's record. Let's Encrypt's link for unpausing
 /// an account can have several KiB.

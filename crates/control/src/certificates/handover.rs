@@ -4,13 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use gogate_cluster::Cluster;
+use gogate_telemetry::clock::wall_clock_s;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
 
 use super::{node_environment::NodeEnvironment, protocol::client::Client, serving::Certificates};
-use crate::clock::wall_clock_s;
 
 /// The peer call that checks whether a node can use the CA of a certificate. The request is the certificate's
 /// name.

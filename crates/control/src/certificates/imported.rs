@@ -4,15 +4,13 @@
 //! never replaces a valid certificate. Imports are limited in number, and are kept for at most
 //! [`RETENTION_DAYS`].
 
+use gogate_config::{certificates::ValidatedCertificate, sha256_hex};
+use gogate_proxy::RoutingTable;
+use gogate_telemetry::clock::wall_clock_s;
 use serde::{Deserialize, Serialize};
 
 use super::record::{RENEWAL_REQUEST_PREFIX, StoredRecord};
-use crate::{
-    clock::wall_clock_s,
-    config::{certificates::ValidatedCertificate, sha256_hex},
-    control::secrets::{SecretError, Secrets},
-    proxy::RoutingTable,
-};
+use crate::secrets::{SecretError, Secrets};
 
 /// Name prefix of the entries in the secret store that index imported certificates by domain. The entries
 /// have no value, and are named `imported/DOMAIN/RETAINED_UNTIL/FINGERPRINT`.

@@ -3,6 +3,7 @@
 //! The single root certificate is created on first use. Its private key is stored only as an encrypted
 //! secret.
 
+use gogate_config::document::Acme;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose,
@@ -15,8 +16,7 @@ use super::{
     failure::OrderFailure,
     keys,
 };
-use crate::config::document::Acme;
-use crate::control::secrets::{SecretError, Secrets};
+use crate::secrets::{SecretError, Secrets};
 
 /// The name of the secret that holds the root certificate and key.
 const CA_SECRET_NAME: &str = "authority";

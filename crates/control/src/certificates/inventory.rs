@@ -3,15 +3,14 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use super::record::{CERTIFICATE_RECORD_PREFIX, IssuedCertificate, Record, StoredRecord};
-use crate::{
-    config::{
-        certificates::ValidatedCertificate,
-        document::{Acme, Directory},
-    },
-    control::secrets::Secrets,
-    proxy::{CertificateStore, RoutingTable},
+use gogate_config::{
+    certificates::ValidatedCertificate,
+    document::{Acme, Directory},
 };
+use gogate_proxy::{CertificateStore, RoutingTable};
+
+use super::record::{CERTIFICATE_RECORD_PREFIX, IssuedCertificate, Record, StoredRecord};
+use crate::secrets::Secrets;
 
 const SCAN_PAUSE_PER_RECORD: Duration = Duration::from_micros(20);
 

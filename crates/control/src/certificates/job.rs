@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use gogate_telemetry::clock::wall_clock_s;
 use tokio::{sync::watch, time::sleep};
 
 use super::{
@@ -15,7 +16,6 @@ use super::{
     renewal::CLOCK_SKEW_SECONDS_MAX,
     serving::Certificates,
 };
-use crate::clock::wall_clock_s;
 
 const CLUSTER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);

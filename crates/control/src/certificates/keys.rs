@@ -1,11 +1,11 @@
 //! Generates the private keys of certificates, and identifies their type.
 
+use gogate_config::{certificates::ValidatedCertificate, document::KeyType};
 use rcgen::{KeyPair, PKCS_ECDSA_P384_SHA384, PKCS_RSA_SHA256, RsaKeySize};
 use tokio::sync::Semaphore;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use super::failure::OrderFailure;
-use crate::config::{certificates::ValidatedCertificate, document::KeyType};
 
 pub(super) async fn generate(key_type: Option<KeyType>) -> Result<KeyPair, OrderFailure> {
     /// An RSA key takes up to seconds of CPU time, so only one is generated at a time.

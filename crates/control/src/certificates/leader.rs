@@ -13,6 +13,9 @@ use std::{
 };
 
 use gogate_cluster::Cluster;
+use gogate_config::document::{Acme, Challenge, Listener};
+use gogate_proxy::{Proxy, RoutingTable};
+use gogate_telemetry::clock::wall_clock_s;
 use tokio::{
     sync::watch,
     task::{AbortHandle, JoinSet},
@@ -30,11 +33,6 @@ use super::{
     on_demand,
     record::{CERTIFICATE_RECORD_PREFIX, RENEWAL_REQUEST_PREFIX, Record, fingerprint},
     serving::Certificates,
-};
-use crate::{
-    clock::wall_clock_s,
-    config::document::{Acme, Challenge, Listener},
-    proxy::{Proxy, RoutingTable},
 };
 
 /// Maximum number of running tasks that started less than `SLOW_TASK_AGE` ago.

@@ -39,8 +39,8 @@ mod renewal;
 mod retry;
 mod serving;
 
-pub(crate) use self::account_admin::{import_account, list_accounts};
 pub use self::{
+    account_admin::{import_account, list_accounts},
     attempt::{Attempt, AttemptOutcome},
     environment::Environment,
     imported::{ImportError, import},

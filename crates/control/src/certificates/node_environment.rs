@@ -4,16 +4,14 @@ use std::{path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use gogate_telemetry::clock::wall_clock_s;
+use gogate_tls::http_client::{UrlClient, fetch, url_client};
 use http::{Request, Response};
 use http_body_util::Full;
 use tokio::sync::OnceCell;
 
 use super::{environment::Environment, serving::Certificates};
-use crate::{
-    clock::wall_clock_s,
-    control::secrets::SecretError,
-    http_client::{UrlClient, fetch, url_client},
-};
+use crate::secrets::SecretError;
 
 /// Maximum size of a CA's response. A certificate chain takes a few KiB.
 const RESPONSE_BYTES_MAX: usize = 256 << 10;

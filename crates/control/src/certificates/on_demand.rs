@@ -7,6 +7,10 @@ use std::{collections::HashMap, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
+use gogate_config::document::OnDemand;
+use gogate_proxy::OnDemandRequest;
+use gogate_telemetry::clock::wall_clock_s;
+use gogate_tls::http_client::{fetch, url_client};
 use http::Request;
 use tokio::{
     sync::{Mutex, Semaphore, oneshot},
@@ -17,13 +21,7 @@ use super::{
     inventory::on_demand_template, node_environment::NodeEnvironment, record::StoredRecord,
     serving::Certificates,
 };
-use crate::{
-    clock::wall_clock_s,
-    config::document::OnDemand,
-    control::secrets::SecretError,
-    http_client::{fetch, url_client},
-    proxy::OnDemandRequest,
-};
+use crate::secrets::SecretError;
 
 /// Maximum number of on-demand certificates. They share the 32 MiB of the cluster's secrets.
 const HOSTS_MAX: usize = 4000;

@@ -6,6 +6,10 @@
 
 use std::{net::IpAddr, time::Duration};
 
+use gogate_config::{
+    document::{Acme, Challenge, DnsSolver},
+    pem,
+};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -21,10 +25,6 @@ use super::{
         messages::{AuthorizationObject, ChallengeObject, OrderObject, Status},
     },
     record::{ChallengeAnswer, Order, StoredRecord},
-};
-use crate::config::{
-    document::{Acme, Challenge, DnsSolver},
-    pem,
 };
 
 /// The initial interval for polling an order.

@@ -7,6 +7,11 @@
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
+use gogate_config::{
+    certificates::ValidatedCertificate,
+    document::{Acme, DnsProvider, ExternalAccount},
+    sha256_hex,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -14,14 +19,7 @@ use super::{
     environment::{Environment, to_json},
     keys,
 };
-use crate::{
-    config::{
-        certificates::ValidatedCertificate,
-        document::{Acme, DnsProvider, ExternalAccount},
-        sha256_hex,
-    },
-    control::secrets::{SecretError, Secrets},
-};
+use crate::secrets::{SecretError, Secrets};
 
 /// Prefix of the secrets that hold certificate records. The certificate's name follows.
 pub(super) const CERTIFICATE_RECORD_PREFIX: &str = "certificates/";

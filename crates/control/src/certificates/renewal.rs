@@ -7,6 +7,11 @@
 
 use std::time::Duration;
 
+use gogate_config::{
+    certificates::ValidatedCertificate,
+    document::{Acme, Directory},
+    sha256,
+};
 use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use x509_parser::prelude::{FromDer, ParsedExtension, X509Certificate};
@@ -17,11 +22,6 @@ use super::{
     protocol::{account_key::base64url, client::Client},
     record::{ATTEMPT_DELAY_SECONDS_MAX, Record},
     retry::refusal_backoff,
-};
-use crate::config::{
-    certificates::ValidatedCertificate,
-    document::{Acme, Directory},
-    sha256,
 };
 
 /// Certificates with a shorter lifetime than this, in seconds, are renewed halfway through.

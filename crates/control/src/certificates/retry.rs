@@ -4,11 +4,12 @@
 //! per week for the same names. They shrink as the current certificate approaches its expiry. All times are
 //! in seconds.
 
+use gogate_config::{certificates::ValidatedCertificate, document::Directory, sha256};
+
 use super::{
     failure::{FailureKind, OrderFailure},
     record::{ATTEMPT_DELAY_SECONDS_MAX, Order, Record},
 };
-use crate::config::{certificates::ValidatedCertificate, document::Directory, sha256};
 
 const HOUR: i64 = 3600;
 /// Backoff after each consecutive refusal.

@@ -7,6 +7,9 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use gogate_cluster::{CertificateReport, Cluster};
+use gogate_config::document::{Acme, Challenge};
+use gogate_proxy::{CertificateStore, ChallengeResponses, OnDemandRequest, Proxy, RoutingTable};
+use gogate_telemetry::{clock::wall_clock_s, metrics};
 use parking_lot::Mutex;
 use prometheus::proto::MetricFamily;
 use tokio::{
@@ -19,13 +22,7 @@ use super::{
     inventory::{CachedRecord, Inventory, on_demand_template},
     record::{CERTIFICATE_RECORD_PREFIX, ChallengeAnswer, RENEWAL_REQUEST_PREFIX, StoredRecord},
 };
-use crate::{
-    clock::wall_clock_s,
-    config::document::{Acme, Challenge},
-    control::secrets::{SecretError, Secrets},
-    proxy::{CertificateStore, ChallengeResponses, OnDemandRequest, Proxy, RoutingTable},
-    telemetry::metrics,
-};
+use crate::secrets::{SecretError, Secrets};
 
 /// Timeout for querying which certificate a peer serves. A peer that does not respond in time is considered
 /// down.
@@ -206,12 +203,12 @@ impl Certificates {
     }
 
     /// Returns the active settings of a certificate, or `None` if the cluster does not order or renew it.
-    pub(crate) fn settings(&self, name: &str) -> Option<Acme> {
+    pub fn settings(&self, name: &str) -> Option<Acme> {
         self.inventory().settings(&self.table(), name)
     }
 
     /// Returns the settings of all on-demand certificates, by host.
-    pub(crate) fn on_demand_certificates(&self) -> Vec<(String, Acme)> {
+    pub fn on_demand_certificates(&self) -> Vec<(String, Acme)> {
         let (inventory, table) = (self.inventory(), self.table());
         inventory
             .on_demand(&table)
@@ -241,7 +238,7 @@ impl Certificates {
     }
 
     /// Returns the chain and the private key of a certificate in PEM, or `None` if it has not been issued.
-    pub(crate) fn export(&self, name: &str) -> Option<(String, String)> {
+    pub fn export(&self, name: &str) -> Option<(String, String)> {
         StoredRecord::read(&self.0.secrets, name)?.record.issued.map(|issued| (issued.chain, issued.key))
     }
 

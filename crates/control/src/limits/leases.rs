@@ -15,11 +15,10 @@ use std::{
 };
 
 use gogate_cluster::{BudgetReport, Cluster, Lease, Leases, state::LEASE};
+use gogate_proxy::{BudgetShare, ClusterBudget, ClusterBudgets, OwnerQuestion, Proxy, RoutingTable};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 use tracing::{info, warn};
-
-use crate::proxy::{BudgetShare, ClusterBudget, ClusterBudgets, OwnerQuestion, Proxy, RoutingTable};
 
 /// Interval between measurements of this node's request rate for each cluster-wide rate limit.
 const DEMAND_SAMPLE_INTERVAL: Duration = Duration::from_millis(200);

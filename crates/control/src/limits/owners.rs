@@ -13,9 +13,8 @@ use std::{
 
 use futures_util::future::join_all;
 use gogate_cluster::Cluster;
+use gogate_proxy::{OwnerQuestion, Proxy};
 use tokio::sync::{mpsc, watch};
-
-use crate::proxy::{OwnerQuestion, Proxy};
 
 /// Interval at which this node sends its request counts for per-client rate limits to the nodes that sum
 /// them.

@@ -9,12 +9,10 @@ use std::{
     time::Instant,
 };
 
+use gogate_proxy::{Backend, Proxy, ServiceView};
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    control::search::contains,
-    proxy::{Backend, Proxy, ServiceView},
-};
+use crate::search::contains;
 
 /// Maximum number of endpoints in a response.
 pub const ENDPOINTS_MAX: usize = 10_000;

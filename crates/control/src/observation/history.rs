@@ -5,9 +5,9 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
+use gogate_http::worker::activity::Activity;
+use gogate_telemetry::histogram::Histogram;
 use serde::{Deserialize, Serialize};
-
-use crate::{proxy::Activity, telemetry::histogram::Histogram};
 
 /// The interval between traffic samples.
 pub const PERIOD: Duration = Duration::from_secs(5);

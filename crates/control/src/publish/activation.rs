@@ -7,18 +7,14 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use gogate_cluster::Cluster;
+use gogate_config::{Problem, check, check_key_formats, document::Document};
+use gogate_proxy::{Proxy, Reserved, RoutingTable};
 
-use super::{
+use crate::{
     compile,
     degraded_config::{self, FailedPart, PrepareError},
-};
-use crate::{
-    config::{Problem, check, check_key_formats, document::Document},
-    control::{
-        secrets::stored::{STORED_SECRETS_SINCE, StoredSecrets},
-        sources::dns::Discovery,
-    },
-    proxy::{Proxy, Reserved, RoutingTable},
+    secrets::stored::{STORED_SECRETS_SINCE, StoredSecrets},
+    sources::dns::Discovery,
 };
 
 /// A compiled document with its ports reserved, ready to be activated.

@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
+use gogate_proxy::{Reserved, RoutingTable};
 use tracing::error;
 
 use super::{Publisher, changes::DocumentChanges};
-use crate::proxy::{Reserved, RoutingTable};
 
 impl Publisher {
     /// Returns whether the active document may run. A change of the catch-up counts only after

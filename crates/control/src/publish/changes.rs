@@ -10,17 +10,15 @@ use std::{
 
 use futures_util::FutureExt;
 use gogate_cluster::{Changes, state::ChangeKind};
+use gogate_proxy::Names;
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     time::{Interval, MissedTickBehavior},
 };
 
-use super::{
-    endpoints::{ChangedServices, Endpoints},
-    published::ActiveConfigStatus,
-};
-use crate::proxy::Names;
+use super::endpoints::{ChangedServices, Endpoints};
+use crate::published::ActiveConfigStatus;
 
 /// Minimum interval between endpoint updates, so that a burst of registrations is batched. The first change
 /// after a quiet period is published immediately.

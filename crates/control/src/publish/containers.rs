@@ -3,16 +3,12 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use gogate_cluster::Cluster;
+use gogate_config::document::{Document, generated::GeneratedPart};
+use gogate_proxy::{Proxy, RoutingTable};
 
-use super::{
-    activation::{PreparedDocument, compile_and_resolve_hosts},
-    degraded_config::{PrepareError, describe_failed_components, remove_failed_component},
-};
-use crate::{
-    config::document::{Document, generated::GeneratedPart},
-    control::sources::{dns::Discovery, docker::derived::DerivedRoutes},
-    proxy::{Proxy, RoutingTable},
-};
+use super::activation::{PreparedDocument, compile_and_resolve_hosts};
+use crate::degraded_config::{PrepareError, describe_failed_components, remove_failed_component};
+use crate::sources::{dns::Discovery, docker::derived::DerivedRoutes};
 
 pub(super) struct ContainerRoutes {
     pub(super) routes: DerivedRoutes,

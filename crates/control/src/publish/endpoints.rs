@@ -14,12 +14,12 @@ use gogate_cluster::{
     Cluster,
     state::{ChangeKind, Instance},
 };
+use gogate_proxy::{Proxy, PublishError, Reserved, RoutingTable};
 use tokio::sync::Mutex;
 
-use super::compile;
 use crate::{
-    control::sources::{dns::Discovery, docker::derived::Machine},
-    proxy::{Proxy, PublishError, Reserved, RoutingTable},
+    compile,
+    sources::{dns::Discovery, docker::derived::Machine},
 };
 
 pub(super) struct Endpoints {

@@ -4,15 +4,13 @@ use gogate_cluster::{
     ClusterConfig, Timers,
     state::{ActivationStatus, Command, FORMAT, NewDocument, Outcome, Registration},
 };
+use gogate_proxy::ProxyConfig;
 use tokio::sync::watch;
 
 use super::{changes::ENDPOINT_UPDATE_INTERVAL_MIN, *};
 use crate::{
-    control::{
-        secrets::{KeyFiles, Secrets},
-        sources::dns,
-    },
-    proxy::ProxyConfig,
+    secrets::{KeyFiles, Secrets},
+    sources::dns,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -96,7 +94,7 @@ async fn a_document_that_an_older_release_accepted_runs() {
     let cluster = cluster_of_one(&folder).await;
     let (_, mut publisher) = new_proxy_and_publisher(&cluster);
     let text = "listeners: { web: { address: '127.0.0.1:0' } }\nroutes: [{ name: a, match: { path: /a/* }, respond: {} }]";
-    assert!(compile::check(text).is_err());
+    assert!(crate::compile::check(text).is_err());
     let document = NewDocument { expected: None, content: text.into(), by: String::new(), at_ms: 0 };
     let staged = cluster.propose(Command::PutDocument(document), TIMEOUT).await;
     assert_eq!(staged, Ok(Outcome::Staged { version: 1 }));

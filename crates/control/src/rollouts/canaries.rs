@@ -6,24 +6,25 @@ use gogate_cluster::{
     Cluster,
     state::{Cause, Command, Decision, RecordWrite, RolloutStep, State, Table},
 };
+use gogate_proxy::RoutingTable;
+use gogate_telemetry::clock::wall_clock_ms;
 
 use super::{
     outline::{CanaryDefinition, OutlineCache},
     past_canaries,
     progress::{Phase, Progress, StepId},
 };
-use crate::{clock::wall_clock_ms, proxy::RoutingTable};
 
 /// The topic under which a node reports the record revision that its proxy follows.
-pub(crate) const ENFORCEMENT_TOPIC: &str = "canaries";
+pub const ENFORCEMENT_TOPIC: &str = "canaries";
 
 /// A canary of the active document, with its progress.
 #[derive(Debug)]
-pub(crate) struct ActiveCanary {
-    pub(crate) route: String,
-    pub(crate) part: Option<String>,
-    pub(crate) definition: CanaryDefinition,
-    pub(crate) progress: Progress,
+pub struct ActiveCanary {
+    pub route: String,
+    pub part: Option<String>,
+    pub definition: CanaryDefinition,
+    pub progress: Progress,
     pub(crate) step_id: StepId,
     version: u64,
     /// The revision of the route's record, which may belong to an earlier canary.
@@ -32,8 +33,8 @@ pub(crate) struct ActiveCanary {
 
 /// The canaries of the active document.
 #[derive(Debug, Default)]
-pub(crate) struct Canaries {
-    pub(crate) active: Vec<ActiveCanary>,
+pub struct Canaries {
+    pub active: Vec<ActiveCanary>,
     /// The removals of the records whose canary has changed or no longer exists.
     pub(super) obsolete: Vec<RecordWrite>,
     /// The writes that retain the results of changed or removed canaries for a rollback.
@@ -64,7 +65,7 @@ pub(super) fn promotions(state: &State) -> BTreeMap<String, String> {
 impl Canaries {
     /// Reads the canaries from this node's state. They come from the document instead of the routing table,
     /// because a node's table lacks the routes that cannot run on that node.
-    pub(crate) async fn read(cluster: &Cluster, outlines: &OutlineCache) -> Option<Self> {
+    pub async fn read(cluster: &Cluster, outlines: &OutlineCache) -> Option<Self> {
         let current = cluster.read(|state| state.documents().current().cloned())?;
         let outline = outlines.for_canaries(&current).await?;
         Some(cluster.read(|state| {
@@ -107,7 +108,7 @@ impl Canaries {
 
 impl ActiveCanary {
     /// Returns the command that moves the canary to `phase`, unless another decision comes first.
-    pub(crate) fn transition(&self, phase: Phase, cause: Cause, reason: String) -> Command {
+    pub fn transition(&self, phase: Phase, cause: Cause, reason: String) -> Command {
         let progress = Progress::new(&self.definition.fingerprint, phase, reason.clone());
         let write = progress.to_write(&self.route).if_revision(self.record_revision);
         let (version, route) = (self.version, Some(self.route.clone()));

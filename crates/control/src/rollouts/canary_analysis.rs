@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use gogate_cluster::state::Cause;
+use gogate_config::document::{Canary, LatencyIncrease};
+use gogate_telemetry::outcomes::{ErrorClass, Outcomes};
 use serde::{Deserialize, Serialize};
 
 use super::statistics::{is_clearly_worse, share_of_total, tolerance};
-use crate::{
-    config::document::{Canary, LatencyIncrease},
-    telemetry::outcomes::{ErrorClass, Outcomes},
-};
 
 /// The number of requests that each service needs before a step can pass or latencies are compared.
 const STEP_REQUESTS_MIN: u64 = 30;

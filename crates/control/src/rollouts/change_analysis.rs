@@ -9,13 +9,13 @@ use std::{
     sync::Arc,
 };
 
+use gogate_telemetry::outcomes::{ErrorClass, ResponseCounts};
 use serde::{Deserialize, Serialize};
 
 use super::statistics::{
     CLIENT_ERROR_TOLERANCE, SIGNIFICANT_EVIDENCE, evidence_of_difference, is_clearly_worse, percent,
     share_of_total, tolerance,
 };
-use crate::telemetry::outcomes::{ErrorClass, ResponseCounts};
 
 /// The tolerated increase of a route's share of 5xx.
 const SERVER_ERROR_TOLERANCE: f64 = 0.01;
@@ -89,7 +89,7 @@ impl TrafficCounts {
     }
 
     /// Returns whether any response is in an [`ErrorClass`].
-    pub(crate) fn has_errors(&self) -> bool {
+    pub fn has_errors(&self) -> bool {
         let mut all = self.routes.values().chain([&self.routing]);
         all.any(|counts| ErrorClass::ALL.into_iter().any(|class| counts.errors(class) > 0))
     }

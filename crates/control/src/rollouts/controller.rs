@@ -21,7 +21,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Makes the decisions that are due while this node is the leader. Never returns.
-pub(crate) async fn run(cluster: Cluster, outlines: Arc<OutlineCache>) {
+pub async fn run(cluster: Cluster, outlines: Arc<OutlineCache>) {
     let (mut changes, mut idle_at) = (cluster.changes(), None);
     loop {
         // The timeout is the usual way for a round to begin.

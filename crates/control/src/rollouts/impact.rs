@@ -5,12 +5,11 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use gogate_api as api;
 use gogate_cluster::{Cluster, Member};
+use gogate_config::document::{Document, Route, generated::GeneratedPart};
+use gogate_http::worker::samples::RequestSample;
+use gogate_proxy::{Proxy, Replay, ReplayResult};
 
 use super::{canaries::promotions, statistics::percent};
-use crate::{
-    config::document::{Document, Route, generated::GeneratedPart},
-    proxy::{Proxy, Replay, ReplayResult, RequestSample},
-};
 
 const SAMPLES_TOPIC: &str = "request-samples";
 const SAMPLES_TIMEOUT: Duration = Duration::from_secs(1);
@@ -22,7 +21,7 @@ const NODE_SAMPLES_MAX: usize = 2048;
 const ROWS_MAX: usize = 100;
 
 /// The recent requests of the cluster.
-pub(crate) struct ClusterSamples {
+pub struct ClusterSamples {
     /// The encoded samples of each member, or `None` for a member that did not respond.
     encoded: Vec<(Member, Option<Bytes>)>,
     /// The fingerprints of the promoted canaries by route, which receive all requests of their routes.
@@ -30,7 +29,7 @@ pub(crate) struct ClusterSamples {
 }
 
 /// Lets all nodes request this node's samples.
-pub(crate) fn serve_samples(cluster: &Cluster, proxy: Arc<Proxy>) {
+pub fn serve_samples(cluster: &Cluster, proxy: Arc<Proxy>) {
     cluster.serve_calls(SAMPLES_TOPIC, move |_| {
         let proxy = proxy.clone();
         async move {
@@ -47,14 +46,14 @@ pub(crate) fn serve_samples(cluster: &Cluster, proxy: Arc<Proxy>) {
 }
 
 impl ClusterSamples {
-    pub(crate) async fn gather(cluster: &Cluster) -> Self {
+    pub async fn gather(cluster: &Cluster) -> Self {
         let encoded = cluster.call_live_members(SAMPLES_TOPIC, Bytes::new(), SAMPLES_TIMEOUT).await;
         Self { encoded, promotions: cluster.read(promotions) }
     }
 
     /// Returns the differences between the two documents. `shows_example` receives a request's current route,
     /// and decides whether the caller may see its path. Call this function on a blocking thread.
-    pub(crate) fn preview(
+    pub fn preview(
         self,
         [mut current, mut new]: [Document; 2],
         generated: &GeneratedPart,

@@ -30,18 +30,18 @@ pub(super) struct NodeMeasurements {
 
 /// The responses shortly before and after the activation of a version.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct ChangeMeasurements {
-    pub(crate) before: TrafficCounts,
-    pub(crate) after: TrafficCounts,
+pub struct ChangeMeasurements {
+    pub before: TrafficCounts,
+    pub after: TrafficCounts,
     pub(super) age: Duration,
 }
 
 /// The measurements of all nodes that responded. A missing node only makes the samples smaller.
 #[derive(Debug, Default)]
-pub(crate) struct Measurements(Vec<NodeMeasurements>);
+pub struct Measurements(Vec<NodeMeasurements>);
 
 impl Measurements {
-    pub(crate) async fn gather(cluster: &Cluster) -> Self {
+    pub async fn gather(cluster: &Cluster) -> Self {
         let replies = cluster.call_live_members(MEASUREMENTS_TOPIC, Bytes::new(), REPORT_TIMEOUT).await;
         let parse = move || {
             Self(replies.into_iter().filter_map(|(_, json)| serde_json::from_slice(&json?).ok()).collect())
@@ -49,7 +49,7 @@ impl Measurements {
         tokio::task::spawn_blocking(parse).await.unwrap_or_default()
     }
 
-    pub(crate) fn baseline(&self) -> TrafficCounts {
+    pub fn baseline(&self) -> TrafficCounts {
         sum(self.0.iter().map(|node| &node.baseline))
     }
 
@@ -57,7 +57,7 @@ impl Measurements {
         sum(self.0.iter().filter_map(|node| node.watches.get(&version)))
     }
 
-    pub(crate) fn changes(&self) -> BTreeMap<u64, ChangeMeasurements> {
+    pub fn changes(&self) -> BTreeMap<u64, ChangeMeasurements> {
         let mut changes: BTreeMap<u64, ChangeMeasurements> = BTreeMap::new();
         for (version, change) in self.0.iter().flat_map(|node| &node.changes) {
             let sum = changes.entry(*version).or_default();
@@ -67,7 +67,7 @@ impl Measurements {
         changes
     }
 
-    pub(crate) fn current_step(&self, canary: &ActiveCanary) -> StepMeasurements {
+    pub fn current_step(&self, canary: &ActiveCanary) -> StepMeasurements {
         let mut sum = StepMeasurements::default();
         for (id, step) in self.0.iter().filter_map(|node| node.steps.get(canary.route.as_str())) {
             if *id == canary.step_id {

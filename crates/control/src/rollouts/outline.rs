@@ -6,22 +6,22 @@ use std::{
 };
 
 use gogate_cluster::state::Version;
+use gogate_config::{
+    check,
+    document::Canary,
+    named_parts::{DEFAULT_PART, Entries},
+};
 use serde_json::json;
 use tokio::{sync::Mutex, task::spawn_blocking};
 
 use super::change_analysis::ChangeScope;
-use crate::config::{
-    self, check,
-    document::Canary,
-    named_parts::{DEFAULT_PART, Entries},
-};
 
 /// The cache has room for the previous versions of all trials, and for the latest versions.
 const CACHED_OUTLINES_MAX: usize = 24;
 
 /// The parts, routes and canaries of a document.
 #[derive(Debug, Default)]
-pub(crate) struct Outline {
+pub struct Outline {
     /// The hash of each part's content, regardless of formatting.
     parts: BTreeMap<String, [u8; 32]>,
     routes: BTreeMap<String, RouteOutline>,
@@ -37,15 +37,15 @@ struct RouteOutline {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct CanaryDefinition {
-    pub(crate) settings: Canary,
-    pub(crate) stable: String,
+pub struct CanaryDefinition {
+    pub settings: Canary,
+    pub stable: String,
     pub(crate) fingerprint: String,
 }
 
 /// The recently used outlines by document hash, most recent first.
 #[derive(Debug, Default)]
-pub(crate) struct OutlineCache(Mutex<VecDeque<(String, Arc<Outline>)>>);
+pub struct OutlineCache(Mutex<VecDeque<(String, Arc<Outline>)>>);
 
 /// Returns `false` if a document certainly has no canary, which saves parsing most documents. A key can also
 /// be spelled with escape sequences.
@@ -55,14 +55,15 @@ fn may_have_canaries(content: &str) -> bool {
 
 impl Outline {
     /// Parses a valid document. Call it on a blocking thread, because a large document is slow to parse.
-    pub(crate) fn parse(content: &str) -> Self {
+    pub fn parse(content: &str) -> Self {
         let (entries, mut outline) = (Entries::parse(content).unwrap_or_default(), Self::default());
         for part in entries.parts().into_keys() {
             let own = entries.json_of(part);
-            outline.parts.insert(part.to_owned(), config::sha256(own.to_string()));
+            outline.parts.insert(part.to_owned(), gogate_config::sha256(own.to_string()));
             for route in own["routes"].as_array().into_iter().flatten() {
                 let name = route["name"].as_str().map_or_else(|| route["name"].to_string(), str::to_owned);
-                let conditions = config::sha256(json!([route["match"], route["listeners"]]).to_string());
+                let conditions =
+                    gogate_config::sha256(json!([route["match"], route["listeners"]]).to_string());
                 outline.routes.insert(name, RouteOutline { part: part.to_owned(), conditions });
             }
         }
@@ -81,15 +82,15 @@ impl Outline {
     }
 
     /// Returns the hash of a part, which is all zeros if the part does not exist.
-    pub(crate) fn part_hash(&self, part: &str) -> [u8; 32] {
+    pub fn part_hash(&self, part: &str) -> [u8; 32] {
         self.parts.get(part).copied().unwrap_or_default()
     }
 
-    pub(crate) fn is_divided(&self) -> bool {
+    pub fn is_divided(&self) -> bool {
         self.parts.keys().any(|part| part != DEFAULT_PART)
     }
 
-    pub(crate) fn has_part(&self, part: &str) -> bool {
+    pub fn has_part(&self, part: &str) -> bool {
         self.parts.contains_key(part)
     }
 
@@ -98,7 +99,7 @@ impl Outline {
     }
 
     /// Returns the names of the parts that were added, changed or removed since `previous`.
-    pub(crate) fn changed_parts(&self, previous: &Self) -> BTreeSet<String> {
+    pub fn changed_parts(&self, previous: &Self) -> BTreeSet<String> {
         let all = self.parts.keys().chain(previous.parts.keys());
         all.filter(|part| self.part_hash(part) != previous.part_hash(part)).cloned().collect()
     }
@@ -107,7 +108,7 @@ impl Outline {
     ///
     /// The default part holds the listeners and shared settings. It is therefore also responsible for the routes
     /// of containers and of every other part that has not changed.
-    pub(crate) fn scope_of_change(&self, previous: &Self, parts: &BTreeSet<String>) -> ChangeScope {
+    pub fn scope_of_change(&self, previous: &Self, parts: &BTreeSet<String>) -> ChangeScope {
         let routes_of = |wanted: &BTreeSet<String>| {
             let routes =
                 self.routes.iter().chain(&previous.routes).filter(|(_, route)| wanted.contains(&route.part));
@@ -132,7 +133,7 @@ impl OutlineCache {
     }
 
     /// Returns the outline of `version`, or `None` if the node is shutting down.
-    pub(crate) async fn get(&self, version: &Version) -> Option<Arc<Outline>> {
+    pub async fn get(&self, version: &Version) -> Option<Arc<Outline>> {
         let mut cache = self.0.lock().await;
         let position = cache.iter().position(|(sha256, _)| *sha256 == version.sha256);
         let content = version.content.clone();

@@ -80,7 +80,7 @@ pub(super) fn with_restored_progress(command: Command, progress: Vec<RecordWrite
 
 /// Extends a command that rolls `part`, or else the whole document, back to the version `old`, so that it also
 /// restores the results of canaries.
-pub(crate) async fn extend_rollback(
+pub async fn extend_rollback(
     cluster: &Cluster,
     outlines: &OutlineCache,
     old: &Version,

@@ -4,13 +4,12 @@
 //! settings, so the progress survives unrelated changes and starts again when the settings change.
 
 use gogate_cluster::state::{RecordWrite, State, Table, Verdict};
+use gogate_config::document::Canary;
 use serde::{Deserialize, Serialize};
-
-use crate::config::document::Canary;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Phase {
+pub enum Phase {
     /// The canary is at the step with this zero-based number.
     Running(usize),
     Promoted,
@@ -20,10 +19,10 @@ pub(crate) enum Phase {
 
 /// The value of a record in [`Table::Canaries`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Progress {
+pub struct Progress {
     fingerprint: String,
-    pub(crate) phase: Phase,
-    pub(crate) reason: String,
+    pub phase: Phase,
+    pub reason: String,
 }
 
 /// Identifies one attempt at one step, so that the measurements of different steps are never mixed.
@@ -35,7 +34,7 @@ pub(crate) struct StepId {
 }
 
 impl Phase {
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             Self::Running(_) => "running",
             Self::Promoted => "promoted",
@@ -44,7 +43,7 @@ impl Phase {
         }
     }
 
-    pub(crate) fn percent(self, settings: &Canary) -> u32 {
+    pub fn percent(self, settings: &Canary) -> u32 {
         match self {
             Self::Running(step) => settings.steps.get(step).copied().unwrap_or(0),
             Self::Promoted => 100,

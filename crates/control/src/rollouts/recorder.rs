@@ -10,6 +10,9 @@ use gogate_cluster::{
     Cluster,
     state::{State, Table},
 };
+use gogate_config::document::Endpoint;
+use gogate_proxy::{Proxy, RoutingTable};
+use gogate_telemetry::outcomes::RouteOutcomes;
 use parking_lot::Mutex;
 use tokio::{
     task::spawn_blocking,
@@ -22,11 +25,6 @@ use super::{
     measurements::{ChangeMeasurements, MEASUREMENTS_TOPIC, NodeMeasurements},
     progress::{Phase, Progress},
 };
-use crate::{
-    config::document::Endpoint,
-    proxy::{Proxy, RoutingTable},
-    telemetry::outcomes::RouteOutcomes,
-};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -38,7 +36,7 @@ const CHANGES_MAX: usize = 4;
 const CHANGE_AGE_MAX: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
-pub(crate) struct Recorder(Mutex<Recording>);
+pub struct Recorder(Mutex<Recording>);
 
 #[derive(Debug, Default)]
 struct Recording {
@@ -55,7 +53,7 @@ struct Recording {
 
 impl Recorder {
     /// Records the responses, and reports them to other nodes. Never returns.
-    pub(crate) async fn run(self: Arc<Self>, cluster: Cluster, proxy: Arc<Proxy>) {
+    pub async fn run(self: Arc<Self>, cluster: Cluster, proxy: Arc<Proxy>) {
         let (recorder, source) = (self.clone(), proxy.clone());
         cluster.serve_calls(MEASUREMENTS_TOPIC, move |_| recorder.clone().report(source.clone()));
         let (mut revisions, mut followed) = (cluster.record_revisions(), 0);

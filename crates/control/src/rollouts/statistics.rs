@@ -1,6 +1,6 @@
 //! The statistical tests that compare two sets of responses.
 
-use crate::telemetry::outcomes::{ErrorClass, ResponseCounts};
+use gogate_telemetry::outcomes::{ErrorClass, ResponseCounts};
 
 /// The log-likelihood ratio above which a difference is significant. It equals about 3.5 standard deviations,
 /// which is stricter than usual because the tests are repeated every second.

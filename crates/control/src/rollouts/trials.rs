@@ -9,6 +9,11 @@ use gogate_cluster::{
     Cluster,
     state::{Cause, Command, Decision, NewDocument, RecordWrite, RolloutStep, Trial, Verdict, Version},
 };
+use gogate_config::{
+    Problem, format_duration,
+    named_parts::{Rights, replace_part, text_of_part},
+};
+use gogate_telemetry::clock::wall_clock_ms;
 
 use super::{
     change_analysis::{ChangeScope, TrafficCounts},
@@ -16,21 +21,14 @@ use super::{
     outline::{Outline, OutlineCache},
     past_canaries::{restored_progress, with_restored_progress},
 };
-use crate::{
-    clock::wall_clock_ms,
-    config::{
-        Problem, format_duration,
-        named_parts::{Rights, replace_part, text_of_part},
-    },
-};
 
 /// A trial together with the version that is active now.
-pub(crate) struct ActiveTrial {
-    pub(crate) trial: Trial,
+pub struct ActiveTrial {
+    pub trial: Trial,
     /// The parts that still have the content of the version on trial.
-    pub(crate) parts: BTreeSet<String>,
+    pub parts: BTreeSet<String>,
     /// The time on the replicated clock.
-    pub(crate) now_ms: u64,
+    pub now_ms: u64,
     current: Arc<Version>,
     outline: Arc<Outline>,
     previous_outline: Arc<Outline>,
@@ -39,7 +37,7 @@ pub(crate) struct ActiveTrial {
 }
 
 /// Returns the trials in progress according to this node's state.
-pub(crate) async fn active_trials(cluster: &Cluster, outlines: &OutlineCache) -> Vec<ActiveTrial> {
+pub async fn active_trials(cluster: &Cluster, outlines: &OutlineCache) -> Vec<ActiveTrial> {
     let (trials, current, now_ms): (Vec<Trial>, _, _) = cluster.read(|state| {
         (
             state.rollouts().trials().cloned().collect(),
@@ -75,7 +73,7 @@ pub(crate) async fn active_trials(cluster: &Cluster, outlines: &OutlineCache) ->
 
 impl ActiveTrial {
     /// Returns the decision that ends the trial if later versions have replaced all of its parts.
-    pub(crate) fn supersession(&self) -> Option<Decision> {
+    pub fn supersession(&self) -> Option<Decision> {
         let reason = || format!("version {} replaced it", self.current.version);
         self.parts.is_empty().then(|| self.decision(Verdict::Superseded, Cause::Operator, reason()))
     }
@@ -118,7 +116,7 @@ impl ActiveTrial {
     }
 
     /// Describes the responses before and after the change.
-    pub(crate) fn comparison(&self, measurements: &Measurements) -> String {
+    pub fn comparison(&self, measurements: &Measurements) -> String {
         self.scope().summarize(&self.baseline(), &measurements.since_watched(self.trial.version))
     }
 

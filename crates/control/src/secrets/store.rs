@@ -137,10 +137,7 @@ impl Secrets {
 
     /// Like [`Self::adopt`], but skips an operator's stored secret only if this cluster has the same value. The
     /// restore then decides whether a replaced value returns, and reports it.
-    pub(crate) async fn adopt_with_replaced(
-        &self,
-        backup: SealedBackup,
-    ) -> Result<SealedBackup, SecretError> {
+    pub async fn adopt_with_replaced(&self, backup: SealedBackup) -> Result<SealedBackup, SecretError> {
         self.reencrypt(backup, |name, clear, is_same_key| match name.starts_with(STORED_SECRET_PREFIX) {
             true => self.get(name).is_some_and(|(_, current)| current == clear),
             false => is_same_key && self.revision(name).is_some(),

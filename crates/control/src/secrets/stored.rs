@@ -1,58 +1,58 @@
 //! The secrets that operators store for `${secret:NAME}`. Each is encrypted together with its description.
 
 use gogate_cluster::state::STORED_SECRET_PREFIX as NAME_PREFIX;
-use serde::{Deserialize, Serialize};
-
-use super::store::{SecretError, Secrets};
-use crate::config::{
+use gogate_config::{
     Problem, check,
     document::{Document, Secret},
     problem::shown,
 };
+use serde::{Deserialize, Serialize};
+
+use super::store::{SecretError, Secrets};
 
 /// The topic under which a node reports the revision of the secrets that its routing table uses.
-pub(crate) const ENFORCEMENT_TOPIC: &str = "secrets";
+pub const ENFORCEMENT_TOPIC: &str = "secrets";
 
 /// The first storage format in which every node resolves references.
-pub(crate) const STORED_SECRETS_SINCE: u8 = 7;
+pub const STORED_SECRETS_SINCE: u8 = 7;
 
 /// A decrypted secret.
-pub(crate) struct StoredSecret {
+pub struct StoredSecret {
     /// The revision in the encrypted store, or 0 for a secret that is not stored yet.
-    pub(crate) revision: u64,
-    pub(crate) description: SecretDescription,
-    pub(crate) value: Secret,
+    pub revision: u64,
+    pub description: SecretDescription,
+    pub value: Secret,
 }
 
 /// Stored as one line of JSON in front of the value.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct SecretDescription {
-    pub(crate) version: u64,
-    pub(crate) created_at_ms: u64,
-    pub(crate) updated_at_ms: u64,
-    pub(crate) by: String,
-    pub(crate) part: Option<String>,
+pub struct SecretDescription {
+    pub version: u64,
+    pub created_at_ms: u64,
+    pub updated_at_ms: u64,
+    pub by: String,
+    pub part: Option<String>,
 }
 
 /// A view of the encrypted store that is limited to the operators' secrets, so that no reference can reach an ACME
 /// key.
 #[derive(Clone)]
-pub(crate) struct StoredSecrets(pub(crate) Secrets);
+pub struct StoredSecrets(pub Secrets);
 
 /// Returns whether an entry of the encrypted store is an operator's secret.
-pub(crate) fn is_stored_secret(entry_name: &str) -> bool {
+pub fn is_stored_secret(entry_name: &str) -> bool {
     entry_name.starts_with(NAME_PREFIX)
 }
 
-pub(crate) fn missing_secret_message(name: &str) -> String {
+pub fn missing_secret_message(name: &str) -> String {
     let name = shown(name);
     format!("there is no secret `{name}`: store it with `gogate secret set {name}`")
 }
 
 impl StoredSecrets {
     /// Returns the reason if the secret does not exist or this node cannot decrypt it.
-    pub(crate) fn get(&self, name: &str) -> Result<StoredSecret, String> {
+    pub fn get(&self, name: &str) -> Result<StoredSecret, String> {
         let key = format!("{NAME_PREFIX}{name}");
         let decoded = self.0.get(&key).and_then(|(revision, bytes)| {
             let (description, value) = std::str::from_utf8(&bytes).ok()?.split_once('\n')?;
@@ -68,26 +68,26 @@ impl StoredSecrets {
         })
     }
 
-    pub(crate) fn value(&self, name: &str) -> Result<Secret, String> {
+    pub fn value(&self, name: &str) -> Result<Secret, String> {
         self.get(name).map(|secret| secret.value)
     }
 
-    pub(crate) fn names(&self) -> Vec<String> {
+    pub fn names(&self) -> Vec<String> {
         self.0.names(NAME_PREFIX).into_iter().map(|(mut key, _)| key.split_off(NAME_PREFIX.len())).collect()
     }
 
     /// Stores `secret` unless it has changed since its `revision`, and returns the new revision.
-    pub(crate) async fn put(&self, name: &str, secret: &StoredSecret) -> Result<u64, SecretError> {
+    pub async fn put(&self, name: &str, secret: &StoredSecret) -> Result<u64, SecretError> {
         let clear = format!("{}\n{}", serde_json::json!(secret.description), secret.value.0);
         self.0.put(&format!("{NAME_PREFIX}{name}"), clear.as_bytes(), Some(secret.revision)).await
     }
 
-    pub(crate) async fn remove(&self, name: &str) -> Result<(), SecretError> {
+    pub async fn remove(&self, name: &str) -> Result<(), SecretError> {
         self.0.remove(&format!("{NAME_PREFIX}{name}"), None).await
     }
 
     /// Parses a document and fills in the secrets that this node can decrypt. Call it on a blocking thread.
-    pub(crate) fn resolve(&self, content: &str) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
+    pub fn resolve(&self, content: &str) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
         check::resolved_document(content, &|name| self.value(name))
     }
 }

@@ -7,13 +7,11 @@
 use std::{sync::Arc, time::Duration};
 
 use gogate_cluster::Cluster;
+use gogate_proxy::{Proxy, TICKET_LIFETIME, TicketKeys};
+use gogate_telemetry::clock::wall_clock_ms;
 use tracing::debug;
 
 use super::store::Secrets;
-use crate::{
-    clock::wall_clock_ms,
-    proxy::{Proxy, TICKET_LIFETIME, TicketKeys},
-};
 
 /// The name of the cluster secret that stores the ticket keys.
 const SECRET_NAME: &str = "tickets";

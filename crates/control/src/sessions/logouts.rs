@@ -11,13 +11,10 @@ use gogate_cluster::{
     Cluster,
     state::{RecordWrite, Table},
 };
+use gogate_proxy::oidc::{EndedSessions, SessionId, Sessions};
+use gogate_telemetry::clock::wall_clock_ms;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
-
-use crate::{
-    clock::wall_clock_ms,
-    proxy::oidc::{EndedSessions, SessionId, Sessions},
-};
 
 const TOPIC: &str = "session-logout";
 const ENDED_KEY_PREFIX: &str = "ended/";

@@ -16,15 +16,12 @@ use gogate_cluster::{
     Cluster,
     state::{NodeId, RecordWrite, Table},
 };
+use gogate_proxy::oidc::{RefreshError, RelyingParty, Session, SessionEvent, SessionId, Sessions};
+use gogate_telemetry::clock::wall_clock_ms;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
-
-use crate::{
-    clock::wall_clock_ms,
-    proxy::oidc::{RefreshError, RelyingParty, Session, SessionEvent, SessionId, Sessions},
-};
 
 /// The topic of calls to an owner. It is also the purpose for which the reply is encrypted.
 const TOPIC: &str = "session-refresh";

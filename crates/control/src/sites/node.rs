@@ -7,17 +7,18 @@ use std::{
 };
 
 use gogate_cluster::{Cluster, SITES_DIRECTORY};
+use gogate_proxy::site::manifest::Content;
+use gogate_telemetry::metrics;
 use parking_lot::Mutex;
 use prometheus::proto::MetricFamily;
 
 use super::{record::SiteRecord, store::ContentStore};
-use crate::{site::manifest::Content, telemetry::metrics};
 
 /// A handle to this node's copy of the published sites. Cloning is cheap.
 #[derive(Clone)]
 pub struct Sites {
     pub(super) cluster: Cluster,
-    pub(crate) store: ContentStore,
+    pub store: ContentStore,
     pub(super) status: Arc<Mutex<SyncStatus>>,
 }
 
@@ -43,7 +44,7 @@ impl Sites {
 
     /// Returns whether this node has just started and cannot serve some site yet. This ends after the first
     /// attempt to fetch the sites, so that one lost site does not take the other routes out of service.
-    pub(crate) fn is_loading(&self) -> bool {
+    pub fn is_loading(&self) -> bool {
         if self.status.lock().has_caught_up || self.cluster.leader().is_none() {
             return false;
         }
@@ -52,7 +53,7 @@ impl Sites {
         records.iter().any(|(name, record)| record.current.as_ref() != status.served_versions.get(name))
     }
 
-    pub(crate) fn metric_family(&self) -> Option<MetricFamily> {
+    pub fn metric_family(&self) -> Option<MetricFamily> {
         let served = self.status.lock().served_versions.clone();
         let samples = served.iter().map(|(name, version)| (vec![("site", &**name)], *version as f64));
         (!served.is_empty()).then(|| {

@@ -4,10 +4,10 @@ use std::{io, time::Duration};
 
 use bytes::Bytes;
 use gogate_cluster::{Member, state::NodeId};
+use gogate_proxy::site::{manifest::Content, pack::pack_size};
 use serde::{Deserialize, Serialize};
 
 use super::node::Sites;
-use crate::site::{manifest::Content, pack::pack_size};
 
 const PROGRESS_TOPIC: &str = "site-progress";
 const READ_TOPIC: &str = "site-read";

@@ -3,9 +3,8 @@
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use gogate_cluster::state::{RecordWrite, State, Table};
+use gogate_proxy::site::manifest::Content;
 use serde::{Deserialize, Serialize};
-
-use crate::site::manifest::Content;
 
 /// How long the files of a replaced version are still served.
 const REPLACED_LIFETIME_MS: u64 = 24 * 3_600_000;
@@ -16,11 +15,11 @@ const VERSIONS_MIN: usize = 10;
 const VERSIONS_MAX: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SiteRecord {
-    pub(crate) part: String,
+pub struct SiteRecord {
+    pub part: String,
     /// The number of the current version, or `None` until the first publication has finished.
-    pub(crate) current: Option<u64>,
-    pub(crate) versions: BTreeMap<u64, SiteVersion>,
+    pub current: Option<u64>,
+    pub versions: BTreeMap<u64, SiteVersion>,
     last_number: u64,
     /// The record's revision in its table, or 0 if the record is new.
     #[serde(skip)]
@@ -28,10 +27,10 @@ pub(crate) struct SiteRecord {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SiteVersion {
-    pub(crate) publication: Publication,
+pub struct SiteVersion {
+    pub publication: Publication,
     /// Whether the version has ever been current, which implies that a majority has stored it.
-    pub(crate) was_current: bool,
+    pub was_current: bool,
     /// The version that this one first replaced, to which a rollback returns.
     predecessor: Option<u64>,
     /// The time at which the version was last announced or replaced.
@@ -40,12 +39,12 @@ pub(crate) struct SiteVersion {
 
 /// The immutable description of a version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Publication {
-    pub(crate) manifest: Content,
-    pub(crate) files: u64,
-    pub(crate) size: u64,
-    pub(crate) at_ms: u64,
-    pub(crate) by: String,
+pub struct Publication {
+    pub manifest: Content,
+    pub files: u64,
+    pub size: u64,
+    pub at_ms: u64,
+    pub by: String,
 }
 
 impl SiteVersion {
@@ -57,16 +56,16 @@ impl SiteVersion {
 }
 
 impl SiteRecord {
-    pub(crate) fn new(part: String) -> Self {
+    pub fn new(part: String) -> Self {
         Self { part, current: None, versions: BTreeMap::new(), last_number: 0, revision: 0 }
     }
 
-    pub(crate) fn read(state: &State, name: &str) -> Option<Self> {
+    pub fn read(state: &State, name: &str) -> Option<Self> {
         let record = state.records().get(Table::Sites, name)?;
         Some(Self { revision: record.revision, ..serde_json::from_slice::<Self>(&record.value).ok()? })
     }
 
-    pub(crate) fn read_all(state: &State) -> BTreeMap<Arc<str>, Self> {
+    pub fn read_all(state: &State) -> BTreeMap<Arc<str>, Self> {
         state
             .records()
             .iter(Table::Sites)
@@ -84,12 +83,12 @@ impl SiteRecord {
         RecordWrite::remove(Table::Sites, name).if_revision(self.revision)
     }
 
-    pub(crate) fn rollback_target(&self) -> Option<u64> {
+    pub fn rollback_target(&self) -> Option<u64> {
         self.versions.get(&self.current?)?.predecessor
     }
 
     /// Returns the manifests of the versions that have been current.
-    pub(crate) fn published_manifests(&self) -> impl Iterator<Item = Content> {
+    pub fn published_manifests(&self) -> impl Iterator<Item = Content> {
         self.versions
             .values()
             .filter(|version| version.was_current)
@@ -108,7 +107,7 @@ impl SiteRecord {
     }
 
     /// Adds a version and returns its number. A repeated publication gets the same number.
-    pub(crate) fn add(&mut self, publication: Publication) -> u64 {
+    pub fn add(&mut self, publication: Publication) -> u64 {
         let same = self.versions.iter().find(|(number, version)| {
             version.publication.manifest == publication.manifest
                 && (!version.was_current || Some(**number) == self.current)

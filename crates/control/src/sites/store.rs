@@ -12,14 +12,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use parking_lot::Mutex;
-use tempfile::NamedTempFile;
-use tokio::task::spawn_blocking;
-
-use crate::site::{
+use gogate_proxy::site::{
     manifest::{Content, ContentHash, Manifest},
     pack::{PackDecoder, PackEncoder, PackEvent},
 };
+use parking_lot::Mutex;
+use tempfile::NamedTempFile;
+use tokio::task::spawn_blocking;
 
 /// The disk space that sites leave free, because the Raft log shares the disk.
 const DISK_RESERVE_BYTES: u64 = 128 << 20;
@@ -29,14 +28,14 @@ const UNREFERENCED_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// The methods that are not `async` block, and are called through [`Self::run`].
 #[derive(Debug, Clone)]
-pub(crate) struct ContentStore {
+pub struct ContentStore {
     pub(super) directory: Arc<Path>,
     /// Prevents the removal of a file between the check of its age and a concurrent reservation.
     removal: Arc<Mutex<()>>,
 }
 
 /// Stores the contents of a pack as its chunks arrive.
-pub(crate) struct PackWriter {
+pub struct PackWriter {
     store: ContentStore,
     decoder: PackDecoder,
     file: Option<NamedTempFile>,
@@ -48,7 +47,7 @@ impl ContentStore {
     }
 
     /// Runs `work` on a blocking thread.
-    pub(crate) async fn run<T: Send + 'static>(
+    pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
@@ -61,7 +60,7 @@ impl ContentStore {
     }
 
     /// Protects `contents` from removal for an hour, and returns those that are missing.
-    pub(crate) fn reserve(&self, contents: &BTreeSet<Content>) -> Vec<Content> {
+    pub fn reserve(&self, contents: &BTreeSet<Content>) -> Vec<Content> {
         let _no_removal = self.removal.lock();
         for content in contents {
             // Ignore errors, because nothing is removed from a read-only disk either.
@@ -75,7 +74,7 @@ impl ContentStore {
         Ok(serde_json::from_slice(&fs::read(manifest.hash.path_in(&self.directory))?)?)
     }
 
-    pub(crate) fn write_manifest(&self, manifest: &Manifest) -> io::Result<Content> {
+    pub fn write_manifest(&self, manifest: &Manifest) -> io::Result<Content> {
         let json = serde_json::to_vec(manifest)?;
         let (content, mut file) = (Content::from_bytes(&json), self.create_temporary()?);
         append(&mut file, &json)?;
@@ -83,7 +82,7 @@ impl ContentStore {
     }
 
     /// Returns `manifests` and all contents that they refer to.
-    pub(crate) fn referenced_contents(
+    pub fn referenced_contents(
         &self,
         manifests: impl IntoIterator<Item = Content>,
     ) -> io::Result<BTreeSet<Content>> {
@@ -95,18 +94,14 @@ impl ContentStore {
         Ok(contents)
     }
 
-    pub(crate) fn pack_encoder(
-        &self,
-        contents: impl IntoIterator<Item = Content>,
-        offset: u64,
-    ) -> PackEncoder {
+    pub fn pack_encoder(&self, contents: impl IntoIterator<Item = Content>, offset: u64) -> PackEncoder {
         PackEncoder::new(
             contents.into_iter().map(|content| (content, content.hash.path_in(&self.directory))),
             offset,
         )
     }
 
-    pub(crate) fn pack_writer(&self) -> PackWriter {
+    pub fn pack_writer(&self) -> PackWriter {
         PackWriter { store: self.clone(), decoder: PackDecoder::default(), file: None }
     }
 
@@ -156,7 +151,7 @@ fn append(file: &mut NamedTempFile, data: &[u8]) -> io::Result<()> {
 }
 
 impl PackWriter {
-    pub(crate) async fn write(mut self, chunk: Bytes) -> io::Result<Self> {
+    pub async fn write(mut self, chunk: Bytes) -> io::Result<Self> {
         spawn_blocking(move || self.write_blocking(&chunk).map(|()| self)).await?
     }
 
@@ -173,7 +168,7 @@ impl PackWriter {
         Ok(())
     }
 
-    pub(crate) fn finish(self) -> io::Result<()> {
+    pub fn finish(self) -> io::Result<()> {
         self.decoder.finish()
     }
 }

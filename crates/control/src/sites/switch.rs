@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use gogate_cluster::{RecordError, state::RecordRefusal};
+use gogate_proxy::site::manifest::Content;
+use gogate_telemetry::clock::wall_clock_ms;
 use tokio::time::Instant;
 
 use super::{
@@ -11,7 +13,6 @@ use super::{
     record::SiteRecord,
     sync::{SERVING_TOPIC, sites_revision},
 };
-use crate::{clock::wall_clock_ms, site::manifest::Content};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -19,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SwitchError {
+pub enum SwitchError {
     #[error(transparent)]
     Record(#[from] RecordError),
     /// The site still serves its previous version.
@@ -31,10 +32,10 @@ pub(crate) enum SwitchError {
 }
 
 /// A site after a change.
-pub(crate) struct SwitchOutcome {
-    pub(crate) record: SiteRecord,
+pub struct SwitchOutcome {
+    pub record: SiteRecord,
     /// The names of the nodes that did not confirm the change.
-    pub(crate) unreached: Vec<String>,
+    pub unreached: Vec<String>,
 }
 
 fn time_until(deadline: Instant) -> Duration {
@@ -47,7 +48,7 @@ fn version_removed() -> SwitchError {
 
 impl Sites {
     /// Stores `record`, and makes its version `number` current once the nodes have the files.
-    pub(crate) async fn switch(
+    pub async fn switch(
         &self,
         name: &str,
         mut record: SiteRecord,
@@ -99,7 +100,7 @@ impl Sites {
     }
 
     /// Removes a site, and returns the names of the nodes that did not confirm that.
-    pub(crate) async fn remove(
+    pub async fn remove(
         &self,
         name: &str,
         record: &SiteRecord,
@@ -111,7 +112,7 @@ impl Sites {
     }
 
     /// Waits until the other nodes have fetched the sites of a backup that this node has restored.
-    pub(crate) async fn wait_for_restored(&self, deadline: Instant) -> Result<(), SwitchError> {
+    pub async fn wait_for_restored(&self, deadline: Instant) -> Result<(), SwitchError> {
         let (revision, records) =
             self.cluster.read(|state| (sites_revision(state), SiteRecord::read_all(state)));
         let manifests = records.values().flat_map(SiteRecord::published_manifests).collect();

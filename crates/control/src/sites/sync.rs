@@ -11,6 +11,8 @@ use gogate_cluster::{
     SITE_CONTENTS_TOPIC,
     state::{State, Table},
 };
+use gogate_proxy::{FileSources, ServedSite, site::manifest::Content};
+use gogate_telemetry::clock::wall_clock_ms;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},
@@ -18,11 +20,6 @@ use tokio::{
 use tracing::warn;
 
 use super::{node::Sites, record::SiteRecord, store::ContentStore};
-use crate::{
-    clock::wall_clock_ms,
-    proxy::{FileSources, ServedSite},
-    site::manifest::Content,
-};
 
 /// The topic under which a node reports the revision of the sites that it serves.
 pub(super) const SERVING_TOPIC: &str = "sites";
@@ -53,12 +50,12 @@ struct Synchronizer {
     served: BTreeMap<Arc<str>, (ServingPlan, Arc<ServedSite>)>,
 }
 
-pub(crate) fn sites_revision(state: &State) -> u64 {
+pub fn sites_revision(state: &State) -> u64 {
     state.records().table_revision(Table::Sites)
 }
 
 /// Returns the task, which runs until it is dropped.
-pub(crate) fn task(
+pub fn task(
     sites: Sites,
     files: Arc<FileSources>,
     caught_up: watch::Receiver<bool>,

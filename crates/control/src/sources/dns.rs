@@ -22,6 +22,8 @@ use futures_util::{
     future::BoxFuture,
     stream::{self, FuturesUnordered},
 };
+use gogate_config::{document::DnsName, node::NodeConfig};
+use gogate_proxy::{Names, ResolvedAddress};
 use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -31,11 +33,7 @@ use tracing::{debug, info, warn};
 
 use self::addresses::Addresses;
 use super::source::{Sink, Source, Task};
-use crate::{
-    config::{document::DnsName, node::NodeConfig},
-    control::resolver::{LookupError, Records, Resolver, SYSTEM_CONFIG_FILES, SrvRecord},
-    proxy::{Names, ResolvedAddress},
-};
+use crate::resolver::{LookupError, Records, Resolver, SYSTEM_CONFIG_FILES, SrvRecord};
 
 /// How long activation of a document waits for the first lookup of its new names.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);

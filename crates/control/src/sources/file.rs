@@ -23,14 +23,14 @@ use self::{
     state::ReloadState,
 };
 use super::source::{Sink, Source, Task};
-pub use crate::clock::wall_clock_ms;
-use crate::config::{
+use gogate_config::{
     named_file::{self, LOST_ITS_NAME, Stamp},
     named_parts::{sweeping_removals, truncation},
     node::NodeConfig,
     sha256_hex,
     variables::Variables,
 };
+pub use gogate_telemetry::clock::wall_clock_ms;
 
 /// Timeout of one proposal or linearizable read.
 const CLUSTER_CALL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -7,16 +7,14 @@ use gogate_cluster::{
     Cluster,
     state::{Command, Outcome, Refusal},
 };
+use gogate_config::node::NodeConfig;
 use tokio::time::Instant;
 
 use super::status::{Notice, Status};
 use crate::{
-    config::node::NodeConfig,
-    control::{
-        named_parts::{self, PartReplacementOutcome, ReplaceError},
-        publish::published::ActiveConfigStatus,
-        secrets::Secrets,
-    },
+    named_parts::{self, PartReplacementOutcome, ReplaceError},
+    published::ActiveConfigStatus,
+    secrets::Secrets,
 };
 
 /// Maximum number of concurrent writes of one source to the cluster.

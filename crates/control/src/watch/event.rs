@@ -8,8 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use gogate_cluster::state::{Change, ChangeKind, Instance};
-
-use crate::clock::wall_clock_ms;
+use gogate_telemetry::clock::wall_clock_ms;
 
 /// Estimated memory use of an event in bytes, excluding its strings. It counts towards the ring's size limit.
 const EVENT_OVERHEAD_BYTES: usize = 400;

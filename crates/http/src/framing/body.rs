@@ -5,7 +5,7 @@ use bytes::{Buf, Bytes};
 use http::HeaderMap;
 use http_body::Frame;
 
-use crate::proxy::framing::line::{
+use crate::framing::line::{
     LineSplitter, ParseError, parse_header_line, parse_header_name, parse_header_value, slice_or_copy,
     strip_line_ending,
 };

@@ -4,11 +4,11 @@
 //! find different names. It never panics, and [`BYTES_MAX`] bounds its work.
 
 /// Maximum size of a ClientHello, including record headers. With post-quantum key shares, 2 KiB is typical.
-pub(crate) const BYTES_MAX: usize = 16 << 10;
+pub const BYTES_MAX: usize = 16 << 10;
 
 /// The result of parsing the first bytes of a connection as a ClientHello.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum ClientHelloResult {
+pub enum ClientHelloResult {
     /// An incomplete ClientHello that needs at least this many more bytes.
     More(usize),
     /// A complete ClientHello, with its SNI host name in lower case.
@@ -31,7 +31,7 @@ const NAME_TYPE_HOST: u8 = 0;
 struct ByteCursor<'a>(&'a [u8]);
 
 /// Parses a ClientHello that may be incomplete.
-pub(crate) fn read(bytes: &[u8]) -> ClientHelloResult {
+pub fn read(bytes: &[u8]) -> ClientHelloResult {
     // Reassemble the ClientHello, which may be split across several TLS records.
     let mut message: Vec<u8> = Vec::new();
     let mut rest = bytes;
@@ -60,7 +60,7 @@ pub(crate) fn read(bytes: &[u8]) -> ClientHelloResult {
 }
 
 /// Parses a ClientHello that may be incomplete and has no record headers, as in QUIC.
-pub(crate) fn read_message(message: &[u8]) -> ClientHelloResult {
+pub fn read_message(message: &[u8]) -> ClientHelloResult {
     let Ok(whole) = handshake_message_length(message) else { return ClientHelloResult::NotTls };
     match message.get(MESSAGE_HEADER_BYTES..whole) {
         Some(hello) => parse_sni_host_name(hello).map_or(ClientHelloResult::NotTls, ClientHelloResult::Name),

@@ -4,16 +4,16 @@
 //! third of a request's instructions. The lines are validated, and identical to what [`write_field`] would
 //! produce.
 
-use crate::proxy::{framing::line::is_token_byte, net::sending::write_field};
+use crate::{framing::line::is_token_byte, net::sending::write_field};
 
 /// The initial buffer capacity, enough for the headers of a typical response.
 const INITIAL_CAPACITY: usize = 512;
 
 /// Serialized header lines with lower-case names, each ending in CRLF.
 #[derive(Debug)]
-pub(crate) struct FieldLines {
+pub struct FieldLines {
     bytes: Vec<u8>,
-    pub(crate) has_date: bool,
+    pub has_date: bool,
 }
 
 impl FieldLines {
@@ -53,7 +53,7 @@ impl FieldLines {
         write_field(&mut self.bytes, name, value);
     }
 
-    pub(crate) fn as_bytes(&self) -> &[u8] {
+    pub fn as_bytes(&self) -> &[u8] {
         &self.bytes
     }
 }
@@ -81,7 +81,7 @@ mod tests {
     use http::{HeaderMap, HeaderName, header};
 
     use super::*;
-    use crate::proxy::framing::response::{ResponseFraming, ResponseKind, ResponsePart};
+    use crate::framing::response::{ResponseFraming, ResponseKind, ResponsePart};
 
     #[test]
     fn control_characters_are_found_at_every_offset() {

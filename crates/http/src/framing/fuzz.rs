@@ -14,16 +14,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_config::document::Limits;
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Empty};
 use hyper::{client, rt, server, service::service_fn};
 
-use crate::{
-    config::document::Limits,
-    proxy::framing::{
-        request,
-        response::{ResponseKind, parse_response_body},
-    },
+use crate::framing::{
+    request,
+    response::{ResponseKind, parse_response_body},
 };
 
 /// A mock socket that yields fixed input, never reaches EOF and discards writes.

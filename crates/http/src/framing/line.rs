@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue};
 
-use crate::proxy::worker::error::ProxyError;
+use crate::worker::error::ProxyError;
 
 /// The reason why a request or response cannot be parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ParseError {
+pub enum ParseError {
     Malformed(&'static str),
     TooLarge,
     /// The peer sent TLS or HTTP/2 instead of HTTP/1. The string is a hint on how to fix the configuration.

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 
-use crate::proxy::net::file_body::FileBody;
+use crate::net::file_body::FileBody;
 
 /// A response that the gateway generates itself, such as a redirect, without contacting a backend.
-pub(crate) type LocalResponse = http::Response<LocalBody>;
+pub type LocalResponse = http::Response<LocalBody>;
 
 #[derive(Debug)]
-pub(crate) enum LocalBody {
+pub enum LocalBody {
     Full(Bytes),
     File(Box<FileBody>),
     /// A streamed body, polled only as fast as the client reads. An exact size hint becomes `Content-Length`,
@@ -19,7 +19,7 @@ pub(crate) enum LocalBody {
 }
 
 impl LocalBody {
-    pub(crate) fn length(&self) -> Option<u64> {
+    pub fn length(&self) -> Option<u64> {
         match self {
             Self::Full(bytes) => Some(bytes.len() as u64),
             Self::File(file) => Some(file.bytes_left()),

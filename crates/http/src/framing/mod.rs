@@ -9,29 +9,31 @@
 //! All parsers enforce size limits, and take linear time however the input is split. docs/security.md
 //! describes the rules for users.
 
-pub(super) mod client_hello;
-pub(super) mod proxy_protocol;
+pub mod client_hello;
+pub mod proxy_protocol;
 
 pub(crate) mod body;
-pub(crate) mod field_lines;
+pub mod field_lines;
 #[cfg(test)]
 mod fuzz;
-pub(crate) mod http2;
-pub(crate) mod http3;
-pub(crate) mod line;
-pub(crate) mod local_body;
-pub(crate) mod request;
-pub(crate) mod response;
+pub mod http2;
+pub mod http3;
+pub mod line;
+pub mod local_body;
+pub mod request;
+pub mod response;
 mod target;
 
 use std::sync::Arc;
+
+use gogate_config::document::Limits;
 
 use self::{
     body::{BodyValidator, RemainingBody},
     line::{LineSplitter, ParseError, is_token_byte, parse_header_line, strip_line_ending},
     target::Authority,
 };
-use crate::{config::document::Limits, proxy::worker::error::ProxyError};
+use crate::worker::error::ProxyError;
 
 /// Checks raw HTTP/1 request bytes for request smuggling and size limits, before another HTTP library parses
 /// them.

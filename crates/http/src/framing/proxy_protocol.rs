@@ -8,15 +8,15 @@ use std::{
     str::SplitN,
 };
 
-use crate::config::document::ProxyProtocol;
+use gogate_config::document::ProxyProtocol;
 
 /// Maximum size of an accepted header. Version 2 allows 64 KiB of extensions, but a few hundred bytes are
 /// typical.
-pub(crate) const BYTES_MAX: usize = 4096;
+pub const BYTES_MAX: usize = 4096;
 
 /// The result of parsing a PROXY protocol header.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Header {
+pub enum Header {
     /// The PROXY header is incomplete, so the caller must read more. The input contains no application data
     /// yet.
     More,
@@ -34,9 +34,9 @@ pub(crate) enum Header {
 
 /// The addresses of the original client connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Addresses {
-    pub(crate) source: SocketAddr,
-    pub(crate) destination: SocketAddr,
+pub struct Addresses {
+    pub source: SocketAddr,
+    pub destination: SocketAddr,
 }
 
 const V1_SIGNATURE: &[u8] = b"PROXY ";
@@ -54,7 +54,7 @@ const V2_NON_TCP_FAMILIES: [u8; 4] = [0x12, 0x22, 0x31, 0x32];
 // === Parsing PROXY headers ===
 
 /// Reads a header from the first bytes of a connection.
-pub(crate) fn read(bytes: &[u8]) -> Header {
+pub fn read(bytes: &[u8]) -> Header {
     let begins = |beginning: &[u8]| {
         let compared = beginning.len().min(bytes.len());
         bytes[..compared] == beginning[..compared]
@@ -155,7 +155,7 @@ where
 // === Writing PROXY headers ===
 
 /// Serializes a PROXY protocol header.
-pub(crate) fn write(version: ProxyProtocol, addresses: &Addresses) -> Vec<u8> {
+pub fn write(version: ProxyProtocol, addresses: &Addresses) -> Vec<u8> {
     let (source, destination) = (addresses.source, addresses.destination);
     let ips = (source.ip().to_canonical(), destination.ip().to_canonical());
     let ports = [source.port().to_be_bytes(), destination.port().to_be_bytes()].concat();

@@ -6,19 +6,17 @@
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
+use gogate_config::document::Limits;
 use http::{HeaderMap, Method, Request, Uri, Version, request::Parts};
 use http_body::Frame;
 
 use crate::{
-    config::document::Limits,
-    proxy::{
-        framing::{
-            RequestHeadLine, RequestHeadValidator,
-            body::BodyReader,
-            line::{INVALID_HEADER_ERROR, ParseError, parse_header_name, parse_header_value, slice_or_copy},
-        },
-        worker::error::ProxyError,
+    framing::{
+        RequestHeadLine, RequestHeadValidator,
+        body::BodyReader,
+        line::{INVALID_HEADER_ERROR, ParseError, parse_header_name, parse_header_value, slice_or_copy},
     },
+    worker::error::ProxyError,
 };
 
 /// The header map capacity for a typical request, including the headers that the proxy adds.
@@ -28,7 +26,7 @@ const ESTIMATED_HEADER_LINE_BYTES: usize = 16;
 
 /// The request parser state of one client connection.
 #[derive(Debug)]
-pub(crate) struct RequestFraming {
+pub struct RequestFraming {
     /// The partially received head. It is boxed because most heads arrive in one read, and idle connections
     /// should be small.
     unfinished: Option<Box<PartialHead>>,
@@ -46,36 +44,36 @@ struct PartialHead {
 
 /// A parsed request head, with the flags that affect connection handling.
 #[derive(Debug)]
-pub(crate) struct RequestHead {
-    pub(crate) parts: Parts,
+pub struct RequestHead {
+    pub parts: Parts,
     /// Whether the client wants to reuse the connection.
-    pub(crate) keep_alive: bool,
+    pub keep_alive: bool,
     /// Whether the client waits for `100 Continue` before it sends the body.
-    pub(crate) expects_continue: bool,
+    pub expects_continue: bool,
 }
 
 impl RequestFraming {
-    pub(crate) fn new(limits: Arc<Limits>) -> Self {
+    pub fn new(limits: Arc<Limits>) -> Self {
         Self { unfinished: None, body: BodyReader::default(), limits }
     }
 
     /// Returns whether a request head is partially received.
-    pub(crate) fn in_head(&self) -> bool {
+    pub fn in_head(&self) -> bool {
         self.unfinished.as_ref().is_some_and(|unfinished| unfinished.head.has_begun())
     }
 
     /// Returns whether the body of the latest request has been consumed completely.
-    pub(crate) fn has_ended(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         self.body.has_ended()
     }
 
     /// Returns the number of remaining body bytes, if known.
-    pub(crate) fn data_left(&self) -> Option<u64> {
+    pub fn data_left(&self) -> Option<u64> {
         self.body.data_left()
     }
 
     /// Consumes and returns the next request head. Returns `None` if more input is needed.
-    pub(crate) fn next_head(&mut self, bytes: &mut Bytes) -> Result<Option<RequestHead>, ProxyError> {
+    pub fn next_head(&mut self, bytes: &mut Bytes) -> Result<Option<RequestHead>, ProxyError> {
         let mut rest = &bytes[..];
         let mut read = self.unfinished.take().map_or_else(PartialHead::default, |unfinished| *unfinished);
         let PartialHead { head, method, target, headers } = &mut read;
@@ -115,7 +113,7 @@ impl RequestFraming {
 
     /// Consumes and returns the next body frame. Returns `None` if the body has ended or more input is
     /// needed.
-    pub(crate) fn next_body_frame(&mut self, bytes: &mut Bytes) -> Result<Option<Frame<Bytes>>, ProxyError> {
+    pub fn next_body_frame(&mut self, bytes: &mut Bytes) -> Result<Option<Frame<Bytes>>, ProxyError> {
         self.body.next_frame(bytes).map_err(ProxyError::from)
     }
 }
@@ -149,7 +147,7 @@ pub(super) fn count_parsed_requests(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proxy::framing::Framing;
+    use crate::framing::Framing;
 
     fn small_limits() -> Limits {
         Limits { header_bytes: 500, headers: 5, uri_bytes: 100, ..Limits::default() }

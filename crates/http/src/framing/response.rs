@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, Version, header::CONTENT_LENGTH, 
 use http_body::Frame;
 use hyper::ext::ReasonPhrase;
 
-use crate::proxy::framing::{
+use crate::framing::{
     body::{BodyReader, RemainingBody},
     field_lines::FieldLines,
     line::{
@@ -21,7 +21,7 @@ use crate::proxy::framing::{
 
 /// The response parser state of one endpoint connection.
 #[derive(Debug, Default)]
-pub(crate) struct ResponseFraming {
+pub struct ResponseFraming {
     state: ResponseState,
     head: ResponseHeadParser,
     lines: LineSplitter,
@@ -32,7 +32,7 @@ pub(crate) struct ResponseFraming {
 
 /// A head or body frame returned by the response parser.
 #[derive(Debug)]
-pub(crate) enum ResponsePart {
+pub enum ResponsePart {
     /// A `103 Early Hints` response.
     Hints(response::Parts),
     Head(response::Parts),
@@ -41,7 +41,7 @@ pub(crate) enum ResponsePart {
 
 /// The kind of response that the parser expects next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) enum ResponseKind {
+pub enum ResponseKind {
     #[default]
     Response,
     /// A response to HEAD, which has no body regardless of its headers.
@@ -75,7 +75,7 @@ struct ResponseHeadParser {
 }
 
 /// Maximum size of a response head, including the interim responses before it.
-pub(crate) const HEAD_BYTES_MAX: usize = 64 << 10;
+pub const HEAD_BYTES_MAX: usize = 64 << 10;
 
 const UNEXPECTED_HTTP2_HINT: &str =
     "the endpoint speaks HTTP/2: write `protocol: h2c` for its service (`h2` with `tls`)";
@@ -88,34 +88,34 @@ const TYPICAL_HEADER_COUNT: usize = 12;
 
 impl ResponseFraming {
     /// Prepares to parse the response to a new request.
-    pub(crate) fn begin(&mut self, kind: ResponseKind) {
+    pub fn begin(&mut self, kind: ResponseKind) {
         self.state = ResponseState::Head(kind);
         self.lines.reset_byte_count();
     }
 
     /// Returns whether the response is complete.
-    pub(crate) fn has_ended(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         self.state == ResponseState::Idle
     }
 
     /// Returns whether the response was `101 Switching Protocols`.
-    pub(crate) fn has_switched_protocols(&self) -> bool {
+    pub fn has_switched_protocols(&self) -> bool {
         self.state == ResponseState::Switched
     }
 
     /// Returns whether the endpoint allows the connection to be reused after this response.
-    pub(crate) fn is_persistent(&self) -> bool {
+    pub fn is_persistent(&self) -> bool {
         self.persistent
     }
 
     /// Returns the number of remaining body bytes, if known. Zero also means that no trailers follow.
-    pub(crate) fn data_left(&self) -> Option<u64> {
+    pub fn data_left(&self) -> Option<u64> {
         if self.state == ResponseState::Body { self.body.data_left() } else { Some(0) }
     }
 
     /// Consumes and returns the next head or body frame. Returns `None` if the response has ended, the
     /// protocol has switched, or more input is needed.
-    pub(crate) fn next(&mut self, bytes: &mut Bytes) -> Result<Option<ResponsePart>, ParseError> {
+    pub fn next(&mut self, bytes: &mut Bytes) -> Result<Option<ResponsePart>, ParseError> {
         match self.state {
             ResponseState::Idle | ResponseState::Switched => Ok(None),
             ResponseState::Head(kind) => self.next_head(bytes, kind),
@@ -128,7 +128,7 @@ impl ResponseFraming {
     }
 
     /// Handles EOF, and returns whether the response is complete.
-    pub(crate) fn handle_eof(&mut self) -> bool {
+    pub fn handle_eof(&mut self) -> bool {
         self.body.handle_eof();
         self.finish_if_body_ended();
         self.has_ended()
@@ -180,7 +180,7 @@ impl ResponseFraming {
     ///
     /// Only headers that `is_read` selects, by lower-case name and value, enter the header map. Framing
     /// headers are dropped, and the rest are returned as raw lines.
-    pub(crate) fn next_head_fast(
+    pub fn next_head_fast(
         &mut self,
         bytes: &mut Bytes,
         is_read: impl Fn(&[u8], &[u8]) -> bool,

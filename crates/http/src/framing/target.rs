@@ -2,7 +2,7 @@
 
 use std::net::Ipv6Addr;
 
-use crate::proxy::framing::line::ParseError;
+use crate::framing::line::ParseError;
 
 /// The authority of an absolute-form target, stored for comparison with the Host header.
 #[derive(Debug)]

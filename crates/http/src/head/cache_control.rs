@@ -3,13 +3,13 @@
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 /// Returns whether a header takes precedence over `Cache-Control`, as `CDN-Cache-Control` does (RFC 9213).
-pub(crate) fn overrides_cache_control(name: &HeaderName) -> bool {
+pub fn overrides_cache_control(name: &HeaderName) -> bool {
     name.as_str().ends_with("-cache-control")
         || matches!(name.as_str(), "surrogate-control" | "edge-control" | "x-accel-expires")
 }
 
 #[cold]
-pub(crate) fn forbid_caching(response: &mut HeaderMap) {
+pub fn forbid_caching(response: &mut HeaderMap) {
     while let Some(name) = response.keys().find(|name| overrides_cache_control(name)).cloned() {
         response.remove(name);
     }
@@ -19,7 +19,7 @@ pub(crate) fn forbid_caching(response: &mut HeaderMap) {
 /// Cancels the lifetime that a policy has given to one of the gateway's errors. The policy is meant for the route's
 /// content, and a browser could otherwise cache a brief outage for a year.
 #[cold]
-pub(crate) fn cancel_lifetime(error: &mut HeaderMap) {
+pub fn cancel_lifetime(error: &mut HeaderMap) {
     let is_lifetime = |directive: &str| {
         directive.trim().split_once('=').is_some_and(|(name, seconds)| {
             ["max-age", "s-maxage"].iter().any(|known| name.eq_ignore_ascii_case(known)) && seconds != "0"

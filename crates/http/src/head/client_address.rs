@@ -7,12 +7,10 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use gogate_config::document::TrustedProxy;
 use http::{HeaderMap, HeaderName};
 
-use crate::{
-    config::document::TrustedProxy,
-    proxy::head::networks::{Networks, address_to_u128},
-};
+use crate::head::networks::{Networks, address_to_u128};
 
 pub(crate) const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub(crate) const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
@@ -20,7 +18,7 @@ pub(crate) const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
 /// The proxies whose forwarding headers are trusted. IPv4 and IPv6 are separate, so that `::/0` matches no
 /// IPv4 peer.
 #[derive(Debug, Default)]
-pub(crate) struct TrustedProxies {
+pub struct TrustedProxies {
     ipv4: Networks,
     ipv6: Networks,
     /// The trusted proxies with their networks, longest prefix first, for looking up which forwarding headers
@@ -29,7 +27,7 @@ pub(crate) struct TrustedProxies {
 }
 
 impl TrustedProxies {
-    pub(crate) fn new(proxies: &[TrustedProxy]) -> Self {
+    pub fn new(proxies: &[TrustedProxy]) -> Self {
         let networks = proxies.iter().map(|proxy| &proxy.address);
         let (ipv4, ipv6): (Vec<_>, Vec<_>) = networks.partition(|network| network.address.is_ipv4());
         let mut entries = Vec::new();
@@ -49,7 +47,7 @@ impl TrustedProxies {
         proxy.sets.as_deref()
     }
 
-    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+    pub fn contains(&self, address: IpAddr) -> bool {
         match address.to_canonical() {
             address @ IpAddr::V4(_) => self.ipv4.contains(address),
             address @ IpAddr::V6(_) => self.ipv6.contains(address),
@@ -60,7 +58,7 @@ impl TrustedProxies {
 /// Returns the client's address. If `peer` is a trusted proxy, this is the last untrusted address in
 /// `X-Forwarded-For` or, without that header, in `Forwarded`. Appending the peer to the header does not
 /// change the result.
-pub(crate) fn client_address(headers: &HeaderMap, peer: IpAddr, trusted: &TrustedProxies) -> IpAddr {
+pub fn client_address(headers: &HeaderMap, peer: IpAddr, trusted: &TrustedProxies) -> IpAddr {
     let mut address = peer;
     if !trusted.contains(peer) {
         return address;
@@ -107,7 +105,7 @@ pub(crate) fn forwarded_parameter<'a>(item: &'a [u8], name: &[u8]) -> Option<&'a
 
 /// Returns a nonzero key that identifies a client: its IPv4 address, or its IPv6 /64 prefix, because a
 /// subscriber can use any address in that prefix.
-pub(crate) fn client_network_key(address: IpAddr) -> u128 {
+pub fn client_network_key(address: IpAddr) -> u128 {
     match address.to_canonical() {
         address @ IpAddr::V4(_) => address_to_u128(address),
         IpAddr::V6(address) => address.to_bits() >> 64 << 64 | 1,
@@ -127,7 +125,7 @@ mod tests {
     use http::HeaderValue;
 
     use super::*;
-    use crate::proxy::head::networks::networks;
+    use crate::head::networks::networks;
 
     fn trusted_proxies(texts: &[&str]) -> TrustedProxies {
         TrustedProxies::new(&networks(texts).into_iter().map(TrustedProxy::from).collect::<Vec<_>>())

@@ -8,12 +8,12 @@ use http::{HeaderMap, HeaderName, StatusCode, header};
 const CONNECTION_AUTH_SCHEMES: [&[u8]; 4] = [b"ntlm", b"negotiate", b"nego2", b"kerberos"];
 
 /// Returns whether the request uses a connection-based authentication scheme.
-pub(crate) fn is_sent(request: &HeaderMap) -> bool {
+pub fn is_sent(request: &HeaderMap) -> bool {
     has_connection_auth_scheme(request, &header::AUTHORIZATION)
 }
 
 /// Returns whether the response is a challenge for connection-based authentication.
-pub(crate) fn is_wanted(status: StatusCode, response: &HeaderMap) -> bool {
+pub fn is_wanted(status: StatusCode, response: &HeaderMap) -> bool {
     status == StatusCode::UNAUTHORIZED && has_connection_auth_scheme(response, &header::WWW_AUTHENTICATE)
 }
 

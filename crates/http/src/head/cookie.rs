@@ -3,20 +3,20 @@
 use http::{HeaderMap, HeaderValue, header::COOKIE};
 
 /// The value of the first cookie with this name.
-pub(crate) fn value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
+pub fn value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
     cookie_pairs(headers).find_map(|pair| value_if_named(pair, name))
 }
 
 /// Removes all cookies called `name`, including variant spellings that lenient parsers accept. A cookie with
 /// exactly this name and the value `kept` is preserved.
-pub(crate) fn remove(headers: &mut HeaderMap, name: &str, kept: Option<&[u8]>) {
+pub fn remove(headers: &mut HeaderMap, name: &str, kept: Option<&[u8]>) {
     remove_if(headers, |pair| {
         may_contain_cookie_named(pair, name) && (kept.is_none() || value_if_named(pair, name) != kept)
     });
 }
 
 /// Removes all cookies except those with the value `kept`.
-pub(crate) fn remove_all_except(headers: &mut HeaderMap, kept: Option<&[u8]>) {
+pub fn remove_all_except(headers: &mut HeaderMap, kept: Option<&[u8]>) {
     remove_if(headers, |pair| kept.is_none() || pair.splitn(2, |byte| *byte == b'=').nth(1) != kept);
 }
 

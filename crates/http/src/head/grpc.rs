@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, request::Parts};
 
-use crate::proxy::{
+use crate::{
     framing::local_body::{LocalBody, LocalResponse},
     head::protocol::Capabilities,
     worker::error::{GRPC_MESSAGE, GRPC_STATUS},
@@ -22,12 +22,12 @@ const TIMEOUT_UNITS: [(u8, Duration); 6] = [
     (b'M', Duration::from_secs(60)),
     (b'H', Duration::from_secs(3600)),
 ];
-pub(crate) const CANCELLED: u8 = 1;
-pub(crate) const UNAVAILABLE: u8 = 14;
+pub const CANCELLED: u8 = 1;
+pub const UNAVAILABLE: u8 = 14;
 
 /// Returns whether a status indicates a failure of the service, such as DEADLINE_EXCEEDED, and not of the
 /// caller, such as NOT_FOUND.
-pub(crate) fn is_server_error(status: u8) -> bool {
+pub fn is_server_error(status: u8) -> bool {
     matches!(status, 2 | 4 | 12..=15)
 }
 
@@ -38,7 +38,7 @@ const TIMEOUT_DIGITS_MAX: usize = 8;
 /// milliseconds and use a cached clock.
 const DEADLINE_TOLERANCE: Duration = Duration::from_millis(5);
 
-pub(crate) fn is_grpc_request(parts: &Parts) -> bool {
+pub fn is_grpc_request(parts: &Parts) -> bool {
     Capabilities::for_http_version(parts.version).carries_grpc
         && parts.method == Method::POST
         && parts.headers.get(header::CONTENT_TYPE).is_some_and(|kind| {
@@ -48,7 +48,7 @@ pub(crate) fn is_grpc_request(parts: &Parts) -> bool {
 }
 
 /// Parses the `grpc-timeout` header.
-pub(crate) fn parse_timeout(headers: &HeaderMap) -> Option<Duration> {
+pub fn parse_timeout(headers: &HeaderMap) -> Option<Duration> {
     let (unit, digits) = headers.get(GRPC_TIMEOUT)?.as_bytes().split_last()?;
     let (_, unit) = TIMEOUT_UNITS.iter().find(|(name, _)| name == unit)?;
     let is_number = (1..=TIMEOUT_DIGITS_MAX).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit);
@@ -57,7 +57,7 @@ pub(crate) fn parse_timeout(headers: &HeaderMap) -> Option<Duration> {
 }
 
 /// Sets `grpc-timeout` to the remaining time, in the finest unit that fits.
-pub(crate) fn set_timeout(headers: &mut HeaderMap, left: Duration) {
+pub fn set_timeout(headers: &mut HeaderMap, left: Duration) {
     let fits = |unit: &Duration| left.as_nanos() / unit.as_nanos() < 10_u128.pow(TIMEOUT_DIGITS_MAX as u32);
     let Some((name, unit)) = TIMEOUT_UNITS.iter().find(|(_, unit)| fits(unit)) else { return };
     let text = format!("{}{}", left.as_nanos() / unit.as_nanos(), char::from(*name));
@@ -68,13 +68,13 @@ pub(crate) fn set_timeout(headers: &mut HeaderMap, left: Duration) {
 
 /// Returns whether a gRPC deadline has passed or is about to. The tolerance is needed because the service
 /// often resets the stream just before the gateway's own timer fires.
-pub(crate) fn is_deadline_expired(until: Option<Instant>) -> bool {
+pub fn is_deadline_expired(until: Option<Instant>) -> bool {
     until.is_some_and(|until| Instant::now() + DEADLINE_TOLERANCE >= until)
 }
 
 /// Maps an HTTP status to a gRPC status, for responses without `grpc-status` (grpc/grpc,
 /// doc/http-grpc-status-mapping.md).
-pub(crate) fn status_from_http_status(status: u16) -> u8 {
+pub fn status_from_http_status(status: u16) -> u8 {
     match status {
         400 => 13,
         401 => 16,
@@ -86,7 +86,7 @@ pub(crate) fn status_from_http_status(status: u16) -> u8 {
 }
 
 /// Turns a configured error response without `grpc-status` into a gRPC error. Returns whether it has done so.
-pub(crate) fn translate_http_error(response: &mut LocalResponse) -> bool {
+pub fn translate_http_error(response: &mut LocalResponse) -> bool {
     let status = response.status().as_u16();
     if status < 400 || response.headers().contains_key(GRPC_STATUS) {
         return false;
@@ -105,7 +105,7 @@ pub(crate) fn translate_http_error(response: &mut LocalResponse) -> bool {
 }
 
 /// Builds the error trailers for a gRPC response that ended without `grpc-status`.
-pub(crate) fn missing_status_trailers() -> HeaderMap {
+pub fn missing_status_trailers() -> HeaderMap {
     HeaderMap::from_iter([
         (GRPC_STATUS, HeaderValue::from_static("2")),
         (GRPC_MESSAGE, HeaderValue::from_static("the service ended the call without a status")),
@@ -113,7 +113,7 @@ pub(crate) fn missing_status_trailers() -> HeaderMap {
 }
 
 /// Parses `grpc-status` from response headers or trailers.
-pub(crate) fn parse_status(fields: &HeaderMap) -> Option<u8> {
+pub fn parse_status(fields: &HeaderMap) -> Option<u8> {
     let status = fields.get(GRPC_STATUS)?.to_str().ok()?.parse().ok()?;
     // gRPC defines only the status codes 0 to 16.
     (status <= 16).then_some(status)

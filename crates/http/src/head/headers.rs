@@ -7,26 +7,28 @@
 use std::{cell::Cell, net::IpAddr, path::PathBuf, rc::Rc, sync::Arc, time::Duration};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use gogate_tls::ClientChain;
 use http::{HeaderMap, HeaderName, HeaderValue, Version, header};
 
-use crate::proxy::framing::field_lines::FieldLines;
-use crate::proxy::head::{
-    client_address::{
-        FORWARDED, TrustedProxies, X_FORWARDED_FOR, forwarded_element_for_client, forwarded_parameter,
+use crate::{
+    framing::field_lines::FieldLines,
+    head::{
+        client_address::{
+            FORWARDED, TrustedProxies, X_FORWARDED_FOR, forwarded_element_for_client, forwarded_parameter,
+        },
+        trace_context::{self, TRACEPARENT, TraceContext},
     },
-    trace_context::{self, TRACEPARENT, TraceContext},
 };
-use crate::tls::ClientChain;
 
-pub(crate) const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+pub const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// The common prefix of the headers in which a proxy describes its client.
 const X_FORWARDED: &str = "x-forwarded-";
 pub(crate) const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-pub(crate) const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+pub const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const X_FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
-pub(crate) const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
+pub const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 /// Describes the client certificate in Envoy's format.
-pub(crate) const X_FORWARDED_CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
+pub const X_FORWARDED_CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
@@ -51,43 +53,43 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 
 /// The peer of a client connection, formatted for forwarding headers.
 #[derive(Debug, Clone)]
-pub(crate) struct Peer {
-    pub(crate) ip: HeaderValue,
+pub struct Peer {
+    pub ip: HeaderValue,
     /// The details of the client's TLS handshake, or `None` for a plaintext connection.
-    pub(crate) tls: Option<Rc<ClientTls>>,
+    pub tls: Option<Rc<ClientTls>>,
 }
 
 /// Information from a client's TLS handshake.
 #[derive(Debug)]
-pub(crate) struct ClientTls {
+pub struct ClientTls {
     /// The client certificate as an `X-Forwarded-Client-Cert` value.
-    pub(crate) certificate: Option<HeaderValue>,
-    pub(crate) chain: Option<Box<ClientChain>>,
-    pub(crate) selection: TlsSelection,
+    pub certificate: Option<HeaderValue>,
+    pub chain: Option<Box<ClientChain>>,
+    pub selection: TlsSelection,
     /// Whether a request was refused because the handshake would no longer succeed with the same result.
-    pub(crate) is_outdated: Cell<bool>,
+    pub is_outdated: Cell<bool>,
 }
 
 /// The inputs of a handshake that determine which hosts the connection may serve.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct TlsSelection {
+pub struct TlsSelection {
     /// The SNI, in lower case.
-    pub(crate) server_name: Option<String>,
+    pub server_name: Option<String>,
     /// The verification settings, or `None` if the client was not asked for a certificate.
-    pub(crate) client_verification: Option<Arc<ClientVerification>>,
+    pub client_verification: Option<Arc<ClientVerification>>,
 }
 
 /// The settings with which client certificates are verified.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct ClientVerification {
-    pub(crate) is_required: bool,
-    pub(crate) ca_file: PathBuf,
+pub struct ClientVerification {
+    pub is_required: bool,
+    pub ca_file: PathBuf,
 }
 
 /// A request id, and a generated `traceparent` if the client's header is missing or must be replaced.
 #[derive(Debug)]
-pub(crate) struct RequestId {
-    pub(crate) id: HeaderValue,
+pub struct RequestId {
+    pub id: HeaderValue,
     traceparent: Option<HeaderValue>,
     /// Whether `traceparent` is the client's trace context, converted from a later version to version 00.
     is_translated: bool,
@@ -95,14 +97,14 @@ pub(crate) struct RequestId {
 
 /// The data from which the forwarding headers and `X-Request-Id` are generated.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ClientFields<'a> {
-    pub(crate) peer: &'a Peer,
-    pub(crate) request_id: &'a RequestId,
-    pub(crate) host: Option<&'a HeaderValue>,
+pub struct ClientFields<'a> {
+    pub peer: &'a Peer,
+    pub request_id: &'a RequestId,
+    pub host: Option<&'a HeaderValue>,
 }
 
 impl ClientFields<'_> {
-    pub(crate) fn for_each_header(&self, mut put: impl FnMut(HeaderName, &HeaderValue)) {
+    pub fn for_each_header(&self, mut put: impl FnMut(HeaderName, &HeaderValue)) {
         let Self { peer, host, .. } = *self;
         put(X_FORWARDED_FOR, &peer.ip);
         put(X_REAL_IP, &peer.ip);
@@ -120,13 +122,13 @@ impl ClientFields<'_> {
         put(X_REQUEST_ID, &self.request_id.id);
     }
 
-    pub(crate) fn add_to(&self, headers: &mut HeaderMap) {
+    pub fn add_to(&self, headers: &mut HeaderMap) {
         self.for_each_header(|name, value| _ = headers.append(name, value.clone()));
     }
 }
 
 impl Peer {
-    pub(crate) fn new(address: IpAddr, tls: Option<ClientTls>) -> Self {
+    pub fn new(address: IpAddr, tls: Option<ClientTls>) -> Self {
         let ip = match address {
             // Format an IPv4 address by hand, because `Display` is slow and this runs for every connection.
             IpAddr::V4(address) => {
@@ -150,7 +152,7 @@ impl Peer {
 impl RequestId {
     /// Keeps the client's request id and trace context if they are well-formed, and generates them otherwise.
     /// `samples` decides from the low 64 bits of a new trace id whether the trace is recorded.
-    pub(crate) fn with_trace(
+    pub fn with_trace(
         headers: &HeaderMap,
         mut random: impl FnMut() -> u64,
         samples: impl FnOnce(u64) -> bool,
@@ -188,7 +190,7 @@ impl RequestId {
 
     /// Keeps or generates a request id when tracing is disabled. The client's trace headers are forwarded
     /// unchanged.
-    pub(crate) fn without_trace(headers: &HeaderMap, mut random: impl FnMut() -> u64) -> Self {
+    pub fn without_trace(headers: &HeaderMap, mut random: impl FnMut() -> u64) -> Self {
         let client_id =
             headers.get(X_REQUEST_ID).filter(|id| is_well_formed_request_id(id.as_bytes())).cloned();
         let made = || {
@@ -199,12 +201,12 @@ impl RequestId {
     }
 
     /// Returns the trace context if the gateway started a new trace for this request.
-    pub(crate) fn generated_trace_context(&self) -> Option<TraceContext> {
+    pub fn generated_trace_context(&self) -> Option<TraceContext> {
         TraceContext::parse(self.traceparent.as_ref().filter(|_| !self.is_translated)?)
     }
 
     /// Returns the id of the generated trace, or else of the client's trace.
-    pub(crate) fn trace_id(&self, headers: &HeaderMap) -> Option<HeaderValue> {
+    pub fn trace_id(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         let theirs = || headers.get(TRACEPARENT).filter(|trace| TraceContext::parse(trace).is_some());
         let trace = self.traceparent.as_ref().or_else(theirs)?;
         HeaderValue::from_bytes(trace.as_bytes().get(3..35)?).ok()
@@ -228,18 +230,14 @@ fn hex(value: u64) -> [u8; 16] {
     text
 }
 
-pub(crate) fn is_well_formed_request_id(id: &[u8]) -> bool {
+pub fn is_well_formed_request_id(id: &[u8]) -> bool {
     let allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.:+/=@|;~".contains(byte);
     (1..=REQUEST_ID_BYTES_MAX).contains(&id.len()) && id.iter().all(allowed)
 }
 
 /// Removes the forwarding headers that a trusted proxy does not set itself, because its client could have
 /// forged them. Call this before anything reads the headers.
-pub(crate) fn remove_untrusted_forwarding_headers(
-    headers: &mut HeaderMap,
-    peer: IpAddr,
-    trusted: &TrustedProxies,
-) {
+pub fn remove_untrusted_forwarding_headers(headers: &mut HeaderMap, peer: IpAddr, trusted: &TrustedProxies) {
     let Some(sets) = trusted.headers_set_by_proxy(peer) else { return };
     let is_set = |name: &str| sets.iter().any(|set| set == name);
     // Keep `X-Forwarded-For` as the source of the client's address, unless the proxy sets `Forwarded`. Such a
@@ -251,11 +249,11 @@ pub(crate) fn remove_untrusted_forwarding_headers(
 }
 
 /// Returns the `Host` header without its port, or an empty string if the header is missing.
-pub(crate) fn host_name(headers: &HeaderMap) -> &str {
+pub fn host_name(headers: &HeaderMap) -> &str {
     headers.get(header::HOST).and_then(|host| host.to_str().ok()).map_or("", without_port)
 }
 
-pub(crate) fn without_port(host: &str) -> &str {
+pub fn without_port(host: &str) -> &str {
     match host.rfind(':') {
         // Strip the port at the last colon, unless that colon is inside a bracketed IPv6 address.
         Some(colon) if !host[colon..].contains(']') => &host[..colon],
@@ -264,13 +262,13 @@ pub(crate) fn without_port(host: &str) -> &str {
 }
 
 /// Returns whether the client used HTTPS. The headers must have passed through [`prepare_request`].
-pub(crate) fn is_https(headers: &HeaderMap) -> bool {
+pub fn is_https(headers: &HeaderMap) -> bool {
     headers.get(X_FORWARDED_PROTO).is_some_and(|proto| proto == "https")
 }
 
 /// Rewrites request headers for the endpoint. `vouched` is the resolved client address if the peer is a
 /// trusted proxy.
-pub(crate) fn prepare_request(headers: &mut HeaderMap, fields: ClientFields<'_>, vouched: Option<IpAddr>) {
+pub fn prepare_request(headers: &mut HeaderMap, fields: ClientFields<'_>, vouched: Option<IpAddr>) {
     // Reserve once to avoid repeated reallocation.
     headers.reserve(ADDED_HEADERS_MAX);
     sanitize_request_headers(headers, fields.request_id, vouched.is_some());
@@ -281,7 +279,7 @@ pub(crate) fn prepare_request(headers: &mut HeaderMap, fields: ClientFields<'_>,
 
 /// Like [`prepare_request`], but does not add the [`ClientFields`]. Forwarding headers remain only if
 /// `is_trusted` is set.
-pub(crate) fn sanitize_request_headers(headers: &mut HeaderMap, request_id: &RequestId, is_trusted: bool) {
+pub fn sanitize_request_headers(headers: &mut HeaderMap, request_id: &RequestId, is_trusted: bool) {
     let chunked = headers.contains_key(header::TRANSFER_ENCODING);
     let takes_trailers = accepts_trailers(headers);
     remove_hop_by_hop(headers);
@@ -320,7 +318,7 @@ fn port_requested_by_client(host: Option<&HeaderValue>, scheme: &HeaderValue) ->
 }
 
 /// Returns whether the client accepts trailers (RFC 9110, section 10.1.4).
-pub(crate) fn accepts_trailers(headers: &HeaderMap) -> bool {
+pub fn accepts_trailers(headers: &HeaderMap) -> bool {
     headers.get(header::TE).is_some_and(|te| has_token(te.as_bytes(), b"trailers"))
 }
 
@@ -364,7 +362,7 @@ fn translate_forwarded_to_x_forwarded(headers: &mut HeaderMap, client: IpAddr) {
 }
 
 /// Appends this hop to the `Forwarded` header (RFC 7239).
-pub(crate) fn append_forwarded_header(headers: &mut HeaderMap, peer: &Peer, host: Option<&HeaderValue>) {
+pub fn append_forwarded_header(headers: &mut HeaderMap, peer: &Peer, host: Option<&HeaderValue>) {
     let mut text = Vec::with_capacity(96);
     // An IPv6 address must be quoted because it contains colons.
     let ip = peer.ip.as_bytes();
@@ -386,7 +384,7 @@ pub(crate) fn append_forwarded_header(headers: &mut HeaderMap, peer: &Peer, host
 
 /// Removes headers such as `X_Forwarded_For`, which a CGI-style endpoint would confuse with a protected
 /// header or another header of the request, because it treats `_` as `-`.
-pub(crate) fn remove_underscore_aliases(headers: &mut HeaderMap) {
+pub fn remove_underscore_aliases(headers: &mut HeaderMap) {
     let underscored = headers.keys().filter(|name| name.as_str().contains('_'));
     let aliases = underscored.filter(|name| {
         let name = name.as_str().replace('_', "-");
@@ -450,13 +448,13 @@ static FORBIDDEN_TRAILERS: [HeaderName; 5] = [
 
 /// Removes trailers that are only valid as headers, because a recipient that merges the two would trust them
 /// (RFC 9110, section 6.5.1).
-pub(crate) fn prepare_trailers(trailers: &mut HeaderMap) {
+pub fn prepare_trailers(trailers: &mut HeaderMap) {
     let is_known = |name: &str| FORBIDDEN_TRAILERS.iter().any(|known| known.as_str() == name);
     remove_if(trailers, |name| is_known(name) || is_protected_header(name) || is_underscore_alias(name));
 }
 
 /// Removes hop-by-hop headers from an endpoint's response and adds `Via`.
-pub(crate) fn prepare_response(headers: &mut HeaderMap, version: Version) {
+pub fn prepare_response(headers: &mut HeaderMap, version: Version) {
     remove_hop_by_hop(headers);
     let via = match version {
         Version::HTTP_2 | Version::HTTP_3 => VIA_2,
@@ -467,19 +465,19 @@ pub(crate) fn prepare_response(headers: &mut HeaderMap, version: Version) {
 }
 
 /// Like [`prepare_response`], for an HTTP/1.1 response whose other headers are stored as raw lines.
-pub(crate) fn prepare_raw_response_headers(headers: &mut HeaderMap, lines: &mut FieldLines) {
+pub fn prepare_raw_response_headers(headers: &mut HeaderMap, lines: &mut FieldLines) {
     remove_hop_by_hop(headers);
     lines.add(header::VIA.as_str(), VIA_1_1.as_bytes());
 }
 
 /// Returns whether the gateway needs to parse this header of a successful response on a route without
 /// policies.
-pub(crate) fn is_read_in_response(name: &[u8], value: &[u8]) -> bool {
+pub fn is_read_in_response(name: &[u8], value: &[u8]) -> bool {
     is_hop_by_hop(name) || name == b"trailer" || (name == b"content-type" && is_event_stream(value))
 }
 
 /// Whether a Content-Type is that of server-sent events.
-pub(crate) fn is_event_stream(kind: &[u8]) -> bool {
+pub fn is_event_stream(kind: &[u8]) -> bool {
     kind.starts_with(b"text/event-stream")
 }
 
@@ -530,7 +528,7 @@ fn remove_headers_listed_in_connection(headers: &mut HeaderMap) {
 }
 
 /// Parses the `timeout` parameter of the `Keep-Alive` header.
-pub(crate) fn keep_alive_timeout(headers: &HeaderMap) -> Option<Duration> {
+pub fn keep_alive_timeout(headers: &HeaderMap) -> Option<Duration> {
     let value = headers.get(KEEP_ALIVE)?.to_str().ok()?;
     let seconds = value.split(',').find_map(|item| {
         let (name, value) = item.split_once('=')?;

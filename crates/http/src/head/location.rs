@@ -4,21 +4,19 @@
 //! slash and has no backslash. Validation forbids path and query placeholders where a host could begin. A
 //! header value cannot contain a line break.
 
+use gogate_config::document::Part;
 use http::{HeaderMap, HeaderValue, Uri};
 use percent_encoding::percent_encode_byte;
 
-use crate::{
-    config::document::Part,
-    proxy::{head::headers::host_name, worker::error::ProxyError},
-};
+use crate::{head::headers::host_name, worker::error::ProxyError};
 
 /// The sources of a template's placeholders.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RequestUrl<'a> {
-    pub(crate) scheme: &'a str,
-    pub(crate) headers: &'a HeaderMap,
+pub struct RequestUrl<'a> {
+    pub scheme: &'a str,
+    pub headers: &'a HeaderMap,
     /// The target, with a normalized path.
-    pub(crate) uri: &'a Uri,
+    pub uri: &'a Uri,
 }
 
 /// The URL component that a placeholder is in, determined by the template text before it.
@@ -44,7 +42,7 @@ impl UrlComponent {
 }
 
 /// Fills in a template. If the path begins with the segments of `strip_prefix`, these are left out.
-pub(crate) fn render_location(
+pub fn render_location(
     to: &[Part],
     request: &RequestUrl<'_>,
     strip_prefix: Option<&str>,

@@ -1,18 +1,18 @@
 //! Protocol-independent parsing and sanitizing of request heads: client addresses, paths, queries, cookies
 //! and forwarding headers.
 
-pub(super) mod alt_svc;
-pub(super) mod cache_control;
-pub(super) mod client_address;
-pub(super) mod connection_login;
-pub(super) mod cookie;
-pub(super) mod grpc;
-pub(super) mod headers;
-pub(super) mod location;
-pub(super) mod networks;
-pub(super) mod origin;
-pub(super) mod path;
-pub(super) mod protocol;
-pub(super) mod query;
-pub(super) mod range;
-pub(super) mod trace_context;
+pub mod alt_svc;
+pub mod cache_control;
+pub mod client_address;
+pub mod connection_login;
+pub mod cookie;
+pub mod grpc;
+pub mod headers;
+pub mod location;
+pub mod networks;
+pub mod origin;
+pub mod path;
+pub mod protocol;
+pub mod query;
+pub mod range;
+pub mod trace_context;

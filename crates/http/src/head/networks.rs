@@ -2,14 +2,14 @@
 
 use std::net::IpAddr;
 
-use crate::config::document::IpNetwork;
+use gogate_config::document::IpNetwork;
 
 /// Sorted, disjoint address ranges. IPv4 is stored as IPv4-mapped IPv6.
 #[derive(Debug, Default)]
-pub(crate) struct Networks(Box<[(u128, u128)]>);
+pub struct Networks(Box<[(u128, u128)]>);
 
 impl Networks {
-    pub(crate) fn new<'a>(networks: impl IntoIterator<Item = &'a IpNetwork>) -> Self {
+    pub fn new<'a>(networks: impl IntoIterator<Item = &'a IpNetwork>) -> Self {
         let mut ranges: Vec<_> = networks.into_iter().map(address_range).collect();
         ranges.sort_unstable();
         ranges.dedup_by(|next, range| {
@@ -22,7 +22,7 @@ impl Networks {
         Self(ranges.into())
     }
 
-    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+    pub fn contains(&self, address: IpAddr) -> bool {
         let address = address_to_u128(address);
         let after = self.0.partition_point(|(first, _)| *first <= address);
         after > 0 && self.0[after - 1].1 >= address

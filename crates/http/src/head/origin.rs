@@ -5,7 +5,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-use crate::proxy::head::headers::{X_FORWARDED_HOST, X_FORWARDED_PROTO};
+use crate::head::headers::{X_FORWARDED_HOST, X_FORWARDED_PROTO};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
@@ -39,7 +39,7 @@ const SAFELISTED_CONTENT_TYPES: [&str; 3] =
 
 /// Returns whether the request is cross-origin. `headers` must already contain `X-Forwarded-Host` and
 /// `X-Forwarded-Proto`.
-pub(crate) fn is_cross_origin(headers: &HeaderMap) -> bool {
+pub fn is_cross_origin(headers: &HeaderMap) -> bool {
     let site = headers.get(SEC_FETCH_SITE);
     if site.is_some_and(|site| site != "same-origin" && site != "none") {
         return true;
@@ -71,14 +71,14 @@ fn is_same_origin(origin: &str, headers: &HeaderMap) -> bool {
 
 /// Returns the header names in a CORS preflight's `Access-Control-Request-Headers`, except safelisted and
 /// browser-controlled headers.
-pub(crate) fn headers_listed_in_preflight(headers: &HeaderMap) -> Vec<HeaderName> {
+pub fn headers_listed_in_preflight(headers: &HeaderMap) -> Vec<HeaderName> {
     let lists = headers.get_all(header::ACCESS_CONTROL_REQUEST_HEADERS).iter();
     let names = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
     names.filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok()).filter(needs_preflight).collect()
 }
 
 /// Returns the request headers that a browser must have listed in a preflight.
-pub(crate) fn headers_needing_preflight(headers: &HeaderMap) -> Vec<HeaderName> {
+pub fn headers_needing_preflight(headers: &HeaderMap) -> Vec<HeaderName> {
     let announced = headers.iter().filter(|(name, value)| {
         needs_preflight(name) && !(*name == header::CONTENT_TYPE && is_safelisted_content_type(value))
     });

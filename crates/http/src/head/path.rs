@@ -5,39 +5,38 @@
 
 use std::borrow::Cow;
 
-use http::{Uri, uri::InvalidUri};
-
-use crate::config::{
+use gogate_config::{
     percent::{decoded_fully, escapes},
     url_path::{is_normal, normalize_escapes, remove_dot_segments},
 };
+use http::{Uri, uri::InvalidUri};
 
 /// The result of [`normalize`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct NormalizedPath<'a> {
+pub struct NormalizedPath<'a> {
     /// The normalized path, which always begins with `/`. The `*` target of OPTIONS is never normalized.
-    pub(crate) text: Cow<'a, str>,
+    pub text: Cow<'a, str>,
     /// Whether the path contains `%2F`, which requires a route with `allow_encoded_slash`.
-    pub(crate) encoded_slash: bool,
+    pub encoded_slash: bool,
 }
 
 /// The ways in which services could interpret a path, starting with the normalized path. Empty if the path is
 /// already normalized and unambiguous.
 #[derive(Debug, Default)]
-pub(crate) struct PathInterpretations {
+pub struct PathInterpretations {
     all: Vec<String>,
     /// Whether the path contained `..` or percent-encoded letters or digits. If so, services receive the
     /// normalized path.
-    pub(crate) is_resolved: bool,
+    pub is_resolved: bool,
 }
 
 /// The error for a malformed or dangerously ambiguous path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct BadPath;
+pub struct BadPath;
 
 impl NormalizedPath<'_> {
     /// Builds a request target from this path and `query`.
-    pub(crate) fn into_uri_with_query(self, query: Option<&str>) -> Result<Uri, InvalidUri> {
+    pub fn into_uri_with_query(self, query: Option<&str>) -> Result<Uri, InvalidUri> {
         let target = match query {
             Some(query) => format!("{}?{query}", self.text),
             None => self.text.into_owned(),
@@ -51,7 +50,7 @@ impl NormalizedPath<'_> {
 ///
 /// Rejects NUL, invalid percent-encoding, and dot segments that only some endpoints would see: those next to
 /// an encoded slash or backslash, before a servlet parameter (`..;`), or encoded more than once.
-pub(crate) fn normalize(path: &str) -> Result<NormalizedPath<'_>, BadPath> {
+pub fn normalize(path: &str) -> Result<NormalizedPath<'_>, BadPath> {
     if is_normal(path.as_bytes()) {
         return Ok(NormalizedPath { text: path.into(), encoded_slash: false });
     }
@@ -65,12 +64,12 @@ pub(crate) fn normalize(path: &str) -> Result<NormalizedPath<'_>, BadPath> {
 impl PathInterpretations {
     /// Returns whether the predicate holds for every way in which a service could interpret the path. `path`
     /// must be the original path.
-    pub(crate) fn all_interpretations_satisfy(&self, path: &str, holds: impl Fn(&str) -> bool) -> bool {
+    pub fn all_interpretations_satisfy(&self, path: &str, holds: impl Fn(&str) -> bool) -> bool {
         if self.all.is_empty() { holds(path) } else { self.all.iter().all(|reading| holds(reading)) }
     }
 
     /// Returns the normalized path. `path` must be the original path.
-    pub(crate) fn normalized_path<'a>(&'a self, path: &'a str) -> &'a str {
+    pub fn normalized_path<'a>(&'a self, path: &'a str) -> &'a str {
         self.all.first().map_or(path, String::as_str)
     }
 }
@@ -95,7 +94,7 @@ const SLASH_DECODING_TRANSFORM_COUNT: usize = 2;
 
 /// Returns every way in which a service could interpret `path`. If `encoded_slashes` is set, this includes
 /// decoding `%2F` to a slash.
-pub(crate) fn interpretations_of(path: &str, encoded_slashes: bool) -> Result<PathInterpretations, BadPath> {
+pub fn interpretations_of(path: &str, encoded_slashes: bool) -> Result<PathInterpretations, BadPath> {
     let normal = match normalize(path)?.text {
         Cow::Borrowed(_) => return Ok(PathInterpretations::default()),
         Cow::Owned(normal) => normal,
@@ -123,7 +122,7 @@ pub(crate) fn interpretations_of(path: &str, encoded_slashes: bool) -> Result<Pa
 
 /// Replaces the percent-encoded punctuation that a path may also contain literally, such as `%40` for `@`.
 /// Returns `None` if the path has none.
-pub(crate) fn replace_encoded_delimiters(path: &str, replacement: fn(u8) -> char) -> Option<String> {
+pub fn replace_encoded_delimiters(path: &str, replacement: fn(u8) -> char) -> Option<String> {
     let used = "!$&'()*+,;=:@[]".bytes().filter(|byte| escapes(path).any(|escape| escape == Some(*byte)));
     used.fold(None, |replaced: Option<String>, byte| {
         let escape = percent_encoding::percent_encode_byte(byte);

@@ -1,24 +1,23 @@
 //! The capabilities of each HTTP version, so that the request pipeline does not compare versions.
 
+use gogate_config::document::ServiceProtocol;
 use http::Version;
-
-use crate::config::document::ServiceProtocol;
 
 /// The features of the protocol that a client or a service speaks.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Capabilities {
-    pub(crate) carries_grpc: bool,
+pub struct Capabilities {
+    pub carries_grpc: bool,
     /// Whether the protocol sends headers as text lines, so that an HTTP/1.1 endpoint's response headers can
     /// be copied without parsing.
-    pub(crate) has_header_lines: bool,
+    pub has_header_lines: bool,
     /// Whether a server can reject a request as unprocessed after it has received some of the body.
-    pub(crate) can_refuse_streams: bool,
+    pub can_refuse_streams: bool,
     /// The way in which a client opens a WebSocket or another tunnel, if the protocol has any.
-    pub(crate) tunnels: Option<TunnelMechanism>,
+    pub tunnels: Option<TunnelMechanism>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TunnelMechanism {
+pub enum TunnelMechanism {
     /// An `Upgrade` header and a 101 response switch the whole connection.
     Upgrade,
     /// A `CONNECT` request with `:protocol` and a 2xx response switch one stream (RFC 8441).
@@ -37,7 +36,7 @@ impl Capabilities {
     };
 
     #[inline]
-    pub(crate) fn for_http_version(version: Version) -> Self {
+    pub fn for_http_version(version: Version) -> Self {
         match version {
             Version::HTTP_2 => Self::HTTP_2,
             Version::HTTP_3 => Self { tunnels: None, ..Self::HTTP_2 },
@@ -47,7 +46,7 @@ impl Capabilities {
     }
 
     #[inline]
-    pub(crate) fn for_service_protocol(protocol: ServiceProtocol) -> Self {
+    pub fn for_service_protocol(protocol: ServiceProtocol) -> Self {
         if protocol == ServiceProtocol::Http2 { Self::HTTP_2 } else { Self::HTTP_11 }
     }
 }

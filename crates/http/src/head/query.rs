@@ -5,18 +5,17 @@
 
 use std::borrow::Cow;
 
+use gogate_config::percent::split_escape;
 use http::{Uri, uri::PathAndQuery};
 
-use crate::config::percent::split_escape;
-
 /// Iterates over the names and values of a query without decoding them.
-pub(crate) fn parameters(query: &str) -> impl Iterator<Item = (&str, &str)> {
+pub fn parameters(query: &str) -> impl Iterator<Item = (&str, &str)> {
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))
 }
 
 /// Decodes form encoding once. `+` becomes a space, and a `%` without two hex digits is left unchanged.
-pub(crate) fn decoded(text: &str) -> impl Iterator<Item = u8> {
+pub fn decoded(text: &str) -> impl Iterator<Item = u8> {
     let mut rest = text.as_bytes();
     std::iter::from_fn(move || {
         let byte;
@@ -30,7 +29,7 @@ pub(crate) fn decoded(text: &str) -> impl Iterator<Item = u8> {
 }
 
 /// Like [`decoded`], but returns a slice, which is borrowed if nothing needs decoding.
-pub(crate) fn decode_to_bytes(text: &str) -> Cow<'_, [u8]> {
+pub fn decode_to_bytes(text: &str) -> Cow<'_, [u8]> {
     if text.bytes().any(|byte| matches!(byte, b'+' | b'%')) {
         decoded(text).collect::<Vec<u8>>().into()
     } else {
@@ -39,7 +38,7 @@ pub(crate) fn decode_to_bytes(text: &str) -> Cow<'_, [u8]> {
 }
 
 /// Removes the query parameters whose raw `name=value` text satisfies `should_remove`.
-pub(crate) fn remove_parameters(uri: &mut Uri, should_remove: impl Fn(&str) -> bool) {
+pub fn remove_parameters(uri: &mut Uri, should_remove: impl Fn(&str) -> bool) {
     let Some(query) = uri.query() else { return };
     if !query.split('&').any(&should_remove) {
         return;

@@ -6,7 +6,7 @@ use http::HeaderValue;
 
 /// Parses a single byte range, and limits it to `size`. Returns `None` for anything else, including a list of
 /// ranges, which a server may ignore.
-pub(crate) fn parse_range(value: &HeaderValue, size: u64) -> Option<Range<u64>> {
+pub fn parse_range(value: &HeaderValue, size: u64) -> Option<Range<u64>> {
     let (_, range) =
         value.to_str().ok()?.split_once('=').filter(|(unit, _)| unit.eq_ignore_ascii_case("bytes"))?;
     let number = |text: &str| {

@@ -4,22 +4,22 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-pub(crate) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// The length of a `traceparent` value: `00-<32 hex>-<16 hex>-<2 hex>`.
 pub(crate) const TRACEPARENT_LENGTH: usize = 55;
 
 /// The trace id, parent span id and flags of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct TraceContext {
-    pub(crate) trace: u128,
-    pub(crate) span: u64,
+pub struct TraceContext {
+    pub trace: u128,
+    pub span: u64,
     /// The lowest bit is the sampled flag. The gateway does not interpret the other bits.
-    pub(crate) flags: u8,
+    pub flags: u8,
 }
 
 impl TraceContext {
     /// Returns `None` if `traceparent` is missing or malformed.
-    pub(crate) fn from_headers(headers: &HeaderMap) -> Option<Self> {
+    pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         Self::parse(headers.get(TRACEPARENT)?)
     }
 
@@ -32,18 +32,18 @@ impl TraceContext {
         })
     }
 
-    pub(crate) fn is_sampled(&self) -> bool {
+    pub fn is_sampled(&self) -> bool {
         self.flags & 1 == 1
     }
 
     /// Returns the low 64 bits of the trace id, where the standard places its randomness.
-    pub(crate) fn trace_id_low_bits(&self) -> u64 {
+    pub fn trace_id_low_bits(&self) -> u64 {
         let [.., a, b, c, d, e, f, g, h] = self.trace.to_be_bytes();
         u64::from_be_bytes([a, b, c, d, e, f, g, h])
     }
 
     /// Formats the context as a `traceparent` value.
-    pub(crate) fn value(&self) -> HeaderValue {
+    pub fn value(&self) -> HeaderValue {
         let Self { trace, span, flags } = self;
         let text = format!("00-{trace:032x}-{span:016x}-{flags:02x}");
         HeaderValue::try_from(text).unwrap_or(HeaderValue::from_static(""))
@@ -51,7 +51,7 @@ impl TraceContext {
 }
 
 /// Returns whether `trace` is a valid `traceparent` of version 00.
-pub(crate) fn is_well_formed(trace: &[u8]) -> bool {
+pub fn is_well_formed(trace: &[u8]) -> bool {
     trace.len() == TRACEPARENT_LENGTH && trace.starts_with(b"00-") && is_valid_in_any_version(trace)
 }
 

@@ -23,7 +23,7 @@ use rustix::{
 };
 use tokio::{net::TcpStream, runtime::Handle};
 
-use crate::proxy::{
+use crate::{
     net::{page_pipe::PagePipe, socket},
     worker::{
         descriptors::UsedDescriptors,
@@ -45,7 +45,7 @@ const IN_MEMORY_VALIDITY: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// A file that concurrent responses share.
 #[derive(Debug)]
-pub(crate) struct OpenFile {
+pub struct OpenFile {
     file: Option<File>,
     /// The first pages of a file in memory.
     first_pages: Option<PagePipe>,
@@ -65,7 +65,7 @@ struct PrefetchedRange {
 }
 
 /// The unsent range of a file.
-pub(crate) struct FileBody {
+pub struct FileBody {
     source: Arc<OpenFile>,
     range: Range<u64>,
     prefetched: Option<PrefetchedRange>,
@@ -75,7 +75,7 @@ pub(crate) struct FileBody {
 
 impl OpenFile {
     /// Loads the start of `file` into the page cache, and therefore blocks.
-    pub(crate) fn new(file: File, disk: DiskQueue) -> Self {
+    pub fn new(file: File, disk: DiskQueue) -> Self {
         let read_first_byte = || file.read_at(&mut [0], 0).and_then(|_| read_cached(&file, &mut [0], 0));
         let prefetched = read_first_byte().and_then(|_| prefetch(&file, 0..PREFETCH_BYTES)).ok();
         Self {
@@ -89,7 +89,7 @@ impl OpenFile {
     }
 
     /// Copies `content` into an anonymous file in memory. `reservation` is dropped together with the file.
-    pub(crate) fn in_memory(
+    pub fn in_memory(
         content: &[u8],
         reservation: impl fmt::Debug + Send + Sync + 'static,
     ) -> io::Result<Self> {
@@ -139,7 +139,7 @@ fn prefetch(file: &File, Range { mut start, end }: Range<u64>) -> io::Result<Pre
 }
 
 impl FileBody {
-    pub(crate) fn new(source: Arc<OpenFile>, range: Range<u64>) -> Self {
+    pub fn new(source: Arc<OpenFile>, range: Range<u64>) -> Self {
         Self {
             prefetched: source.prefetched,
             source,
@@ -149,12 +149,12 @@ impl FileBody {
         }
     }
 
-    pub(crate) fn bytes_left(&self) -> u64 {
+    pub fn bytes_left(&self) -> u64 {
         self.range.end - self.range.start
     }
 
     /// Reads the next chunk. Fails if the file has been truncated.
-    pub(crate) fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
+    pub fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Bytes>>> {
         if self.range.is_empty() {
             return Poll::Ready(None);
         }
@@ -183,12 +183,12 @@ impl FileBody {
         }
     }
 
-    pub(crate) fn supports_sendfile(&self) -> bool {
+    pub fn supports_sendfile(&self) -> bool {
         self.prefetched.is_some()
     }
 
     /// Sends the next bytes with `sendfile`, and returns their number.
-    pub(crate) async fn send_to(&mut self, tcp: &TcpStream) -> io::Result<usize> {
+    pub async fn send_to(&mut self, tcp: &TcpStream) -> io::Result<usize> {
         loop {
             tcp.writable().await?;
             let count = (self.prefetched_end().await?.min(self.range.end) - self.range.start) as usize;

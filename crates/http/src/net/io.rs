@@ -9,7 +9,7 @@ use bytes::BufMut;
 use rustix::net::{Shutdown, shutdown};
 use tokio::net::TcpStream;
 
-use crate::proxy::{
+use crate::{
     net::{socket, tls::TlsStream},
     worker::{
         buffers::ByteSource,
@@ -19,14 +19,14 @@ use crate::proxy::{
 
 /// A plain or TLS-encrypted connection.
 #[derive(Debug)]
-pub(crate) enum Io {
+pub enum Io {
     Tcp(TcpStream),
     Tls(Box<TlsStream>),
 }
 
 impl Io {
     /// Returns the underlying socket, for socket options and addresses.
-    pub(crate) fn tcp(&self) -> &TcpStream {
+    pub fn tcp(&self) -> &TcpStream {
         match self {
             Self::Tcp(tcp) => tcp,
             Self::Tls(stream) => &stream.tcp,
@@ -34,7 +34,7 @@ impl Io {
     }
 
     /// Writes a prefix of `bytes`. After `Pending`, the next call must start with the same bytes.
-    pub(crate) fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    pub fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self {
             Self::Tcp(tcp) => socket::poll_write(tcp, cx, bytes),
             Self::Tls(stream) => stream.poll_write(cx, &[IoSlice::new(bytes)]),
@@ -55,7 +55,7 @@ impl Io {
     }
 
     /// Returns whether a TLS write is incomplete and must be repeated with the same bytes.
-    pub(crate) fn is_writing(&self) -> bool {
+    pub fn is_writing(&self) -> bool {
         match self {
             Self::Tcp(_) => false,
             Self::Tls(stream) => stream.is_writing(),
@@ -63,7 +63,7 @@ impl Io {
     }
 
     /// Returns whether a pending TLS write has made progress since the last call.
-    pub(crate) fn made_progress(&self) -> bool {
+    pub fn made_progress(&self) -> bool {
         match self {
             Self::Tcp(_) => false,
             Self::Tls(stream) => stream.made_progress(),
@@ -71,14 +71,14 @@ impl Io {
     }
 
     /// Sends the TLS `close_notify` alert. Does nothing on plain TCP.
-    pub(crate) fn send_close_notify(&self) {
+    pub fn send_close_notify(&self) {
         if let Self::Tls(stream) = self {
             stream.send_close_notify();
         }
     }
 
     /// Sends `close_notify` and shuts down the write half. All earlier writes must be complete.
-    pub(crate) fn end(&self) -> io::Result<()> {
+    pub fn end(&self) -> io::Result<()> {
         self.send_close_notify();
         Ok(shutdown(self.tcp(), Shutdown::Write)?)
     }

@@ -3,12 +3,12 @@
 //! [`io::Io`] hides whether a connection is encrypted. Buffers, timers and counters are borrowed from the worker, so that
 //! an idle connection holds little memory.
 
-pub(super) mod file_body;
-pub(super) mod io;
+pub mod file_body;
+pub mod io;
 mod page_pipe;
-pub(super) mod quic;
-pub(super) mod relay;
-pub(super) mod sending;
-pub(super) mod socket;
-pub(super) mod tls;
+pub mod quic;
+pub mod relay;
+pub mod sending;
+pub mod socket;
+pub mod tls;
 mod tls_records;

@@ -13,7 +13,7 @@ use tokio::{
     sync::{Semaphore, SemaphorePermit},
 };
 
-use crate::proxy::worker::descriptors::UsedDescriptors;
+use crate::worker::descriptors::UsedDescriptors;
 
 /// The largest pipe that Linux grants to an unprivileged process by default.
 const PIPE_BYTES: usize = 1 << 20;

@@ -12,14 +12,14 @@ use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
 use quinn_proto::{Connection, ReadError, StreamId, VarInt, WriteError};
 
-use crate::proxy::worker::memory::{self, UsedMemory};
+use crate::worker::memory::{self, UsedMemory};
 
 /// The receive window of a connection without uploads.
-pub(crate) const INITIAL_RECEIVE_WINDOW: u32 = 64 << 10;
+pub const INITIAL_RECEIVE_WINDOW: u32 = 64 << 10;
 
 /// The receive window of one stream. The connection's window grows by this much for each concurrent upload,
 /// so that a stalled upload does not block the other streams.
-pub(crate) const STREAM_RECEIVE_WINDOW: u32 = 1 << 20;
+pub const STREAM_RECEIVE_WINDOW: u32 = 1 << 20;
 const UPLOAD_WINDOWS_MAX: u32 = 16;
 
 /// The bounds of the response bytes that wait for the client's acknowledgement.
@@ -30,13 +30,13 @@ const SEND_WINDOW_MAX: u64 = 8 << 20;
 const STATE_BYTES: usize = 32 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
 
-pub(crate) type SharedQuic = Rc<RefCell<Quic>>;
+pub type SharedQuic = Rc<RefCell<Quic>>;
 
 #[derive(Debug)]
-pub(crate) struct Quic {
-    pub(crate) connection: Connection,
+pub struct Quic {
+    pub connection: Connection,
     /// The waker of the driving task. It is `None` while that task runs or is already scheduled.
-    pub(crate) driver: Option<Waker>,
+    pub driver: Option<Waker>,
     /// The tasks that wait to read and to write each stream.
     wakers: HashMap<StreamId, [Option<Waker>; 2]>,
     /// The streams that wait for flow control, in the order in which they may write. quinn's own order would
@@ -59,16 +59,16 @@ struct BlockedWriter {
 
 /// The client has reset or stopped the stream, or the connection is closed.
 #[derive(Debug)]
-pub(crate) struct StreamClosed;
+pub struct StreamClosed;
 
 #[derive(Clone, Copy)]
-pub(crate) enum Interest {
+pub enum Interest {
     Read,
     Write,
 }
 
 impl Quic {
-    pub(crate) fn new(connection: Connection) -> SharedQuic {
+    pub fn new(connection: Connection) -> SharedQuic {
         let mut quic = Self {
             connection,
             driver: None,
@@ -83,20 +83,20 @@ impl Quic {
         Rc::new(RefCell::new(quic))
     }
 
-    pub(crate) fn wake_driver(&mut self) {
+    pub fn wake_driver(&mut self) {
         if let Some(driver) = self.driver.take() {
             driver.wake();
         }
     }
 
-    pub(crate) fn wake_stream(&mut self, id: StreamId, interest: Interest) {
+    pub fn wake_stream(&mut self, id: StreamId, interest: Interest) {
         if let Some(waker) = self.wakers.get_mut(&id).and_then(|wakers| wakers[interest as usize].take()) {
             waker.wake();
         }
     }
 
     /// Records that both the connection's window and the window of this stream are open.
-    pub(crate) fn mark_writable(&mut self, id: StreamId) {
+    pub fn mark_writable(&mut self, id: StreamId) {
         if let Some(writer) = self.blocked.iter_mut().find(|writer| writer.id == id) {
             writer.has_stream_credit = true;
         }
@@ -104,7 +104,7 @@ impl Quic {
 
     /// Wakes one blocked stream, which wakes the next after it has written. Waking all streams would cost a poll
     /// of each for every acknowledgement, although the first stream usually fills the window.
-    pub(crate) fn wake_next_writer(&mut self) {
+    pub fn wake_next_writer(&mut self) {
         if let Some(writer) = self.blocked.iter().find(|writer| writer.has_stream_credit) {
             self.wake_stream(writer.id, Interest::Write);
         }
@@ -117,20 +117,20 @@ impl Quic {
         }
     }
 
-    pub(crate) fn wake_on(&mut self, id: StreamId, interest: Interest, cx: &Context<'_>) {
+    pub fn wake_on(&mut self, id: StreamId, interest: Interest, cx: &Context<'_>) {
         let slot = &mut self.wakers.entry(id).or_default()[interest as usize];
         if !slot.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
             *slot = Some(cx.waker().clone());
         }
     }
 
-    pub(crate) fn close(&mut self, code: impl Into<VarInt>) {
+    pub fn close(&mut self, code: impl Into<VarInt>) {
         self.connection.close(Instant::now(), code.into(), Bytes::new());
         self.wake_driver();
     }
 
     /// Returns the bytes that have arrived, which may be none, and whether the stream ends after them.
-    pub(crate) fn read(&mut self, id: StreamId) -> Result<(Bytes, bool), StreamClosed> {
+    pub fn read(&mut self, id: StreamId) -> Result<(Bytes, bool), StreamClosed> {
         let mut stream = self.connection.recv_stream(id);
         let mut chunks = stream.read(true).map_err(|_| StreamClosed)?;
         // Join the chunks, because each one holds only a packet and would cost a write to the service.
@@ -151,7 +151,7 @@ impl Quic {
     }
 
     /// Queues as much of `chunks` as flow control allows, and removes that from them.
-    pub(crate) fn poll_write(
+    pub fn poll_write(
         &mut self,
         id: StreamId,
         chunks: &mut [Bytes],
@@ -181,7 +181,7 @@ impl Quic {
     }
 
     /// Becomes ready when the client no longer wants the response.
-    pub(crate) fn poll_stopped(&mut self, id: StreamId, cx: &Context<'_>) -> Poll<StreamClosed> {
+    pub fn poll_stopped(&mut self, id: StreamId, cx: &Context<'_>) -> Poll<StreamClosed> {
         if self.connection.is_closed() || !matches!(self.connection.send_stream(id).stopped(), Ok(None)) {
             return Poll::Ready(StreamClosed);
         }
@@ -190,7 +190,7 @@ impl Quic {
     }
 
     /// Stops reading a stream, and resets its sending side if there is a `reset_code`.
-    pub(crate) fn release_stream(&mut self, id: StreamId, stop_code: VarInt, reset_code: Option<VarInt>) {
+    pub fn release_stream(&mut self, id: StreamId, stop_code: VarInt, reset_code: Option<VarInt>) {
         // Both calls fail only if that direction has already ended.
         let _ = self.connection.recv_stream(id).stop(stop_code);
         if let Some(code) = reset_code {
@@ -202,7 +202,7 @@ impl Quic {
         self.wake_driver();
     }
 
-    pub(crate) fn begin_upload(&mut self) {
+    pub fn begin_upload(&mut self) {
         self.uploads += 1;
         if self.upload_windows < self.uploads.min(UPLOAD_WINDOWS_MAX) && !memory::is_half_of_limit_used() {
             self.upload_windows += 1;
@@ -211,12 +211,12 @@ impl Quic {
         }
     }
 
-    pub(crate) fn end_upload(&mut self) {
+    pub fn end_upload(&mut self) {
         self.uploads -= 1;
     }
 
     /// Records that the client has acknowledged all responses.
-    pub(crate) fn mark_acknowledged(&mut self) {
+    pub fn mark_acknowledged(&mut self) {
         self.unacknowledged_bytes = 0;
         self.account_memory();
     }

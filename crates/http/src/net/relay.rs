@@ -18,7 +18,7 @@ use std::{
 
 use tokio::{io::ReadBuf, net::TcpStream};
 
-use crate::proxy::{
+use crate::{
     net::{
         io::Io,
         socket::{self, DisconnectWatch},
@@ -45,18 +45,18 @@ const TCP_KEEPALIVE_ENABLE_DELAY: Duration = Duration::from_secs(1);
 
 /// The transfer statistics of a relayed connection.
 #[derive(Debug, Default)]
-pub(crate) struct RelayStats {
+pub struct RelayStats {
     /// The number of bytes sent to the endpoint.
-    pub(crate) up: Cell<u64>,
+    pub up: Cell<u64>,
     /// The number of bytes sent to the client.
-    pub(crate) down: Cell<u64>,
+    pub down: Cell<u64>,
     /// Whether the connection ended with a reset.
-    pub(crate) reset: Cell<bool>,
+    pub reset: Cell<bool>,
 }
 
 /// A bidirectional relay between a client and an endpoint.
 #[derive(Debug)]
-pub(crate) struct Relay {
+pub struct Relay {
     client: Io,
     endpoint: Io,
     state: RelayState,
@@ -124,7 +124,7 @@ enum CopyOutcome {
 
 impl Relay {
     /// Creates a relay that closes when no bytes are transferred for `idle`.
-    pub(crate) fn new(
+    pub fn new(
         worker: Rc<Worker>,
         listener: Rc<ListenerState>,
         deadline: Rc<Deadline>,
@@ -141,24 +141,24 @@ impl Relay {
     }
 
     /// Makes the relay report its transfer statistics to `carried`.
-    pub(crate) fn report_stats_to(&mut self, carried: Rc<RelayStats>) {
+    pub fn report_stats_to(&mut self, carried: Rc<RelayStats>) {
         self.state.carried = Some(carried);
     }
 
     /// Queues `bytes` for the endpoint, ahead of the client's data.
-    pub(crate) fn queue_for_endpoint(&mut self, bytes: Vec<u8>) {
+    pub fn queue_for_endpoint(&mut self, bytes: Vec<u8>) {
         self.state.up.set_pending_bytes(bytes);
     }
 
     /// Queues `bytes` for the client, ahead of the endpoint's data.
-    pub(crate) fn queue_for_client(&mut self, bytes: Vec<u8>) {
+    pub fn queue_for_client(&mut self, bytes: Vec<u8>) {
         self.state.down.set_pending_bytes(bytes);
     }
 
     /// Copies until both directions have ended. The sockets close when the relay is dropped.
     ///
     /// The relay is borrowed, because moving it into this future would store it twice in the caller's task.
-    pub(crate) async fn run(&mut self) -> Result<(), ProxyError> {
+    pub async fn run(&mut self) -> Result<(), ProxyError> {
         let state = &mut self.state;
         let mut client = (&self.client, DisconnectWatch::new(self.client.tcp()));
         let mut endpoint = (&self.endpoint, DisconnectWatch::new(self.endpoint.tcp()));

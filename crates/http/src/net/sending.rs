@@ -15,7 +15,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, header};
 use http_body::Body;
 
-use crate::proxy::{
+use crate::{
     net::{io::Io, socket},
     worker::reuse::SharedBuffer,
 };
@@ -28,7 +28,7 @@ const COALESCED_BYTES_MAX: usize = 3 << 10;
 const ANNOUNCED_TRAILERS_MAX: usize = 64;
 
 /// Writes one HTTP/1 request or response to a connection, across as many polls as needed.
-pub(crate) struct MessageWriter<B> {
+pub struct MessageWriter<B> {
     head: Option<Rc<[u8]>>,
     body: Option<Box<BodyEncoder<B>>>,
     /// How many bytes of the current write (the head and one body chunk) the socket has accepted.
@@ -37,12 +37,12 @@ pub(crate) struct MessageWriter<B> {
     has_progressed: bool,
     is_blocked: bool,
     /// Whether this is the last message on its connection.
-    pub(crate) ends_connection: bool,
+    pub ends_connection: bool,
 }
 
 /// The encoding of an outgoing HTTP/1 body.
 #[derive(Debug, Clone)]
-pub(crate) enum Framing {
+pub enum Framing {
     /// The body is delimited by Content-Length or by closing the connection.
     Plain,
     /// Chunked encoding, with the names of the permitted trailers.
@@ -51,7 +51,7 @@ pub(crate) enum Framing {
 
 /// The reason why a message could not be sent completely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SendError {
+pub enum SendError {
     /// Writing to the connection failed.
     Closed,
     /// Reading the body from its source failed.
@@ -73,7 +73,7 @@ struct BodyEncoder<B> {
 
 /// Appends `name: value` and CRLF to `out`. It uses four calls instead of a loop, so that each constant is
 /// copied with one instruction.
-pub(crate) fn write_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
+pub fn write_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
     out.extend_from_slice(name.as_bytes());
     out.extend_from_slice(b": ");
     out.extend_from_slice(value);
@@ -82,7 +82,7 @@ pub(crate) fn write_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
 
 impl Framing {
     /// Returns chunked framing that permits the trailers named in the `Trailer` header.
-    pub(crate) fn chunks(head: &HeaderMap) -> Self {
+    pub fn chunks(head: &HeaderMap) -> Self {
         let lists = head.get_all(header::TRAILER).iter();
         let names = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
         let names = names.filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok());
@@ -91,7 +91,7 @@ impl Framing {
 }
 
 impl<B> MessageWriter<B> {
-    pub(crate) fn empty() -> Self {
+    pub fn empty() -> Self {
         Self {
             head: None,
             body: None,
@@ -103,7 +103,7 @@ impl<B> MessageWriter<B> {
         }
     }
 
-    pub(crate) fn new(head: Rc<[u8]>, body: Option<(B, Framing)>) -> Self {
+    pub fn new(head: Rc<[u8]>, body: Option<(B, Framing)>) -> Self {
         let body = body.map(|(body, framing)| {
             Box::new(BodyEncoder {
                 body,
@@ -119,27 +119,27 @@ impl<B> MessageWriter<B> {
     }
 
     /// Discards the rest of the message.
-    pub(crate) fn discard_unsent(&mut self) {
+    pub fn discard_unsent(&mut self) {
         (self.head, self.body) = (None, None);
     }
 
     /// Returns whether the whole message has been written.
-    pub(crate) fn is_done(&self) -> bool {
+    pub fn is_done(&self) -> bool {
         self.head.is_none() && self.body.is_none()
     }
 
     /// Returns whether any byte has been written.
-    pub(crate) fn has_begun(&self) -> bool {
+    pub fn has_begun(&self) -> bool {
         self.has_begun
     }
 
     /// Returns whether the last poll wrote any bytes.
-    pub(crate) fn has_progressed(&self) -> bool {
+    pub fn has_progressed(&self) -> bool {
         self.has_progressed
     }
 
     /// Returns whether the last poll was blocked by the receiver, and not by the body source.
-    pub(crate) fn is_blocked(&self) -> bool {
+    pub fn is_blocked(&self) -> bool {
         self.is_blocked
     }
 }
@@ -147,7 +147,7 @@ impl<B> MessageWriter<B> {
 impl<B: Body<Data = Bytes> + Unpin> MessageWriter<B> {
     /// Writes as much as possible, and is ready when the message is complete. Small slices are joined in
     /// `scratch`.
-    pub(crate) fn poll(
+    pub fn poll(
         &mut self,
         io: &Io,
         cx: &mut Context<'_>,

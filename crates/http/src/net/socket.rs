@@ -23,7 +23,7 @@ use tokio::{
     net::{TcpSocket, TcpStream},
 };
 
-use crate::proxy::worker::{
+use crate::worker::{
     descriptors::{Descriptors, UsedDescriptors},
     reuse::SharedBuffer,
 };
@@ -34,11 +34,11 @@ const JOINED_WRITE_BYTES_MAX: usize = 4 << 10;
 
 /// Starts TCP keep-alive probes after two minutes, before load balancers drop an idle connection (Azure's
 /// does so after four).
-pub(crate) const KEEPALIVE: TcpKeepalive = TcpKeepalive::new().with_time(Duration::from_secs(120));
+pub const KEEPALIVE: TcpKeepalive = TcpKeepalive::new().with_time(Duration::from_secs(120));
 
 /// Detects a reset or TCP timeout on a socket that is not being read. It does not detect a clean close.
 /// Nothing is registered or allocated before the first poll.
-pub(crate) struct DisconnectWatch<'a> {
+pub struct DisconnectWatch<'a> {
     pub(crate) tcp: &'a TcpStream,
     state: WatchState<'a>,
 }
@@ -50,13 +50,13 @@ enum WatchState<'a> {
 }
 
 impl<'a> DisconnectWatch<'a> {
-    pub(crate) fn new(tcp: &'a TcpStream) -> Self {
+    pub fn new(tcp: &'a TcpStream) -> Self {
         Self { tcp, state: WatchState::Unregistered }
     }
 
     /// Returns the error if the peer has disconnected, and otherwise registers the waker. `BrokenPipe` means
     /// that the peer closed cleanly first.
-    pub(crate) fn poll_disconnect(&mut self, cx: &mut Context<'_>) -> Option<ErrorKind> {
+    pub fn poll_disconnect(&mut self, cx: &mut Context<'_>) -> Option<ErrorKind> {
         let tcp = self.tcp;
         if matches!(self.state, WatchState::Unregistered) {
             // Start waiting for a socket error. The result of `ready` is ignored, because it fails only when
@@ -81,7 +81,7 @@ impl<'a> DisconnectWatch<'a> {
 
 /// Delays the final ACK of the TCP handshake by up to 200 ms, so that it travels with the first data. This
 /// saves a tenth of the cost of a short connection.
-pub(crate) fn defer_handshake_ack(socket: &TcpSocket) {
+pub fn defer_handshake_ack(socket: &TcpSocket) {
     // Ignore errors, because without this socket option the handshake ACK is merely not delayed.
     let _ = SockRef::from(socket).set_tcp_quickack(false);
 }
@@ -93,7 +93,7 @@ pub(crate) fn finish_handshake(tcp: &TcpStream) {
 }
 
 /// Enables TCP keep-alive on an outgoing connection.
-pub(crate) fn enable_tcp_keepalive(tcp: &TcpStream) {
+pub fn enable_tcp_keepalive(tcp: &TcpStream) {
     // Ignore errors, because the next read or write detects a broken connection.
     let _ = SockRef::from(tcp).set_tcp_keepalive(&KEEPALIVE);
 }
@@ -101,11 +101,7 @@ pub(crate) fn enable_tcp_keepalive(tcp: &TcpStream) {
 // === Reading from and writing to sockets ===
 
 /// Reads available bytes into `buffer`. Returns 0 at EOF.
-pub(crate) fn poll_read(
-    tcp: &TcpStream,
-    cx: &mut Context<'_>,
-    buffer: &mut impl BufMut,
-) -> Poll<io::Result<usize>> {
+pub fn poll_read(tcp: &TcpStream, cx: &mut Context<'_>, buffer: &mut impl BufMut) -> Poll<io::Result<usize>> {
     loop {
         ready!(tcp.poll_read_ready(cx))?;
         let capacity = buffer.chunk_mut().len();
@@ -122,7 +118,7 @@ pub(crate) fn poll_read(
     }
 }
 
-pub(crate) fn poll_write(tcp: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+pub fn poll_write(tcp: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
     poll_send(tcp, cx, bytes, SendFlags::empty())
 }
 
@@ -174,11 +170,7 @@ pub(crate) fn poll_write_last(
 
 /// Writes with `MSG_MORE`, so that the kernel sends the data in one packet with what follows. The caller
 /// must write more or shut down the write half immediately.
-pub(crate) fn poll_write_corked(
-    tcp: &TcpStream,
-    cx: &mut Context<'_>,
-    bytes: &[u8],
-) -> Poll<io::Result<usize>> {
+pub fn poll_write_corked(tcp: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
     poll_send(tcp, cx, bytes, SendFlags::MORE)
 }
 
@@ -215,7 +207,7 @@ fn poll_send(
 
 /// Waits until the kernel has sent all written data or the connection fails. Returns immediately if file
 /// descriptors are scarce. Use this only before closing, because later writes are slow.
-pub(crate) async fn wait_until_sent(tcp: &TcpStream) {
+pub async fn wait_until_sent(tcp: &TcpStream) {
     if Descriptors::are_scarce() {
         return;
     }

@@ -15,7 +15,7 @@ use bytes::BufMut;
 use tokio::{net::TcpStream, sync::Semaphore};
 use tokio_rustls::rustls::{Connection, ProtocolVersion};
 
-use crate::proxy::{
+use crate::{
     net::{socket, tls_records::RecordPosition},
     worker::{memory::UsedMemory, reuse::Reusable},
 };
@@ -34,8 +34,8 @@ thread_local! {
 
 /// A socket with a TLS session on it.
 #[derive(Debug)]
-pub(crate) struct TlsStream {
-    pub(crate) tcp: TcpStream,
+pub struct TlsStream {
+    pub tcp: TcpStream,
     session: RefCell<Connection>,
     /// The plaintext length of the write that is encrypted but not completely flushed.
     taken: Cell<usize>,
@@ -49,7 +49,7 @@ pub(crate) struct TlsStream {
 struct SocketAdapter<'a>(&'a TlsStream);
 
 impl TlsStream {
-    pub(crate) fn new(tcp: TcpStream, mut session: Connection) -> Self {
+    pub fn new(tcp: TcpStream, mut session: Connection) -> Self {
         session.set_buffer_limit(Some(UNSENT_BYTES_MAX));
         Self {
             tcp,
@@ -62,7 +62,7 @@ impl TlsStream {
     }
 
     /// Processes the first handshake bytes, which the caller has already read from the socket.
-    pub(crate) async fn process_received(&self, mut bytes: &[u8], turns: &Semaphore) -> io::Result<()> {
+    pub async fn process_received(&self, mut bytes: &[u8], turns: &Semaphore) -> io::Result<()> {
         let _turn = turns.acquire().await;
         self.received.set(self.received.get().advanced_by(bytes));
         while !bytes.is_empty() && self.session.borrow_mut().read_tls(&mut bytes)? > 0 {
@@ -74,7 +74,7 @@ impl TlsStream {
 
     /// Performs the TLS handshake. The semaphore `turns` serializes the expensive steps, so that many
     /// simultaneous handshakes cannot starve the thread's other tasks.
-    pub(crate) async fn handshake(&self, turns: &Semaphore) -> io::Result<()> {
+    pub async fn handshake(&self, turns: &Semaphore) -> io::Result<()> {
         loop {
             poll_fn(|cx| self.poll_flush(cx, &mut self.session.borrow_mut())).await?;
             if !self.session.borrow().is_handshaking() {
@@ -96,12 +96,12 @@ impl TlsStream {
     }
 
     /// Gives access to the negotiated parameters of the TLS session.
-    pub(crate) fn with_session<T>(&self, inspect: impl FnOnce(&Connection) -> T) -> T {
+    pub fn with_session<T>(&self, inspect: impl FnOnce(&Connection) -> T) -> T {
         inspect(&self.session.borrow())
     }
 
     /// Returns the TLS version as a metric label.
-    pub(crate) fn version(&self) -> &'static str {
+    pub fn version(&self) -> &'static str {
         match self.session.borrow().protocol_version() {
             Some(ProtocolVersion::TLSv1_3) => "1.3",
             Some(ProtocolVersion::TLSv1_2) => "1.2",
@@ -147,7 +147,7 @@ impl TlsStream {
     }
 
     /// Sends `close_notify`, if that is possible without blocking.
-    pub(crate) fn send_close_notify(&self) {
+    pub fn send_close_notify(&self) {
         let mut session = self.session.borrow_mut();
         session.send_close_notify();
         while session.wants_write() && matches!(session.write_tls(&mut SocketAdapter(self)), Ok(1..)) {}

@@ -5,8 +5,9 @@
 
 use std::{collections::HashMap, sync::Arc};
 
+use gogate_telemetry::histogram::Histogram;
+
 use super::refused::Refusals;
-use crate::telemetry::histogram::Histogram;
 
 /// The traffic totals of one worker, or the sum over all workers.
 #[derive(Debug, Default)]
@@ -31,7 +32,7 @@ impl Activity {
     }
 
     /// Merges the totals of another worker.
-    pub(crate) fn add(&mut self, other: Self) {
+    pub fn add(&mut self, other: Self) {
         for (route, counts) in other.routes {
             self.count(route, counts);
         }

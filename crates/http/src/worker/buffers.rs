@@ -11,13 +11,11 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
+use gogate_telemetry::clock::wall_clock;
 
-use crate::{
-    clock::wall_clock,
-    proxy::worker::{
-        memory::{self, UsedMemory},
-        reuse::SharedBuffer,
-    },
+use crate::worker::{
+    memory::{self, UsedMemory},
+    reuse::SharedBuffer,
 };
 
 /// The size of the shared read buffer, and so the maximum size of one read.
@@ -28,19 +26,19 @@ const READ_BUFFER_FREE_BYTES_MIN: usize = 64 << 10;
 const ZERO_COPY_BYTES_MIN: usize = 32 << 10;
 
 /// A connection from which [`Buffers`] can read.
-pub(crate) trait ByteSource {
+pub trait ByteSource {
     /// Appends available bytes to `buffer` and returns their number, which is 0 at the end of the stream.
     fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut impl BufMut) -> Poll<io::Result<usize>>;
 }
 
 #[derive(Debug)]
-pub(crate) struct Buffers {
+pub struct Buffers {
     /// A buffer for joining small writes.
-    pub(crate) scratch: SharedBuffer,
+    pub scratch: SharedBuffer,
     block: SharedBuffer<BytesMut>,
     /// Maximum number of bytes per read. Memory pressure can lower the read size further.
     read_max: usize,
-    pub(crate) date: DateHeaderCache,
+    pub date: DateHeaderCache,
 }
 
 /// A chunk that counts against the memory limit until it is dropped.
@@ -57,13 +55,13 @@ impl AsRef<[u8]> for MemoryTrackedBytes {
 
 /// Caches the value of the Date header, which is formatted at most once per second.
 #[derive(Debug, Default)]
-pub(crate) struct DateHeaderCache {
+pub struct DateHeaderCache {
     second: Cell<u64>,
     text: RefCell<String>,
 }
 
 impl DateHeaderCache {
-    pub(crate) fn with_header_value(&self, write: impl FnOnce(&[u8])) {
+    pub fn with_header_value(&self, write: impl FnOnce(&[u8])) {
         let second = wall_clock().as_secs();
         if self.second.replace(second) != second {
             *self.text.borrow_mut() = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(second));
@@ -79,7 +77,7 @@ impl Default for Buffers {
 }
 
 impl Buffers {
-    pub(crate) fn with_read_max(read_max: usize) -> Self {
+    pub fn with_read_max(read_max: usize) -> Self {
         Self {
             scratch: SharedBuffer::default(),
             block: SharedBuffer::default(),
@@ -89,7 +87,7 @@ impl Buffers {
     }
 
     /// Replaces `read` with up to `bytes_max` newly read bytes, and returns their number. Returns 0 at EOF.
-    pub(crate) fn poll_read(
+    pub fn poll_read(
         &self,
         source: &impl ByteSource,
         cx: &mut Context<'_>,
@@ -114,7 +112,7 @@ impl Buffers {
     }
 
     /// Reads into the shared buffer and lends the bytes to `consume`, without copying.
-    pub(crate) fn poll_read_with(
+    pub fn poll_read_with(
         &self,
         source: &impl ByteSource,
         cx: &mut Context<'_>,
@@ -148,7 +146,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::proxy::net::io::Io;
+    use crate::net::io::Io;
 
     #[tokio::test]
     async fn consecutive_reads_reuse_one_allocation() {

@@ -12,7 +12,7 @@ use std::{
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
 use tokio::{io::Interest, net::TcpStream};
 
-use crate::proxy::worker::{
+use crate::worker::{
     descriptors::{Descriptors, UsedDescriptors},
     memory::{self, UsedMemory},
     reuse::Reusable,

@@ -21,7 +21,7 @@ use std::{
 use tokio::sync::Notify;
 
 /// The resolution of the timer wheel.
-pub(crate) const TICK: Duration = Duration::from_millis(25);
+pub const TICK: Duration = Duration::from_millis(25);
 /// Maximum number of ticks that a wheel entry is scheduled ahead.
 const WHEEL_SPAN_TICKS: u64 = 80;
 /// Limits how many connections are scanned for idle ones to evict. Beyond this number, no new scan starts
@@ -30,7 +30,7 @@ const IDLE_SCAN_SLOTS_PER_TICK_MAX: usize = 4096;
 
 /// A task's timer, shared by all of that task's timeouts.
 #[derive(Debug)]
-pub(crate) struct Deadline {
+pub struct Deadline {
     /// The wake-up time, which is no later than the task's earliest timeout.
     alarm: Cell<Option<Instant>>,
     waker: RefCell<Waker>,
@@ -46,15 +46,15 @@ pub(crate) struct Deadline {
 
 /// A timeout, with an optional absolute deadline.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TimeLimit {
-    pub(crate) time: Duration,
+pub struct TimeLimit {
+    pub time: Duration,
     /// An absolute deadline that applies even if `time` has not elapsed.
-    pub(crate) until: Option<Instant>,
+    pub until: Option<Instant>,
 }
 
 /// A timeout for use in poll functions. It starts when it is first polled.
 #[derive(Debug, Default)]
-pub(crate) struct WaitTimer {
+pub struct WaitTimer {
     /// The expiry time, or `None` before the first poll.
     until: Option<Instant>,
 }
@@ -69,7 +69,7 @@ enum ConnectionIdleState {
 }
 
 #[derive(Debug)]
-pub(crate) struct WorkerTimers {
+pub struct WorkerTimers {
     wheel: Rc<TimerWheel>,
     last_tick_time: Cell<Instant>,
     /// The eviction candidates from the last scan for idle connections, as (idle since, slab index), with the
@@ -126,12 +126,7 @@ impl From<Duration> for TimeLimit {
 impl WaitTimer {
     /// Returns whether the timeout has expired, and otherwise schedules a wake-up. `limit` is read only when
     /// the timeout starts.
-    pub(crate) fn is_over(
-        &mut self,
-        deadline: &Deadline,
-        cx: &Context<'_>,
-        limit: impl Into<TimeLimit>,
-    ) -> bool {
+    pub fn is_over(&mut self, deadline: &Deadline, cx: &Context<'_>, limit: impl Into<TimeLimit>) -> bool {
         let until = *self.until.get_or_insert_with(|| {
             let TimeLimit { time, until } = limit.into();
             let end = deadline.wheel.coarse_now() + time;
@@ -141,14 +136,14 @@ impl WaitTimer {
     }
 
     /// Resets the timeout, so that it starts again at the next poll.
-    pub(crate) fn restart(&mut self) {
+    pub fn restart(&mut self) {
         self.until = None;
     }
 }
 
 impl Deadline {
     /// Runs `work` with a timeout. Returns `None` if the timeout expires or the connection is evicted.
-    pub(crate) async fn run_with_timeout<T>(
+    pub async fn run_with_timeout<T>(
         &self,
         limit: impl Into<TimeLimit>,
         work: impl Future<Output = T>,
@@ -163,7 +158,7 @@ impl Deadline {
     }
 
     /// Returns whether `at` has been reached, and otherwise schedules a wake-up.
-    pub(crate) fn is_reached(&self, at: Instant, cx: &Context<'_>) -> bool {
+    pub fn is_reached(&self, at: Instant, cx: &Context<'_>) -> bool {
         let is_here = at <= self.wheel.now.get();
         if !is_here {
             self.wake_at(at, cx.waker());
@@ -171,7 +166,7 @@ impl Deadline {
         is_here
     }
 
-    pub(crate) fn set_waker(&self, waker: &Waker) {
+    pub fn set_waker(&self, waker: &Waker) {
         self.waker.borrow_mut().clone_from(waker);
     }
 
@@ -187,24 +182,24 @@ impl Deadline {
     }
 
     /// Marks the connection as idle, which makes it eligible for eviction.
-    pub(crate) fn mark_idle(&self) {
+    pub fn mark_idle(&self) {
         if self.activity.get() == ConnectionIdleState::Busy {
             self.activity.set(ConnectionIdleState::IdleSince(self.wheel.coarse_now()));
         }
     }
 
     /// Marks the connection as busy, which protects it from eviction.
-    pub(crate) fn mark_busy(&self) {
+    pub fn mark_busy(&self) {
         self.activity.set(ConnectionIdleState::Busy);
     }
 
     /// Returns whether [`WorkerTimers::evict_longest_idle`] chose this connection.
-    pub(crate) fn is_evicted(&self) -> bool {
+    pub fn is_evicted(&self) -> bool {
         self.activity.get() == ConnectionIdleState::Evicted
     }
 
     /// Returns whether [`WorkerTimers::request_ban_checks`] was called since the last call of this method.
-    pub(crate) fn take_ban_check(&self) -> bool {
+    pub fn take_ban_check(&self) -> bool {
         self.needs_ban_check.take()
     }
 
@@ -247,7 +242,7 @@ impl WorkerTimers {
     }
 
     /// Registers a new deadline, which stays registered until it is dropped.
-    pub(crate) fn add(&self) -> Rc<Deadline> {
+    pub fn add(&self) -> Rc<Deadline> {
         if self.is_paused.take() {
             self.tick();
             self.resumed.notify_one();
@@ -265,7 +260,7 @@ impl WorkerTimers {
 
     /// Reads the clock and updates the cached time, so that new timeouts are correct even if the next tick is
     /// late.
-    pub(crate) fn now(&self) -> Instant {
+    pub fn now(&self) -> Instant {
         let now = Instant::now();
         self.wheel.now.set(now);
         now
@@ -273,17 +268,17 @@ impl WorkerTimers {
 
     /// Returns the approximate current time without reading the clock. It is rounded up by one [`TICK`], so
     /// that a timeout based on it does not fire early.
-    pub(crate) fn coarse_now(&self) -> Instant {
+    pub fn coarse_now(&self) -> Instant {
         self.wheel.coarse_now()
     }
 
     /// Returns when the timer wheel last advanced.
-    pub(crate) fn last_tick_time(&self) -> Instant {
+    pub fn last_tick_time(&self) -> Instant {
         self.last_tick_time.get()
     }
 
     /// Advances the wheel and wakes the tasks whose timeouts have expired.
-    pub(crate) fn tick(&self) {
+    pub fn tick(&self) {
         let now = self.now();
         self.last_tick_time.set(now);
         self.scanned.set(0);
@@ -292,7 +287,7 @@ impl WorkerTimers {
 
     /// Pauses the timer wheel if it has had no timers since the last call. Returns whether the wheel is
     /// paused.
-    pub(crate) fn pause(&self) -> bool {
+    pub fn pause(&self) -> bool {
         let mut slab = self.wheel.deadlines.borrow_mut();
         let is_unused = !std::mem::take(&mut slab.was_taken) && slab.free.len() == slab.taken.len();
         self.is_paused.set(is_unused);
@@ -300,12 +295,12 @@ impl WorkerTimers {
     }
 
     /// Waits until a timer is added to the paused timer wheel.
-    pub(crate) async fn wait_until_resumed(&self) {
+    pub async fn wait_until_resumed(&self) {
         self.resumed.notified().await;
     }
 
     /// Evicts the connection that has been idle longest. Returns false if no idle connection is found.
-    pub(crate) fn evict_longest_idle(&self) -> bool {
+    pub fn evict_longest_idle(&self) -> bool {
         let mut idle = self.idle.borrow_mut();
         let slab = &self.wheel.deadlines.borrow().taken;
         loop {
@@ -332,7 +327,7 @@ impl WorkerTimers {
     }
 
     /// Wakes the tasks of busy connections, so that they check the bans. An idle connection checks them with its next request.
-    pub(crate) fn request_ban_checks(&self) {
+    pub fn request_ban_checks(&self) {
         for deadline in self.wheel.deadlines.borrow().taken.iter().filter_map(|slot| slot.deadline.upgrade())
         {
             deadline.needs_ban_check.set(true);

@@ -18,7 +18,7 @@ use rustix::{
     process::{Resource, Rlimit, getrlimit, setrlimit},
 };
 
-use crate::proxy::worker::memory::memory_max;
+use crate::worker::memory::memory_max;
 
 /// Maximum number of descriptors reserved for the admin API.
 const ADMIN_DESCRIPTORS_MAX: usize = 12_288;
@@ -56,7 +56,7 @@ pub struct Descriptors {
 
 /// Counts file descriptors against the proxy's limit until it is dropped.
 #[derive(Debug, Default)]
-pub(crate) struct UsedDescriptors(Cell<usize>);
+pub struct UsedDescriptors(Cell<usize>);
 
 impl Descriptors {
     /// Raises the open-file limit to its hard limit, and logs the resulting connection limits.
@@ -121,38 +121,38 @@ impl Descriptors {
     }
 
     /// Returns whether descriptors are so scarce that idle connections should be closed.
-    pub(crate) fn are_scarce() -> bool {
+    pub fn are_scarce() -> bool {
         USED_DESCRIPTORS.load(Ordering::Relaxed) > Self::get().idle_max
     }
 
     /// Returns whether the proxy has exceeded its descriptor limit.
-    pub(crate) fn are_exhausted() -> bool {
+    pub fn are_exhausted() -> bool {
         USED_DESCRIPTORS.load(Ordering::Relaxed) > Self::get().proxy_max
     }
 
     /// Returns whether `error` means that the process or system has run out of descriptors.
-    pub(crate) fn is_exhaustion_error(error: &io::Error) -> bool {
+    pub fn is_exhaustion_error(error: &io::Error) -> bool {
         matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
     }
 }
 
 impl UsedDescriptors {
-    pub(crate) fn new(count: usize) -> Self {
+    pub fn new(count: usize) -> Self {
         let used = Self::default();
         used.add(count);
         used
     }
 
-    pub(crate) fn get(&self) -> usize {
+    pub fn get(&self) -> usize {
         self.0.get()
     }
 
-    pub(crate) fn add(&self, count: usize) {
+    pub fn add(&self, count: usize) {
         self.0.set(self.0.get() + count);
         USED_DESCRIPTORS.fetch_add(count, Ordering::Relaxed);
     }
 
-    pub(crate) fn remove(&self, count: usize) {
+    pub fn remove(&self, count: usize) {
         self.0.set(self.0.get() - count);
         USED_DESCRIPTORS.fetch_sub(count, Ordering::Relaxed);
     }

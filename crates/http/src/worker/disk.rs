@@ -11,14 +11,14 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Limits the threads that one route occupies, so that a hanging file system does not delay other routes.
 #[derive(Debug, Clone)]
-pub(crate) struct DiskQueue(Arc<Semaphore>);
+pub struct DiskQueue(Arc<Semaphore>);
 
 impl DiskQueue {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self(Arc::new(Semaphore::new(CONCURRENT_CALLS_MAX)))
     }
 
-    pub(crate) async fn run<T: Send + 'static>(
+    pub async fn run<T: Send + 'static>(
         self,
         call: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {

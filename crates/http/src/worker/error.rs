@@ -9,11 +9,11 @@ use std::{fmt::Write, sync::Arc};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 
-use crate::proxy::worker::html;
+use crate::worker::html;
 
 /// The reason why a request or connection failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum ProxyError {
+pub enum ProxyError {
     /// The request is invalid or ambiguous.
     Malformed(&'static str),
     /// No route matches the request.
@@ -124,7 +124,7 @@ pub(crate) enum ProxyError {
 
 /// The authentication challenges of a 401 response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct AuthChallenges {
+pub struct AuthChallenges {
     /// One WWW-Authenticate value per scheme.
     challenges: Vec<HeaderValue>,
     reason: &'static str,
@@ -132,21 +132,21 @@ pub(crate) struct AuthChallenges {
 
 /// The status and headers of a forward-auth denial, to be sent to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Denial {
-    pub(crate) status: StatusCode,
-    pub(crate) headers: HeaderMap,
+pub struct Denial {
+    pub status: StatusCode,
+    pub headers: HeaderMap,
 }
 
 /// The response of the `oidc` policy to a request that it does not admit.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct LoginResponse {
+pub struct LoginResponse {
     status: LoginStatus,
     detail: &'static str,
     headers: HeaderMap,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LoginStatus {
+pub enum LoginStatus {
     /// The browser is redirected to the provider.
     Required,
     /// The callback belongs to no pending login of this browser.
@@ -161,7 +161,7 @@ pub(crate) enum LoginStatus {
 
 /// The party that caused an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ErrorOrigin {
+pub enum ErrorOrigin {
     Client,
     Gateway,
     Upstream,
@@ -169,14 +169,14 @@ pub(crate) enum ErrorOrigin {
 
 /// Describes how an error is reported to the client and in metrics.
 #[derive(Debug)]
-pub(crate) struct ErrorInfo {
-    pub(crate) status: StatusCode,
+pub struct ErrorInfo {
+    pub status: StatusCode,
     /// The `reason` label of the `gogate_rejections_total` metric.
-    pub(crate) reason: &'static str,
+    pub reason: &'static str,
     /// The `error` parameter of the `Proxy-Status` response header (RFC 9209, section 2.3).
     token: &'static str,
-    pub(crate) blame: ErrorOrigin,
-    pub(crate) detail: &'static str,
+    pub blame: ErrorOrigin,
+    pub detail: &'static str,
     retry_after: bool,
     /// Whether the connection must be closed after the response.
     close: bool,
@@ -206,16 +206,16 @@ impl Denial {
 
 impl ProxyError {
     /// Creates a 401 error with `challenge` as its WWW-Authenticate value.
-    pub(crate) fn unauthorized(challenge: HeaderValue, reason: &'static str) -> ProxyError {
+    pub fn unauthorized(challenge: HeaderValue, reason: &'static str) -> ProxyError {
         Self::Unauthorized(Box::new(AuthChallenges { challenges: vec![challenge], reason }))
     }
 
-    pub(crate) fn login(status: LoginStatus, detail: &'static str, headers: HeaderMap) -> ProxyError {
+    pub fn login(status: LoginStatus, detail: &'static str, headers: HeaderMap) -> ProxyError {
         Self::Login(Box::new(LoginResponse { status, detail, headers }))
     }
 
     /// Adds the authentication schemes of `other`, if both errors are `Unauthorized`.
-    pub(crate) fn merge_auth_challenges(&mut self, other: &ProxyError) {
+    pub fn merge_auth_challenges(&mut self, other: &ProxyError) {
         let (Self::Unauthorized(own), Self::Unauthorized(other)) = (self, other) else { return };
         let scheme =
             |challenge: &HeaderValue| challenge.as_bytes().split(|byte| *byte == b' ').next().map(Vec::from);
@@ -227,7 +227,7 @@ impl ProxyError {
     }
 
     /// Returns the status, labels and message of this error.
-    pub(crate) fn report_info(&self) -> ErrorInfo {
+    pub fn report_info(&self) -> ErrorInfo {
         use ErrorOrigin::{Client, Gateway, Upstream};
         let row = |status: u16, reason, token, blame, detail| ErrorInfo {
             status: StatusCode::from_u16(status).expect("the table holds valid codes"),
@@ -555,7 +555,7 @@ impl ProxyError {
     }
 
     /// Renders the error as an `application/problem+json` response.
-    pub(crate) fn response(&self, request_id: &HeaderValue) -> Response<Bytes> {
+    pub fn response(&self, request_id: &HeaderValue) -> Response<Bytes> {
         let row = self.report_info();
         if let Self::AuthDenied(response) = self {
             return response.response();
@@ -614,7 +614,7 @@ impl ProxyError {
     }
 
     /// Renders the error as an HTML page, for browsers.
-    pub(crate) fn html_response(&self, request_id: &HeaderValue) -> Response<Bytes> {
+    pub fn html_response(&self, request_id: &HeaderValue) -> Response<Bytes> {
         let mut response = self.response(request_id);
         let page = html::render_error_page(
             response.status(),
@@ -629,7 +629,7 @@ impl ProxyError {
     }
 
     /// Renders the error as a trailers-only gRPC response.
-    pub(crate) fn grpc_response(&self, request_id: &HeaderValue) -> Response<Bytes> {
+    pub fn grpc_response(&self, request_id: &HeaderValue) -> Response<Bytes> {
         let mut response = self.response(request_id);
         *response.status_mut() = StatusCode::OK;
         *response.body_mut() = Bytes::new();
@@ -641,7 +641,7 @@ impl ProxyError {
     }
 
     /// Renders the error as gRPC trailers, for a response that has already started.
-    pub(crate) fn grpc_trailers(&self) -> HeaderMap {
+    pub fn grpc_trailers(&self) -> HeaderMap {
         HeaderMap::from_iter([
             (GRPC_STATUS, HeaderValue::from(u16::from(self.grpc_status()))),
             (GRPC_MESSAGE, HeaderValue::from_static(self.report_info().detail)),
@@ -649,7 +649,7 @@ impl ProxyError {
     }
 
     /// Returns the gRPC status code for this error.
-    pub(crate) fn grpc_status(&self) -> u8 {
+    pub fn grpc_status(&self) -> u8 {
         match self.report_info().status.as_u16() {
             400 => 3,
             401 => 16,

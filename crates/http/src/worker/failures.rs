@@ -9,9 +9,8 @@ use std::{
     time::Instant,
 };
 
+use gogate_telemetry::failures::FailedRequest;
 use http::StatusCode;
-
-use crate::telemetry::failures::FailedRequest;
 
 /// The capacity of each of the two buffers of failed requests, one for 5xx responses and one for the rest.
 pub(crate) const STORED_FAILURES_MAX: usize = 200;
@@ -20,7 +19,7 @@ pub(crate) const STORED_FAILURES_MAX: usize = 200;
 const FAILURES_PER_TIMER_TICK_MAX: u32 = 20;
 
 #[derive(Debug)]
-pub(crate) struct RecentFailures {
+pub struct RecentFailures {
     refused: RefCell<VecDeque<FailedRequest>>,
     failed: RefCell<VecDeque<FailedRequest>>,
     /// The start of the current sampling interval and the number of failures in it. Index 0 is for client
@@ -39,7 +38,7 @@ impl RecentFailures {
 
     /// Counts a failed request, and returns whether to store its details. Only the first few failures of each
     /// timer tick are stored.
-    pub(crate) fn should_store_failure(&self, status: StatusCode, tick: Instant) -> bool {
+    pub fn should_store_failure(&self, status: StatusCode, tick: Instant) -> bool {
         let kind = &self.recorded[usize::from(status.is_server_error())];
         let (last, recorded) = kind.get();
         let recorded = if last == tick { recorded } else { 0 };
@@ -47,7 +46,7 @@ impl RecentFailures {
         recorded < FAILURES_PER_TIMER_TICK_MAX
     }
 
-    pub(crate) fn add(&self, request: FailedRequest) {
+    pub fn add(&self, request: FailedRequest) {
         let mut stored = if request.status < 500 { &self.refused } else { &self.failed }.borrow_mut();
         if stored.len() == STORED_FAILURES_MAX {
             stored.pop_front();
@@ -56,7 +55,7 @@ impl RecentFailures {
     }
 
     /// Returns copies of all stored failures.
-    pub(crate) fn recent_requests(&self) -> Vec<FailedRequest> {
+    pub fn recent_requests(&self) -> Vec<FailedRequest> {
         self.refused.borrow().iter().chain(&*self.failed.borrow()).cloned().collect()
     }
 }

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::telemetry::traffic::Traffic;
+use gogate_telemetry::traffic::Traffic;
 
 const METRICS_RETENTION: Duration = Duration::from_secs(300);
 /// Maximum number of removed objects whose metrics are retained. The oldest are evicted first.
@@ -32,7 +32,7 @@ pub(crate) enum MetricsOwner {
 
 /// The metrics of removed routes, services, endpoints and rate limits, each with its removal time.
 #[derive(Debug)]
-pub(crate) struct RetainedMetrics<T>(BTreeMap<MetricsOwner, (Instant, T)>);
+pub struct RetainedMetrics<T>(BTreeMap<MetricsOwner, (Instant, T)>);
 
 impl<T> Default for RetainedMetrics<T> {
     fn default() -> Self {
@@ -94,7 +94,7 @@ impl<T> RetainedMetrics<T> {
 
 impl RetainedMetrics<Traffic> {
     /// Merges the counters of another worker.
-    pub(crate) fn add(&mut self, other: Self) {
+    pub fn add(&mut self, other: Self) {
         for (subject, more) in other.0 {
             match self.0.entry(subject) {
                 Entry::Occupied(sum) => sum.into_mut().1.add(&more.1),
@@ -104,7 +104,7 @@ impl RetainedMetrics<Traffic> {
     }
 
     /// Adds the unexpired counters to `traffic`.
-    pub(crate) fn merge_into(mut self, traffic: &mut Traffic, now: Instant) {
+    pub fn merge_into(mut self, traffic: &mut Traffic, now: Instant) {
         self.evict_expired_and_excess(METRICS_RETENTION, now);
         self.0.values().for_each(|(_, more)| traffic.add(more));
     }

@@ -5,15 +5,15 @@ use std::cell::Cell;
 use tokio::sync::Semaphore;
 
 #[derive(Debug)]
-pub(crate) struct TlsHandshakeLimiter {
+pub struct TlsHandshakeLimiter {
     /// Lets one handshake at a time do its cryptographic work.
-    pub(crate) turns: Semaphore,
+    pub turns: Semaphore,
     count: Cell<usize>,
 }
 
 /// Counts a handshake as in progress until it is dropped.
 #[derive(Debug)]
-pub(crate) struct HandshakeGuard<'a>(&'a Cell<usize>);
+pub struct HandshakeGuard<'a>(&'a Cell<usize>);
 
 impl TlsHandshakeLimiter {
     pub(super) fn new() -> Self {
@@ -21,7 +21,7 @@ impl TlsHandshakeLimiter {
     }
 
     /// Registers a new handshake in progress.
-    pub(crate) fn track_handshake(&self) -> HandshakeGuard<'_> {
+    pub fn track_handshake(&self) -> HandshakeGuard<'_> {
         self.count.set(self.count.get() + 1);
         HandshakeGuard(&self.count)
     }
@@ -29,7 +29,7 @@ impl TlsHandshakeLimiter {
 
 impl HandshakeGuard<'_> {
     /// Returns the number of handshakes in progress, including this one.
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.0.get()
     }
 }

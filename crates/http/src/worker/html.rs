@@ -8,14 +8,14 @@ const ERROR_PAGE_CSS: &str = "body{font:16px/1.5 system-ui,sans-serif;max-width:
     @media(prefers-color-scheme:dark){body{color:#edeef0;background:#111113}small,code{color:#b0b4ba}}";
 
 /// Returns whether the Accept header lists HTML before JSON, as a navigating browser does.
-pub(crate) fn prefers_html(headers: &HeaderMap) -> bool {
+pub fn prefers_html(headers: &HeaderMap) -> bool {
     let Some(accept) = headers.get(header::ACCEPT) else { return false };
     let offset_of = |word: &[u8]| memchr::memmem::find(accept.as_bytes(), word);
     offset_of(b"text/html").is_some_and(|html| offset_of(b"json").is_none_or(|json| html < json))
 }
 
 /// Renders an error page. The first letter of `detail` is capitalized.
-pub(crate) fn render_error_page(status: StatusCode, detail: &str, request_id: &str) -> String {
+pub fn render_error_page(status: StatusCode, detail: &str, request_id: &str) -> String {
     let (code, title) = (status.as_str(), status.canonical_reason().unwrap_or("Error"));
     let mut letters = detail.chars();
     let first = letters.next().map(|first| first.to_ascii_uppercase()).into_iter().collect::<String>();
@@ -28,7 +28,7 @@ pub(crate) fn render_error_page(status: StatusCode, detail: &str, request_id: &s
 }
 
 /// Escapes the HTML special characters in `text`.
-pub(crate) fn escape(text: &str) -> String {
+pub fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for letter in text.chars() {
         match letter {

@@ -7,22 +7,22 @@ use std::{
     sync::Arc,
 };
 
-use crate::proxy::worker::metrics::Counter;
+use crate::worker::metrics::Counter;
 
 /// One worker's state for a listener, shared by the listener's connections.
 #[derive(Debug)]
-pub(crate) struct ListenerState {
+pub struct ListenerState {
     /// Identifies the listener in routing tables.
-    pub(crate) id: u64,
+    pub id: u64,
     /// The listener's name in the active configuration, used as a metric label.
-    pub(crate) name: RefCell<Arc<str>>,
+    pub name: RefCell<Arc<str>>,
     /// The bytes received from clients on relayed connections.
-    pub(crate) bytes_in: Counter,
+    pub bytes_in: Counter,
     /// The bytes sent to clients on relayed connections.
-    pub(crate) bytes_out: Counter,
-    pub(crate) serves_http3: Cell<bool>,
+    pub bytes_out: Counter,
+    pub serves_http3: Cell<bool>,
     /// Whether the listener has left the routing table, so that its connections cannot be served again.
-    pub(crate) is_closed: Cell<bool>,
+    pub is_closed: Cell<bool>,
     accepted: Cell<u64>,
     open: Cell<u64>,
     streams: Cell<u64>,
@@ -33,10 +33,10 @@ pub(crate) struct ListenerState {
 
 /// Counts an HTTP/2 stream as open until it is dropped.
 #[derive(Debug)]
-pub(crate) struct OpenStream(Rc<ListenerState>);
+pub struct OpenStream(Rc<ListenerState>);
 
 impl OpenStream {
-    pub(crate) fn new(listener: &Rc<ListenerState>) -> Self {
+    pub fn new(listener: &Rc<ListenerState>) -> Self {
         listener.streams.set(listener.streams.get() + 1);
         Self(Rc::clone(listener))
     }
@@ -49,7 +49,7 @@ impl Drop for OpenStream {
 }
 
 impl ListenerState {
-    pub(crate) fn new(id: u64, name: Arc<str>) -> Rc<Self> {
+    pub fn new(id: u64, name: Arc<str>) -> Rc<Self> {
         Rc::new(Self {
             id,
             name: RefCell::new(name),
@@ -66,43 +66,43 @@ impl ListenerState {
     }
 
     /// Returns the numbers of accepted and currently open connections.
-    pub(crate) fn connection_counts(&self) -> (u64, u64) {
+    pub fn connection_counts(&self) -> (u64, u64) {
         (self.accepted.get(), self.open.get())
     }
 
     /// Returns the number of open HTTP/2 streams.
-    pub(crate) fn open_stream_count(&self) -> u64 {
+    pub fn open_stream_count(&self) -> u64 {
         self.streams.get()
     }
 
     /// Records that an HTTP/2 connection reached its stream limit.
-    pub(crate) fn count_stream_limit_hit(&self) {
+    pub fn count_stream_limit_hit(&self) {
         self.filled.add(1);
     }
 
     /// Returns how often an HTTP/2 connection reached its stream limit.
-    pub(crate) fn stream_limit_hits(&self) -> u64 {
+    pub fn stream_limit_hits(&self) -> u64 {
         self.filled.get()
     }
 
     /// Counts a newly accepted connection.
-    pub(crate) fn record_connection_opened(&self) {
+    pub fn record_connection_opened(&self) {
         self.accepted.set(self.accepted.get() + 1);
         self.open.set(self.open.get() + 1);
     }
 
     /// Counts a TLS handshake by negotiated version and result.
-    pub(crate) fn count_handshake(&self, version: &'static str, result: &'static str) {
+    pub fn count_handshake(&self, version: &'static str, result: &'static str) {
         *self.handshakes.borrow_mut().entry((version, result)).or_default() += 1;
     }
 
     /// TLS handshakes so far, by version and result.
-    pub(crate) fn tls_handshake_counts(&self) -> BTreeMap<(&'static str, &'static str), u64> {
+    pub fn tls_handshake_counts(&self) -> BTreeMap<(&'static str, &'static str), u64> {
         self.handshakes.borrow().clone()
     }
 
     /// Counts a connection that ended.
-    pub(crate) fn record_connection_closed(&self) {
+    pub fn record_connection_closed(&self) {
         self.open.set(self.open.get() - 1);
     }
 }

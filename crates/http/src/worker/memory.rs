@@ -29,16 +29,16 @@ static USED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// Counts bytes against the connection memory limit until it is dropped.
 #[derive(Debug, Default)]
-pub(crate) struct UsedMemory(usize);
+pub struct UsedMemory(usize);
 
 impl UsedMemory {
-    pub(crate) fn new(bytes: usize) -> Self {
+    pub fn new(bytes: usize) -> Self {
         USED_BYTES.fetch_add(bytes, Ordering::Relaxed);
         Self(bytes)
     }
 
     /// Changes the number of counted bytes.
-    pub(crate) fn resize(&mut self, bytes: usize) {
+    pub fn resize(&mut self, bytes: usize) {
         if bytes != self.0 {
             // Add the size difference to the global total. Wrapping arithmetic makes this a subtraction when
             // the size shrinks.
@@ -47,7 +47,7 @@ impl UsedMemory {
         }
     }
 
-    pub(crate) fn accounted_bytes(&self) -> usize {
+    pub fn accounted_bytes(&self) -> usize {
         self.0
     }
 }
@@ -60,14 +60,14 @@ impl Drop for UsedMemory {
 
 /// Returns how many bytes of a buffer count against the memory limit. Small buffers count as 0, so that small
 /// requests do not contend for the global atomic counter.
-pub(crate) fn accounted_bytes(bytes: usize) -> usize {
+pub fn accounted_bytes(bytes: usize) -> usize {
     if bytes < TRACKED_BUFFER_BYTES_MIN { 0 } else { bytes }
 }
 
 // === Memory pressure ===
 
 /// Returns whether half of the connection memory is used, so that optional buffers should be avoided.
-pub(crate) fn is_half_of_limit_used() -> bool {
+pub fn is_half_of_limit_used() -> bool {
     USED_BYTES.load(Ordering::Relaxed) > connection_memory_max() / 2
 }
 
@@ -77,29 +77,29 @@ pub(crate) fn spare_bytes() -> usize {
 }
 
 /// Returns whether memory is so scarce that a new client must evict an idle connection.
-pub(crate) fn is_scarce() -> bool {
+pub fn is_scarce() -> bool {
     USED_BYTES.load(Ordering::Relaxed) > connection_memory_max() / 4 * 3
 }
 
 /// Returns whether new requests must be refused for lack of memory.
-pub(crate) fn is_over_limit() -> bool {
+pub fn is_over_limit() -> bool {
     USED_BYTES.load(Ordering::Relaxed) > connection_memory_max()
 }
 
 /// Returns whether memory use is so far over the limit that requests in progress must stop buffering. This is
 /// rare, because new requests are refused earlier.
-pub(crate) fn is_exhausted() -> bool {
+pub fn is_exhausted() -> bool {
     USED_BYTES.load(Ordering::Relaxed) > connection_memory_max() / 16 * 17
 }
 
 /// Returns the maximum size of one body read. It shrinks under memory pressure, because a slow receiver keeps
 /// the chunk allocated.
-pub(crate) fn read_bytes_max() -> usize {
+pub fn read_bytes_max() -> usize {
     read_size_for_usage(connection_memory_max(), USED_BYTES.load(Ordering::Relaxed))
 }
 
 /// Returns the maximum size of one output buffer for a slow peer.
-pub(crate) fn output_buffer_bytes_max() -> u32 {
+pub fn output_buffer_bytes_max() -> u32 {
     u32::try_from(read_size_for_usage(connection_memory_max(), 0)).unwrap_or(u32::MAX)
 }
 
@@ -112,7 +112,7 @@ fn connection_memory_max() -> usize {
 }
 
 /// Logs one warning each time memory becomes scarce.
-pub(crate) fn warn_if_scarce() {
+pub fn warn_if_scarce() {
     static HAS_WARNED: AtomicBool = AtomicBool::new(false);
     if !is_scarce() {
         HAS_WARNED.store(false, Ordering::Relaxed);

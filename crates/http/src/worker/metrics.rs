@@ -11,6 +11,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_telemetry::{
+    histogram::{Histogram, StreamDurations},
+    metrics::OTHER,
+    outcomes::{Outcomes, RouteOutcomes},
+    traffic::{Bytes, RequestLabels, RequestTotals, Traffic},
+};
 use http::Method;
 
 use super::{
@@ -18,25 +24,19 @@ use super::{
     gone::{MetricsOwner, RetainedMetrics},
     refused::TopRateLimitedKeys,
 };
-use crate::telemetry::{
-    histogram::{Histogram, StreamDurations},
-    metrics::OTHER,
-    outcomes::{Outcomes, RouteOutcomes},
-    traffic::{Bytes, RequestLabels, RequestTotals, Traffic},
-};
 
 /// The metric labels of rate limit decisions. `tolerated` counts requests that exceeded a dry-run limit.
 const RATE_LIMIT_DECISION_LABELS: [&str; 3] = ["allowed", "refused", "tolerated"];
 
 /// A single-threaded monotonic counter.
 #[derive(Debug, Default)]
-pub(crate) struct Counter(Cell<u64>);
+pub struct Counter(Cell<u64>);
 
 /// The metrics of a worker as a whole.
 #[derive(Debug, Default)]
-pub(crate) struct WorkerMetrics {
-    pub(crate) bytes: BodyByteCounters,
-    pub(crate) refused: TopRateLimitedKeys,
+pub struct WorkerMetrics {
+    pub bytes: BodyByteCounters,
+    pub refused: TopRateLimitedKeys,
     rejections: RefCell<BTreeMap<&'static str, u64>>,
     budgets: RefCell<BTreeMap<Arc<str>, BudgetMetrics>>,
     gone: RefCell<RetainedMetrics<RetainedCounters>>,
@@ -57,31 +57,31 @@ struct BudgetMetrics([Counter; RATE_LIMIT_DECISION_LABELS.len()]);
 
 /// A service's retry and mirror counts.
 #[derive(Debug, Default)]
-pub(crate) struct ServiceMetrics {
+pub struct ServiceMetrics {
     retries: RefCell<BTreeMap<&'static str, u64>>,
     mirrors: RefCell<BTreeMap<&'static str, u64>>,
 }
 
 /// The body bytes transferred between clients and endpoints.
 #[derive(Debug, Default)]
-pub(crate) struct BodyByteCounters {
-    pub(crate) request: Counter,
-    pub(crate) response: Counter,
+pub struct BodyByteCounters {
+    pub request: Counter,
+    pub response: Counter,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct EndpointMetrics {
+pub struct EndpointMetrics {
     /// Response counts by status code.
     responses: RefCell<Vec<(u16, u64)>>,
     durations: RefCell<Histogram>,
-    pub(crate) bytes: BodyByteCounters,
+    pub bytes: BodyByteCounters,
 }
 
 #[derive(Debug)]
-pub(crate) struct RouteMetrics {
+pub struct RouteMetrics {
     route: Arc<str>,
     service: Arc<str>,
-    pub(crate) bytes: BodyByteCounters,
+    pub bytes: BodyByteCounters,
     /// Response counts by method and status. A route has few combinations, so a list is cheaper than a map.
     responses: RefCell<Vec<(&'static str, u16, u64)>>,
     /// Request counts by cache result.
@@ -89,7 +89,7 @@ pub(crate) struct RouteMetrics {
     /// Call counts by `grpc-status`.
     grpc: RefCell<Vec<(u8, u64)>>,
     /// The responses that the service did not complete although their status reports no server error.
-    pub(crate) truncated: Counter,
+    pub truncated: Counter,
     durations: RefCell<Histogram>,
     /// The durations of WebSockets and other streams, allocated lazily because few routes have any.
     streams: RefCell<Option<Box<StreamDurations>>>,
@@ -98,23 +98,23 @@ pub(crate) struct RouteMetrics {
 }
 
 impl Counter {
-    pub(crate) fn add(&self, more: u64) {
+    pub fn add(&self, more: u64) {
         self.0.set(self.0.get() + more);
     }
 
-    pub(crate) fn get(&self) -> u64 {
+    pub fn get(&self) -> u64 {
         self.0.get()
     }
 }
 
 impl WorkerMetrics {
     /// Counts a request that the gateway refused or that failed.
-    pub(crate) fn count_rejection(&self, reason: &'static str) {
+    pub fn count_rejection(&self, reason: &'static str) {
         *self.rejections.borrow_mut().entry(reason).or_default() += 1;
     }
 
     /// Counts a rate limit decision. `enforced` is false for a dry-run limit.
-    pub(crate) fn count_rate_limit_decision(&self, budget: &Arc<str>, allowed: bool, enforced: bool) {
+    pub fn count_rate_limit_decision(&self, budget: &Arc<str>, allowed: bool, enforced: bool) {
         let count =
             |metrics: &BudgetMetrics| metrics.0[if allowed { 0 } else { 1 + usize::from(!enforced) }].add(1);
         let mut budgets = self.budgets.borrow_mut();
@@ -129,7 +129,7 @@ impl WorkerMetrics {
 
     /// Sets the names of the configured rate limits. The counters of all other limits are retained for a
     /// while, with `since` as their removal time.
-    pub(crate) fn update_configured_budgets(&self, names: &BTreeSet<Arc<str>>, since: Instant) {
+    pub fn update_configured_budgets(&self, names: &BTreeSet<Arc<str>>, since: Instant) {
         let (mut budgets, mut gone) = (self.budgets.borrow_mut(), self.gone.borrow_mut());
         for (name, metrics) in std::mem::take(&mut *budgets) {
             gone.insert(MetricsOwner::Budget(name), since, RetainedCounters::Budget(metrics));
@@ -144,7 +144,7 @@ impl WorkerMetrics {
     }
 
     /// Retains the counters of a route that was removed at `since`.
-    pub(crate) fn retain_removed_route(&self, metrics: &Rc<RouteMetrics>, since: Instant) {
+    pub fn retain_removed_route(&self, metrics: &Rc<RouteMetrics>, since: Instant) {
         // Retain the counters only if the route had traffic, or a request in flight still references them.
         if metrics.durations.borrow().count() > 0 || Rc::strong_count(metrics) > 1 {
             let subject = MetricsOwner::Route(Arc::clone(&metrics.route), Arc::clone(&metrics.service));
@@ -154,37 +154,28 @@ impl WorkerMetrics {
 
     /// Returns the counters for an added route, resuming those of a recently removed route with the same
     /// names.
-    pub(crate) fn take_retained_route_metrics(
-        &self,
-        route: &Arc<str>,
-        service: &Arc<str>,
-    ) -> Rc<RouteMetrics> {
+    pub fn take_retained_route_metrics(&self, route: &Arc<str>, service: &Arc<str>) -> Rc<RouteMetrics> {
         match self.gone.borrow_mut().take(&MetricsOwner::Route(Arc::clone(route), Arc::clone(service))) {
             Some(RetainedCounters::Route(metrics)) => metrics,
             _ => Rc::new(RouteMetrics::new(route, service)),
         }
     }
 
-    pub(crate) fn retain_removed_service(
-        &self,
-        service: &Arc<str>,
-        metrics: &Rc<ServiceMetrics>,
-        since: Instant,
-    ) {
+    pub fn retain_removed_service(&self, service: &Arc<str>, metrics: &Rc<ServiceMetrics>, since: Instant) {
         if !metrics.retries.borrow().is_empty() || !metrics.mirrors.borrow().is_empty() {
             let subject = MetricsOwner::Service(Arc::clone(service));
             self.gone.borrow_mut().insert(subject, since, RetainedCounters::Service(Rc::clone(metrics)));
         }
     }
 
-    pub(crate) fn take_retained_service_metrics(&self, service: &Arc<str>) -> Rc<ServiceMetrics> {
+    pub fn take_retained_service_metrics(&self, service: &Arc<str>) -> Rc<ServiceMetrics> {
         match self.gone.borrow_mut().take(&MetricsOwner::Service(Arc::clone(service))) {
             Some(RetainedCounters::Service(metrics)) => metrics,
             _ => Rc::default(),
         }
     }
 
-    pub(crate) fn retain_removed_endpoint(
+    pub fn retain_removed_endpoint(
         &self,
         service: &Arc<str>,
         address: &Arc<str>,
@@ -195,11 +186,11 @@ impl WorkerMetrics {
         self.gone.borrow_mut().insert(subject, since, RetainedCounters::Endpoint(Rc::clone(metrics)));
     }
 
-    pub(crate) fn has_retained_endpoints_of(&self, service: &Arc<str>) -> bool {
+    pub fn has_retained_endpoints_of(&self, service: &Arc<str>) -> bool {
         self.gone.borrow().has_endpoints_of(service)
     }
 
-    pub(crate) fn take_retained_endpoint_metrics(
+    pub fn take_retained_endpoint_metrics(
         &self,
         service: &Arc<str>,
         address: &Arc<str>,
@@ -212,19 +203,19 @@ impl WorkerMetrics {
 
     /// Drops the metrics of removed routes, services, endpoints and rate limits once they expire or are too
     /// numerous.
-    pub(crate) fn sweep(&self, now: Instant) {
+    pub fn sweep(&self, now: Instant) {
         self.gone.borrow_mut().sweep(now);
     }
 
     /// Copies the metrics for a scrape.
-    pub(crate) fn copy_to(&self, traffic: &mut Traffic) {
+    pub fn copy_to(&self, traffic: &mut Traffic) {
         traffic.bytes.add(self.bytes.get());
         traffic.rejections.clone_from(&self.rejections.borrow());
         self.budgets.borrow().iter().for_each(|(name, metrics)| metrics.copy_to(name, traffic));
     }
 
     /// Copies the metrics of recently removed routes, services, endpoints and rate limits for a scrape.
-    pub(crate) fn copy_retained(&self) -> RetainedMetrics<Traffic> {
+    pub fn copy_retained(&self) -> RetainedMetrics<Traffic> {
         self.gone.borrow().snapshot_with(|subject, counters, traffic| match (subject, counters) {
             (_, RetainedCounters::Route(metrics)) => metrics.copy_to(traffic),
             (MetricsOwner::Endpoint(service, address), RetainedCounters::Endpoint(metrics)) => {
@@ -252,17 +243,17 @@ impl BudgetMetrics {
 
 impl ServiceMetrics {
     /// Counts a retry by its reason.
-    pub(crate) fn count_retry(&self, reason: &'static str) {
+    pub fn count_retry(&self, reason: &'static str) {
         *self.retries.borrow_mut().entry(reason).or_default() += 1;
     }
 
     /// Counts the result of a mirrored request.
-    pub(crate) fn count_mirror_result(&self, result: &'static str) {
+    pub fn count_mirror_result(&self, result: &'static str) {
         *self.mirrors.borrow_mut().entry(result).or_default() += 1;
     }
 
     /// Copies the metrics for a scrape.
-    pub(crate) fn copy_to(&self, service: &Arc<str>, traffic: &mut Traffic) {
+    pub fn copy_to(&self, service: &Arc<str>, traffic: &mut Traffic) {
         for (own, copy) in [(&self.retries, &mut traffic.retries), (&self.mirrors, &mut traffic.mirrors)] {
             copy.extend(own.borrow().iter().map(|(label, count)| ((Arc::clone(service), *label), *count)));
         }
@@ -277,7 +268,7 @@ impl BodyByteCounters {
 
 impl EndpointMetrics {
     /// Counts a request by the status of its response.
-    pub(crate) fn count(&self, code: u16, duration: Duration) {
+    pub fn count(&self, code: u16, duration: Duration) {
         self.durations.borrow_mut().observe(duration);
         let mut responses = self.responses.borrow_mut();
         match responses.iter_mut().find(|(seen, _)| *seen == code) {
@@ -287,7 +278,7 @@ impl EndpointMetrics {
     }
 
     /// Copies the endpoint's metrics for a scrape.
-    pub(crate) fn request_totals(&self) -> RequestTotals {
+    pub fn request_totals(&self) -> RequestTotals {
         RequestTotals {
             codes: self.responses.borrow().iter().copied().collect(),
             durations: *self.durations.borrow(),
@@ -298,7 +289,7 @@ impl EndpointMetrics {
 }
 
 impl RouteMetrics {
-    pub(crate) fn new(route: &Arc<str>, service: &Arc<str>) -> Self {
+    pub fn new(route: &Arc<str>, service: &Arc<str>) -> Self {
         Self {
             route: Arc::clone(route),
             service: Arc::clone(service),
@@ -314,12 +305,12 @@ impl RouteMetrics {
     }
 
     /// Returns the route name and the service name.
-    pub(crate) fn route_and_service_names(&self) -> (&Arc<str>, &Arc<str>) {
+    pub fn route_and_service_names(&self) -> (&Arc<str>, &Arc<str>) {
         (&self.route, &self.service)
     }
 
     /// Counts a response.
-    pub(crate) fn count(&self, method: &'static str, code: u16, duration: Duration) {
+    pub fn count(&self, method: &'static str, code: u16, duration: Duration) {
         self.durations.borrow_mut().observe(duration);
         let mut responses = self.responses.borrow_mut();
         let same = |(known, seen, _): &&mut (&'static str, u16, u64)| *seen == code && *known == method;
@@ -330,11 +321,11 @@ impl RouteMetrics {
     }
 
     /// Counts a WebSocket or another stream that has ended.
-    pub(crate) fn count_stream(&self, duration: Duration) {
+    pub fn count_stream(&self, duration: Duration) {
         self.streams.borrow_mut().get_or_insert_default().observe(duration);
     }
 
-    pub(crate) fn add_to(&self, activity: &mut Activity) {
+    pub fn add_to(&self, activity: &mut Activity) {
         let responses = self.responses.borrow();
         if !responses.is_empty() {
             let from =
@@ -345,7 +336,7 @@ impl RouteMetrics {
         }
     }
 
-    pub(crate) fn count_cache_result(&self, result: &'static str) {
+    pub fn count_cache_result(&self, result: &'static str) {
         let mut cache = self.cache.borrow_mut();
         match cache.iter_mut().find(|(seen, _)| *seen == result) {
             Some((_, count)) => *count += 1,
@@ -355,7 +346,7 @@ impl RouteMetrics {
 
     /// Returns the outcomes since the previous call, or `None` if there were no requests. `is_failed_call`
     /// classifies a gRPC status.
-    pub(crate) fn take_outcomes(&self, is_failed_call: fn(u8) -> bool) -> Option<RouteOutcomes> {
+    pub fn take_outcomes(&self, is_failed_call: fn(u8) -> bool) -> Option<RouteOutcomes> {
         let (responses, grpc) = (self.responses.borrow(), self.grpc.borrow());
         if responses.is_empty() {
             return None;
@@ -374,7 +365,7 @@ impl RouteMetrics {
     }
 
     /// Counts a gRPC call by its status.
-    pub(crate) fn count_grpc(&self, status: u8) {
+    pub fn count_grpc(&self, status: u8) {
         let mut grpc = self.grpc.borrow_mut();
         match grpc.iter_mut().find(|(seen, _)| *seen == status) {
             Some((_, count)) => *count += 1,
@@ -383,7 +374,7 @@ impl RouteMetrics {
     }
 
     /// Copies the metrics for a scrape.
-    pub(crate) fn copy_to(&self, traffic: &mut Traffic) {
+    pub fn copy_to(&self, traffic: &mut Traffic) {
         let names = || (Arc::clone(&self.route), Arc::clone(&self.service));
         for (result, count) in self.cache.borrow().iter() {
             let (route, service) = names();
@@ -407,7 +398,7 @@ impl RouteMetrics {
 }
 
 /// Returns the metric label of a method. Non-standard methods share one label, to bound the cardinality.
-pub(crate) fn method_label(method: &Method) -> &'static str {
+pub fn method_label(method: &Method) -> &'static str {
     match *method {
         Method::GET => "GET",
         Method::POST => "POST",

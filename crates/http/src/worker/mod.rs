@@ -3,70 +3,69 @@
 //! Each [`Worker`] has its own timers, counters, buffers and random numbers, so that a request stays on one
 //! thread and takes no lock. This module does not depend on routing or request handling.
 
-pub(super) mod activity;
-pub(super) mod buffers;
+pub mod activity;
+pub mod buffers;
 pub(super) mod copying;
-pub(super) mod deadline;
-pub(super) mod descriptors;
-pub(super) mod disk;
-pub(super) mod error;
+pub mod deadline;
+pub mod descriptors;
+pub mod disk;
+pub mod error;
 pub(super) mod failures;
-pub(super) mod gone;
+pub mod gone;
 pub(super) mod handshakes;
-pub(super) mod html;
-pub(super) mod listener_state;
-pub(super) mod memory;
-pub(super) mod metrics;
+pub mod html;
+pub mod listener_state;
+pub mod memory;
+pub mod metrics;
 pub(super) mod refused;
-pub(super) mod reuse;
-pub(super) mod samples;
+pub mod reuse;
+pub mod samples;
 
 use std::{cell::Cell, rc::Rc};
 
-use crate::{
-    proxy::worker::{
-        buffers::Buffers,
-        copying::RelayBuffers,
-        deadline::WorkerTimers,
-        failures::RecentFailures,
-        handshakes::TlsHandshakeLimiter,
-        metrics::{RouteMetrics, WorkerMetrics},
-        samples::RequestSampler,
-    },
-    telemetry::{access_log, traces},
+use gogate_telemetry::{access_log, traces};
+
+use crate::worker::{
+    buffers::Buffers,
+    copying::RelayBuffers,
+    deadline::WorkerTimers,
+    failures::RecentFailures,
+    handshakes::TlsHandshakeLimiter,
+    metrics::{RouteMetrics, WorkerMetrics},
+    samples::RequestSampler,
 };
 
 /// The thread-local resources of one data plane thread.
 #[derive(Debug)]
-pub(crate) struct Worker {
+pub struct Worker {
     /// The index of this worker.
-    pub(crate) number: usize,
-    pub(crate) deadlines: WorkerTimers,
-    pub(crate) metrics: WorkerMetrics,
-    pub(crate) failures: RecentFailures,
-    pub(crate) sampler: RequestSampler,
+    pub number: usize,
+    pub deadlines: WorkerTimers,
+    pub metrics: WorkerMetrics,
+    pub failures: RecentFailures,
+    pub sampler: RequestSampler,
     /// This worker's access log buffer, or `None` if the access log is disabled.
-    pub(crate) access_log: Option<access_log::Lines>,
+    pub access_log: Option<access_log::Lines>,
     /// This worker's buffer of trace spans, or `None` if tracing is disabled.
-    pub(crate) spans: Option<traces::Spans>,
+    pub spans: Option<traces::Spans>,
     pub(crate) copying: RelayBuffers,
     /// The metrics of requests that matched no route.
-    pub(crate) unrouted: Rc<RouteMetrics>,
+    pub unrouted: Rc<RouteMetrics>,
     /// The number of mirrored requests in flight.
-    pub(crate) mirrors: Cell<usize>,
+    pub mirrors: Cell<usize>,
     /// Whether an idle connection has been chosen for eviction but has not closed yet.
-    pub(crate) is_evicting: Cell<bool>,
+    pub is_evicting: Cell<bool>,
     /// Whether file descriptors were scarce since the last sweep of the connection pools.
-    pub(crate) is_short: Cell<bool>,
-    pub(crate) buffers: Rc<Buffers>,
-    pub(crate) handshakes: TlsHandshakeLimiter,
+    pub is_short: Cell<bool>,
+    pub buffers: Rc<Buffers>,
+    pub handshakes: TlsHandshakeLimiter,
     draining: Cell<bool>,
     cut: Cell<bool>,
     random: Cell<u64>,
 }
 
 impl Worker {
-    pub(crate) fn new(
+    pub fn new(
         number: usize,
         access_log: Option<&access_log::Handle>,
         traces: Option<&traces::Handle>,
@@ -95,28 +94,28 @@ impl Worker {
 
     /// Returns whether the worker is shutting down gracefully, so that each connection closes after its
     /// current response.
-    pub(crate) fn is_draining(&self) -> bool {
+    pub fn is_draining(&self) -> bool {
         self.draining.get()
     }
 
     /// Starts draining, so that each connection closes after its current response.
-    pub(crate) fn drain(&self) {
+    pub fn drain(&self) {
         self.draining.set(true);
         self.deadlines.wake_all();
     }
 
     /// Returns whether the drain deadline has passed, so that remaining requests are aborted.
-    pub(crate) fn is_past_drain_deadline(&self) -> bool {
+    pub fn is_past_drain_deadline(&self) -> bool {
         self.cut.get()
     }
 
     /// Records that the graceful shutdown has timed out, so that the remaining requests count as aborted.
-    pub(crate) fn mark_drain_deadline_passed(&self) {
+    pub fn mark_drain_deadline_passed(&self) {
         self.cut.set(true);
     }
 
     /// Returns a pseudo-random number (SplitMix64). It is suitable for ids, but not for secrets.
-    pub(crate) fn random(&self) -> u64 {
+    pub fn random(&self) -> u64 {
         let state = self.random.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
         self.random.set(state);
         let mixed = (state ^ state >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -19,7 +19,7 @@ const REFUSAL_COUNT_WINDOW: Duration = Duration::from_secs(60);
 pub type Refusals = BTreeMap<Arc<str>, BTreeMap<Arc<str>, u64>>;
 
 #[derive(Debug, Default)]
-pub(crate) struct TopRateLimitedKeys {
+pub struct TopRateLimitedKeys {
     windows: RefCell<RefusalWindows>,
     hasher: RandomState,
 }
@@ -42,13 +42,7 @@ struct RateLimitedKey {
 impl TopRateLimitedKeys {
     /// Counts a request that rate limit `budget` refused for `key`. `name` formats the key for display, and
     /// is called only for a key that is not tracked yet.
-    pub(crate) fn count(
-        &self,
-        budget: &Arc<str>,
-        key: impl Hash,
-        name: impl FnOnce() -> String,
-        now: Instant,
-    ) {
+    pub fn count(&self, budget: &Arc<str>, key: impl Hash, name: impl FnOnce() -> String, now: Instant) {
         let hash = self.hasher.hash_one(key);
         let mut windows = self.windows.borrow_mut();
         windows.rotate_if_expired(now);
@@ -65,7 +59,7 @@ impl TopRateLimitedKeys {
         }
     }
 
-    pub(crate) fn add_to(&self, refusals: &mut Refusals, now: Instant) {
+    pub fn add_to(&self, refusals: &mut Refusals, now: Instant) {
         let mut windows = self.windows.borrow_mut();
         windows.rotate_if_expired(now);
         for (budget, keys) in windows.current.iter().chain(&windows.previous) {

@@ -12,7 +12,7 @@ use bytes::BytesMut;
 use tokio::net::TcpStream;
 
 /// A socket, protocol layer or pipe that can be checked for leftover bytes before another client uses it.
-pub(crate) trait Reusable {
+pub trait Reusable {
     /// Returns true if neither this value nor the connection that it wraps has buffered bytes, EOF or an
     /// error in either direction.
     ///
@@ -32,9 +32,9 @@ impl Reusable for TcpStream {
 
 /// A buffer that all connections of a worker use in turn.
 #[derive(Debug, Default)]
-pub(crate) struct SharedBuffer<B = Vec<u8>>(RefCell<B>);
+pub struct SharedBuffer<B = Vec<u8>>(RefCell<B>);
 
-pub(crate) trait ClearableBuffer {
+pub trait ClearableBuffer {
     fn clear(&mut self);
 }
 
@@ -53,7 +53,7 @@ impl ClearableBuffer for BytesMut {
 impl<B: ClearableBuffer> SharedBuffer<B> {
     /// Borrows the buffer, which is empty. It is cleared here and not after each use, because a use that fails or panics
     /// leaves another connection's bytes behind.
-    pub(crate) fn borrow_empty(&self) -> RefMut<'_, B> {
+    pub fn borrow_empty(&self) -> RefMut<'_, B> {
         let mut buffer = self.0.borrow_mut();
         buffer.clear();
         buffer

@@ -19,19 +19,19 @@ const PERIOD: Duration = Duration::from_secs(300);
 
 /// The properties of a request that decide its route. It holds no header or query values.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct RequestSample {
-    pub(crate) listener: Box<str>,
-    pub(crate) method: Box<str>,
-    pub(crate) host: Box<str>,
-    pub(crate) path: Box<str>,
+pub struct RequestSample {
+    pub listener: Box<str>,
+    pub method: Box<str>,
+    pub host: Box<str>,
+    pub path: Box<str>,
     /// The ids of the document's header and query conditions that the request met.
-    pub(crate) conditions: Box<[u64]>,
+    pub conditions: Box<[u64]>,
     /// The number of requests that this sample represents.
-    pub(crate) weight: u64,
+    pub weight: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct RequestSampler {
+pub struct RequestSampler {
     /// The number of requests to skip before the next sample.
     skip: Cell<u64>,
     /// The mean distance between samples.
@@ -43,7 +43,7 @@ pub(crate) struct RequestSampler {
 
 impl RequestSample {
     /// Drops a random half of `samples`, and doubles the weight of the rest.
-    pub(crate) fn halve(samples: &mut Vec<Self>) {
+    pub fn halve(samples: &mut Vec<Self>) {
         samples.shuffle(&mut rand::rng());
         samples.truncate(samples.len() / 2);
         samples.iter_mut().for_each(|sample| sample.weight *= 2);
@@ -63,13 +63,13 @@ impl RequestSampler {
 
     /// Counts a request, and returns whether the caller must [add](Self::add) it.
     #[inline]
-    pub(crate) fn is_due(&self) -> bool {
+    pub fn is_due(&self) -> bool {
         let skip = self.skip.get();
         self.skip.set(skip.saturating_sub(1));
         skip == 0
     }
 
-    pub(crate) fn add(&self, sample: RequestSample, random: u64) {
+    pub fn add(&self, sample: RequestSample, random: u64) {
         let mut current = self.current.borrow_mut();
         current.push(RequestSample { weight: self.stride.get(), ..sample });
         if current.len() >= SAMPLES_MAX {
@@ -81,7 +81,7 @@ impl RequestSampler {
     }
 
     /// Begins a new period if the current period is over.
-    pub(crate) fn expire(&self, now: Instant) {
+    pub fn expire(&self, now: Instant) {
         if now.saturating_duration_since(self.period_start.get()) >= PERIOD {
             self.previous.replace(self.current.take());
             self.period_start.set(now);
@@ -90,7 +90,7 @@ impl RequestSampler {
         }
     }
 
-    pub(crate) fn samples(&self) -> Vec<RequestSample> {
+    pub fn samples(&self) -> Vec<RequestSample> {
         self.previous.borrow().iter().chain(&*self.current.borrow()).cloned().collect()
     }
 }

@@ -3,10 +3,10 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use gogate_http::head::range::parse_range;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 
 use super::directives::{list_items, parse_date};
-use crate::proxy::head::range::parse_range;
 
 /// Converts a complete response to 304 or 206 if the request calls for that.
 pub(crate) fn adapt_to_request(response: &mut Response<Bytes>, request: &HeaderMap, is_head: bool) {

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
+use gogate_http::head::headers::X_FORWARDED_CLIENT_CERT;
 use http::{HeaderName, header};
-
-use crate::proxy::head::headers::X_FORWARDED_CLIENT_CERT;
 
 /// Text that suggests a credential anywhere in a header's name. Names arrive in lower case, so the words of a
 /// name such as `X-AccessToken` cannot be separated.

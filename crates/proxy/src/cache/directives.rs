@@ -2,9 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
+use gogate_http::head::cache_control::overrides_cache_control;
 use http::{HeaderMap, HeaderName, header};
-
-use crate::proxy::head::cache_control::overrides_cache_control;
 
 /// Larger numbers of seconds are reduced to this value (RFC 9111, section 1.2.2).
 const SECONDS_MAX: u64 = 1 << 31;

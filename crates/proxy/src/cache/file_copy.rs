@@ -6,11 +6,12 @@ use std::sync::{
     atomic::{AtomicU32, Ordering},
 };
 
-use super::memory::CacheMemory;
-use crate::proxy::{
+use gogate_http::{
     net::file_body::{FileBody, OpenFile},
     worker::descriptors::Descriptors,
 };
+
+use super::memory::CacheMemory;
 
 /// A smaller body does not justify a file descriptor, and copying a larger body would stall the worker.
 const BODY_BYTES_MIN: usize = 256 << 10;

@@ -3,13 +3,14 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use gogate_config::document::Cache;
+use gogate_http::head::headers::is_event_stream;
 use http::{HeaderMap, StatusCode, header};
 
 use super::{
     directives::{CacheControl, list_items, parse_date, parse_seconds},
     request::Credentials,
 };
-use crate::{config::document::Cache, proxy::head::headers::is_event_stream};
 
 /// Without an explicit lifetime or `ttl`, a response is fresh for a tenth of the time since it was modified.
 const HEURISTIC_LIFETIME_DIVISOR: u32 = 10;

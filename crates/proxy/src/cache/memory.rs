@@ -9,9 +9,8 @@ use std::sync::{
 };
 
 use bytes::Bytes;
+use gogate_http::worker::memory::{UsedMemory, is_scarce, memory_max};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::proxy::worker::memory::{UsedMemory, is_scarce, memory_max};
 
 const DEFAULT_BYTES_MAX: usize = 256 << 20;
 /// The default and the maximum share of the node's memory limit, as divisors.

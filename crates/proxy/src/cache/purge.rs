@@ -18,7 +18,7 @@ const ENCODED_CHARACTERS: &AsciiSet = &CONTROLS.add(b' ');
 /// Selects cached responses. Purges are replicated as JSON, so the names of the variants must not change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Purge {
+pub enum Purge {
     Url(String),
     Prefix(String),
     Tag(String),
@@ -26,18 +26,18 @@ pub(crate) enum Purge {
 }
 
 impl Purge {
-    pub(crate) fn url(text: &str) -> Result<Self, String> {
+    pub fn url(text: &str) -> Result<Self, String> {
         parse_url(text).map(Self::Url)
     }
 
-    pub(crate) fn prefix(text: &str) -> Result<Self, String> {
+    pub fn prefix(text: &str) -> Result<Self, String> {
         if text.ends_with('*') {
             return Err("a prefix has no wildcards: remove the `*`".to_owned());
         }
         parse_url(text).map(Self::Prefix)
     }
 
-    pub(crate) fn tag(text: &str) -> Result<Self, String> {
+    pub fn tag(text: &str) -> Result<Self, String> {
         if !(1..=TAG_BYTES_MAX).contains(&text.len()) || text.bytes().any(is_tag_separator) {
             return Err(format!("expected one tag of 1 to {TAG_BYTES_MAX} bytes, without spaces or commas"));
         }

@@ -6,6 +6,8 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_config::document::Cache;
+use gogate_http::net::file_body::FileBody;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 
 use super::{
@@ -17,7 +19,6 @@ use super::{
     request::{CacheKey, Partition},
     variant::{Variant, VariantSelector},
 };
-use crate::{config::document::Cache, proxy::net::file_body::FileBody};
 
 /// Estimates of the memory that the index and the allocator need for each response and for each header.
 const RESPONSE_OVERHEAD_BYTES: usize = 1024;

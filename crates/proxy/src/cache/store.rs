@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_telemetry::metrics::{CACHE_BYTES, CACHE_LIMIT_BYTES, gauge};
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 use prometheus::proto::MetricFamily;
@@ -28,7 +29,6 @@ use super::{
     status::CacheStatus,
     variant::VariantSelector,
 };
-use crate::telemetry::metrics::{CACHE_BYTES, CACHE_LIMIT_BYTES, gauge};
 
 /// Maximum number of responses for one URL. A further response replaces the oldest.
 const VARIANTS_MAX: usize = 64;

@@ -3,14 +3,14 @@
 use std::future::poll_fn;
 
 use bytes::BufMut;
-use tokio::net::TcpStream;
-
-use crate::proxy::{
-    downstream::postgres,
+use gogate_http::{
     framing::client_hello::{self, ClientHelloResult},
     net::socket,
     worker::error::ProxyError,
 };
+use tokio::net::TcpStream;
+
+use crate::downstream::postgres;
 
 /// Initial buffer size for reading a ClientHello.
 const CLIENT_HELLO_BUFFER_BYTES: usize = 2 << 10;

@@ -14,37 +14,37 @@ use std::{
     time::Duration,
 };
 
+use gogate_config::document::Limits;
+use gogate_http::{
+    framing::{field_lines::FieldLines, proxy_protocol::Addresses, request::RequestHead},
+    head::headers::{self, ClientTls},
+    net::{
+        io::Io,
+        sending::{Framing, MessageWriter, write_field},
+        socket::DisconnectWatch,
+    },
+    worker::{
+        buffers::DateHeaderCache, deadline::WaitTimer, error::ProxyError, listener_state::ListenerState,
+    },
+};
+use gogate_telemetry::metrics::OTHER;
 use http::{Method, StatusCode, Version, header, response};
 use http_body::Body;
 use hyper::ext::ReasonPhrase;
 
 use crate::{
-    config::document::Limits,
-    proxy::{
-        downstream::{
-            http2, large::box_pin_in_place, linger::Linger, permit::Permit, sendfile::send_file_response,
-        },
-        exchange::{
-            client::Client,
-            early_rejection,
-            reader::{ClientBody, Reader},
-            respond,
-            server::Server,
-            upgrade::{self, Tunnel},
-            write_batching::yield_to_ready_tasks,
-        },
-        framing::{field_lines::FieldLines, proxy_protocol::Addresses, request::RequestHead},
-        head::headers::{self, ClientTls},
-        net::{
-            io::Io,
-            sending::{Framing, MessageWriter, write_field},
-            socket::DisconnectWatch,
-        },
-        worker::{
-            buffers::DateHeaderCache, deadline::WaitTimer, error::ProxyError, listener_state::ListenerState,
-        },
+    downstream::{
+        http2, large::box_pin_in_place, linger::Linger, permit::Permit, sendfile::send_file_response,
     },
-    telemetry::metrics::OTHER,
+    exchange::{
+        client::Client,
+        early_rejection,
+        reader::{ClientBody, Reader},
+        respond,
+        server::Server,
+        upgrade::{self, Tunnel},
+        write_batching::yield_to_ready_tasks,
+    },
 };
 
 /// Timeout for writing the error response to a rejected request head.

@@ -16,26 +16,26 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, Stream};
+use gogate_config::document::Limits;
+use gogate_http::{
+    framing::http2::{
+        frame::Code,
+        session::{Request, Session},
+    },
+    net::{io::Io, socket},
+    worker::{deadline::WaitTimer, error::ProxyError, memory},
+};
 use socket2::SockRef;
 
 use crate::{
-    config::document::Limits,
-    proxy::{
-        downstream::{
-            http2_stream::{StreamOutcome, serve_stream},
-            large::box_pin_in_place,
-            linger::Linger,
-            permit::Permit,
-            rapid_reset::RapidResets,
-        },
-        exchange::client::Client,
-        framing::http2::{
-            frame::Code,
-            session::{Request, Session},
-        },
-        net::{io::Io, socket},
-        worker::{deadline::WaitTimer, error::ProxyError, memory},
+    downstream::{
+        http2_stream::{StreamOutcome, serve_stream},
+        large::box_pin_in_place,
+        linger::Linger,
+        permit::Permit,
+        rapid_reset::RapidResets,
     },
+    exchange::client::Client,
 };
 
 /// Timeout for the client to acknowledge a graceful shutdown.

@@ -13,10 +13,17 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_http::{
+    framing::http2::{
+        frame::Code,
+        session::{Request, Session},
+    },
+    worker::{deadline::TimeLimit, error::ProxyError, listener_state::OpenStream},
+};
 use http::{HeaderValue, Response, StatusCode, Version, header, response};
 use http_body::Body;
 
-use crate::proxy::{
+use crate::{
     downstream::{linger::Linger, permit::Permit},
     exchange::{
         client::Client,
@@ -27,11 +34,6 @@ use crate::proxy::{
         stream::ClientStream,
         upgrade::{self, Tunnel},
     },
-    framing::http2::{
-        frame::Code,
-        session::{Request, Session},
-    },
-    worker::{deadline::TimeLimit, error::ProxyError, listener_state::OpenStream},
 };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,7 +9,9 @@ use std::{
     time::Duration,
 };
 
-use crate::proxy::{exchange::client::Client, net::io::Io, worker::deadline::WaitTimer};
+use gogate_http::{net::io::Io, worker::deadline::WaitTimer};
+
+use crate::exchange::client::Client;
 
 const DISCARDED_BYTES_MAX: usize = 1 << 30;
 const SECOND: Duration = Duration::from_secs(1);

@@ -19,6 +19,11 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_http::{
+    framing::proxy_protocol::{self, Addresses, Header},
+    net::{io::Io, socket::KEEPALIVE},
+    worker::{Worker, descriptors::Descriptors, error::ProxyError, listener_state::ListenerState, memory},
+};
 use rustix::net::{SocketFlags, acceptfrom_with};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::{
@@ -27,7 +32,7 @@ use tokio::{
     sync::oneshot,
 };
 
-use crate::proxy::{
+use crate::{
     downstream::{
         client_hello::ReceivedHello,
         http1, http2,
@@ -35,10 +40,7 @@ use crate::proxy::{
         tcp, tls,
     },
     exchange::{client::Client, early_rejection, server::Server},
-    framing::proxy_protocol::{self, Addresses, Header},
-    net::{io::Io, socket::KEEPALIVE},
     routing::{listener::CompiledListener, view::View},
-    worker::{Worker, descriptors::Descriptors, error::ProxyError, listener_state::ListenerState, memory},
 };
 
 /// The listen backlog of each worker's socket.

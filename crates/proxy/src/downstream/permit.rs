@@ -14,11 +14,8 @@ use std::{
     time::Instant,
 };
 
-use crate::proxy::{
-    exchange::server::Server,
+use gogate_http::{
     head::client_address::client_network_key,
-    limiter::client_rates::ClientRates,
-    routing::listener::CompiledListener,
     worker::{
         Worker,
         descriptors::{Descriptors, UsedDescriptors},
@@ -26,6 +23,10 @@ use crate::proxy::{
         listener_state::ListenerState,
         memory::{self, UsedMemory},
     },
+};
+
+use crate::{
+    exchange::server::Server, limiter::client_rates::ClientRates, routing::listener::CompiledListener,
 };
 
 /// Maximum number of clients per listener whose connection rate is tracked.

@@ -9,12 +9,11 @@ use std::{
 };
 
 use bytes::BufMut;
-use tokio::net::TcpStream;
-
-use crate::proxy::{
+use gogate_http::{
     net::{io::Io, socket},
     worker::{buffers::ByteSource, error::ProxyError},
 };
+use tokio::net::TcpStream;
 
 /// The first byte of a PostgreSQL connection. Neither TLS nor HTTP begins with it.
 pub(super) const STARTUP_FIRST_BYTE: u8 = 0;

@@ -2,12 +2,10 @@
 
 use std::{future::poll_fn, rc::Rc};
 
+use gogate_http::net::socket;
 use tokio::net::TcpStream;
 
-use crate::proxy::{
-    exchange::{client::Client, response_body::ResponseBody},
-    net::socket,
-};
+use crate::exchange::{client::Client, response_body::ResponseBody};
 
 /// Writes `head` and the file of `body`. Returns `None` if the response was not sent completely.
 pub(super) async fn send_file_response(

@@ -6,24 +6,22 @@
 
 use std::{net::IpAddr, pin::pin, rc::Rc, sync::Arc, time::Instant};
 
+use gogate_config::document::{Balance, HashOn};
+use gogate_http::{
+    framing::proxy_protocol::{self, Addresses},
+    net::{io::Io, relay::Relay},
+    worker::{Worker, deadline::Deadline, error::ProxyError, listener_state::ListenerState},
+};
+use gogate_telemetry::{clock::wall_clock_ms, failures::FailedRequest};
+
 use crate::{
-    clock::wall_clock_ms,
-    config::document::{Balance, HashOn},
-    proxy::{
-        downstream::{client_hello::ReceivedHello, large::box_pin_in_place, permit::Permit, postgres},
-        exchange::{bans::until_banned, record::TcpStreamLogRecord, server::Server},
-        framing::proxy_protocol::{self, Addresses},
-        net::{io::Io, relay::Relay},
-        routing::{
-            listener::{CompiledListener, Destination},
-            view::View,
-        },
-        upstream::{
-            EndpointQuery, LocalUpstream, SelectedEndpoint, balance::hash_client, pool::StreamPermit,
-        },
-        worker::{Worker, deadline::Deadline, error::ProxyError, listener_state::ListenerState},
+    downstream::{client_hello::ReceivedHello, large::box_pin_in_place, permit::Permit, postgres},
+    exchange::{bans::until_banned, record::TcpStreamLogRecord, server::Server},
+    routing::{
+        listener::{CompiledListener, Destination},
+        view::View,
     },
-    telemetry::failures::FailedRequest,
+    upstream::{EndpointQuery, LocalUpstream, SelectedEndpoint, balance::hash_client, pool::StreamPermit},
 };
 
 /// Maximum number of endpoints tried for one connection.

@@ -1,7 +1,7 @@
 //! A worker thread of the data plane, with its own runtime, listeners and timers.
 //!
 //! The thread is controlled only through [`Command`]s. It exits when a drain completes or times out, or when
-//! the [`Proxy`](crate::proxy::Proxy) is dropped.
+//! the [`Proxy`](crate::Proxy) is dropped.
 
 use std::{
     cell::RefCell,
@@ -14,6 +14,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_http::{
+    head::grpc,
+    worker::{
+        Worker, activity::Activity, deadline::TICK, gone::RetainedMetrics, listener_state::ListenerState,
+        memory, samples::RequestSample,
+    },
+};
+use gogate_telemetry::{
+    access_log, failures::FailedRequest, outcomes::RouteOutcomes, traces, traffic::Traffic,
+};
 use tokio::{
     net::TcpListener,
     runtime::{Builder, Handle, LocalOptions, LocalRuntime},
@@ -21,24 +31,16 @@ use tokio::{
 };
 
 use crate::{
-    proxy::{
-        downstream::{
-            http3::{accept::Http3Handle, ports::WorkerSockets},
-            listener,
-            permit::{Listener, NodeListener},
-        },
-        exchange::{
-            bans::BanWatch,
-            server::{NodeState, Server},
-        },
-        head::grpc,
-        upstream::backends::ENDPOINT_METRIC_SERIES_MAX,
-        worker::{
-            Worker, activity::Activity, deadline::TICK, gone::RetainedMetrics, listener_state::ListenerState,
-            memory, samples::RequestSample,
-        },
+    downstream::{
+        http3::{accept::Http3Handle, ports::WorkerSockets},
+        listener,
+        permit::{Listener, NodeListener},
     },
-    telemetry::{access_log, failures::FailedRequest, outcomes::RouteOutcomes, traces, traffic::Traffic},
+    exchange::{
+        bans::BanWatch,
+        server::{NodeState, Server},
+    },
+    upstream::backends::ENDPOINT_METRIC_SERIES_MAX,
 };
 
 /// Capacity of a worker's command channel. The control plane waits while it is full.

@@ -5,18 +5,20 @@
 
 use std::{io, net::IpAddr, rc::Rc, sync::Arc, time::Duration};
 
+use gogate_http::{
+    head::headers::{ClientTls, TlsSelection},
+    net::{io::Io, tls::TlsStream},
+    worker::{Worker, error::ProxyError, listener_state::ListenerState},
+};
 use http::HeaderValue;
 use rustix::net::{Shutdown, shutdown};
 use tokio::{net::TcpStream, sync::Semaphore};
 use tokio_rustls::rustls::{self, Connection, ServerConnection, server::Acceptor};
 
-use crate::proxy::{
+use crate::{
     downstream::postgres,
     exchange::early_rejection,
-    head::headers::{ClientTls, TlsSelection},
-    net::{io::Io, tls::TlsStream},
     routing::{listener_tls::ListenerTls, managed::ACME_TLS_ALPN_PROTOCOL},
-    worker::{Worker, error::ProxyError, listener_state::ListenerState},
 };
 
 /// Maximum number of concurrent handshakes per worker. Further connections are closed.
@@ -187,11 +189,11 @@ fn parse_client_hello(mut bytes: &[u8]) -> Option<Option<PeekedHello>> {
 
 /// Describes a completed handshake, in which the client sent the certificates `chain`.
 pub(super) fn client_tls(chain: Option<&[rustls::pki_types::CertificateDer<'_>]>) -> ClientTls {
-    let described = chain.and_then(<[_]>::first).map(|certificate| crate::tls::described(certificate));
+    let described = chain.and_then(<[_]>::first).map(|certificate| gogate_tls::described(certificate));
     ClientTls {
         selection: TlsSelection::default(),
         is_outdated: false.into(),
-        chain: crate::tls::ClientChain::new(chain).map(Box::new),
+        chain: gogate_tls::ClientChain::new(chain).map(Box::new),
         certificate: described.and_then(|text| HeaderValue::from_maybe_shared(bytes::Bytes::from(text)).ok()),
     }
 }

@@ -11,9 +11,13 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_http::{
+    framing::response::ResponsePart,
+    worker::{deadline::TimeLimit, error::ProxyError},
+};
 use http::{HeaderMap, Method, request::Parts, response};
 
-use crate::proxy::{
+use crate::{
     exchange::{
         client::Client,
         context::RequestContext,
@@ -23,11 +27,9 @@ use crate::proxy::{
         response::{EndpointResponse, Outcome},
         routed::RoutedRequest,
     },
-    framing::response::ResponsePart,
     policy::{AuthFailure, ForwardAuth, PolicyInput, ResponsePolicies, RoutePolicies, Sender, Verifiers},
     routing::view::View,
     upstream::{body::RequestBody, outgoing::OutgoingRequest, pool::PooledConnection},
-    worker::{deadline::TimeLimit, error::ProxyError},
 };
 
 /// Limits on discarding an unneeded response body in order to reuse its connection.

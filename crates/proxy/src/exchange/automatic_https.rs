@@ -6,11 +6,11 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use gogate_http::head::headers::without_port;
 use http::{HeaderValue, Method, Response, header, request::Parts};
 
-use crate::proxy::{
+use crate::{
     exchange::find_route::{Target, request_host},
-    head::headers::without_port,
     policy::redirect_to_https,
     routing::table::RoutingTable,
 };

@@ -10,12 +10,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_http::worker::error::ProxyError;
 use http::request::Parts;
 
-use crate::proxy::{
+use crate::{
     exchange::{client::Client, record::Record, server::Server},
     routing::view::View,
-    worker::error::ProxyError,
 };
 
 /// The minimum time between two checks of all connections, which bounds the cost of a rapid series of bans.

@@ -8,15 +8,15 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_http::worker::{
+    deadline::{TimeLimit, WaitTimer},
+    error::ProxyError,
+    memory::memory_max,
+};
 
-use crate::proxy::{
+use crate::{
     exchange::{client::Client, upload::Upload},
     upstream::body::StreamingBody,
-    worker::{
-        deadline::{TimeLimit, WaitTimer},
-        error::ProxyError,
-        memory::memory_max,
-    },
 };
 
 /// All buffered bodies together may use the node's memory limit divided by this number.

@@ -7,18 +7,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_config::document::Limits;
 use gogate_consumers::Identity;
+use gogate_http::{
+    framing::proxy_protocol::Addresses,
+    head::headers::{self, ClientTls, Peer},
+    worker::{Worker, deadline::Deadline, listener_state::ListenerState},
+};
 use http::{header, response};
 
-use crate::{
-    config::document::Limits,
-    proxy::{
-        exchange::{private_connections::PrivateConnections, server::Server},
-        framing::proxy_protocol::Addresses,
-        head::headers::{self, ClientTls, Peer},
-        worker::{Worker, deadline::Deadline, listener_state::ListenerState},
-    },
-};
+use crate::exchange::{private_connections::PrivateConnections, server::Server};
 
 /// Maximum connection ages vary by up to a tenth, so that clients do not all reconnect at once.
 const CONNECTION_AGE_JITTER_DIVISOR: u32 = 10;

@@ -2,18 +2,20 @@
 
 use std::{num::NonZeroU16, rc::Rc, sync::Arc};
 
+use gogate_http::{
+    head::{alt_svc, grpc, headers::RequestId},
+    worker::html::prefers_html,
+};
 use http::{HeaderMap, HeaderValue, StatusCode, request::Parts};
 
-use crate::proxy::{
+use crate::{
     exchange::{
         client::Client,
         grpc_web::GrpcWeb,
         record::{Record, Target},
     },
-    head::{alt_svc, grpc, headers::RequestId},
     policy::{ResponsePolicies, ShareEdits},
     routing::view::View,
-    worker::html::prefers_html,
 };
 
 #[derive(Debug)]

@@ -3,26 +3,26 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use gogate_http::{
+    head::headers::RequestId,
+    net::sending::write_field,
+    worker::{Worker, error::ProxyError, listener_state::ListenerState},
+};
+use gogate_telemetry::{
+    access_log::{Entry, LoggedHeaders},
+    clock::wall_clock_ms,
+    failures::FailedRequest,
+    metrics::OTHER,
+};
 use http::{HeaderMap, HeaderValue, Response, Version};
 
 use crate::{
-    clock::wall_clock_ms,
-    proxy::{
-        exchange::{
-            client::Client,
-            logged_headers,
-            record::{http_version_name, logged_response_headers},
-        },
-        head::headers::RequestId,
-        net::sending::write_field,
-        policy::CredentialRedactor,
-        worker::{Worker, error::ProxyError, listener_state::ListenerState},
+    exchange::{
+        client::Client,
+        logged_headers,
+        record::{http_version_name, logged_response_headers},
     },
-    telemetry::{
-        access_log::{Entry, LoggedHeaders},
-        failures::FailedRequest,
-        metrics::OTHER,
-    },
+    policy::CredentialRedactor,
 };
 
 /// Reports the rejection of an HTTP/1 connection, and returns the serialized response.

@@ -2,20 +2,22 @@
 
 use std::time::{Duration, Instant};
 
+use gogate_http::{
+    head::cache_control::overrides_cache_control,
+    worker::{deadline::TimeLimit, error::ProxyError},
+};
 use http::{HeaderMap, HeaderName, header};
 
-use crate::proxy::{
+use crate::{
     exchange::{
         client::Client,
         context::RequestContext,
         forward::{ForwardOptions, UpstreamResponse, forward},
         response::{EndpointResponse, Outcome},
     },
-    head::cache_control::overrides_cache_control,
     policy::ErrorPageRequest,
     routing::view::View,
     upstream::{body::RequestBody, outgoing::OutgoingRequest},
-    worker::{deadline::TimeLimit, error::ProxyError},
 };
 
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -10,6 +10,12 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_config::document::{self, Document, Limits};
+use gogate_http::{
+    framing::request::RequestFraming,
+    head::headers::{self, TlsSelection},
+    worker::error::ProxyError,
+};
 use http::{
     HeaderMap, HeaderValue, Response, Uri,
     header::{self, HeaderName},
@@ -19,23 +25,17 @@ use http::{
 use serde::Serialize;
 
 use crate::{
-    config::document::{self, Document, Limits},
-    proxy::{
-        exchange::{
-            automatic_https,
-            find_listener::BoundListener,
-            find_route::{RouteMatch, Target, check_connection, preflight_method, request_host},
-        },
-        framing::request::RequestFraming,
-        head::headers::{self, TlsSelection},
-        policy::{PolicyStep, redirect_to_https, steps_in_execution_order},
-        routing::{
-            action::{Action, CompiledRoute, local::ActionRequest, service::ServiceTarget, split::Branch},
-            listener::Destination,
-            rejected::{Rejected, rejected},
-            table::RoutingTable,
-        },
-        worker::error::ProxyError,
+    exchange::{
+        automatic_https,
+        find_listener::BoundListener,
+        find_route::{RouteMatch, Target, check_connection, preflight_method, request_host},
+    },
+    policy::{PolicyStep, redirect_to_https, steps_in_execution_order},
+    routing::{
+        action::{Action, CompiledRoute, local::ActionRequest, service::ServiceTarget, split::Branch},
+        listener::Destination,
+        rejected::{Rejected, rejected},
+        table::RoutingTable,
     },
 };
 
@@ -296,7 +296,7 @@ fn server_name(url: &Uri) -> Option<String> {
     (!is_address).then(|| host.to_ascii_lowercase())
 }
 
-pub(crate) fn split_shares(action: &document::Action) -> Vec<Share> {
+pub fn split_shares(action: &document::Action) -> Vec<Share> {
     percentages(action.shares().iter().map(|share| (share.target.to_string(), share.weight)))
 }
 

@@ -3,9 +3,8 @@
 
 use std::net::SocketAddr;
 
+use gogate_config::{document::Document, problem::shown};
 use http::{Uri, uri::Scheme};
-
-use crate::config::{document::Document, problem::shown};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BoundListener<'a> {

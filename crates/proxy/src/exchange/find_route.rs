@@ -5,13 +5,16 @@
 
 use std::borrow::Cow;
 
-use http::{HeaderValue, Method, Uri, header, request::Parts};
-
-use crate::proxy::{
+use gogate_http::{
     head::{
         headers::{ClientTls, TlsSelection, host_name, without_port},
         path::{self, PathInterpretations},
     },
+    worker::error::ProxyError,
+};
+use http::{HeaderValue, Method, Uri, header, request::Parts};
+
+use crate::{
     policy,
     routing::{
         action::Action,
@@ -20,7 +23,6 @@ use crate::proxy::{
         route_match::{LookupResult, MatchRequest},
         table::Routing,
     },
-    worker::error::ProxyError,
 };
 
 /// The normalized host and target of a request.

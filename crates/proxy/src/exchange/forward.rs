@@ -11,29 +11,29 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_config::document::Retries;
+use gogate_http::{
+    framing::proxy_protocol,
+    head::grpc,
+    worker::{
+        deadline::{TimeLimit, WaitTimer},
+        error::ProxyError,
+    },
+};
 use http::{StatusCode, response};
 
 use crate::{
-    config::document::Retries,
-    proxy::{
-        exchange::{
-            client::Client,
-            record::{LogFields, Record},
-            upload::Upload,
-            write_batching::yield_to_ready_tasks,
-        },
-        framing::proxy_protocol,
-        head::grpc,
-        upstream::{
-            EndpointQuery, LocalUpstream, SelectedEndpoint,
-            outgoing::{OutgoingRequest, ResponseError},
-            pool::{Pool, PooledConnection},
-            retry::{self, RetryReason},
-        },
-        worker::{
-            deadline::{TimeLimit, WaitTimer},
-            error::ProxyError,
-        },
+    exchange::{
+        client::Client,
+        record::{LogFields, Record},
+        upload::Upload,
+        write_batching::yield_to_ready_tasks,
+    },
+    upstream::{
+        EndpointQuery, LocalUpstream, SelectedEndpoint,
+        outgoing::{OutgoingRequest, ResponseError},
+        pool::{Pool, PooledConnection},
+        retry::{self, RetryReason},
     },
 };
 

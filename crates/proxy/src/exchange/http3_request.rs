@@ -9,20 +9,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use http_body::Frame;
-use quinn_proto::StreamId;
-
-use crate::{
-    config::document::Limits,
-    proxy::{
-        framing::http3::request::{ParseError, RequestParser, RequestPart},
-        net::quic::{Interest, SharedQuic},
-        worker::{
-            error::ProxyError,
-            memory::{self, UsedMemory},
-        },
+use gogate_config::document::Limits;
+use gogate_http::{
+    framing::http3::request::{ParseError, RequestParser, RequestPart},
+    net::quic::{Interest, SharedQuic},
+    worker::{
+        error::ProxyError,
+        memory::{self, UsedMemory},
     },
 };
+use http_body::Frame;
+use quinn_proto::StreamId;
 
 const BROKEN_REQUEST: ProxyError = ProxyError::Malformed("the request is broken or ended early");
 

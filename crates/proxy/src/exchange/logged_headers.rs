@@ -3,7 +3,7 @@
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body;
 
-use crate::proxy::policy::CredentialRedactor;
+use crate::policy::CredentialRedactor;
 
 /// Returns the value of each header in `names`. The values of a repeated header are joined with commas.
 pub(super) fn copy(

@@ -2,21 +2,23 @@
 
 use std::{pin::Pin, rc::Rc};
 
+use gogate_http::{
+    framing::local_body::LocalBody,
+    head::headers::{self, ClientFields, without_port},
+    worker::error::ProxyError,
+};
 use http::request::Parts;
 
-use crate::proxy::{
+use crate::{
     exchange::{
         client::Client, context::RequestContext, find_route::request_host, response::Outcome,
         routed::RoutedRequest,
     },
-    framing::local_body::LocalBody,
-    head::headers::{self, ClientFields, without_port},
     policy::{
         Sender,
         oidc::{BrowserRequest, Identity, LoginCookies, LoginEndpoint, Site},
     },
     routing::{action::Action, view::View},
-    worker::error::ProxyError,
 };
 
 /// Returns the endpoint of a callback or a logout, or `None` if the request should be routed.

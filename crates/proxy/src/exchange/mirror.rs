@@ -7,17 +7,19 @@
 use std::{future::poll_fn, rc::Rc, time::Instant};
 
 use bytes::{Bytes, BytesMut};
+use gogate_http::{
+    framing::{proxy_protocol, response::ResponsePart},
+    worker::error::ProxyError,
+};
 use http::{HeaderMap, Method, Uri};
 
-use crate::proxy::{
+use crate::{
     exchange::{client::Client, server::Server},
-    framing::{proxy_protocol, response::ResponsePart},
     policy::CredentialRedactor,
     upstream::{
         EndpointQuery, LocalUpstream, body::RequestBody, outgoing::OutgoingRequest, pool::PooledConnection,
         retry::RetryReason,
     },
-    worker::error::ProxyError,
 };
 
 /// Maximum number of mirrored requests in flight per worker. Further requests are not mirrored.

@@ -46,49 +46,49 @@ use std::{
     time::Instant,
 };
 
+use gogate_config::document::Balance;
+use gogate_http::{
+    framing::local_body::LocalBody,
+    head::{
+        grpc,
+        headers::{self, ClientFields, is_https},
+        protocol::Capabilities,
+    },
+    worker::{deadline::TimeLimit, error::ProxyError, memory},
+};
 use http::{HeaderMap, StatusCode, request::Parts};
 
 use crate::{
-    config::document::Balance,
-    proxy::{
-        exchange::{
-            admission::run_request_policies,
-            caching::lookup::{CacheLookup, LookupResult},
-            client::Client,
-            context::RequestContext,
-            forward::{ForwardOptions, UpstreamResponse, forward},
-            grpc_web::GrpcWeb,
-            mirror::MirroredRequest,
-            reader::ClientBody,
-            record::Target,
-            response::{ClientResponse, EndpointResponse, Outcome},
-            routed::RoutedRequest,
-            upload::Upload,
+    exchange::{
+        admission::run_request_policies,
+        caching::lookup::{CacheLookup, LookupResult},
+        client::Client,
+        context::RequestContext,
+        forward::{ForwardOptions, UpstreamResponse, forward},
+        grpc_web::GrpcWeb,
+        mirror::MirroredRequest,
+        reader::ClientBody,
+        record::Target,
+        response::{ClientResponse, EndpointResponse, Outcome},
+        routed::RoutedRequest,
+        upload::Upload,
+    },
+    files::request::FileRequest,
+    policy::recovery,
+    routing::{
+        action::{
+            Action,
+            local::{ActionRequest, empty_response},
+            split::Branch,
         },
-        files::request::FileRequest,
-        framing::local_body::LocalBody,
-        head::{
-            grpc,
-            headers::{self, ClientFields, is_https},
-            protocol::Capabilities,
-        },
-        policy::recovery,
-        routing::{
-            action::{
-                Action,
-                local::{ActionRequest, empty_response},
-                split::Branch,
-            },
-            view::View,
-        },
-        upstream::{
-            LocalUpstream,
-            balance::hash_key,
-            body::{RequestBody, StreamingBody},
-            outgoing::OutgoingRequest,
-            sticky,
-        },
-        worker::{deadline::TimeLimit, error::ProxyError, memory},
+        view::View,
+    },
+    upstream::{
+        LocalUpstream,
+        balance::hash_key,
+        body::{RequestBody, StreamingBody},
+        outgoing::OutgoingRequest,
+        sticky,
     },
 };
 

@@ -4,7 +4,7 @@
 
 use std::{cell::RefCell, rc::Rc};
 
-use crate::proxy::upstream::{LocalUpstream, local_endpoint::LocalEndpoint, pool::PooledConnection};
+use crate::upstream::{LocalUpstream, local_endpoint::LocalEndpoint, pool::PooledConnection};
 
 /// Maximum number of authenticated upstream connections reserved for one client. At the limit the oldest is
 /// closed, and the client must authenticate to that service again.

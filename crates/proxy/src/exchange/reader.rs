@@ -11,20 +11,18 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_config::document::Limits;
+use gogate_http::{
+    framing::{
+        http2::frame::PREFACE,
+        request::{RequestFraming, RequestHead},
+    },
+    net::{io::Io, socket::DisconnectWatch},
+    worker::{buffers::Buffers, error::ProxyError},
+};
 use http_body::Frame;
 
-use crate::{
-    config::document::Limits,
-    proxy::{
-        exchange::{http3_request::Http3Request, stream::ClientStream},
-        framing::{
-            http2::frame::PREFACE,
-            request::{RequestFraming, RequestHead},
-        },
-        net::{io::Io, socket::DisconnectWatch},
-        worker::{buffers::Buffers, error::ProxyError},
-    },
-};
+use crate::exchange::{http3_request::Http3Request, stream::ClientStream};
 
 /// Maximum number of bytes to read ahead during a request, in order to detect a disconnect.
 const READ_AHEAD_BYTES_MAX: usize = 4 << 10;

@@ -12,37 +12,37 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_http::{
+    head::{
+        client_address::{TrustedProxies, client_address},
+        grpc,
+        headers::RequestId,
+    },
+    net::relay::RelayStats,
+    worker::{
+        Worker,
+        error::{ErrorInfo, ProxyError},
+        listener_state::ListenerState,
+        metrics::{RouteMetrics, method_label},
+    },
+};
+use gogate_telemetry::{
+    access_log::{Entry, Lines, LoggedHeaders},
+    clock::wall_clock_ms,
+    failures::{FailedRequest, UPSTREAM_STATUS},
+};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, Version, header, request::Parts};
 use http_body::Body;
 
 use crate::{
-    clock::wall_clock_ms,
-    proxy::{
-        exchange::{
-            client::Client,
-            logged_headers,
-            trace::{self, PolicySpan, Trace},
-        },
-        head::{
-            client_address::{TrustedProxies, client_address},
-            grpc,
-            headers::RequestId,
-        },
-        net::relay::RelayStats,
-        policy::CredentialRedactor,
-        routing::view::View,
-        upstream::{SelectedEndpoint, local_endpoint::LocalEndpoint},
-        worker::{
-            Worker,
-            error::{ErrorInfo, ProxyError},
-            listener_state::ListenerState,
-            metrics::{RouteMetrics, method_label},
-        },
+    exchange::{
+        client::Client,
+        logged_headers,
+        trace::{self, PolicySpan, Trace},
     },
-    telemetry::{
-        access_log::{Entry, Lines, LoggedHeaders},
-        failures::{FailedRequest, UPSTREAM_STATUS},
-    },
+    policy::CredentialRedactor,
+    routing::view::View,
+    upstream::{SelectedEndpoint, local_endpoint::LocalEndpoint},
 };
 
 /// Maximum number of characters stored of a failed request's host and path.

@@ -4,19 +4,7 @@
 
 use std::rc::Rc;
 
-use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request, response};
-
-use crate::proxy::{
-    exchange::{
-        caching::fill::FillReader,
-        client::Client,
-        context::RequestContext,
-        forward::UpstreamExchange,
-        record::Target,
-        response_body::ResponseBody,
-        upgrade::{self, Tunnel, UpgradedConnection},
-        upload::Upload,
-    },
+use gogate_http::{
     framing::{
         field_lines::FieldLines,
         local_body::{LocalBody, LocalResponse},
@@ -27,11 +15,25 @@ use crate::proxy::{
         grpc,
         headers::{self, X_REQUEST_ID},
     },
-    upstream::connection::Connection,
     worker::{
         deadline::TimeLimit,
         error::{ErrorOrigin, ProxyError},
     },
+};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request, response};
+
+use crate::{
+    exchange::{
+        caching::fill::FillReader,
+        client::Client,
+        context::RequestContext,
+        forward::UpstreamExchange,
+        record::Target,
+        response_body::ResponseBody,
+        upgrade::{self, Tunnel, UpgradedConnection},
+        upload::Upload,
+    },
+    upstream::connection::Connection,
 };
 
 /// The response for the client, and the tunnel that follows it after an upgrade.

@@ -11,11 +11,20 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_http::{
+    framing::{field_lines::FieldLines, local_body::LocalBody, response::ResponsePart},
+    head::{grpc, headers},
+    net::file_body::FileBody,
+    worker::{
+        deadline::{TimeLimit, WaitTimer},
+        error::ProxyError,
+    },
+};
 use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 
-use crate::proxy::{
+use crate::{
     exchange::{
         caching::fill::{FillReader, FillStep},
         client::Client,
@@ -25,15 +34,8 @@ use crate::proxy::{
         record::{self, Record},
         upload::Upload,
     },
-    framing::{field_lines::FieldLines, local_body::LocalBody, response::ResponsePart},
-    head::{grpc, headers},
-    net::file_body::FileBody,
     policy::{Compressor, ResponsePolicies, recovery},
     upstream::outgoing::ResponseError,
-    worker::{
-        deadline::{TimeLimit, WaitTimer},
-        error::ProxyError,
-    },
 };
 
 /// The body of a response. It is always boxed, because it is large and is moved often.

@@ -2,10 +2,19 @@
 
 use std::{rc::Rc, sync::Arc, time::Instant};
 
+use gogate_config::document::Balance;
+use gogate_http::{
+    head::{
+        grpc,
+        headers::{self, ClientFields, RequestId},
+        origin,
+        path::PathInterpretations,
+    },
+    worker::error::ProxyError,
+};
 use http::{HeaderMap, HeaderValue, Uri, header, request::Parts};
 
-use crate::config::document::Balance;
-use crate::proxy::{
+use crate::{
     exchange::{
         client::Client,
         context::RequestContext,
@@ -13,19 +22,12 @@ use crate::proxy::{
         reader::ClientBody,
         upgrade::{self, UpgradeRequest},
     },
-    head::{
-        grpc,
-        headers::{self, ClientFields, RequestId},
-        origin,
-        path::PathInterpretations,
-    },
     policy::{self, CachePolicy, RoutePolicies},
     routing::{
         action::{Action, CompiledRoute},
         listener_routes::ListenerRoutes,
         view::View,
     },
-    worker::error::ProxyError,
 };
 
 pub(super) struct RoutedRequest<'a> {

@@ -12,8 +12,9 @@ use std::{
 
 use arc_swap::ArcSwap;
 use gogate_consumers::Enforcer;
+use gogate_http::worker::Worker;
 
-use crate::proxy::{
+use crate::{
     cache::store::ResponseCache,
     files::{lookup_cache::LookupCache, sources::FileSources},
     policy::{
@@ -22,7 +23,6 @@ use crate::proxy::{
     },
     routing::{table::RoutingTable, view::View},
     upstream::{LocalUpstream, forbidden::ForbiddenAddresses, target::Target},
-    worker::Worker,
 };
 
 /// The state that all workers share.

@@ -10,16 +10,15 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderMap, StatusCode, response};
-use http_body::Frame;
-
-use crate::proxy::{
+use gogate_http::{
     framing::http2::{
         frame::Code,
         session::{Session, StreamResetError},
     },
     worker::error::ProxyError,
 };
+use http::{HeaderMap, StatusCode, response};
+use http_body::Frame;
 
 #[derive(Debug)]
 pub(crate) struct ClientStream {

@@ -12,13 +12,13 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-
-use crate::proxy::{
-    exchange::{client::Client, stream::ClientStream},
+use gogate_http::{
     framing::http2::{frame::Code, session::StreamResetError},
     net::{io::Io, relay::RelayStats, socket::DisconnectWatch},
     worker::{deadline::WaitTimer, error::ProxyError},
 };
+
+use crate::exchange::{client::Client, stream::ClientStream};
 
 pub(crate) struct StreamRelay<'a> {
     client: &'a Client,

@@ -11,20 +11,17 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use gogate_http::head::{
+    headers::{RequestId, without_port},
+    trace_context::TraceContext,
+};
+use gogate_telemetry::{access_log::Entry, metrics::OTHER};
 use http::{HeaderMap, StatusCode};
 use opentelemetry::{
     InstrumentationScope, KeyValue, SpanId, TraceFlags, TraceId, Value,
     trace::{SpanContext, SpanKind, Status, TraceState},
 };
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
-
-use crate::{
-    proxy::head::{
-        headers::{RequestId, without_port},
-        trace_context::TraceContext,
-    },
-    telemetry::{access_log::Entry, metrics::OTHER},
-};
 
 /// Maximum size of a client-supplied attribute, because spans are buffered in memory until export.
 const ATTRIBUTE_BYTES_MAX: usize = 1 << 10;

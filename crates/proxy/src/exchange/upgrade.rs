@@ -9,21 +9,23 @@ use std::{pin::pin, rc::Rc, time::Duration};
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts, response};
-
-use crate::proxy::{
-    exchange::{
-        bans::until_banned, client::Client, forward::UpstreamExchange, record::Record, stream::ClientStream,
-        stream_tunnel::StreamRelay,
-    },
+use gogate_http::{
     head::protocol::{Capabilities, TunnelMechanism},
     net::{
         io::Io,
         relay::{Relay, RelayStats},
     },
+    worker::error::ProxyError,
+};
+use http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts, response};
+
+use crate::{
+    exchange::{
+        bans::until_banned, client::Client, forward::UpstreamExchange, record::Record, stream::ClientStream,
+        stream_tunnel::StreamRelay,
+    },
     policy::ResponsePolicies,
     upstream::{SelectedEndpoint, pool::StreamPermit},
-    worker::error::ProxyError,
 };
 
 const UPGRADE: HeaderValue = HeaderValue::from_static("upgrade");

@@ -11,26 +11,26 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_config::document::Limits;
+use gogate_http::{
+    head::headers,
+    worker::{
+        error::ProxyError,
+        memory::{self, UsedMemory},
+        metrics::RouteMetrics,
+    },
+};
 use http_body::Frame;
 
 use crate::{
-    config::document::Limits,
-    proxy::{
-        exchange::{
-            client::Client,
-            grpc_web::Base64Decoder,
-            mirror::MirroredRequest,
-            reader::ClientBody,
-            record::{LogFields, Record},
-        },
-        head::headers,
-        upstream::{SelectedEndpoint, body::StreamingBody, local_endpoint::LocalEndpoint},
-        worker::{
-            error::ProxyError,
-            memory::{self, UsedMemory},
-            metrics::RouteMetrics,
-        },
+    exchange::{
+        client::Client,
+        grpc_web::Base64Decoder,
+        mirror::MirroredRequest,
+        reader::ClientBody,
+        record::{LogFields, Record},
     },
+    upstream::{SelectedEndpoint, body::StreamingBody, local_endpoint::LocalEndpoint},
 };
 
 /// Maximum number of body bytes that are buffered for a retry until the endpoint responds.

@@ -2,10 +2,9 @@
 
 use std::ops::Range;
 
+use gogate_http::head::range::parse_range;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header, request::Parts};
 use httpdate::HttpDate;
-
-use crate::proxy::head::range::parse_range;
 
 #[derive(Debug)]
 pub(super) struct Validators {

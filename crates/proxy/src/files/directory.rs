@@ -13,13 +13,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use gogate_config::document::is_servable_path;
 use rustix::{
     fs::{Mode, OFlags, open, openat},
     io::Errno,
 };
 
 use super::tree::{FileTree, LISTED_NAMES_MAX, TreeEntry, TreeFile, join};
-use crate::config::document::is_servable_path;
 
 /// A root directory at one moment. If the root is a link, all calls see the same target.
 pub(super) struct DirectoryTree {

@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeSet, fmt::Write};
 
+use gogate_http::worker::html::escape;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use super::tree::LISTED_NAMES_MAX;
-use crate::proxy::worker::html::escape;
 
 const ESCAPED_IN_PATHS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_');
 

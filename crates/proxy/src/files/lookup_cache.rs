@@ -7,10 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_http::worker::{descriptors::Descriptors, memory};
 use hashbrown::HashMap;
 
 use super::route::Resource;
-use crate::proxy::worker::{descriptors::Descriptors, memory};
 
 /// The age at which one request repeats a lookup, while other requests still use the old result.
 const REFRESH_AGE: Duration = Duration::from_millis(500);

@@ -10,6 +10,13 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_config::document::Coding;
+use gogate_http::{
+    framing::local_body::{LocalBody, LocalResponse},
+    net::file_body::{FileBody, OpenFile},
+    worker::{disk::DiskQueue, memory::UsedMemory},
+};
+use gogate_telemetry::clock::wall_clock_s;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request::Parts};
 use httpdate::HttpDate;
 
@@ -18,16 +25,7 @@ use super::{
     media_type::HTML,
     tree::TreeFile,
 };
-use crate::{
-    clock::wall_clock_s,
-    config::document::Coding,
-    proxy::{
-        framing::local_body::{LocalBody, LocalResponse},
-        net::file_body::{FileBody, OpenFile},
-        worker::{disk::DiskQueue, memory::UsedMemory},
-    },
-    site::manifest::{Content, ContentHash},
-};
+use crate::site::manifest::{Content, ContentHash};
 
 /// Files up to this size are held in memory, so that the head and the body take one system call.
 const BUFFERED_BYTES_MAX: u64 = 32 << 10;

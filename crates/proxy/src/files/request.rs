@@ -7,6 +7,12 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_config::document::FileSource;
+use gogate_http::{
+    framing::local_body::{LocalBody, LocalResponse},
+    head::{headers::X_FORWARDED_PREFIX, path::normalize},
+    worker::{descriptors::Descriptors, error::ProxyError},
+};
 use http::{HeaderValue, Method, Response, StatusCode, header, request::Parts};
 
 use super::{
@@ -14,14 +20,6 @@ use super::{
     route::{FileRoute, Resource, decode_path},
     site::ServedSite,
     sources::FileSources,
-};
-use crate::{
-    config::document::FileSource,
-    proxy::{
-        framing::local_body::{LocalBody, LocalResponse},
-        head::{headers::X_FORWARDED_PREFIX, path::normalize},
-        worker::{descriptors::Descriptors, error::ProxyError},
-    },
 };
 
 const NO_SITE: ProxyError =

@@ -6,6 +6,8 @@ use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
 };
 
+use gogate_config::document::{Coding, Files, is_servable_path};
+use gogate_http::worker::disk::DiskQueue;
 use http::{HeaderMap, HeaderValue, header};
 use percent_encoding::percent_decode_str;
 
@@ -15,10 +17,7 @@ use super::{
     representation::Representation,
     tree::{FileTree, TreeEntry, TreeFile, join},
 };
-use crate::{
-    config::document::{Coding, Files, is_servable_path},
-    proxy::{policy::accept_encoding_quality, worker::disk::DiskQueue},
-};
+use crate::policy::accept_encoding_quality;
 
 /// The extensions of precompressed files. If a client accepts several equally, the last is preferred.
 const PRECOMPRESSED: [(Coding, &str); 3] =

@@ -15,7 +15,7 @@ const OTHER_PATHS_MAX: usize = 4 * FILES_MAX;
 
 /// The files of a site that this node serves.
 #[derive(Debug)]
-pub(crate) struct ServedSite {
+pub struct ServedSite {
     /// Distinguishes this value from earlier ones in the workers' caches.
     pub(super) id: u64,
     directory: PathBuf,
@@ -26,13 +26,13 @@ pub(crate) struct ServedSite {
 
 impl ServedSite {
     /// Creates a site whose contents are in `directory`.
-    pub(crate) fn new(directory: PathBuf, current: &Manifest) -> Self {
+    pub fn new(directory: PathBuf, current: &Manifest) -> Self {
         let current = current.files().map(|(path, content)| (path.into(), content.hash)).collect();
         Self { id: rand::random(), directory, current, others: BTreeMap::new() }
     }
 
     /// Adds the paths that the site lacks so far, for browsers that have loaded a page of `version`.
-    pub(crate) fn add_other_version(&mut self, version: u64, manifest: &Manifest) {
+    pub fn add_other_version(&mut self, version: u64, manifest: &Manifest) {
         for (path, content) in manifest.files() {
             if self.others.len() < OTHER_PATHS_MAX && !self.current.contains_key(path.as_bytes()) {
                 self.others.entry(path.into()).or_insert((content.hash, version));

@@ -8,11 +8,11 @@ use tokio::sync::watch;
 use super::site::ServedSite;
 
 #[derive(Debug, Default)]
-pub(crate) struct FileSources {
+pub struct FileSources {
     /// The files and directories that no route may serve.
-    pub(crate) protected: ArcSwap<Vec<PathBuf>>,
+    pub protected: ArcSwap<Vec<PathBuf>>,
     /// The published sites by name.
-    pub(crate) sites: ArcSwap<BTreeMap<Arc<str>, Arc<ServedSite>>>,
+    pub sites: ArcSwap<BTreeMap<Arc<str>, Arc<ServedSite>>>,
     /// Whether the node has just started and may lack versions of sites that other nodes already serve.
-    pub(crate) is_catching_up: watch::Sender<bool>,
+    pub is_catching_up: watch::Sender<bool>,
 }

@@ -16,7 +16,7 @@ const CLIENTS_PER_SHARD: usize = 8;
 
 /// A fixed-size table of token buckets, one per client.
 #[derive(Debug)]
-pub(crate) struct ClientRates {
+pub struct ClientRates {
     started: Instant,
     hash: RandomState,
     /// The hash table of clients, divided into shards that each have their own lock.
@@ -33,7 +33,7 @@ struct ClientBucket {
 
 impl ClientRates {
     /// Creates a rate limit table with capacity for `clients_max` clients. The minimum capacity is 8.
-    pub(crate) fn new(clients_max: usize, now: Instant) -> Self {
+    pub fn new(clients_max: usize, now: Instant) -> Self {
         let shards = (0..(clients_max / CLIENTS_PER_SHARD).max(1)).map(|_| Mutex::default()).collect();
         Self { started: now, hash: RandomState::new(), shards }
     }
@@ -42,13 +42,7 @@ impl ClientRates {
     ///
     /// # Errors
     /// Returns the time until the next token if the bucket is empty.
-    pub(crate) fn take(
-        &self,
-        client: impl Hash,
-        rate: u32,
-        burst: u32,
-        now: Instant,
-    ) -> Result<(), Duration> {
+    pub fn take(&self, client: impl Hash, rate: u32, burst: u32, now: Instant) -> Result<(), Duration> {
         let id = self.hash.hash_one(client);
         let now_ns =
             u64::try_from(now.saturating_duration_since(self.started).as_nanos()).unwrap_or(u64::MAX);

@@ -6,10 +6,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_config::document::Budget;
 use tokio::sync::mpsc;
 
 use super::{BudgetShare, FULL_BUDGET_SHARE, Limiter, LimiterUsage, OwnerQuestion};
-use crate::config::document::Budget;
 
 /// A handle to this node's limiter for one cluster-wide rate or concurrency limit (a budget).
 #[derive(Debug, Clone)]

@@ -29,8 +29,9 @@ use arc_swap::ArcSwap;
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::cluster_budget::{ClusterBudget, ClusterBudgets};
+use gogate_config::document::{Budget, BudgetScope, OnPartition};
+
 use self::keys::{KEY_TABLE_PAGES, KeyedBuckets, update_atomically};
-use crate::config::document::{Budget, BudgetScope, OnPartition};
 
 /// Maximum time to fill a bucket, about 146 years, so that the arithmetic cannot overflow.
 const BUCKET_FILL_NS_MAX: u128 = 1 << 62;

@@ -5,10 +5,10 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::SeqCst},
 };
 
+use gogate_config::document::BudgetKey;
 use proptest::prelude::*;
 
 use super::*;
-use crate::config::document::BudgetKey;
 
 fn budget(rate: u64, per: Duration, burst: u64) -> Budget {
     Budget { per, burst, scope: BudgetScope::Node, ..Budget::new(rate, BudgetKey::ClientAddress) }

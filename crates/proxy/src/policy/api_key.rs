@@ -6,26 +6,21 @@
 use std::{borrow::Cow, sync::Arc};
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
+use gogate_config::{
+    document::{self, ConsumerAccess, parse_api_key_lines},
+    sha256,
+};
 use gogate_consumers::Consumer;
+use gogate_http::worker::error::ProxyError;
 use http::{HeaderMap, HeaderValue, Uri, header};
 
-use crate::{
-    config::{
-        self,
-        document::{self, ConsumerAccess, parse_api_key_lines},
-        sha256,
+use crate::policy::{
+    consumer::Sender,
+    credential::{
+        AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
+        query_parameter_values, www_authenticate_value,
     },
-    proxy::{
-        policy::{
-            consumer::Sender,
-            credential::{
-                AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
-                query_parameter_values, www_authenticate_value,
-            },
-            refresher::{ParsedContent, Refreshable, WatchedFiles},
-        },
-        worker::error::ProxyError,
-    },
+    refresher::{ParsedContent, Refreshable, WatchedFiles},
 };
 
 /// Maximum length of an API key. Longer keys are rejected without being hashed.
@@ -165,7 +160,7 @@ impl ApiKey {
 
 /// Parses a `keys_file`. Invalid lines are skipped, so that a typing error does not keep a removed key valid.
 /// Fails if no line is valid, or if the file ends within an invalid line, as it does when a write was cut off.
-fn parse_keys_file(text: &str) -> Result<ParsedContent<KeyIndex>, config::Refusal> {
+fn parse_keys_file(text: &str) -> Result<ParsedContent<KeyIndex>, gogate_config::Refusal> {
     let (mut keys, mut skipped, mut is_last_line_valid) = (Vec::new(), None, true);
     for line in parse_api_key_lines(text) {
         is_last_line_valid = line.is_ok();

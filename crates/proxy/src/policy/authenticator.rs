@@ -6,25 +6,21 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use gogate_config::document::{CredentialPlace, PolicyKind};
+use gogate_http::{
+    head::{networks::Networks, path::PathInterpretations},
+    worker::error::ProxyError,
+};
 use http::{HeaderMap, HeaderValue, Uri, header, request::Parts, response};
 
-use crate::{
-    config::document::{CredentialPlace, PolicyKind},
-    proxy::{
-        head::{networks::Networks, path::PathInterpretations},
-        policy::{
-            consumer::Sender,
-            credential::{
-                AuthGrant, AuthGrantReason, Refusal, RefusalCause, remove_credentials, remove_parameter,
-            },
-            forward_auth::ForwardAuth,
-            jwt::Claims,
-            oidc::{BrowserRequest, LoginCookies, OidcPolicy, SessionContext, Site, is_navigation},
-            passwords::{PasswordCache, PasswordVerifier},
-            resources::CredentialVerifier,
-        },
-        worker::error::ProxyError,
-    },
+use crate::policy::{
+    consumer::Sender,
+    credential::{AuthGrant, AuthGrantReason, Refusal, RefusalCause, remove_credentials, remove_parameter},
+    forward_auth::ForwardAuth,
+    jwt::Claims,
+    oidc::{BrowserRequest, LoginCookies, OidcPolicy, SessionContext, Site, is_navigation},
+    passwords::{PasswordCache, PasswordVerifier},
+    resources::CredentialVerifier,
 };
 
 #[derive(Debug, Default)]

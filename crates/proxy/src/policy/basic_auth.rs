@@ -8,24 +8,20 @@ use base64::{
     Engine, alphabet,
     engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
 };
+use gogate_config::{
+    document,
+    password::{self, LineProblem, PasswordHash},
+};
+use gogate_http::worker::error::ProxyError;
 use http::{HeaderMap, HeaderValue, header};
 
-use crate::{
-    config::{
-        self, document,
-        password::{self, LineProblem, PasswordHash},
+use crate::policy::{
+    credential::{
+        AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
+        www_authenticate_value,
     },
-    proxy::{
-        policy::{
-            credential::{
-                AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
-                www_authenticate_value,
-            },
-            passwords::{PasswordAttempt, PasswordCache, PasswordVerifier},
-            refresher::{ParsedContent, Refreshable, WatchedFiles},
-        },
-        worker::error::ProxyError,
-    },
+    passwords::{PasswordAttempt, PasswordCache, PasswordVerifier},
+    refresher::{ParsedContent, Refreshable, WatchedFiles},
 };
 
 /// Longer passwords are rejected without being hashed.
@@ -124,7 +120,10 @@ impl BasicAuth {
 ///
 /// Fails only if no line has the form `NAME:HASH`. A line with an unusable hash is enough for success, because
 /// replacing a hash with `!` is a common way to lock a user out, even the only one.
-fn parse_users(file: &str, text: &str) -> Result<ParsedContent<PasswordHashesByUser>, config::Refusal> {
+fn parse_users(
+    file: &str,
+    text: &str,
+) -> Result<ParsedContent<PasswordHashesByUser>, gogate_config::Refusal> {
     let mut problems = Vec::new();
     let users = password::parse_htpasswd(text, |effect, refusal| problems.push((effect, refusal)));
     let is_malformed =

@@ -2,7 +2,9 @@
 //!
 //! This step checks `Content-Length`. A body of unknown length is checked while it is uploaded.
 
-use crate::proxy::{policy::step::RequestStep, worker::error::ProxyError};
+use gogate_http::worker::error::ProxyError;
+
+use crate::policy::step::RequestStep;
 
 pub(super) fn request_step(bytes_max: u64) -> RequestStep {
     Box::new(

@@ -5,9 +5,8 @@ use std::{
     sync::Arc,
 };
 
+use gogate_config::document::{Cache, CredentialPlace, Document, HeaderEdit, PolicyKind};
 use http::{HeaderName, header};
-
-use crate::config::document::{Cache, CredentialPlace, Document, HeaderEdit, PolicyKind};
 
 #[derive(Debug)]
 pub(crate) struct CachePolicy {

@@ -8,26 +8,23 @@ use std::{
     sync::{Arc, Weak, atomic::AtomicUsize},
 };
 
+use gogate_config::document::{Budget, BudgetKey, BudgetScope, Document, Listener, PolicyKind, Route};
+use gogate_http::{head::networks::Networks, worker::error::ProxyError};
 use http::header;
 use parking_lot::Mutex;
 
 use crate::{
-    config::document::{Budget, BudgetKey, BudgetScope, Document, Listener, PolicyKind, Route},
-    proxy::{
-        head::networks::Networks,
-        limiter::{ClusterBudget, ClusterBudgets, Limiter},
-        policy::{
-            authenticator::{AuthMethod, Authenticator},
-            forward_auth::ForwardAuth,
-            max_in_flight::MaxInFlight,
-            plan::Plans,
-            rate_limit::RateLimit,
-            resources::PolicyResources,
-            rewrite::Rewrite,
-            route_policies::RoutePolicies,
-            step::RequestStep,
-        },
-        worker::error::ProxyError,
+    limiter::{ClusterBudget, ClusterBudgets, Limiter},
+    policy::{
+        authenticator::{AuthMethod, Authenticator},
+        forward_auth::ForwardAuth,
+        max_in_flight::MaxInFlight,
+        plan::Plans,
+        rate_limit::RateLimit,
+        resources::PolicyResources,
+        rewrite::Rewrite,
+        route_policies::RoutePolicies,
+        step::RequestStep,
     },
 };
 
@@ -285,8 +282,9 @@ impl RouteBuilder<'_, '_> {
 
 #[cfg(test)]
 mod tests {
+    use gogate_config::check;
+
     use super::*;
-    use crate::config::check;
 
     fn document_with_budget(budget: &str) -> Document {
         let text = format!(

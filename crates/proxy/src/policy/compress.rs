@@ -15,13 +15,12 @@ use std::{
 
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
+use gogate_config::document::{Coding, Compress};
+use gogate_http::worker::memory::memory_max;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use http_body::Frame;
 
-use crate::{
-    config::document::{Coding, Compress},
-    proxy::{policy::step::RequestStep, worker::memory::memory_max},
-};
+use crate::policy::step::RequestStep;
 
 /// Compressed output is sent once it reaches this size.
 const CHUNK_BYTES: usize = 16 << 10;

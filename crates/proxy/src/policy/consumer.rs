@@ -2,18 +2,14 @@
 
 use std::{cell::Cell, sync::Arc, time::Instant};
 
+use gogate_config::document::ConsumerAccess;
 use gogate_consumers::{Consumer, Enforcer, Identity};
+use gogate_http::worker::error::ProxyError;
 use http::HeaderValue;
 
-use crate::{
-    config::document::ConsumerAccess,
-    proxy::{
-        policy::{
-            credential::{AuthGrant, Refusal, RefusalCause},
-            jwt::Claims,
-        },
-        worker::error::ProxyError,
-    },
+use crate::policy::{
+    credential::{AuthGrant, Refusal, RefusalCause},
+    jwt::Claims,
 };
 
 /// The sender of a request, as far as authentication has identified it.

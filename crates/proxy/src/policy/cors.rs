@@ -6,15 +6,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use gogate_config::document::{Cors as Settings, Origin};
+use gogate_http::framing::local_body::LocalBody;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
 
-use crate::{
-    config::document::{Cors as Settings, Origin},
-    proxy::{
-        framing::local_body::LocalBody,
-        policy::step::{RequestStep, ResponseStep},
-    },
-};
+use crate::policy::step::{RequestStep, ResponseStep};
 
 #[derive(Debug)]
 pub(super) struct Cors {

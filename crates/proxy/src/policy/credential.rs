@@ -4,18 +4,15 @@
 
 use std::borrow::Cow;
 
-use http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
-
-use crate::{
-    config::document::CredentialPlace,
-    proxy::{
-        head::{
-            cookie,
-            query::{decoded, parameters, remove_parameters},
-        },
-        worker::error::ProxyError,
+use gogate_config::document::CredentialPlace;
+use gogate_http::{
+    head::{
+        cookie,
+        query::{decoded, parameters, remove_parameters},
     },
+    worker::error::ProxyError,
 };
+use http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 
 /// The result of a successful authentication: the user's identity and the headers to add to the request.
 #[derive(Debug)]

@@ -10,18 +10,16 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
+use gogate_config::document;
+use gogate_http::{
+    framing::local_body::{LocalBody, LocalResponse},
+    worker::{error::ProxyError, html::escape},
+};
 use http::{HeaderValue, header};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
 
-use crate::{
-    config::document,
-    proxy::{
-        framing::local_body::{LocalBody, LocalResponse},
-        policy::refresher::{Refreshable, WatchedFiles},
-        worker::{error::ProxyError, html::escape},
-    },
-};
+use crate::policy::refresher::{Refreshable, WatchedFiles};
 
 const PAGE_BYTES_MAX: usize = 64 << 10;
 /// A page is rendered in chunks of about this size, so that a slow client does not hold a copy of the whole page.

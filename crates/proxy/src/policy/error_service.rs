@@ -2,12 +2,10 @@
 
 use std::sync::Arc;
 
+use gogate_config::document::ErrorService;
 use http::{Method, StatusCode, Uri, header};
 
-use crate::{
-    config::document::ErrorService,
-    proxy::policy::step::{ErrorPageRequest, RequestStep},
-};
+use crate::policy::step::{ErrorPageRequest, RequestStep};
 
 pub(super) fn request_step(settings: &ErrorService, upstream: usize) -> RequestStep {
     let settings = Arc::new(settings.clone());

@@ -1,9 +1,9 @@
 //! Lists a route's policies in the order in which they run, to explain a request to an operator.
 
+use gogate_config::document::{Document, PolicyKind, Route};
 use serde::Serialize;
 
 use super::position;
-use crate::config::document::{Document, PolicyKind, Route};
 
 /// One policy operation that runs for a route, as listed in the explanation of a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -20,11 +20,7 @@ pub struct PolicyStep {
 }
 
 /// Lists the steps of `route` and of the policies `inherited` from its listener, in execution order.
-pub(crate) fn steps_in_execution_order(
-    document: &Document,
-    route: &Route,
-    inherited: &[String],
-) -> Vec<PolicyStep> {
+pub fn steps_in_execution_order(document: &Document, route: &Route, inherited: &[String]) -> Vec<PolicyStep> {
     let mut steps = Vec::new();
     for name in route.policies_with(inherited) {
         let from = if inherited.contains(name) { "listener" } else { "route" };
@@ -43,8 +39,9 @@ pub(crate) fn steps_in_execution_order(
 
 #[cfg(test)]
 mod tests {
+    use gogate_config::check;
+
     use super::*;
-    use crate::config::check;
 
     #[test]
     fn the_documents_order_decides_only_among_policies_of_one_kind() {

@@ -5,19 +5,17 @@
 
 use std::time::Duration;
 
+use gogate_config::document::{self, CredentialPlace};
+use gogate_http::{
+    head::{
+        headers,
+        location::{RequestUrl, render_location},
+    },
+    worker::error::{Denial, ProxyError},
+};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header, request::Parts, response};
 
-use crate::{
-    config::document::{self, CredentialPlace},
-    proxy::{
-        head::{
-            headers,
-            location::{RequestUrl, render_location},
-        },
-        policy::credential::{AuthGrant, AuthGrantReason, remove_reserved_headers},
-        worker::error::{Denial, ProxyError},
-    },
-};
+use crate::policy::credential::{AuthGrant, AuthGrantReason, remove_reserved_headers};
 
 const X_FORWARDED_METHOD: HeaderName = HeaderName::from_static("x-forwarded-method");
 const X_FORWARDED_URI: HeaderName = HeaderName::from_static("x-forwarded-uri");

@@ -2,22 +2,21 @@
 //!
 //! Validation of the document prevents edits to headers that determine the framing of a message.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::{
+    hash::{DefaultHasher, Hash, Hasher},
+    sync::Arc,
+};
 
-use std::sync::Arc;
-
+use gogate_config::{
+    document::{HeaderEdit, PolicyKind},
+    rewrite_regex,
+};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use regex::Regex;
 
-use crate::{
-    config::{
-        document::{HeaderEdit, PolicyKind},
-        rewrite_regex,
-    },
-    proxy::policy::{
-        credential::remove_underscore_aliases,
-        step::{RequestStep, ResponseStep},
-    },
+use crate::policy::{
+    credential::remove_underscore_aliases,
+    step::{RequestStep, ResponseStep},
 };
 
 /// A set of header edits with its regular expressions compiled.
@@ -116,8 +115,9 @@ pub(super) fn response_step(settings: &HeaderEdit) -> ResponseStep {
 
 #[cfg(test)]
 mod tests {
+    use gogate_config::document::ReplaceValue;
+
     use super::*;
-    use crate::config::document::ReplaceValue;
 
     #[test]
     fn headers_are_removed_then_replaced_then_set_then_added() {

@@ -1,13 +1,13 @@
 //! The `https_only` policy, which redirects plaintext requests to HTTPS.
 
 use bytes::Bytes;
-use http::{HeaderValue, Response, StatusCode, header, request::Parts};
-
-use super::step::RequestStep;
-use crate::proxy::{
+use gogate_http::{
     framing::local_body::LocalBody,
     head::headers::{host_name, is_https},
 };
+use http::{HeaderValue, Response, StatusCode, header, request::Parts};
+
+use super::step::RequestStep;
 
 pub(super) fn redirect_step() -> RequestStep {
     Box::new(|request, _| {

@@ -1,10 +1,9 @@
 //! The `ip_allow` and `ip_deny` policies. A client must be in every allow list of its route, and in no deny list.
 
+use gogate_config::document::IpNetwork;
+use gogate_http::{head::networks::Networks, worker::error::ProxyError};
+
 use super::step::RequestStep;
-use crate::{
-    config::document::IpNetwork,
-    proxy::{head::networks::Networks, worker::error::ProxyError},
-};
 
 pub(super) fn allow_list_step(networks: &[IpNetwork]) -> RequestStep {
     let allowed = Networks::new(networks);

@@ -8,30 +8,28 @@ mod verified;
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
+use gogate_config::{
+    document::{self, JwtKeys, Secret},
+    jose::{self, Algorithm},
+};
+use gogate_http::{
+    head::{cookie, path::PathInterpretations},
+    worker::error::ProxyError,
+};
+use gogate_telemetry::clock::wall_clock;
+use gogate_tls::jose::KeySet;
 use http::{HeaderMap, HeaderValue, Uri, header};
 
 use self::{
     jwks::Jwks,
     token::{Reason, Token, WRONG_ISSUER_REASON},
 };
-use crate::{
-    clock::wall_clock,
-    config::{
-        document::{self, JwtKeys, Secret},
-        jose::{self, Algorithm},
+use crate::policy::{
+    credential::{
+        self, AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
+        query_parameter_values,
     },
-    jose::KeySet,
-    proxy::{
-        head::{cookie, path::PathInterpretations},
-        policy::{
-            credential::{
-                self, AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
-                query_parameter_values,
-            },
-            refresher::{ParsedContent, Refreshable, WatchedFiles},
-        },
-        worker::error::ProxyError,
-    },
+    refresher::{ParsedContent, Refreshable, WatchedFiles},
 };
 
 pub(super) use self::token::Claims;
@@ -233,7 +231,7 @@ pub(super) fn claim_to_header_value(claim: &str, claims: &Claims) -> Option<Head
 impl VerificationKeySource {
     fn new(name: &str, policy: &document::Jwt) -> Result<VerificationKeySource, String> {
         let algorithms = policy.algorithms.clone();
-        let fixed = |read: Result<KeySet, crate::config::Refusal>| {
+        let fixed = |read: Result<KeySet, gogate_config::Refusal>| {
             read.map(|keys| VerificationKeySource::Fixed(Arc::new(keys))).map_err(|(problem, _)| problem)
         };
         let no_keys = || Arc::new(KeySet::empty());
@@ -287,7 +285,7 @@ fn parse_secret_file(
     policy: &str,
     text: &str,
     algorithms: &[Algorithm],
-) -> Result<KeySet, crate::config::Refusal> {
+) -> Result<KeySet, gogate_config::Refusal> {
     let secret = text.trim_end();
     if secret.is_empty() {
         tracing::warn!(policy, "the secret file of a JWT policy is empty, so no token is accepted");

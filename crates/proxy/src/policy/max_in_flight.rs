@@ -11,10 +11,11 @@ use std::{
     time::Instant,
 };
 
-use crate::proxy::{
+use gogate_http::worker::{error::ProxyError, metrics::WorkerMetrics};
+
+use crate::{
     limiter::Limiter,
     policy::step::{InFlightPermit, RequestStep},
-    worker::{error::ProxyError, metrics::WorkerMetrics},
 };
 
 /// A concurrency limit, shared by all routes that use the policy.
@@ -62,8 +63,9 @@ impl MaxInFlight {
 
 #[cfg(test)]
 mod tests {
+    use gogate_config::document::{Budget, BudgetKey, BudgetScope};
+
     use super::*;
-    use crate::config::document::{Budget, BudgetKey, BudgetScope};
 
     #[test]
     fn a_finished_request_frees_its_permit_and_a_rejected_request_holds_none() {

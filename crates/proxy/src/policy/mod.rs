@@ -7,7 +7,7 @@
 //! Policies see a request after its hop-by-hop headers have been removed. Otherwise a client could remove a header that a
 //! policy adds, by naming it in `Connection`.
 
-pub(crate) mod oidc;
+pub mod oidc;
 pub(super) mod refresher;
 
 mod api_key;
@@ -43,8 +43,9 @@ mod unverified_claims;
 
 use std::sync::Arc;
 
+use gogate_config::document::{Document, PolicyKind, Route};
+
 use self::compiler::RouteBuilder;
-use crate::config::document::{Document, PolicyKind, Route};
 
 pub(crate) use self::{
     authenticator::{AuthFailure, Verifiers},
@@ -54,18 +55,19 @@ pub(crate) use self::{
     consumer::Sender,
     cors::is_preflight,
     credential::remove_reserved_headers,
-    explain::{PolicyStep, steps_in_execution_order},
+    explain::PolicyStep,
     forward_auth::ForwardAuth,
     headers::ShareEdits,
     https_only::redirect_to_https,
     passwords::{PasswordCache, PasswordVerifier},
-    plan::{plan_limit_names, plan_period_unit},
+    plan::plan_limit_names,
     rate_limit::RateLimit,
     redaction::CredentialRedactor,
     resources::{PolicyLoadError, PolicyResources},
     route_policies::{ResponsePolicies, RoutePolicies},
     step::{ErrorPageRequest, PolicyInput},
 };
+pub use self::{explain::steps_in_execution_order, plan::plan_period_unit};
 
 /// Defines the order of policies as a list of match arms. It generates `add_steps`, which builds a route's
 /// handlers, and `position`, which reports the same order to operators.

@@ -18,13 +18,12 @@ use std::{
 };
 
 use aws_lc_rs::digest::{Context, SHA256};
+use gogate_config::password::PasswordHash;
+use gogate_http::{head::client_address::client_network_key, worker::error::ProxyError};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::{
-    config::password::PasswordHash,
-    proxy::{head::client_address::client_network_key, policy::recovery, worker::error::ProxyError},
-};
+use crate::policy::recovery;
 
 /// The interval at which the password cache rotates. An unused entry expires after one to two intervals.
 const CACHE_TTL: Duration = Duration::from_secs(300);

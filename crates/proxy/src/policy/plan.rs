@@ -5,18 +5,16 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use gogate_config::document::{Budget, OnPartition, Plan, QuotaPeriod};
 use gogate_consumers::{Consumer, PartitionRule, PeriodUnit, Quota, QuotaDecision};
+use gogate_http::worker::error::ProxyError;
 use http::{HeaderMap, HeaderValue};
 
 use crate::{
-    config::document::{Budget, OnPartition, Plan, QuotaPeriod},
-    proxy::{
-        limiter::Limiter,
-        policy::{
-            rate_limit::{RATELIMIT, RATELIMIT_POLICY, RateLimit, seconds_until_reset},
-            step::{PlanDecisions, PolicyInput, RequestStep, ResponseStep},
-        },
-        worker::error::ProxyError,
+    limiter::Limiter,
+    policy::{
+        rate_limit::{RATELIMIT, RATELIMIT_POLICY, RateLimit, seconds_until_reset},
+        step::{PlanDecisions, PolicyInput, RequestStep, ResponseStep},
     },
 };
 
@@ -43,7 +41,7 @@ pub(crate) fn plan_limit_names(plan: &str) -> [Arc<str>; 2] {
 }
 
 /// Returns the length of the periods in which a plan counts usage.
-pub(crate) fn plan_period_unit(plan: &Plan) -> PeriodUnit {
+pub fn plan_period_unit(plan: &Plan) -> PeriodUnit {
     match plan.quota_per {
         QuotaPeriod::Hour => PeriodUnit::Hour,
         QuotaPeriod::Day => PeriodUnit::Day,

@@ -13,19 +13,19 @@ use std::{
     time::Instant,
 };
 
+use gogate_config::{
+    document::{Budget, BudgetKey},
+    sha256_hex,
+};
+use gogate_http::{
+    head::client_address::client_network_key,
+    worker::{error::ProxyError, metrics::WorkerMetrics},
+};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::{
-    config::{
-        document::{Budget, BudgetKey},
-        sha256_hex,
-    },
-    proxy::{
-        head::client_address::client_network_key,
-        limiter::{Decision, Limiter},
-        policy::{jwt::Claims, step::RequestStep},
-        worker::{error::ProxyError, metrics::WorkerMetrics},
-    },
+    limiter::{Decision, Limiter},
+    policy::{jwt::Claims, step::RequestStep},
 };
 
 pub(super) const RATELIMIT: HeaderName = HeaderName::from_static("ratelimit");
@@ -213,8 +213,9 @@ fn ratelimit_policy_header(name: &str, budget: &Budget) -> HeaderValue {
 mod tests {
     use std::time::Duration;
 
+    use gogate_config::document::BudgetScope;
+
     use super::*;
-    use crate::config::document::BudgetScope;
 
     fn rate_limit_keyed_by(key: BudgetKey) -> RateLimit {
         let (per, scope) = (Duration::from_secs(60), BudgetScope::Node);

@@ -5,15 +5,11 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use gogate_config::document::{CredentialPlace, Document, PolicyKind};
+use gogate_http::head::query::{decode_to_bytes, remove_parameters};
 use http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 
-use crate::{
-    config::document::{CredentialPlace, Document, PolicyKind},
-    proxy::{
-        head::query::{decode_to_bytes, remove_parameters},
-        policy::credential::remove_underscore_aliases,
-    },
-};
+use crate::policy::credential::remove_underscore_aliases;
 
 #[derive(Debug, Default)]
 pub(crate) struct CredentialRedactor {

@@ -18,19 +18,17 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use gogate_config::{
+    Refusal,
+    named_file::{self, LOOK, Stamp},
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
     task::{AbortHandle, JoinSet},
 };
 
-use crate::{
-    config::{
-        Refusal,
-        named_file::{self, LOOK, Stamp},
-    },
-    reloading::{FileState, ReloadStatus, ReloadTrigger, lists_no_keys, poll_on_blocking_thread},
-};
+use crate::reloading::{FileState, ReloadStatus, ReloadTrigger, lists_no_keys, poll_on_blocking_thread};
 
 /// The maximum size of a watched file.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -58,7 +56,7 @@ pub(crate) struct FileRefresher {
 }
 
 /// A group of files and the last value that was parsed from them.
-pub(crate) struct WatchedFiles<T> {
+pub struct WatchedFiles<T> {
     paths: Vec<PathBuf>,
     parse: Box<ParseFn<T>>,
     value: ArcSwap<T>,

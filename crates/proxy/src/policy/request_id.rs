@@ -2,17 +2,13 @@
 //!
 //! Without the policy, the id is sent in `X-Request-ID`, and any well-formed id from a client is accepted.
 
+use gogate_config::document::{RequestIdPolicy, TrustId};
+use gogate_http::head::headers::{self, X_REQUEST_ID};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::{
-    config::document::{RequestIdPolicy, TrustId},
-    proxy::{
-        head::headers::{self, X_REQUEST_ID},
-        policy::{
-            credential::remove_underscore_aliases,
-            step::{RequestStep, ResponseStep},
-        },
-    },
+use crate::policy::{
+    credential::remove_underscore_aliases,
+    step::{RequestStep, ResponseStep},
 };
 
 /// Returns the client's request id if it is trusted and well-formed, and otherwise a generated id.

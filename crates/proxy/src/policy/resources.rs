@@ -4,16 +4,15 @@
 
 use std::{collections::BTreeMap, path::PathBuf, slice, sync::Arc};
 
-use crate::{
-    config::document::{Document, PolicyKind},
-    proxy::policy::{
-        api_key::ApiKey,
-        basic_auth::BasicAuth,
-        error_pages::ErrorPages,
-        jwt::Jwt,
-        oidc::OidcPolicy,
-        refresher::{NamedRefreshable, Refreshable},
-    },
+use gogate_config::document::{Document, PolicyKind};
+
+use crate::policy::{
+    api_key::ApiKey,
+    basic_auth::BasicAuth,
+    error_pages::ErrorPages,
+    jwt::Jwt,
+    oidc::OidcPolicy,
+    refresher::{NamedRefreshable, Refreshable},
 };
 
 /// Limits on the number and total size of policy files, which are held in memory and checked every second.
@@ -184,7 +183,7 @@ mod tests {
             let policies: String = (0..files)
                 .map(|n| format!("  p{n:04}: {{ api_key: {{ keys_file: {} }} }}\n", keys.display()))
                 .collect();
-            let document = crate::config::check::document(&format!("policies:\n{policies}")).unwrap();
+            let document = gogate_config::check::document(&format!("policies:\n{policies}")).unwrap();
             PolicyResources::compile(&document, &PolicyResources::default())
                 .map(|resources| resources.refreshables().len())
         };

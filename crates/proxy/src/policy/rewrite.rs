@@ -7,20 +7,18 @@
 
 use std::{borrow::Cow, fmt::Write, sync::Arc};
 
+use gogate_config::{document::PolicyKind, rewrite_regex};
+use gogate_http::{
+    head::{
+        headers::X_FORWARDED_PREFIX,
+        path::{self as paths, PathInterpretations},
+    },
+    worker::error::ProxyError,
+};
 use http::{HeaderMap, HeaderValue, Uri};
 use regex::{Captures, Regex};
 
-use crate::{
-    config::{document::PolicyKind, rewrite_regex},
-    proxy::{
-        head::{
-            headers::X_FORWARDED_PREFIX,
-            path::{self as paths, PathInterpretations},
-        },
-        policy::step::RequestStep,
-        worker::error::ProxyError,
-    },
-};
+use crate::policy::step::RequestStep;
 
 #[derive(Debug, Default)]
 pub(super) struct Rewrite {

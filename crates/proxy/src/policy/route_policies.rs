@@ -3,31 +3,29 @@
 use std::{fmt, net::IpAddr, sync::Arc, time::Instant};
 
 use bytes::Bytes;
+use gogate_config::document::{BudgetKey, Coding, Compress, RequestIdPolicy};
+use gogate_http::{
+    framing::local_body::LocalResponse,
+    head::{cache_control::forbid_caching, origin, path::PathInterpretations},
+    worker::{error::ProxyError, metrics::WorkerMetrics},
+};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri, header, request::Parts, response,
 };
 
-use crate::{
-    config::document::{BudgetKey, Coding, Compress, RequestIdPolicy},
-    proxy::{
-        framing::local_body::LocalResponse,
-        head::{cache_control::forbid_caching, origin, path::PathInterpretations},
-        policy::{
-            authenticator::{AuthFailure, AuthRequest, Authenticator, Verifiers},
-            cache::CachePolicy,
-            compress::{self, Compressor},
-            cors::Cors,
-            credential::AuthGrantReason,
-            error_pages::ErrorPages,
-            forward_auth::ForwardAuth,
-            oidc::{LoginCookies, OidcPolicy},
-            rate_limit::{self, RateLimit},
-            request_id,
-            rewrite::Rewrite,
-            step::{ErrorPageRequest, PolicyInput, PolicyState, RequestStep, ResponseStep, StepResult},
-        },
-        worker::{error::ProxyError, metrics::WorkerMetrics},
-    },
+use crate::policy::{
+    authenticator::{AuthFailure, AuthRequest, Authenticator, Verifiers},
+    cache::CachePolicy,
+    compress::{self, Compressor},
+    cors::Cors,
+    credential::AuthGrantReason,
+    error_pages::ErrorPages,
+    forward_auth::ForwardAuth,
+    oidc::{LoginCookies, OidcPolicy},
+    rate_limit::{self, RateLimit},
+    request_id,
+    rewrite::Rewrite,
+    step::{ErrorPageRequest, PolicyInput, PolicyState, RequestStep, ResponseStep, StepResult},
 };
 
 /// The compiled policies of a route: request and response handlers, and settings that affect routing and

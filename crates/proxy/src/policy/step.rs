@@ -9,16 +9,18 @@ use std::{
     time::Instant,
 };
 
+use gogate_config::document::ErrorService;
 use gogate_consumers::QuotaDecision;
-use http::{HeaderMap, HeaderValue, Method, Uri, request::Parts};
-
-use crate::config::document::ErrorService;
-use crate::proxy::{
+use gogate_http::{
     framing::local_body::LocalResponse,
     head::path::PathInterpretations,
+    worker::{error::ProxyError, metrics::WorkerMetrics},
+};
+use http::{HeaderMap, HeaderValue, Method, Uri, request::Parts};
+
+use crate::{
     limiter::{Decision, Limiter},
     policy::{consumer::Sender, jwt::Claims},
-    worker::{error::ProxyError, metrics::WorkerMetrics},
 };
 
 /// Checks or modifies a request.

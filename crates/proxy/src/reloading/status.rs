@@ -3,33 +3,32 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
-
-use crate::clock::wall_clock_ms;
+use gogate_telemetry::clock::wall_clock_ms;
 
 /// Holds the problem of the latest reload, if it had one.
 #[derive(Debug, Default)]
-pub(crate) struct ReloadStatus(ArcSwapOption<ReloadProblem>);
+pub struct ReloadStatus(ArcSwapOption<ReloadProblem>);
 
 /// The reason why a node does not use a file or URL as it is now.
 #[derive(Debug)]
-pub(crate) struct ReloadProblem {
+pub struct ReloadProblem {
     /// Every reader of the admin API can see this text, so it must not quote a secret.
-    pub(crate) reason: String,
+    pub reason: String,
     /// Whether the previous content stays in use. Otherwise, the new content is in use without its unusable
     /// entries.
-    pub(crate) keeps_previous: bool,
+    pub keeps_previous: bool,
     /// The Unix time of the first reload with a problem since the last one without.
-    pub(crate) since_ms: u64,
+    pub since_ms: u64,
 }
 
 impl ReloadStatus {
-    pub(crate) fn problem(&self) -> Option<Arc<ReloadProblem>> {
+    pub fn problem(&self) -> Option<Arc<ReloadProblem>> {
         self.0.load_full()
     }
 
     /// Records that a reload failed. Returns `false` if the same failure is recorded already, so that the
     /// caller can log each failure once.
-    pub(crate) fn record_failure(&self, reason: &str) -> bool {
+    pub fn record_failure(&self, reason: &str) -> bool {
         self.record(reason, true)
     }
 
@@ -39,7 +38,7 @@ impl ReloadStatus {
         self.record(reason, false)
     }
 
-    pub(crate) fn record_success(&self) {
+    pub fn record_success(&self) {
         self.0.store(None);
     }
 

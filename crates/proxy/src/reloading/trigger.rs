@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
+use gogate_config::named_file::{self, FileChangeDebouncer, LOST_ITS_NAME, Stamp};
+
 use super::{status::ReloadStatus, writers::WriterWatch};
-use crate::config::named_file::{self, FileChangeDebouncer, LOST_ITS_NAME, Stamp};
 
 /// The number of polls between attempts to repeat a failed reload. The cause may end without a change of the
 /// files, as a lack of file descriptors does.
@@ -15,7 +16,7 @@ const PENDING_POLLS_MAX: u32 = 30;
 
 /// Tracks the changes of files that are reloaded together. The owner polls it once a second.
 #[derive(Debug)]
-pub(crate) struct ReloadTrigger {
+pub struct ReloadTrigger {
     paths: Vec<PathBuf>,
     /// The metadata of the files when they were last read, whether or not their content was valid.
     read: Vec<Option<Stamp>>,
@@ -31,7 +32,7 @@ pub(crate) struct ReloadTrigger {
 
 /// The result of polling a group of files.
 #[derive(Debug)]
-pub(crate) enum FileState {
+pub enum FileState {
     /// The files are unchanged, or are still being written.
     NotDue,
     /// The owner must read the files now.
@@ -42,7 +43,7 @@ pub(crate) enum FileState {
 
 impl ReloadTrigger {
     /// Starts tracking files that had the metadata `read` when the caller loaded them.
-    pub(crate) fn new(paths: Vec<PathBuf>, read: Vec<Option<Stamp>>) -> Self {
+    pub fn new(paths: Vec<PathBuf>, read: Vec<Option<Stamp>>) -> Self {
         Self {
             paths,
             read,
@@ -56,7 +57,7 @@ impl ReloadTrigger {
 
     /// Checks the files. With `is_forced`, they are due even if they are unchanged or have only just changed,
     /// unless a program is still writing them.
-    pub(crate) fn poll(&mut self, status: &ReloadStatus, is_forced: bool) -> FileState {
+    pub fn poll(&mut self, status: &ReloadStatus, is_forced: bool) -> FileState {
         let now = self.current_stamps();
         let is_stable = self.debouncer.is_done(&self.read, &now);
         let writers = self.writers.get_or_insert_with(|| WriterWatch::new(&self.paths));

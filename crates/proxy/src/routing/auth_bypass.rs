@@ -6,13 +6,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use http::{HeaderMap, Method};
-
-use super::route_match::{LookupResult, MatchRequest, RouteIndex};
-use crate::config::{
+use gogate_config::{
     Problem,
     document::{Document, HostPattern, PathPattern, PolicyKind, Route},
 };
+use http::{HeaderMap, Method};
+
+use super::route_match::{LookupResult, MatchRequest, RouteIndex};
 
 /// Maximum number of probe requests per document.
 const PROBE_REQUESTS_MAX: usize = 100_000;
@@ -87,13 +87,6 @@ pub fn find_auth_bypasses(document: &Document) -> Vec<Problem> {
         }
     }
     warnings.into_values().collect()
-}
-
-/// An alias of [`find_auth_bypasses`].
-#[deprecated(note = "use `find_auth_bypasses`")]
-#[must_use]
-pub fn ways_round(document: &Document) -> Vec<Problem> {
-    find_auth_bypasses(document)
 }
 
 fn route_warning(position: usize, problem: String, suggestion: String) -> Problem {
@@ -271,7 +264,7 @@ routes:
             "s".repeat(32)
         );
         let document =
-            crate::config::check::document(&text).unwrap_or_else(|problems| panic!("{problems:#?}"));
+            gogate_config::check::document(&text).unwrap_or_else(|problems| panic!("{problems:#?}"));
         let reported: Vec<String> = find_auth_bypasses(&document).iter().map(Problem::message).collect();
         assert_eq!(reported, expected, "{routes}");
     }

@@ -8,19 +8,18 @@ use std::{
     sync::Arc,
 };
 
+use gogate_config::certificates::ValidatedCertificate;
 use tokio::sync::{mpsc, oneshot};
-
-use crate::config::certificates::ValidatedCertificate;
 
 /// An immutable snapshot that the control plane replaces when a certificate changes.
 #[derive(Debug, Default)]
-pub(crate) struct CertificateStore {
+pub struct CertificateStore {
     /// The certificates for each name. The key for `*.example.com` is `.example.com`.
     by_name: HashMap<String, Vec<StoredCertificate>>,
     /// The hosts that are approved for on-demand certificates.
-    pub(crate) approved_hosts: HashSet<String>,
+    pub approved_hosts: HashSet<String>,
     /// The queue in which handshakes request on-demand certificates.
-    pub(crate) requests: Option<mpsc::Sender<OnDemandRequest>>,
+    pub requests: Option<mpsc::Sender<OnDemandRequest>>,
 }
 
 #[derive(Debug)]
@@ -33,21 +32,16 @@ struct StoredCertificate {
 
 /// A handshake that waits for an on-demand certificate.
 #[derive(Debug)]
-pub(crate) struct OnDemandRequest {
-    pub(crate) host: String,
+pub struct OnDemandRequest {
+    pub host: String,
     /// The handshake continues when this sender is dropped.
-    pub(crate) waiter: oneshot::Sender<()>,
+    pub waiter: oneshot::Sender<()>,
 }
 
 impl CertificateStore {
     /// Adds a certificate that was stored after `revision`. `is_trusted` is false for a CA that browsers are
     /// known not to trust.
-    pub(crate) fn insert(
-        &mut self,
-        certificate: &Arc<ValidatedCertificate>,
-        is_trusted: bool,
-        revision: u64,
-    ) {
+    pub fn insert(&mut self, certificate: &Arc<ValidatedCertificate>, is_trusted: bool, revision: u64) {
         for name in certificate.covered_names() {
             let stored = StoredCertificate {
                 certificate: Arc::clone(certificate),
@@ -59,7 +53,7 @@ impl CertificateStore {
 
     /// Returns an unexpired certificate for `host`, preferring one that is already valid, a trusted CA, and
     /// then the newest.
-    pub(crate) fn best_for(&self, host: &str, now: i64) -> Option<&Arc<ValidatedCertificate>> {
+    pub fn best_for(&self, host: &str, now: i64) -> Option<&Arc<ValidatedCertificate>> {
         let keys = [Some(host), host.find('.').map(|dot| &host[dot..])];
         let candidates = keys.into_iter().filter_map(|key| self.by_name.get(key?)).flatten();
         let unexpired = candidates.filter(|one| one.certificate.not_after() > now);

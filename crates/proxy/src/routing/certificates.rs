@@ -9,6 +9,11 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use gogate_config::{
+    certificates::ValidatedCertificate,
+    document::{Acme, Certificate, Document, ListenerTls},
+};
+use gogate_telemetry::{clock::wall_clock_s, metrics};
 use prometheus::proto::MetricFamily;
 use tokio::sync::oneshot;
 use tokio_rustls::rustls::{
@@ -17,19 +22,11 @@ use tokio_rustls::rustls::{
 };
 
 use crate::{
-    clock::wall_clock_s,
-    config::{
-        certificates::ValidatedCertificate,
-        document::{Acme, Certificate, Document, ListenerTls},
+    policy::refresher::{NamedRefreshable, Refreshable, WatchedFiles},
+    routing::{
+        certificate_store::CertificateStore,
+        managed::{ChallengeResponses, ManagedCertificate},
     },
-    proxy::{
-        policy::refresher::{NamedRefreshable, Refreshable, WatchedFiles},
-        routing::{
-            certificate_store::CertificateStore,
-            managed::{ChallengeResponses, ManagedCertificate},
-        },
-    },
-    telemetry::metrics,
 };
 
 /// How long before the expiry of an operator's own certificate a listener with `acme` orders replacements for
@@ -38,12 +35,12 @@ const TAKEOVER_SECONDS_MAX: i64 = 3 * 24 * 3600;
 
 /// The certificates of a document, by name.
 #[derive(Debug, Default)]
-pub(crate) struct Certificates {
+pub struct Certificates {
     all: BTreeMap<String, (Certificate, CertificateSource)>,
     /// The responses to pending ACME challenges, shared across documents.
-    pub(crate) answers: Arc<ArcSwap<ChallengeResponses>>,
+    pub answers: Arc<ArcSwap<ChallengeResponses>>,
     /// All certificates that the cluster has obtained, shared across documents.
-    pub(crate) store: Arc<ArcSwap<CertificateStore>>,
+    pub store: Arc<ArcSwap<CertificateStore>>,
     /// The name of a listener with `on_demand`, and the settings that all such listeners share.
     on_demand: Option<(String, Acme)>,
     /// Maps a host to the TLS listener to which its plain HTTP requests are redirected.
@@ -54,7 +51,7 @@ pub(crate) struct Certificates {
 
 /// Where a certificate comes from.
 #[derive(Debug, Clone)]
-pub(crate) enum CertificateSource {
+pub enum CertificateSource {
     /// A certificate loaded from files or given inline in the document.
     Given(Arc<WatchedFiles<ValidatedCertificate>>),
     Managed(Arc<ManagedCertificate>),
@@ -113,7 +110,7 @@ impl Certificates {
         Ok(compiled)
     }
 
-    pub(crate) fn get(&self, name: &str) -> Option<&CertificateSource> {
+    pub fn get(&self, name: &str) -> Option<&CertificateSource> {
         self.all.get(name).map(|(_, source)| source)
     }
 
@@ -126,7 +123,7 @@ impl Certificates {
     /// Returns whether the automatic certificate for a route's host is unnecessary, because every listener
     /// has another certificate for that host. A host that already has a certificate keeps renewing it until
     /// the other certificate is issued.
-    pub(crate) fn is_superseded(&self, name: &str) -> bool {
+    pub fn is_superseded(&self, name: &str) -> bool {
         let Some(own) = self.get(name).and_then(CertificateSource::as_managed).filter(|own| own.is_of_route)
         else {
             return false;
@@ -148,16 +145,16 @@ impl Certificates {
     }
 
     /// Returns the ACME certificates of the document that the cluster must order and renew.
-    pub(crate) fn managed(&self) -> impl Iterator<Item = (&str, &Arc<ManagedCertificate>)> {
+    pub fn managed(&self) -> impl Iterator<Item = (&str, &Arc<ManagedCertificate>)> {
         self.managed_or_superseded().filter(|(name, _)| !self.is_superseded(name))
     }
 
-    pub(crate) fn managed_or_superseded(&self) -> impl Iterator<Item = (&str, &Arc<ManagedCertificate>)> {
+    pub fn managed_or_superseded(&self) -> impl Iterator<Item = (&str, &Arc<ManagedCertificate>)> {
         self.all.iter().filter_map(|(name, (_, source))| Some((name.as_str(), source.as_managed()?)))
     }
 
     /// Returns the settings for on-demand certificates, without domains.
-    pub(crate) fn on_demand(&self) -> Option<&Acme> {
+    pub fn on_demand(&self) -> Option<&Acme> {
         self.on_demand.as_ref().map(|(_, acme)| acme)
     }
 
@@ -185,7 +182,7 @@ impl Certificates {
     }
 
     /// Returns the non-fatal problems of the certificates, by name.
-    pub(crate) fn warnings(&self) -> BTreeMap<String, String> {
+    pub fn warnings(&self) -> BTreeMap<String, String> {
         self.needed_certificates()
             .filter_map(|(name, source)| Some((name.to_owned(), source.warning()?)))
             .collect()
@@ -256,7 +253,7 @@ impl CertificateSource {
     }
 
     /// Returns the certificate, or `None` if the CA has not issued it yet.
-    pub(crate) fn certified(&self) -> Option<Arc<ValidatedCertificate>> {
+    pub fn certified(&self) -> Option<Arc<ValidatedCertificate>> {
         match self {
             Self::Given(kept) => Some(Arc::clone(&kept.value())),
             Self::Managed(managed) => managed.issued(),
@@ -264,7 +261,7 @@ impl CertificateSource {
     }
 
     /// Returns the error from the latest reload of the certificate's files, if it failed.
-    pub(crate) fn problem(&self) -> Option<String> {
+    pub fn problem(&self) -> Option<String> {
         match self {
             Self::Given(kept) => kept.problem(),
             Self::Managed(_) => None,
@@ -272,7 +269,7 @@ impl CertificateSource {
     }
 
     /// Returns a problem that does not prevent serving the certificate.
-    pub(crate) fn warning(&self) -> Option<String> {
+    pub fn warning(&self) -> Option<String> {
         match self {
             Self::Given(kept) => kept.value().warning(),
             Self::Managed(managed) => managed.warning(),
@@ -281,14 +278,14 @@ impl CertificateSource {
 
     /// Returns the revision at which the cluster stores this ACME certificate, or 0 if it is not stored in
     /// the cluster.
-    pub(crate) fn revision(&self) -> u64 {
+    pub fn revision(&self) -> u64 {
         match self {
             Self::Given(_) => 0,
             Self::Managed(managed) => managed.revision(),
         }
     }
 
-    pub(crate) fn as_managed(&self) -> Option<&Arc<ManagedCertificate>> {
+    pub fn as_managed(&self) -> Option<&Arc<ManagedCertificate>> {
         match self {
             Self::Given(_) => None,
             Self::Managed(managed) => Some(managed),

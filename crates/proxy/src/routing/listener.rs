@@ -2,16 +2,14 @@
 
 use std::{borrow::Cow, collections::HashMap, sync::Arc, time::Duration};
 
+use gogate_config::document::{ConnectionRate, HostPattern, Listener, Protocol, ServerName, StreamShare};
+use gogate_http::{head::headers::TlsSelection, worker::error::ProxyError};
+
 use crate::{
-    config::document::{ConnectionRate, HostPattern, Listener, Protocol, ServerName, StreamShare},
-    proxy::{
-        head::headers::TlsSelection,
-        policy::RateLimit,
-        routing::{
-            action::service::resolve_service_index, certificates::Certificates, listener_tls::ListenerTls,
-            weighted_round_robin::WeightedRoundRobin,
-        },
-        worker::error::ProxyError,
+    policy::RateLimit,
+    routing::{
+        action::service::resolve_service_index, certificates::Certificates, listener_tls::ListenerTls,
+        weighted_round_robin::WeightedRoundRobin,
     },
 };
 

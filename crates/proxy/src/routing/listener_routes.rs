@@ -4,15 +4,13 @@
 
 use std::sync::Arc;
 
+use gogate_config::document::{Match, Route};
+use gogate_http::head::origin::{headers_listed_in_preflight, headers_needing_preflight};
 use http::{HeaderMap, HeaderValue};
 
 use crate::{
-    config::document::{Match, Route},
-    proxy::{
-        head::origin::{headers_listed_in_preflight, headers_needing_preflight},
-        policy::{Compiler, RoutePolicies, oidc::LoginEndpoints},
-        routing::route_match::{LookupResult, MatchRequest, PreflightHeaders, RouteIndex},
-    },
+    policy::{Compiler, RoutePolicies, oidc::LoginEndpoints},
+    routing::route_match::{LookupResult, MatchRequest, PreflightHeaders, RouteIndex},
 };
 
 #[derive(Debug)]

@@ -5,22 +5,20 @@
 use std::{path::Path, sync::Arc};
 
 use arc_swap::ArcSwap;
+use gogate_config::document::{ClientAuth, Listener, ServerNameTls, TlsVersion};
+use gogate_http::head::headers::ClientVerification;
+use gogate_telemetry::clock::wall_clock;
+use gogate_tls::{ClientCas, ClientChain};
 use tokio::sync::oneshot;
 use tokio_rustls::rustls::ServerConfig;
 
 use crate::{
-    clock::wall_clock,
-    config::document::{ClientAuth, Listener, ServerNameTls, TlsVersion},
-    proxy::{
-        head::headers::ClientVerification,
-        policy::refresher::{Refreshable, WatchedFiles},
-        routing::{
-            certificates::{CertificateResolver, Certificates},
-            managed::ChallengeResponses,
-            tickets::{ClusterTicketer, SharedTicketKeys, TicketScope},
-        },
+    policy::refresher::{Refreshable, WatchedFiles},
+    routing::{
+        certificates::{CertificateResolver, Certificates},
+        managed::ChallengeResponses,
+        tickets::{ClusterTicketer, SharedTicketKeys, TicketScope},
     },
-    tls::{self, ClientCas, ClientChain},
 };
 
 #[derive(Debug)]
@@ -111,8 +109,12 @@ impl ListenerTls {
         let shared_scope = Arc::clone(&ticket_scope);
         let config = WatchedFiles::open_all(files, move |cas| {
             let clients = cas.first().map(|cas| (cas.as_str(), is_required));
-            let (server, client_cas) =
-                tls::listener_with_client_cas(shared_resolver.clone(), clients, is_1_3_only, protocols)?;
+            let (server, client_cas) = gogate_tls::listener_with_client_cas(
+                shared_resolver.clone(),
+                clients,
+                is_1_3_only,
+                protocols,
+            )?;
             Ok(LoadedTls {
                 server: ClusterTicketer::install_ticketer(server, &shared_scope, clients),
                 client_cas,

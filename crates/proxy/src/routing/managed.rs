@@ -14,14 +14,11 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use gogate_config::{certificates::ValidatedCertificate, document::Acme};
+use gogate_tls::self_signed;
 use tokio_rustls::rustls::{
     ServerConfig,
     sign::{CertifiedKey, SingleCertAndKey},
-};
-
-use crate::{
-    config::{certificates::ValidatedCertificate, document::Acme},
-    tls::{self, self_signed},
 };
 
 /// The ALPN protocol of the tls-alpn-01 challenge (RFC 8737).
@@ -99,7 +96,7 @@ impl ChallengeResponses {
     /// Fails if the challenge certificate cannot be generated.
     pub fn add_tls(&mut self, domain: &str, key_authorization: &str) -> Result<(), String> {
         let proof = SingleCertAndKey::from(self_signed::challenge(domain, key_authorization)?);
-        let config = tls::listener(Arc::new(proof), None, false, &[ACME_TLS_ALPN_PROTOCOL]);
+        let config = gogate_tls::listener(Arc::new(proof), None, false, &[ACME_TLS_ALPN_PROTOCOL]);
         self.tls.insert(validation_server_name(domain), config.map_err(|(problem, _)| problem)?);
         Ok(())
     }

@@ -6,15 +6,13 @@
 
 use std::cmp::Reverse;
 
+use gogate_config::{
+    document::{HostPattern, Match, PathPattern, Route, ValueRegex, Wanted},
+    problem::shown,
+};
 use serde::Serialize;
 
-use crate::{
-    config::{
-        document::{HostPattern, Match, PathPattern, Route, ValueRegex, Wanted},
-        problem::shown,
-    },
-    proxy::routing::route_match::{LookupResult, MatchRequest, RouteIndex},
-};
+use crate::routing::route_match::{LookupResult, MatchRequest, RouteIndex};
 
 /// Maximum number of routes in an explanation.
 const LISTED_ROUTES_MAX: usize = 10;
@@ -247,10 +245,10 @@ impl Condition<'_> {
 mod tests {
     use std::fmt::Write;
 
+    use gogate_config::check;
     use http::{HeaderMap, HeaderName, HeaderValue, Method};
 
     use super::*;
-    use crate::config::check;
 
     /// Returns the name and reason of each route rejected for `GET a.example/v1/x`.
     fn rejections(routes: &str, taken_by: Option<usize>) -> Vec<(String, String)> {

@@ -9,17 +9,13 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
 };
 
+use gogate_config::document::{Document, Match, Route, Wanted};
+use gogate_http::worker::samples::RequestSample;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 
-use crate::{
-    config::document::{Document, Match, Route, Wanted},
-    proxy::{
-        routing::{
-            auth_bypass::{has_policy, requires_authentication},
-            route_match::{LookupResult, MatchRequest, RouteIndex},
-        },
-        worker::samples::RequestSample,
-    },
+use crate::routing::{
+    auth_bypass::{has_policy, requires_authentication},
+    route_match::{LookupResult, MatchRequest, RouteIndex},
 };
 
 /// Maximum number of conditions that are tested for each sample, in addition to those of its own route.
@@ -44,7 +40,7 @@ pub(crate) struct SampledConditions {
 }
 
 /// A document whose routes can be looked up for samples.
-pub(crate) struct Replay<'a> {
+pub struct Replay<'a> {
     document: &'a Document,
     indexes: BTreeMap<&'a str, RouteIndex>,
     /// The document that was active when the samples were taken.
@@ -55,7 +51,7 @@ pub(crate) struct Replay<'a> {
 }
 
 /// The way in which a document would handle a sampled request.
-pub(crate) enum ReplayResult<'a> {
+pub enum ReplayResult<'a> {
     Route { route: &'a Route, is_authenticated: bool },
     Refusal(StatusCode),
     NoListener,
@@ -152,7 +148,7 @@ impl SampledConditions {
 }
 
 impl<'a> Replay<'a> {
-    pub(crate) fn new(document: &'a Document, sampled: &'a Document) -> Self {
+    pub fn new(document: &'a Document, sampled: &'a Document) -> Self {
         let matches: Vec<Match> =
             document.routes.iter().map(|route| with_placeholders(&route.matches)).collect();
         let listeners = document.listeners.iter().filter(|(_, listener)| listener.is_http());
@@ -166,7 +162,7 @@ impl<'a> Replay<'a> {
     }
 
     /// Returns the names of the routes with a value condition that the sampled document does not have.
-    pub(crate) fn untested_routes(&self) -> Vec<String> {
+    pub fn untested_routes(&self) -> Vec<String> {
         let untested = self
             .document
             .routes
@@ -175,7 +171,7 @@ impl<'a> Replay<'a> {
         untested.map(|route| route.name.clone()).collect()
     }
 
-    pub(crate) fn route(&self, sample: &RequestSample) -> ReplayResult<'a> {
+    pub fn route(&self, sample: &RequestSample) -> ReplayResult<'a> {
         let Some((listener, index)) = self.listener_for(&sample.listener) else {
             return ReplayResult::NoListener;
         };

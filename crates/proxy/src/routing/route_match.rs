@@ -18,19 +18,16 @@
 
 use std::{borrow::Cow, cmp::Reverse, hash::BuildHasher, sync::Arc};
 
+use gogate_config::{
+    document::{HostPattern, Match, PathPattern, Route, ValueRegex, Wanted},
+    path_regex::{Automaton, BuildError},
+};
+use gogate_http::head::{
+    cookie,
+    query::{decode_to_bytes, decoded, parameters},
+};
 use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
 use http::{HeaderMap, HeaderName, Method};
-
-use crate::{
-    config::{
-        document::{HostPattern, Match, PathPattern, Route, ValueRegex, Wanted},
-        path_regex::{Automaton, BuildError},
-    },
-    proxy::head::{
-        cookie,
-        query::{decode_to_bytes, decoded, parameters},
-    },
-};
 
 /// The routes of one listener, indexed by host and path.
 #[derive(Debug, Default)]

@@ -12,36 +12,35 @@ use std::{
     time::Instant,
 };
 
+use gogate_config::document::{
+    DnsName, Document, Endpoint, HostPattern, Limits, Listener, Plan, PolicyKind, Route, Service, Subset,
+};
+use gogate_http::head::client_address::TrustedProxies;
+
 use crate::{
-    config::document::{
-        DnsName, Document, Endpoint, HostPattern, Limits, Listener, Plan, PolicyKind, Route, Service, Subset,
+    limiter::ClusterBudgets,
+    policy::{
+        Compiler, CredentialRedactor, PolicyCounters, PolicyLoadError, PolicyResources, plan_limit_names,
+        refresher::NamedRefreshable,
     },
-    proxy::{
-        head::client_address::TrustedProxies,
-        limiter::ClusterBudgets,
-        policy::{
-            Compiler, CredentialRedactor, PolicyCounters, PolicyLoadError, PolicyResources, plan_limit_names,
-            refresher::NamedRefreshable,
-        },
-        routing::{
-            action::{Action, CompiledRoute, PreviousRoundRobins, RouteCompiler, canary::CanarySplit},
-            certificates::Certificates,
-            listener::{ClientCaError, CompiledListener},
-            listener_routes::ListenerRoutes,
-            replay::SampledConditions,
-            route_match::RouteIndex,
-        },
-        upstream::{names::Names, plan::Upstream, transport::ServiceTls},
+    routing::{
+        action::{Action, CompiledRoute, PreviousRoundRobins, RouteCompiler, canary::CanarySplit},
+        certificates::Certificates,
+        listener::{ClientCaError, CompiledListener},
+        listener_routes::ListenerRoutes,
+        replay::SampledConditions,
+        route_match::RouteIndex,
     },
+    upstream::{names::Names, plan::Upstream, transport::ServiceTls},
 };
 
 /// An immutable snapshot of the listeners, routes and endpoints.
 #[derive(Debug, Clone, Default)]
 pub struct RoutingTable {
     version: u64,
-    pub(crate) routing: Arc<Routing>,
+    pub routing: Arc<Routing>,
     /// The services, which routes and listeners refer to by index.
-    pub(crate) upstreams: Vec<Arc<Upstream>>,
+    pub upstreams: Vec<Arc<Upstream>>,
     /// The routes of each open listener. The key is the listener's id, so that a rename takes effect
     /// atomically with the routes.
     indexes: Arc<HashMap<u64, Arc<ListenerRoutes>>>,
@@ -56,22 +55,22 @@ pub struct RoutingTable {
 
 /// The part of a routing table that depends only on the document, and not on registered instances.
 #[derive(Debug, Default)]
-pub(crate) struct Routing {
-    pub(crate) listeners: BTreeMap<String, Listener>,
+pub struct Routing {
+    pub listeners: BTreeMap<String, Listener>,
     /// The routes of each HTTP listener, by listener name.
     indexes: HashMap<Box<str>, Arc<ListenerRoutes>>,
     /// The compiled settings of each listener, by name.
     compiled: HashMap<Box<str>, Arc<CompiledListener>>,
-    pub(crate) routes: Vec<CompiledRoute>,
+    pub routes: Vec<CompiledRoute>,
     canaries: Vec<Arc<CanarySplit>>,
     pub(crate) sampled_conditions: SampledConditions,
     /// The route and service labels of the request metrics. The service is empty for requests that have none.
-    pub(crate) counted: Vec<(Arc<str>, Arc<str>)>,
+    pub counted: Vec<(Arc<str>, Arc<str>)>,
     /// The names of the rate limit budgets, which are used as metric labels.
     pub(crate) budgets: BTreeSet<Arc<str>>,
-    pub(crate) plans: BTreeMap<String, Plan>,
+    pub plans: BTreeMap<String, Plan>,
     /// The services that `forward_auth` policies call.
-    pub(crate) asked: BTreeSet<String>,
+    pub asked: BTreeSet<String>,
     pub(crate) trusted_proxies: TrustedProxies,
     pub(crate) forwarded: bool,
     pub(crate) limits: Arc<Limits>,
@@ -88,7 +87,7 @@ pub(crate) struct Routing {
     /// Whether a listener has `server_names` or client authentication, so that a request must suit its connection.
     pub(crate) checks_handshakes: bool,
     pub(crate) credentials: CredentialRedactor,
-    pub(crate) certificates: Certificates,
+    pub certificates: Certificates,
     service_tls: ServiceTls,
 }
 
@@ -363,7 +362,7 @@ impl RoutingTable {
         self.version
     }
 
-    pub(crate) fn canaries(&self) -> &[Arc<CanarySplit>] {
+    pub fn canaries(&self) -> &[Arc<CanarySplit>] {
         &self.routing.canaries
     }
 

@@ -17,10 +17,9 @@ use aws_lc_rs::{
     digest::{self, Digest, SHA256},
     hmac,
 };
+use gogate_telemetry::clock::wall_clock;
 use tokio_rustls::rustls::{ServerConfig, server::ProducesTickets};
 use x509_parser::prelude::{FromDer, X509Certificate};
-
-use crate::clock::wall_clock;
 
 /// How long a TLS session ticket is valid.
 pub const LIFETIME: Duration = Duration::from_secs(6 * 3600);

@@ -5,11 +5,9 @@
 
 use std::{collections::HashMap, rc::Rc, sync::Arc, time::Instant};
 
-use crate::proxy::{
-    routing::table::RoutingTable,
-    upstream::LocalUpstream,
-    worker::{Worker, metrics::RouteMetrics},
-};
+use gogate_http::worker::{Worker, metrics::RouteMetrics};
+
+use crate::{routing::table::RoutingTable, upstream::LocalUpstream};
 
 /// A routing table with one worker's state for it. A request uses the same view until it ends.
 #[derive(Debug)]
@@ -62,7 +60,7 @@ mod tests {
     use std::fmt::Write;
 
     use super::*;
-    use crate::proxy::upstream::EndpointQuery;
+    use crate::upstream::EndpointQuery;
 
     #[test]
     #[ignore = "microbenchmark; run it in a release build"]
@@ -81,7 +79,7 @@ mod tests {
                     write!(text, "{{ address: '10.0.0.{number}:80', weight: {} }}, ", number % 3 + 1)
                         .unwrap();
                 }
-                let document = crate::config::check::document(&(text + "] } }")).unwrap();
+                let document = gogate_config::check::document(&(text + "] } }")).unwrap();
                 let table =
                     RoutingTable::compile(1, &document, &[].into(), &RoutingTable::default()).unwrap();
                 let view = View::new(Arc::new(table), None, &Worker::new(0, None, None));

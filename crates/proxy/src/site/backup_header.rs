@@ -8,21 +8,21 @@ use bytes::Buf;
 const MAGIC: &[u8] = b"gogatebs";
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct BackupHeader {
-    pub(crate) state_bytes: u64,
-    pub(crate) pack_bytes: u64,
+pub struct BackupHeader {
+    pub state_bytes: u64,
+    pub pack_bytes: u64,
 }
 
 impl BackupHeader {
-    pub(crate) const BYTES: usize = MAGIC.len() + 16;
+    pub const BYTES: usize = MAGIC.len() + 16;
 
-    pub(crate) fn encode(self) -> Vec<u8> {
+    pub fn encode(self) -> Vec<u8> {
         [MAGIC, &self.state_bytes.to_be_bytes(), &self.pack_bytes.to_be_bytes()].concat()
     }
 
     /// Splits the start of a backup into the header, the state and the start of the pack. Returns `None` if the
     /// backup has no sites, or if `start` does not contain the whole state yet.
-    pub(crate) fn split(start: &[u8]) -> Option<(Self, &[u8], &[u8])> {
+    pub fn split(start: &[u8]) -> Option<(Self, &[u8], &[u8])> {
         let (header, rest) = start.split_at_checked(Self::BYTES)?;
         let mut sizes = header.strip_prefix(MAGIC)?;
         let header = Self { state_bytes: sizes.get_u64(), pack_bytes: sizes.get_u64() };
@@ -30,7 +30,7 @@ impl BackupHeader {
         Some((header, state, pack))
     }
 
-    pub(crate) fn check_pack_size(self, found: u64) -> Result<(), String> {
+    pub fn check_pack_size(self, found: u64) -> Result<(), String> {
         if found == self.pack_bytes {
             return Ok(());
         }

@@ -9,9 +9,8 @@ use std::{
 
 use aws_lc_rs::digest::{Context, SHA256};
 use gogate_api as api;
+use gogate_config::{document::is_servable_path, problem::shown};
 use serde::{Deserialize, Serialize};
-
-use crate::config::{document::is_servable_path, problem::shown};
 
 /// Maximum total size of the files of one version.
 pub(crate) const SITE_BYTES_MAX: u64 = 1 << 30;
@@ -21,18 +20,18 @@ const PATH_BYTES_MAX: usize = 1024;
 /// A SHA-256 hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(crate) struct ContentHash(pub(super) [u8; 32]);
+pub struct ContentHash(pub(super) [u8; 32]);
 
 /// Identifies the bytes of a file or of a manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Content {
-    pub(crate) hash: ContentHash,
-    pub(crate) size: u64,
+pub struct Content {
+    pub hash: ContentHash,
+    pub size: u64,
 }
 
 /// The files of one version. Nodes store it as JSON, under its hash like any other content.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Manifest {
+pub struct Manifest {
     files: BTreeMap<String, Content>,
 }
 
@@ -42,7 +41,7 @@ impl ContentHash {
     }
 
     /// Returns the path of the content in a node's store.
-    pub(crate) fn path_in(self, directory: &Path) -> PathBuf {
+    pub fn path_in(self, directory: &Path) -> PathBuf {
         directory.join(self.to_string())
     }
 }
@@ -72,13 +71,13 @@ impl TryFrom<String> for ContentHash {
 }
 
 impl Content {
-    pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
+    pub fn from_bytes(bytes: &[u8]) -> Self {
         let mut hasher = Context::new(&SHA256);
         hasher.update(bytes);
         Self { hash: ContentHash::finish(hasher), size: bytes.len() as u64 }
     }
 
-    pub(crate) fn from_reader(mut reader: impl Read) -> io::Result<Self> {
+    pub fn from_reader(mut reader: impl Read) -> io::Result<Self> {
         let (mut hasher, mut size, mut buffer) = (Context::new(&SHA256), 0, vec![0; 64 << 10]);
         loop {
             let read = reader.read(&mut buffer)?;
@@ -92,7 +91,7 @@ impl Content {
 }
 
 /// Checks the number and the total size of a version's files.
-pub(crate) fn check_limits(files: usize, bytes: u64) -> Result<(), String> {
+pub fn check_limits(files: usize, bytes: u64) -> Result<(), String> {
     if files > FILES_MAX {
         return Err(format!("a site can have at most {FILES_MAX} files: serve more with `files.root`"));
     }
@@ -107,7 +106,7 @@ pub(crate) fn check_limits(files: usize, bytes: u64) -> Result<(), String> {
 
 impl Manifest {
     /// Validates the manifest that a caller has submitted.
-    pub(crate) fn new(submitted: api::SiteManifest) -> Result<Self, String> {
+    pub fn new(submitted: api::SiteManifest) -> Result<Self, String> {
         let mut files = BTreeMap::new();
         for api::SiteFile { path, sha256, size } in submitted.files {
             if path.len() > PATH_BYTES_MAX || !is_servable_path(path.as_bytes()) {
@@ -128,15 +127,15 @@ impl Manifest {
         check_limits(manifest.files.len(), manifest.size()).map(|()| manifest)
     }
 
-    pub(crate) fn files(&self) -> impl ExactSizeIterator<Item = (&str, Content)> {
+    pub fn files(&self) -> impl ExactSizeIterator<Item = (&str, Content)> {
         self.files.iter().map(|(path, content)| (path.as_str(), *content))
     }
 
-    pub(crate) fn contents(&self) -> BTreeSet<Content> {
+    pub fn contents(&self) -> BTreeSet<Content> {
         self.files.values().copied().collect()
     }
 
-    pub(crate) fn size(&self) -> u64 {
+    pub fn size(&self) -> u64 {
         self.files.values().map(|content| content.size).fold(0, u64::saturating_add)
     }
 }

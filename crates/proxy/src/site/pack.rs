@@ -13,13 +13,13 @@ use super::manifest::{Content, ContentHash, FILES_MAX, SITE_BYTES_MAX};
 const HEADER_BYTES: usize = 32 + 8;
 
 /// The size of a chunk, small enough not to delay Raft's messages on a shared connection.
-pub(crate) const CHUNK_BYTES: usize = 256 << 10;
+pub const CHUNK_BYTES: usize = 256 << 10;
 
 /// The size of a pack with the largest possible site.
-pub(crate) const SITE_PACK_BYTES_MAX: u64 = SITE_BYTES_MAX + (FILES_MAX * HEADER_BYTES) as u64;
+pub const SITE_PACK_BYTES_MAX: u64 = SITE_BYTES_MAX + (FILES_MAX * HEADER_BYTES) as u64;
 
 /// Returns the size of the pack that holds `contents`.
-pub(crate) fn pack_size(contents: impl IntoIterator<Item = Content>) -> u64 {
+pub fn pack_size(contents: impl IntoIterator<Item = Content>) -> u64 {
     contents
         .into_iter()
         .map(|content| content.size.saturating_add(HEADER_BYTES as u64))
@@ -27,7 +27,7 @@ pub(crate) fn pack_size(contents: impl IntoIterator<Item = Content>) -> u64 {
 }
 
 /// Reads files and yields the chunks of their pack.
-pub(crate) struct PackEncoder {
+pub struct PackEncoder {
     entries: VecDeque<(Content, PathBuf)>,
     /// The position of the next chunk, relative to the first of `entries`.
     offset: u64,
@@ -35,11 +35,11 @@ pub(crate) struct PackEncoder {
 
 impl PackEncoder {
     /// Creates an encoder that omits the first `offset` bytes of the pack.
-    pub(crate) fn new(entries: impl IntoIterator<Item = (Content, PathBuf)>, offset: u64) -> Self {
+    pub fn new(entries: impl IntoIterator<Item = (Content, PathBuf)>, offset: u64) -> Self {
         Self { entries: entries.into_iter().collect(), offset }
     }
 
-    pub(crate) fn bytes_left(&self) -> u64 {
+    pub fn bytes_left(&self) -> u64 {
         pack_size(self.entries.iter().map(|(content, _)| *content)).saturating_sub(self.offset)
     }
 
@@ -75,7 +75,7 @@ impl Iterator for PackEncoder {
 }
 
 /// A step in decoding an entry.
-pub(crate) enum PackEvent<'a> {
+pub enum PackEvent<'a> {
     Begin,
     Data(&'a [u8]),
     /// The entry is complete and matches this hash.
@@ -84,7 +84,7 @@ pub(crate) enum PackEvent<'a> {
 
 /// Parses and verifies a pack. It reports an invalid pack as [`io::ErrorKind::InvalidData`].
 #[derive(Default)]
-pub(crate) struct PackDecoder {
+pub struct PackDecoder {
     header: Vec<u8>,
     entry: Option<PartialEntry>,
 }
@@ -101,7 +101,7 @@ fn invalid(problem: impl Into<String>) -> io::Error {
 
 impl PackDecoder {
     /// Consumes the start of `input`. Returns `None` if more input is required.
-    pub(crate) fn next_event<'a>(&mut self, input: &mut &'a [u8]) -> io::Result<Option<PackEvent<'a>>> {
+    pub fn next_event<'a>(&mut self, input: &mut &'a [u8]) -> io::Result<Option<PackEvent<'a>>> {
         if let Some(PartialEntry { expected, hasher, .. }) = self.entry.take_if(|entry| entry.bytes_left == 0)
         {
             if ContentHash::finish(hasher) != expected {
@@ -138,7 +138,7 @@ impl PackDecoder {
     }
 
     /// Checks that the pack does not end within an entry.
-    pub(crate) fn finish(&self) -> io::Result<()> {
+    pub fn finish(&self) -> io::Result<()> {
         if self.entry.is_some() || !self.header.is_empty() {
             Err(invalid("the last file is truncated"))
         } else {

@@ -10,17 +10,17 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_config::document::Service;
+use gogate_telemetry::{
+    clock::wall_clock_ms,
+    metrics::{BACKEND_HEALTH, CIRCUIT_BREAKER_STATE, ENDPOINTS_AVAILABLE, gauge},
+};
 use prometheus::proto::MetricFamily;
 
-use crate::{
-    clock::wall_clock_ms,
-    config::document::Service,
-    proxy::upstream::{
-        breaker::BreakerState,
-        endpoint::{Availability, Health, instant_to_ms},
-        plan::{EndpointSource, PlannedEndpoint, Upstream},
-    },
-    telemetry::metrics::{BACKEND_HEALTH, CIRCUIT_BREAKER_STATE, ENDPOINTS_AVAILABLE, gauge},
+use crate::upstream::{
+    breaker::BreakerState,
+    endpoint::{Availability, Health, instant_to_ms},
+    plan::{EndpointSource, PlannedEndpoint, Upstream},
 };
 
 /// Maximum number of endpoints that have their own metric series.

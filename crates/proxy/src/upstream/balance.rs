@@ -13,13 +13,12 @@ mod smooth;
 
 use std::{net::IpAddr, time::Instant};
 
+use gogate_config::document::{Balance, HashOn};
+use gogate_http::head::cookie;
 use http::HeaderMap;
 
 use self::{least::LeastConnections, ring::stable_hash, smooth::SmoothRoundRobin};
-use crate::{
-    config::document::{Balance, HashOn},
-    proxy::{head::cookie, upstream::local_endpoint::CandidateEndpoint},
-};
+use crate::upstream::local_endpoint::CandidateEndpoint;
 
 /// After this many picked endpoints are rejected for one request, the load balancer tries all endpoints in
 /// sequence instead.
@@ -239,11 +238,10 @@ impl FastRng {
 mod tests {
     use std::{rc::Rc, sync::Arc, time::Duration};
 
+    use gogate_config::document::Endpoint;
+
     use super::*;
-    use crate::{
-        config::document::Endpoint,
-        proxy::upstream::{endpoint::EndpointState, local_endpoint::LocalEndpoint, target::Target},
-    };
+    use crate::upstream::{endpoint::EndpointState, local_endpoint::LocalEndpoint, target::Target};
 
     fn test_target(index: usize) -> Target {
         Target::new(&Endpoint::new(format!("10.0.0.1:{}", index + 1))).unwrap()

@@ -17,8 +17,7 @@ use std::sync::{
 };
 
 use arc_swap::ArcSwapOption;
-
-use crate::config::document::CircuitBreaker;
+use gogate_config::document::CircuitBreaker;
 
 /// The number of time buckets in the sliding window.
 const WINDOW_BUCKETS: u64 = 10;

@@ -11,15 +11,14 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-
-use crate::proxy::{
+use gogate_http::{
     net::io::Io,
     worker::{
         buffers::ByteSource,
         memory::{self, UsedMemory},
     },
 };
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const BUFFERED_BYTES_MAX: usize = 64 << 10;
 /// The estimated memory that `h2` uses for an idle connection.

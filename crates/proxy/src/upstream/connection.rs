@@ -6,17 +6,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::response;
-
-use crate::proxy::{
+use gogate_http::{
     framing::{field_lines::FieldLines, response::ResponsePart},
     net::io::Io,
-    upstream::{
-        http1::Http1Connection,
-        http2::Http2Stream,
-        outgoing::{EncodedRequestHead, OutgoingRequest, ResponseError},
-    },
     worker::reuse::Reusable,
+};
+use http::response;
+
+use crate::upstream::{
+    http1::Http1Connection,
+    http2::Http2Stream,
+    outgoing::{EncodedRequestHead, OutgoingRequest, ResponseError},
 };
 
 #[derive(Debug)]

@@ -13,15 +13,13 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
+use gogate_config::document::{Outlier as OutlierSettings, Service};
+use gogate_telemetry::clock::wall_clock_ms;
 use tokio::sync::Notify;
 
-use crate::{
-    clock::wall_clock_ms,
-    config::document::{Outlier as OutlierSettings, Service},
-    proxy::upstream::{
-        breaker::{Breaker, BreakerState},
-        outlier::OutlierState,
-    },
+use crate::upstream::{
+    breaker::{Breaker, BreakerState},
+    outlier::OutlierState,
 };
 
 /// The state shared by all endpoints of a service.

@@ -104,7 +104,7 @@ impl ForbiddenAddresses {
 
     /// Returns why connecting to `address` is forbidden, or `None` if it is allowed. To compare `address`
     /// with gateway nodes on the same port, their host names are resolved; failed lookups are ignored.
-    pub(crate) async fn check_resolved(&self, address: SocketAddr) -> Option<&'static str> {
+    pub async fn check_resolved(&self, address: SocketAddr) -> Option<&'static str> {
         if self.is_internal(address.ip()) {
             return Some(INTERNAL_ADDRESS_REASON);
         }

@@ -9,6 +9,8 @@ pub(crate) mod http2;
 
 use std::{collections::HashMap, io, mem, sync::Arc, time::Duration};
 
+use gogate_config::document::{HealthCheck, Probe, ProxyProtocol};
+use gogate_http::net::sending::write_field;
 use http::{HeaderMap, HeaderValue, header};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
@@ -21,18 +23,12 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use tracing::{debug, info, warn};
 
-use crate::{
-    config::document::{HealthCheck, Probe, ProxyProtocol},
-    proxy::{
-        net::sending::write_field,
-        upstream::{
-            endpoint::{EndpointState, Health},
-            forbidden::ForbiddenAddresses,
-            plan::{PlannedEndpoint, Upstream},
-            target::Target,
-            transport::Transport,
-        },
-    },
+use crate::upstream::{
+    endpoint::{EndpointState, Health},
+    forbidden::ForbiddenAddresses,
+    plan::{PlannedEndpoint, Upstream},
+    target::Target,
+    transport::Transport,
 };
 
 const PROBE_USER_AGENT: &str = concat!("gogate-health/", env!("CARGO_PKG_VERSION"));

@@ -11,10 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::Method;
-use socket2::SockRef;
-
-use crate::proxy::{
+use gogate_http::{
     framing::{
         field_lines::FieldLines,
         line::ParseError,
@@ -28,11 +25,14 @@ use crate::proxy::{
         io::Io,
         sending::{MessageWriter, SendError},
     },
-    upstream::{
-        body::RequestBody,
-        outgoing::{OutgoingRequest, ResponseError},
-    },
     worker::{buffers::Buffers, reuse::Reusable},
+};
+use http::Method;
+use socket2::SockRef;
+
+use crate::upstream::{
+    body::RequestBody,
+    outgoing::{OutgoingRequest, ResponseError},
 };
 
 /// An open HTTP/1.1 connection to an endpoint, idle or carrying one request.

@@ -15,6 +15,11 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use gogate_http::{
+    framing::response::{HEAD_BYTES_MAX, ResponsePart},
+    net::io::Io,
+    worker::memory::{self, UsedMemory},
+};
 use h2::{
     Reason, RecvStream, SendStream,
     client::{Builder, Connection, ResponseFuture, SendRequest},
@@ -24,12 +29,7 @@ use http_body::{Body, Frame};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::task::AbortHandle;
 
-use crate::proxy::{
-    framing::response::{HEAD_BYTES_MAX, ResponsePart},
-    net::io::Io,
-    upstream::{body::RequestBody, coalescing_writer::CoalescingWriter, outgoing::ResponseError},
-    worker::memory::{self, UsedMemory},
-};
+use crate::upstream::{body::RequestBody, coalescing_writer::CoalescingWriter, outgoing::ResponseError};
 
 /// The TCP keep-alive interval. HTTP/2 PINGs are not used, because gRPC servers disconnect clients that ping
 /// more often than every five minutes.

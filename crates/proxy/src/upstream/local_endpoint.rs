@@ -7,13 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
-    proxy::{
-        upstream::{breaker::SuccessCounter, endpoint::EndpointState, pool::Pool, target::Target},
-        worker::metrics::{EndpointMetrics, WorkerMetrics},
-    },
-    telemetry::traffic::{RequestTotals, UpstreamConnections},
-};
+use gogate_http::worker::metrics::{EndpointMetrics, WorkerMetrics};
+use gogate_telemetry::traffic::{RequestTotals, UpstreamConnections};
+
+use crate::upstream::{breaker::SuccessCounter, endpoint::EndpointState, pool::Pool, target::Target};
 
 /// The minimum fraction of its traffic that an endpoint gets during slow start (Envoy's default).
 const SLOW_START_FRACTION_MIN: f64 = 0.1;

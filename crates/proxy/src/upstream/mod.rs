@@ -37,26 +37,22 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_config::document::Balance;
+use gogate_http::worker::{
+    Worker,
+    error::ProxyError,
+    metrics::{ServiceMetrics, WorkerMetrics},
+};
 use http::StatusCode;
 
-use crate::{
-    config::document::Balance,
-    proxy::{
-        upstream::{
-            balance::{Balancer, FastRng},
-            breaker::BreakerDecision,
-            endpoint::{Availability, instant_from_ms, instant_to_ms},
-            local_endpoint::{CandidateEndpoint, LocalEndpoint, SlowStart},
-            plan::{PlannedEndpoint, Upstream},
-            pool::Pool,
-            retry::{Budget, RetryReason},
-        },
-        worker::{
-            Worker,
-            error::ProxyError,
-            metrics::{ServiceMetrics, WorkerMetrics},
-        },
-    },
+use crate::upstream::{
+    balance::{Balancer, FastRng},
+    breaker::BreakerDecision,
+    endpoint::{Availability, instant_from_ms, instant_to_ms},
+    local_endpoint::{CandidateEndpoint, LocalEndpoint, SlowStart},
+    plan::{PlannedEndpoint, Upstream},
+    pool::Pool,
+    retry::{Budget, RetryReason},
 };
 
 /// Maximum number of unresponsive endpoints that a request skips, which bounds the search when all are slow.

@@ -5,7 +5,7 @@
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 
-use crate::config::document::DnsName;
+use gogate_config::document::DnsName;
 
 /// The latest resolved addresses of each DNS name.
 #[derive(Debug, Default, Clone)]

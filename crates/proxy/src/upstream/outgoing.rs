@@ -5,18 +5,18 @@
 
 use std::rc::Rc;
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
-
-use crate::proxy::{
+use gogate_http::{
     head::{
         connection_login,
         headers::ClientFields,
         trace_context::{TRACEPARENT, TraceContext, is_well_formed},
     },
     net::sending::{Framing, write_field},
-    upstream::{body::RequestBody, transport::Transport},
     worker::reuse::SharedBuffer,
 };
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
+
+use crate::upstream::{body::RequestBody, transport::Transport};
 
 /// A request that is ready to be sent to an endpoint.
 #[derive(Debug)]

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use crate::config::document::Outlier as Settings;
+use gogate_config::document::Outlier as Settings;
 
 /// The longest ejection, unless `eject_for` itself is longer.
 const EJECTION_DURATION_MAX: Duration = Duration::from_secs(300);

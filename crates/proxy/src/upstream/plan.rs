@@ -9,22 +9,20 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_config::document::{Balance, DnsName, Endpoint, Service};
 use tracing::warn;
 
-use crate::{
-    config::document::{Balance, DnsName, Endpoint, Service},
-    proxy::upstream::{
-        balance::ring::{HashRing, stable_hash},
-        endpoint::{EndpointState, ServiceState, ejected_endpoints_max, instant_to_ms},
-        names::Names,
-        target::{Target, TargetResolution},
-        transport::Transport,
-    },
+use crate::upstream::{
+    balance::ring::{HashRing, stable_hash},
+    endpoint::{EndpointState, ServiceState, ejected_endpoints_max, instant_to_ms},
+    names::Names,
+    target::{Target, TargetResolution},
+    transport::Transport,
 };
 
 /// A service's endpoints and settings, shared by all workers.
 #[derive(Debug)]
-pub(crate) struct Upstream {
+pub struct Upstream {
     pub(crate) name: Arc<str>,
     name_hash: u64,
     pub(crate) service: Arc<Service>,

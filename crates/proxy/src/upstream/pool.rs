@@ -16,26 +16,24 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_config::document::Pool as Bounds;
+use gogate_http::{
+    net::{io::Io, socket},
+    worker::{
+        Worker,
+        descriptors::{Descriptors, UsedDescriptors},
+        error::ProxyError,
+    },
+};
 use tokio::io::AsyncWriteExt;
 
-use crate::{
-    config::document::Pool as Bounds,
-    proxy::{
-        net::{io::Io, socket},
-        upstream::{
-            connection::Connection,
-            forbidden::ForbiddenAddresses,
-            http1::Http1Connection,
-            http2::Http2Session,
-            target::Target,
-            transport::{HandshakeError, Transport},
-        },
-        worker::{
-            Worker,
-            descriptors::{Descriptors, UsedDescriptors},
-            error::ProxyError,
-        },
-    },
+use crate::upstream::{
+    connection::Connection,
+    forbidden::ForbiddenAddresses,
+    http1::Http1Connection,
+    http2::Http2Session,
+    target::Target,
+    transport::{HandshakeError, Transport},
 };
 
 /// Maximum number of requests queued for a connection to one endpoint. Further requests get 503.

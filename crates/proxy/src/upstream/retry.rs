@@ -10,12 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_config::document::{Retries, RetryOn};
+use gogate_http::worker::error::ProxyError;
 use http::StatusCode;
-
-use crate::{
-    config::document::{Retries, RetryOn},
-    proxy::worker::error::ProxyError,
-};
 
 /// Maximum back-off, as a multiple of the initial back-off.
 const BACKOFF_MULTIPLIER_MAX: u32 = 10;
@@ -146,7 +143,7 @@ impl Budget {
 /// Returns the number of the retry budget's one-second bucket for `now`. Numbers start at [`RETRY_BUDGET_WINDOW_SECONDS`],
 /// so that zero-initialized buckets count as expired.
 fn current_second(now: Instant) -> u64 {
-    crate::proxy::upstream::endpoint::instant_to_ms(now) / 1000 + RETRY_BUDGET_WINDOW_SECONDS as u64
+    crate::upstream::endpoint::instant_to_ms(now) / 1000 + RETRY_BUDGET_WINDOW_SECONDS as u64
 }
 
 #[cfg(test)]
@@ -171,7 +168,7 @@ mod tests {
     #[test]
     fn the_retry_budget_is_a_percentage_plus_a_fixed_allowance() {
         let budget = Budget::default();
-        let now = crate::proxy::upstream::endpoint::instant_from_ms(5_500);
+        let now = crate::upstream::endpoint::instant_from_ms(5_500);
         let at = |seconds| now + Duration::from_secs(seconds);
         let taken = |now| (0..10_000).take_while(|_| budget.try_spend_retry(20, now)).count();
         assert_eq!(taken(at(0)), 100, "without requests, ten for each of ten seconds");

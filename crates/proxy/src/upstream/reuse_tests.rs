@@ -9,6 +9,11 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
+use gogate_http::{
+    framing::response::ResponsePart,
+    net::{io::Io, tls::TlsStream},
+    worker::buffers::Buffers,
+};
 use http::{HeaderMap, Method, Uri};
 use proptest::{prelude::*, sample::Index};
 use tokio::{net::TcpStream, sync::Semaphore, task::yield_now};
@@ -16,14 +21,9 @@ use tokio_rustls::rustls::{
     ClientConnection, ServerConfig, ServerConnection, crypto::aws_lc_rs, pki_types::PrivateKeyDer,
 };
 
-use crate::proxy::{
-    framing::response::ResponsePart,
-    net::{io::Io, tls::TlsStream},
-    upstream::{
-        body::RequestBody, connection::Connection, http1::Http1Connection, outgoing::OutgoingRequest,
-        transport::Transport,
-    },
-    worker::buffers::Buffers,
+use crate::upstream::{
+    body::RequestBody, connection::Connection, http1::Http1Connection, outgoing::OutgoingRequest,
+    transport::Transport,
 };
 
 const UNSOLICITED_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\nsurplus";
@@ -81,7 +81,7 @@ impl ConnectionPair {
                 tls: None,
             };
         }
-        let config = crate::tls::for_service(false, None, None, &["http/1.1"]).unwrap();
+        let config = gogate_tls::for_service(false, None, None, &["http/1.1"]).unwrap();
         let client = ClientConnection::new(config, "app".try_into().unwrap()).unwrap();
         let (stream, turns) = (TlsStream::new(tcp, client.into()), Semaphore::new(1));
         let mut server = ServerConnection::new(TLS_SERVER_CONFIG.clone()).unwrap();

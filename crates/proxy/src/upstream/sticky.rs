@@ -6,12 +6,11 @@
 
 use std::sync::Arc;
 
+use gogate_config::document::{SameSite, Secure, Sticky};
+use gogate_http::head::cookie;
 use http::{HeaderMap, HeaderValue, header::SET_COOKIE};
 
-use crate::{
-    config::document::{SameSite, Secure, Sticky},
-    proxy::{head::cookie, upstream::plan::Upstream},
-};
+use crate::upstream::plan::Upstream;
 
 /// Maximum number of pinned endpoints in one cookie. The oldest is dropped first.
 const PINNED_ENDPOINTS_MAX: usize = 32;

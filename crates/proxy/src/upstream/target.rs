@@ -9,17 +9,15 @@ use std::{
     sync::Arc,
 };
 
+use gogate_config::document::Endpoint;
+use gogate_http::{
+    net::socket,
+    worker::{descriptors::Descriptors, error::ProxyError},
+};
 use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tracing::debug;
 
-use crate::{
-    config::document::Endpoint,
-    proxy::{
-        net::socket,
-        upstream::{balance::ring::stable_hash, forbidden::ForbiddenAddresses, names::ResolvedAddress},
-        worker::{descriptors::Descriptors, error::ProxyError},
-    },
-};
+use crate::upstream::{balance::ring::stable_hash, forbidden::ForbiddenAddresses, names::ResolvedAddress};
 
 /// The parsed address of an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

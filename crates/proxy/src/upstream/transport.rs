@@ -6,22 +6,20 @@
 
 use std::{io, sync::Arc};
 
+use gogate_config::{
+    certificates::ValidatedCertificate,
+    document::{self, ServiceProtocol},
+};
+use gogate_http::{
+    net::{io::Io, tls::TlsStream},
+    worker::error::ProxyError,
+};
 use tokio::{net::TcpStream, sync::Semaphore};
 use tokio_rustls::rustls::{
     self, CertificateError, ClientConfig, ClientConnection, Connection, pki_types::ServerName,
 };
 
-use crate::{
-    config::{
-        certificates::ValidatedCertificate,
-        document::{self, ServiceProtocol},
-    },
-    proxy::{
-        net::{io::Io, tls::TlsStream},
-        policy::refresher::{Refreshable, WatchedFiles},
-        worker::error::ProxyError,
-    },
-};
+use crate::policy::refresher::{Refreshable, WatchedFiles};
 
 /// The distinct TLS client configurations of all services.
 #[derive(Debug, Default)]
@@ -96,9 +94,9 @@ impl UpstreamTlsConfig {
             let own = if has_own { Some(ValidatedCertificate::new(&rest[0], &rest[1])?) } else { None };
             let ca = ca.first().map(String::as_str);
             if alt_names.is_empty() {
-                crate::tls::for_service(verify, ca, own, &[protocol])
+                gogate_tls::for_service(verify, ca, own, &[protocol])
             } else {
-                crate::tls::for_service_with_alt_names(&alt_names, ca, own, &[protocol])
+                gogate_tls::for_service_with_alt_names(&alt_names, ca, own, &[protocol])
             }
         })?;
         Ok(Self { settings: settings.clone(), is_http2, config })

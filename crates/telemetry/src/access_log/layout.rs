@@ -2,26 +2,26 @@
 
 use std::time::Duration;
 
+use gogate_config::node::{AccessField, AccessFormat};
 use http::{HeaderName, HeaderValue, header};
 
 use super::line::{self, Entry, TARGET_BYTES_MAX, TEXT_BYTES_MAX, TimestampCache};
-use crate::config::node::{AccessField, AccessFormat};
 
 /// The layout of a line that differs from the default.
 #[derive(Debug)]
-pub(crate) struct Layout {
+pub struct Layout {
     format: AccessFormat,
     /// Each field with the text that precedes its value.
     fields: Vec<(String, AccessField)>,
-    pub(crate) request_headers: Vec<HeaderName>,
-    pub(crate) response_headers: Vec<HeaderName>,
+    pub request_headers: Vec<HeaderName>,
+    pub response_headers: Vec<HeaderName>,
 }
 
 /// The values of a [`Layout`]'s headers in one request, in the layout's order.
 #[derive(Debug, Default)]
-pub(crate) struct LoggedHeaders {
-    pub(crate) request: Vec<Option<HeaderValue>>,
-    pub(crate) response: Vec<Option<HeaderValue>>,
+pub struct LoggedHeaders {
+    pub request: Vec<Option<HeaderValue>>,
+    pub response: Vec<Option<HeaderValue>>,
 }
 
 enum Value<'a> {

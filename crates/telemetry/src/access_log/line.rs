@@ -392,7 +392,7 @@ fn utc_time(second: u64) -> OffsetDateTime {
 }
 
 /// Formats Unix seconds in UTC, such as `2026-11-24T09:30:00`.
-pub(crate) fn date_and_time(second: u64) -> String {
+pub fn date_and_time(second: u64) -> String {
     let time = utc_time(second);
     let (year, month, day) = (time.year(), u8::from(time.month()), time.day());
     format!("{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}", time.hour(), time.minute(), time.second())

@@ -34,10 +34,10 @@ struct ForwardProxy {
 
 /// Opens a TCP connection to the host of a URL, directly or through the forward proxy.
 #[derive(Debug, Clone)]
-pub(crate) struct ProxyConnector;
+pub struct ProxyConnector;
 
 /// Applies `HTTPS_PROXY` and `NO_PROXY` to all later connections.
-pub(crate) fn use_forward_proxy(environment: &BTreeMap<String, String>) {
+pub fn use_forward_proxy(environment: &BTreeMap<String, String>) {
     let variable = |names: [&str; 2]| {
         names.iter().filter_map(|name| environment.get(*name)).find(|value| !value.is_empty()).cloned()
     };

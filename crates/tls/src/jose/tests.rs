@@ -5,7 +5,7 @@ use gogate_config::jose::ALGORITHMS;
 use super::*;
 
 /// Published test vectors, including those of RFC 7515 and RFC 7520.
-const VECTORS: &str = include_str!("../../tests/data/jose.json");
+const VECTORS: &str = include_str!("../../../../tests/data/jose.json");
 
 fn all_algorithms() -> Vec<Algorithm> {
     ALGORITHMS.iter().map(|(_, algorithm)| *algorithm).collect()
@@ -121,10 +121,10 @@ fn the_key_id_selects_keys_only_in_a_jwk_set() {
 
 #[test]
 fn a_pem_must_be_a_public_key_that_the_algorithms_can_use() {
-    const RSA_PRIVATE_PEM: &str = include_str!("../../tests/data/rsa.private.pem");
-    const RSA_PUBLIC_PEM: &str = include_str!("../../tests/data/rsa.public.pem");
-    const EC_PUBLIC_PEM: &str = include_str!("../../tests/data/ec.public.pem");
-    const ED25519_PUBLIC_PEM: &str = include_str!("../../tests/data/ed25519.public.pem");
+    const RSA_PRIVATE_PEM: &str = include_str!("../../../../tests/data/rsa.private.pem");
+    const RSA_PUBLIC_PEM: &str = include_str!("../../../../tests/data/rsa.public.pem");
+    const EC_PUBLIC_PEM: &str = include_str!("../../../../tests/data/ec.public.pem");
+    const ED25519_PUBLIC_PEM: &str = include_str!("../../../../tests/data/ed25519.public.pem");
     for (pem, algorithm) in [
         (RSA_PUBLIC_PEM, Algorithm::RS256),
         (RSA_PUBLIC_PEM, Algorithm::PS512),

@@ -9,6 +9,8 @@ use gogate_cluster::state::{
     Agent, CONSUL_DETAILS_SINCE, CheckChange, CheckStatus, Command, InstanceHealth, Outcome, Ownership,
     ProbeOptions, Refusal, State,
 };
+use gogate_config::problem::shown;
+use gogate_control::heartbeats::Renewal;
 use http::{StatusCode, request::Parts};
 use tokio::time::Instant;
 
@@ -19,21 +21,16 @@ use super::{
     shapes::{implied_ttl_check_id, status_name},
 };
 use crate::{
-    config::problem::shown,
-    control::{
-        admin::{
-            body::read_body,
-            call::{Request, TEXT_BYTES_MAX},
-            context::Context,
-            error::ApiError,
-            handlers::services::{OwnedInstance, outcome_to_error, registration_command},
-            once::IdempotencyKey,
-            query::time_left,
-            response::{Response, text},
-            server::{audit::AuditSubject, auth::Caller},
-        },
-        heartbeats::Renewal,
-    },
+    audit::AuditSubject,
+    auth::Caller,
+    body::read_body,
+    call::{Request, TEXT_BYTES_MAX},
+    context::Context,
+    error::ApiError,
+    handlers::services::{OwnedInstance, outcome_to_error, registration_command},
+    once::IdempotencyKey,
+    query::time_left,
+    response::{Response, text},
 };
 
 /// Maximum size of a request body.

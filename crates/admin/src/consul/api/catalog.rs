@@ -13,6 +13,8 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use gogate_cluster::state::{CheckStatus, InstanceHealth, Refusal, State};
+use gogate_config::problem::shown;
+use gogate_control::watch::{Notification, Watcher};
 use http::{HeaderValue, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
@@ -25,21 +27,15 @@ use super::{
     shapes,
 };
 use crate::{
-    config::problem::shown,
-    control::{
-        admin::{
-            call::Request,
-            context::Context,
-            error::ApiError,
-            handlers::instances::render_list,
-            query::TIMEOUT_DEFAULT,
-            response::{Body, Response, json, json_bytes, json_text, text},
-            server::auth::Caller,
-            work::acquire_full_scan_permit,
-        },
-        consul::{DATACENTER, host_and_port, is_datacenter},
-        watch::{Notification, Watcher},
-    },
+    auth::Caller,
+    call::Request,
+    consul::{DATACENTER, host_and_port, is_datacenter},
+    context::Context,
+    error::ApiError,
+    handlers::instances::render_list,
+    query::TIMEOUT_DEFAULT,
+    response::{Body, Response, json, json_bytes, json_text, text},
+    work::acquire_full_scan_permit,
 };
 
 /// The default wait time of a blocking query.

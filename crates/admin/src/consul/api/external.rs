@@ -13,13 +13,13 @@ use super::{
     registration::{self, Object, ParsedService, invalid_field},
     shapes::node_name,
 };
-use crate::control::admin::{
+use crate::{
+    audit::AuditSubject,
     body::read_body,
     call::{Request, TEXT_BYTES_MAX},
     error::ApiError,
     query::time_left,
     response::{Response, json},
-    server::audit::AuditSubject,
     work::acquire_full_scan_permit,
 };
 

@@ -6,10 +6,11 @@
 
 use std::{iter::Peekable, str::Chars, vec};
 
+use gogate_config::problem::shown;
 use regex::{Regex, RegexBuilder};
 use serde_json::Value;
 
-use crate::{config::problem::shown, control::admin::error::ApiError};
+use crate::error::ApiError;
 
 const EXPRESSION_BYTES_MAX: usize = 2048;
 const NESTING_DEPTH_MAX: usize = 32;

@@ -2,10 +2,7 @@
 
 use gogate_cluster::state::{Agent, InstanceHealth, Ownership};
 
-use crate::control::{
-    admin::{context::Context, handlers::services::is_unspecified, server::auth::Caller},
-    consul::host_and_port,
-};
+use crate::{auth::Caller, consul::host_and_port, context::Context, handlers::services::is_unspecified};
 
 /// The prefix of the ids that Nomad registers.
 const NOMAD_ID_PREFIX: &str = "_nomad-";

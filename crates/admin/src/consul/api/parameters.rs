@@ -5,13 +5,11 @@
 
 use std::time::Duration;
 
+use gogate_config::{percent::decode_strict, problem::shown};
 use http::request::Parts;
 use tokio::time::Instant;
 
-use crate::{
-    config::{percent::decode_strict, problem::shown},
-    control::admin::{error::ApiError, query::TIMEOUT_DEFAULT},
-};
+use crate::{error::ApiError, query::TIMEOUT_DEFAULT};
 
 /// Maximum length of an id in a path. It allows for a check id that contains an instance id.
 const ID_BYTES_MAX: usize = 300;

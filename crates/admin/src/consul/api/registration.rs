@@ -10,16 +10,13 @@ use gogate_cluster::state::{
     CheckDefinition, CheckKind, CheckStatus, ConsulDetails, NewCheck, Probe, ProbeOptions, ProbeProtocol,
     ProbeTls, RedirectScope, Registration,
 };
+use gogate_config::{check_name, problem::shown, reach};
 use http::{HeaderName, HeaderValue, Method, Uri, header};
 use serde_json::{Map, Value};
 
 use super::{parameters::parse_go_duration, shapes::parse_status};
 use crate::{
-    config::{check_name, problem::shown, reach},
-    control::{
-        admin::{call::TEXT_BYTES_MAX, error::ApiError, handlers::services::is_unspecified},
-        consul::host_and_port,
-    },
+    call::TEXT_BYTES_MAX, consul::host_and_port, error::ApiError, handlers::services::is_unspecified,
 };
 
 /// Maximum number of tags, and of metadata entries, of an instance. It is generous because Traefik labels are

@@ -9,7 +9,7 @@ use gogate_cluster::{
 };
 use serde_json::{Value, json};
 
-use crate::control::consul::{DATACENTER, host_and_port};
+use crate::consul::{DATACENTER, host_and_port};
 
 const ALL_CHECK_STATUSES: [CheckStatus; 3] =
     [CheckStatus::Passing, CheckStatus::Warning, CheckStatus::Critical];

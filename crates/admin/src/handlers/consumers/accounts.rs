@@ -3,7 +3,13 @@
 use std::{sync::Arc, time::Duration};
 
 use gogate_api as api;
+use gogate_config::{
+    document::sha256_hash,
+    problem::{nearest, shown},
+    sha256,
+};
 use gogate_consumers::{Consumer, ConsumerChange, ConsumerRefusal, Key, Receipt};
+use gogate_proxy::RoutingTable;
 use rand::distr::{Alphanumeric, SampleString};
 use tokio::time::Instant;
 
@@ -12,15 +18,7 @@ use super::{
     input::{validate_consumer, validate_items, validate_key},
     snapshot::{ConsumerSnapshot, describe_key},
 };
-use crate::{
-    config::{
-        document::sha256_hash,
-        problem::{nearest, shown},
-        sha256,
-    },
-    control::admin::{body::Fields, error::ApiError, invocation::Invocation, query::time_left},
-    proxy::RoutingTable,
-};
+use crate::{body::Fields, error::ApiError, invocation::Invocation, query::time_left};
 
 /// The prefix by which people and secret scanners recognize a generated key.
 const KEY_PREFIX: &str = "ggk_";

@@ -4,21 +4,19 @@ use std::sync::Arc;
 
 use gogate_api as api;
 use gogate_consumers::{Ban, BanTarget, ConsumerChange, ConsumerRefusal, Receipt};
+use gogate_control::search::contains;
 
 use super::{
     change::{ChangeResult, cluster_time_ms, commit},
     input::{validate_ban, validate_items},
     snapshot::{ConsumerSnapshot, describe_end, page_size},
 };
-use crate::control::{
-    admin::{
-        body::Fields,
-        error::ApiError,
-        invocation::Invocation,
-        time::rfc3339,
-        work::{acquire_full_scan_permit, run_on_blocking_thread},
-    },
-    search::contains,
+use crate::{
+    body::Fields,
+    error::ApiError,
+    invocation::Invocation,
+    time::rfc3339,
+    work::{acquire_full_scan_permit, run_on_blocking_thread},
 };
 
 /// `POST /v1/bans`

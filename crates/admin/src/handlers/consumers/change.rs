@@ -9,7 +9,8 @@ use gogate_cluster::{
 use gogate_consumers::{ConsumerChange, Receipt};
 use serde::Serialize;
 
-use crate::control::admin::{
+use crate::{
+    audit::AuditSubject,
     context::Context,
     error::ApiError,
     handlers::services::outcome_to_error,
@@ -17,7 +18,6 @@ use crate::control::admin::{
     once::IdempotencyKey,
     query::time_left,
     response::{Response, json_bytes, with_unreached_header},
-    server::audit::AuditSubject,
 };
 
 /// The result of a committed change.

@@ -10,7 +10,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 
 use super::snapshot::{ConsumerSnapshot, PeriodChoice};
-use crate::control::admin::response::{Body, Response, json_bytes};
+use crate::response::{Body, Response, json_bytes};
 
 const CONSUMERS_PER_CHUNK: usize = 250;
 

@@ -3,17 +3,15 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use gogate_api as api;
+use gogate_config::{
+    check_name,
+    document::{HOW_TO_HASH_A_KEY, sha256_hash},
+    parse_duration, parse_ip_network,
+    problem::shown,
+};
 use gogate_consumers::{Ban, BanTarget, ConsumerUpdate, KEYS_PER_CONSUMER_MAX, Key, Metadata, Network};
 
-use crate::{
-    config::{
-        check_name,
-        document::{HOW_TO_HASH_A_KEY, sha256_hash},
-        parse_duration, parse_ip_network,
-        problem::shown,
-    },
-    control::admin::{body::Fields, call::TEXT_BYTES_MAX},
-};
+use crate::{body::Fields, call::TEXT_BYTES_MAX};
 
 const METADATA_ENTRIES_MAX: usize = 16;
 const LIFETIME_HOURS_MAX: u64 = 100 * 365 * 24;

@@ -1,9 +1,8 @@
 //! The metrics of consumers and bans. None has a label for each consumer, because there may be a million.
 
 use gogate_consumers::{Contact, EnforcerView};
+use gogate_telemetry::metrics::{self, gauge};
 use prometheus::proto::MetricFamily;
-
-use crate::telemetry::metrics::{self, gauge};
 
 pub(crate) fn families(view: &EnforcerView) -> [MetricFamily; 5] {
     let catalog = &view.catalog;

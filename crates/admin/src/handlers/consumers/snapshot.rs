@@ -4,21 +4,17 @@
 use std::sync::Arc;
 
 use gogate_api as api;
+use gogate_config::{document::Plan, problem::shown};
 use gogate_consumers::{Catalog, Consumer, ConsumerRefusal, Hour, Key, PAST_PERIODS_MAX, PeriodUnit};
+use gogate_control::search::contains;
+use gogate_proxy::{RoutingTable, plan_period_unit};
 
 use crate::{
-    config::{document::Plan, problem::shown},
-    control::{
-        admin::{
-            context::Context,
-            error::ApiError,
-            invocation::Invocation,
-            time::rfc3339,
-            work::{acquire_full_scan_permit, run_on_blocking_thread},
-        },
-        search::contains,
-    },
-    proxy::{RoutingTable, plan_period_unit},
+    context::Context,
+    error::ApiError,
+    invocation::Invocation,
+    time::rfc3339,
+    work::{acquire_full_scan_permit, run_on_blocking_thread},
 };
 
 const PAGE_SIZE_DEFAULT: u64 = 1000;

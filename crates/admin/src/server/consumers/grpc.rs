@@ -3,7 +3,7 @@
 use gogate_api::{self as api, IntoProto};
 use gogate_proto::v1;
 
-use crate::control::admin::{
+use crate::{
     call::GrpcRequest,
     error::ApiError,
     grpc::unary_reply,

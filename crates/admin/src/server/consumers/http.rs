@@ -1,23 +1,21 @@
 //! The HTTP adapters of the calls for consumers, usage and bans.
 
 use gogate_api as api;
+use gogate_config::problem::shown;
 use http::{HeaderValue, StatusCode, header};
 use serde::Serialize;
 
 use crate::{
-    config::problem::shown,
-    control::admin::{
-        body::{Fields, read_body},
-        call::Request,
-        error::ApiError,
-        handlers::consumers::{
-            accounts, bans,
-            export::{ExportFormat, UsageExport},
-            snapshot::{ConsumerQuery, ConsumerSnapshot, PeriodChoice},
-        },
-        query::Query,
-        response::{Response, json, no_content},
+    body::{Fields, read_body},
+    call::Request,
+    error::ApiError,
+    handlers::consumers::{
+        accounts, bans,
+        export::{ExportFormat, UsageExport},
+        snapshot::{ConsumerQuery, ConsumerSnapshot, PeriodChoice},
     },
+    query::Query,
+    response::{Response, json, no_content},
 };
 
 const KEY_FIELDS: &[&str] = &["expires_in", "sha256"];

@@ -4,6 +4,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use futures_util::future::join_all;
+use gogate_config::document::DnsServer;
 use simple_dns::{Packet, TYPE, rdata::RData};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -11,10 +12,7 @@ use super::{
     provider_api::name_and_parents,
     update::{self, NameInfo},
 };
-use crate::{
-    config::document::DnsServer,
-    control::resolver::{Resolver, query_name_server},
-};
+use crate::resolver::{Resolver, query_name_server};
 
 const CNAME_CHAIN_MAX: usize = 8;
 const NAME_SERVERS_MAX: usize = 16;

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use gogate_tls::http_client::{UrlClient, fetch, url_client};
 use http::{Response, request::Builder};
 use http_body_util::Full;
-
-use crate::http_client::{UrlClient, fetch, url_client};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;

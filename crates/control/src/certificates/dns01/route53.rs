@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use aws_lc_rs::hmac;
+use gogate_config::sha256_hex;
 use http::{Method, Request, Uri, header};
 use time::OffsetDateTime;
 use tokio::sync::Mutex;
 
 use super::provider_api::{ProviderApi, name_and_parents};
-use crate::config::sha256_hex;
 
 const API_VERSION: &str = "2013-04-01";
 /// Route 53 is a global service, whose requests are signed for this region.

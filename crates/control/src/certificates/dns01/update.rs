@@ -6,15 +6,13 @@
 use std::time::Duration;
 
 use aws_lc_rs::hmac;
+use gogate_config::document::{DnsServer, TsigAlgorithm};
+use gogate_telemetry::clock::wall_clock_ms;
 use simple_dns::{Packet, RCODE, header_buffer, rdata::RData};
 use tokio::time::timeout;
 
 use super::provider_api::name_and_parents;
-use crate::{
-    clock::wall_clock_ms,
-    config::document::{DnsServer, TsigAlgorithm},
-    control::resolver::query_over_tcp,
-};
+use crate::resolver::query_over_tcp;
 
 /// Timeout for one exchange with the name server.
 const DNS_EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);

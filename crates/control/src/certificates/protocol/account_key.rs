@@ -14,9 +14,8 @@ use aws_lc_rs::{
     },
 };
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
+use gogate_config::{document::ExternalAccount, pem, saved_text::without_mark, sha256};
 use serde_json::{Value, json};
-
-use crate::config::{document::ExternalAccount, pem, saved_text::without_mark, sha256};
 
 pub(crate) enum AccountKey {
     P256(EcdsaKeyPair),

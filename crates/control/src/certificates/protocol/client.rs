@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{account_key::AccountKey, messages::DirectoryObject};
-use crate::control::certificates::{
+use crate::certificates::{
     environment::Environment,
     failure::{FailureKind, OrderFailure},
 };

@@ -6,9 +6,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use gogate_proxy::ResolvedAddress;
 use tokio::time::Instant;
-
-use crate::proxy::ResolvedAddress;
 
 /// The current and recently returned addresses of a name.
 #[derive(Debug, Default)]

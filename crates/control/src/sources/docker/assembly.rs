@@ -3,15 +3,16 @@
 
 use std::collections::BTreeSet;
 
+use gogate_config::{
+    docker::ENDING,
+    spec::{BudgetSpec, DocumentSpec, Map, PolicySpec, RespondSpec, RouteSpec, SubsetSpec},
+};
+
 use super::{
     names::{RULES_METADATA_KEY, document_name, noop_service_name},
     routers::{Action, Router, ServiceTarget, Step},
     service_options,
     translation::RouteOrigin,
-};
-use crate::config::{
-    docker::ENDING,
-    spec::{BudgetSpec, DocumentSpec, Map, PolicySpec, RespondSpec, RouteSpec, SubsetSpec},
 };
 
 /// The names that have been assigned so far.

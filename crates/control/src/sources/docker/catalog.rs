@@ -16,13 +16,14 @@ use std::{
 };
 
 use gogate_cluster::{Cluster, state::State};
+use gogate_config::docker::DERIVED_ROUTES_SINCE;
 
 use super::{
     labels::{Labels, Middleware},
     names::{self, document_name},
     records::{self, Record},
 };
-use crate::{config::docker::DERIVED_ROUTES_SINCE, control::secrets::Secrets};
+use crate::secrets::Secrets;
 
 #[derive(Debug, Default)]
 pub(super) struct LabelCatalog {

@@ -6,6 +6,7 @@
 use std::{collections::BTreeSet, mem, sync::Arc};
 
 use gogate_cluster::{Cluster, state::Instance};
+use gogate_config::document::generated::GeneratedPart;
 use tokio::sync::watch;
 
 use super::{
@@ -14,13 +15,13 @@ use super::{
     names, records,
     status::{Notice, Status},
 };
-use crate::{config::document::generated::GeneratedPart, control::secrets::Secrets};
+use crate::secrets::Secrets;
 
 const ROUTER_WARNINGS: &str = "docker routers";
 const STORAGE_WARNINGS: &str = "docker label storage";
 const ACTIVATION_WARNINGS: &str = "docker routes";
 
-pub(crate) struct DerivedRoutes {
+pub struct DerivedRoutes {
     cluster: Cluster,
     secrets: Secrets,
     changes: watch::Receiver<()>,
@@ -56,7 +57,7 @@ impl Machine {
 }
 
 impl DerivedRoutes {
-    pub(crate) fn new(node: String, cluster: Cluster, secrets: Secrets, status: Arc<Status>) -> Self {
+    pub fn new(node: String, cluster: Cluster, secrets: Secrets, status: Arc<Status>) -> Self {
         let (changes, machine) = (secrets.changes(), Machine { node, status });
         let generator = Box::new(ContainerRouteGenerator::for_derived_routes());
         Self { cluster, secrets, changes, machine, generator, content: "".into(), is_stale: false }

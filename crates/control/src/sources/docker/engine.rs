@@ -6,6 +6,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
+use gogate_config::docker::DockerEndpoint;
+use gogate_tls::http_client::send_over;
 use http::{Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
@@ -24,7 +26,6 @@ use super::{
     names::short_hash,
     network_namespace,
 };
-use crate::{config::docker::DockerEndpoint, http_client::send_over};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response, enough to list 10,000 containers with many labels.
@@ -174,7 +175,7 @@ impl Engine {
     }
 
     async fn fetch_container(&self, id: &str) -> Result<Option<Value>, String> {
-        if crate::config::check_name(id).is_err() {
+        if gogate_config::check_name(id).is_err() {
             return Ok(None);
         }
         match self.get_json::<Value>(&format!("/containers/{id}/json")).await? {

@@ -9,6 +9,11 @@ use std::{
     sync::Arc,
 };
 
+use gogate_config::{
+    document::generated::{Fragment, GeneratedPart, combine},
+    named_parts::Rights,
+};
+
 use super::{
     catalog::LabelCatalog,
     names::DOCUMENT_PART_NAME,
@@ -19,11 +24,7 @@ use super::{
     surroundings::OtherDocumentParts,
     translation::Translator,
 };
-use crate::config::{
-    document::generated::{Fragment, GeneratedPart, combine},
-    named_parts::Rights,
-};
-use crate::control::named_parts::merged;
+use crate::named_parts::merged;
 
 /// Limit on invalid routers in one container's labels. Above the limit, the container's remaining routers are
 /// skipped without validation.

@@ -8,6 +8,7 @@ use std::{
     net::IpAddr,
 };
 
+use gogate_config::{docker::DockerConfig, reach};
 use http::Uri;
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,6 @@ use super::{
     names::{self, document_name},
     service_options::{self, is_true},
 };
-use crate::config::{docker::DockerConfig, reach};
 
 /// The maximum number of label warnings per container. Further problems are reported once these are fixed.
 const WARNINGS_PER_CONTAINER_MAX: usize = 16;

@@ -17,7 +17,7 @@ mod assembly;
 mod catalog;
 mod container;
 mod default_rule;
-pub(crate) mod derived;
+pub mod derived;
 mod engine;
 mod entry_points;
 mod generator;
@@ -41,7 +41,7 @@ use futures_util::FutureExt;
 use self::{reporter::Reporter, writer::ContainerRouteWriter};
 use super::source::{Sink, Source, Task};
 pub use super::status;
-use crate::config::node::NodeConfig;
+use gogate_config::node::NodeConfig;
 
 pub(super) struct Docker;
 

@@ -3,11 +3,11 @@
 //! Each kind of service has its own suffix, so that no label can make a container an endpoint of an
 //! operator's service or of an authentication service.
 
-use crate::config::{docker::ENDING, sha256_hex};
+use gogate_config::{docker::ENDING, sha256_hex};
 
 /// The name of the section of the gateway configuration (a named part) that holds the routes generated from
 /// container labels.
-pub(super) const DOCUMENT_PART_NAME: &str = crate::config::docker::PART;
+pub(super) const DOCUMENT_PART_NAME: &str = gogate_config::docker::PART;
 
 /// The prefix of every instance ID that Docker discovery registers.
 pub(super) const INSTANCE_ID_PREFIX: &str = "docker-";
@@ -81,8 +81,9 @@ pub(super) fn short_hash(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use gogate_config::check_name;
+
     use super::*;
-    use crate::config::check_name;
 
     #[test]
     fn any_label_name_normalizes_to_a_valid_document_name() {

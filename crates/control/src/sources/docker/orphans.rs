@@ -29,7 +29,7 @@ use super::{
     records::{self, Record},
     status::query_sources_of_members,
 };
-use crate::control::secrets::Secrets;
+use crate::secrets::Secrets;
 
 /// Interval between checks for orphaned containers, and the connect timeout of a probe.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

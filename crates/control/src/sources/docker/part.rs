@@ -8,6 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gogate_config::spec::{DocumentSpec, RouteSpec};
+
 use super::{
     assembly::{Assembler, host_of},
     routers::{Action, Router, ServiceTarget},
@@ -15,7 +17,6 @@ use super::{
     surroundings::OtherDocumentParts,
     translation::{Translation, Translator, fail_closed_reasons},
 };
-use crate::config::spec::{DocumentSpec, RouteSpec};
 
 /// The maximum number of matchers, such as `Host(...)`, in a Traefik rule. It bounds the translation time,
 /// because every combination of `||` alternatives is expanded.

@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
+use gogate_config::sha256_hex;
 use serde::{Deserialize, Serialize};
 
 use super::labels::Labels;
-use crate::{config::sha256_hex, control::secrets::Secrets};
+use crate::secrets::Secrets;
 
 pub(super) const SECRET_NAME_PREFIX: &str = "docker/";
 

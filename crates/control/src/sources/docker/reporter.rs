@@ -25,6 +25,8 @@ use gogate_cluster::{
     Cluster,
     state::{Command, Instance},
 };
+use gogate_config::{docker::DockerConfig, node::NodeConfig};
+use gogate_telemetry::clock::wall_clock_ms;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::info;
 
@@ -42,12 +44,8 @@ use super::{
     status::{Notice, Status},
 };
 use crate::{
-    clock::wall_clock_ms,
-    config::{docker::DockerConfig, node::NodeConfig},
-    control::{
-        secrets::Secrets,
-        sources::source::{CONCURRENT_WRITES_MAX, Sink},
-    },
+    secrets::Secrets,
+    sources::source::{CONCURRENT_WRITES_MAX, Sink},
 };
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);

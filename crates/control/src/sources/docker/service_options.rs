@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use crate::config::{
+use gogate_config::{
     parse_duration,
     spec::{HealthCheckSpec, StickySpec},
 };

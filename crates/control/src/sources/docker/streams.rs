@@ -5,16 +5,17 @@ use std::{
     collections::{BTreeSet, HashMap},
 };
 
+use gogate_config::{
+    document::{HostPattern, generated::StreamRoute},
+    reach,
+};
+
 use super::{
     catalog::{Entry, LabelCatalog, name_in_docker_provider},
     labels::{Router, Tls},
     names,
     status::Notice,
     surroundings::OtherDocumentParts,
-};
-use crate::config::{
-    document::{HostPattern, generated::StreamRoute},
-    reach,
 };
 
 /// Resolves all TCP routers. If several routers want the same connections, containers that run or may restart

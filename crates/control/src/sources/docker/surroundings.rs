@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
-
-use super::names::DOCUMENT_PART_NAME;
-use crate::config::{
-    self, Problem, check,
+use gogate_config::{
+    Problem, check,
     docker::{ENDING, UNASSIGNED_SERVICE},
     document::{Document, HostPattern, PolicyKind, Route, declared_name, default_listeners},
 };
+use serde_json::{Value, json};
+
+use super::names::DOCUMENT_PART_NAME;
 
 /// The configuration sections, other than `routes`, in which container labels can create entries.
 const GENERATED_CONFIG_SECTIONS: [&str; 3] = ["services", "policies", "budgets"];
@@ -96,7 +96,7 @@ impl OtherDocumentParts {
         }
         let first = |problems: Vec<Problem>| problems.first().map(Problem::message).unwrap_or_default();
         let (mut document, _) = check::stored_document(whole).map_err(first)?;
-        let json = config::merge(whole, &json!({})).map_err(|problem| problem.message())?;
+        let json = gogate_config::merge(whole, &json!({})).map_err(|problem| problem.message())?;
         let json: Value = serde_json::from_str(&json).map_err(|error| error.to_string())?;
         let is_theirs = |section: &str, name: &str| !is_generated(name, &json[section][name]);
         own.add_listeners(&document);

@@ -6,17 +6,18 @@
 
 use std::{collections::HashMap, mem, sync::Arc};
 
+use gogate_import::routers::{
+    self as traefik, Target, translate_routers, translate_routers_to_basic_matches,
+};
+
 use super::{
     known,
     labels::{Options, split_auth_url},
     routers::{Action, Router, ServiceTarget, Step},
     service_options::sticky_cookie_name,
 };
-use crate::import::routers::{
-    self as traefik, Target, translate_routers, translate_routers_to_basic_matches,
-};
 
-pub(super) use crate::import::{RouteOrigin, Translation};
+pub(super) use gogate_import::{RouteOrigin, Translation};
 
 /// Caches the routes translated from Traefik routers during the previous and the current rebuild of the
 /// container routes.

@@ -15,6 +15,10 @@ use std::{
 
 use futures_util::future::join_all;
 use gogate_cluster::Cluster;
+use gogate_config::{
+    docker::ENDING,
+    named_parts::{DEFAULT_PART, text_of_part},
+};
 use tokio::time::Instant;
 use tracing::info;
 
@@ -27,13 +31,7 @@ use super::{
     surroundings::OtherDocumentParts,
 };
 use crate::{
-    config::{
-        docker::ENDING,
-        named_parts::{DEFAULT_PART, text_of_part},
-    },
-    control::{
-        named_parts::ReplaceError, publish::ActiveConfigStatus, secrets::Secrets, sources::source::Sink,
-    },
+    named_parts::ReplaceError, published::ActiveConfigStatus, secrets::Secrets, sources::source::Sink,
 };
 
 /// How long the routes generated from container labels are kept after the last container with those labels

@@ -70,9 +70,9 @@ impl FileAction {
 #[cfg(test)]
 mod tests {
     use gogate_cluster::state::{Command, FORMAT, NewDocument, State};
+    use gogate_config::sha256_hex;
 
     use super::*;
-    use crate::config::sha256_hex;
 
     /// Returns a state in which `contents` were activated in order, starting at version 1.
     fn state_with_documents(contents: &[&str]) -> State {

@@ -6,17 +6,15 @@
 use std::sync::Arc;
 
 use gogate_cluster::state::Version;
+use gogate_config::{
+    Problem,
+    named_parts::{
+        DEFAULT_PART, Entries, Rights, has_named_parts, keep_parts, replace_part, with_other_parts,
+    },
+};
 use serde_json::{Value, json};
 
-use crate::{
-    config::{
-        Problem,
-        named_parts::{
-            DEFAULT_PART, Entries, Rights, has_named_parts, keep_parts, replace_part, with_other_parts,
-        },
-    },
-    control::publish::compile,
-};
+use crate::compile;
 
 /// Whether and when the gateway file's content was active, in a configuration that is divided into named
 /// parts. Only the parts that the file defines are compared.

@@ -2,16 +2,14 @@
 
 use std::{path::Path, sync::Arc};
 
+use gogate_config::{
+    Problem,
+    named_file::{self, FileChangeDebouncer, LOOK, Stamp},
+    variables::{Variables, substitute},
+};
 use tracing::error;
 
-use crate::{
-    config::{
-        self, Problem,
-        named_file::{self, FileChangeDebouncer, LOOK, Stamp},
-        variables::{Variables, substitute},
-    },
-    control::publish::compile,
-};
+use crate::compile;
 
 /// Waits until the file's metadata differs from `seen` and has stopped changing, and returns the new
 /// metadata.
@@ -33,7 +31,7 @@ pub(super) async fn read_file_metadata(path: &Path) -> Option<Stamp> {
 
 /// Decodes the file's content and fills in its variables.
 pub(super) fn fill_in(bytes: &[u8], variables: &Variables) -> Result<Arc<str>, Vec<Problem>> {
-    Ok(substitute(config::text(bytes).map_err(|problem| vec![problem])?, variables)?.into())
+    Ok(substitute(gogate_config::text(bytes).map_err(|problem| vec![problem])?, variables)?.into())
 }
 
 /// Reads and validates the file. Details are logged; the returned error is short and quotes no values,
@@ -51,7 +49,7 @@ pub(super) async fn read_and_validate(
     })?;
     let checked = tokio::task::spawn_blocking(move || {
         let text = fill_in(&bytes, &variables)?;
-        let document = config::check::document(&text)?;
+        let document = gogate_config::check::document(&text)?;
         Ok((text, compile::ensure_document_compiles(document).err().unwrap_or_default()))
     });
     let checked = checked.await.unwrap_or_else(|error| {

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::proxy::framing::http2::{frame, stream::Stream};
+use crate::framing::http2::{frame, stream::Stream};
 
 /// The number of bytes that a client may send per [`CREDIT_REFILL_PERIOD`] without making a request. Sending
 /// more is treated as a flood attack.

@@ -3,7 +3,7 @@
 //! [`parse_frame`] validates each frame in isolation. Checks that depend on the connection state are in `receive`.
 
 /// The client connection preface (RFC 9113, section 3.4).
-pub(crate) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 pub(super) const FRAME_HEADER_BYTES: usize = 9;
 /// Maximum frame payload in both directions. Every HTTP/2 implementation must accept this size.
@@ -40,7 +40,7 @@ pub(super) const ENABLE_CONNECT_PROTOCOL: u16 = 8;
 
 /// The error code in RST_STREAM and GOAWAY (RFC 9113, section 7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Code {
+pub enum Code {
     NoError = 0,
     Protocol = 1,
     Internal = 2,

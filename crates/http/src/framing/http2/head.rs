@@ -4,36 +4,34 @@
 //! to the HTTP/1.1 form. `hpack` has already checked the characters of each header.
 
 use bytes::Bytes;
+use gogate_config::document::Limits;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, Version, header, request::Parts};
 
 use crate::{
-    config::document::Limits,
-    proxy::{
-        framing::{
-            RequestHeadValidator,
-            http2::hpack::{Field, PseudoHeader},
-            request::TYPICAL_HEADER_COUNT,
-            target::{self, Authority},
-        },
-        worker::error::ProxyError,
+    framing::{
+        RequestHeadValidator,
+        http2::hpack::{Field, PseudoHeader},
+        request::TYPICAL_HEADER_COUNT,
+        target::{self, Authority},
     },
+    worker::error::ProxyError,
 };
 
 /// A validated request head, with information about the request body.
 #[derive(Debug)]
-pub(crate) struct RequestHead {
-    pub(crate) parts: Parts,
+pub struct RequestHead {
+    pub parts: Parts,
     /// The Content-Length, if the request has one.
-    pub(crate) length: Option<u64>,
+    pub length: Option<u64>,
     /// Whether the client waits for `100 Continue` before it sends the body.
-    pub(crate) expects_continue: bool,
+    pub expects_continue: bool,
     /// Whether this is an extended CONNECT, whose DATA frames carry a WebSocket instead of a body.
-    pub(crate) opens_websocket: bool,
+    pub opens_websocket: bool,
 }
 
 /// The headers decoded so far from one header block.
 #[derive(Debug, Default)]
-pub(crate) struct DecodedHeaders {
+pub struct DecodedHeaders {
     pseudo: [Option<Bytes>; PseudoHeader::ALL.len()],
     headers: HeaderMap,
     /// The size of the headers, as defined for SETTINGS_MAX_HEADER_LIST_SIZE.
@@ -88,18 +86,18 @@ impl DecodedHeaders {
         self.headers.try_append(name, value).map(drop).map_err(|_| ProxyError::HeadTooLarge)
     }
 
-    pub(crate) fn is_head(&self) -> bool {
+    pub fn is_head(&self) -> bool {
         self.pseudo[PseudoHeader::Method as usize].as_deref() == Some(b"HEAD")
     }
 
     /// Returns the headers as trailers, or `None` if they are malformed or too large.
-    pub(crate) fn into_trailers(self) -> Option<HeaderMap> {
+    pub fn into_trailers(self) -> Option<HeaderMap> {
         (self.refusal.is_none() && self.pseudo.iter().all(Option::is_none)).then_some(self.headers)
     }
 
     /// Validates the request and converts it to the HTTP/1.1 form, with an origin-form target, one Host and
     /// at most one Cookie header. `is_last` is the END_STREAM flag.
-    pub(crate) fn into_request(self, is_last: bool, limits: &Limits) -> Result<RequestHead, ProxyError> {
+    pub fn into_request(self, is_last: bool, limits: &Limits) -> Result<RequestHead, ProxyError> {
         const BAD_PSEUDO_HEADERS: ProxyError =
             ProxyError::Malformed("the pseudo-header fields are not those of a request");
         let Self { pseudo, mut headers, refusal, .. } = self;

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, StatusCode, header};
 
-use crate::proxy::framing::{http2::huffman, line::is_token_byte};
+use crate::framing::{http2::huffman, line::is_token_byte};
 
 /// Maximum size of a dynamic table. The client may choose a smaller size.
 const DYNAMIC_TABLE_BYTES_MAX: usize = 4096;

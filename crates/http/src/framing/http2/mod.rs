@@ -5,14 +5,14 @@
 //! `output` buffers outgoing frames, and `credit` detects floods.
 
 mod credit;
-pub(crate) mod frame;
-pub(crate) mod head;
+pub mod frame;
+pub mod head;
 pub(super) mod hpack;
 mod huffman;
 mod output;
 mod receive;
 mod request_body;
-pub(crate) mod session;
+pub mod session;
 mod stream;
 #[cfg(test)]
 mod tests;

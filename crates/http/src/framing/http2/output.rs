@@ -6,7 +6,7 @@
 use bytes::Buf;
 use http::{HeaderMap, StatusCode};
 
-use crate::proxy::{
+use crate::{
     framing::http2::{
         frame::{self, Code},
         head::is_connection_specific,

@@ -6,7 +6,7 @@
 
 use std::{mem, time::Instant};
 
-use crate::proxy::{
+use crate::{
     framing::http2::{
         frame::{self, Code, Frame, HeaderBlockStart},
         head::DecodedHeaders,
@@ -23,7 +23,7 @@ const HEADER_BLOCK_HARD_LIMIT_FACTOR: usize = 4;
 
 impl Session {
     /// Processes the next bytes from the client. An error means that the connection has failed.
-    pub(crate) fn receive(&mut self, bytes: &[u8], now: Instant) -> Result<(), Code> {
+    pub fn receive(&mut self, bytes: &[u8], now: Instant) -> Result<(), Code> {
         if self.has_failed() {
             return Ok(());
         }

@@ -6,7 +6,7 @@
 
 use std::{collections::VecDeque, time::Instant};
 
-use crate::proxy::worker::memory::{self, UsedMemory};
+use crate::worker::memory::{self, UsedMemory};
 
 /// The receive window of a new stream. It exceeds HTTP/2's default window, so a client cannot overrun it
 /// before receiving our SETTINGS.

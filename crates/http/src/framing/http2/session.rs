@@ -13,26 +13,24 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_config::document::Limits;
 use hashbrown::HashMap;
 use http::{HeaderMap, StatusCode};
 use http_body::Frame;
 
 use crate::{
-    config::document::Limits,
-    proxy::{
-        framing::http2::{
-            credit::FloodCredit,
-            frame::{self, Code, HeaderBlockStart},
-            head::RequestHead,
-            hpack::Decoder,
-            output::OutputBuffer,
-            request_body::INITIAL_WINDOW,
-            stream::Stream,
-        },
-        worker::{
-            error::ProxyError,
-            memory::{self, UsedMemory},
-        },
+    framing::http2::{
+        credit::FloodCredit,
+        frame::{self, Code, HeaderBlockStart},
+        head::RequestHead,
+        hpack::Decoder,
+        output::OutputBuffer,
+        request_body::INITIAL_WINDOW,
+        stream::Stream,
+    },
+    worker::{
+        error::ProxyError,
+        memory::{self, UsedMemory},
     },
 };
 
@@ -50,7 +48,7 @@ const STREAM_MEMORY_BYTES: usize = 12 << 10;
 pub(super) const SHUTDOWN_PING_PAYLOAD: &[u8] = b"last ids";
 
 #[derive(Debug)]
-pub(crate) struct Session {
+pub struct Session {
     pub(super) limits: Arc<Limits>,
     pub(super) phase: ShutdownPhase,
     pub(super) output: OutputBuffer,
@@ -115,21 +113,21 @@ pub(super) struct FrameParserState {
 
 /// A request on a newly opened stream.
 #[derive(Debug)]
-pub(crate) struct Request {
-    pub(crate) id: u32,
+pub struct Request {
+    pub id: u32,
     /// Whether the method is HEAD. This is also set for rejected requests.
-    pub(crate) is_head: bool,
-    pub(crate) head: Result<RequestHead, ProxyError>,
+    pub is_head: bool,
+    pub head: Result<RequestHead, ProxyError>,
 }
 
 /// The error returned when a stream was reset or its connection has closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct StreamResetError;
+pub struct StreamResetError;
 
 // === Connection operations ===
 
 impl Session {
-    pub(crate) fn new(limits: Arc<Limits>, now: Instant) -> Self {
+    pub fn new(limits: Arc<Limits>, now: Instant) -> Self {
         let mut output = OutputBuffer::new();
         output.write_settings(&[
             (frame::MAX_CONCURRENT_STREAMS, limits.streams),
@@ -162,32 +160,32 @@ impl Session {
     }
 
     /// Returns whether the complete connection preface has arrived.
-    pub(crate) fn has_received_preface(&self) -> bool {
+    pub fn has_received_preface(&self) -> bool {
         self.input.preface.is_empty()
     }
 
     /// Returns whether to read more from the client. A full output buffer pauses reading, as backpressure.
-    pub(crate) fn can_accept_input(&self) -> bool {
+    pub fn can_accept_input(&self) -> bool {
         !self.output.is_full() && !self.has_failed()
     }
 
-    pub(crate) fn next_request(&mut self) -> Option<Request> {
+    pub fn next_request(&mut self) -> Option<Request> {
         self.requests.pop_front()
     }
 
     /// Returns how many requests were reset before being dispatched, since the last call.
-    pub(crate) fn take_early_resets(&mut self) -> u32 {
+    pub fn take_early_resets(&mut self) -> u32 {
         mem::take(&mut self.early_resets)
     }
 
     /// Returns how many streams were reset for lack of memory since the last call.
-    pub(crate) fn take_shed_streams(&mut self) -> u32 {
+    pub fn take_shed_streams(&mut self) -> u32 {
         mem::take(&mut self.shed_streams)
     }
 
     /// Returns the bytes to write to the client. They stay at the front of the buffer until [`Session::mark_bytes_sent`]
     /// is called.
-    pub(crate) fn unsent(&mut self) -> &[u8] {
+    pub fn unsent(&mut self) -> &[u8] {
         if !self.has_failed() {
             self.send_round_robin();
         }
@@ -199,7 +197,7 @@ impl Session {
 
     /// Removes `bytes` written bytes from the output buffer and records the time of the progress. `bytes` is
     /// 0 for a partially flushed TLS write.
-    pub(crate) fn mark_bytes_sent(&mut self, bytes: usize, now: Instant) {
+    pub fn mark_bytes_sent(&mut self, bytes: usize, now: Instant) {
         if self.output.has_data() {
             self.data_sent_at = now;
         }
@@ -207,7 +205,7 @@ impl Session {
     }
 
     /// Frees unused buffers and updates the memory accounting. Call this at the end of each poll.
-    pub(crate) fn release_unused_buffers(&mut self) {
+    pub fn release_unused_buffers(&mut self) {
         if self.streams.is_empty() {
             (self.streams, self.requests, self.queue) = Default::default();
         }
@@ -219,7 +217,7 @@ impl Session {
     }
 
     /// Starts a graceful shutdown that still accepts requests in flight (RFC 9113, section 6.8).
-    pub(crate) fn close(&mut self) {
+    pub fn close(&mut self) {
         if matches!(self.phase, ShutdownPhase::Open | ShutdownPhase::Leaving) {
             self.phase = ShutdownPhase::Closing;
             self.output.write_go_away(frame::U31_MAX, Code::NoError);
@@ -234,7 +232,7 @@ impl Session {
 
     /// Aborts all streams and sends GOAWAY with `code`, which is `None` if the client has disconnected.
     /// Returns false if the connection had already failed.
-    pub(crate) fn fail(&mut self, code: Option<Code>) -> bool {
+    pub fn fail(&mut self, code: Option<Code>) -> bool {
         if self.has_failed() {
             return false;
         }
@@ -251,12 +249,12 @@ impl Session {
         true
     }
 
-    pub(crate) fn has_failed(&self) -> bool {
+    pub fn has_failed(&self) -> bool {
         self.phase == ShutdownPhase::Failed
     }
 
     /// Returns whether the connection has failed or completed its graceful shutdown.
-    pub(crate) fn is_over(&self) -> bool {
+    pub fn is_over(&self) -> bool {
         self.has_failed()
             || (self.phase == ShutdownPhase::Closed
                 && self.streams.is_empty()
@@ -290,7 +288,7 @@ impl Session {
 
 impl Session {
     /// Polls for the next frame of a request body. Yields `None` at the end of the body.
-    pub(crate) fn poll_body(
+    pub fn poll_body(
         &mut self,
         id: u32,
         cx: &Context<'_>,
@@ -312,22 +310,18 @@ impl Session {
     }
 
     /// Returns whether the whole request body has been consumed.
-    pub(crate) fn is_read(&self, id: u32) -> bool {
+    pub fn is_read(&self, id: u32) -> bool {
         self.streams.get(&id).is_some_and(Stream::is_read)
     }
 
     /// Returns whether the client has reset the stream or disconnected.
-    pub(crate) fn is_cancelled(&self, id: u32) -> bool {
+    pub fn is_cancelled(&self, id: u32) -> bool {
         self.streams.get(&id).is_some_and(|stream| stream.is_cancelled)
     }
 
     /// Returns the number of unsent bytes in the current response chunk. The task is woken when that number
     /// changes or the stream is reset.
-    pub(crate) fn watch_unsent_bytes(
-        &mut self,
-        id: u32,
-        cx: &Context<'_>,
-    ) -> Result<usize, StreamResetError> {
+    pub fn watch_unsent_bytes(&mut self, id: u32, cx: &Context<'_>) -> Result<usize, StreamResetError> {
         let stream = stream_unless_reset(&mut self.streams, id)?;
         stream.register_waker(cx.waker());
         Ok(stream.unsent.len())
@@ -335,12 +329,12 @@ impl Session {
 
     /// Returns the time at which the connection last sent response data, so that a stream queued behind other
     /// streams is not considered stalled. Returns `None` if stream `id` has no data or no send window.
-    pub(crate) fn send_queue_progressed_at(&self, id: u32) -> Option<Instant> {
+    pub fn send_queue_progressed_at(&self, id: u32) -> Option<Instant> {
         self.streams.get(&id).filter(|stream| stream.can_send()).map(|_| self.data_sent_at)
     }
 
     /// Sends response headers, or trailers if `status` is `None`. All preceding data must have been sent.
-    pub(crate) fn send_fields(
+    pub fn send_fields(
         &mut self,
         id: u32,
         status: Option<StatusCode>,
@@ -361,12 +355,7 @@ impl Session {
     }
 
     /// Sends a chunk of the response body, and returns how many of its bytes remain queued.
-    pub(crate) fn send_data(
-        &mut self,
-        id: u32,
-        data: Bytes,
-        is_last: bool,
-    ) -> Result<usize, StreamResetError> {
+    pub fn send_data(&mut self, id: u32, data: Bytes, is_last: bool) -> Result<usize, StreamResetError> {
         let stream = stream_unless_reset(&mut self.streams, id)?;
         (stream.unsent, stream.is_last) = (data, is_last);
         if is_last && stream.unsent.is_empty() {
@@ -381,7 +370,7 @@ impl Session {
     }
 
     /// Resets a stream unless it is already closed.
-    pub(crate) fn reset(&mut self, id: u32, code: Code) {
+    pub fn reset(&mut self, id: u32, code: Code) {
         if let Some(stream) = self.streams.get(&id).filter(|stream| !stream.is_closed()) {
             self.credit.add_credit_for_reset(stream);
             self.send_reset(id, code);
@@ -391,7 +380,7 @@ impl Session {
 
     /// Sends RST_STREAM with PROTOCOL_ERROR for a malformed request whose error response has been sent (RFC
     /// 9113, section 8.1.1).
-    pub(crate) fn report_malformed(&mut self, id: u32) {
+    pub fn report_malformed(&mut self, id: u32) {
         if stream_unless_reset(&mut self.streams, id).is_ok_and(|stream| stream.is_closed()) {
             self.send_reset(id, Code::Protocol);
         }
@@ -399,7 +388,7 @@ impl Session {
 
     /// Removes a stream, and resets it if it is still open. After a complete response the code is NO_ERROR,
     /// which only stops the client's upload (RFC 9113, section 8.1).
-    pub(crate) fn finish(&mut self, id: u32) {
+    pub fn finish(&mut self, id: u32) {
         let Some(stream) = self.streams.remove(&id) else { return };
         if !stream.is_closed() {
             self.credit.add_credit_for_reset(&stream);

@@ -7,7 +7,7 @@ use std::{collections::VecDeque, task::Waker};
 use bytes::Bytes;
 use http::HeaderMap;
 
-use crate::proxy::framing::http2::{frame, request_body::RequestBody};
+use crate::framing::http2::{frame, request_body::RequestBody};
 
 #[derive(Debug)]
 pub(super) struct Stream {

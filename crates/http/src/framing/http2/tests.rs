@@ -8,6 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_config::document::Limits;
 use http::{HeaderMap, StatusCode};
 
 use super::{
@@ -19,7 +20,6 @@ use super::{
     request_body::{INITIAL_WINDOW, WINDOW_MAX},
     session::{Session, StreamResetError},
 };
-use crate::config::document::Limits;
 
 /// The HPACK block of `POST /` with the authority `a`.
 const POST_HEADER_BLOCK: &[u8] = b"\x83\x86\x84\x01\x01a";

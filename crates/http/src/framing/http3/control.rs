@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 
-use crate::proxy::framing::http3::frame::{
+use crate::framing::http3::frame::{
     self, CANCEL_PUSH, Code, FrameParser, FramePart, GOAWAY, IntegerParser, MAX_PUSH_ID, SETTINGS,
 };
 
@@ -19,11 +19,11 @@ const SETTINGS_BYTES_MAX: u64 = 1024;
 const ZERO_CAPACITY_INSTRUCTION: u8 = 0x20;
 
 /// Records which of the streams that must exist only once the client has opened, by stream type.
-pub(crate) type OpenedStreamTypes = [bool; 4];
+pub type OpenedStreamTypes = [bool; 4];
 
 /// The parser of one unidirectional stream of the client.
 #[derive(Debug, Default)]
-pub(crate) struct UnidirectionalParser {
+pub struct UnidirectionalParser {
     integer: IntegerParser,
     stream_type: Option<u64>,
     frames: FrameParser,
@@ -33,10 +33,10 @@ pub(crate) struct UnidirectionalParser {
 
 /// The start of the server's control stream, with an empty SETTINGS frame. The defaults disable QPACK's
 /// dynamic table. The header limit is not announced, so that a client gets 431 instead of failing locally.
-pub(crate) const CONTROL_STREAM_START: [u8; 3] = [CONTROL_STREAM as u8, SETTINGS as u8, 0];
+pub const CONTROL_STREAM_START: [u8; 3] = [CONTROL_STREAM as u8, SETTINGS as u8, 0];
 
 /// Writes a GOAWAY frame, after which the client retries `first_rejected_stream` and all later streams.
-pub(crate) fn write_goaway(out: &mut Vec<u8>, first_rejected_stream: u64) {
+pub fn write_goaway(out: &mut Vec<u8>, first_rejected_stream: u64) {
     let mut payload = Vec::new();
     frame::write_integer(&mut payload, first_rejected_stream);
     frame::write_header(out, GOAWAY, payload.len());
@@ -44,7 +44,7 @@ pub(crate) fn write_goaway(out: &mut Vec<u8>, first_rejected_stream: u64) {
 }
 
 impl UnidirectionalParser {
-    pub(crate) fn receive(&mut self, mut input: Bytes, opened: &mut OpenedStreamTypes) -> Result<(), Code> {
+    pub fn receive(&mut self, mut input: Bytes, opened: &mut OpenedStreamTypes) -> Result<(), Code> {
         if self.stream_type.is_none() {
             self.stream_type = self.integer.parse(&mut input);
             if let Some(known @ ..=DECODER_STREAM) = self.stream_type
@@ -63,7 +63,7 @@ impl UnidirectionalParser {
     }
 
     /// Checks that the client may close this stream.
-    pub(crate) fn finish(&self) -> Result<(), Code> {
+    pub fn finish(&self) -> Result<(), Code> {
         if matches!(self.stream_type, Some(..=DECODER_STREAM)) {
             Err(Code::ClosedCriticalStream)
         } else {

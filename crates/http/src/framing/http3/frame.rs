@@ -3,7 +3,7 @@
 use bytes::{Buf, Bytes};
 use quinn_proto::{VarInt, coding::Codec};
 
-pub(crate) const DATA: u64 = 0x00;
+pub const DATA: u64 = 0x00;
 pub(crate) const HEADERS: u64 = 0x01;
 pub(super) const CANCEL_PUSH: u64 = 0x03;
 pub(super) const SETTINGS: u64 = 0x04;
@@ -12,7 +12,7 @@ pub(super) const MAX_PUSH_ID: u64 = 0x0d;
 
 /// The error codes of HTTP/3 and QPACK.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Code {
+pub enum Code {
     NoError = 0x100,
     Internal = 0x102,
     StreamCreation = 0x103,
@@ -67,7 +67,7 @@ pub(super) fn write_integer(out: &mut Vec<u8>, value: u64) {
 }
 
 /// Writes the header of a frame whose payload has `length` bytes.
-pub(crate) fn write_header(out: &mut Vec<u8>, kind: u64, length: usize) {
+pub fn write_header(out: &mut Vec<u8>, kind: u64, length: usize) {
     write_integer(out, kind);
     write_integer(out, length as u64);
 }

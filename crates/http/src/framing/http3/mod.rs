@@ -3,9 +3,9 @@
 //! `frame` splits a QUIC stream into frames, `request` and `control` check their order, and `qpack` encodes
 //! headers. A request's head is validated by the code of HTTP/2, so that both protocols accept the same requests.
 
-pub(crate) mod control;
-pub(crate) mod frame;
-pub(crate) mod qpack;
-pub(crate) mod request;
+pub mod control;
+pub mod frame;
+pub mod qpack;
+pub mod request;
 #[cfg(test)]
 mod tests;

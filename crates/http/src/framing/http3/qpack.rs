@@ -2,7 +2,7 @@
 
 use http::{HeaderMap, StatusCode, header};
 
-use crate::proxy::framing::{
+use crate::framing::{
     http2::{
         head::is_connection_specific,
         hpack::{
@@ -49,7 +49,7 @@ pub(super) fn decode(mut block: &[u8], mut on_header: impl FnMut(Field)) -> Opti
 }
 
 /// Writes a HEADERS frame. `status` is `None` for trailers.
-pub(crate) fn write_headers_frame(out: &mut Vec<u8>, status: Option<StatusCode>, headers: &HeaderMap) {
+pub fn write_headers_frame(out: &mut Vec<u8>, status: Option<StatusCode>, headers: &HeaderMap) {
     let mut block = Vec::with_capacity(TYPICAL_BLOCK_BYTES);
     write_integer(&mut block, REQUIRED_INSERT_COUNT, 0);
     write_integer(&mut block, BASE, 0);

@@ -1,23 +1,21 @@
 //! Parses a request stream: headers, data, and optional trailers (RFC 9114, section 4.1).
 
 use bytes::Bytes;
+use gogate_config::document::Limits;
 
 use crate::{
-    config::document::Limits,
-    proxy::{
-        framing::{
-            http2::head::DecodedHeaders,
-            http3::{
-                frame::{self, Code, DATA, FrameParser, FramePart, HEADERS},
-                qpack,
-            },
+    framing::{
+        http2::head::DecodedHeaders,
+        http3::{
+            frame::{self, Code, DATA, FrameParser, FramePart, HEADERS},
+            qpack,
         },
-        worker::error::ProxyError,
     },
+    worker::error::ProxyError,
 };
 
 #[derive(Debug, Default)]
-pub(crate) struct RequestParser {
+pub struct RequestParser {
     frames: FrameParser,
     /// The start of a header block that arrives in several chunks.
     block: Vec<u8>,
@@ -26,14 +24,14 @@ pub(crate) struct RequestParser {
 }
 
 #[derive(Debug)]
-pub(crate) enum RequestPart {
+pub enum RequestPart {
     /// The head, or the trailers.
     Headers(Box<DecodedHeaders>),
     Data(Bytes),
 }
 
 #[derive(Debug)]
-pub(crate) enum ParseError {
+pub enum ParseError {
     /// The whole connection must be closed.
     Connection(Code),
     /// Only this request fails.
@@ -42,11 +40,7 @@ pub(crate) enum ParseError {
 
 impl RequestParser {
     /// Returns `None` once `input` is used up.
-    pub(crate) fn next(
-        &mut self,
-        input: &mut Bytes,
-        limits: &Limits,
-    ) -> Result<Option<RequestPart>, ParseError> {
+    pub fn next(&mut self, input: &mut Bytes, limits: &Limits) -> Result<Option<RequestPart>, ParseError> {
         while let Some(part) = self.frames.next(input) {
             match part {
                 FramePart::Header { kind: HEADERS, length } if self.header_frames < 2 => {
@@ -84,11 +78,11 @@ impl RequestParser {
     }
 
     /// Checks that the stream may end here.
-    pub(crate) fn finish(&self) -> Result<(), ParseError> {
+    pub fn finish(&self) -> Result<(), ParseError> {
         if self.frames.is_between_frames() { Ok(()) } else { Err(ParseError::Connection(Code::Frame)) }
     }
 
-    pub(crate) fn buffered_bytes(&self) -> usize {
+    pub fn buffered_bytes(&self) -> usize {
         self.block.capacity()
     }
 }

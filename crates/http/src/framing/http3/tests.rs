@@ -1,13 +1,13 @@
 //! Tests the HTTP/3 parsers.
 
 use bytes::Bytes;
+use gogate_config::document::Limits;
 
 use super::{
     control::{CONTROL_STREAM_START, UnidirectionalParser},
     frame::Code,
     request::{ParseError, RequestParser, RequestPart},
 };
-use crate::config::document::Limits;
 
 /// A HEADERS frame with `GET https://a/`.
 const HEAD: &[u8] = b"\x01\x08\0\0\xd1\xd7\xc1\x50\x01a";

@@ -8,6 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use gogate_config::document::Limits;
+use gogate_http::{
+    framing::proxy_protocol::Addresses,
+    net::quic::{INITIAL_RECEIVE_WINDOW, STREAM_RECEIVE_WINDOW},
+    worker::memory,
+};
 use quinn_proto::{DatagramEvent, EcnCodepoint, Incoming, ServerConfig, Transmit, TransportConfig};
 use quinn_udp::RecvMeta;
 use tokio::io::Interest;
@@ -21,17 +27,11 @@ use super::{
     steering::{self, Datagram, Forwarder},
 };
 use crate::{
-    config::document::Limits,
-    proxy::{
-        downstream::{
-            permit::{Listener, Permit},
-            tls::{CONCURRENT_HANDSHAKES_MAX, RESULT_LABEL_FAILED, RESULT_LABEL_OVERLOAD},
-        },
-        exchange::server::Server,
-        framing::proxy_protocol::Addresses,
-        net::quic::{INITIAL_RECEIVE_WINDOW, STREAM_RECEIVE_WINDOW},
-        worker::memory,
+    downstream::{
+        permit::{Listener, Permit},
+        tls::{CONCURRENT_HANDSHAKES_MAX, RESULT_LABEL_FAILED, RESULT_LABEL_OVERLOAD},
     },
+    exchange::server::Server,
 };
 
 /// Above this many handshakes, a client must first prove its address with a Retry, which costs no memory.

@@ -13,6 +13,18 @@ use std::{
 };
 
 use futures_util::{StreamExt, future::LocalBoxFuture, stream::FuturesUnordered};
+use gogate_config::document::Limits;
+use gogate_http::{
+    framing::{
+        http3::{
+            control::{self, OpenedStreamTypes, UnidirectionalParser},
+            frame::Code,
+        },
+        proxy_protocol::Addresses,
+    },
+    net::quic::{Interest, Quic, SharedQuic},
+    worker::deadline::WaitTimer,
+};
 use quinn_proto::{Connection, ConnectionHandle, Dir, Event, Side, StreamEvent, StreamId};
 use tokio::time::{Sleep, sleep};
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -23,26 +35,14 @@ use super::{
     stream::serve_stream,
 };
 use crate::{
-    config::document::Limits,
-    proxy::{
-        downstream::{
-            http2_stream::StreamOutcome,
-            large::box_pin_in_place,
-            permit::Permit,
-            rapid_reset::RapidResets,
-            tls::{RESULT_LABEL_FAILED, RESULT_LABEL_OK, RESULT_LABEL_TIMEOUT, client_tls},
-        },
-        exchange::client::Client,
-        framing::{
-            http3::{
-                control::{self, OpenedStreamTypes, UnidirectionalParser},
-                frame::Code,
-            },
-            proxy_protocol::Addresses,
-        },
-        net::quic::{Interest, Quic, SharedQuic},
-        worker::deadline::WaitTimer,
+    downstream::{
+        http2_stream::StreamOutcome,
+        large::box_pin_in_place,
+        permit::Permit,
+        rapid_reset::RapidResets,
+        tls::{RESULT_LABEL_FAILED, RESULT_LABEL_OK, RESULT_LABEL_TIMEOUT, client_tls},
     },
+    exchange::client::Client,
 };
 
 /// How long a closing connection stays open after its last response, because some clients discard what they

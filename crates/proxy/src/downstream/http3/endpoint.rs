@@ -8,13 +8,14 @@ use std::{
     time::Instant,
 };
 
+use gogate_http::net::quic::SharedQuic;
 use hashbrown::HashMap;
 use quinn_proto::{Connection, ConnectionHandle, EndpointConfig, EndpointEvent, Transmit};
 use quinn_udp::{EcnCodepoint, UdpSocketState};
 use tokio::{io::Interest, net::UdpSocket, sync::Notify};
 
 use super::steering::Owner;
-use crate::proxy::{downstream::permit::Listener, exchange::server::Server, net::quic::SharedQuic};
+use crate::{downstream::permit::Listener, exchange::server::Server};
 
 /// Maximum number of datagrams in one system call. Together they must stay below 64 KiB.
 const DATAGRAMS_PER_SEND_MAX: usize = 40;

@@ -7,7 +7,7 @@
 pub(super) mod accept;
 mod connection;
 pub(super) mod endpoint;
-pub(in crate::proxy) mod ports;
+pub(crate) mod ports;
 mod server_names;
 mod steering;
 mod stream;

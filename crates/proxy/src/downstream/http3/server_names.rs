@@ -5,6 +5,10 @@
 
 use std::{any::Any, mem, sync::Arc};
 
+use gogate_http::{
+    framing::client_hello::{self, ClientHelloResult},
+    head::headers::TlsSelection,
+};
 use quinn_proto::{
     Connection, ConnectionId, Side, TransportError, TransportErrorCode,
     crypto::{
@@ -15,11 +19,7 @@ use quinn_proto::{
 };
 use tokio_rustls::rustls::{self, AlertDescription};
 
-use crate::proxy::{
-    framing::client_hello::{self, ClientHelloResult},
-    head::headers::TlsSelection,
-    routing::listener::{CompiledListener, Destination},
-};
+use crate::routing::listener::{CompiledListener, Destination};
 
 struct SniConfig {
     default: Arc<QuicServerConfig>,

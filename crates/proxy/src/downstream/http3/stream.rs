@@ -10,31 +10,31 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_config::document::Limits;
+use gogate_http::{
+    framing::{
+        http2::head::RequestHead,
+        http3::{
+            frame::{self, Code},
+            qpack,
+            request::RequestPart,
+        },
+    },
+    net::quic::SharedQuic,
+    worker::{deadline::TimeLimit, error::ProxyError, listener_state::OpenStream},
+};
 use http::{HeaderMap, Method, Response, StatusCode, Version};
 use http_body::Body;
 use quinn_proto::StreamId;
 
 use crate::{
-    config::document::Limits,
-    proxy::{
-        downstream::{
-            http2_stream::{RAPID_RESET_THRESHOLD, StreamOutcome, set_length_and_date},
-            linger::Linger,
-        },
-        exchange::{
-            client::Client, early_rejection, http3_request::Http3Request, reader::ClientBody, respond,
-            response_body::ResponseBody,
-        },
-        framing::{
-            http2::head::RequestHead,
-            http3::{
-                frame::{self, Code},
-                qpack,
-                request::RequestPart,
-            },
-        },
-        net::quic::SharedQuic,
-        worker::{deadline::TimeLimit, error::ProxyError, listener_state::OpenStream},
+    downstream::{
+        http2_stream::{RAPID_RESET_THRESHOLD, StreamOutcome, set_length_and_date},
+        linger::Linger,
+    },
+    exchange::{
+        client::Client, early_rejection, http3_request::Http3Request, reader::ClientBody, respond,
+        response_body::ResponseBody,
     },
 };
 

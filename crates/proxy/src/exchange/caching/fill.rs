@@ -14,14 +14,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_http::{
+    framing::response::ResponsePart, head::headers::prepare_trailers, worker::memory::read_bytes_max,
+};
 use http_body::Frame;
 
-use crate::proxy::{
+use crate::{
     cache::{memory::BodyBuffer, response::StoredHead, store::Fetch},
     exchange::forward::UpstreamExchange,
-    framing::response::ResponsePart,
-    head::headers::prepare_trailers,
-    worker::memory::read_bytes_max,
 };
 
 /// How long other requests wait for a body. A slower body may be an endless stream.

@@ -3,10 +3,14 @@
 use std::{rc::Rc, sync::Arc, time::Instant};
 
 use bytes::Bytes;
+use gogate_http::{
+    framing::local_body::LocalBody,
+    worker::{deadline::TimeLimit, error::ProxyError},
+};
 use http::{HeaderMap, Response, StatusCode};
 
 use super::storing::{self, FetchedBody};
-use crate::proxy::{
+use crate::{
     cache::{
         conditional::{adapt_to_request, is_not_modified, not_modified_response},
         response::{FetchRequest, StoredResponse},
@@ -19,19 +23,17 @@ use crate::proxy::{
         response::{EndpointResponse, Outcome},
         upload::Upload,
     },
-    framing::local_body::LocalBody,
-    worker::{deadline::TimeLimit, error::ProxyError},
 };
 
 /// The cache's interest in a request that is forwarded to the service.
-pub(in crate::proxy::exchange) enum ForwardedRequest {
+pub(in crate::exchange) enum ForwardedRequest {
     Bypass,
     /// The request has an unsafe method, so its success invalidates this URL (RFC 9111, section 4.4).
     Modification(String),
     Miss(Miss),
 }
 
-pub(in crate::proxy::exchange) struct Miss {
+pub(in crate::exchange) struct Miss {
     /// The request with the client's own validators and range.
     pub(super) request: Arc<FetchRequest>,
     pub(super) is_head: bool,
@@ -52,7 +54,7 @@ pub(super) enum Validators {
 impl ForwardedRequest {
     /// Updates the cache and builds the outcome. The headers in `personal`, such as a sticky cookie, are added
     /// for this client only.
-    pub(in crate::proxy::exchange) fn finish(
+    pub(in crate::exchange) fn finish(
         self,
         response: Result<UpstreamResponse, ProxyError>,
         personal: &HeaderMap,

@@ -2,13 +2,18 @@
 
 use std::{mem, rc::Rc, sync::Arc, time::Instant};
 
+use gogate_http::{
+    framing::local_body::{LocalBody, LocalResponse},
+    head::{connection_login, headers::is_https, protocol::Capabilities},
+    worker::error::ProxyError,
+};
 use http::{HeaderMap, Method, StatusCode, header, request::Parts};
 
 use super::{
     forwarded::{ForwardedRequest, Miss, Validators},
     refresh::Refresh,
 };
-use crate::proxy::{
+use crate::{
     cache::{
         conditional::{adapt_to_request, make_unconditional},
         credential_headers::AuthenticationHeaders,
@@ -24,11 +29,8 @@ use crate::proxy::{
         variant::VariantSelector,
     },
     exchange::{forward::ForwardOptions, record::Record, routed::RoutedRequest},
-    framing::local_body::{LocalBody, LocalResponse},
-    head::{connection_login, headers::is_https, protocol::Capabilities},
     policy::CachePolicy,
     upstream::LocalUpstream,
-    worker::error::ProxyError,
 };
 
 /// Maximum number of fetches that a request waits for. The first may reveal that the request needs another
@@ -36,7 +38,7 @@ use crate::proxy::{
 const WAITS_MAX: usize = 3;
 
 /// A request that has passed the policies of a route with `cache`.
-pub(in crate::proxy::exchange) struct CacheLookup<'a> {
+pub(in crate::exchange) struct CacheLookup<'a> {
     pub(crate) policy: &'a CachePolicy,
     pub(crate) parts: &'a mut Parts,
     /// The headers that the client sent. `parts` has the headers for the service.
@@ -52,7 +54,7 @@ pub(in crate::proxy::exchange) struct CacheLookup<'a> {
     pub(crate) record: &'a Record,
 }
 
-pub(in crate::proxy::exchange) enum LookupResult {
+pub(in crate::exchange) enum LookupResult {
     Response(LocalResponse),
     Forward(Box<ForwardedRequest>),
 }

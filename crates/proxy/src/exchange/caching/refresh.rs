@@ -5,7 +5,7 @@ use std::{rc::Rc, sync::Arc};
 use http::{HeaderMap, Method, StatusCode, Uri};
 
 use super::storing;
-use crate::proxy::{
+use crate::{
     cache::{conditional::make_unconditional, response::StoredResponse, store::Fetch},
     exchange::{
         client::Client,

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use gogate_http::head::headers::prepare_response;
 use http::{HeaderMap, Response, StatusCode, response};
 
 use super::fill::{Fill, FillReader};
-use crate::proxy::{
+use crate::{
     cache::{response::StoredResponse, store::Fetch},
     exchange::forward::{UpstreamExchange, UpstreamResponse},
-    head::headers::prepare_response,
 };
 
 /// The body of a response that has been offered to the cache.

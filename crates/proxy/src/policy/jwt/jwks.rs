@@ -22,19 +22,18 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use gogate_config::{document::HttpUrl, jose::Algorithm, sha256};
+use gogate_tls::{
+    connector,
+    http_client::{read_body, root_cause, url_client},
+    jose::KeySet,
+};
 use http::{HeaderMap, Request, header};
 use http_body_util::Empty;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use crate::{
-    config::{document::HttpUrl, jose::Algorithm, sha256},
-    http_client::{read_body, root_cause, url_client},
-    jose::KeySet,
-    proxy::policy::refresher::Refreshable,
-    reloading::ReloadStatus,
-    tls::connector,
-};
+use crate::{policy::refresher::Refreshable, reloading::ReloadStatus};
 
 /// The timeout for a fetch, from connecting to the last byte.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);

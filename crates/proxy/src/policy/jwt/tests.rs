@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use gogate_config::document::{JwtKeys, Secret};
 use jsonwebtoken::{EncodingKey, crypto::sign};
 use serde_json::json;
 
 use super::*;
-use crate::config::document::{JwtKeys, Secret};
 
-const JOSE_TEST_VECTORS: &str = include_str!("../../../../tests/data/jose.json");
-const RSA_PRIVATE: &str = include_str!("../../../../tests/data/rsa.private.pem");
-const RSA_PUBLIC: &str = include_str!("../../../../tests/data/rsa.public.pem");
+const JOSE_TEST_VECTORS: &str = include_str!("../../../../../tests/data/jose.json");
+const RSA_PRIVATE: &str = include_str!("../../../../../tests/data/rsa.private.pem");
+const RSA_PUBLIC: &str = include_str!("../../../../../tests/data/rsa.public.pem");
 const SECRET: &[u8] = b"a secret of thirty-two bytes, ok";
 const NOW_UNIX_SECONDS: u32 = 1_700_000_000;
 
@@ -167,18 +167,18 @@ fn every_algorithm_accepts_a_valid_signature() {
         ("RS256 RS384 RS512 PS256 PS384 PS512", RSA_PRIVATE, RSA_PUBLIC),
         (
             "ES256",
-            include_str!("../../../../tests/data/ec.private.pem"),
-            include_str!("../../../../tests/data/ec.public.pem"),
+            include_str!("../../../../../tests/data/ec.private.pem"),
+            include_str!("../../../../../tests/data/ec.public.pem"),
         ),
         (
             "ES384",
-            include_str!("../../../../tests/data/ec384.private.pem"),
-            include_str!("../../../../tests/data/ec384.public.pem"),
+            include_str!("../../../../../tests/data/ec384.private.pem"),
+            include_str!("../../../../../tests/data/ec384.public.pem"),
         ),
         (
             "EdDSA",
-            include_str!("../../../../tests/data/ed25519.private.pem"),
-            include_str!("../../../../tests/data/ed25519.public.pem"),
+            include_str!("../../../../../tests/data/ed25519.private.pem"),
+            include_str!("../../../../../tests/data/ed25519.public.pem"),
         ),
     ];
     let mut seen = 0;
@@ -211,8 +211,9 @@ fn every_algorithm_accepts_a_valid_signature() {
 /// Flips each bit of the encoded token, and then each bit of its decoded parts.
 #[test]
 fn a_token_with_any_bit_changed_is_refused() {
-    let key = EncodingKey::from_ed_pem(include_bytes!("../../../../tests/data/ed25519.private.pem")).unwrap();
-    let public = include_str!("../../../../tests/data/ed25519.public.pem");
+    let key =
+        EncodingKey::from_ed_pem(include_bytes!("../../../../../tests/data/ed25519.private.pem")).unwrap();
+    let public = include_str!("../../../../../tests/data/ed25519.public.pem");
     let claims = json!({ "sub": "ada", "exp": NOW_UNIX_SECONDS + 60 }).to_string();
     let eddsa = signed_token(r#"{"alg":"EdDSA"}"#, &claims, Algorithm::EdDSA, &key);
     let secret = KeySet::of_secret(SECRET, &[Algorithm::HS256]).unwrap();
@@ -385,8 +386,8 @@ fn claims_are_rendered_as_text_or_json() {
 #[test]
 #[ignore = "a benchmark; run it in an optimised build"]
 fn prints_the_cost_of_token_verification() {
-    let ec_private = include_bytes!("../../../../tests/data/ec.private.pem");
-    let ec_public = include_str!("../../../../tests/data/ec.public.pem");
+    let ec_private = include_bytes!("../../../../../tests/data/ec.private.pem");
+    let ec_public = include_str!("../../../../../tests/data/ec.public.pem");
     let claims =
         json!({ "sub": "ada", "iss": "me", "aud": ["shop"], "exp": NOW_UNIX_SECONDS + 60 }).to_string();
     for (name, key, keys) in [

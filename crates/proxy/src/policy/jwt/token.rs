@@ -6,17 +6,15 @@
 use std::{borrow::Cow, sync::Arc};
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
+use gogate_config::{
+    StrictJson,
+    document::Jwt,
+    jose::{self, Algorithm},
+};
+use gogate_tls::jose::KeySet;
 use serde_json::{Map, Value};
 
-use crate::{
-    config::{
-        StrictJson,
-        document::Jwt,
-        jose::{self, Algorithm},
-    },
-    jose::KeySet,
-    proxy::policy::unverified_claims::remove_unverified,
-};
+use crate::policy::unverified_claims::remove_unverified;
 
 /// Longer tokens are rejected without being parsed.
 pub(super) const TOKEN_BYTES_MAX: usize = 16 << 10;

@@ -9,10 +9,11 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use gogate_http::worker::memory::memory_max;
+use gogate_tls::jose::KeySet;
 use quick_cache::{Equivalent, Weighter, unsync::Cache};
 
 use super::token::Claims;
-use crate::{jose::KeySet, proxy::worker::memory::memory_max};
 
 /// Maximum size of one worker's cache, and its maximum share of the node's memory.
 const CACHE_BYTES_MAX: usize = 64 << 20;
@@ -72,6 +73,7 @@ mod tests {
     use std::time::Duration;
 
     use futures_util::FutureExt;
+    use gogate_config::{check, document::PolicyKind};
     use jsonwebtoken::{EncodingKey, Header};
     use proptest::{collection::vec, prop_assert_eq, proptest};
 
@@ -79,7 +81,6 @@ mod tests {
         super::{Jwt, TokenSource, VerificationKeySource, token::Token},
         *,
     };
-    use crate::config::{check, document::PolicyKind};
 
     const SECRETS: [&[u8]; 2] = [b"the first key", b"the second key"];
 

@@ -6,6 +6,12 @@
 use std::{cmp::Reverse, time::Duration};
 
 use bytes::Bytes;
+use gogate_config::{document::OidcUrl, sha256_hex};
+use gogate_http::worker::{
+    error::{LoginStatus, ProxyError},
+    html::{prefers_html, render_error_page},
+};
+use gogate_telemetry::clock::wall_clock_ms;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header, request::Parts};
 use serde::{Deserialize, Serialize};
 
@@ -16,14 +22,6 @@ use super::{
     policy::{OidcPolicy, Site},
     relying_party::{CallbackQuery, LOGIN_TIMEOUT, PendingLogin},
     sessions::{SessionEvent, Sessions},
-};
-use crate::{
-    clock::wall_clock_ms,
-    config::{document::OidcUrl, sha256_hex},
-    proxy::worker::{
-        error::{LoginStatus, ProxyError},
-        html::{prefers_html, render_error_page},
-    },
 };
 
 const LOGIN_COOKIE_PREFIX: &str = "login-";

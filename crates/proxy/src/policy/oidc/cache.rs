@@ -11,7 +11,7 @@ use hashbrown::HashMap;
 use http::{HeaderName, HeaderValue};
 
 use super::{key::SessionKey, session::SessionId, sessions::Sessions};
-use crate::proxy::policy::jwt::Claims;
+use crate::policy::jwt::Claims;
 
 /// The estimated size at which the cache is emptied.
 const CACHE_BYTES_MAX: usize = 16 << 20;

@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use gogate_config::sha256_hex;
 use serde_json::{Map, Value, json};
 
-use crate::{config::sha256_hex, proxy::policy::unverified_claims::VERIFIABLE_CLAIMS};
+use crate::policy::unverified_claims::VERIFIABLE_CLAIMS;
 
-pub(crate) type ClaimMap = Map<String, Value>;
+pub type ClaimMap = Map<String, Value>;
 
 /// Claims that are larger than this in total are reduced to the needed ones.
 const ALL_CLAIMS_BYTES_MAX: usize = 2048;
@@ -22,18 +23,18 @@ const PROTOCOL_CLAIMS: [&str; 15] = [
 
 /// The claims that the configuration reads.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct NeededClaims {
+pub struct NeededClaims {
     whole: BTreeSet<String>,
     /// The claims that are only compared, each with the values that it is compared with.
     compared: BTreeMap<String, Vec<String>>,
 }
 
 impl NeededClaims {
-    pub(crate) fn add_whole(&mut self, claim: &str) {
+    pub fn add_whole(&mut self, claim: &str) {
         self.whole.insert(claim.to_owned());
     }
 
-    pub(crate) fn add_compared(&mut self, claim: &str, values: &[String]) {
+    pub fn add_compared(&mut self, claim: &str, values: &[String]) {
         self.compared.entry(claim.to_owned()).or_default().extend_from_slice(values);
     }
 
@@ -70,7 +71,7 @@ impl NeededClaims {
 }
 
 /// Returns whether a claim is one of the `accepted` values, or is a list that contains one.
-pub(crate) fn has_any_value(claims: &ClaimMap, claim: &str, accepted: &[String]) -> bool {
+pub fn has_any_value(claims: &ClaimMap, claim: &str, accepted: &[String]) -> bool {
     match claims.get(claim) {
         Some(Value::Array(values)) => values.iter().any(|value| is_accepted(value, accepted)),
         Some(value) => is_accepted(value, accepted),

@@ -9,10 +9,10 @@ const ENDED_SESSIONS_MAX: usize = 50_000;
 /// When the list is full, its oldest entry becomes a cutoff that also ends all older sessions. Some users then
 /// log in again early, but an ended session never becomes valid again.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct EndedSessions {
-    pub(crate) ids: BTreeSet<SessionId>,
+pub struct EndedSessions {
+    pub ids: BTreeSet<SessionId>,
     /// All sessions up to this id have ended.
-    pub(crate) cutoff: SessionId,
+    pub cutoff: SessionId,
 }
 
 impl EndedSessions {

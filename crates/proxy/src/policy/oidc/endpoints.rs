@@ -6,10 +6,11 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
+use gogate_config::document::HostPattern;
+use gogate_http::worker::error::ProxyError;
 use http::{Method, Response, request::Parts};
 
 use super::{browser::BrowserRequest, cookies::LoginCookies, policy::OidcPolicy};
-use crate::{config::document::HostPattern, proxy::worker::error::ProxyError};
 
 /// The callback and logout paths of one listener.
 #[derive(Debug, Default)]

@@ -1,27 +1,27 @@
 //! The failure of a login, with one explanation for the user and another for the operator.
 
-use crate::proxy::worker::error::LoginStatus;
+use gogate_http::worker::error::LoginStatus;
 
 /// Maximum length of a text from a provider or a client that is quoted in the log.
 const QUOTED_CHARACTERS_MAX: usize = 300;
 
 #[derive(Debug, Clone)]
-pub(crate) struct LoginError {
+pub struct LoginError {
     pub(super) status: LoginStatus,
     /// The message for the user. It is constant, so that a crafted link cannot put text on the error page.
-    pub(crate) message: &'static str,
+    pub message: &'static str,
     /// The message for the operator. It never contains a code, a token or a secret.
     pub(crate) cause: String,
 }
 
 impl LoginError {
     /// Creates the error for a callback that belongs to no pending login of this browser.
-    pub(crate) fn invalid(cause: impl Into<String>) -> Self {
+    pub fn invalid(cause: impl Into<String>) -> Self {
         let message = "this login has expired, or the browser blocks cookies: open the application again";
         Self { status: LoginStatus::Invalid, message, cause: cause.into() }
     }
 
-    pub(crate) fn denied(cause: impl Into<String>) -> Self {
+    pub fn denied(cause: impl Into<String>) -> Self {
         Self {
             status: LoginStatus::Denied,
             message: "this account is not allowed to log in here",
@@ -41,7 +41,7 @@ impl LoginError {
     }
 
     /// Returns whether the client caused the failure, rather than the gateway or the provider.
-    pub(crate) fn is_client_error(&self) -> bool {
+    pub fn is_client_error(&self) -> bool {
         matches!(self.status, LoginStatus::Invalid | LoginStatus::Denied)
     }
 }

@@ -5,6 +5,7 @@
 
 use std::{slice, time::Duration};
 
+use gogate_telemetry::clock::wall_clock;
 use serde_json::Value;
 
 use super::{
@@ -12,7 +13,7 @@ use super::{
     error::{LoginError, quoted},
     provider::{CACHE_LIFETIME, Discovery, Provider, RESPONSE_BYTES_MAX},
 };
-use crate::{clock::wall_clock, proxy::policy::jwt::token::Token};
+use crate::policy::jwt::token::Token;
 
 /// Maximum length of `sub` (OpenID Connect Core, section 2).
 const SUBJECT_BYTES_MAX: usize = 255;

@@ -23,15 +23,15 @@ const UNCOMPRESSED_BYTES_MAX: usize = 2800;
 const COMPRESSED_MARK: u8 = 0;
 
 /// The key that all nodes of a cluster use for sessions.
-pub(crate) struct SessionKey(hmac::Key);
+pub struct SessionKey(hmac::Key);
 
 impl SessionKey {
-    pub(crate) fn new(secret: &[u8]) -> Self {
+    pub fn new(secret: &[u8]) -> Self {
         Self(hmac::Key::new(hmac::HMAC_SHA256, secret))
     }
 
     /// Encrypts a value, which can then be decrypted only for the same `purpose`.
-    pub(crate) fn encrypt(&self, purpose: &str, value: &impl Serialize) -> String {
+    pub fn encrypt(&self, purpose: &str, value: &impl Serialize) -> String {
         let mut bytes = serde_json::to_vec(value).expect("the encrypted types have only string keys");
         if bytes.len() > UNCOMPRESSED_BYTES_MAX {
             let mut compressed = vec![COMPRESSED_MARK];
@@ -47,7 +47,7 @@ impl SessionKey {
     }
 
     /// Returns `None` if the value was changed, or was encrypted with another key or for another purpose.
-    pub(crate) fn decrypt<T: DeserializeOwned>(&self, purpose: &str, text: &[u8]) -> Option<T> {
+    pub fn decrypt<T: DeserializeOwned>(&self, purpose: &str, text: &[u8]) -> Option<T> {
         let mut bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
         let (salt, ciphertext) = bytes.split_at_mut_checked(SALT_BYTES)?;
         let (key, nonce) = self.derive(salt);

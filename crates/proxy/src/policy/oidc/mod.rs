@@ -24,13 +24,15 @@ mod userinfo;
 pub(crate) use self::{
     browser::{BrowserRequest, is_navigation},
     cache::{Identity, SessionCache},
-    claims::{ClaimMap, NeededClaims, has_any_value},
     cookies::LoginCookies,
-    ended::EndedSessions,
     endpoints::{LoginEndpoint, LoginEndpoints},
+    policy::{OidcPolicy, SessionContext, Site},
+};
+pub use self::{
+    claims::{ClaimMap, NeededClaims, has_any_value},
+    ended::EndedSessions,
     error::LoginError,
     key::SessionKey,
-    policy::{OidcPolicy, SessionContext, Site},
     provider::Provider,
     relying_party::{CallbackQuery, ClientSettings, PendingLogin, RefreshError, RelyingParty},
     session::{Session, SessionId},

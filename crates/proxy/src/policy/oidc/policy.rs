@@ -2,6 +2,12 @@
 
 use std::{rc::Rc, sync::Arc};
 
+use gogate_config::document::{BudgetKey, Document, Oidc, PolicyKind};
+use gogate_http::{
+    head::headers::{X_FORWARDED_HOST, is_https, without_port},
+    worker::error::{LoginStatus, ProxyError},
+};
+use gogate_telemetry::clock::wall_clock_ms;
 use http::{HeaderMap, HeaderValue};
 
 use super::{
@@ -15,17 +21,9 @@ use super::{
     session::Session,
     sessions::Sessions,
 };
-use crate::{
-    clock::wall_clock_ms,
-    config::document::{BudgetKey, Document, Oidc, PolicyKind},
-    proxy::{
-        head::headers::{X_FORWARDED_HOST, is_https, without_port},
-        policy::{
-            credential::{Refusal, RefusalCause},
-            jwt::{Claims, claim_to_header_value},
-        },
-        worker::error::{LoginStatus, ProxyError},
-    },
+use crate::policy::{
+    credential::{Refusal, RefusalCause},
+    jwt::{Claims, claim_to_header_value},
 };
 
 /// The number of digits of the session scope that distinguish the cookies of different clients.
@@ -123,7 +121,7 @@ impl OidcPolicy {
     }
 
     /// Verifies the session of a request. If that needs a refresh, the new cookies are added to `set_cookies`.
-    pub(in crate::proxy::policy) async fn verify_request(
+    pub(in crate::policy) async fn verify_request(
         &self,
         site: Site<'_>,
         accepts_cookies: bool,

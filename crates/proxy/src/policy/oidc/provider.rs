@@ -11,6 +11,15 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_config::{
+    document::OidcUrl,
+    jose::{self, Algorithm},
+};
+use gogate_tls::{
+    connector,
+    http_client::{UrlClient, read_body, root_cause, url_client},
+    jose::KeySet,
+};
 use http::{Request, StatusCode, header, request::Builder};
 use http_body_util::Full;
 use serde::Deserialize;
@@ -18,15 +27,6 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 
 use super::error::{LoginError, quoted};
-use crate::{
-    config::{
-        document::OidcUrl,
-        jose::{self, Algorithm},
-    },
-    http_client::{UrlClient, read_body, root_cause, url_client},
-    jose::KeySet,
-    tls::connector,
-};
 
 /// The timeout of one request, from connecting to the last byte.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
@@ -35,7 +35,7 @@ pub(super) const CACHE_LIFETIME: Duration = Duration::from_secs(300);
 /// The minimum time between a failed fetch and the next one.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-pub(crate) struct Provider {
+pub struct Provider {
     pub(super) issuer: OidcUrl,
     pub(super) allows_http: bool,
     ca_file: Option<PathBuf>,
@@ -88,11 +88,7 @@ struct FetchResult<T> {
 
 impl Provider {
     /// Fails if the CAs for an HTTPS issuer cannot be loaded.
-    pub(crate) fn new(
-        issuer: OidcUrl,
-        ca_file: Option<PathBuf>,
-        allows_http: bool,
-    ) -> Result<Arc<Self>, String> {
+    pub fn new(issuer: OidcUrl, ca_file: Option<PathBuf>, allows_http: bool) -> Result<Arc<Self>, String> {
         connector(issuer.parts.is_secure, ca_file.as_deref(), false)?;
         let (discovery, keys) = (FetchCache(Mutex::default()), FetchCache(Mutex::default()));
         Ok(Arc::new(Self { issuer, allows_http, ca_file, discovery, keys }))

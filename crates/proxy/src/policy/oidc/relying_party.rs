@@ -9,6 +9,9 @@ use base64::{
     Engine,
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
+use gogate_config::{document::Secret, sha256, sha256_hex};
+use gogate_http::head::query::{decode_to_bytes, parameters};
+use gogate_telemetry::clock::wall_clock_ms;
 use http::{Request, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
@@ -23,14 +26,7 @@ use super::{
     token_response::{TokenError, TokenResponse},
     userinfo::{collect_claims, distrust_lost_flags, fetch_current_claims},
 };
-use crate::{
-    clock::wall_clock_ms,
-    config::{document::Secret, sha256, sha256_hex},
-    proxy::{
-        head::query::{decode_to_bytes, parameters},
-        policy::unverified_claims::VerifiableClaim,
-    },
-};
+use crate::policy::unverified_claims::VerifiableClaim;
 
 /// How long a user may take to log in at the provider.
 pub(super) const LOGIN_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -46,27 +42,27 @@ const ESCAPED_IN_FORMS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').
 
 /// The gateway's registration at a provider.
 #[derive(Debug)]
-pub(crate) struct ClientSettings {
+pub struct ClientSettings {
     /// The name of the policy or section that has these settings.
-    pub(crate) name: String,
-    pub(crate) id: String,
-    pub(crate) secret: Option<Secret>,
-    pub(crate) trusted_audiences: Vec<String>,
-    pub(crate) scopes: Vec<String>,
-    pub(crate) login_parameters: Vec<(String, String)>,
-    pub(crate) session_lifetime: Duration,
-    pub(crate) clock_skew: Duration,
-    pub(crate) needed_claims: NeededClaims,
-    pub(crate) trusts_unverified: bool,
+    pub name: String,
+    pub id: String,
+    pub secret: Option<Secret>,
+    pub trusted_audiences: Vec<String>,
+    pub scopes: Vec<String>,
+    pub login_parameters: Vec<(String, String)>,
+    pub session_lifetime: Duration,
+    pub clock_skew: Duration,
+    pub needed_claims: NeededClaims,
+    pub trusts_unverified: bool,
 }
 
 /// The gateway in its role as a client of one provider.
 #[derive(Debug)]
-pub(crate) struct RelyingParty {
+pub struct RelyingParty {
     pub(super) provider: Arc<Provider>,
     client: ClientSettings,
     /// The result of [`session_scope`] for this client.
-    pub(crate) session_scope: String,
+    pub session_scope: String,
     /// The beginning of every `state`, by which a callback finds its policy.
     pub(super) state_prefix: String,
     logins: Semaphore,
@@ -74,7 +70,7 @@ pub(crate) struct RelyingParty {
 
 /// A login that waits for the provider's response. Only the browser that began the login has this value.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct PendingLogin {
+pub struct PendingLogin {
     /// The random value from which the state, the nonce and the PKCE verifier are derived.
     seed: String,
     redirect_uri: String,
@@ -83,7 +79,7 @@ pub(crate) struct PendingLogin {
 
 /// The parameters of an authorization response.
 #[derive(Default)]
-pub(crate) struct CallbackQuery {
+pub struct CallbackQuery {
     pub(super) state: Option<String>,
     pub(super) issuer: Option<String>,
     code: Option<String>,
@@ -92,16 +88,16 @@ pub(crate) struct CallbackQuery {
     has_duplicates: bool,
 }
 
-pub(crate) struct CompletedLogin {
-    pub(crate) session: Session,
+pub struct CompletedLogin {
+    pub session: Session,
     /// The ID token, with which a later logout identifies the session to the provider.
-    pub(crate) logout_hint: Option<String>,
+    pub logout_hint: Option<String>,
 }
 
-pub(crate) struct RefreshError {
-    pub(crate) cause: String,
+pub struct RefreshError {
+    pub cause: String,
     /// Whether the provider has certainly not consumed the refresh token, so that it may be sent again.
-    pub(crate) is_token_unused: bool,
+    pub is_token_unused: bool,
 }
 
 /// Returns a hash of the settings that determine a user's claims. Clients with the same hash share sessions.
@@ -110,7 +106,7 @@ pub(super) fn session_scope(issuer: &str, client_id: &str, scopes: &[String]) ->
 }
 
 impl RelyingParty {
-    pub(crate) fn new(provider: Arc<Provider>, client: ClientSettings) -> Arc<Self> {
+    pub fn new(provider: Arc<Provider>, client: ClientSettings) -> Arc<Self> {
         let session_scope = session_scope(&provider.issuer.text, &client.id, &client.scopes);
         let state_prefix = sha256_hex(&client.name)[..16].to_owned();
         Arc::new(Self {
@@ -132,7 +128,7 @@ impl RelyingParty {
     }
 
     /// Returns the Unix time until which this client accepts a session without a refresh.
-    pub(crate) fn valid_until_ms(&self, session: &Session) -> u64 {
+    pub fn valid_until_ms(&self, session: &Session) -> u64 {
         session.expires_ms().min(self.session_end_ms(session))
     }
 
@@ -146,10 +142,7 @@ impl RelyingParty {
     }
 
     /// Returns the URL of an authorization request, and the value that is needed to finish the login.
-    pub(crate) async fn begin_login(
-        &self,
-        redirect_uri: String,
-    ) -> Result<(String, PendingLogin), LoginError> {
+    pub async fn begin_login(&self, redirect_uri: String) -> Result<(String, PendingLogin), LoginError> {
         let discovery = self.provider.discovery().await?;
         let seed = URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>());
         let login = PendingLogin { seed, redirect_uri, begun_ms: wall_clock_ms() };
@@ -172,7 +165,7 @@ impl RelyingParty {
     }
 
     /// Validates an authorization response, and exchanges its code for a session.
-    pub(crate) async fn finish_login(
+    pub async fn finish_login(
         &self,
         login: &PendingLogin,
         query: &CallbackQuery,
@@ -258,7 +251,7 @@ impl RelyingParty {
     }
 
     /// Exchanges the session's refresh token. The caller must ensure that this happens once for each generation.
-    pub(crate) async fn refresh(&self, session: &Session) -> Result<Session, RefreshError> {
+    pub async fn refresh(&self, session: &Session) -> Result<Session, RefreshError> {
         let failure =
             |error: LoginError, is_token_unused| RefreshError { cause: error.cause, is_token_unused };
         let discovery = self.provider.discovery().await.map_err(|error| failure(error, true))?;
@@ -399,7 +392,7 @@ impl RelyingParty {
     }
 
     /// Returns the URL that ends the user's session at the provider, or `None` if the provider has none.
-    pub(crate) async fn logout_url(
+    pub async fn logout_url(
         &self,
         hint: Option<&str>,
         return_to: Option<&str>,
@@ -419,7 +412,7 @@ impl PendingLogin {
 }
 
 impl CallbackQuery {
-    pub(crate) fn parse(text: &str) -> Self {
+    pub fn parse(text: &str) -> Self {
         let mut query = Self::default();
         for (name, value) in parameters(text) {
             let field = match name {

@@ -6,28 +6,28 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::claims::ClaimMap;
-use crate::proxy::policy::unverified_claims::{VERIFIABLE_CLAIMS, remove_unverified};
+use crate::policy::unverified_claims::{VERIFIABLE_CLAIMS, remove_unverified};
 
 /// Identifies a session across its refreshes. Ids are ordered by the time of the login.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct SessionId {
+pub struct SessionId {
     #[serde(rename = "l")]
     pub(crate) login_ms: u64,
     /// The Unix time at which the session ends, even if it could be refreshed.
     #[serde(rename = "e")]
-    pub(crate) ends_ms: u64,
+    pub ends_ms: u64,
     #[serde(rename = "r")]
     pub(crate) random: u64,
 }
 
 /// A user's login. The serialized names are short, because the browser sends them with every request.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Session {
+pub struct Session {
     #[serde(rename = "i")]
-    pub(crate) id: SessionId,
+    pub id: SessionId,
     /// The number of refreshes since the login.
     #[serde(rename = "g")]
-    pub(crate) generation: u64,
+    pub generation: u64,
     /// The Unix time at which the provider's tokens expire.
     #[serde(rename = "e")]
     pub(super) tokens_expire_ms: u64,
@@ -48,7 +48,7 @@ pub(crate) struct Session {
 }
 
 impl SessionId {
-    pub(crate) fn time_left(&self, now_ms: u64) -> Duration {
+    pub fn time_left(&self, now_ms: u64) -> Duration {
         Duration::from_millis(self.ends_ms.saturating_sub(now_ms))
     }
 }
@@ -60,17 +60,17 @@ impl fmt::Display for SessionId {
 }
 
 impl Session {
-    pub(crate) fn subject(&self) -> &str {
+    pub fn subject(&self) -> &str {
         self.claims.get("sub").and_then(Value::as_str).unwrap_or_default()
     }
 
     /// Returns the Unix time from which the session needs a refresh.
-    pub(crate) fn expires_ms(&self) -> u64 {
+    pub fn expires_ms(&self) -> u64 {
         if self.may_have_lost_flags() { 0 } else { self.tokens_expire_ms }
     }
 
     /// Returns the claims that may identify the user or grant access.
-    pub(crate) fn trusted_claims(&self, trusts_unverified: bool) -> ClaimMap {
+    pub fn trusted_claims(&self, trusts_unverified: bool) -> ClaimMap {
         let mut claims = self.claims.clone();
         if !trusts_unverified {
             remove_unverified(&mut claims);

@@ -9,6 +9,7 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use gogate_telemetry::{clock::wall_clock_ms, metrics};
 use prometheus::proto::MetricFamily;
 use tokio::sync::{mpsc, oneshot};
 
@@ -19,7 +20,6 @@ use super::{
     relying_party::RelyingParty,
     session::{Session, SessionId},
 };
-use crate::{clock::wall_clock_ms, telemetry::metrics};
 
 /// Maximum time that a request waits for the control plane. The job itself continues after that time.
 const JOB_TIMEOUT: Duration = Duration::from_secs(20);
@@ -27,7 +27,7 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(20);
 const LOGGED_FAILURES_PER_SECOND_MAX: u64 = 10;
 
 /// Work that needs other nodes. The control plane completes it even if the client disconnects.
-pub(crate) enum SessionJob {
+pub enum SessionJob {
     /// Creates the cluster's session key.
     CreateKey(oneshot::Sender<Result<(), String>>),
     /// Refreshes a session whose tokens have expired.
@@ -37,7 +37,7 @@ pub(crate) enum SessionJob {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum SessionEvent {
+pub enum SessionEvent {
     Login,
     LoginFailure,
     Refresh,
@@ -50,7 +50,7 @@ const EVENT_LABELS: [&str; 5] = ["login", "login_failure", "refresh", "refresh_f
 
 /// The session state that a node's workers and its admin API share.
 #[derive(Debug, Default)]
-pub(crate) struct Sessions {
+pub struct Sessions {
     key: ArcSwapOption<SessionKey>,
     ended: ArcSwap<EndedSessions>,
     /// Increases after each change of `key` or `ended`, so that workers know when to recheck a cached session.
@@ -63,9 +63,9 @@ pub(crate) struct Sessions {
 
 impl Sessions {
     /// How long the records of a session are retained after its end, because the clocks of nodes differ.
-    pub(crate) const RETENTION: Duration = Duration::from_secs(600);
+    pub const RETENTION: Duration = Duration::from_secs(600);
 
-    pub(crate) fn send_jobs_to(&self, jobs: mpsc::Sender<SessionJob>) {
+    pub fn send_jobs_to(&self, jobs: mpsc::Sender<SessionJob>) {
         self.jobs.get_or_init(|| jobs);
     }
 
@@ -73,17 +73,17 @@ impl Sessions {
         self.revision.load(Ordering::Acquire)
     }
 
-    pub(crate) fn key(&self) -> Option<Arc<SessionKey>> {
+    pub fn key(&self) -> Option<Arc<SessionKey>> {
         self.key.load_full()
     }
 
-    pub(crate) fn set_key(&self, key: SessionKey) {
+    pub fn set_key(&self, key: SessionKey) {
         self.key.store(Some(Arc::new(key)));
         self.revision.fetch_add(1, Ordering::Release);
     }
 
     /// Returns the session key, and waits for its creation if the cluster has none yet.
-    pub(crate) async fn require_key(&self) -> Result<Arc<SessionKey>, LoginError> {
+    pub async fn require_key(&self) -> Result<Arc<SessionKey>, LoginError> {
         if let Some(key) = self.key() {
             return Ok(key);
         }
@@ -92,28 +92,28 @@ impl Sessions {
         self.key().ok_or_else(|| LoginError::unavailable(format!("this node has no session key: {problem}")))
     }
 
-    pub(crate) fn ended(&self) -> Arc<EndedSessions> {
+    pub fn ended(&self) -> Arc<EndedSessions> {
         self.ended.load_full()
     }
 
-    pub(crate) fn has_ended(&self, id: &SessionId) -> bool {
+    pub fn has_ended(&self, id: &SessionId) -> bool {
         self.ended.load().contains(id)
     }
 
-    pub(crate) fn add_ended(&self, more: &EndedSessions) {
+    pub fn add_ended(&self, more: &EndedSessions) {
         let expired_ms = wall_clock_ms().saturating_sub(Self::RETENTION.as_secs() * 1000);
         self.ended.rcu(|ended| ended.union(more, expired_ms));
         self.revision.fetch_add(1, Ordering::Release);
     }
 
-    pub(crate) fn end_locally(&self, id: SessionId) {
+    pub fn end_locally(&self, id: SessionId) {
         if !self.has_ended(&id) {
             self.add_ended(&EndedSessions { ids: [id].into(), ..EndedSessions::default() });
         }
     }
 
     /// Ends a session, and returns when all reachable nodes refuse it.
-    pub(crate) async fn end(&self, id: SessionId) {
+    pub async fn end(&self, id: SessionId) {
         if !self.has_ended(&id) && id.ends_ms > wall_clock_ms() {
             self.end_locally(id);
             self.count(SessionEvent::Logout);
@@ -122,7 +122,7 @@ impl Sessions {
     }
 
     /// Returns the successor of a session whose tokens have expired, or `None` if the user must log in again.
-    pub(crate) async fn refresh(&self, party: &Arc<RelyingParty>, session: Session) -> Option<Session> {
+    pub async fn refresh(&self, party: &Arc<RelyingParty>, session: Session) -> Option<Session> {
         session.refresh_token.as_ref()?;
         let session =
             self.run(|reply| SessionJob::Refresh(Arc::clone(party), Box::new(session), reply)).await??;
@@ -130,7 +130,7 @@ impl Sessions {
     }
 
     /// Returns whether a session may be used or refreshed.
-    pub(crate) fn is_open(&self, party: &RelyingParty, session: &Session) -> bool {
+    pub fn is_open(&self, party: &RelyingParty, session: &Session) -> bool {
         wall_clock_ms() < party.session_end_ms(session)
             && party.has_needed_claims(session)
             && !self.has_ended(&session.id)
@@ -145,18 +145,18 @@ impl Sessions {
         tokio::time::timeout(JOB_TIMEOUT, run).await.ok()?
     }
 
-    pub(crate) fn count(&self, event: SessionEvent) {
+    pub fn count(&self, event: SessionEvent) {
         self.events[event as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn report_login_failure(&self, party: &RelyingParty, error: &LoginError, request_id: &str) {
+    pub fn report_login_failure(&self, party: &RelyingParty, error: &LoginError, request_id: &str) {
         self.count(SessionEvent::LoginFailure);
         if self.may_log_failure() {
             tracing::warn!(policy = party.name(), request_id, cause = %error.cause, "OpenID Connect login failed");
         }
     }
 
-    pub(crate) fn report_refresh_failure(&self, party: &RelyingParty, cause: &str) {
+    pub fn report_refresh_failure(&self, party: &RelyingParty, cause: &str) {
         self.count(SessionEvent::RefreshFailure);
         if self.may_log_failure() {
             tracing::info!(policy = party.name(), %cause, "OpenID Connect refresh failed; the user must log in again");

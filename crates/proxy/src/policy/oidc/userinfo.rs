@@ -1,5 +1,6 @@
 //! Reads a user's claims from the userinfo endpoint, and combines them with those of the ID token.
 
+use gogate_config::StrictJson;
 use http::{Request, StatusCode, header};
 use serde_json::Value;
 
@@ -8,10 +9,7 @@ use super::{
     error::LoginError,
     provider::Discovery,
 };
-use crate::{
-    config::StrictJson,
-    proxy::policy::unverified_claims::{VERIFIABLE_CLAIMS, VerifiableClaim},
-};
+use crate::policy::unverified_claims::{VERIFIABLE_CLAIMS, VerifiableClaim};
 
 struct UserinfoError {
     error: LoginError,

@@ -5,16 +5,14 @@ use std::sync::{
     atomic::{AtomicU32, Ordering},
 };
 
+use gogate_config::document::{Canary, Endpoint};
 use http::HeaderMap;
 
 use super::service::ServiceTarget;
-use crate::{
-    config::document::{Canary, Endpoint},
-    proxy::upstream::{
-        endpoint::{Availability, Health},
-        plan::Upstream,
-        sticky,
-    },
+use crate::upstream::{
+    endpoint::{Availability, Health},
+    plan::Upstream,
+    sticky,
 };
 
 /// 2^32 divided by the golden ratio. Its multiples spread evenly without a short cycle, so that the canary gets
@@ -22,11 +20,11 @@ use crate::{
 const SEQUENCE_STEP: u32 = 0x9e37_79b9;
 
 #[derive(Debug)]
-pub(crate) struct CanarySplit {
-    pub(crate) route: Arc<str>,
+pub struct CanarySplit {
+    pub route: Arc<str>,
     /// The hash of the canary's settings, to which its progress belongs.
-    pub(crate) fingerprint: String,
-    pub(crate) settings: Canary,
+    pub fingerprint: String,
+    pub settings: Canary,
     pub(crate) stable: ServiceTarget,
     pub(crate) canary: ServiceTarget,
     /// The control plane updates the percentage in place, so that a step needs no new routing table.
@@ -52,19 +50,19 @@ impl CanarySplit {
         }
     }
 
-    pub(crate) fn set_percent(&self, percent: u32) {
+    pub fn set_percent(&self, percent: u32) {
         self.percent.store(percent.min(100), Ordering::Relaxed);
     }
 
     /// Returns the percentage of requests that the canary receives now.
-    pub(crate) fn percent(&self, upstreams: &[Arc<Upstream>]) -> u32 {
+    pub fn percent(&self, upstreams: &[Arc<Upstream>]) -> u32 {
         if self.has_endpoints(upstreams) { self.percent.load(Ordering::Relaxed) } else { 0 }
     }
 
     /// Returns whether the canary has an endpoint that passes its health check. Ejected endpoints count,
     /// because a failing canary would otherwise stop producing the errors that end it. A promoted canary does
     /// not wait for its first probe after a restart, because the stable service may be gone.
-    pub(crate) fn has_endpoints(&self, upstreams: &[Arc<Upstream>]) -> bool {
+    pub fn has_endpoints(&self, upstreams: &[Arc<Upstream>]) -> bool {
         let upstream = &upstreams[self.canary.upstream];
         let needs_probe =
             upstream.service.health_check.is_some() && self.percent.load(Ordering::Relaxed) < 100;
@@ -76,7 +74,7 @@ impl CanarySplit {
     }
 
     /// Returns the canary's endpoints that the gateway document lists.
-    pub(crate) fn declared_endpoints<'a>(&self, upstreams: &'a [Arc<Upstream>]) -> &'a [Endpoint] {
+    pub fn declared_endpoints<'a>(&self, upstreams: &'a [Arc<Upstream>]) -> &'a [Endpoint] {
         &upstreams[self.canary.upstream].service.endpoints
     }
 

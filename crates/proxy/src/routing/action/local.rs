@@ -1,12 +1,11 @@
 //! The interface of route actions that respond without a service.
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri, header};
-
-use crate::proxy::{
+use gogate_http::{
     framing::local_body::{LocalBody, LocalResponse},
     worker::error::ProxyError,
 };
+use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri, header};
 
 /// A request that has passed the policies of its route.
 #[derive(Debug, Clone, Copy)]

@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use gogate_config::document::{self, Policy, Retries, Route, Share, ShareTarget};
 use http::{HeaderName, StatusCode};
 
 use self::{
@@ -24,14 +25,11 @@ use self::{
     service::ServiceTarget,
     split::{Branch, Split},
 };
-use crate::{
-    config::document::{self, Policy, Retries, Route, Share, ShareTarget},
-    proxy::{files::route::FileRoute, policy::ShareEdits, routing::weighted_round_robin::WeightedRoundRobin},
-};
+use crate::{files::route::FileRoute, policy::ShareEdits, routing::weighted_round_robin::WeightedRoundRobin};
 
 #[derive(Debug)]
-pub(crate) struct CompiledRoute {
-    pub(crate) name: Arc<str>,
+pub struct CompiledRoute {
+    pub name: Arc<str>,
     pub(crate) action: Action,
     pub(crate) mirrors: Box<[Mirror]>,
     /// The index into the per-route metrics under which a request is counted until a service has been

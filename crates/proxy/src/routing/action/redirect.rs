@@ -1,16 +1,14 @@
 //! The `redirect` action.
 
+use gogate_config::document::Redirect;
+use gogate_http::{
+    framing::local_body::LocalResponse,
+    head::location::{RequestUrl, render_location},
+    worker::error::ProxyError,
+};
 use http::{StatusCode, header};
 
 use super::local::{ActionRequest, LocalAction, empty_response};
-use crate::{
-    config::document::Redirect,
-    proxy::{
-        framing::local_body::LocalResponse,
-        head::location::{RequestUrl, render_location},
-        worker::error::ProxyError,
-    },
-};
 
 impl LocalAction for Redirect {
     fn respond(&self, request: &ActionRequest<'_>) -> Result<LocalResponse, ProxyError> {

@@ -1,16 +1,14 @@
 //! The `respond` action: a constant response, built when the document is compiled.
 
 use bytes::Bytes;
+use gogate_config::document::Respond;
+use gogate_http::{
+    framing::local_body::{LocalBody, LocalResponse},
+    worker::error::ProxyError,
+};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 
 use super::local::{ActionRequest, LocalAction};
-use crate::{
-    config::document::Respond,
-    proxy::{
-        framing::local_body::{LocalBody, LocalResponse},
-        worker::error::ProxyError,
-    },
-};
 
 #[derive(Debug)]
 pub(super) struct FixedResponse(Response<Bytes>);

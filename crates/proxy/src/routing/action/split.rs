@@ -2,16 +2,14 @@
 
 use std::sync::Arc;
 
+use gogate_config::document::Share;
 use http::{HeaderMap, StatusCode};
 
 use super::service::ServiceTarget;
 use crate::{
-    config::document::Share,
-    proxy::{
-        policy::ShareEdits,
-        routing::weighted_round_robin::WeightedRoundRobin,
-        upstream::{plan::Upstream, sticky},
-    },
+    policy::ShareEdits,
+    routing::weighted_round_robin::WeightedRoundRobin,
+    upstream::{plan::Upstream, sticky},
 };
 
 #[derive(Debug)]

@@ -2,11 +2,11 @@
 
 use std::sync::LazyLock;
 
+use gogate_config::document::Action;
 use http::HeaderValue;
 use proptest::prelude::*;
 
 use super::*;
-use crate::config::document::Action;
 
 /// A compact description of a route.
 #[derive(Debug, Clone, Default)]

@@ -4,7 +4,7 @@
 //! requests arrive one at a time. The caller must report every change of an in-flight count, to keep the heap
 //! ordered.
 
-use crate::proxy::upstream::local_endpoint::{CandidateEndpoint, EndpointLoad};
+use crate::upstream::local_endpoint::{CandidateEndpoint, EndpointLoad};
 
 /// The stride scheduling step. Each request advances an endpoint's virtual time by this value divided by its
 /// weight.

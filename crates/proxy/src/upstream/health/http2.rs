@@ -3,13 +3,12 @@
 use std::future::poll_fn;
 
 use bytes::Bytes;
+use gogate_http::framing::response::HEAD_BYTES_MAX;
 use h2::client::{Builder, ResponseFuture, SendRequest};
 use http::{HeaderMap, Request, header};
 use prost::Message;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic_health::pb::HealthCheckRequest;
-
-use crate::proxy::framing::response::HEAD_BYTES_MAX;
 
 /// `HealthCheckResponse { status: SERVING }` as a gRPC message.
 const GRPC_SERVING_MESSAGE: &[u8] = &[0, 0, 0, 0, 2, 8, 1];
@@ -33,7 +32,7 @@ pub(super) async fn fetch_http2_status(
 
 /// Calls `grpc.health.v1.Health/Check` and succeeds on `GRPC_SERVING_MESSAGE`. Without `service`, it checks the whole
 /// server.
-pub(crate) async fn check_grpc_health(
+pub async fn check_grpc_health(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     scheme: &str,
     authority: &str,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use gogate_cluster::state::{Command, Instance, Registrar, Registration};
 
-use crate::control::sources::docker::{
+use crate::sources::docker::{
     address::{ContainerAddress, NodeLocation},
     container::Container,
     labels::ParsedLabels,

@@ -11,17 +11,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::instances::{DesiredInstance, InstanceBuilder};
+use gogate_config::docker::DockerConfig;
 
-use crate::{
-    config::docker::DockerConfig,
-    control::sources::docker::{
-        address::NodeLocation,
-        container::Container,
-        labels::{self, Labels},
-        network_namespace, records,
-        status::Notice,
-    },
+use super::instances::{DesiredInstance, InstanceBuilder};
+use crate::sources::docker::{
+    address::NodeLocation,
+    container::Container,
+    labels::{self, Labels},
+    network_namespace, records,
+    status::Notice,
 };
 
 /// Maximum size of the routing labels of one container.

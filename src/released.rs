@@ -1,0 +1,316 @@
+//! The paths under `gogate::` that releases have promised, as re-exports of the internal crates.
+//!
+//! The items are listed one by one, so that an item does not become a promise merely because another of our crates needs
+//! it. `.ci/public-items` fails if an item of a release is missing here. gogate's own code does not use these paths.
+
+#![allow(missing_docs, reason = "the re-exported items have their own documentation")]
+
+pub use gogate_client as client;
+pub use gogate_import as import;
+
+/// The configuration formats, with the TLS and JOSE items that are built from them.
+pub mod config {
+    pub use gogate_config::*;
+
+    pub mod certificates {
+        pub use gogate_config::certificates::*;
+        pub use gogate_tls::{
+            Clients, certified, client, connector, described, for_service, listener, server,
+        };
+
+        pub mod self_signed {
+            pub use gogate_tls::self_signed::{challenge, placeholder};
+        }
+    }
+
+    pub mod jose {
+        pub use gogate_config::jose::*;
+        pub use gogate_tls::jose::{Key, KeySet};
+    }
+}
+
+/// The files of the web console.
+pub mod console {
+    pub use gogate_admin::console::{File, PAGE, POLICY, file};
+}
+
+/// The control plane and the admin API.
+pub mod control {
+    pub use self::{
+        limits::{leases, owners},
+        publish::compile,
+        secrets::tickets,
+        sources::{dns as discovery, docker, file as reload},
+    };
+
+    pub mod admin {
+        pub mod auth {
+            pub use gogate_admin::auth::{Access, Caller, Origin};
+        }
+
+        pub mod calls {
+            pub use gogate_admin::server::calls::CALLS;
+        }
+
+        pub mod connection {
+            pub use gogate_admin::server::connection::{Serves, serve};
+        }
+
+        pub mod context {
+            pub use gogate_admin::context::{Context, SharedStartupState, Start};
+
+            #[deprecated(since = "0.4.0", note = "renamed to `SharedStartupState`")]
+            pub type Starting = SharedStartupState;
+        }
+
+        pub mod hosts {
+            pub use gogate_admin::hosts::{Hosts, host_of};
+        }
+
+        pub mod openapi {
+            pub use gogate_admin::server::openapi::describe;
+        }
+
+        pub mod part_versions {
+            pub use gogate_admin::part_versions::PartVersions;
+        }
+
+        pub mod redacted {
+            pub use gogate_admin::redacted::RedactedConfigCache;
+
+            #[deprecated(since = "0.4.0", note = "renamed to `RedactedConfigCache`")]
+            pub type Redacted = RedactedConfigCache;
+        }
+
+        pub mod views {
+            pub use gogate_admin::views::Views;
+        }
+    }
+
+    pub mod backup {
+        pub use gogate_control::backup::{BYTES_MAX, inspect, recover, survivor};
+    }
+
+    pub mod certificates {
+        pub use gogate_control::certificates::{
+            Attempt, AttemptOutcome, Certificates, Environment, ImportError, Progress, Renewing, import,
+        };
+
+        pub mod leader {
+            pub use gogate_control::certificates::leader::Leader;
+        }
+    }
+
+    pub mod consul {
+        pub mod dns {
+            pub use gogate_admin::consul::dns::{Sockets, serve};
+        }
+
+        pub mod probes {
+            pub use gogate_admin::consul::probes::run;
+        }
+    }
+
+    pub mod credentials {
+        pub use gogate_admin::credentials::{
+            WatchedCredentialFiles, keep, read_admin_tls, read_peer_tls, read_secret, read_tokens,
+            warn_of_open_folder, warn_of_permissions,
+        };
+
+        #[deprecated(since = "0.4.0", note = "renamed to `WatchedCredentialFiles`")]
+        pub type Watched = WatchedCredentialFiles;
+    }
+
+    pub mod drain {
+        pub use gogate_control::drain::{Drain, hand_over};
+    }
+
+    pub mod heartbeats {
+        pub use gogate_control::heartbeats::{Forwarder, Heartbeats, Renewal, channel};
+    }
+
+    pub mod limits {
+        pub mod leases {
+            pub use gogate_control::limits::leases::{FirstLeases, LeaseKeeper};
+        }
+
+        pub mod owners {
+            pub use gogate_control::limits::owners::{OWNER_QUEUE, ask_owners, share_keys};
+        }
+    }
+
+    pub mod named_parts {
+        pub use gogate_control::named_parts::{
+            MergedDocument, PartReplacementOutcome, ReplaceError, merged, replace,
+        };
+
+        #[deprecated(since = "0.4.0", note = "renamed to `MergedDocument`")]
+        pub type Merged = MergedDocument;
+
+        #[deprecated(since = "0.4.0", note = "renamed to `PartReplacementOutcome`")]
+        pub type Replaced = PartReplacementOutcome;
+    }
+
+    pub mod observation {
+        pub use gogate_control::observation::{
+            BACKENDS, BudgetRefusals, FAILURES, Fresh, HISTORY, NodeTraffic, Observer, RequestStatistics,
+            SELECTED, TRAFFIC,
+        };
+
+        #[deprecated(since = "0.4.0", note = "renamed to `RequestStatistics`")]
+        pub type Flow = RequestStatistics;
+
+        pub mod endpoints {
+            pub use gogate_control::observation::endpoints::{
+                Addresses, AllEndpoints, ENDPOINTS_MAX, SeenBackend, SeenService, SelectedEndpoints,
+                Selection,
+            };
+        }
+
+        pub mod history {
+            pub use gogate_control::observation::history::{PERIOD, ROUTES_MAX, Sample};
+        }
+    }
+
+    pub mod publish {
+        pub use gogate_control::{
+            publish::{Publisher, refusal, refusal_of},
+            published::ActiveConfigStatus,
+        };
+
+        #[deprecated(since = "0.4.0", note = "renamed to `ActiveConfigStatus`")]
+        pub type Published = ActiveConfigStatus;
+
+        pub mod compile {
+            pub use gogate_control::compile::{check, check_change, registered, services};
+        }
+    }
+
+    pub mod rollouts {
+        pub mod canary_analysis {
+            pub use gogate_control::rollouts::canary_analysis::{StepMeasurements, StepResult};
+        }
+
+        pub mod change_analysis {
+            pub use gogate_control::rollouts::change_analysis::{
+                ChangeScope, ErrorJump, RecentTraffic, TrafficCounts,
+            };
+        }
+    }
+
+    pub mod secrets {
+        pub use gogate_control::secrets::{KeyFiles, KeySource, SecretError, Secrets, keep};
+
+        pub mod tickets {
+            pub use gogate_control::secrets::tickets::keep;
+        }
+    }
+
+    pub mod sites {
+        pub use gogate_control::sites::Sites;
+    }
+
+    pub mod sources {
+        pub mod dns {
+            pub use gogate_control::sources::dns::{Discovery, Lookups, channel};
+        }
+
+        pub mod docker {
+            pub use super::status;
+
+            pub mod orphans {
+                pub use gogate_control::sources::docker::orphans::run;
+            }
+
+            pub mod reporter {
+                pub use gogate_control::sources::docker::reporter::Reporter;
+            }
+
+            pub mod writer {
+                pub use gogate_control::sources::docker::writer::Writer;
+            }
+        }
+
+        pub mod file {
+            pub use gogate_control::sources::file::{Reload, wall_clock_ms};
+        }
+
+        pub mod status {
+            pub use gogate_control::sources::status::{DUTIES, Duties, NOTICES, Notice, Status};
+        }
+    }
+
+    pub mod watch {
+        pub use gogate_control::watch::{
+            Event, EventKind, Form, HEARTBEAT, LEADERLESS_MAX, Notification, Refused, Snapshot, WATCHERS_MAX,
+            Watcher, Watches,
+        };
+    }
+}
+
+/// The data plane, which forwards requests.
+pub mod proxy {
+    pub use gogate_http::{
+        framing::Framing,
+        worker::{activity::Activity, descriptors::Descriptors, memory::memory_max},
+    };
+    pub use gogate_proxy::{
+        Backend, Backends, BudgetShare, ChallengeResponses, ClusterBudget, ClusterBudgets, CompileError,
+        Explanation, ForbiddenAddresses, Names, OwnerQuestion, Proxy, ProxyConfig, PublishError, Reserved,
+        ResolvedAddress, RoutingTable, ServiceView, TICKET_LIFETIME, TicketKeys, find_auth_bypasses,
+    };
+
+    #[deprecated(since = "0.4.0", note = "renamed to `ForbiddenAddresses`")]
+    pub type Forbidden = ForbiddenAddresses;
+
+    #[deprecated(since = "0.4.0", note = "renamed to `ResolvedAddress`")]
+    pub type Found = ResolvedAddress;
+
+    #[deprecated(note = "use `find_auth_bypasses`")]
+    #[must_use]
+    pub fn ways_round(document: &gogate_config::document::Document) -> Vec<gogate_config::Problem> {
+        find_auth_bypasses(document)
+    }
+}
+
+/// The replacement of the binary without losing connections.
+pub mod takeover {
+    pub use gogate_http::takeover::{Binary, Handover, Predecessor, Sockets, Successor};
+}
+
+/// Logs, metrics and traces.
+pub mod telemetry {
+    pub use gogate_telemetry::{AUDIT, start};
+
+    pub mod access_log {
+        pub use gogate_telemetry::access_log::{AccessLog, Entry, Handle, Lines};
+    }
+
+    pub mod failures {
+        pub use gogate_telemetry::failures::{FailedRequest, UPSTREAM_STATUS};
+    }
+
+    pub mod histogram {
+        pub use gogate_telemetry::histogram::{DURATION_BUCKETS, Histogram, StreamDurations};
+    }
+
+    pub mod log_writer {
+        pub use gogate_telemetry::log_writer::{AUDIT, Line, LogWriter, dropped};
+    }
+
+    pub use gogate_telemetry::metrics;
+
+    pub mod outcomes {
+        pub use gogate_telemetry::outcomes::{ErrorClass, Outcomes, ResponseCounts, RouteOutcomes};
+    }
+
+    pub mod traces {
+        pub use gogate_telemetry::traces::{Handle, Spans, Traces};
+    }
+
+    pub mod traffic {
+        pub use gogate_telemetry::traffic::{
+            Bytes, Connections, RequestLabels, RequestTotals, Traffic, UpstreamConnections,
+        };
+    }
+}
