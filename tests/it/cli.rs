@@ -305,3 +305,12 @@ fn config_apply_reports_removed_routes_and_services() {
     let (_, _, stderr) = run_cli_against(&admin, &["apply", "gateway.yaml"]);
     assert!(stderr.contains("'config apply'"), "{stderr}");
 }
+
+#[test]
+fn import_names_the_certificates_that_the_operator_must_complete() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("Caddyfile");
+    std::fs::write(&file, "{\nauto_https disable_certs\n}\na.b {\nreverse_proxy a:1\n}").unwrap();
+    let (code, _, stderr) = run(gogate().args(["import", "caddy"]).arg(&file));
+    assert!(code == Some(0) && stderr.contains("certificates.a.b"), "{code:?} {stderr}");
+}

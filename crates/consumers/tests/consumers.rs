@@ -1,12 +1,14 @@
 //! Tests the rules for consumers, usage, quotas and bans on their own, with injected time.
 
+// Test support functions may unwrap, like the tests themselves.
+#![allow(clippy::unwrap_used)]
+
 use std::{
     collections::BTreeMap,
     sync::atomic::{AtomicBool, Ordering},
     time::Instant,
 };
 
-use gogate_cluster::storage::codec;
 use gogate_consumers::{
     Ban, BanTarget, Clock, ConsumerChange, ConsumerRefusal, ConsumerState, ConsumerUpdate, Contact, Enforcer,
     Hour, KEYS_PER_CONSUMER_MAX, Key, Network, PartitionRule, PeriodUnit, Quota, Reporter, UsageReport,
@@ -20,6 +22,11 @@ const REPORTER: Reporter = Reporter { node: 1, process: 7 };
 
 /// The id of the first consumer of a state.
 const FIRST: u64 = 1;
+
+/// Encodes the state as the cluster does, and decodes it again.
+fn stored_and_loaded(state: &ConsumerState) -> ConsumerState {
+    postcard::from_bytes(&postcard::to_stdvec(state).unwrap()).unwrap()
+}
 
 fn key(number: u32) -> Key {
     let mut sha256 = [0; 32];
@@ -105,7 +112,7 @@ fn random_changes_match_a_model_and_leave_earlier_copies_unchanged() {
         for (name, number) in &model {
             assert_eq!(*directory.owner_of_key(&key(*number).sha256, 0).unwrap().name, **name);
         }
-        assert_eq!(codec::decode::<ConsumerState>("the state", &codec::encode(&state)).unwrap(), state);
+        assert_eq!(stored_and_loaded(&state), state);
     }
 }
 
@@ -275,7 +282,7 @@ fn many_bans_refuse_exactly_their_targets_in_every_copy_of_the_state() {
         state.apply(ConsumerChange::AddBans(vec![ban]), None).unwrap();
         assert!(state.catalog().bans.refuses_address(address(number), 0));
         if number % 100 == 0 {
-            copies.extend([state.clone(), codec::decode("the state", &codec::encode(&state)).unwrap()]);
+            copies.extend([state.clone(), stored_and_loaded(&state)]);
         }
     }
     for bans in copies.iter().map(|copy| &copy.catalog().bans) {

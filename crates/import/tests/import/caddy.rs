@@ -1,6 +1,6 @@
 //! Tests the translation of Caddyfiles.
 
-use gogate::import::Format;
+use gogate_import::Format;
 
 use super::{assert_translation, caddy_config};
 

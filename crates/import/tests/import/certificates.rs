@@ -1,11 +1,8 @@
 //! Tests the translation of certificates and ACME settings.
 
-use std::fs;
-
-use gogate::import::Format;
+use gogate_import::Format;
 
 use super::{assert_translation, import, traefik_config, validation_problems};
-use crate::harness::{gogate, run};
 
 #[test]
 fn certificates_without_acme_are_left_for_the_operator_to_complete() {
@@ -13,11 +10,6 @@ fn certificates_without_acme_are_left_for_the_operator_to_complete() {
     let document = import(Format::Caddy, text);
     assert!(document.lines().nth(1).unwrap().starts_with("# Certificates: "), "{document}");
     assert!(document.contains("certificates:\n  a.b: {}\n"), "{document}");
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("Caddyfile");
-    fs::write(&file, text).unwrap();
-    let (code, _, stderr) = run(gogate().args(["import", "caddy"]).arg(&file));
-    assert!(code == Some(0) && stderr.contains("certificates.a.b"), "{code:?} {stderr}");
 }
 
 #[test]

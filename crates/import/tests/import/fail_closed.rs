@@ -1,6 +1,6 @@
 //! Tests that a rule which cannot be translated denies only the requests that it would have restricted.
 
-use gogate::import::Format;
+use gogate_import::Format;
 
 use super::{assert_translation, caddy_config, nginx_config, traefik_config};
 

@@ -1,6 +1,9 @@
 //! Tests the translation of nginx, Caddy and Traefik configurations. `.ci/import` also compares the resulting
 //! routes with the real programs.
 
+// Test support functions may unwrap, like the tests themselves.
+#![allow(clippy::unwrap_used)]
+
 mod caddy;
 mod certificates;
 mod fail_closed;
@@ -8,10 +11,8 @@ mod nginx;
 mod robustness;
 mod traefik;
 
-use gogate::{
-    config,
-    import::{Format, Source, translate},
-};
+use gogate_config::check;
+use gogate_import::{Format, Source, translate};
 
 fn source(name: &str, text: &str) -> Source {
     Source { name: name.to_owned(), text: text.to_owned() }
@@ -37,7 +38,7 @@ fn validation_problems(document: &str) -> Vec<String> {
     if !document.starts_with("# A gateway document") {
         return Vec::new();
     }
-    let problems = config::check::document(document).err().unwrap_or_default();
+    let problems = check::document(document).err().unwrap_or_default();
     problems.iter().map(ToString::to_string).filter(|one| !one.contains("certificates.")).collect()
 }
 
@@ -71,8 +72,8 @@ fn traefik_config(rest: &str) -> String {
 fn import_returns_a_typed_document_with_the_note_of_each_route() {
     let text = nginx_config("\nlocation = /a { auth_jwt on; }");
     let translation =
-        gogate::import::import(Format::Nginx, &[source("f", &text)], &|_, _| Ok(Vec::new())).unwrap();
-    assert_eq!(translation.document.validate(), config::check::document(&import(Format::Nginx, &text)));
+        gogate_import::import(Format::Nginx, &[source("f", &text)], &|_, _| Ok(Vec::new())).unwrap();
+    assert_eq!(translation.document.validate(), check::document(&import(Format::Nginx, &text)));
     let [closed, open] = &translation.origins[..] else { panic!("expected two routes: {translation:?}") };
     let note = closed.note.as_ref().unwrap();
     assert_eq!((&*note.position, &*note.original, &open.note), ("line 2", "auth_jwt on", &None));

@@ -1,6 +1,6 @@
 //! Tests the translation of nginx configurations.
 
-use gogate::import::Format;
+use gogate_import::Format;
 
 use super::{assert_translation, nginx_config};
 

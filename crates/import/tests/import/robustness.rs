@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use gogate::import::{Format, translate};
+use gogate_import::{Format, translate};
 use proptest::{collection::vec, prelude::*, sample::select};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -40,7 +40,7 @@ fn syntax_errors_report_file_and_line() {
 }
 
 fn sample_configs() -> Vec<(Format, String, String)> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/imports");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/imports");
     let files =
         fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
     let samples: Vec<_> = files

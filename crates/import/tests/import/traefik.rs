@@ -1,6 +1,6 @@
 //! Tests the translation of Traefik's files and Compose labels.
 
-use gogate::import::{Format, translate};
+use gogate_import::{Format, translate};
 
 use super::{assert_translation, source, traefik_config};
 
