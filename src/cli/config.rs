@@ -324,7 +324,7 @@ async fn apply(
     let before = Some(&*current).filter(|text| !text.is_empty()).and_then(RedactedDocument::parse);
     let name = file.display().to_string();
     let warn = |warning: gogate_config::Problem| {
-        eprintln!("{}: warning: {}", warning.place_in(&name), warning.message())
+        eprintln!("{}: warning: {}", warning.place_in(&name), warning.message());
     };
     truncation(&content).into_iter().for_each(warn);
     if let Ok((document, mut warnings)) = gogate_config::check::document_and_warnings(&content) {

@@ -28,6 +28,7 @@ const NAME_CHARACTERS_MAX: usize = 200;
 /// How often a long-running call checks whether its session has ended.
 const END_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Single sign-on for the admin API and the web console.
 #[derive(Debug)]
 pub struct AdminLogin {
     pub(super) settings: AdminOidc,
@@ -44,6 +45,7 @@ pub(super) struct SessionWatch {
 }
 
 impl AdminLogin {
+    /// Creates the login from the `admin.oidc` section of the node file and its client secret.
     pub fn new(settings: &AdminOidc, secret: Option<&str>, sessions: Arc<Sessions>) -> Result<Self, String> {
         let mut needed_claims = NeededClaims::default();
         needed_claims.add_whole(&settings.name_claim);

@@ -137,7 +137,7 @@ pub(crate) fn ensure_document_compiles(document: Document) -> Result<Document, V
     ensure_changes_compile(document, &RoutingTable::default())
 }
 
-/// Like [`ensure_document_compiles`], but does not load the components again that the `running` table already has.
+/// Like `ensure_document_compiles`, but does not load the components again that the `running` table already has.
 pub fn ensure_changes_compile(document: Document, running: &RoutingTable) -> Result<Document, Vec<Problem>> {
     if document.secrets.unresolved().next().is_some() {
         return Ok(document);

@@ -26,6 +26,7 @@ pub struct ActiveConfigStatus {
     pub(super) once: watch::Sender<bool>,
     /// Counts the responses before and after each activation.
     pub recorder: Arc<Recorder>,
+    /// The cached outlines of the stored documents.
     pub outlines: Arc<OutlineCache>,
     pub(super) error: Mutex<String>,
     pub(super) failed_parts: Mutex<Vec<FailedPart>>,

@@ -3,7 +3,7 @@
 //!
 //! It has no cache, because `sources::dns` tracks addresses and their TTLs. Queries use UDP, and TCP if the
 //! response is truncated. A response is accepted only from the queried server and for the same question. An
-//! unresponsive server delays a lookup by [`NEXT_SERVER_DELAY`].
+//! unresponsive server delays a lookup by `NEXT_SERVER_DELAY`.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -45,6 +45,7 @@ const CNAME_CHAIN_MAX: usize = 8;
 /// TTL for entries of the hosts file. It can be long because the file is reloaded when it changes.
 const HOSTS_TTL: Duration = Duration::from_secs(24 * 3600);
 
+/// A DNS client that queries name servers directly.
 pub struct Resolver {
     servers: Vec<SocketAddr>,
     /// The entries of the hosts file, by lowercase name.
@@ -58,6 +59,7 @@ pub struct Resolver {
 /// The records that a lookup returned, with their lowest TTL.
 #[derive(Debug, PartialEq)]
 pub struct Records<T> {
+    /// The records of the requested type.
     pub records: Vec<T>,
     pub(super) ttl: Duration,
 }
@@ -72,6 +74,7 @@ pub(super) struct SrvRecord {
     pub(super) priority: u16,
 }
 
+/// A failed DNS lookup.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LookupError {
     pub(super) reason: String,

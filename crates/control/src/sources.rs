@@ -30,14 +30,18 @@ use crate::published::ActiveConfigStatus;
 /// The tasks for DNS discovery, Docker discovery and the gateway file, and the handles through which the node
 /// reads their results.
 pub struct Sources {
+    /// The background tasks, which the node runs.
     pub tasks: Vec<Task>,
+    /// The handle through which host names are resolved.
     pub discovery: dns::Discovery,
+    /// The warnings of the sources, and the Docker engine that this node watches.
     pub status: Arc<Status>,
     /// The reason why the gateway file is rejected, or an empty string. `None` if the node has no gateway file.
     pub file_error: Option<watch::Receiver<String>>,
 }
 
 impl Sources {
+    /// Creates the sources that the node file enables. `hangup` makes the gateway file be read again.
     pub fn new(
         node: &NodeConfig,
         cluster: Cluster,

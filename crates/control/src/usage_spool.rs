@@ -27,7 +27,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The files with unreported usage in a node's data directory.
 #[derive(Clone)]
 pub struct UsageSpool {
+    /// The source of the unconfirmed reports.
     pub metering: Arc<Metering>,
+    /// The directory in which the reports are saved.
     pub directory: PathBuf,
 }
 

@@ -214,6 +214,7 @@ impl Lines {
             .filter(|layout| layout.request_headers.len() + layout.response_headers.len() > 0)
     }
 
+    /// Adds a line that includes the headers which the log format names. Drops the line if the writer has fallen behind.
     pub fn add_with_headers(&self, entry: &Entry<'_>, headers: &LoggedHeaders) {
         let batch = &mut *self.batch.borrow_mut();
         if batch.bytes.len() >= BATCH_BYTES && !self.try_send_batch(batch) {

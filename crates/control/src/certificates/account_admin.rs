@@ -16,6 +16,7 @@ use crate::secrets::{SecretError, Secrets};
 /// The first storage format in which every node can use all types of account keys.
 const ACCOUNT_IMPORT_SINCE: u8 = 7;
 
+/// Describes the cluster's ACME accounts, without their private keys.
 pub fn list_accounts(secrets: &Secrets) -> Vec<AcmeAccount> {
     let names = secrets.names(ACCOUNT_PREFIX);
     names

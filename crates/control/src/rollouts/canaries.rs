@@ -21,9 +21,13 @@ pub const ENFORCEMENT_TOPIC: &str = "canaries";
 /// A canary of the active document, with its progress.
 #[derive(Debug)]
 pub struct ActiveCanary {
+    /// The name of the route.
     pub route: String,
+    /// The part of the gateway document to which the route belongs.
     pub part: Option<String>,
+    /// The settings of the canary.
     pub definition: CanaryDefinition,
+    /// The phase that the canary has reached.
     pub progress: Progress,
     pub(crate) step_id: StepId,
     version: u64,
@@ -34,6 +38,7 @@ pub struct ActiveCanary {
 /// The canaries of the active document.
 #[derive(Debug, Default)]
 pub struct Canaries {
+    /// The canaries, sorted by route.
     pub active: Vec<ActiveCanary>,
     /// The removals of the records whose canary has changed or no longer exists.
     pub(super) obsolete: Vec<RecordWrite>,

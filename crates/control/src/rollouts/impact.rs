@@ -46,6 +46,7 @@ pub fn serve_samples(cluster: &Cluster, proxy: Arc<Proxy>) {
 }
 
 impl ClusterSamples {
+    /// Collects the sampled requests of all live nodes.
     pub async fn gather(cluster: &Cluster) -> Self {
         let encoded = cluster.call_live_members(SAMPLES_TOPIC, Bytes::new(), SAMPLES_TIMEOUT).await;
         Self { encoded, promotions: cluster.read(promotions) }

@@ -31,7 +31,9 @@ pub(super) struct NodeMeasurements {
 /// The responses shortly before and after the activation of a version.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct ChangeMeasurements {
+    /// The responses before the activation.
     pub before: TrafficCounts,
+    /// The responses since the activation.
     pub after: TrafficCounts,
     pub(super) age: Duration,
 }
@@ -41,6 +43,7 @@ pub struct ChangeMeasurements {
 pub struct Measurements(Vec<NodeMeasurements>);
 
 impl Measurements {
+    /// Collects the measurements of all live nodes. A node that does not reply is left out.
     pub async fn gather(cluster: &Cluster) -> Self {
         let replies = cluster.call_live_members(MEASUREMENTS_TOPIC, Bytes::new(), REPORT_TIMEOUT).await;
         let parse = move || {
@@ -49,6 +52,7 @@ impl Measurements {
         tokio::task::spawn_blocking(parse).await.unwrap_or_default()
     }
 
+    /// Returns the sum of the nodes' recent responses, with which a new change is compared.
     pub fn baseline(&self) -> TrafficCounts {
         sum(self.0.iter().map(|node| &node.baseline))
     }
@@ -57,6 +61,7 @@ impl Measurements {
         sum(self.0.iter().filter_map(|node| node.watches.get(&version)))
     }
 
+    /// Returns the summed measurements of the recent changes, by version.
     pub fn changes(&self) -> BTreeMap<u64, ChangeMeasurements> {
         let mut changes: BTreeMap<u64, ChangeMeasurements> = BTreeMap::new();
         for (version, change) in self.0.iter().flat_map(|node| &node.changes) {
@@ -67,6 +72,7 @@ impl Measurements {
         changes
     }
 
+    /// Returns the summed measurements of the canary's current step.
     pub fn current_step(&self, canary: &ActiveCanary) -> StepMeasurements {
         let mut sum = StepMeasurements::default();
         for (id, step) in self.0.iter().filter_map(|node| node.steps.get(canary.route.as_str())) {

@@ -36,9 +36,12 @@ struct RouteOutline {
     conditions: [u8; 32],
 }
 
+/// A canary as the gateway document declares it.
 #[derive(Debug, Clone)]
 pub struct CanaryDefinition {
+    /// The route's `canary` section.
     pub settings: Canary,
+    /// The service that receives the remaining requests.
     pub stable: String,
     pub(crate) fingerprint: String,
 }
@@ -86,10 +89,12 @@ impl Outline {
         self.parts.get(part).copied().unwrap_or_default()
     }
 
+    /// Returns whether the document has a part other than `default`.
     pub fn is_divided(&self) -> bool {
         self.parts.keys().any(|part| part != DEFAULT_PART)
     }
 
+    /// Returns whether the document has a part with this name.
     pub fn has_part(&self, part: &str) -> bool {
         self.parts.contains_key(part)
     }

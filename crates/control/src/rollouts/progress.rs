@@ -7,13 +7,17 @@ use gogate_cluster::state::{RecordWrite, State, Table, Verdict};
 use gogate_config::document::Canary;
 use serde::{Deserialize, Serialize};
 
+/// The state of a canary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
     /// The canary is at the step with this zero-based number.
     Running(usize),
+    /// The canary receives all requests.
     Promoted,
+    /// The analysis has rejected the canary, which receives no requests.
     Failed,
+    /// An operator has stopped the canary, which receives no requests.
     Aborted,
 }
 
@@ -21,7 +25,9 @@ pub enum Phase {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Progress {
     fingerprint: String,
+    /// The state of the canary.
     pub phase: Phase,
+    /// The reason why the canary entered this phase.
     pub reason: String,
 }
 
@@ -34,6 +40,7 @@ pub(crate) struct StepId {
 }
 
 impl Phase {
+    /// Returns the name that the admin API uses.
     pub fn name(self) -> &'static str {
         match self {
             Self::Running(_) => "running",
@@ -43,6 +50,7 @@ impl Phase {
         }
     }
 
+    /// Returns the percentage of requests that the canary receives in this phase.
     pub fn percent(self, settings: &Canary) -> u32 {
         match self {
             Self::Running(step) => settings.steps.get(step).copied().unwrap_or(0),

@@ -24,6 +24,7 @@ use super::{
 
 /// A trial together with the version that is active now.
 pub struct ActiveTrial {
+    /// The trial as the cluster stores it.
     pub trial: Trial,
     /// The parts that still have the content of the version on trial.
     pub parts: BTreeSet<String>,

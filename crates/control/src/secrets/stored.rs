@@ -20,7 +20,9 @@ pub const STORED_SECRETS_SINCE: u8 = 7;
 pub struct StoredSecret {
     /// The revision in the encrypted store, or 0 for a secret that is not stored yet.
     pub revision: u64,
+    /// The details that callers may see.
     pub description: SecretDescription,
+    /// The decrypted value.
     pub value: Secret,
 }
 
@@ -28,10 +30,15 @@ pub struct StoredSecret {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SecretDescription {
+    /// The number of the value, which increases with each change.
     pub version: u64,
+    /// The Unix time at which the secret was first stored.
     pub created_at_ms: u64,
+    /// The Unix time of the latest change.
     pub updated_at_ms: u64,
+    /// The author of the latest change.
     pub by: String,
+    /// The part of the gateway document whose tokens may use the secret.
     pub part: Option<String>,
 }
 
@@ -45,6 +52,7 @@ pub fn is_stored_secret(entry_name: &str) -> bool {
     entry_name.starts_with(NAME_PREFIX)
 }
 
+/// Returns the error message for a secret that does not exist.
 pub fn missing_secret_message(name: &str) -> String {
     let name = shown(name);
     format!("there is no secret `{name}`: store it with `gogate secret set {name}`")
@@ -68,10 +76,12 @@ impl StoredSecrets {
         })
     }
 
+    /// Returns the decrypted value, or an error message for the operator.
     pub fn value(&self, name: &str) -> Result<Secret, String> {
         self.get(name).map(|secret| secret.value)
     }
 
+    /// Returns the names of all stored secrets.
     pub fn names(&self) -> Vec<String> {
         self.0.names(NAME_PREFIX).into_iter().map(|(mut key, _)| key.split_off(NAME_PREFIX.len())).collect()
     }
@@ -82,6 +92,7 @@ impl StoredSecrets {
         self.0.put(&format!("{NAME_PREFIX}{name}"), clear.as_bytes(), Some(secret.revision)).await
     }
 
+    /// Deletes a secret on all nodes.
     pub async fn remove(&self, name: &str) -> Result<(), SecretError> {
         self.0.remove(&format!("{NAME_PREFIX}{name}"), None).await
     }

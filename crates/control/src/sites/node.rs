@@ -18,6 +18,7 @@ use super::{record::SiteRecord, store::ContentStore};
 #[derive(Clone)]
 pub struct Sites {
     pub(super) cluster: Cluster,
+    /// The files of all sites on this node's disk.
     pub store: ContentStore,
     pub(super) status: Arc<Mutex<SyncStatus>>,
 }
@@ -53,6 +54,7 @@ impl Sites {
         records.iter().any(|(name, record)| record.current.as_ref() != status.served_versions.get(name))
     }
 
+    /// Returns the metric with the version of each site that this node serves, or `None` if there is no site.
     pub fn metric_family(&self) -> Option<MetricFamily> {
         let served = self.status.lock().served_versions.clone();
         let samples = served.iter().map(|(name, version)| (vec![("site", &**name)], *version as f64));

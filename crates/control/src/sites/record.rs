@@ -14,11 +14,14 @@ const ANNOUNCED_LIFETIME_MS: u64 = 3_600_000;
 const VERSIONS_MIN: usize = 10;
 const VERSIONS_MAX: usize = 100;
 
+/// The replicated record of a site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteRecord {
+    /// The part of the gateway document to which the site belongs.
     pub part: String,
     /// The number of the current version, or `None` until the first publication has finished.
     pub current: Option<u64>,
+    /// The retained versions, by number.
     pub versions: BTreeMap<u64, SiteVersion>,
     last_number: u64,
     /// The record's revision in its table, or 0 if the record is new.
@@ -26,8 +29,10 @@ pub struct SiteRecord {
     revision: u64,
 }
 
+/// One version of a site.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteVersion {
+    /// The files and the author of the version.
     pub publication: Publication,
     /// Whether the version has ever been current, which implies that a majority has stored it.
     pub was_current: bool,
@@ -40,10 +45,15 @@ pub struct SiteVersion {
 /// The immutable description of a version.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Publication {
+    /// The hash and the size of the manifest, which lists the files.
     pub manifest: Content,
+    /// The number of files.
     pub files: u64,
+    /// The total size of the files in bytes.
     pub size: u64,
+    /// The Unix time of the publication.
     pub at_ms: u64,
+    /// The author of the publication.
     pub by: String,
 }
 
@@ -56,15 +66,18 @@ impl SiteVersion {
 }
 
 impl SiteRecord {
+    /// Creates the record of a site without versions.
     pub fn new(part: String) -> Self {
         Self { part, current: None, versions: BTreeMap::new(), last_number: 0, revision: 0 }
     }
 
+    /// Returns the record of the site `name`, or `None` if there is no such site.
     pub fn read(state: &State, name: &str) -> Option<Self> {
         let record = state.records().get(Table::Sites, name)?;
         Some(Self { revision: record.revision, ..serde_json::from_slice::<Self>(&record.value).ok()? })
     }
 
+    /// Returns the records of all sites, by name.
     pub fn read_all(state: &State) -> BTreeMap<Arc<str>, Self> {
         state
             .records()
@@ -83,6 +96,7 @@ impl SiteRecord {
         RecordWrite::remove(Table::Sites, name).if_revision(self.revision)
     }
 
+    /// Returns the version that the current one replaced, or `None` if there is none.
     pub fn rollback_target(&self) -> Option<u64> {
         self.versions.get(&self.current?)?.predecessor
     }

@@ -19,8 +19,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Once a majority has a version, the other nodes delay the switch until they make no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The reason why a site could not be switched to another version.
 #[derive(Debug, thiserror::Error)]
 pub enum SwitchError {
+    /// The site's record could not be written.
     #[error(transparent)]
     Record(#[from] RecordError),
     /// The site still serves its previous version.
@@ -33,6 +35,7 @@ pub enum SwitchError {
 
 /// A site after a change.
 pub struct SwitchOutcome {
+    /// The site's record after the change.
     pub record: SiteRecord,
     /// The names of the nodes that did not confirm the change.
     pub unreached: Vec<String>,

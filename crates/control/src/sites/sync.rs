@@ -50,6 +50,7 @@ struct Synchronizer {
     served: BTreeMap<Arc<str>, (ServingPlan, Arc<ServedSite>)>,
 }
 
+/// Returns the revision of the latest change to any site.
 pub fn sites_revision(state: &State) -> u64 {
     state.records().table_revision(Table::Sites)
 }

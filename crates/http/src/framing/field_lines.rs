@@ -13,6 +13,7 @@ const INITIAL_CAPACITY: usize = 512;
 #[derive(Debug)]
 pub struct FieldLines {
     bytes: Vec<u8>,
+    /// Whether one of the lines is a `Date` header.
     pub has_date: bool,
 }
 
@@ -53,6 +54,7 @@ impl FieldLines {
         write_field(&mut self.bytes, name, value);
     }
 
+    /// Returns the lines as they are sent, each with its CRLF.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes
     }

@@ -8,7 +8,9 @@ use crate::worker::error::ProxyError;
 /// The reason why a request or response cannot be parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ParseError {
+    /// The syntax is invalid, for the given reason.
     Malformed(&'static str),
+    /// A size limit is exceeded.
     TooLarge,
     /// The peer sent TLS or HTTP/2 instead of HTTP/1. The string is a hint on how to fix the configuration.
     OtherProtocol(&'static str),

@@ -8,9 +8,12 @@ use crate::net::file_body::FileBody;
 /// A response that the gateway generates itself, such as a redirect, without contacting a backend.
 pub type LocalResponse = http::Response<LocalBody>;
 
+/// The body of a response that does not come from a service.
 #[derive(Debug)]
 pub enum LocalBody {
+    /// A body in memory.
     Full(Bytes),
+    /// A range of an open file.
     File(Box<FileBody>),
     /// A streamed body, polled only as fast as the client reads. An exact size hint becomes `Content-Length`,
     /// and an error aborts the response. The gateway sets no timeout on the stream, so the stream must
@@ -19,6 +22,7 @@ pub enum LocalBody {
 }
 
 impl LocalBody {
+    /// Returns the remaining length in bytes, or `None` if it is unknown.
     pub fn length(&self) -> Option<u64> {
         match self {
             Self::Full(bytes) => Some(bytes.len() as u64),

@@ -35,7 +35,9 @@ pub enum Header {
 /// The addresses of the original client connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Addresses {
+    /// The address of the client.
     pub source: SocketAddr,
+    /// The address to which the client connected.
     pub destination: SocketAddr,
 }
 

@@ -45,6 +45,7 @@ struct PartialHead {
 /// A parsed request head, with the flags that affect connection handling.
 #[derive(Debug)]
 pub struct RequestHead {
+    /// The method, the target and the headers.
     pub parts: Parts,
     /// Whether the client wants to reuse the connection.
     pub keep_alive: bool,
@@ -53,6 +54,7 @@ pub struct RequestHead {
 }
 
 impl RequestFraming {
+    /// Creates a parser for a new connection.
     pub fn new(limits: Arc<Limits>) -> Self {
         Self { unfinished: None, body: BodyReader::default(), limits }
     }

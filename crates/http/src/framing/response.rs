@@ -35,13 +35,16 @@ pub struct ResponseFraming {
 pub enum ResponsePart {
     /// A `103 Early Hints` response.
     Hints(response::Parts),
+    /// The status and the headers.
     Head(response::Parts),
+    /// A chunk of the body, or the trailers.
     Body(Frame<Bytes>),
 }
 
 /// The kind of response that the parser expects next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ResponseKind {
+    /// A response whose status and headers determine whether it has a body.
     #[default]
     Response,
     /// A response to HEAD, which has no body regardless of its headers.

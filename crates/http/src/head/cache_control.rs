@@ -8,6 +8,7 @@ pub fn overrides_cache_control(name: &HeaderName) -> bool {
         || matches!(name.as_str(), "surrogate-control" | "edge-control" | "x-accel-expires")
 }
 
+/// Sets `Cache-Control: no-store`, and removes the headers that would override it.
 #[cold]
 pub fn forbid_caching(response: &mut HeaderMap) {
     while let Some(name) = response.keys().find(|name| overrides_cache_control(name)).cloned() {

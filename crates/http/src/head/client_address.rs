@@ -27,6 +27,7 @@ pub struct TrustedProxies {
 }
 
 impl TrustedProxies {
+    /// Compiles the `trusted_proxies` of a gateway document.
     pub fn new(proxies: &[TrustedProxy]) -> Self {
         let networks = proxies.iter().map(|proxy| &proxy.address);
         let (ipv4, ipv6): (Vec<_>, Vec<_>) = networks.partition(|network| network.address.is_ipv4());
@@ -47,6 +48,7 @@ impl TrustedProxies {
         proxy.sets.as_deref()
     }
 
+    /// Returns whether `address` belongs to a trusted proxy.
     pub fn contains(&self, address: IpAddr) -> bool {
         match address.to_canonical() {
             address @ IpAddr::V4(_) => self.ipv4.contains(address),

@@ -22,7 +22,9 @@ const TIMEOUT_UNITS: [(u8, Duration); 6] = [
     (b'M', Duration::from_secs(60)),
     (b'H', Duration::from_secs(3600)),
 ];
+/// The gRPC status of a call that the client cancelled.
 pub const CANCELLED: u8 = 1;
+/// The gRPC status of a call that may succeed if it is retried.
 pub const UNAVAILABLE: u8 = 14;
 
 /// Returns whether a status indicates a failure of the service, such as DEADLINE_EXCEEDED, and not of the
@@ -38,6 +40,7 @@ const TIMEOUT_DIGITS_MAX: usize = 8;
 /// milliseconds and use a cached clock.
 const DEADLINE_TOLERANCE: Duration = Duration::from_millis(5);
 
+/// Returns whether the request is a gRPC call. A gRPC-Web request is not.
 pub fn is_grpc_request(parts: &Parts) -> bool {
     Capabilities::for_http_version(parts.version).carries_grpc
         && parts.method == Method::POST

@@ -20,12 +20,15 @@ use crate::{
     },
 };
 
+/// The header that identifies a request in logs.
 pub const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// The common prefix of the headers in which a proxy describes its client.
 const X_FORWARDED: &str = "x-forwarded-";
 pub(crate) const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+/// The header with the host that the client requested.
 pub const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const X_FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
+/// The header with the path prefix that a rewrite removed.
 pub const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 /// Describes the client certificate in Envoy's format.
 pub const X_FORWARDED_CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
@@ -54,6 +57,7 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 /// The peer of a client connection, formatted for forwarding headers.
 #[derive(Debug, Clone)]
 pub struct Peer {
+    /// The peer's IP address, formatted once for all requests of the connection.
     pub ip: HeaderValue,
     /// The details of the client's TLS handshake, or `None` for a plaintext connection.
     pub tls: Option<Rc<ClientTls>>,
@@ -64,7 +68,9 @@ pub struct Peer {
 pub struct ClientTls {
     /// The client certificate as an `X-Forwarded-Client-Cert` value.
     pub certificate: Option<HeaderValue>,
+    /// The client's certificate chain, which is verified again when the CAs change.
     pub chain: Option<Box<ClientChain>>,
+    /// The inputs of the handshake.
     pub selection: TlsSelection,
     /// Whether a request was refused because the handshake would no longer succeed with the same result.
     pub is_outdated: Cell<bool>,
@@ -82,13 +88,16 @@ pub struct TlsSelection {
 /// The settings with which client certificates are verified.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ClientVerification {
+    /// Whether a handshake without a certificate fails.
     pub is_required: bool,
+    /// The file with the CAs that issue client certificates.
     pub ca_file: PathBuf,
 }
 
 /// A request id, and a generated `traceparent` if the client's header is missing or must be replaced.
 #[derive(Debug)]
 pub struct RequestId {
+    /// The value of `X-Request-Id`.
     pub id: HeaderValue,
     traceparent: Option<HeaderValue>,
     /// Whether `traceparent` is the client's trace context, converted from a later version to version 00.
@@ -98,12 +107,16 @@ pub struct RequestId {
 /// The data from which the forwarding headers and `X-Request-Id` are generated.
 #[derive(Debug, Clone, Copy)]
 pub struct ClientFields<'a> {
+    /// The peer of the connection.
     pub peer: &'a Peer,
+    /// The id and the trace context of the request.
     pub request_id: &'a RequestId,
+    /// The `Host` that the client sent.
     pub host: Option<&'a HeaderValue>,
 }
 
 impl ClientFields<'_> {
+    /// Calls `put` with each generated header.
     pub fn for_each_header(&self, mut put: impl FnMut(HeaderName, &HeaderValue)) {
         let Self { peer, host, .. } = *self;
         put(X_FORWARDED_FOR, &peer.ip);
@@ -122,12 +135,14 @@ impl ClientFields<'_> {
         put(X_REQUEST_ID, &self.request_id.id);
     }
 
+    /// Appends the generated headers to `headers`.
     pub fn add_to(&self, headers: &mut HeaderMap) {
         self.for_each_header(|name, value| _ = headers.append(name, value.clone()));
     }
 }
 
 impl Peer {
+    /// Describes the peer of a new connection.
     pub fn new(address: IpAddr, tls: Option<ClientTls>) -> Self {
         let ip = match address {
             // Format an IPv4 address by hand, because `Display` is slow and this runs for every connection.
@@ -230,6 +245,7 @@ fn hex(value: u64) -> [u8; 16] {
     text
 }
 
+/// Returns whether a client's request id is short enough, and safe to write to logs.
 pub fn is_well_formed_request_id(id: &[u8]) -> bool {
     let allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.:+/=@|;~".contains(byte);
     (1..=REQUEST_ID_BYTES_MAX).contains(&id.len()) && id.iter().all(allowed)
@@ -253,6 +269,7 @@ pub fn host_name(headers: &HeaderMap) -> &str {
     headers.get(header::HOST).and_then(|host| host.to_str().ok()).map_or("", without_port)
 }
 
+/// Returns a `Host` value without its port.
 pub fn without_port(host: &str) -> &str {
     match host.rfind(':') {
         // Strip the port at the last colon, unless that colon is inside a bracketed IPv6 address.

@@ -13,7 +13,9 @@ use crate::{head::headers::host_name, worker::error::ProxyError};
 /// The sources of a template's placeholders.
 #[derive(Debug, Clone, Copy)]
 pub struct RequestUrl<'a> {
+    /// `http` or `https`.
     pub scheme: &'a str,
+    /// The request's headers, which contain the host.
     pub headers: &'a HeaderMap,
     /// The target, with a normalized path.
     pub uri: &'a Uri,

@@ -9,6 +9,7 @@ use gogate_config::document::IpNetwork;
 pub struct Networks(Box<[(u128, u128)]>);
 
 impl Networks {
+    /// Builds the set, and merges networks that overlap.
     pub fn new<'a>(networks: impl IntoIterator<Item = &'a IpNetwork>) -> Self {
         let mut ranges: Vec<_> = networks.into_iter().map(address_range).collect();
         ranges.sort_unstable();
@@ -22,6 +23,7 @@ impl Networks {
         Self(ranges.into())
     }
 
+    /// Returns whether one of the networks contains `address`.
     pub fn contains(&self, address: IpAddr) -> bool {
         let address = address_to_u128(address);
         let after = self.0.partition_point(|(first, _)| *first <= address);

@@ -6,6 +6,7 @@ use http::Version;
 /// The features of the protocol that a client or a service speaks.
 #[derive(Debug, Clone, Copy)]
 pub struct Capabilities {
+    /// Whether the protocol can carry gRPC calls.
     pub carries_grpc: bool,
     /// Whether the protocol sends headers as text lines, so that an HTTP/1.1 endpoint's response headers can
     /// be copied without parsing.
@@ -16,6 +17,7 @@ pub struct Capabilities {
     pub tunnels: Option<TunnelMechanism>,
 }
 
+/// The way in which a protocol switches to a tunnel, such as a WebSocket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TunnelMechanism {
     /// An `Upgrade` header and a 101 response switch the whole connection.
@@ -35,6 +37,7 @@ impl Capabilities {
         tunnels: Some(TunnelMechanism::ExtendedConnect),
     };
 
+    /// Returns the capabilities of a client's protocol.
     #[inline]
     pub fn for_http_version(version: Version) -> Self {
         match version {
@@ -45,6 +48,7 @@ impl Capabilities {
         }
     }
 
+    /// Returns the capabilities of a service's protocol.
     #[inline]
     pub fn for_service_protocol(protocol: ServiceProtocol) -> Self {
         if protocol == ServiceProtocol::Http2 { Self::HTTP_2 } else { Self::HTTP_11 }

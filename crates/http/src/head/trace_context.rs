@@ -4,6 +4,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
+/// The header that carries the trace context.
 pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 /// The length of a `traceparent` value: `00-<32 hex>-<16 hex>-<2 hex>`.
 pub(crate) const TRACEPARENT_LENGTH: usize = 55;
@@ -11,7 +12,9 @@ pub(crate) const TRACEPARENT_LENGTH: usize = 55;
 /// The trace id, parent span id and flags of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TraceContext {
+    /// The id of the trace.
     pub trace: u128,
+    /// The id of the sender's span.
     pub span: u64,
     /// The lowest bit is the sampled flag. The gateway does not interpret the other bits.
     pub flags: u8,
@@ -32,6 +35,7 @@ impl TraceContext {
         })
     }
 
+    /// Returns whether the sender records this trace.
     pub fn is_sampled(&self) -> bool {
         self.flags & 1 == 1
     }

@@ -98,7 +98,7 @@ impl OpenFile {
         Ok(Self {
             first_pages: PagePipe::new(&file),
             file: Some(file),
-            disk: DiskQueue::new(),
+            disk: DiskQueue::default(),
             prefetched: Some(PrefetchedRange {
                 end: u64::MAX,
                 valid_until: Instant::now() + IN_MEMORY_VALIDITY,
@@ -139,6 +139,7 @@ fn prefetch(file: &File, Range { mut start, end }: Range<u64>) -> io::Result<Pre
 }
 
 impl FileBody {
+    /// Creates a body for the bytes in `range`.
     pub fn new(source: Arc<OpenFile>, range: Range<u64>) -> Self {
         Self {
             prefetched: source.prefetched,
@@ -149,6 +150,7 @@ impl FileBody {
         }
     }
 
+    /// Returns the number of bytes that have not been sent.
     pub fn bytes_left(&self) -> u64 {
         self.range.end - self.range.start
     }
@@ -183,6 +185,7 @@ impl FileBody {
         }
     }
 
+    /// Returns whether the body may be sent with `sendfile`, which requires that its pages can be prefetched.
     pub fn supports_sendfile(&self) -> bool {
         self.prefetched.is_some()
     }

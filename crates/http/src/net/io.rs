@@ -20,7 +20,9 @@ use crate::{
 /// A plain or TLS-encrypted connection.
 #[derive(Debug)]
 pub enum Io {
+    /// A connection without encryption.
     Tcp(TcpStream),
+    /// A connection with TLS.
     Tls(Box<TlsStream>),
 }
 

@@ -30,10 +30,13 @@ const SEND_WINDOW_MAX: u64 = 8 << 20;
 const STATE_BYTES: usize = 32 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
 
+/// The handle that the driving task and the streams of a connection share.
 pub type SharedQuic = Rc<RefCell<Quic>>;
 
+/// A QUIC connection, with the tasks that wait for it.
 #[derive(Debug)]
 pub struct Quic {
+    /// The state machine of the protocol.
     pub connection: Connection,
     /// The waker of the driving task. It is `None` while that task runs or is already scheduled.
     pub driver: Option<Waker>,
@@ -61,13 +64,17 @@ struct BlockedWriter {
 #[derive(Debug)]
 pub struct StreamClosed;
 
+/// The event for which a stream waits.
 #[derive(Clone, Copy)]
 pub enum Interest {
+    /// Data has arrived.
     Read,
+    /// Flow control allows more data to be sent.
     Write,
 }
 
 impl Quic {
+    /// Wraps an accepted connection.
     pub fn new(connection: Connection) -> SharedQuic {
         let mut quic = Self {
             connection,
@@ -83,12 +90,14 @@ impl Quic {
         Rc::new(RefCell::new(quic))
     }
 
+    /// Wakes the driving task, so that it sends the pending packets.
     pub fn wake_driver(&mut self) {
         if let Some(driver) = self.driver.take() {
             driver.wake();
         }
     }
 
+    /// Wakes the task that waits for `interest` on the stream `id`, if there is one.
     pub fn wake_stream(&mut self, id: StreamId, interest: Interest) {
         if let Some(waker) = self.wakers.get_mut(&id).and_then(|wakers| wakers[interest as usize].take()) {
             waker.wake();
@@ -117,6 +126,7 @@ impl Quic {
         }
     }
 
+    /// Registers the current task to be woken by [`Self::wake_stream`].
     pub fn wake_on(&mut self, id: StreamId, interest: Interest, cx: &Context<'_>) {
         let slot = &mut self.wakers.entry(id).or_default()[interest as usize];
         if !slot.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
@@ -124,6 +134,7 @@ impl Quic {
         }
     }
 
+    /// Closes the connection with an application error code.
     pub fn close(&mut self, code: impl Into<VarInt>) {
         self.connection.close(Instant::now(), code.into(), Bytes::new());
         self.wake_driver();
@@ -202,6 +213,7 @@ impl Quic {
         self.wake_driver();
     }
 
+    /// Counts an upload, and enlarges the connection's receive window if memory allows.
     pub fn begin_upload(&mut self) {
         self.uploads += 1;
         if self.upload_windows < self.uploads.min(UPLOAD_WINDOWS_MAX) && !memory::is_half_of_limit_used() {
@@ -211,6 +223,7 @@ impl Quic {
         }
     }
 
+    /// Ends an upload that [`Self::begin_upload`] counted.
     pub fn end_upload(&mut self) {
         self.uploads -= 1;
     }

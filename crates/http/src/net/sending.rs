@@ -91,6 +91,7 @@ impl Framing {
 }
 
 impl<B> MessageWriter<B> {
+    /// Returns a writer that has nothing to write.
     pub fn empty() -> Self {
         Self {
             head: None,
@@ -103,6 +104,7 @@ impl<B> MessageWriter<B> {
         }
     }
 
+    /// Creates a writer for an encoded head and an optional body.
     pub fn new(head: Rc<[u8]>, body: Option<(B, Framing)>) -> Self {
         let body = body.map(|(body, framing)| {
             Box::new(BodyEncoder {

@@ -50,6 +50,7 @@ enum WatchState<'a> {
 }
 
 impl<'a> DisconnectWatch<'a> {
+    /// Creates a watch, which registers with the socket only when it is polled.
     pub fn new(tcp: &'a TcpStream) -> Self {
         Self { tcp, state: WatchState::Unregistered }
     }
@@ -118,6 +119,7 @@ pub fn poll_read(tcp: &TcpStream, cx: &mut Context<'_>, buffer: &mut impl BufMut
     }
 }
 
+/// Writes some of `bytes`, and returns their number.
 pub fn poll_write(tcp: &TcpStream, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
     poll_send(tcp, cx, bytes, SendFlags::empty())
 }

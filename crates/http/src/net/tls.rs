@@ -1,6 +1,6 @@
 //! A client or server TLS stream that is read and written through shared references.
 //!
-//! Ciphertext is flushed before more is encrypted, so a slow receiver holds at most [`UNSENT_BYTES_MAX`] bytes
+//! Ciphertext is flushed before more is encrypted, so a slow receiver holds at most `UNSENT_BYTES_MAX` bytes
 //! here. A write completes only when its ciphertext has reached the socket; until then, the caller must
 //! repeat it with the same bytes.
 
@@ -35,6 +35,7 @@ thread_local! {
 /// A socket with a TLS session on it.
 #[derive(Debug)]
 pub struct TlsStream {
+    /// The socket that carries the encrypted records.
     pub tcp: TcpStream,
     session: RefCell<Connection>,
     /// The plaintext length of the write that is encrypted but not completely flushed.
@@ -49,6 +50,7 @@ pub struct TlsStream {
 struct SocketAdapter<'a>(&'a TlsStream);
 
 impl TlsStream {
+    /// Combines a socket with a TLS session.
     pub fn new(tcp: TcpStream, mut session: Connection) -> Self {
         session.set_buffer_limit(Some(UNSENT_BYTES_MAX));
         Self {

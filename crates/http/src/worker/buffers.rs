@@ -31,6 +31,7 @@ pub trait ByteSource {
     fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut impl BufMut) -> Poll<io::Result<usize>>;
 }
 
+/// The buffers that all HTTP connections of a worker use in turn.
 #[derive(Debug)]
 pub struct Buffers {
     /// A buffer for joining small writes.
@@ -38,6 +39,7 @@ pub struct Buffers {
     block: SharedBuffer<BytesMut>,
     /// Maximum number of bytes per read. Memory pressure can lower the read size further.
     read_max: usize,
+    /// The current value of the `Date` header.
     pub date: DateHeaderCache,
 }
 
@@ -61,6 +63,7 @@ pub struct DateHeaderCache {
 }
 
 impl DateHeaderCache {
+    /// Calls `write` with the current date, which is formatted at most once a second.
     pub fn with_header_value(&self, write: impl FnOnce(&[u8])) {
         let second = wall_clock().as_secs();
         if self.second.replace(second) != second {
@@ -77,6 +80,7 @@ impl Default for Buffers {
 }
 
 impl Buffers {
+    /// Creates buffers that read at most `read_max` bytes at a time.
     pub fn with_read_max(read_max: usize) -> Self {
         Self {
             scratch: SharedBuffer::default(),

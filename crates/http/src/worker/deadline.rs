@@ -5,7 +5,7 @@
 //! timeouts. Use [`Deadline::run_with_timeout`] for a future and [`WaitTimer`] in poll functions. A timeout never fires
 //! early, and at most two ticks late.
 //!
-//! A deadline has one valid wheel entry, at most [`WHEEL_SPAN_TICKS`] ticks ahead, so an idle connection is checked only
+//! A deadline has one valid wheel entry, at most `WHEEL_SPAN_TICKS` ticks ahead, so an idle connection is checked only
 //! once per revolution. Ticking can stop while there are no deadlines ([`WorkerTimers::pause`]).
 
 use std::{
@@ -47,6 +47,7 @@ pub struct Deadline {
 /// A timeout, with an optional absolute deadline.
 #[derive(Debug, Clone, Copy)]
 pub struct TimeLimit {
+    /// The maximum duration of the wait.
     pub time: Duration,
     /// An absolute deadline that applies even if `time` has not elapsed.
     pub until: Option<Instant>,
@@ -68,6 +69,7 @@ enum ConnectionIdleState {
     Evicted,
 }
 
+/// The timer wheel of one worker.
 #[derive(Debug)]
 pub struct WorkerTimers {
     wheel: Rc<TimerWheel>,
@@ -166,6 +168,7 @@ impl Deadline {
         is_here
     }
 
+    /// Sets the task that is woken when the deadline passes.
     pub fn set_waker(&self, waker: &Waker) {
         self.waker.borrow_mut().clone_from(waker);
     }

@@ -137,21 +137,25 @@ impl Descriptors {
 }
 
 impl UsedDescriptors {
+    /// Counts `count` file descriptors as used until the value is dropped.
     pub fn new(count: usize) -> Self {
         let used = Self::default();
         used.add(count);
         used
     }
 
+    /// Returns the number of descriptors that this value counts.
     pub fn get(&self) -> usize {
         self.0.get()
     }
 
+    /// Counts further descriptors as used.
     pub fn add(&self, count: usize) {
         self.0.set(self.0.get() + count);
         USED_DESCRIPTORS.fetch_add(count, Ordering::Relaxed);
     }
 
+    /// Releases some of the descriptors that this value counts.
     pub fn remove(&self, count: usize) {
         self.0.set(self.0.get() - count);
         USED_DESCRIPTORS.fetch_sub(count, Ordering::Relaxed);

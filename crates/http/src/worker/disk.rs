@@ -13,11 +13,14 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone)]
 pub struct DiskQueue(Arc<Semaphore>);
 
-impl DiskQueue {
-    pub fn new() -> Self {
+impl Default for DiskQueue {
+    fn default() -> Self {
         Self(Arc::new(Semaphore::new(CONCURRENT_CALLS_MAX)))
     }
+}
 
+impl DiskQueue {
+    /// Runs `call` on a blocking thread, after waiting for its turn in the queue.
     pub async fn run<T: Send + 'static>(
         self,
         call: impl FnOnce() -> io::Result<T> + Send + 'static,

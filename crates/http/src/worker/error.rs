@@ -133,7 +133,9 @@ pub struct AuthChallenges {
 /// The status and headers of a forward-auth denial, to be sent to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Denial {
+    /// The status of the authorization service's response.
     pub status: StatusCode,
+    /// The headers of that response which the client receives.
     pub headers: HeaderMap,
 }
 
@@ -145,6 +147,7 @@ pub struct LoginResponse {
     headers: HeaderMap,
 }
 
+/// The reason why the `oidc` policy does not admit a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LoginStatus {
     /// The browser is redirected to the provider.
@@ -162,20 +165,26 @@ pub enum LoginStatus {
 /// The party that caused an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorOrigin {
+    /// The request is invalid or not allowed.
     Client,
+    /// The gateway cannot process the request.
     Gateway,
+    /// The service failed, or cannot be reached.
     Upstream,
 }
 
 /// Describes how an error is reported to the client and in metrics.
 #[derive(Debug)]
 pub struct ErrorInfo {
+    /// The status of the error response.
     pub status: StatusCode,
     /// The `reason` label of the `gogate_rejections_total` metric.
     pub reason: &'static str,
     /// The `error` parameter of the `Proxy-Status` response header (RFC 9209, section 2.3).
     token: &'static str,
+    /// The party that caused the error.
     pub blame: ErrorOrigin,
+    /// The explanation that the client receives.
     pub detail: &'static str,
     retry_after: bool,
     /// Whether the connection must be closed after the response.
@@ -210,6 +219,7 @@ impl ProxyError {
         Self::Unauthorized(Box::new(AuthChallenges { challenges: vec![challenge], reason }))
     }
 
+    /// Creates the error with which the `oidc` policy responds.
     pub fn login(status: LoginStatus, detail: &'static str, headers: HeaderMap) -> ProxyError {
         Self::Login(Box::new(LoginResponse { status, detail, headers }))
     }

@@ -1,7 +1,7 @@
 //! Retains the metrics of removed routes, services, endpoints and budgets, so that the next scrapes see their
 //! final values and the counters resume if the object returns.
 //!
-//! At most [`RETAINED_OBJECTS_MAX`] objects are retained, for [`METRICS_RETENTION`]. All workers evict in the same order, so a
+//! At most `RETAINED_OBJECTS_MAX` objects are retained, for `METRICS_RETENTION`. All workers evict in the same order, so a
 //! series is either the sum of all workers or absent. A partial sum would look like a counter reset.
 
 use std::{

@@ -20,6 +20,7 @@ pub struct ListenerState {
     pub bytes_in: Counter,
     /// The bytes sent to clients on relayed connections.
     pub bytes_out: Counter,
+    /// Whether the listener also accepts HTTP/3.
     pub serves_http3: Cell<bool>,
     /// Whether the listener has left the routing table, so that its connections cannot be served again.
     pub is_closed: Cell<bool>,
@@ -36,6 +37,7 @@ pub struct ListenerState {
 pub struct OpenStream(Rc<ListenerState>);
 
 impl OpenStream {
+    /// Counts an open stream of `listener` until the value is dropped.
     pub fn new(listener: &Rc<ListenerState>) -> Self {
         listener.streams.set(listener.streams.get() + 1);
         Self(Rc::clone(listener))
@@ -49,6 +51,7 @@ impl Drop for OpenStream {
 }
 
 impl ListenerState {
+    /// Creates the state of a listener that has just opened.
     pub fn new(id: u64, name: Arc<str>) -> Rc<Self> {
         Rc::new(Self {
             id,

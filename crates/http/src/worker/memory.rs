@@ -32,6 +32,7 @@ static USED_BYTES: AtomicUsize = AtomicUsize::new(0);
 pub struct UsedMemory(usize);
 
 impl UsedMemory {
+    /// Counts `bytes` as used until the value is dropped.
     pub fn new(bytes: usize) -> Self {
         USED_BYTES.fetch_add(bytes, Ordering::Relaxed);
         Self(bytes)
@@ -47,6 +48,7 @@ impl UsedMemory {
         }
     }
 
+    /// Returns the number of bytes that this value counts.
     pub fn accounted_bytes(&self) -> usize {
         self.0
     }

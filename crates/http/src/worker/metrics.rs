@@ -35,7 +35,9 @@ pub struct Counter(Cell<u64>);
 /// The metrics of a worker as a whole.
 #[derive(Debug, Default)]
 pub struct WorkerMetrics {
+    /// The body bytes of all requests and responses.
     pub bytes: BodyByteCounters,
+    /// The keys that rate limits have refused most often.
     pub refused: TopRateLimitedKeys,
     rejections: RefCell<BTreeMap<&'static str, u64>>,
     budgets: RefCell<BTreeMap<Arc<str>, BudgetMetrics>>,
@@ -65,22 +67,28 @@ pub struct ServiceMetrics {
 /// The body bytes transferred between clients and endpoints.
 #[derive(Debug, Default)]
 pub struct BodyByteCounters {
+    /// The bytes of request bodies.
     pub request: Counter,
+    /// The bytes of response bodies.
     pub response: Counter,
 }
 
+/// One worker's counters for an endpoint.
 #[derive(Debug, Default)]
 pub struct EndpointMetrics {
     /// Response counts by status code.
     responses: RefCell<Vec<(u16, u64)>>,
     durations: RefCell<Histogram>,
+    /// The body bytes that were exchanged with the endpoint.
     pub bytes: BodyByteCounters,
 }
 
+/// One worker's counters for a route and one of its services.
 #[derive(Debug)]
 pub struct RouteMetrics {
     route: Arc<str>,
     service: Arc<str>,
+    /// The body bytes of the route's requests and responses.
     pub bytes: BodyByteCounters,
     /// Response counts by method and status. A route has few combinations, so a list is cheaper than a map.
     responses: RefCell<Vec<(&'static str, u16, u64)>>,
@@ -98,10 +106,12 @@ pub struct RouteMetrics {
 }
 
 impl Counter {
+    /// Increases the count.
     pub fn add(&self, more: u64) {
         self.0.set(self.0.get() + more);
     }
 
+    /// Returns the count.
     pub fn get(&self) -> u64 {
         self.0.get()
     }
@@ -161,6 +171,7 @@ impl WorkerMetrics {
         }
     }
 
+    /// Retains the counters of a service that has left the routing table, so that the next scrapes see their last values.
     pub fn retain_removed_service(&self, service: &Arc<str>, metrics: &Rc<ServiceMetrics>, since: Instant) {
         if !metrics.retries.borrow().is_empty() || !metrics.mirrors.borrow().is_empty() {
             let subject = MetricsOwner::Service(Arc::clone(service));
@@ -168,6 +179,7 @@ impl WorkerMetrics {
         }
     }
 
+    /// Returns the retained counters of a service that has returned, or else new counters.
     pub fn take_retained_service_metrics(&self, service: &Arc<str>) -> Rc<ServiceMetrics> {
         match self.gone.borrow_mut().take(&MetricsOwner::Service(Arc::clone(service))) {
             Some(RetainedCounters::Service(metrics)) => metrics,
@@ -175,6 +187,7 @@ impl WorkerMetrics {
         }
     }
 
+    /// Retains the counters of an endpoint that has left its service, so that the next scrapes see their last values.
     pub fn retain_removed_endpoint(
         &self,
         service: &Arc<str>,
@@ -186,10 +199,12 @@ impl WorkerMetrics {
         self.gone.borrow_mut().insert(subject, since, RetainedCounters::Endpoint(Rc::clone(metrics)));
     }
 
+    /// Returns whether counters of a removed endpoint of `service` are retained.
     pub fn has_retained_endpoints_of(&self, service: &Arc<str>) -> bool {
         self.gone.borrow().has_endpoints_of(service)
     }
 
+    /// Removes and returns the retained counters of an endpoint that has returned.
     pub fn take_retained_endpoint_metrics(
         &self,
         service: &Arc<str>,
@@ -289,6 +304,7 @@ impl EndpointMetrics {
 }
 
 impl RouteMetrics {
+    /// Creates counters that start at zero.
     pub fn new(route: &Arc<str>, service: &Arc<str>) -> Self {
         Self {
             route: Arc::clone(route),
@@ -325,6 +341,7 @@ impl RouteMetrics {
         self.streams.borrow_mut().get_or_insert_default().observe(duration);
     }
 
+    /// Adds the route's response counts to `activity`.
     pub fn add_to(&self, activity: &mut Activity) {
         let responses = self.responses.borrow();
         if !responses.is_empty() {
@@ -336,6 +353,7 @@ impl RouteMetrics {
         }
     }
 
+    /// Counts a request with this result of the cache lookup, such as `hit`.
     pub fn count_cache_result(&self, result: &'static str) {
         let mut cache = self.cache.borrow_mut();
         match cache.iter_mut().find(|(seen, _)| *seen == result) {

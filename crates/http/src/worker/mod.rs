@@ -40,9 +40,13 @@ use crate::worker::{
 pub struct Worker {
     /// The index of this worker.
     pub number: usize,
+    /// The timeouts of this worker's connections and requests.
     pub deadlines: WorkerTimers,
+    /// This worker's counters.
     pub metrics: WorkerMetrics,
+    /// The most recent failed requests.
     pub failures: RecentFailures,
+    /// A sample of recent requests, for dry runs.
     pub sampler: RequestSampler,
     /// This worker's access log buffer, or `None` if the access log is disabled.
     pub access_log: Option<access_log::Lines>,
@@ -57,7 +61,9 @@ pub struct Worker {
     pub is_evicting: Cell<bool>,
     /// Whether file descriptors were scarce since the last sweep of the connection pools.
     pub is_short: Cell<bool>,
+    /// The read and write buffers that all connections share.
     pub buffers: Rc<Buffers>,
+    /// The TLS handshakes in progress.
     pub handshakes: TlsHandshakeLimiter,
     draining: Cell<bool>,
     cut: Cell<bool>,
@@ -65,6 +71,7 @@ pub struct Worker {
 }
 
 impl Worker {
+    /// Creates the resources of the worker with this index. Call this on the worker's thread.
     pub fn new(
         number: usize,
         access_log: Option<&access_log::Handle>,

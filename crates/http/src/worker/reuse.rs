@@ -34,7 +34,9 @@ impl Reusable for TcpStream {
 #[derive(Debug, Default)]
 pub struct SharedBuffer<B = Vec<u8>>(RefCell<B>);
 
+/// A buffer that can be emptied before another client uses it.
 pub trait ClearableBuffer {
+    /// Removes all content, and keeps the allocation.
     fn clear(&mut self);
 }
 

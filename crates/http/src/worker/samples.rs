@@ -20,9 +20,13 @@ const PERIOD: Duration = Duration::from_secs(300);
 /// The properties of a request that decide its route. It holds no header or query values.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RequestSample {
+    /// The name of the listener that received the request.
     pub listener: Box<str>,
+    /// The request method.
     pub method: Box<str>,
+    /// The requested host.
     pub host: Box<str>,
+    /// The path, without the query.
     pub path: Box<str>,
     /// The ids of the document's header and query conditions that the request met.
     pub conditions: Box<[u64]>,
@@ -30,6 +34,7 @@ pub struct RequestSample {
     pub weight: u64,
 }
 
+/// A bounded random sample of one worker's recent requests.
 #[derive(Debug)]
 pub struct RequestSampler {
     /// The number of requests to skip before the next sample.
@@ -69,6 +74,7 @@ impl RequestSampler {
         skip == 0
     }
 
+    /// Stores a sampled request. If the sample is full, half of it is discarded.
     pub fn add(&self, sample: RequestSample, random: u64) {
         let mut current = self.current.borrow_mut();
         current.push(RequestSample { weight: self.stride.get(), ..sample });
@@ -90,6 +96,7 @@ impl RequestSampler {
         }
     }
 
+    /// Returns the sampled requests of the current and the previous period.
     pub fn samples(&self) -> Vec<RequestSample> {
         self.previous.borrow().iter().chain(&*self.current.borrow()).cloned().collect()
     }

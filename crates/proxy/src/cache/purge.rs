@@ -19,17 +19,23 @@ const ENCODED_CHARACTERS: &AsciiSet = &CONTROLS.add(b' ');
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Purge {
+    /// The responses for one URL, including its query.
     Url(String),
+    /// The responses whose URL begins with this text.
     Prefix(String),
+    /// The responses with this tag in `Cache-Tag` or `Surrogate-Key`.
     Tag(String),
+    /// All responses.
     Everything,
 }
 
 impl Purge {
+    /// Parses and normalizes an absolute URL.
     pub fn url(text: &str) -> Result<Self, String> {
         parse_url(text).map(Self::Url)
     }
 
+    /// Parses and normalizes the beginning of absolute URLs.
     pub fn prefix(text: &str) -> Result<Self, String> {
         if text.ends_with('*') {
             return Err("a prefix has no wildcards: remove the `*`".to_owned());
@@ -37,6 +43,7 @@ impl Purge {
         parse_url(text).map(Self::Prefix)
     }
 
+    /// Validates a tag.
     pub fn tag(text: &str) -> Result<Self, String> {
         if !(1..=TAG_BYTES_MAX).contains(&text.len()) || text.bytes().any(is_tag_separator) {
             return Err(format!("expected one tag of 1 to {TAG_BYTES_MAX} bytes, without spaces or commas"));

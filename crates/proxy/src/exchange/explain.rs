@@ -296,6 +296,7 @@ fn server_name(url: &Uri) -> Option<String> {
     (!is_address).then(|| host.to_ascii_lowercase())
 }
 
+/// Returns the percentage of requests that each target of an action receives.
 pub fn split_shares(action: &document::Action) -> Vec<Share> {
     percentages(action.shares().iter().map(|share| (share.target.to_string(), share.weight)))
 }

@@ -65,7 +65,7 @@ impl FileRoute {
             id: rand::random(),
             settings: settings.clone(),
             fallback,
-            disk: DiskQueue::new(),
+            disk: DiskQueue::default(),
             root_id: AtomicU64::new(0),
             is_root_unavailable: AtomicBool::new(false),
         }

@@ -7,6 +7,7 @@ use tokio::sync::watch;
 
 use super::site::ServedSite;
 
+/// The published sites and the protected paths, which the control plane supplies to `files` routes.
 #[derive(Debug, Default)]
 pub struct FileSources {
     /// The files and directories that no route may serve.

@@ -22,6 +22,7 @@ pub struct ReloadProblem {
 }
 
 impl ReloadStatus {
+    /// Returns the problem of the latest reload, or `None` if there was none.
     pub fn problem(&self) -> Option<Arc<ReloadProblem>> {
         self.0.load_full()
     }
@@ -38,6 +39,7 @@ impl ReloadStatus {
         self.record(reason, false)
     }
 
+    /// Clears the problem after a successful reload.
     pub fn record_success(&self) {
         self.0.store(None);
     }

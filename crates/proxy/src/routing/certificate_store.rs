@@ -33,6 +33,7 @@ struct StoredCertificate {
 /// A handshake that waits for an on-demand certificate.
 #[derive(Debug)]
 pub struct OnDemandRequest {
+    /// The server name that the client requested.
     pub host: String,
     /// The handshake continues when this sender is dropped.
     pub waiter: oneshot::Sender<()>,

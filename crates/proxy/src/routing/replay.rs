@@ -52,8 +52,16 @@ pub struct Replay<'a> {
 
 /// The way in which a document would handle a sampled request.
 pub enum ReplayResult<'a> {
-    Route { route: &'a Route, is_authenticated: bool },
+    /// A route matches the request.
+    Route {
+        /// The matching route.
+        route: &'a Route,
+        /// Whether the route requires authentication.
+        is_authenticated: bool,
+    },
+    /// The gateway refuses the request with this status.
     Refusal(StatusCode),
+    /// The document has no listener for the request.
     NoListener,
 }
 
@@ -148,6 +156,7 @@ impl SampledConditions {
 }
 
 impl<'a> Replay<'a> {
+    /// Prepares to route requests by `document` that were sampled while the document `sampled` was active.
     pub fn new(document: &'a Document, sampled: &'a Document) -> Self {
         let matches: Vec<Match> =
             document.routes.iter().map(|route| with_placeholders(&route.matches)).collect();
@@ -171,6 +180,7 @@ impl<'a> Replay<'a> {
         untested.map(|route| route.name.clone()).collect()
     }
 
+    /// Returns how the document would handle the request.
     pub fn route(&self, sample: &RequestSample) -> ReplayResult<'a> {
         let Some((listener, index)) = self.listener_for(&sample.listener) else {
             return ReplayResult::NoListener;

@@ -38,6 +38,7 @@ use crate::{
 #[derive(Debug, Clone, Default)]
 pub struct RoutingTable {
     version: u64,
+    /// The compiled document, which tables with different endpoints share.
     pub routing: Arc<Routing>,
     /// The services, which routes and listeners refer to by index.
     pub upstreams: Vec<Arc<Upstream>>,
@@ -362,6 +363,7 @@ impl RoutingTable {
         self.version
     }
 
+    /// Returns the traffic splits of the routes that have a canary.
     pub fn canaries(&self) -> &[Arc<CanarySplit>] {
         &self.routing.canaries
     }

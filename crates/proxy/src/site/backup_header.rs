@@ -7,15 +7,20 @@ use bytes::Buf;
 
 const MAGIC: &[u8] = b"gogatebs";
 
+/// The header of a backup that contains the files of sites after the cluster's state.
 #[derive(Debug, Clone, Copy)]
 pub struct BackupHeader {
+    /// The size of the cluster's state.
     pub state_bytes: u64,
+    /// The size of the pack with the files.
     pub pack_bytes: u64,
 }
 
 impl BackupHeader {
+    /// The size of the encoded header.
     pub const BYTES: usize = MAGIC.len() + 16;
 
+    /// Returns the bytes with which the backup begins.
     pub fn encode(self) -> Vec<u8> {
         [MAGIC, &self.state_bytes.to_be_bytes(), &self.pack_bytes.to_be_bytes()].concat()
     }
@@ -30,6 +35,7 @@ impl BackupHeader {
         Some((header, state, pack))
     }
 
+    /// Fails with a message for the operator if the pack does not have the announced size.
     pub fn check_pack_size(self, found: u64) -> Result<(), String> {
         if found == self.pack_bytes {
             return Ok(());

@@ -25,7 +25,9 @@ pub struct ContentHash(pub(super) [u8; 32]);
 /// Identifies the bytes of a file or of a manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Content {
+    /// The SHA-256 hash of the file.
     pub hash: ContentHash,
+    /// The size of the file in bytes.
     pub size: u64,
 }
 
@@ -71,12 +73,14 @@ impl TryFrom<String> for ContentHash {
 }
 
 impl Content {
+    /// Hashes a file that is in memory.
     pub fn from_bytes(bytes: &[u8]) -> Self {
         let mut hasher = Context::new(&SHA256);
         hasher.update(bytes);
         Self { hash: ContentHash::finish(hasher), size: bytes.len() as u64 }
     }
 
+    /// Hashes a file by reading it to its end.
     pub fn from_reader(mut reader: impl Read) -> io::Result<Self> {
         let (mut hasher, mut size, mut buffer) = (Context::new(&SHA256), 0, vec![0; 64 << 10]);
         loop {
@@ -127,14 +131,17 @@ impl Manifest {
         check_limits(manifest.files.len(), manifest.size()).map(|()| manifest)
     }
 
+    /// Returns the path and the content of each file, sorted by path.
     pub fn files(&self) -> impl ExactSizeIterator<Item = (&str, Content)> {
         self.files.iter().map(|(path, content)| (path.as_str(), *content))
     }
 
+    /// Returns the distinct contents of the files.
     pub fn contents(&self) -> BTreeSet<Content> {
         self.files.values().copied().collect()
     }
 
+    /// Returns the total size of the files in bytes.
     pub fn size(&self) -> u64 {
         self.files.values().map(|content| content.size).fold(0, u64::saturating_add)
     }

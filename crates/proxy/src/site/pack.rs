@@ -39,6 +39,7 @@ impl PackEncoder {
         Self { entries: entries.into_iter().collect(), offset }
     }
 
+    /// Returns the number of bytes that remain to be encoded.
     pub fn bytes_left(&self) -> u64 {
         pack_size(self.entries.iter().map(|(content, _)| *content)).saturating_sub(self.offset)
     }
@@ -76,7 +77,9 @@ impl Iterator for PackEncoder {
 
 /// A step in decoding an entry.
 pub enum PackEvent<'a> {
+    /// An entry begins.
     Begin,
+    /// The next bytes of the entry's content.
     Data(&'a [u8]),
     /// The entry is complete and matches this hash.
     End(ContentHash),

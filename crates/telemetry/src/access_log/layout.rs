@@ -17,10 +17,12 @@ pub struct Layout {
     pub response_headers: Vec<HeaderName>,
 }
 
-/// The values of a [`Layout`]'s headers in one request, in the layout's order.
+/// The values of a `Layout`'s headers in one request, in the layout's order.
 #[derive(Debug, Default)]
 pub struct LoggedHeaders {
+    /// The values of the logged request headers, in the order of the format.
     pub request: Vec<Option<HeaderValue>>,
+    /// The values of the logged response headers, in the order of the format.
     pub response: Vec<Option<HeaderValue>>,
 }
 

@@ -21,6 +21,7 @@ const ROUTER_WARNINGS: &str = "docker routers";
 const STORAGE_WARNINGS: &str = "docker label storage";
 const ACTIVATION_WARNINGS: &str = "docker routes";
 
+/// The routes that this node derives from the labels of containers.
 pub struct DerivedRoutes {
     cluster: Cluster,
     secrets: Secrets,
@@ -57,6 +58,7 @@ impl Machine {
 }
 
 impl DerivedRoutes {
+    /// Creates the routes of the node `node`. They are empty until they are derived for a document.
     pub fn new(node: String, cluster: Cluster, secrets: Secrets, status: Arc<Status>) -> Self {
         let (changes, machine) = (secrets.changes(), Machine { node, status });
         let generator = Box::new(ContainerRouteGenerator::for_derived_routes());

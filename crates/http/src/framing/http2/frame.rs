@@ -1,6 +1,6 @@
 //! Parses and serializes HTTP/2 frames (RFC 9113, sections 4 and 6).
 //!
-//! [`parse_frame`] validates each frame in isolation. Checks that depend on the connection state are in `receive`.
+//! `parse_frame` validates each frame in isolation. Checks that depend on the connection state are in `receive`.
 
 /// The client connection preface (RFC 9113, section 3.4).
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -41,15 +41,25 @@ pub(super) const ENABLE_CONNECT_PROTOCOL: u16 = 8;
 /// The error code in RST_STREAM and GOAWAY (RFC 9113, section 7).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Code {
+    /// A graceful end.
     NoError = 0,
+    /// The peer violated the protocol.
     Protocol = 1,
+    /// The gateway or the service failed.
     Internal = 2,
+    /// The peer exceeded a flow control window.
     FlowControl = 3,
+    /// A frame arrived for a stream that was already half-closed.
     StreamClosed = 5,
+    /// A frame has an invalid size.
     FrameSize = 6,
+    /// The stream was not processed, so its request may be retried.
     RefusedStream = 7,
+    /// The stream is no longer needed.
     Cancel = 8,
+    /// A header block cannot be decoded.
     Compression = 9,
+    /// The peer causes excessive load.
     EnhanceYourCalm = 11,
 }
 

@@ -20,6 +20,7 @@ use crate::{
 /// A validated request head, with information about the request body.
 #[derive(Debug)]
 pub struct RequestHead {
+    /// The method, the target and the headers.
     pub parts: Parts,
     /// The Content-Length, if the request has one.
     pub length: Option<u64>,
@@ -86,6 +87,7 @@ impl DecodedHeaders {
         self.headers.try_append(name, value).map(drop).map_err(|_| ProxyError::HeadTooLarge)
     }
 
+    /// Returns whether the method is `HEAD`.
     pub fn is_head(&self) -> bool {
         self.pseudo[PseudoHeader::Method as usize].as_deref() == Some(b"HEAD")
     }

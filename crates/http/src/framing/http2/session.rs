@@ -47,6 +47,7 @@ const STREAM_MEMORY_BYTES: usize = 12 << 10;
 /// GOAWAY.
 pub(super) const SHUTDOWN_PING_PAYLOAD: &[u8] = b"last ids";
 
+/// The state of one HTTP/2 server connection. It does no I/O itself.
 #[derive(Debug)]
 pub struct Session {
     pub(super) limits: Arc<Limits>,
@@ -114,9 +115,11 @@ pub(super) struct FrameParserState {
 /// A request on a newly opened stream.
 #[derive(Debug)]
 pub struct Request {
+    /// The id of the stream.
     pub id: u32,
     /// Whether the method is HEAD. This is also set for rejected requests.
     pub is_head: bool,
+    /// The validated head, or the error with which the request is answered.
     pub head: Result<RequestHead, ProxyError>,
 }
 
@@ -127,6 +130,7 @@ pub struct StreamResetError;
 // === Connection operations ===
 
 impl Session {
+    /// Creates a session, and queues the server's SETTINGS frame.
     pub fn new(limits: Arc<Limits>, now: Instant) -> Self {
         let mut output = OutputBuffer::new();
         output.write_settings(&[
@@ -169,6 +173,7 @@ impl Session {
         !self.output.is_full() && !self.has_failed()
     }
 
+    /// Removes and returns the oldest request whose head has arrived.
     pub fn next_request(&mut self) -> Option<Request> {
         self.requests.pop_front()
     }
@@ -249,6 +254,7 @@ impl Session {
         true
     }
 
+    /// Returns whether a connection error has occurred.
     pub fn has_failed(&self) -> bool {
         self.phase == ShutdownPhase::Failed
     }

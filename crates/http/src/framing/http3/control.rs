@@ -44,6 +44,7 @@ pub fn write_goaway(out: &mut Vec<u8>, first_rejected_stream: u64) {
 }
 
 impl UnidirectionalParser {
+    /// Parses the next bytes of the stream. An error is the code with which the connection must be closed.
     pub fn receive(&mut self, mut input: Bytes, opened: &mut OpenedStreamTypes) -> Result<(), Code> {
         if self.stream_type.is_none() {
             self.stream_type = self.integer.parse(&mut input);

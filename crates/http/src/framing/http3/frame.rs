@@ -3,6 +3,7 @@
 use bytes::{Buf, Bytes};
 use quinn_proto::{VarInt, coding::Codec};
 
+/// The type of a DATA frame.
 pub const DATA: u64 = 0x00;
 pub(crate) const HEADERS: u64 = 0x01;
 pub(super) const CANCEL_PUSH: u64 = 0x03;
@@ -13,19 +14,33 @@ pub(super) const MAX_PUSH_ID: u64 = 0x0d;
 /// The error codes of HTTP/3 and QPACK.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Code {
+    /// A graceful end.
     NoError = 0x100,
+    /// The gateway or the service failed.
     Internal = 0x102,
+    /// The peer opened a stream that it may not open.
     StreamCreation = 0x103,
+    /// A control or QPACK stream was closed.
     ClosedCriticalStream = 0x104,
+    /// A frame is not allowed on this stream, or at this point.
     FrameUnexpected = 0x105,
+    /// A frame is malformed.
     Frame = 0x106,
+    /// The peer causes excessive load.
     ExcessiveLoad = 0x107,
+    /// A stream id or push id is used incorrectly.
     Id = 0x108,
+    /// A SETTINGS frame is invalid.
     Settings = 0x109,
+    /// The control stream does not begin with SETTINGS.
     MissingSettings = 0x10a,
+    /// The request was not processed, so it may be retried.
     RequestRejected = 0x10b,
+    /// The stream ended before the request was complete.
     RequestIncomplete = 0x10d,
+    /// A header block cannot be decoded.
     Decompression = 0x200,
+    /// An instruction on the QPACK encoder stream is invalid.
     EncoderStream = 0x201,
 }
 

@@ -14,6 +14,7 @@ use crate::{
     worker::error::ProxyError,
 };
 
+/// An incremental parser for the frames of one request stream.
 #[derive(Debug, Default)]
 pub struct RequestParser {
     frames: FrameParser,
@@ -23,13 +24,16 @@ pub struct RequestParser {
     header_frames: u8,
 }
 
+/// A parsed part of a request.
 #[derive(Debug)]
 pub enum RequestPart {
     /// The head, or the trailers.
     Headers(Box<DecodedHeaders>),
+    /// A chunk of the body.
     Data(Bytes),
 }
 
+/// An error on a request stream.
 #[derive(Debug)]
 pub enum ParseError {
     /// The whole connection must be closed.
@@ -82,6 +86,7 @@ impl RequestParser {
         if self.frames.is_between_frames() { Ok(()) } else { Err(ParseError::Connection(Code::Frame)) }
     }
 
+    /// Returns the memory that an incomplete header block occupies.
     pub fn buffered_bytes(&self) -> usize {
         self.block.capacity()
     }

@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 
 use crate::policy::unverified_claims::VERIFIABLE_CLAIMS;
 
+/// The claims of a token, by name.
 pub type ClaimMap = Map<String, Value>;
 
 /// Claims that are larger than this in total are reduced to the needed ones.
@@ -30,10 +31,12 @@ pub struct NeededClaims {
 }
 
 impl NeededClaims {
+    /// Requires the complete value of `claim`, for example because it is forwarded.
     pub fn add_whole(&mut self, claim: &str) {
         self.whole.insert(claim.to_owned());
     }
 
+    /// Requires `claim` only for a comparison with `values`.
     pub fn add_compared(&mut self, claim: &str, values: &[String]) {
         self.compared.entry(claim.to_owned()).or_default().extend_from_slice(values);
     }

@@ -10,6 +10,7 @@ const ENDED_SESSIONS_MAX: usize = 50_000;
 /// log in again early, but an ended session never becomes valid again.
 #[derive(Debug, Clone, Default)]
 pub struct EndedSessions {
+    /// The ids of the sessions.
     pub ids: BTreeSet<SessionId>,
     /// All sessions up to this id have ended.
     pub cutoff: SessionId,

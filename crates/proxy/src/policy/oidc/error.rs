@@ -5,6 +5,7 @@ use gogate_http::worker::error::LoginStatus;
 /// Maximum length of a text from a provider or a client that is quoted in the log.
 const QUOTED_CHARACTERS_MAX: usize = 300;
 
+/// A failed login, with a message for the user and a cause for the log.
 #[derive(Debug, Clone)]
 pub struct LoginError {
     pub(super) status: LoginStatus,
@@ -21,6 +22,7 @@ impl LoginError {
         Self { status: LoginStatus::Invalid, message, cause: cause.into() }
     }
 
+    /// Creates the error for a user who has logged in at the provider, but is not allowed here.
     pub fn denied(cause: impl Into<String>) -> Self {
         Self {
             status: LoginStatus::Denied,

@@ -26,6 +26,7 @@ const COMPRESSED_MARK: u8 = 0;
 pub struct SessionKey(hmac::Key);
 
 impl SessionKey {
+    /// Creates the key from the secret that all nodes share.
     pub fn new(secret: &[u8]) -> Self {
         Self(hmac::Key::new(hmac::HMAC_SHA256, secret))
     }

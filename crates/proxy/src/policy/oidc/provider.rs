@@ -35,6 +35,7 @@ pub(super) const CACHE_LIFETIME: Duration = Duration::from_secs(300);
 /// The minimum time between a failed fetch and the next one.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// An OpenID provider, with its cached metadata and keys.
 pub struct Provider {
     pub(super) issuer: OidcUrl,
     pub(super) allows_http: bool,

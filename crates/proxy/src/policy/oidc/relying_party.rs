@@ -45,14 +45,23 @@ const ESCAPED_IN_FORMS: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').
 pub struct ClientSettings {
     /// The name of the policy or section that has these settings.
     pub name: String,
+    /// The client id at the provider.
     pub id: String,
+    /// The client secret, or `None` for a public client.
     pub secret: Option<Secret>,
+    /// The audiences that an ID token may name in addition to the client.
     pub trusted_audiences: Vec<String>,
+    /// The scopes that a login requests.
     pub scopes: Vec<String>,
+    /// Further query parameters of the authorization request.
     pub login_parameters: Vec<(String, String)>,
+    /// The time after which a session ends, even if it is refreshed.
     pub session_lifetime: Duration,
+    /// The tolerated difference between the provider's clock and this node's.
     pub clock_skew: Duration,
+    /// The claims that a session stores.
     pub needed_claims: NeededClaims,
+    /// Whether an email address counts even if the provider has not verified it.
     pub trusts_unverified: bool,
 }
 
@@ -61,7 +70,7 @@ pub struct ClientSettings {
 pub struct RelyingParty {
     pub(super) provider: Arc<Provider>,
     client: ClientSettings,
-    /// The result of [`session_scope`] for this client.
+    /// The result of `session_scope` for this client.
     pub session_scope: String,
     /// The beginning of every `state`, by which a callback finds its policy.
     pub(super) state_prefix: String,
@@ -94,7 +103,9 @@ pub struct CompletedLogin {
     pub logout_hint: Option<String>,
 }
 
+/// A failed refresh of a session.
 pub struct RefreshError {
+    /// The reason, for the log.
     pub cause: String,
     /// Whether the provider has certainly not consumed the refresh token, so that it may be sent again.
     pub is_token_unused: bool,
@@ -106,6 +117,7 @@ pub(super) fn session_scope(issuer: &str, client_id: &str, scopes: &[String]) ->
 }
 
 impl RelyingParty {
+    /// Creates a client of `provider`. Nothing is fetched until the first login or refresh.
     pub fn new(provider: Arc<Provider>, client: ClientSettings) -> Arc<Self> {
         let session_scope = session_scope(&provider.issuer.text, &client.id, &client.scopes);
         let state_prefix = sha256_hex(&client.name)[..16].to_owned();
@@ -412,6 +424,7 @@ impl PendingLogin {
 }
 
 impl CallbackQuery {
+    /// Parses the query with which the provider returned the browser.
     pub fn parse(text: &str) -> Self {
         let mut query = Self::default();
         for (name, value) in parameters(text) {

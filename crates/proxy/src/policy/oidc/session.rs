@@ -23,6 +23,7 @@ pub struct SessionId {
 /// A user's login. The serialized names are short, because the browser sends them with every request.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Session {
+    /// The id, which stays the same across refreshes.
     #[serde(rename = "i")]
     pub id: SessionId,
     /// The number of refreshes since the login.
@@ -48,6 +49,7 @@ pub struct Session {
 }
 
 impl SessionId {
+    /// Returns the time until the session reaches its maximum lifetime.
     pub fn time_left(&self, now_ms: u64) -> Duration {
         Duration::from_millis(self.ends_ms.saturating_sub(now_ms))
     }
@@ -60,6 +62,7 @@ impl fmt::Display for SessionId {
 }
 
 impl Session {
+    /// Returns the `sub` claim, or an empty string if there is none.
     pub fn subject(&self) -> &str {
         self.claims.get("sub").and_then(Value::as_str).unwrap_or_default()
     }

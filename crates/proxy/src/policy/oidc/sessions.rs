@@ -36,12 +36,18 @@ pub enum SessionJob {
     End(SessionId, oneshot::Sender<()>),
 }
 
+/// An event that `gogate_oidc_events_total` counts.
 #[derive(Debug, Clone, Copy)]
 pub enum SessionEvent {
+    /// A session has begun.
     Login,
+    /// A login has failed.
     LoginFailure,
+    /// A session was refreshed.
     Refresh,
+    /// A refresh has failed, so the user must log in again.
     RefreshFailure,
+    /// A user has logged out.
     Logout,
 }
 
@@ -65,6 +71,7 @@ impl Sessions {
     /// How long the records of a session are retained after its end, because the clocks of nodes differ.
     pub const RETENTION: Duration = Duration::from_secs(600);
 
+    /// Connects the control plane, which performs refreshes and logouts. Only the first call has an effect.
     pub fn send_jobs_to(&self, jobs: mpsc::Sender<SessionJob>) {
         self.jobs.get_or_init(|| jobs);
     }
@@ -73,10 +80,12 @@ impl Sessions {
         self.revision.load(Ordering::Acquire)
     }
 
+    /// Returns the key of session cookies, or `None` until the control plane has supplied it.
     pub fn key(&self) -> Option<Arc<SessionKey>> {
         self.key.load_full()
     }
 
+    /// Sets the key of session cookies.
     pub fn set_key(&self, key: SessionKey) {
         self.key.store(Some(Arc::new(key)));
         self.revision.fetch_add(1, Ordering::Release);
@@ -92,20 +101,24 @@ impl Sessions {
         self.key().ok_or_else(|| LoginError::unavailable(format!("this node has no session key: {problem}")))
     }
 
+    /// Returns the sessions that this node knows to have ended.
     pub fn ended(&self) -> Arc<EndedSessions> {
         self.ended.load_full()
     }
 
+    /// Returns whether this node knows that the session has ended.
     pub fn has_ended(&self, id: &SessionId) -> bool {
         self.ended.load().contains(id)
     }
 
+    /// Adds ended sessions, and forgets those that have expired anyway.
     pub fn add_ended(&self, more: &EndedSessions) {
         let expired_ms = wall_clock_ms().saturating_sub(Self::RETENTION.as_secs() * 1000);
         self.ended.rcu(|ended| ended.union(more, expired_ms));
         self.revision.fetch_add(1, Ordering::Release);
     }
 
+    /// Ends a session on this node only.
     pub fn end_locally(&self, id: SessionId) {
         if !self.has_ended(&id) {
             self.add_ended(&EndedSessions { ids: [id].into(), ..EndedSessions::default() });
@@ -145,10 +158,12 @@ impl Sessions {
         tokio::time::timeout(JOB_TIMEOUT, run).await.ok()?
     }
 
+    /// Counts an event for the metrics.
     pub fn count(&self, event: SessionEvent) {
         self.events[event as usize].fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Counts a failed login, and logs it unless too many failures have been logged recently.
     pub fn report_login_failure(&self, party: &RelyingParty, error: &LoginError, request_id: &str) {
         self.count(SessionEvent::LoginFailure);
         if self.may_log_failure() {
@@ -156,6 +171,7 @@ impl Sessions {
         }
     }
 
+    /// Counts a failed refresh, and logs it unless too many failures have been logged recently.
     pub fn report_refresh_failure(&self, party: &RelyingParty, cause: &str) {
         self.count(SessionEvent::RefreshFailure);
         if self.may_log_failure() {
