@@ -3,13 +3,13 @@
 //! Each body has a size limit, and all bodies that are being read share one memory limit.
 
 use std::{
-    collections::BTreeMap,
     pin::Pin,
     sync::LazyLock,
     task::{Context, Poll, ready},
 };
 
 use bytes::{Bytes, BytesMut};
+use gogate_api::request::{FieldSource, Request};
 use gogate_config::{Problem, StrictJson, problem::shown};
 use gogate_http::worker::memory::memory_max;
 use http_body::{Frame, SizeHint};
@@ -120,6 +120,12 @@ pub(crate) fn parse(body: &[u8]) -> Result<Value, ApiError> {
     parsed.map_err(|error| ApiError::Malformed(format!("the body cannot be read as JSON: {error}")))
 }
 
+/// Parses a JSON body, and fails with all of its problems if it has any.
+pub(crate) fn parse_request<R: Request>(body: &[u8]) -> Result<R, ApiError> {
+    let (request, fields) = Fields::from_json(body)?;
+    fields.into_result().map(|()| request)
+}
+
 /// Extracts fields from a JSON body and collects all validation errors.
 #[derive(Default)]
 pub(crate) struct Fields {
@@ -128,10 +134,16 @@ pub(crate) struct Fields {
 }
 
 impl Fields {
-    /// Parses a JSON object whose allowed keys are `known`. Invalid JSON is an immediate error, while other
-    /// problems are collected.
-    pub(crate) fn new(body: &[u8], known: &[&str]) -> Result<Self, ApiError> {
-        Ok(Self::from_value(parse(body)?, known))
+    /// Parses a JSON body. Invalid JSON is an immediate error. Other problems are collected, so that the handler can
+    /// report them together with its own.
+    pub(crate) fn from_json<R: Request>(body: &[u8]) -> Result<(R, Self), ApiError> {
+        let mut fields = Self::from_value(parse(body)?, R::KEYS);
+        Ok((R::read(&mut fields), fields))
+    }
+
+    /// Like [`Self::from_json`], but an empty body counts as an empty object.
+    pub(crate) fn from_optional_json<R: Request>(body: &[u8]) -> Result<(R, Self), ApiError> {
+        Self::from_json(if body.is_empty() { b"{}" } else { body })
     }
 
     fn from_value(value: Value, known: &[&str]) -> Self {
@@ -154,11 +166,10 @@ impl Fields {
         fields
     }
 
-    /// Starts the validation of a gRPC message. Records an error for each `(name, value)` pair in `required`
-    /// whose value is empty, because proto3 encodes a missing string that way.
-    pub(crate) fn with_required_strings(required: &[(&str, &str)]) -> Self {
+    /// Starts the validation of a request that arrived as a gRPC message, by recording its missing strings.
+    pub(crate) fn from_grpc(request: &impl Request) -> Self {
         let mut fields = Self::default();
-        for (key, _) in required.iter().filter(|(_, value)| value.is_empty()) {
+        for key in request.empty_required_strings() {
             fields.add_problem(key, "missing".into(), "");
         }
         fields
@@ -172,69 +183,6 @@ impl Fields {
     pub(crate) fn add_problem(&mut self, path: &str, problem: String, suggestion: &str) {
         let suggestion = Some(suggestion.to_owned()).filter(|text| !text.is_empty());
         self.problems.push(Problem { path: path.into(), ..Problem::general(problem, suggestion) });
-    }
-
-    /// Removes the field `key` and converts it with `read`. Returns `None` if the field is missing or null,
-    /// or if the conversion fails, which is recorded as a problem.
-    fn take_field<T>(
-        &mut self,
-        key: &str,
-        expected: &str,
-        read: impl Fn(Value) -> Result<T, Value>,
-    ) -> Option<T> {
-        let value = self.fields.remove(key).filter(|value| !value.is_null())?;
-        match read(value) {
-            Ok(value) => Some(value),
-            Err(found) => {
-                self.add_problem(key, format!("expected {expected}, not {}", describe_json_type(&found)), "");
-                None
-            }
-        }
-    }
-
-    pub(crate) fn text(&mut self, key: &str) -> Option<String> {
-        self.take_field(key, "a string", into_string)
-    }
-
-    /// Returns a required string field, and records a problem if the field is missing.
-    pub(crate) fn take_required_string(&mut self, key: &str) -> Option<String> {
-        self.require(key);
-        self.text(key)
-    }
-
-    /// Records a problem if the field `key` is missing or null.
-    pub(crate) fn require(&mut self, key: &str) {
-        if !self.is_set(key) {
-            self.add_problem(key, "missing".into(), "");
-        }
-    }
-
-    pub(crate) fn is_set(&self, key: &str) -> bool {
-        self.fields.get(key).is_some_and(|value| !value.is_null())
-    }
-
-    pub(crate) fn take_boolean(&mut self, key: &str) -> Option<bool> {
-        self.take_field(key, "true or false", |value| value.as_bool().ok_or(value))
-    }
-
-    /// Removes a list of objects whose allowed keys are `known`, and converts each object with `read`.
-    pub(crate) fn take_object_list<T>(
-        &mut self,
-        key: &str,
-        known: &[&str],
-        read: fn(&mut Self) -> T,
-    ) -> Vec<T> {
-        let items = self.take_field(key, "a list", |value| match value {
-            Value::Array(items) => Ok(items),
-            other => Err(other),
-        });
-        let items = items.unwrap_or_default().into_iter().enumerate().map(|(index, item)| {
-            self.within_item(key, index, |fields| {
-                *fields = Self::from_value(item, known);
-                read(fields)
-            })
-        });
-        items.collect()
     }
 
     /// Runs `validate` for an item of the list `key`, and records its problems below the item's path.
@@ -254,38 +202,35 @@ impl Fields {
         result
     }
 
-    pub(crate) fn number(&mut self, key: &str) -> Option<u64> {
-        self.take_field(key, "a whole number", |value| value.as_u64().ok_or(value))
-    }
-
-    pub(crate) fn take_string_list(&mut self, key: &str) -> Vec<String> {
-        let read = |value| match value {
-            Value::Array(items) => items.into_iter().map(into_string).collect(),
-            other => Err(other),
-        };
-        self.take_field(key, "a list of strings", read).unwrap_or_default()
-    }
-
-    pub(crate) fn take_string_map(&mut self, key: &str) -> BTreeMap<String, String> {
-        let read = |value| match value {
-            Value::Object(map) => {
-                map.into_iter().map(|(key, value)| Ok((key, into_string(value)?))).collect()
-            }
-            other => Err(other),
-        };
-        self.take_field(key, "an object of strings", read).unwrap_or_default()
-    }
-
     /// Returns an error with all recorded problems, if there are any.
     pub(crate) fn into_result(self) -> Result<(), ApiError> {
         if self.problems.is_empty() { Ok(()) } else { Err(ApiError::Invalid(self.problems)) }
     }
 }
 
-fn into_string(value: Value) -> Result<String, Value> {
-    match value {
-        Value::String(text) => Ok(text),
-        other => Err(other),
+impl FieldSource for Fields {
+    fn require(&mut self, key: &str) {
+        if self.fields.get(key).is_none_or(Value::is_null) {
+            self.add_problem(key, "missing".into(), "");
+        }
+    }
+
+    fn take<T>(&mut self, key: &str, expected: &str, convert: fn(Value) -> Result<T, Value>) -> Option<T> {
+        let value = self.fields.remove(key).filter(|value| !value.is_null())?;
+        match convert(value) {
+            Ok(value) => Some(value),
+            Err(found) => {
+                self.add_problem(key, format!("expected {expected}, not {}", describe_json_type(&found)), "");
+                None
+            }
+        }
+    }
+
+    fn read_item<R: Request>(&mut self, key: &str, index: usize, item: Value) -> R {
+        self.within_item(key, index, |fields| {
+            *fields = Self::from_value(item, R::KEYS);
+            R::read(fields)
+        })
     }
 }
 

@@ -27,7 +27,7 @@ responses! {
 
 requests! {
     /// A ban to add. Set exactly one of `network`, `consumer`, `subject` and `jwt_id`.
-    pub struct NewBan {
+    pub struct NewBan <= v1::AddBanRequest {
         /// An IP address, or a network such as `203.0.113.0/24`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub network: Option<String>,
@@ -41,15 +41,15 @@ requests! {
         #[serde(skip_serializing_if = "Option::is_none")]
         pub jwt_id: Option<String>,
         /// A duration such as `1h`. By default the ban lasts until it is lifted.
-        #[serde(rename = "for", skip_serializing_if = "Option::is_none")]
-        pub duration: Option<String>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub duration: Option<String> as "for" => for_ms,
         /// A note for operators. Clients do not see it.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub reason: Option<String>,
     }
 
     /// Up to 1,000 bans, which are added together or not at all.
-    pub struct BanImport {
+    pub struct BanImport <= v1::ImportBansRequest {
         pub bans: Vec<NewBan>,
     }
 }

@@ -5,7 +5,7 @@ use crate::macros::{requests, responses};
 requests! {
     /// The cached responses to remove. Exactly one field must be set.
     #[schemars(extend("examples" = [{ "prefix": "https://example.com/blog/" }]))]
-    pub struct CachePurge {
+    pub struct CachePurge <= v1::PurgeCacheRequest {
         /// An absolute URL, with its query.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub url: Option<String>,

@@ -14,7 +14,7 @@ requests! {
     }
 
     /// An existing ACME account to import.
-    pub struct AcmeAccountKey {
+    pub struct AcmeAccountKey <= v1::ImportAcmeAccountRequest {
         /// The name of a certificate whose `acme` settings select the CA and the account to replace.
         pub certificate: String,
         /// The account's private key, in PEM or as an RSA JSON Web Key.

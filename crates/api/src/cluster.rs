@@ -12,7 +12,7 @@ use crate::{
 
 requests! {
     /// A node to add to the cluster.
-    pub struct NewMember {
+    pub struct NewMember <= v1::AddMemberRequest {
         /// The address of the node's peer port.
         pub address: String,
         /// The node's Raft role: `voter` (the default) or `learner`.
@@ -22,7 +22,7 @@ requests! {
     }
 
     /// A request to transfer leadership.
-    pub struct NewLeader {
+    pub struct NewLeader <= v1::TransferLeaderRequest {
         /// The id of the new leader. By default the most up-to-date node is chosen.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schemars(range(min = 1))]

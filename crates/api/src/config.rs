@@ -10,7 +10,7 @@ use crate::{
 
 requests! {
     /// A request to apply an earlier version again.
-    pub struct Rollback {
+    pub struct Rollback <= v1::RollbackConfigRequest(if_version, message) {
         pub version: u64,
         /// The name of a team's part of the gateway document. If set, only that part is rolled back.
         #[serde(skip_serializing_if = "Option::is_none")]

@@ -82,7 +82,7 @@ responses! {
 
 requests! {
     /// The settings of a consumer. An omitted setting keeps its value.
-    pub struct ConsumerSettings {
+    pub struct ConsumerSettings <= v1::PutConsumerRequest(name) {
         /// The name of a plan in the gateway document.
         pub plan: String,
         /// Up to 16 values that policies can forward to services. They replace all earlier values.
@@ -93,17 +93,17 @@ requests! {
     }
 
     /// A key to generate or to import.
-    pub struct NewKey {
+    pub struct NewKey <= v1::NewKey {
         /// A duration such as `720h`. By default the key does not expire.
         #[serde(skip_serializing_if = "Option::is_none")]
-        pub expires_in: Option<String>,
+        pub expires_in: Option<String> => expires_in_ms,
         /// The SHA-256 of an existing key, in hexadecimal. Without it, a key is generated.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub sha256: Option<String>,
     }
 
     /// A consumer with its existing keys.
-    pub struct ImportedConsumer {
+    pub struct ImportedConsumer <= v1::ImportedConsumer {
         pub name: String,
         pub plan: String,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -111,12 +111,11 @@ requests! {
         #[serde(skip_serializing_if = "Option::is_none")]
         pub disabled: Option<bool>,
         /// The keys to add, each with `sha256`.
-        #[serde(default)]
-        pub keys: Vec<NewKey>,
+        pub keys: Vec<NewKey> = default,
     }
 
     /// Up to 1,000 consumers, which are stored together or not at all.
-    pub struct ConsumerImport {
+    pub struct ConsumerImport <= v1::ImportConsumersRequest {
         pub consumers: Vec<ImportedConsumer>,
     }
 }

@@ -16,7 +16,7 @@ pub const SET_INSTANCES_MAX: usize = 10_000;
 requests! {
     /// An instance to register.
     #[schemars(extend("examples" = [{ "name": "api", "address": "10.0.0.5:9000", "id": "api-1", "ttl": "10s" }]))]
-    pub struct Registration {
+    pub struct Registration <= v1::RegisterRequest {
         /// The name of the service.
         #[schemars(extend("pattern" = NAME_PATTERN))]
         pub name: String,
@@ -29,7 +29,7 @@ requests! {
         /// The instance expires after this time without a heartbeat: 1s to 24h, 30s by default. `0s` disables expiry.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schemars(extend("pattern" = DURATION_PATTERN))]
-        pub ttl: Option<String>,
+        pub ttl: Option<String> => ttl_ms,
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schemars(range(min = 1, max = 65535))]
         pub weight: Option<u32>,
@@ -43,13 +43,13 @@ requests! {
 
     /// All instances of a service's set. An empty list removes the set.
     #[schemars(extend("examples" = [{ "instances": [{ "address": "10.0.0.5:9000" }] }]))]
-    pub struct InstanceSet {
+    pub struct InstanceSet <= v1::ReplaceInstancesRequest(name) {
         #[schemars(length(max = SET_INSTANCES_MAX))]
         pub instances: Vec<SetMember>,
     }
 
     /// An instance of a set. Its id is `set:NAME:ADDRESS`, and it never expires.
-    pub struct SetMember {
+    pub struct SetMember <= v1::SetMember {
         /// The address, as `host:port`.
         pub address: String,
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -68,7 +68,7 @@ requests! {
         /// How long the instance stays disabled; by default until it is enabled again.
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schemars(with = "Duration")]
-        pub r#for: Option<String>,
+        pub r#for: Option<String> as "for",
     }
 }
 

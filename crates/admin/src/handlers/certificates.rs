@@ -24,7 +24,7 @@ use tokio::{
 };
 
 use crate::{
-    body::{Fields, read_body},
+    body::{parse_request, read_body},
     call::Request,
     context::Context,
     error::ApiError,
@@ -55,8 +55,8 @@ pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::Certificate>, 
 
 /// `POST /v1/certificates`
 pub(crate) async fn import(Request { context, query, body, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let [chain, key] =
-        required_strings(&read_body(body, BODY_BYTES_MAX, query.deadline()?).await?, ["cert", "key"])?;
+    let api::CertificateWithKey { cert: chain, key } =
+        parse_request(&read_body(body, BODY_BYTES_MAX, query.deadline()?).await?)?;
     context.cluster.linearizable(query.timeout()?).await?;
     let imported = certificates::import(&context.secrets, &context.proxy.table(), chain, key).await;
     let imported = imported.map_err(import_error)?;
@@ -154,13 +154,6 @@ fn acme_settings(context: &Context, name: &str) -> Result<Acme, ApiError> {
         Some(_) => ApiError::Refused(format!("certificate `{name}` is not ordered by gogate: name one that `gogate certificate list` shows with the source `acme`")),
         None => certificate_not_found(name),
     })
-}
-
-/// Parses a JSON body that consists of two required strings.
-pub(crate) fn required_strings(body: &[u8], keys: [&str; 2]) -> Result<[String; 2], ApiError> {
-    let mut fields = Fields::new(body, &keys)?;
-    let values = keys.map(|key| fields.take_required_string(key).unwrap_or_default());
-    fields.into_result().map(|()| values)
 }
 
 fn import_error(error: ImportError) -> ApiError {

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use gogate_api as api;
 use gogate_cluster::state::{Command, HoldReason, Outcome};
 use gogate_config::parse_duration;
 use gogate_telemetry::clock::wall_clock_ms;
@@ -43,11 +44,7 @@ pub(crate) async fn enable(call: Invocation<'_>, id: &str) -> Result<u64, ApiErr
 
 /// Parses the duration in a JSON body. Returns `None` if the instance is to be disabled indefinitely.
 pub(crate) fn parse_body(body: &[u8]) -> Result<Option<Duration>, ApiError> {
-    if body.is_empty() {
-        return Ok(None);
-    }
-    let mut fields = Fields::new(body, &["for"])?;
-    let written = fields.text("for");
+    let (api::Disabled { r#for: written }, mut fields) = Fields::from_optional_json(body)?;
     let duration = written.as_ref().and_then(|written| parse_duration(written).ok());
     if written.is_some() && duration.is_none_or(|duration| duration > DISABLE_DURATION_MAX) {
         fields.add_problem("for", "is not a valid duration".into(), "use a value such as 30m, at most 8760h");

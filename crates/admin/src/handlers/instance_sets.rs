@@ -65,22 +65,6 @@ pub(crate) fn add_index_and_audit_subject(mut response: Response, result: &api::
     with_index_header(response, *index)
 }
 
-/// Parses a JSON body. Fields that are missing or have the wrong type are recorded as problems.
-pub(crate) fn parse_body(body: &[u8]) -> Result<(api::InstanceSet, Fields), ApiError> {
-    let mut fields = Fields::new(body, &["instances"])?;
-    fields.require("instances");
-    let instances =
-        fields.take_object_list("instances", &["address", "weight", "metadata", "tags"], |item| {
-            api::SetMember {
-                address: item.take_required_string("address").unwrap_or_default(),
-                weight: item.number("weight").map(|weight| u32::try_from(weight).unwrap_or(u32::MAX)),
-                metadata: Some(item.take_string_map("metadata")),
-                tags: Some(item.take_string_list("tags")),
-            }
-        });
-    Ok((api::InstanceSet { instances }, fields))
-}
-
 fn validate(name: &str, request: api::InstanceSet, mut fields: Fields) -> Result<InstanceSet, ApiError> {
     validate_service_name(&mut fields, name);
     if request.instances.len() > SET_INSTANCES_MAX {

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::{
     audit::AuditSubject,
-    body::{Fields, read_body},
+    body::{parse_request, read_body},
     call::Request,
     context::Context,
     error::ApiError,
@@ -39,7 +39,7 @@ pub(crate) async fn begin(request: Request<'_>) -> Result<Response, ApiError> {
 /// `POST /v1/login/finish`
 pub(crate) async fn finish(request: Request<'_>) -> Result<Response, ApiError> {
     let login = configured_login(request.context)?;
-    let [pending, query] = read_strings(request, ["pending", "query"]).await?;
+    let api::LoginCallback { pending, query } = read_request(request).await?;
     let fail = |error| report(login, &error);
     let key = login.sessions.require_key().await.map_err(fail)?;
     let pending = key.decrypt::<PendingLogin>(&login.purpose("login"), pending.as_bytes());
@@ -80,18 +80,12 @@ fn configured_login(context: &Context) -> Result<&AdminLogin, ApiError> {
 
 async fn read_token(request: Request<'_>) -> Result<(&AdminLogin, String), ApiError> {
     let login = configured_login(request.context)?;
-    let [token] = read_strings(request, ["token"]).await?;
+    let api::SessionToken { token } = read_request(request).await?;
     Ok((login, token))
 }
 
-async fn read_strings<const N: usize>(
-    request: Request<'_>,
-    keys: [&str; N],
-) -> Result<[String; N], ApiError> {
-    let body = read_body(request.body, BODY_BYTES_MAX, request.invocation.deadline).await?;
-    let mut fields = Fields::new(&body, &keys)?;
-    let values = keys.map(|key| fields.take_required_string(key).unwrap_or_default());
-    fields.into_result().map(|()| values)
+async fn read_request<R: api::request::Request>(request: Request<'_>) -> Result<R, ApiError> {
+    parse_request(&read_body(request.body, BODY_BYTES_MAX, request.invocation.deadline).await?)
 }
 
 fn session_response(

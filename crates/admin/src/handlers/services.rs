@@ -353,21 +353,6 @@ pub(crate) fn outcome_to_error(outcome: Outcome) -> ApiError {
     }
 }
 
-/// Parses a JSON registration. Fields that are missing or have the wrong type are recorded as problems.
-pub(crate) fn parse_registration(body: &[u8]) -> Result<(api::Registration, Fields), ApiError> {
-    let mut fields = Fields::new(body, &["id", "name", "address", "ttl", "weight", "metadata", "tags"])?;
-    let request = api::Registration {
-        id: fields.text("id"),
-        name: fields.take_required_string("name").unwrap_or_default(),
-        address: fields.take_required_string("address").unwrap_or_default(),
-        weight: fields.number("weight").map(|weight| u32::try_from(weight).unwrap_or(u32::MAX)),
-        ttl: fields.text("ttl"),
-        metadata: Some(fields.take_string_map("metadata")),
-        tags: Some(fields.take_string_list("tags")),
-    };
-    Ok((request, fields))
-}
-
 /// Validates a registration and fills in its defaults. The error lists all problems, including those already in `fields`.
 fn validate_registration(
     request: api::Registration,
@@ -476,7 +461,7 @@ mod tests {
     use super::*;
 
     fn registration(body: &[u8]) -> Result<Registration, ApiError> {
-        parse_registration(body).and_then(|(request, fields)| validate_registration(request, fields, None))
+        Fields::from_json(body).and_then(|(request, fields)| validate_registration(request, fields, None))
     }
 
     #[track_caller]
@@ -500,7 +485,7 @@ mod tests {
         let body = r#"{"id":"","name":"a\nb","address":"nowhere","ttl":"soon","weight":0}"#;
         assert_eq!(invalid_fields(body), ["id", "name", "address", "weight", "ttl"]);
         let body = r#"{"adress":"h:1","id":7,"ttl":30,"weight":-1,"tags":["a",1],"metadata":[]}"#;
-        let wrong = ["adress", "id", "name", "address", "weight", "ttl", "metadata", "tags"];
+        let wrong = ["adress", "name", "address", "id", "ttl", "weight", "metadata", "tags"];
         assert_eq!(invalid_fields(body), wrong);
         assert_eq!(invalid_fields(r#"["a","api","h:1"]"#)[0], "", "a JSON array must be rejected");
     }

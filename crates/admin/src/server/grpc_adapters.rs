@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gogate_api::{self as api, IntoProto};
+use gogate_api::{self as api, FromProto, IntoProto};
 use gogate_cluster::state::NodeId;
 use gogate_control::watch::Form;
 use gogate_proto::v1;
@@ -28,12 +28,8 @@ use crate::{
 };
 
 pub(super) async fn register_instance(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::RegisterRequest { id, name, address, ttl_ms, weight, metadata, tags } =
-        request.decode_message()?;
-    let fields = Fields::with_required_strings(&[("name", &name), ("address", &address)]);
-    let (id, ttl) = (non_empty(id), ttl_ms.map(|ms| format!("{ms}ms")));
-    let (metadata, tags) = (Some(metadata.into_iter().collect()), Some(tags));
-    let registration = api::Registration { name, address, id, ttl, weight, metadata, tags };
+    let registration = api::Registration::from_proto(request.decode_message()?);
+    let fields = Fields::from_grpc(&registration);
     let call = request.into_invocation();
     let once = call.idempotency_key(&idempotency_fingerprint(&registration))?;
     let done = services::register(call, registration, fields, once).await?;
@@ -46,11 +42,8 @@ pub(super) async fn register_instance(request: GrpcRequest<'_>) -> Result<Respon
 }
 
 pub(super) async fn replace_instances(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ReplaceInstancesRequest { name, instances } = request.decode_message()?;
-    let members = instances.into_iter().map(|v1::SetMember { address, weight, metadata, tags }| {
-        api::SetMember { address, weight, metadata: Some(metadata.into_iter().collect()), tags: Some(tags) }
-    });
-    let set = api::InstanceSet { instances: members.collect() };
+    let message: v1::ReplaceInstancesRequest = request.decode_message()?;
+    let (name, set) = (message.name.clone(), api::InstanceSet::from_proto(message));
     let call = request.invocation_for_resource(&name)?;
     let once = call.idempotency_key(&idempotency_fingerprint(&set))?;
     let result = instance_sets::replace(call, &name, set, Fields::default(), once).await?;
@@ -196,9 +189,10 @@ pub(super) async fn document_status(request: GrpcRequest<'_>) -> Result<Response
 }
 
 pub(super) async fn roll_back_config(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::RollbackConfigRequest { version, if_version, part, message } = request.decode_message()?;
-    let call = request.into_invocation().with_if_version(if_version);
-    let rollback = api::Rollback { version, part: non_empty_within_size_limit(part)? };
+    let decoded: v1::RollbackConfigRequest = request.decode_message()?;
+    check_size(&decoded.part, SMALL_BODY_BYTES_MAX)?;
+    let call = request.into_invocation().with_if_version(decoded.if_version);
+    let (message, rollback) = (decoded.message.clone(), api::Rollback::from_proto(decoded));
     let once = call.idempotency_key(&idempotency_fingerprint(&rollback))?;
     let change = named_parts::rollback(call, rollback, once);
     with_message(call, &message, change).await.map(config_applied_reply)
@@ -217,8 +211,7 @@ pub(super) async fn get_rate_limit(request: GrpcRequest<'_>) -> Result<Response,
 }
 
 pub(super) async fn purge_cache(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::PurgeCacheRequest { url, prefix, tag } = request.decode_message()?;
-    let purge = api::CachePurge { url: non_empty(url), prefix: non_empty(prefix), tag: non_empty(tag) };
+    let purge = api::CachePurge::from_proto(request.decode_message()?);
     cache::purge(request.into_invocation(), purge, Fields::default(), |result| {
         unary_reply(&result.into_proto())
     })
@@ -243,7 +236,7 @@ pub(super) async fn list_acme_accounts(request: GrpcRequest<'_>) -> Result<Respo
 }
 
 pub(super) async fn import_acme_account(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ImportAcmeAccountRequest { certificate, key } = request.decode_message()?;
+    let api::AcmeAccountKey { certificate, key } = FromProto::from_proto(request.decode_message()?);
     Ok(unary_reply(
         &certificates::import_account(request.into_invocation(), &certificate, &key).await?.into_proto(),
     ))
@@ -260,15 +253,12 @@ pub(super) async fn cluster_status(request: GrpcRequest<'_>) -> Result<Response,
 }
 
 pub(super) async fn add_member(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::AddMemberRequest { address, role } = request.decode_message()?;
-    let fields = Fields::with_required_strings(&[("address", &address)]);
-    let (address, role) =
-        (non_empty_within_size_limit(address)?.unwrap_or_default(), non_empty_within_size_limit(role)?);
-    Ok(unary_reply(
-        &members::add(request.into_invocation(), api::NewMember { address, role }, fields)
-            .await?
-            .into_proto(),
-    ))
+    if request.message.len() > SMALL_BODY_BYTES_MAX {
+        return Err(ApiError::TooLarge { limit: SMALL_BODY_BYTES_MAX });
+    }
+    let member = api::NewMember::from_proto(request.decode_message()?);
+    let fields = Fields::from_grpc(&member);
+    Ok(unary_reply(&members::add(request.into_invocation(), member, fields).await?.into_proto()))
 }
 
 pub(super) async fn remove_member(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
@@ -287,9 +277,8 @@ pub(super) async fn promote_member(request: GrpcRequest<'_>) -> Result<Response,
 }
 
 pub(super) async fn transfer_leader(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::TransferLeaderRequest { to } = request.decode_message()?;
-    let leader =
-        members::transfer_leader(request.into_invocation(), api::NewLeader { to }, Fields::default());
+    let leader = api::NewLeader::from_proto(request.decode_message()?);
+    let leader = members::transfer_leader(request.into_invocation(), leader, Fields::default());
     Ok(unary_reply(&leader.await?.into_proto()))
 }
 
@@ -328,13 +317,6 @@ fn idempotency_fingerprint(request: &impl Serialize) -> Vec<u8> {
 /// Returns `None` for an empty string, which is how proto3 represents an absent string.
 fn non_empty(text: String) -> Option<String> {
     Some(text).filter(|text| !text.is_empty())
-}
-
-/// Returns `None` for an empty string, and an error if the string exceeds the body size limit of the
-/// equivalent HTTP call.
-fn non_empty_within_size_limit(text: String) -> Result<Option<String>, ApiError> {
-    check_size(&text, SMALL_BODY_BYTES_MAX)?;
-    Ok(non_empty(text))
 }
 
 fn check_size(text: &str, limit: usize) -> Result<&[u8], ApiError> {

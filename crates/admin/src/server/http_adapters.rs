@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::{
-    body::{Fields, SMALL_BODY_BYTES_MAX, read_body},
+    body::{Fields, SMALL_BODY_BYTES_MAX, parse_request, read_body},
     call::Request,
     error::ApiError,
     handlers::{
@@ -31,7 +31,7 @@ pub(super) async fn register_instance(request: Request<'_>) -> Result<Response, 
     let call = request.invocation;
     let body = read_body(request.body, services::BODY_BYTES_MAX, call.deadline).await?;
     let once = call.idempotency_key(&body)?;
-    let (registration, fields) = services::parse_registration(&body)?;
+    let (registration, fields) = Fields::from_json(&body)?;
     let done = services::register(call, registration, fields, once).await?;
     let status = if done.created { StatusCode::CREATED } else { StatusCode::OK };
     let instance = instances::to_api_instance(&done.instance, done.expires_in_ms, Some(done.instance.epoch));
@@ -42,7 +42,7 @@ pub(super) async fn register_instance(request: Request<'_>) -> Result<Response, 
 pub(super) async fn replace_instances(request: Request<'_>) -> Result<Response, ApiError> {
     let (call, name) = (request.invocation, request.path_parameter()?);
     let body = read_body(request.body, instance_sets::BODY_BYTES_MAX, call.deadline).await?;
-    let (set, fields) = instance_sets::parse_body(&body)?;
+    let (set, fields) = Fields::from_json(&body)?;
     let result = instance_sets::replace(call, &name, set, fields, call.idempotency_key(&body)?).await?;
     Ok(instance_sets::add_index_and_audit_subject(json(StatusCode::OK, &result), &result))
 }
@@ -157,14 +157,7 @@ pub(super) async fn roll_back_config(request: Request<'_>) -> Result<Response, A
     let call = request.invocation;
     let body = read_body(request.body, SMALL_BODY_BYTES_MAX, call.deadline).await?;
     let once = call.idempotency_key(&body)?;
-    let mut fields = Fields::new(&body, &["version", "part"])?;
-    let (version, part) = (fields.number("version"), fields.text("part"));
-    if version.is_none() {
-        fields.add_problem("version", "must be the number of a version".into(), "");
-    }
-    fields.into_result()?;
-    let rollback = api::Rollback { version: version.unwrap_or_default(), part };
-    let change = named_parts::rollback(call, rollback, once);
+    let change = named_parts::rollback(call, parse_request(&body)?, once);
     run_config_change(request.invocation, &request.query, change).await
 }
 
@@ -178,9 +171,7 @@ pub(super) async fn get_rate_limit(request: Request<'_>) -> Result<Response, Api
 
 pub(super) async fn purge_cache(request: Request<'_>) -> Result<Response, ApiError> {
     let body = read_body(request.body, cache::BODY_BYTES_MAX, request.invocation.deadline).await?;
-    let mut fields = Fields::new(&body, &["url", "prefix", "tag"])?;
-    let purge =
-        api::CachePurge { url: fields.text("url"), prefix: fields.text("prefix"), tag: fields.text("tag") };
+    let (purge, fields) = Fields::from_json(&body)?;
     cache::purge(request.invocation, purge, fields, |result| json(StatusCode::OK, &result)).await
 }
 
@@ -198,7 +189,7 @@ pub(super) async fn list_acme_accounts(request: Request<'_>) -> Result<Response,
 
 pub(super) async fn import_acme_account(request: Request<'_>) -> Result<Response, ApiError> {
     let body = read_body(request.body, certificates::BODY_BYTES_MAX, request.invocation.deadline).await?;
-    let [certificate, key] = certificates::required_strings(&body, ["certificate", "key"])?;
+    let api::AcmeAccountKey { certificate, key } = parse_request(&body)?;
     ok_json(&certificates::import_account(request.invocation, &certificate, &key).await?)
 }
 
@@ -212,11 +203,7 @@ pub(super) async fn cluster_status(request: Request<'_>) -> Result<Response, Api
 
 pub(super) async fn add_member(request: Request<'_>) -> Result<Response, ApiError> {
     let body = read_body(request.body, SMALL_BODY_BYTES_MAX, request.invocation.deadline).await?;
-    let mut fields = Fields::new(&body, &["address", "role"])?;
-    let member = api::NewMember {
-        address: fields.take_required_string("address").unwrap_or_default(),
-        role: fields.text("role"),
-    };
+    let (member, fields) = Fields::from_json(&body)?;
     Ok(json(StatusCode::CREATED, &members::add(request.invocation, member, fields).await?))
 }
 
@@ -230,8 +217,7 @@ pub(super) async fn promote_member(request: Request<'_>) -> Result<Response, Api
 
 pub(super) async fn transfer_leader(request: Request<'_>) -> Result<Response, ApiError> {
     let body = read_body(request.body, SMALL_BODY_BYTES_MAX, request.invocation.deadline).await?;
-    let mut fields = if body.is_empty() { Fields::default() } else { Fields::new(&body, &["to"])? };
-    let leader = api::NewLeader { to: fields.number("to") };
+    let (leader, fields) = Fields::from_optional_json(&body)?;
     ok_json(&members::transfer_leader(request.invocation, leader, fields).await?)
 }
 

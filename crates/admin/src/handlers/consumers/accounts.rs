@@ -31,8 +31,10 @@ const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// `PUT /v1/consumers/{name}`. The result also reports whether the consumer is new.
 pub(crate) async fn put(
     call: Invocation<'_>,
-    request: api::ImportedConsumer,
+    name: String,
+    api::ConsumerSettings { plan, metadata, disabled }: api::ConsumerSettings,
 ) -> Result<ChangeResult<(api::Consumer, bool)>, ApiError> {
+    let request = api::ImportedConsumer { name, plan, metadata, disabled, keys: Vec::new() };
     let table = table_with_current_plans(call, std::slice::from_ref(&request)).await?;
     let mut fields = Fields::default();
     check_plan(&mut fields, &request.plan, &table);

@@ -1,6 +1,6 @@
 //! The gRPC adapters of the calls for consumers, usage and bans.
 
-use gogate_api::{self as api, IntoProto};
+use gogate_api::{self as api, FromProto, IntoProto};
 use gogate_proto::v1;
 
 use crate::{
@@ -28,16 +28,15 @@ pub(super) async fn get_consumer(request: GrpcRequest<'_>) -> Result<Response, A
 }
 
 pub(super) async fn put_consumer(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::PutConsumerRequest { name, plan, metadata, disabled } = request.decode_message()?;
-    let call = request.invocation_for_resource(&name)?;
-    let consumer = to_consumer(v1::ImportedConsumer { name, plan, metadata, disabled, keys: Vec::new() });
-    Ok(accounts::put(call, consumer).await?.respond(|(consumer, _)| unary_reply(&consumer.into_proto())))
+    let message: v1::PutConsumerRequest = request.decode_message()?;
+    let (call, name) = (request.invocation_for_resource(&message.name)?, message.name.clone());
+    let result = accounts::put(call, name, api::ConsumerSettings::from_proto(message)).await?;
+    Ok(result.respond(|(consumer, _)| unary_reply(&consumer.into_proto())))
 }
 
 pub(super) async fn import_consumers(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ImportConsumersRequest { consumers } = request.decode_message()?;
-    let result =
-        accounts::import(request.into_invocation(), consumers.into_iter().map(to_consumer).collect()).await?;
+    let api::ConsumerImport { consumers } = FromProto::from_proto(request.decode_message()?);
+    let result = accounts::import(request.into_invocation(), consumers).await?;
     Ok(result.respond(|summary| unary_reply(&summary.into_proto())))
 }
 
@@ -49,9 +48,8 @@ pub(super) async fn delete_consumer(request: GrpcRequest<'_>) -> Result<Response
 
 pub(super) async fn create_key(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::CreateKeyRequest { name, key } = request.decode_message()?;
-    let result =
-        accounts::create_key(request.invocation_for_resource(&name)?, &name, to_key(key.unwrap_or_default()))
-            .await?;
+    let key = api::NewKey::from_proto(key.unwrap_or_default());
+    let result = accounts::create_key(request.invocation_for_resource(&name)?, &name, key).await?;
     Ok(result.respond(|key| unary_reply(&key.into_proto())))
 }
 
@@ -89,13 +87,13 @@ pub(super) async fn list_bans(request: GrpcRequest<'_>) -> Result<Response, ApiE
 }
 
 pub(super) async fn add_ban(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let ban = to_ban(request.decode_message()?);
+    let ban = api::NewBan::from_proto(request.decode_message()?);
     Ok(bans::add(request.into_invocation(), ban).await?.respond(|ban| unary_reply(&ban.into_proto())))
 }
 
 pub(super) async fn import_bans(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ImportBansRequest { bans } = request.decode_message()?;
-    let result = bans::import(request.into_invocation(), bans.into_iter().map(to_ban).collect()).await?;
+    let api::BanImport { bans } = FromProto::from_proto(request.decode_message()?);
+    let result = bans::import(request.into_invocation(), bans).await?;
     Ok(result.respond(|summary| unary_reply(&summary.into_proto())))
 }
 
@@ -103,19 +101,4 @@ pub(super) async fn lift_ban(request: GrpcRequest<'_>) -> Result<Response, ApiEr
     let v1::LiftBanRequest { id } = request.decode_message()?;
     let result = bans::lift(request.invocation_for_resource(&id)?, &id).await?;
     Ok(result.respond(|_| unary_reply(&v1::LiftBanReply {})))
-}
-
-fn to_consumer(message: v1::ImportedConsumer) -> api::ImportedConsumer {
-    let v1::ImportedConsumer { name, plan, metadata, disabled, keys } = message;
-    let metadata = metadata.map(|metadata| metadata.values.into_iter().collect());
-    api::ImportedConsumer { name, plan, metadata, disabled, keys: keys.into_iter().map(to_key).collect() }
-}
-
-fn to_key(message: v1::NewKey) -> api::NewKey {
-    api::NewKey { expires_in: message.expires_in_ms.map(|ms| format!("{ms}ms")), sha256: message.sha256 }
-}
-
-fn to_ban(message: v1::AddBanRequest) -> api::NewBan {
-    let v1::AddBanRequest { network, consumer, subject, jwt_id, for_ms, reason } = message;
-    api::NewBan { network, consumer, subject, jwt_id, duration: for_ms.map(|ms| format!("{ms}ms")), reason }
 }

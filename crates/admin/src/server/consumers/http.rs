@@ -18,9 +18,6 @@ use crate::{
     response::{Response, json, no_content},
 };
 
-const KEY_FIELDS: &[&str] = &["expires_in", "sha256"];
-const BAN_FIELDS: &[&str] = &["network", "consumer", "subject", "jwt_id", "for", "reason"];
-
 pub(super) async fn list_consumers(request: Request<'_>) -> Result<Response, ApiError> {
     let query = &request.query;
     let (search, plan, after) = (text(query, "search")?, text(query, "plan")?, text(query, "after")?);
@@ -36,8 +33,8 @@ pub(super) async fn get_consumer(request: Request<'_>) -> Result<Response, ApiEr
 
 pub(super) async fn put_consumer(request: Request<'_>) -> Result<Response, ApiError> {
     let (call, name) = (request.invocation, request.path_parameter()?.into_owned());
-    let settings = parse_body(request, &["plan", "metadata", "disabled"], parse_settings).await?;
-    let result = accounts::put(call, api::ImportedConsumer { name, ..settings }).await?;
+    let settings = parse_body(request).await?;
+    let result = accounts::put(call, name, settings).await?;
     Ok(result.respond(|(consumer, is_new)| {
         json(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &consumer)
     }))
@@ -45,15 +42,7 @@ pub(super) async fn put_consumer(request: Request<'_>) -> Result<Response, ApiEr
 
 pub(super) async fn import_consumers(request: Request<'_>) -> Result<Response, ApiError> {
     let call = request.invocation;
-    let consumers = parse_body(request, &["consumers"], |fields| {
-        fields.require("consumers");
-        fields.take_object_list(
-            "consumers",
-            &["name", "plan", "metadata", "disabled", "keys"],
-            parse_imported_consumer,
-        )
-    })
-    .await?;
+    let api::ConsumerImport { consumers } = parse_body(request).await?;
     Ok(accounts::import(call, consumers).await?.respond(|summary| json(StatusCode::OK, &summary)))
 }
 
@@ -64,7 +53,7 @@ pub(super) async fn delete_consumer(request: Request<'_>) -> Result<Response, Ap
 
 pub(super) async fn create_key(request: Request<'_>) -> Result<Response, ApiError> {
     let (call, name) = (request.invocation, request.path_parameter()?);
-    let key = parse_body(request, KEY_FIELDS, parse_key).await?;
+    let key = parse_body(request).await?;
     let mut response =
         accounts::create_key(call, &name, key).await?.respond(|key| json(StatusCode::CREATED, &key));
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -111,17 +100,13 @@ pub(super) async fn list_bans(request: Request<'_>) -> Result<Response, ApiError
 
 pub(super) async fn add_ban(request: Request<'_>) -> Result<Response, ApiError> {
     let call = request.invocation;
-    let ban = parse_body(request, BAN_FIELDS, parse_ban).await?;
+    let ban = parse_body(request).await?;
     Ok(bans::add(call, ban).await?.respond(|ban| json(StatusCode::CREATED, &ban)))
 }
 
 pub(super) async fn import_bans(request: Request<'_>) -> Result<Response, ApiError> {
     let call = request.invocation;
-    let list = parse_body(request, &["bans"], |fields| {
-        fields.require("bans");
-        fields.take_object_list("bans", BAN_FIELDS, parse_ban)
-    })
-    .await?;
+    let api::BanImport { bans: list } = parse_body(request).await?;
     Ok(bans::import(call, list).await?.respond(|summary| json(StatusCode::OK, &summary)))
 }
 
@@ -130,48 +115,11 @@ pub(super) async fn lift_ban(request: Request<'_>) -> Result<Response, ApiError>
     Ok(bans::lift(request.invocation, &id).await?.respond(|_| no_content()))
 }
 
-/// Reads a JSON object with the keys `known`. An empty body counts as an empty object.
-async fn parse_body<T>(
-    request: Request<'_>,
-    known: &[&str],
-    parse: fn(&mut Fields) -> T,
-) -> Result<T, ApiError> {
+/// Reads a JSON body. An empty body counts as an empty object.
+async fn parse_body<R: api::request::Request>(request: Request<'_>) -> Result<R, ApiError> {
     let body = read_body(request.body, api::IMPORT_BYTES_MAX, request.invocation.deadline).await?;
-    let mut fields = if body.is_empty() { Fields::default() } else { Fields::new(&body, known)? };
-    let value = parse(&mut fields);
-    fields.into_result().map(|()| value)
-}
-
-fn parse_settings(fields: &mut Fields) -> api::ImportedConsumer {
-    api::ImportedConsumer {
-        plan: fields.take_required_string("plan").unwrap_or_default(),
-        metadata: fields.is_set("metadata").then(|| fields.take_string_map("metadata")),
-        disabled: fields.take_boolean("disabled"),
-        ..api::ImportedConsumer::default()
-    }
-}
-
-fn parse_imported_consumer(fields: &mut Fields) -> api::ImportedConsumer {
-    api::ImportedConsumer {
-        name: fields.take_required_string("name").unwrap_or_default(),
-        keys: fields.take_object_list("keys", KEY_FIELDS, parse_key),
-        ..parse_settings(fields)
-    }
-}
-
-fn parse_key(fields: &mut Fields) -> api::NewKey {
-    api::NewKey { expires_in: fields.text("expires_in"), sha256: fields.text("sha256") }
-}
-
-fn parse_ban(fields: &mut Fields) -> api::NewBan {
-    api::NewBan {
-        network: fields.text("network"),
-        consumer: fields.text("consumer"),
-        subject: fields.text("subject"),
-        jwt_id: fields.text("jwt_id"),
-        duration: fields.text("for"),
-        reason: fields.text("reason"),
-    }
+    let (parsed, fields) = Fields::from_optional_json(&body)?;
+    fields.into_result().map(|()| parsed)
 }
 
 /// Returns a query parameter, or an empty text if it is absent.
