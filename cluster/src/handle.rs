@@ -2,6 +2,9 @@
 //!
 //! Calls that depend on other nodes have a timeout. A failed change is reported as `NotDone` only if it
 //! cannot have happened, and as `Unknown` otherwise.
+//!
+//! The body of an `async fn` is compiled again in every crate that awaits it, together with everything that the body
+//! awaits. Each public method therefore only awaits a `BoxFuture`, so that Raft and the gRPC client are compiled once.
 
 mod coordination;
 
@@ -96,54 +99,62 @@ impl Cluster {
         config: ClusterConfig,
         listener: Option<Box<dyn Listener>>,
     ) -> Result<Self, StartError> {
-        let ClusterConfig {
-            name,
-            data_dir,
-            cluster_name,
-            expect,
-            peers,
-            learner,
-            temporary,
-            unauthenticated_connections_max,
-            advertise,
-            admin,
-            format,
-            ..
-        } = config;
-        let secret = config.secret;
-        let links = PeerLinks::new(secret.clone(), config.tls.clone(), &advertise);
-        let settings = StartupSettings { data_dir, build: config.build, timers: config.timers };
-        let (dir, copied) = {
-            let (path, cluster, name) = (settings.data_dir.clone(), cluster_name.clone(), name.clone());
-            let open = move || {
-                let owner = Owner { cluster_name: &cluster, name: &name, learner, temporary, format };
-                DataDir::open_or_copy(&path, owner)
-            };
-            participation::run_blocking_io(&settings, open).await?
-        };
-        let absence = copied.map(|error| StartError::from(error).to_string());
-        if let Some(reason) = &absence {
-            tracing::error!(%reason, "this node takes no part in the consensus and serves its last known state");
-        }
-        if dir.identity.learner != learner {
-            let role = role_name(dir.identity.learner);
-            tracing::warn!(role, "`cluster.role` is ignored: a node keeps the role of its first start");
-        }
-        let learner = dir.identity.learner;
-        let is_current = watch::Sender::new(dir.has_caught_up());
-        let stores = RaftStores::from_data_dir(&dir);
-        let configured =
-            NodeSettings { name, cluster_name, expect, peers, learner, advertise, admin, secret, format };
-        let node_identity = Arc::new(NodeIdentity::new(configured, links, dir));
-        // If the data directory is unwritable, the node has opened a temporary copy. Stop serving peer calls
-        // then, because votes and entries that are stored in the copy would be lost.
-        let copy = if absence.is_some() { node_identity.close() } else { None };
+        Self::boxed_start(config, listener).await
+    }
 
-        let (stop, stopping) = watch::channel(false);
-        let mut server = Tasks::new();
-        if let Some(listener) = listener {
-            let (served, server_stop, tls) = (node_identity.clone(), stopping.clone(), config.tls);
-            server.spawn(async move {
+    fn boxed_start(
+        config: ClusterConfig,
+        listener: Option<Box<dyn Listener>>,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let ClusterConfig {
+                name,
+                data_dir,
+                cluster_name,
+                expect,
+                peers,
+                learner,
+                temporary,
+                unauthenticated_connections_max,
+                advertise,
+                admin,
+                format,
+                ..
+            } = config;
+            let secret = config.secret;
+            let links = PeerLinks::new(secret.clone(), config.tls.clone(), &advertise);
+            let settings = StartupSettings { data_dir, build: config.build, timers: config.timers };
+            let (dir, copied) = {
+                let (path, cluster, name) = (settings.data_dir.clone(), cluster_name.clone(), name.clone());
+                let open = move || {
+                    let owner = Owner { cluster_name: &cluster, name: &name, learner, temporary, format };
+                    DataDir::open_or_copy(&path, owner)
+                };
+                participation::run_blocking_io(&settings, open).await?
+            };
+            let absence = copied.map(|error| StartError::from(error).to_string());
+            if let Some(reason) = &absence {
+                tracing::error!(%reason, "this node takes no part in the consensus and serves its last known state");
+            }
+            if dir.identity.learner != learner {
+                let role = role_name(dir.identity.learner);
+                tracing::warn!(role, "`cluster.role` is ignored: a node keeps the role of its first start");
+            }
+            let learner = dir.identity.learner;
+            let is_current = watch::Sender::new(dir.has_caught_up());
+            let stores = RaftStores::from_data_dir(&dir);
+            let configured =
+                NodeSettings { name, cluster_name, expect, peers, learner, advertise, admin, secret, format };
+            let node_identity = Arc::new(NodeIdentity::new(configured, links, dir));
+            // If the data directory is unwritable, the node has opened a temporary copy. Stop serving peer calls
+            // then, because votes and entries that are stored in the copy would be lost.
+            let copy = if absence.is_some() { node_identity.close() } else { None };
+
+            let (stop, stopping) = watch::channel(false);
+            let mut server = Tasks::new();
+            if let Some(listener) = listener {
+                let (served, server_stop, tls) = (node_identity.clone(), stopping.clone(), config.tls);
+                server.spawn(async move {
                 if let Err(error) =
                     peers::serve(listener, unauthenticated_connections_max, tls, served, server_stop).await
                 {
@@ -153,42 +164,43 @@ impl Cluster {
                     );
                 }
             });
-        }
-        let started = async {
-            if copy.is_some() {
-                let (assembled, writer) = open_node(&node_identity, &settings, stores, None).await?;
-                let node = assembled.into_read_only().await;
-                participation::close_storage(writer, copy).await;
-                return Ok((node, None));
             }
-            bootstrap::bootstrap_or_join(&node_identity, config.waits_for).await?;
-            let session = RaftSession::start(&node_identity, &settings, stores, None).await?;
-            Ok((session.node().clone(), Some(session)))
-        };
-        let (node, session) = match started.await {
-            Ok(started) => started,
-            Err(error) => {
-                stop.send_replace(true);
-                node_identity.close();
-                participation::join_or_abort(server).await;
-                return Err(error);
-            }
-        };
-        let id = node.id;
-        let published = Arc::new(CurrentNode {
-            node: watch::Sender::new(node),
-            absence: watch::Sender::new(absence),
-            is_current,
-        });
-        let part = participation::supervise_raft(
-            settings,
-            node_identity.clone(),
-            published.clone(),
-            session,
-            stopping,
-        );
-        let running = tokio::sync::Mutex::new(Some((server, tokio::spawn(part))));
-        Ok(Self { inner: Arc::new(ClusterInner { id, published, node_identity, stop, running }) })
+            let started = async {
+                if copy.is_some() {
+                    let (assembled, writer) = open_node(&node_identity, &settings, stores, None).await?;
+                    let node = assembled.into_read_only().await;
+                    participation::close_storage(writer, copy).await;
+                    return Ok((node, None));
+                }
+                bootstrap::bootstrap_or_join(&node_identity, config.waits_for).await?;
+                let session = RaftSession::start(&node_identity, &settings, stores, None).await?;
+                Ok((session.node().clone(), Some(session)))
+            };
+            let (node, session) = match started.await {
+                Ok(started) => started,
+                Err(error) => {
+                    stop.send_replace(true);
+                    node_identity.close();
+                    participation::join_or_abort(server).await;
+                    return Err(error);
+                }
+            };
+            let id = node.id;
+            let published = Arc::new(CurrentNode {
+                node: watch::Sender::new(node),
+                absence: watch::Sender::new(absence),
+                is_current,
+            });
+            let part = participation::supervise_raft(
+                settings,
+                node_identity.clone(),
+                published.clone(),
+                session,
+                stopping,
+            );
+            let running = tokio::sync::Mutex::new(Some((server, tokio::spawn(part))));
+            Ok(Self { inner: Arc::new(ClusterInner { id, published, node_identity, stop, running }) })
+        })
     }
 
     /// Returns an error while Raft is unavailable on this node, for example after a disk failure.
@@ -208,25 +220,35 @@ impl Cluster {
     /// Commits `command`, and returns once it is on a majority's disks and applied by the leader. A follower
     /// forwards the command within `timeout`. A large document is first uploaded in chunks.
     pub async fn propose(&self, command: Command, timeout: Duration) -> Result<Outcome, ProposeError> {
-        self.check_raft_available().map_err(|reason| ProposeError::NotDone { reason })?;
-        let begun = Instant::now();
-        let deadline = begun + timeout;
-        let command = self.shrink_if_large(command, deadline).await?;
-        // A command with an idempotency key is applied at most once, so it can be retried after an unknown
-        // outcome.
-        let again = matches!(command, Command::Once { .. }).then(|| command.clone());
-        let proposed = self.propose_with_deadline(command, deadline).await;
-        let (Err(ProposeError::Unknown { .. }), Some(again)) = (&proposed, again) else {
-            return proposed;
-        };
-        while self.check_raft_available().is_ok() && Instant::now() + RETRY_PAUSE < deadline {
-            tokio::time::sleep(RETRY_PAUSE).await;
-            if let Ok(outcome) = self.propose_with_deadline(again.clone(), deadline).await {
-                return Ok(outcome);
+        self.boxed_propose(command, timeout).await
+    }
+
+    fn boxed_propose(
+        &self,
+        command: Command,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
+        Box::pin(async move {
+            self.check_raft_available().map_err(|reason| ProposeError::NotDone { reason })?;
+            let begun = Instant::now();
+            let deadline = begun + timeout;
+            let command = self.shrink_if_large(command, deadline).await?;
+            // A command with an idempotency key is applied at most once, so it can be retried after an unknown
+            // outcome.
+            let again = matches!(command, Command::Once { .. }).then(|| command.clone());
+            let proposed = self.propose_with_deadline(command, deadline).await;
+            let (Err(ProposeError::Unknown { .. }), Some(again)) = (&proposed, again) else {
+                return proposed;
+            };
+            while self.check_raft_available().is_ok() && Instant::now() + RETRY_PAUSE < deadline {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                if let Ok(outcome) = self.propose_with_deadline(again.clone(), deadline).await {
+                    return Ok(outcome);
+                }
             }
-        }
-        Err(ProposeError::Unknown {
-            waited_ms: u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX),
+            Err(ProposeError::Unknown {
+                waited_ms: u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX),
+            })
         })
     }
 
@@ -448,18 +470,20 @@ impl Cluster {
         self.commit_restore(backup, options, timeout).await
     }
 
-    async fn commit_restore(
+    fn commit_restore(
         &self,
         backup: Backup,
         options: RestoreOptions,
         timeout: Duration,
-    ) -> Result<u64, ManageError> {
-        let index = backup::restore(&self.node(), backup, options, timeout).await?;
-        // Wait for the local replica too, so that the caller's next read on this node sees the restored data.
-        let mut applied = self.node().replica.applied();
-        let seen = applied.wait_for(|_| self.read(|state| state.index() >= index));
-        let _ = tokio::time::timeout(timeout, seen).await;
-        Ok(index)
+    ) -> BoxFuture<'_, Result<u64, ManageError>> {
+        Box::pin(async move {
+            let index = backup::restore(&self.node(), backup, options, timeout).await?;
+            // Wait for the local replica too, so that the caller's next read on this node sees the restored data.
+            let mut applied = self.node().replica.applied();
+            let seen = applied.wait_for(|_| self.read(|state| state.index() >= index));
+            let _ = tokio::time::timeout(timeout, seen).await;
+            Ok(index)
+        })
     }
 
     /// Makes every member write a snapshot and compact its log. Returns each member's snapshot index, or
@@ -473,13 +497,19 @@ impl Cluster {
     ///
     /// Returns for each member whether it stored the setting. Unreachable members and old builds do not.
     pub async fn hold_format(&self, hold: bool, timeout: Duration) -> Vec<(Member, bool)> {
-        let here = async { self.inner.node_identity.set_format_upgrade_blocked(hold).ok() };
-        let node = self.node();
-        let held = status::query_members(&node, timeout, here, |link| async move {
-            let request = link.request(v1::HoldFormatRequest { hold }, None);
-            link.client().hold_format(request).await.ok().map(drop)
-        });
-        held.await.into_iter().map(|(member, held)| (member, held.is_some())).collect()
+        self.boxed_hold_format(hold, timeout).await
+    }
+
+    fn boxed_hold_format(&self, hold: bool, timeout: Duration) -> BoxFuture<'_, Vec<(Member, bool)>> {
+        Box::pin(async move {
+            let here = async { self.inner.node_identity.set_format_upgrade_blocked(hold).ok() };
+            let node = self.node();
+            let held = status::query_members(&node, timeout, here, |link| async move {
+                let request = link.request(v1::HoldFormatRequest { hold }, None);
+                link.client().hold_format(request).await.ok().map(drop)
+            });
+            held.await.into_iter().map(|(member, held)| (member, held.is_some())).collect()
+        })
     }
 
     /// Marks this node as draining, so that it becomes the leader only if no other voter can.
@@ -626,8 +656,8 @@ impl Cluster {
     }
 
     /// Like [`Self::keep_applied`], but returns whether the commit index has reached the disk.
-    pub(crate) async fn persist_commit_index(&self) -> bool {
-        self.node().committed.persist().await
+    pub(crate) fn persist_commit_index(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async move { self.node().committed.persist().await })
     }
 
     /// Queries the status of every member, including this node. The report is `None` for a member that does

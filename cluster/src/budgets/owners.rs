@@ -11,7 +11,7 @@
 
 use std::{collections::BTreeMap, fmt, sync::OnceLock, time::Duration};
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use gogate_proto::v1;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -83,38 +83,40 @@ impl RateLimitOwners {
 
     /// Calls the node that counts the rate limit `budget`, and returns how many of `requests` it allows.
     /// Returns `None` if neither that node nor its fallback responds.
-    pub(crate) async fn request_admission(
-        &self,
-        group: &RaftGroup,
-        budget: &str,
+    pub(crate) fn request_admission<'a>(
+        &'a self,
+        group: &'a RaftGroup,
+        budget: &'a str,
         requests: u32,
-    ) -> Option<u32> {
-        let key = budget.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
-            (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
-        });
-        let membership = group.core.state_watcher().membership();
-        for _ in 0..OWNER_ATTEMPTS_MAX {
-            let owner = self
-                .responsive_members(&membership)
-                .into_iter()
-                .max_by_key(|id| rendezvous_score(*id, key))?;
-            if owner == group.id() {
-                match self.admit(budget, requests) {
-                    Some(admitted) => return Some(admitted),
-                    None => self.unresponsive.lock().insert(owner, Instant::now()),
+    ) -> BoxFuture<'a, Option<u32>> {
+        Box::pin(async move {
+            let key = budget.bytes().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
+                (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
+            });
+            let membership = group.core.state_watcher().membership();
+            for _ in 0..OWNER_ATTEMPTS_MAX {
+                let owner = self
+                    .responsive_members(&membership)
+                    .into_iter()
+                    .max_by_key(|id| rendezvous_score(*id, key))?;
+                if owner == group.id() {
+                    match self.admit(budget, requests) {
+                        Some(admitted) => return Some(admitted),
+                        None => self.unresponsive.lock().insert(owner, Instant::now()),
+                    };
+                    continue;
+                }
+                let link = group.links.member(owner, membership.nodes.get(&owner)?);
+                let request = v1::AdmitRequest { budget: budget.to_owned(), requests };
+                let mut client = link.client();
+                let call = client.admit(link.request(request, Some(ADMISSION_CALL_TIMEOUT)));
+                match tokio::time::timeout(ADMISSION_CALL_TIMEOUT, call).await {
+                    Ok(Ok(reply)) => return Some(reply.into_inner().admitted),
+                    Ok(Err(_)) | Err(_) => self.unresponsive.lock().insert(owner, Instant::now()),
                 };
-                continue;
             }
-            let link = group.links.member(owner, membership.nodes.get(&owner)?);
-            let request = v1::AdmitRequest { budget: budget.to_owned(), requests };
-            let mut client = link.client();
-            let call = client.admit(link.request(request, Some(ADMISSION_CALL_TIMEOUT)));
-            match tokio::time::timeout(ADMISSION_CALL_TIMEOUT, call).await {
-                Ok(Ok(reply)) => return Some(reply.into_inner().admitted),
-                Ok(Err(_)) | Err(_) => self.unresponsive.lock().insert(owner, Instant::now()),
-            };
-        }
-        None
+            None
+        })
     }
 
     fn responsive_members(&self, membership: &Membership) -> Vec<NodeId> {
@@ -134,43 +136,45 @@ impl RateLimitOwners {
     /// Sends this node's request count for each rate-limit key to the node that counts that key (its owner).
     /// Returns the cluster-wide usage of each key whose owner responded. Keys that this node owns are left
     /// out.
-    pub(crate) async fn report_usage(
-        &self,
-        group: &RaftGroup,
-        budget: &str,
+    pub(crate) fn report_usage<'a>(
+        &'a self,
+        group: &'a RaftGroup,
+        budget: &'a str,
         spent: Vec<Spent>,
-    ) -> Vec<(u64, u64)> {
-        let membership = group.core.state_watcher().membership();
-        let responsive_members = self.responsive_members(&membership);
-        let mut by_owner: BTreeMap<NodeId, Vec<Spent>> = BTreeMap::new();
-        for (key, requests) in spent {
-            let owner = responsive_members
-                .iter()
-                .copied()
-                .max_by_key(|id| rendezvous_score(*id, key))
-                .unwrap_or(group.id());
-            by_owner.entry(owner).or_default().push((key, requests));
-        }
-        by_owner.remove(&group.id());
-        let reports = by_owner.into_iter().filter_map(|(owner, spent)| {
-            let link = group.links.member(owner, membership.nodes.get(&owner)?);
-            Some(async move {
-                let (keys, requests) = spent.iter().copied().unzip();
-                let request = v1::SpendRequest { budget: budget.to_owned(), keys, requests };
-                let mut client = link.client();
-                let call = client.spend(link.request(request, Some(USAGE_REPORT_TIMEOUT)));
-                match tokio::time::timeout(USAGE_REPORT_TIMEOUT, call).await {
-                    Ok(Ok(reply)) => {
-                        spent.into_iter().map(|(key, _)| key).zip(reply.into_inner().used).collect()
+    ) -> BoxFuture<'a, Vec<(u64, u64)>> {
+        Box::pin(async move {
+            let membership = group.core.state_watcher().membership();
+            let responsive_members = self.responsive_members(&membership);
+            let mut by_owner: BTreeMap<NodeId, Vec<Spent>> = BTreeMap::new();
+            for (key, requests) in spent {
+                let owner = responsive_members
+                    .iter()
+                    .copied()
+                    .max_by_key(|id| rendezvous_score(*id, key))
+                    .unwrap_or(group.id());
+                by_owner.entry(owner).or_default().push((key, requests));
+            }
+            by_owner.remove(&group.id());
+            let reports = by_owner.into_iter().filter_map(|(owner, spent)| {
+                let link = group.links.member(owner, membership.nodes.get(&owner)?);
+                Some(async move {
+                    let (keys, requests) = spent.iter().copied().unzip();
+                    let request = v1::SpendRequest { budget: budget.to_owned(), keys, requests };
+                    let mut client = link.client();
+                    let call = client.spend(link.request(request, Some(USAGE_REPORT_TIMEOUT)));
+                    match tokio::time::timeout(USAGE_REPORT_TIMEOUT, call).await {
+                        Ok(Ok(reply)) => {
+                            spent.into_iter().map(|(key, _)| key).zip(reply.into_inner().used).collect()
+                        }
+                        Ok(Err(_)) | Err(_) => {
+                            self.unresponsive.lock().insert(owner, Instant::now());
+                            Vec::new()
+                        }
                     }
-                    Ok(Err(_)) | Err(_) => {
-                        self.unresponsive.lock().insert(owner, Instant::now());
-                        Vec::new()
-                    }
-                }
-            })
-        });
-        join_all(reports).await.concat()
+                })
+            });
+            join_all(reports).await.concat()
+        })
     }
 }
 

@@ -8,6 +8,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
 use gogate_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 
@@ -47,21 +48,26 @@ pub(crate) struct ReadBatcher {
 impl LinearizableReader {
     /// Returns once this node's state holds every write that was acknowledged before the call. Dropping the
     /// future cancels it.
-    pub(crate) async fn wait_for_read_index(&self) -> Result<(), String> {
-        loop {
-            let (reply, replied) = oneshot::channel();
-            self.queue.try_send(reply).map_err(|_| "too many reads are waiting on this node".to_owned())?;
-            let leader: v1::ReadIndexReply = replied.await.map_err(|_| "this node is stopping".to_owned())?;
-            self.replica.wait_until_applied(leader.index).await;
-            match self.replica.log_hash_at(leader.index) {
-                _ if leader.entries == 0 || bugs::is_enabled("index-only-read") => return Ok(()),
-                Some(own) if own.hash == leader.entries => return Ok(()),
-                Some(_) => return Err("this node's state differs from the leader's".to_owned()),
-                // The log hash at the read index is unknown, because a snapshot replaced that entry. Retry
-                // the read with a later index.
-                None => tokio::time::sleep(RETRY_PAUSE).await,
+    pub(crate) fn wait_for_read_index(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            loop {
+                let (reply, replied) = oneshot::channel();
+                self.queue
+                    .try_send(reply)
+                    .map_err(|_| "too many reads are waiting on this node".to_owned())?;
+                let leader: v1::ReadIndexReply =
+                    replied.await.map_err(|_| "this node is stopping".to_owned())?;
+                self.replica.wait_until_applied(leader.index).await;
+                match self.replica.log_hash_at(leader.index) {
+                    _ if leader.entries == 0 || bugs::is_enabled("index-only-read") => return Ok(()),
+                    Some(own) if own.hash == leader.entries => return Ok(()),
+                    Some(_) => return Err("this node's state differs from the leader's".to_owned()),
+                    // The log hash at the read index is unknown, because a snapshot replaced that entry. Retry
+                    // the read with a later index.
+                    None => tokio::time::sleep(RETRY_PAUSE).await,
+                }
             }
-        }
+        })
     }
 }
 

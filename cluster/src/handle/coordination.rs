@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::BoxFuture};
 use gogate_proto::v1;
 use tokio::sync::watch;
 
@@ -65,15 +65,27 @@ impl Cluster {
         request: Bytes,
         timeout: Duration,
     ) -> Option<Bytes> {
-        let node = self.node();
-        let call = async {
-            if id == node.id {
-                node.topics.handle(topic, request).await
-            } else {
-                call_peer(node.group.link_to_member(id)?, topic, request).await
-            }
-        };
-        tokio::time::timeout(timeout, call).await.ok().flatten()
+        self.boxed_call_member(id, topic, request, timeout).await
+    }
+
+    fn boxed_call_member<'a>(
+        &'a self,
+        id: NodeId,
+        topic: &'a str,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Option<Bytes>> {
+        Box::pin(async move {
+            let node = self.node();
+            let call = async {
+                if id == node.id {
+                    node.topics.handle(topic, request).await
+                } else {
+                    call_peer(node.group.link_to_member(id)?, topic, request).await
+                }
+            };
+            tokio::time::timeout(timeout, call).await.ok().flatten()
+        })
     }
 
     /// Like [`Self::call_member`] for all members at once, including this node. Does not wait for members
@@ -84,9 +96,20 @@ impl Cluster {
         request: Bytes,
         timeout: Duration,
     ) -> Vec<(Member, Option<Bytes>)> {
-        let node = self.node();
-        let local = node.topics.handle(topic, request.clone());
-        status::query_members(&node, timeout, local, |link| call_peer(link, topic, request.clone())).await
+        self.boxed_call_live_members(topic, request, timeout).await
+    }
+
+    fn boxed_call_live_members<'a>(
+        &'a self,
+        topic: &'a str,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Vec<(Member, Option<Bytes>)>> {
+        Box::pin(async move {
+            let node = self.node();
+            let local = node.topics.handle(topic, request.clone());
+            status::query_members(&node, timeout, local, |link| call_peer(link, topic, request.clone())).await
+        })
     }
 
     /// Records that this node's request handling reflects all changes of `topic` up to `revision`.
@@ -97,16 +120,22 @@ impl Cluster {
     /// Waits until every live member has called [`Self::mark_enforced`] with at least `revision`. Returns the
     /// names of the members that did not confirm it.
     pub async fn wait_until_enforced(&self, topic: &str, revision: u64) -> Vec<String> {
-        let node = self.node();
-        let local = async {
-            while !node.topics.poll_enforced(topic, revision).await {}
-            Some(())
-        };
-        let poll_timeout =
-            status::extend_timeout_for_connection_setup(&node, ENFORCEMENT_POLL_WAIT + POLL_REPLY_MARGIN);
-        let remote = |link| poll_until_enforced(link, topic, revision, poll_timeout);
-        let replies = status::query_members(&node, ENFORCEMENT_TIMEOUT, local, remote).await;
-        replies.into_iter().filter(|(_, reply)| reply.is_none()).map(|(member, _)| member.name).collect()
+        self.boxed_wait_until_enforced(topic, revision).await
+    }
+
+    fn boxed_wait_until_enforced<'a>(&'a self, topic: &'a str, revision: u64) -> BoxFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            let node = self.node();
+            let local = async {
+                while !node.topics.poll_enforced(topic, revision).await {}
+                Some(())
+            };
+            let poll_timeout =
+                status::extend_timeout_for_connection_setup(&node, ENFORCEMENT_POLL_WAIT + POLL_REPLY_MARGIN);
+            let remote = |link| poll_until_enforced(link, topic, revision, poll_timeout);
+            let replies = status::query_members(&node, ENFORCEMENT_TIMEOUT, local, remote).await;
+            replies.into_iter().filter(|(_, reply)| reply.is_none()).map(|(member, _)| member.name).collect()
+        })
     }
 }
 

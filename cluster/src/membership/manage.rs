@@ -24,6 +24,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::BoxFuture;
 use gogate_proto::v1::{self, manage_request};
 use tokio::{sync::Notify, time::Instant};
 use tonic::Code;
@@ -90,46 +91,52 @@ const NOT_LEADER_MESSAGE: &str = "this node is not the leader";
 // === Forwarding to the leader ===
 
 /// Executes `change` on the leader, and returns the id of the affected node.
-pub(crate) async fn execute_cluster_change(
+pub(crate) fn execute_cluster_change(
     node: &Node,
     change: Change,
     timeout: Duration,
-) -> Result<NodeId, ManageError> {
-    let deadline = Instant::now() + timeout;
-    let mut roles = node.group.core.state_watcher();
-    let mut last = NO_LEADER_MESSAGE.to_owned();
-    // If the node to add is an existing voter at a new address, confirm that address first, because its vote
-    // may be needed to elect a leader.
-    let confirmed_move = match &change {
-        Change::Add { address, .. } => confirm_voter_address_change(node, address).await?,
-        _ => false,
-    };
-    loop {
-        let outcome = match node.group.leader() {
-            Leader::Here { .. } => execute_on_leader(node, &change, deadline).await,
-            Leader::There(link) => forward_to_leader(&link, &change, deadline).await,
-            Leader::Unknown => AttemptOutcome::NotLeader(last.clone()),
+) -> BoxFuture<'_, Result<NodeId, ManageError>> {
+    Box::pin(async move {
+        let deadline = Instant::now() + timeout;
+        let mut roles = node.group.core.state_watcher();
+        let mut last = NO_LEADER_MESSAGE.to_owned();
+        // If the node to add is an existing voter at a new address, confirm that address first, because its vote
+        // may be needed to elect a leader.
+        let confirmed_move = match &change {
+            Change::Add { address, .. } => confirm_voter_address_change(node, address).await?,
+            _ => false,
         };
-        match outcome {
-            AttemptOutcome::Done(id) => {
-                let left = deadline.saturating_duration_since(Instant::now());
-                // Wait for this node to apply the change. A timeout is ignored, because the leader has
-                // already completed the change.
-                let _ =
-                    tokio::time::timeout(left, wait_until_change_applied_locally(node, &change, id)).await;
-                return Ok(id);
+        loop {
+            let outcome = match node.group.leader() {
+                Leader::Here { .. } => execute_on_leader(node, &change, deadline).await,
+                Leader::There(link) => forward_to_leader(&link, &change, deadline).await,
+                Leader::Unknown => AttemptOutcome::NotLeader(last.clone()),
+            };
+            match outcome {
+                AttemptOutcome::Done(id) => {
+                    let left = deadline.saturating_duration_since(Instant::now());
+                    // Wait for this node to apply the change. A timeout is ignored, because the leader has
+                    // already completed the change.
+                    let _ = tokio::time::timeout(left, wait_until_change_applied_locally(node, &change, id))
+                        .await;
+                    return Ok(id);
+                }
+                AttemptOutcome::Failed(error) => return Err(error),
+                AttemptOutcome::NotLeader(reason) => last = reason,
             }
-            AttemptOutcome::Failed(error) => return Err(error),
-            AttemptOutcome::NotLeader(reason) => last = reason,
+            if Instant::now() + RETRY_PAUSE >= deadline {
+                return Err(if confirmed_move {
+                    ManageError::Unknown(last)
+                } else {
+                    ManageError::NotDone(last)
+                });
+            }
+            let pause = tokio::time::timeout(RETRY_PAUSE, roles.changed());
+            if pause.await == Ok(false) {
+                return Err(ManageError::NotDone("this node is stopping".to_owned()));
+            }
         }
-        if Instant::now() + RETRY_PAUSE >= deadline {
-            return Err(if confirmed_move { ManageError::Unknown(last) } else { ManageError::NotDone(last) });
-        }
-        let pause = tokio::time::timeout(RETRY_PAUSE, roles.changed());
-        if pause.await == Ok(false) {
-            return Err(ManageError::NotDone("this node is stopping".to_owned()));
-        }
-    }
+    })
 }
 
 /// If the node at `address` is a voter whose address has changed, notifies it that the operator approves the

@@ -7,7 +7,7 @@ mod clock;
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::future::join4;
+use futures_util::future::{BoxFuture, join4};
 use gogate_consumers::{ConsumerChange, ConsumerState, Contact, Enforcer, Reporter, UsageReport};
 use tokio::{
     sync::watch,
@@ -66,7 +66,14 @@ impl Metering {
 
     /// Runs until the future is dropped.
     pub async fn run(&self) {
-        join4(self.follow_state(), self.confirm_enforcement(), self.exchange_usage(), self.clock.run()).await;
+        self.boxed_run().await;
+    }
+
+    fn boxed_run(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            join4(self.follow_state(), self.confirm_enforcement(), self.exchange_usage(), self.clock.run())
+                .await;
+        })
     }
 
     /// Returns once the cluster has recorded all requests that were counted before the call. [`Self::run`] must be running.
@@ -183,25 +190,27 @@ impl Metering {
         self.enforcer.set_contact(contact, self.cluster.read(|state| state.spenders(self.reporter.node)));
     }
 
-    async fn report_closed_batches(&self) {
-        while self.enforcer.has_closed_batch() {
-            let Some(report) = self.enforcer.report(0, self.reporter) else {
-                sleep(WORKER_PAUSE).await;
-                continue;
-            };
-            let (sequence, mut published) = (report.sequence, self.published.subscribe());
-            let recorded = async {
-                let _ = published.wait_for(|state| state.last_sequence(self.reporter) >= sequence).await;
-            };
-            let attempt = async {
-                let is_committed = self.submit(report).await.is_ok();
-                sleep(if is_committed { CALL_TIMEOUT } else { RETRY_PAUSE }).await;
-            };
-            tokio::select! {
-                () = recorded => {}
-                () = attempt => {}
+    fn report_closed_batches(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            while self.enforcer.has_closed_batch() {
+                let Some(report) = self.enforcer.report(0, self.reporter) else {
+                    sleep(WORKER_PAUSE).await;
+                    continue;
+                };
+                let (sequence, mut published) = (report.sequence, self.published.subscribe());
+                let recorded = async {
+                    let _ = published.wait_for(|state| state.last_sequence(self.reporter) >= sequence).await;
+                };
+                let attempt = async {
+                    let is_committed = self.submit(report).await.is_ok();
+                    sleep(if is_committed { CALL_TIMEOUT } else { RETRY_PAUSE }).await;
+                };
+                tokio::select! {
+                    () = recorded => {}
+                    () = attempt => {}
+                }
             }
-        }
+        })
     }
 
     /// On the leader, frees the memory of ended bans. Every node stops enforcing a ban at its end without this.

@@ -9,6 +9,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures_util::future::BoxFuture;
 use gogate_proto::v1;
 use tokio::time::Instant;
 
@@ -154,20 +155,25 @@ impl ConfigActivator {
     }
 }
 
+/// A member, and the result of its dry run if it has responded.
+type MemberDryRun = (Member, Option<Result<(), String>>);
+
 /// Validates a gateway configuration on every member without applying it. The result is `None` for a member
 /// that does not respond within `timeout` or does not support dry runs.
-pub(crate) async fn dry_run_config_on_all_members(
-    node: &Node,
-    content: &Arc<str>,
+pub(crate) fn dry_run_config_on_all_members<'a>(
+    node: &'a Node,
+    content: &'a Arc<str>,
     timeout: Duration,
-) -> Vec<(Member, Option<Result<(), String>>)> {
-    status::query_members(node, timeout, node.readiness.dry_run(content.clone()), |link| async move {
-        let message = v1::DryRunRequest { content: content.to_string() };
-        let link = link.for_message_size(content.len());
-        let reply = link.client().dry_run(link.request(message, None)).await;
-        parse_readiness_reply(reply.ok()?.into_inner())
+) -> BoxFuture<'a, Vec<MemberDryRun>> {
+    Box::pin(async move {
+        status::query_members(node, timeout, node.readiness.dry_run(content.clone()), |link| async move {
+            let message = v1::DryRunRequest { content: content.to_string() };
+            let link = link.for_message_size(content.len());
+            let reply = link.client().dry_run(link.request(message, None)).await;
+            parse_readiness_reply(reply.ok()?.into_inner())
+        })
+        .await
     })
-    .await
 }
 
 pub(crate) fn readiness_reply(result: Option<Result<(), String>>) -> v1::ReadinessReply {

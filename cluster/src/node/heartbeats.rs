@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use gogate_proto::v1;
 use tokio::time::Instant;
 use tonic::Code;
@@ -87,41 +87,43 @@ fn unknown_outcome_error(since: Instant) -> ProposeError {
 
 /// Sends instance heartbeats to the leader, and retains them for resending after a leader change. Returns the
 /// indexes of the heartbeats that match no current registration.
-pub(crate) async fn deliver_to_leader(
+pub(crate) fn deliver_to_leader(
     node: &Node,
     heartbeats: Vec<Heartbeat>,
-) -> Result<Vec<usize>, ProposeError> {
-    send_to_leader(node, heartbeats).await.map(|ack| ack.unknown)
+) -> BoxFuture<'_, Result<Vec<usize>, ProposeError>> {
+    Box::pin(async move { send_to_leader(node, heartbeats).await.map(|ack| ack.unknown) })
 }
 
 /// Forwards instance heartbeats while Raft is stopped on this node, so that a full disk does not make
 /// instances expire. The leader is unknown then, so each voter is tried.
-pub(crate) async fn deliver_while_raft_stopped(
+pub(crate) fn deliver_while_raft_stopped(
     node: &Node,
     heartbeats: Vec<Heartbeat>,
-) -> Result<Vec<usize>, ProposeError> {
-    let begun = Instant::now();
-    let mut refused = not_written_error("no other voter is known");
-    for (id, record) in other_voters(node, node.id) {
-        let timeout = node.group.latency().extend_timeout(FORWARD_TIMEOUT_WHILE_RAFT_STOPPED);
-        match call_heartbeats_rpc(&node.group.links.member(id, &record), &heartbeats, timeout).await {
-            Ok(HeartbeatAck { inbox, ticks, unknown: unregistered }) => {
-                // Copy the heartbeats to another voter, which resends them if the leader fails. This node
-                // cannot do that, because it notices no leader change while Raft is stopped.
-                let copied = copy_heartbeats_to_voter(
-                    node,
-                    id,
-                    HeartbeatCommitProgress { inbox, ticks, ticked: ticks },
-                    &heartbeats,
-                )
-                .await;
-                return copied.map(|()| unregistered).map_err(|()| unknown_outcome_error(begun));
+) -> BoxFuture<'_, Result<Vec<usize>, ProposeError>> {
+    Box::pin(async move {
+        let begun = Instant::now();
+        let mut refused = not_written_error("no other voter is known");
+        for (id, record) in other_voters(node, node.id) {
+            let timeout = node.group.latency().extend_timeout(FORWARD_TIMEOUT_WHILE_RAFT_STOPPED);
+            match call_heartbeats_rpc(&node.group.links.member(id, &record), &heartbeats, timeout).await {
+                Ok(HeartbeatAck { inbox, ticks, unknown: unregistered }) => {
+                    // Copy the heartbeats to another voter, which resends them if the leader fails. This node
+                    // cannot do that, because it notices no leader change while Raft is stopped.
+                    let copied = copy_heartbeats_to_voter(
+                        node,
+                        id,
+                        HeartbeatCommitProgress { inbox, ticks, ticked: ticks },
+                        &heartbeats,
+                    )
+                    .await;
+                    return copied.map(|()| unregistered).map_err(|()| unknown_outcome_error(begun));
+                }
+                Err(ProposeError::NotDone { reason }) => refused = not_written_error(reason),
+                Err(error @ ProposeError::Unknown { .. }) => return Err(error),
             }
-            Err(ProposeError::NotDone { reason }) => refused = not_written_error(reason),
-            Err(error @ ProposeError::Unknown { .. }) => return Err(error),
         }
-    }
-    Err(refused)
+        Err(refused)
+    })
 }
 
 /// Resends to each new leader the heartbeats that the previous leader may not have committed. Runs until Raft

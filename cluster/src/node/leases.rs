@@ -15,6 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::BoxFuture;
 use gogate_proto::v1;
 use tokio::sync::watch;
 
@@ -103,31 +104,42 @@ impl Leases {
     /// `wanted` is this node's demand for each rate limit, and `held` is the share that it still uses beyond
     /// its current grant.
     pub async fn ask(&mut self, wanted: BTreeMap<Arc<str>, u32>, held: BTreeMap<Arc<str>, u32>, weight: u32) {
-        let node = self.node.borrow().clone();
-        // Postpone rate-limit requests for one lease duration while this node's address change is
-        // unconfirmed. The node may be a clone of a running member, and its request would release the share
-        // that the original still uses.
-        if node.election.voting_suspension() == Some(VotingSuspension::UnconfirmedMove) {
-            self.requests_from = now() + LEASE;
-        }
-        if now() < self.requests_from {
-            return;
-        }
-        let ask = LeaseDemand { held, ..self.tracker.ask(wanted, weight, now()) };
-        let link = match node.group.leader() {
-            Leader::Here { .. } => return node.asks.put(node.id, ask),
-            Leader::There(link) => link,
-            Leader::Unknown => return,
-        };
-        let LeaseDemand { turn, number, weight, wanted, held } = ask;
-        let (wanted, held) = (shares_to_messages(wanted), shares_to_messages(held));
-        let request = v1::LeaseRequest { node: node.id, turn, number, weight, wanted, held };
-        let mut client = link.client();
-        let timeout = REQUEST_TIMEOUT + node.group.latency().round_trip_to(link.peer_id());
-        let call = client.lease(link.request(request, Some(timeout)));
-        if let Ok(Err(status)) = tokio::time::timeout(timeout, call).await {
-            tracing::debug!(leader = link.peer_id(), %status, "cannot send the rate-limit lease request to the leader; retrying");
-        }
+        self.boxed_ask(wanted, held, weight).await;
+    }
+
+    fn boxed_ask(
+        &mut self,
+        wanted: BTreeMap<Arc<str>, u32>,
+        held: BTreeMap<Arc<str>, u32>,
+        weight: u32,
+    ) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let node = self.node.borrow().clone();
+            // Postpone rate-limit requests for one lease duration while this node's address change is
+            // unconfirmed. The node may be a clone of a running member, and its request would release the share
+            // that the original still uses.
+            if node.election.voting_suspension() == Some(VotingSuspension::UnconfirmedMove) {
+                self.requests_from = now() + LEASE;
+            }
+            if now() < self.requests_from {
+                return;
+            }
+            let ask = LeaseDemand { held, ..self.tracker.ask(wanted, weight, now()) };
+            let link = match node.group.leader() {
+                Leader::Here { .. } => return node.asks.put(node.id, ask),
+                Leader::There(link) => link,
+                Leader::Unknown => return,
+            };
+            let LeaseDemand { turn, number, weight, wanted, held } = ask;
+            let (wanted, held) = (shares_to_messages(wanted), shares_to_messages(held));
+            let request = v1::LeaseRequest { node: node.id, turn, number, weight, wanted, held };
+            let mut client = link.client();
+            let timeout = REQUEST_TIMEOUT + node.group.latency().round_trip_to(link.peer_id());
+            let call = client.lease(link.request(request, Some(timeout)));
+            if let Ok(Err(status)) = tokio::time::timeout(timeout, call).await {
+                tracing::debug!(leader = link.peer_id(), %status, "cannot send the rate-limit lease request to the leader; retrying");
+            }
+        })
     }
 
     /// Waits until the leader has granted new rate-limit shares since the last call of [`Self::held`].

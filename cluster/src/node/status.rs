@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
-use futures_util::future::Either;
+use futures_util::future::{BoxFuture, Either};
 use gogate_proto::v1;
 
 use crate::{
@@ -192,67 +192,75 @@ pub(crate) fn metrics(node: &Node) -> ClusterMetrics {
 }
 
 /// Queries every member's status. The report is `None` for a member that does not respond within `timeout`.
-pub(crate) async fn member_reports(
+pub(crate) fn member_reports(
     node: &Node,
     request: v1::StatusRequest,
     timeout: Duration,
-) -> Vec<(Member, Option<MemberReport>)> {
-    let local = async { Some(to_member_report(node.status_reply(request))) };
-    query_members(node, timeout, local, |link| async move {
-        // The first call can fail with the error of a connection attempt that began while the member was down.
-        let reply = match query_status(&link, request).await {
-            None => query_status(&link, request).await,
-            reply => reply,
-        };
-        reply.map(to_member_report)
+) -> BoxFuture<'_, Vec<(Member, Option<MemberReport>)>> {
+    Box::pin(async move {
+        let local = async { Some(to_member_report(node.status_reply(request))) };
+        query_members(node, timeout, local, |link| async move {
+            // The first call can fail with the error of a connection attempt that began while the member was down.
+            let reply = match query_status(&link, request).await {
+                None => query_status(&link, request).await,
+                reply => reply,
+            };
+            reply.map(to_member_report)
+        })
+        .await
     })
-    .await
 }
 
 /// Makes every member write a snapshot, and returns its index, or `None` for a member that did not finish
 /// within `timeout`.
-pub(crate) async fn take_snapshot_on_all_members(
+pub(crate) fn take_snapshot_on_all_members(
     node: &Node,
     timeout: Duration,
-) -> Vec<(Member, Option<u64>)> {
-    let local = async { node.group.core.take_snapshot().await.ok() };
-    query_members(node, timeout, local, |link| async move {
-        let request = link.request(v1::TakeSnapshotRequest {}, None);
-        Some(link.client().take_snapshot(request).await.ok()?.into_inner().index)
+) -> BoxFuture<'_, Vec<(Member, Option<u64>)>> {
+    Box::pin(async move {
+        let local = async { node.group.core.take_snapshot().await.ok() };
+        query_members(node, timeout, local, |link| async move {
+            let request = link.request(v1::TakeSnapshotRequest {}, None);
+            Some(link.client().take_snapshot(request).await.ok()?.into_inner().index)
+        })
+        .await
     })
-    .await
 }
 
 /// Queries every member for the status of the certificates for `names`, in that order. The result is `None`
 /// for a member that does not respond within `timeout` or does not support the call.
-pub(crate) async fn query_member_certificates(
-    node: &Node,
-    names: &[String],
+pub(crate) fn query_member_certificates<'a>(
+    node: &'a Node,
+    names: &'a [String],
     timeout: Duration,
-) -> Vec<(Member, Option<Vec<v1::CertificateReport>>)> {
-    let local = async { Some(node.certificate_reports(names)) };
-    query_members(node, timeout, local, |link| async move {
-        let message = v1::CertificatesRequest { names: names.to_vec() };
-        let reply = link.client().certificates(link.request(message, None)).await;
-        Some(reply.ok()?.into_inner().certificates)
+) -> BoxFuture<'a, Vec<(Member, Option<Vec<v1::CertificateReport>>)>> {
+    Box::pin(async move {
+        let local = async { Some(node.certificate_reports(names)) };
+        query_members(node, timeout, local, |link| async move {
+            let message = v1::CertificatesRequest { names: names.to_vec() };
+            let reply = link.client().certificates(link.request(message, None)).await;
+            Some(reply.ok()?.into_inner().certificates)
+        })
+        .await
     })
-    .await
 }
 
 /// Requests the JSON diagnostic report named `view` from every member. The result is `None` for a member that
 /// does not respond within `timeout` or does not support the report.
-pub(crate) async fn query_member_diagnostics(
-    node: &Node,
-    view: &str,
+pub(crate) fn query_member_diagnostics<'a>(
+    node: &'a Node,
+    view: &'a str,
     timeout: Duration,
-) -> Vec<(Member, Option<Bytes>)> {
-    let local = async { Some(node.render_diagnostics(view).await).filter(|json| !json.is_empty()) };
-    query_members(node, timeout, local, |link| async move {
-        let message = v1::ObserveRequest { view: view.to_owned() };
-        let reply = link.client().observe(link.request(message, None)).await;
-        Some(reply.ok()?.into_inner().json).filter(|json| !json.is_empty())
+) -> BoxFuture<'a, Vec<(Member, Option<Bytes>)>> {
+    Box::pin(async move {
+        let local = async { Some(node.render_diagnostics(view).await).filter(|json| !json.is_empty()) };
+        query_members(node, timeout, local, |link| async move {
+            let message = v1::ObserveRequest { view: view.to_owned() };
+            let reply = link.client().observe(link.request(message, None)).await;
+            Some(reply.ok()?.into_inner().json).filter(|json| !json.is_empty())
+        })
+        .await
     })
-    .await
 }
 
 /// Queries all members at once, this node by `local` and each other one by `remote`. The result is `None` for

@@ -20,6 +20,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::BoxFuture;
 use gogate_cluster::{
     Changes, Cluster, DryRun,
     state::{State, Version},
@@ -148,56 +149,64 @@ impl Publisher {
 
     /// Publishes the current state and then every change, until the cluster shuts down. Failures are retried,
     /// because their cause, such as a port in use, may be temporary.
-    pub async fn run(mut self, changes: Changes) {
-        let mut dry_runs = self.cluster.dry_runs();
-        let (proxy, published) = (self.proxy.clone(), self.published.clone());
-        let certificates = self.certificates.clone();
-        self.cluster.report_certificates_with(move |name| {
-            let mut report =
-                certificates.on_demand_report(name).unwrap_or_else(|| published.certificate(&proxy, name));
-            if let Some(problem) = certificates.problem(name) {
-                report.problem = problem;
-            }
-            report
-        });
-        self.update_node_addresses();
-        let (pending, mut follower) = (Arc::<PendingChanges>::default(), JoinSet::new());
-        let (names, endpoints) = (self.discovery.changes(), self.endpoints.clone());
-        follower.spawn(follow_state_changes(
-            changes,
-            names,
-            endpoints,
-            self.published.clone(),
-            pending.clone(),
-        ));
-        self.follow_catch_up().await;
-        let mut retry = retry_timer();
-        let mut secret_changes = self.secrets.0.changes();
-        secret_changes.mark_changed();
-        loop {
-            let mut work = DocumentChanges::default();
-            tokio::select! {
-                _ = follower.join_next() => return,
-                Ok(()) = self.has_caught_up.changed() => self.follow_catch_up().await,
-                () = pending.added.notified() => work = pending.take(),
-                () = labels_changed(self.containers.as_mut()) => {}
-                _ = retry.tick() => {
-                    self.update_node_addresses();
-                    self.log_new_certificate_warnings();
-                    work.active = self.retries_at.is_some_and(|at| at <= Instant::now());
+    pub async fn run(self, changes: Changes) {
+        self.boxed_run(changes).await;
+    }
+
+    /// The future is boxed, so that it is compiled in this crate and not in `gogate`, which the quick profile does not optimise.
+    fn boxed_run(mut self, changes: Changes) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut dry_runs = self.cluster.dry_runs();
+            let (proxy, published) = (self.proxy.clone(), self.published.clone());
+            let certificates = self.certificates.clone();
+            self.cluster.report_certificates_with(move |name| {
+                let mut report = certificates
+                    .on_demand_report(name)
+                    .unwrap_or_else(|| published.certificate(&proxy, name));
+                if let Some(problem) = certificates.problem(name) {
+                    report.problem = problem;
                 }
-                Ok(()) = secret_changes.changed() => self.apply_changed_secrets().await,
-                // Postpone dry runs while a configuration awaits activation, because they could fail on the
-                // ports that it has reserved.
-                Some(dry_run) = dry_runs.recv(), if self.ready.is_none() => self.dry_run(dry_run).await,
+                report
+            });
+            self.update_node_addresses();
+            let (pending, mut follower) = (Arc::<PendingChanges>::default(), JoinSet::new());
+            let (names, endpoints) = (self.discovery.changes(), self.endpoints.clone());
+            follower.spawn(follow_state_changes(
+                changes,
+                names,
+                endpoints,
+                self.published.clone(),
+                pending.clone(),
+            ));
+            self.follow_catch_up().await;
+            let mut retry = retry_timer();
+            let mut secret_changes = self.secrets.0.changes();
+            secret_changes.mark_changed();
+            loop {
+                let mut work = DocumentChanges::default();
+                tokio::select! {
+                    _ = follower.join_next() => return,
+                    Ok(()) = self.has_caught_up.changed() => self.follow_catch_up().await,
+                    () = pending.added.notified() => work = pending.take(),
+                    () = labels_changed(self.containers.as_mut()) => {}
+                    _ = retry.tick() => {
+                        self.update_node_addresses();
+                        self.log_new_certificate_warnings();
+                        work.active = self.retries_at.is_some_and(|at| at <= Instant::now());
+                    }
+                    Ok(()) = secret_changes.changed() => self.apply_changed_secrets().await,
+                    // Postpone dry runs while a configuration awaits activation, because they could fail on the
+                    // ports that it has reserved.
+                    Some(dry_run) = dry_runs.recv(), if self.ready.is_none() => self.dry_run(dry_run).await,
+                }
+                self.process_document_changes(work).await;
+                if let Err(why) = self.update_container_routes().await
+                    && let Some(containers) = &self.containers
+                {
+                    containers.routes.report_activation(Some(why));
+                }
             }
-            self.process_document_changes(work).await;
-            if let Err(why) = self.update_container_routes().await
-                && let Some(containers) = &self.containers
-            {
-                containers.routes.report_activation(Some(why));
-            }
-        }
+        })
     }
 
     /// Publishes the active document again if the routes of containers have changed.

@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::{HeaderValue, Request, Response, header::USER_AGENT};
 use http_body::Body;
 use http_body_util::{BodyExt, Full, Limited};
@@ -56,18 +57,21 @@ pub fn connector(
     })
 }
 
-/// Sends a request and reads a whole response of at most `bytes_max` bytes.
-pub async fn fetch(
+/// Sends a request and reads a whole response of at most `bytes_max` bytes. The future is boxed, so that hyper's client is
+/// not compiled again in every crate that calls this.
+pub fn fetch(
     client: &UrlClient<Full<Bytes>>,
     request: Request<Bytes>,
     bytes_max: usize,
-) -> Result<Response<Bytes>, String> {
-    let mut request = request.map(Full::new);
-    request
-        .headers_mut()
-        .insert(USER_AGENT, HeaderValue::from_static(concat!("gogate/", env!("CARGO_PKG_VERSION"))));
-    let (head, body) = client.request(request).await.map_err(|error| root_cause(&error))?.into_parts();
-    Ok(Response::from_parts(head, read_body(body, bytes_max).await?))
+) -> BoxFuture<'_, Result<Response<Bytes>, String>> {
+    Box::pin(async move {
+        let mut request = request.map(Full::new);
+        request
+            .headers_mut()
+            .insert(USER_AGENT, HeaderValue::from_static(concat!("gogate/", env!("CARGO_PKG_VERSION"))));
+        let (head, body) = client.request(request).await.map_err(|error| root_cause(&error))?.into_parts();
+        Ok(Response::from_parts(head, read_body(body, bytes_max).await?))
+    })
 }
 
 /// Sends one request over an open connection. The connection is driven by a task in `tasks`, and closes when they are dropped.
