@@ -59,6 +59,8 @@ use route::RouteKeys;
 use tls::CertificateKeys;
 use trusted_proxy::TRUSTED_PROXY;
 
+use crate::collect::CollectBTree;
+
 pub use self::{
     acme::{Acme, Challenge, Directory, ExternalAccount, KeyType, OnDemand},
     action::{Action, Mirror, Respond},
@@ -194,7 +196,7 @@ pub(super) fn parse_sections(top: &Section<'_>) -> Option<Document> {
     let canaries = document.routes.iter().map(|route| (&route.action, route.canary.as_deref()));
     canary::inherit_sticky_sessions(canaries, &mut document.services);
     document.certificates =
-        certificates.into_iter().filter_map(|(name, certificate)| Some((name, certificate?))).collect();
+        certificates.into_iter().filter_map(|(name, certificate)| Some((name, certificate?))).collect_btree();
     hosts::add_certificates(top, &mut document.listeners, &document.routes, &mut document.certificates);
     Some(document)
 }

@@ -14,6 +14,7 @@ use super::{
     merge::yaml_to_json,
     yaml::{self, Node, Value},
 };
+use crate::collect::CollectBTree;
 
 /// The storage format version of release 0.1.0. Only a newly formed cluster has a lower version, until its
 /// leader raises the version.
@@ -182,7 +183,7 @@ pub fn check_container_references(document: &Document, format: u8) -> Result<(),
 fn keys_newer_than_format(text: &str, format: u8) -> BTreeSet<(&'static str, u8)> {
     let newer = KEYS_ADDED_BY_FORMAT.iter().filter(|(since, _)| *since > format);
     let mut keys: BTreeSet<_> =
-        newer.flat_map(|(since, keys)| keys.iter().map(|key| (*key, *since))).collect();
+        newer.flat_map(|(since, keys)| keys.iter().map(|key| (*key, *since))).collect_btree();
     // Skip parsing the document if the cluster's storage format already supports every configuration key.
     if !keys.is_empty() {
         let root = yaml::parse(text).ok().flatten();

@@ -14,6 +14,7 @@ use super::{
     problem::{FileKey, Place, Refusal, Report, shown},
     yaml::{self, Node, Style},
 };
+use crate::collect::CollectBTree;
 
 /// A configuration section, implemented by the `section!` macro.
 pub trait Table: Sized {
@@ -37,26 +38,28 @@ pub trait Table: Sized {
 
     /// Returns the section's JSON Schema.
     fn schema() -> Value {
-        let property = |key: &Key| {
-            let mut value =
-                if key.is_required { key.schema.clone() } else { nullable_schema(key.schema.clone()) };
-            if let Value::Object(value) = &mut value {
-                value.insert("description".into(), key.about.as_str().into());
-                value.extend(
-                    key.default.map(|text| ("default".to_owned(), merge::plain_scalar_to_json(text))),
-                );
-            }
-            (key.name.to_owned(), value)
-        };
-        let properties: Map<String, Value> = Self::keys().iter().map(property).collect();
-        let required: Vec<&str> =
-            Self::keys().iter().filter(|key| key.is_required).map(|key| key.name).collect();
-        let mut schema = json!({ "type": "object", "properties": properties, "additionalProperties": false });
-        if !required.is_empty() {
-            schema["required"] = json!(required);
-        }
-        schema
+        section_schema(Self::keys())
     }
+}
+
+/// Returns the JSON Schema of a section. This is not part of [`Table::schema`], which is compiled once for each section.
+fn section_schema(keys: &[Key]) -> Value {
+    let property = |key: &Key| {
+        let mut value =
+            if key.is_required { key.schema.clone() } else { nullable_schema(key.schema.clone()) };
+        if let Value::Object(value) = &mut value {
+            value.insert("description".into(), key.about.as_str().into());
+            value.extend(key.default.map(|text| ("default".to_owned(), merge::plain_scalar_to_json(text))));
+        }
+        (key.name.to_owned(), value)
+    };
+    let properties: Map<String, Value> = keys.iter().map(property).collect_btree();
+    let required: Vec<&str> = keys.iter().filter(|key| key.is_required).map(|key| key.name).collect();
+    let mut schema = json!({ "type": "object", "properties": properties, "additionalProperties": false });
+    if !required.is_empty() {
+        schema["required"] = json!(required);
+    }
+    schema
 }
 
 /// Describes the values that a parser accepts, independently of its output type.
@@ -366,7 +369,7 @@ impl<K: ValueSchema> ValueSchema for NamedMapParser<K> {
 impl<T, K: ValueParser<T>> ValueParser<BTreeMap<String, T>> for NamedMapParser<K> {
     fn read(&self, field: &Field<'_>) -> Option<BTreeMap<String, T>> {
         let values = field.named_entries()?.into_iter();
-        Some(values.filter_map(|(name, field)| Some((name.to_owned(), self.0.read(&field)?))).collect())
+        Some(values.filter_map(|(name, field)| Some((name.to_owned(), self.0.read(&field)?))).collect_btree())
     }
 }
 

@@ -36,6 +36,7 @@ pub mod yaml;
 
 mod access_layout;
 mod address;
+mod collect;
 mod compare;
 mod diff;
 mod field;

@@ -9,6 +9,7 @@ use super::{
     Problem,
     yaml::{self, Node, Style},
 };
+use crate::collect::CollectBTree;
 
 /// The text of the document `content` with `patch` merged into it.
 ///
@@ -54,7 +55,7 @@ pub(super) fn yaml_to_json(node: &Node) -> Value {
                     (yaml_to_json(key).to_string(), yaml_to_json(value))
                 }
             });
-            Value::Object(pairs.collect())
+            Value::Object(pairs.collect_btree())
         }
     }
 }

@@ -23,6 +23,7 @@ use super::{
     table::Table,
     yaml::{self, Node, Value},
 };
+use crate::collect::CollectBTree;
 
 pub(super) use self::keys::NodeFile;
 
@@ -45,7 +46,7 @@ pub fn load(
         return Err(vec![problem]);
     }
     let mut given = Overrides::new(overridable_keys());
-    let environment: BTreeMap<String, String> = environment.into_iter().collect();
+    let environment: BTreeMap<String, String> = environment.into_iter().collect_btree();
     given.add_opentelemetry_variables(&environment);
     let collector_scheme = given.default_collector_scheme(&environment);
     for (name, value) in &environment {

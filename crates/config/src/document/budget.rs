@@ -15,6 +15,7 @@ use super::{
     ownership::OWNER_NAME_PARSER,
     values::{parse_header_name, report_undeclared_name},
 };
+use crate::collect::CollectBTree;
 
 section! {
     /// The settings of a rate or concurrency limit, as written under `budgets` in the gateway document.
@@ -148,7 +149,7 @@ impl From<BudgetKeys> for Budget {
 pub(crate) fn parse_budgets(top: &Section<'_>) -> BTreeMap<String, Budget> {
     let named = top.get("budgets").and_then(Field::named_entries).unwrap_or_default();
     let budget = |field: &Field<'_>| budget(field).unwrap_or_else(|| Budget::new(1, BudgetKey::Global));
-    named.into_iter().map(|(name, field)| (name.to_owned(), budget(&field))).collect()
+    named.into_iter().map(|(name, field)| (name.to_owned(), budget(&field))).collect_btree()
 }
 
 fn budget(field: &Field<'_>) -> Option<Budget> {

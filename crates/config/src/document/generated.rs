@@ -20,6 +20,7 @@ use super::{
 };
 use crate::{
     address::HostPattern,
+    collect::CollectBTree,
     docker::UNASSIGNED_SERVICE,
     field::{Field, Section},
     problem::Report,
@@ -94,7 +95,7 @@ fn with_referenced<'a, T: Clone>(
     names: impl Iterator<Item = &'a String>,
 ) -> BTreeMap<String, T> {
     let referenced = names.filter_map(|name| base.get_key_value(name));
-    own.iter().chain(referenced).map(|(name, entry)| (name.clone(), entry.clone())).collect()
+    own.iter().chain(referenced).map(|(name, entry)| (name.clone(), entry.clone())).collect_btree()
 }
 
 impl Fragment {
@@ -184,7 +185,7 @@ impl GeneratedPart {
     #[must_use]
     pub fn hosts(&self) -> BTreeSet<&str> {
         let routes = self.fragments.iter().flat_map(|fragment| &fragment.spec.routes);
-        routes.filter_map(|route| route.r#match.as_ref()?.host.as_deref()).collect()
+        routes.filter_map(|route| route.r#match.as_ref()?.host.as_deref()).collect_btree()
     }
 
     /// Returns the HTTP routes and their dependencies as an operator would write them.

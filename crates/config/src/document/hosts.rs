@@ -15,6 +15,7 @@ use super::{
     route::Route,
     tls::Certificate,
 };
+use crate::collect::CollectBTree;
 
 /// Fills in the domains of each ACME listener and adds a certificate for each domain.
 pub(super) fn add_certificates(
@@ -67,7 +68,7 @@ fn acme_eligible_hosts<'a>(
     named: impl Iterator<Item = &'a HostPattern>,
     has_others: bool,
 ) -> Vec<String> {
-    let named: BTreeSet<String> = named.filter_map(acme::certificate_domain_for_host).collect();
+    let named: BTreeSet<String> = named.filter_map(acme::certificate_domain_for_host).collect_btree();
     let (impossible, hosts): (Vec<_>, Vec<_>) =
         named.into_iter().partition(|host| acme.for_host(host).impossible_wildcard().is_some());
     if acme.on_demand.is_some() {

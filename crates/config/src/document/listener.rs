@@ -25,6 +25,7 @@ use super::{
     split::{StreamShare, StreamShareSpec, parse_stream_split, split_list},
     tls::{Certificate, ListenerTls, check_certificates, require_certificates, validate_listener_tls},
 };
+use crate::collect::CollectBTree;
 
 section! {
     /// The settings of a listener, as written in the gateway document.
@@ -202,9 +203,9 @@ pub(super) fn inherited_policy_lists<'a>(
 ) -> BTreeMap<&'a [String], &'a str> {
     let entry = |(name, listener): (&'a String, &'a Listener)| (&listener.policies[..], name.as_str());
     if names.is_empty() {
-        return listeners.iter().filter(|(_, listener)| listener.is_http()).map(entry).collect();
+        return listeners.iter().filter(|(_, listener)| listener.is_http()).map(entry).collect_btree();
     }
-    names.iter().filter_map(|name| listeners.get_key_value(name)).map(entry).collect()
+    names.iter().filter_map(|name| listeners.get_key_value(name)).map(entry).collect_btree()
 }
 
 // === parsing and validation ===

@@ -10,6 +10,7 @@ use super::{
     },
     budget::{Budget, BudgetKey, OnPartition, PARTITION_BEHAVIOR_NAMES, check_rate},
 };
+use crate::collect::CollectBTree;
 
 section! {
     /// The limits of each consumer that has this plan.
@@ -56,7 +57,10 @@ impl Plan {
 /// Parses the plans. An invalid entry gets a placeholder, so that references to it cause no further errors.
 pub(super) fn parse_plans(top: &Section<'_>) -> BTreeMap<String, Plan> {
     let named = top.get("plans").and_then(Field::named_entries).unwrap_or_default();
-    named.into_iter().map(|(name, field)| (name.to_owned(), parse_plan(&field).unwrap_or_default())).collect()
+    named
+        .into_iter()
+        .map(|(name, field)| (name.to_owned(), parse_plan(&field).unwrap_or_default()))
+        .collect_btree()
 }
 
 fn parse_plan(field: &Field<'_>) -> Option<Plan> {

@@ -34,6 +34,7 @@ use super::{
     service::{Service, check_service_reference},
     values::{EDITABLE_HEADER, NETWORK, PATH_PREFIX, parse_editable_header_name, parse_header_map},
 };
+use crate::collect::CollectBTree;
 
 section! {
     /// The settings of a policy, as written in the gateway document.
@@ -411,7 +412,7 @@ pub(crate) fn parse_policies(
     named
         .into_iter()
         .map(|(name, field)| (name.to_owned(), parse_policy(&field, services, budgets).unwrap_or_default()))
-        .collect()
+        .collect_btree()
 }
 
 fn parse_policy(

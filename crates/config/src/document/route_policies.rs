@@ -16,6 +16,7 @@ use super::{
     policy::{Policy, PolicyKind},
     values::report_undeclared_name,
 };
+use crate::collect::CollectBTree;
 
 pub(super) const POLICY_NAME_LIST: List<FnParser<String>> = list("names of policies", NAME);
 
@@ -72,7 +73,8 @@ pub(super) fn parse_route_policies(
             item.problem(format!("`{name}` is in `policies`, too"), Some("keep one of them".into()));
         } else if !inherited.keys().any(|list| list.iter().any(|known| known == name)) {
             let problem = format!("no listener of this route has `{name}` in its `policies`");
-            let known: BTreeSet<&str> = inherited.keys().copied().flatten().map(String::as_str).collect();
+            let known: BTreeSet<&str> =
+                inherited.keys().copied().flatten().map(String::as_str).collect_btree();
             let suggestion = match Vec::from_iter(known) {
                 known if known.is_empty() => "remove it".to_owned(),
                 known => format!("they have {}", format_word_list(&known)),

@@ -28,6 +28,7 @@ use super::{
     tls::{ServiceTls, validate_service_tls},
     values::report_undeclared_name,
 };
+use crate::collect::CollectBTree;
 
 section! {
     /// An upstream service.
@@ -291,7 +292,9 @@ pub(crate) const SERVICES: FnParser<BTreeMap<String, Service>> = fn_parser(
     |field| {
         let named = field.named_entries()?.into_iter();
         Some(
-            named.map(|(name, field)| (name.to_owned(), parse_service(&field).unwrap_or_default())).collect(),
+            named
+                .map(|(name, field)| (name.to_owned(), parse_service(&field).unwrap_or_default()))
+                .collect_btree(),
         )
     },
     || map_by_name_schema(&nullable_schema(Service::schema())),

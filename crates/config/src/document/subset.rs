@@ -13,6 +13,7 @@ use super::super::{
     kind::{FnParser, fn_parser, scalar_schema},
     table::{Table, open, section},
 };
+use crate::collect::CollectBTree;
 
 section! {
     /// The settings under `subset`, as written in the gateway document.
@@ -58,7 +59,7 @@ fn parse_subset(field: &Field<'_>) -> Option<Subset> {
     let section = field.section(SubsetKeys::keys())?;
     let keys = SubsetKeys::read(&section)?;
     let subset =
-        Subset { tags: keys.tag.into_iter().collect(), metadata: keys.metadata.into_iter().collect() };
+        Subset { tags: keys.tag.into_iter().collect_btree(), metadata: keys.metadata.into_iter().collect() };
     if subset == Subset::default() && section.has_no_problems() {
         field.problem("it selects all instances", Some("add tag: or metadata:, or remove it".into()));
     }
@@ -88,7 +89,7 @@ fn parse_metadata(field: &Field<'_>) -> Option<BTreeMap<String, String>> {
         pairs
             .into_iter()
             .filter_map(|(key, field)| Some((key.to_owned(), parse_instance_label(&field)?)))
-            .collect(),
+            .collect_btree(),
     )
 }
 

@@ -18,6 +18,7 @@ use super::{
     ownership::OWNER_NAME_PARSER,
     values::report_undeclared_name,
 };
+use crate::collect::CollectBTree;
 
 section! {
     /// The settings of a certificate, as written in the gateway document.
@@ -139,7 +140,7 @@ fn read_pem_text(field: &Field<'_>) -> Option<String> {
 /// Parses all certificates. An invalid one maps to `None`, so that references to it cause no further errors.
 pub(crate) fn parse_certificates(top: &Section<'_>) -> BTreeMap<String, Option<Certificate>> {
     let named = top.get("certificates").and_then(Field::named_entries).unwrap_or_default();
-    named.into_iter().map(|(name, field)| (name.to_owned(), parse_certificate(&field))).collect()
+    named.into_iter().map(|(name, field)| (name.to_owned(), parse_certificate(&field))).collect_btree()
 }
 
 fn parse_certificate(field: &Field<'_>) -> Option<Certificate> {

@@ -21,6 +21,7 @@ use super::super::{
     table::{Table, open, section},
     variables::{Variables, check_variable_name},
 };
+use crate::collect::CollectBTree;
 
 section! {
     /// The parsed node file, before machine-dependent defaults are applied.
@@ -348,7 +349,11 @@ fn parse_variables(field: &Field<'_>) -> Option<Variables> {
         Some((name.to_owned(), value.to_owned()))
     };
     Some(
-        field.string_keyed_entries("a mapping from names to values")?.into_iter().filter_map(parse).collect(),
+        field
+            .string_keyed_entries("a mapping from names to values")?
+            .into_iter()
+            .filter_map(parse)
+            .collect_btree(),
     )
 }
 

@@ -11,6 +11,7 @@ use std::{
 
 use super::{DocumentSecrets, MARK, Secrecy, SourceScalar, redact, redacted_form, source_scalars};
 use crate::{
+    collect::CollectBTree,
     given::child,
     problem::Place,
     yaml::{self, Node, Value},
@@ -146,7 +147,7 @@ fn substitute_secrets(
 ) -> String {
     let [text, current] = [text, current].map(|text| text.strip_prefix('\u{feff}').unwrap_or(text));
     let before: BTreeMap<Place, SourceScalar<'_>> =
-        source_scalars(current).map(|written| (written.place, written)).collect();
+        source_scalars(current).map(|written| (written.place, written)).collect_btree();
     let mut out = String::with_capacity(text.len());
     let mut done = 0;
     for mark in source_scalars(text) {

@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, HashMap};
 use serde_json::{Value, json};
 
 use crate::{
+    collect::CollectBTree,
     document::{Document, Route, SecretReference, Share, declared_name},
     merge, yaml,
 };
@@ -36,7 +37,7 @@ impl<'a> SecretDestinations<'a> {
         let identity = |own: &SecretReference| {
             (own.name.clone(), own.section.clone(), own.entry.clone(), own.keys.clone())
         };
-        let known: BTreeSet<_> = before.document.secrets.0.iter().map(identity).collect();
+        let known: BTreeSet<_> = before.document.secrets.0.iter().map(identity).collect_btree();
         self.document.secrets.0.iter().filter(move |reference| !known.contains(&identity(reference)))
     }
 
@@ -59,24 +60,24 @@ impl<'a> SecretDestinations<'a> {
             ("policies", "request_headers") => {
                 let of_shares = self.shares_with_policy(entry).filter_map(|(_, share)| share.service());
                 let services: BTreeSet<_> =
-                    self.routes_with_policy(entry).flat_map(Route::services).chain(of_shares).collect();
+                    self.routes_with_policy(entry).flat_map(Route::services).chain(of_shares).collect_btree();
                 let edit = &settings[kind];
                 services
                     .iter()
                     .flat_map(|name| self.endpoints(name, &edit["replace"], &edit["set"]))
-                    .collect()
+                    .collect_btree()
             }
             ("policies", "response_headers") => {
                 let of_shares = self.shares_with_policy(entry).map(|(route, _)| route);
                 self.routes_with_policy(entry)
                     .chain(of_shares)
                     .flat_map(|route| self.audiences(route))
-                    .collect()
+                    .collect_btree()
             }
             ("routes", "match") => BTreeSet::new(),
             ("routes", _) => {
                 let routes = self.document.routes.iter().filter(|route| route.name == entry);
-                routes.flat_map(|route| self.audiences(route)).collect()
+                routes.flat_map(|route| self.audiences(route)).collect_btree()
             }
             ("listeners", "tls") => [settings[kind]["acme"].to_string()].into(),
             _ => [settings[kind].to_string()].into(),
@@ -93,7 +94,7 @@ impl<'a> SecretDestinations<'a> {
         let common = json!([name, settings["discover"], settings["tls"], host, context]);
         let endpoints = self.document.services.get(name).into_iter().flat_map(|service| &service.endpoints);
         let addresses = endpoints.map(|endpoint| endpoint.address.as_str()).chain(["registered instances"]);
-        addresses.map(|address| format!("{address} {common}")).collect()
+        addresses.map(|address| format!("{address} {common}")).collect_btree()
     }
 
     /// Describes, for each listener, which clients can receive the responses of a route.

@@ -7,6 +7,8 @@ use std::{borrow::Cow, collections::BTreeSet};
 
 use saphyr_parser::{Event, Parser, ScalarStyle};
 
+use crate::collect::CollectBTree;
+
 /// Indents lines that start with a closing bracket, if the text does not parse otherwise.
 pub(super) fn indent_closing_brackets(text: &str) -> Cow<'_, str> {
     let is_json = text.trim_start().starts_with(['{', '[']);
@@ -23,7 +25,7 @@ pub(super) fn indent_closing_brackets(text: &str) -> Cow<'_, str> {
         }
         _ => None,
     });
-    let blocks: BTreeSet<usize> = lines.flatten().collect();
+    let blocks: BTreeSet<usize> = lines.flatten().collect_btree();
     Cow::Owned(if blocks.is_empty() { all } else { align_closing_brackets(text, &blocks) })
 }
 
