@@ -67,7 +67,8 @@ def read_crates(workspace: Path) -> dict[str, Json]:
 class PublicItems:
     """The public paths of a workspace, and the signatures of the items that they lead to."""
 
-    def __init__(self, crates: dict[str, Json]) -> None:
+    def __init__(self, crates: dict[str, Json], internal_crates: set[str]) -> None:
+        """An item of one of the `internal_crates` is public only through a re-export in another crate."""
         self.definitions = {
             (tuple(summary["path"]), summary["kind"]): Item(crate, name, int(id))
             for name, crate in crates.items()
@@ -77,7 +78,8 @@ class PublicItems:
         # A re-export of another project's item is represented by that item's name.
         self.by_path: dict[str, Item | str] = {}
         for name, crate in crates.items():
-            self.add_module(name, Item(crate, name, crate["root"]), ())
+            if name not in internal_crates:
+                self.add_module(name, Item(crate, name, crate["root"]), ())
         self.preferred_paths: dict[Item, str] = {}
         for path, item in sorted(self.by_path.items(), key=lambda entry: path_preference(*entry)):
             if isinstance(item, Item):
