@@ -4,7 +4,7 @@
 #     docker run --rm gogate version
 
 FROM rust:1-slim-bookworm AS build
-# `dist` is fully optimised. `quick` compiles much faster, but needs 20 to 45 % more CPU per request on routes with policies.
+# `dist` is fully optimised. `quick` compiles much faster, but needs up to 45 % more CPU per request on routes with policies.
 ARG PROFILE=dist
 WORKDIR /build
 COPY deploy/build deploy/
@@ -17,6 +17,7 @@ COPY proto proto
 COPY client/Cargo.toml client/
 COPY cluster/Cargo.toml cluster/
 COPY crates/admin/Cargo.toml crates/admin/
+COPY crates/allocator/Cargo.toml crates/allocator/
 COPY crates/api/Cargo.toml crates/api/
 COPY crates/config/Cargo.toml crates/config/
 COPY crates/consumers/Cargo.toml crates/consumers/

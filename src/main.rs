@@ -4,8 +4,7 @@
 
 use std::process::ExitCode;
 
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+use gogate_allocator as _;
 
 fn main() -> ExitCode {
     // The environment is read only here, so that tests can run several nodes in one process (see
