@@ -7,6 +7,7 @@ use crate::harness::{TestCluster, call, get};
 const ROUTES: &str = r"routes:
 - { name: rest, respond: { body: rest } }
 - { name: preview, match: { host_regex: 'pr-[0-9]+\.test' }, respond: { body: preview } }
+- { name: team, match: { host: '*.team.test', one_level: true }, respond: { body: team } }
 - { name: site, match: { host: a.test, not: [{ path_prefix: /api }, { path: /x, query: { y: '*' } }] }, respond: { body: site } }
 - { name: mobile, match: { host: a.test, headers_regex: { x-device: 'phone|tablet' } }, respond: { body: mobile } }
 - { name: item, match: { host: a.test, query_regex: { id: '[0-9]+' } }, respond: { body: item } }
@@ -23,6 +24,8 @@ fn requests_are_routed_and_explained_by_all_conditions() {
     for (host, target, header, expected) in [
         ("PR-12.test:80", "/", none, "preview"),
         ("pr-12.test.evil", "/", none, "rest"),
+        ("a.team.test", "/", none, "team"),
+        ("a.b.team.test", "/", none, "rest"),
         ("a.test", "/x", none, "site"),
         ("a.test", "/x?y", none, "rest"),
         ("a.test", "/%61pi/1", none, "rest"),

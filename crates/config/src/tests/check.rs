@@ -219,7 +219,9 @@ fn every_key_appears_in_an_integration_test() {
         .filter(|path| !path.ends_with("harness"))
         .flat_map(|path| if path.is_dir() { entries(&path) } else { vec![path] })
         .filter(|path| path.extension().is_some_and(|rs| rs == "rs") && !path.ends_with("upstream.rs"));
-    let mut texts: Vec<_> = tests.map(|path| std::fs::read_to_string(path).unwrap()).collect();
+    // A test may write its document as JSON, with a quote before each colon.
+    let mut texts: Vec<_> =
+        tests.map(|path| std::fs::read_to_string(path).unwrap().replace("\":", ":")).collect();
     // Some ACME settings need a real CA, so only a system test uses them, as keyword arguments in Python.
     texts.push(include_str!("../../../../tests/e2e/test_acme.py").replace('=', ":"));
     for (path, key) in all_keys("", Document::keys()) {
