@@ -5,7 +5,7 @@
 //! requests by which the worst window exceeds rate × window + burst. For comparison, the same requests go to
 //! a static equal split, and to a central counter that is called for each request.
 //!
-//! The simulated nodes follow gogate's `proxy::limiter` for their buckets, and `control::leases` for their
+//! The simulated nodes follow `gogate_proxy::limiter` for their buckets, and `gogate_control::limits::leases` for their
 //! lease requests.
 
 use std::{

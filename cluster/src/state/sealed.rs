@@ -1,6 +1,6 @@
 //! The cluster's encrypted secrets, and the wrapped copies of their encryption key.
 //!
-//! This module stores only ciphertext; gogate's `control::secrets` does the cryptography. All values are
+//! This module stores only ciphertext; `gogate_control::secrets` does the cryptography. All values are
 //! encrypted with one key, and revisions are never reused. Each member has its own wrapped copies of the key,
 //! so that nodes with different secret files do not overwrite each other's. The last wrapped copy is removed
 //! only together with the key.

@@ -33,7 +33,7 @@ pub(super) struct NodeMeasurements {
 pub struct ChangeMeasurements {
     /// The responses before the activation.
     pub before: TrafficCounts,
-    /// The responses since the activation.
+    /// The responses in the first 30 seconds after the activation, or until the next activation if that is earlier.
     pub after: TrafficCounts,
     pub(super) age: Duration,
 }

@@ -8,7 +8,7 @@ use crate::net::file_body::FileBody;
 /// A response that the gateway generates itself, such as a redirect, without contacting a backend.
 pub type LocalResponse = http::Response<LocalBody>;
 
-/// The body of a response that does not come from a service.
+/// The body of a response that the gateway generates, or serves from a file or from its cache.
 #[derive(Debug)]
 pub enum LocalBody {
     /// A body in memory.

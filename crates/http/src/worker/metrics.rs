@@ -35,7 +35,7 @@ pub struct Counter(Cell<u64>);
 /// The metrics of a worker as a whole.
 #[derive(Debug, Default)]
 pub struct WorkerMetrics {
-    /// The body bytes of all requests and responses.
+    /// The body bytes that this worker has transferred between clients and endpoints.
     pub bytes: BodyByteCounters,
     /// The keys that rate limits have refused most often.
     pub refused: TopRateLimitedKeys,
@@ -88,7 +88,7 @@ pub struct EndpointMetrics {
 pub struct RouteMetrics {
     route: Arc<str>,
     service: Arc<str>,
-    /// The body bytes of the route's requests and responses.
+    /// The body bytes that the route has transferred between clients and endpoints.
     pub bytes: BodyByteCounters,
     /// Response counts by method and status. A route has few combinations, so a list is cheaper than a map.
     responses: RefCell<Vec<(&'static str, u16, u64)>>,

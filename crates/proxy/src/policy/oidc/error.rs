@@ -22,7 +22,7 @@ impl LoginError {
         Self { status: LoginStatus::Invalid, message, cause: cause.into() }
     }
 
-    /// Creates the error for a user who has logged in at the provider, but is not allowed here.
+    /// Creates the error for a user whom the provider or the gateway does not admit.
     pub fn denied(cause: impl Into<String>) -> Self {
         Self {
             status: LoginStatus::Denied,

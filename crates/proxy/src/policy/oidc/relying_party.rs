@@ -59,7 +59,7 @@ pub struct ClientSettings {
     pub session_lifetime: Duration,
     /// The tolerated difference between the provider's clock and this node's.
     pub clock_skew: Duration,
-    /// The claims that a session stores.
+    /// The claims that the configuration reads. A session stores only these if all claims together are too large.
     pub needed_claims: NeededClaims,
     /// Whether an email address counts even if the provider has not verified it.
     pub trusts_unverified: bool,
