@@ -14,5 +14,5 @@ updates:
     groups:
       python: { patterns: ["*"] }
   - package-ecosystem: github-actions
-    directory: /
+    directories: [/, /.github/actions/steps]
     schedule: { interval: monthly }

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Compares the CPU time of a request that has an `oidc` session with that of a request without a policy or a cookie.
 
-    target/e2e-venv/bin/python benches/sessions.py [--rounds 5] [--seconds 2]
+    target/venv/bin/python benches/sessions.py [--rounds 5] [--seconds 2]
 
 It needs wrk, nginx and PyPI's oidc-provider-mock. The provider is stopped after the login, so no measured request can depend on it.
 """

@@ -12,27 +12,60 @@ concurrency:
   group: ci-${{ github.ref }}
   cancel-in-progress: true
 
+# Together, the jobs run every step of .ci/run. tests/it/tidy.rs checks that none is missing.
 jobs:
-  checks:
+  tests:
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 75
     steps:
       - uses: actions/checkout@v4
         with:
           fetch-depth: 0
           persist-credentials: false
-      # .ci/run installs Kubernetes with micromamba.
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: ./.github/actions/steps
         with:
-          micromamba-binary-path: ${{ runner.temp }}/bin/micromamba
-      # .ci/run installs Debian packages, mounts FUSE file systems and starts a Docker daemon, so it needs a privileged Debian container.
-      - name: Run all checks
-        run: |
-          rust=$(sed -n 's/^release: //p' deploy/profile/compiler)
-          docker run --rm --init --privileged --env CI=true --volume /var/lib/docker --volume "$PWD:/src" --workdir /src \
-            --volume "$RUNNER_TEMP/bin/micromamba:/usr/local/bin/micromamba:ro" "rust:$rust-bookworm" sh -ec '
-            apt-get update -qq
-            apt-get install -qq -y iproute2 libnginx-mod-stream python3-pip python3-venv
-            rustup component add clippy rustfmt
-            git config --global --add safe.directory /src
-            .ci/run'
+          steps: tools format lint test rustdoc upgrade fuzz
+
+  build:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/steps
+        with:
+          steps: build
+      - uses: actions/upload-artifact@v4
+        with:
+          name: binaries
+          path: |
+            target/release/gogate
+            target/release/jepsen-lite
+          retention-days: 1
+
+  system:
+    needs: build
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - steps: tools dev e2e load
+          - steps: tools containers
+          - steps: tools kubernetes faults
+    runs-on: ubuntu-24.04
+    timeout-minutes: 75
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/download-artifact@v4
+        with:
+          name: binaries
+          path: target/release
+      - run: chmod +x target/release/*
+      - uses: ./.github/actions/steps
+        with:
+          steps: ${{ matrix.steps }}

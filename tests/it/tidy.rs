@@ -1,6 +1,9 @@
 //! Checks the rules of ARCHITECTURE.md that the boundaries of crates do not enforce, and the links in Markdown pages.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
+};
 
 use regex::Regex;
 
@@ -10,6 +13,7 @@ pub(crate) const PACKAGE_SOURCES: &[&str] = &[
     "client/src",
     "cluster/src",
     "crates/admin/src",
+    "crates/allocator/src",
     "crates/api/src",
     "crates/config/src",
     "crates/consumers/src",
@@ -155,6 +159,33 @@ fn markdown_links_resolve_to_files_and_headings() {
         }
     }
     assert!(broken.is_empty(), "{}", broken.join("\n"));
+}
+
+#[test]
+fn the_github_workflow_runs_every_step_of_ci() {
+    let read = |file| std::fs::read_to_string(root().join(file)).unwrap();
+    let (script, workflow) = (read(".ci/run"), read(".github/workflows/ci.yml"));
+    let listed = script.lines().find_map(|line| line.strip_prefix("STEPS=(")).unwrap();
+    let steps: BTreeSet<_> = listed.split(' ').map(|step| step.split_once(':').unwrap().0).collect();
+    let jobs = workflow.lines().filter_map(|line| line.split_once("steps: ")).map(|(_, steps)| steps);
+    let run: BTreeSet<_> =
+        jobs.filter(|steps| !steps.starts_with('$')).flat_map(|steps| steps.split(' ')).collect();
+    assert_eq!(run, steps);
+}
+
+#[test]
+fn the_shipped_build_optimises_every_crate_fully() {
+    let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let levels = |profile: &str| {
+        let table = manifest.split(&format!("[profile.{profile}.package]\n")).nth(1).unwrap();
+        let lines = table.lines().take_while(|line| !line.starts_with('['));
+        lines.filter_map(|line| line.split_once(".opt-level = ")).collect::<BTreeMap<_, _>>()
+    };
+    let mut inherited = levels("release");
+    assert!(inherited.contains_key("gogate"), "the table of the release profile was not understood");
+    inherited.extend(levels("dist"));
+    inherited.retain(|_, level| *level != "3");
+    assert!(inherited.is_empty(), "add these to [profile.dist.package]: {inherited:?}");
 }
 
 /// Returns the link anchors of a page's headings.
