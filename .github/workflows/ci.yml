@@ -52,7 +52,7 @@ jobs:
       matrix:
         include:
           - steps: tools dev e2e load
-          - steps: tools containers
+          - steps: tools packages containers
           - steps: tools kubernetes faults
     runs-on: ubuntu-24.04
     timeout-minutes: 75
