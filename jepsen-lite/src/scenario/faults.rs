@@ -192,6 +192,11 @@ fn inject_and_undo_faults(
         killed.extend(fault.undo(&mut fault_context(testbed, links, &nodes, leader, overlap))?);
     }
     if let Some(members) = members {
+        // A voter that has moved while another voter is dead serves only after the operator has confirmed the move, which
+        // is part of retrying the dead voter's replacement.
+        if nemeses.contains(&Nemesis::NewAddress) {
+            members.complete_pending_change(testbed);
+        }
         // Do not wait for nodes that were removed from the cluster during the fault.
         let member_nodes = members.member_nodes();
         killed.retain(|node| member_nodes.contains(node));

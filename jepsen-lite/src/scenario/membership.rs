@@ -142,16 +142,21 @@ impl MembershipDriver {
         Ok(())
     }
 
+    /// Retries the pending change until its outcome is known, or until a timeout.
+    pub(super) fn complete_pending_change(&mut self, testbed: &Testbed) {
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        while Instant::now() < deadline
+            && let Some((change, node)) = self.pending.take()
+        {
+            self.send_change(testbed, change, node, true);
+        }
+    }
+
     /// After the last fault, completes the pending change, kills removed nodes, and reads the final member
     /// list from all members.
     pub(super) fn finish_pending_changes(mut self, testbed: &mut Testbed) -> io::Result<()> {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
-        while let Some((change, node)) = self.pending.take() {
-            self.send_change(testbed, change, node, true);
-            if Instant::now() > deadline {
-                break;
-            }
-        }
+        self.complete_pending_change(testbed);
         let is_gone = |node: &usize| self.states[*node] == MemberState::NotMember;
         let gone: Vec<usize> = testbed.running_nodes().into_iter().filter(is_gone).collect();
         if !gone.is_empty() {
