@@ -30,6 +30,7 @@ pub(crate) mod oidc;
 mod ownership;
 pub(crate) mod plan;
 pub(crate) mod policy;
+mod policy_effects;
 pub(crate) mod redirect;
 pub(crate) mod retries;
 pub(crate) mod route;
@@ -88,6 +89,7 @@ pub use self::{
     policy::{
         ErrorPage, HeaderEdit, Policy, PolicyKind, ReplacePath, ReplaceValue, RequestIdPolicy, TrustId,
     },
+    policy_effects::PolicyEffects,
     redirect::{Part, Redirect},
     retries::{GatewayStatuses, Retries, RetryOn},
     route::Route,

@@ -100,11 +100,7 @@ fn authentication_methods<'a>(
     let methods = policies.flat_map(|(name, policy)| {
         policy.kinds.iter().flat_map(move |kind| kind.ways(name, &document.policies))
     });
-    let authenticates = |kind: &PolicyKind| {
-        matches!(kind, PolicyKind::ForwardAuth(_) | PolicyKind::Oidc(_))
-            || !kind.credential_places().is_empty()
-    };
-    methods.filter(|(_, kind)| authenticates(kind)).collect()
+    methods.filter(|(_, kind)| kind.effects().identifies_caller).collect()
 }
 
 fn credentials_only_in_method(accepting: &PolicyKind, refusing: &[&PolicyKind]) -> Vec<String> {

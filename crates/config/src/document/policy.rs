@@ -342,7 +342,8 @@ impl PolicyKind {
 
     /// Returns the headers that pass the client's identity to a service, except authorization and cookie
     /// headers, which clients may send themselves.
-    pub(crate) fn identity_headers(&self) -> Vec<&HeaderName> {
+    #[must_use]
+    pub fn identity_headers(&self) -> Vec<&HeaderName> {
         match self {
             Self::Jwt(jwt) => {
                 let of_consumer =
@@ -372,32 +373,6 @@ impl PolicyKind {
             Self::Jwt(jwt) => jwt.consumer.as_deref().map(|(_, access)| access.clone()),
             _ => None,
         }
-    }
-
-    /// Returns whether a route may have several policies of this kind, which then all apply.
-    #[must_use]
-    pub fn adds_up(&self) -> bool {
-        matches!(
-            self,
-            Self::IpAllow(_)
-                | Self::IpDeny(_)
-                | Self::MaxInFlight(_)
-                | Self::InFlightOf(_)
-                | Self::RateLimit(_)
-                | Self::AnyOf(_)
-                | Self::RequestHeaders(_)
-                | Self::ResponseHeaders(_)
-        )
-    }
-
-    /// Returns whether the policy authenticates clients or filters them by address.
-    #[must_use]
-    pub fn restricts_access(&self) -> bool {
-        use PolicyKind::{AnyOf, ApiKey, BasicAuth, ForwardAuth, IpAllow, IpDeny, Jwt, Oidc};
-        matches!(
-            self,
-            AnyOf(_) | ApiKey(_) | BasicAuth(_) | ForwardAuth(_) | IpAllow(_) | IpDeny(_) | Jwt(_) | Oidc(_)
-        )
     }
 }
 

@@ -163,9 +163,7 @@ impl<'a> ConflictChecker<'a> {
             let rival = fields.iter().find_map(|field| Some((field, *self.fields.get(field)?)));
             match (item, same, rival) {
                 (Some(item), Some(other), _) => {
-                    let is_login = !fields.is_empty()
-                        || matches!(kind, PolicyKind::ForwardAuth(_) | PolicyKind::Oidc(_));
-                    let suggestion = match is_login {
+                    let suggestion = match kind.effects().identifies_caller {
                         true => suggest_any_of(other.0, name, declared),
                         false => "a route has it once: keep one of them".to_owned(),
                     };

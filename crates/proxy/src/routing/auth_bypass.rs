@@ -104,19 +104,15 @@ pub(super) fn has_policy(
 }
 
 pub(super) fn requires_authentication(kind: &PolicyKind) -> bool {
-    match kind {
-        PolicyKind::Jwt(jwt) => !jwt.optional,
-        PolicyKind::ApiKey(_)
-        | PolicyKind::BasicAuth(_)
-        | PolicyKind::Oidc(_)
-        | PolicyKind::ForwardAuth(_)
-        | PolicyKind::AnyOf(_) => true,
-        _ => false,
-    }
+    kind.effects().identifies_caller && !is_optional(kind)
 }
 
 fn restricts_access(kind: &PolicyKind) -> bool {
-    requires_authentication(kind) || matches!(kind, PolicyKind::IpAllow(_) | PolicyKind::IpDeny(_))
+    kind.restricts_access() && !is_optional(kind)
+}
+
+fn is_optional(kind: &PolicyKind) -> bool {
+    matches!(kind, PolicyKind::Jwt(jwt) if jwt.optional)
 }
 
 /// Warns if exactly one route of a host forwards requests without authentication while at least two require
