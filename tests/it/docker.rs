@@ -6,10 +6,13 @@ use std::{fs, net::SocketAddr, time::Duration};
 
 use serde_json::{Value, json};
 
-use crate::harness::{
-    TestCluster, TestService, call,
-    engine::{TestEngine, container},
-    eventually, free_address, get,
+use crate::{
+    harness::{
+        TestCluster, TestService, call,
+        engine::{TestEngine, container},
+        eventually, free_address, get,
+    },
+    upstream::Upstream,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -161,6 +164,34 @@ fn a_middleware_does_not_replace_a_document_policy_with_the_same_name() {
     let cluster = start_cluster(&[&engine], policies);
     expect_response(&cluster, 0, "a.test/", "403");
     expect_response(&cluster, 0, "b.test/", "401");
+}
+
+#[test]
+fn a_middleware_that_removes_a_header_before_a_login_keeps_the_identity() {
+    let (engine, echo) = (TestEngine::start(""), Upstream::echo());
+    let labels = format!(
+        "traefik.http.routers.a.rule=Host(`a.test`)\ntraefik.http.routers.a.middlewares=clean,login\n\
+         traefik.http.routers.b.rule=Host(`b.test`)\ntraefik.http.routers.b.middlewares=clean,staff@file\n\
+         traefik.http.middlewares.clean.headers.customRequestHeaders.X-User=\n\
+         traefik.http.middlewares.login.basicauth.users={ADA_CREDENTIALS}\n\
+         traefik.http.middlewares.login.basicauth.headerField=X-User"
+    );
+    engine.run(container("shop", echo.address, &labels));
+    let hash = ADA_CREDENTIALS.trim_start_matches("ada:");
+    let cluster = start_cluster(
+        &[&engine],
+        &format!("policies: {{ staff: {{ basic_auth: {{ users: {{ ada: '{hash}' }} }} }} }}"),
+    );
+    for host in ["a.test", "b.test"] {
+        let headers = [("Host", host), ("x-user", "eve"), ("authorization", "Basic YWRhOnNlY3JldA==")];
+        let seen = eventually(TIMEOUT, "the container is routed", || {
+            match call(cluster.web(0), "GET", "/", &headers, "") {
+                Ok(response) if response.status == 200 => Ok(response.text()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+        assert!(seen.contains("x-user: ada\n") && !seen.contains("eve"), "{host}: {seen}");
+    }
 }
 
 #[test]

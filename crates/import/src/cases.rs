@@ -175,6 +175,18 @@ pub(super) fn prepend_policy(policy: &Policy, mut cases: CandidateRoutes) -> Can
     cases
 }
 
+/// Like [`prepend_policy`], for a source that edits request headers before its later steps authenticate the request.
+///
+/// gogate edits headers after authentication, so an edit of a header that a later login sets is left out. That is safe,
+/// because gogate removes such a header from the client's request anyway.
+pub(super) fn prepend_header_policy(policy: &Policy, cases: CandidateRoutes) -> CandidateRoutes {
+    let prepend = |case: CandidateRoute| match policy.without_edits_overridden_by(&case.then.policies) {
+        Some(policy) => prepend_policy(&policy, vec![case]),
+        None => vec![case],
+    };
+    cases.into_iter().flat_map(prepend).collect()
+}
+
 pub(super) fn fail_closed(note: Note) -> CandidateRoutes {
     for_all_requests(RouteOutcome::fail_closed(note))
 }

@@ -50,6 +50,28 @@ impl Policy {
         Self::Inline { hint: hint.to_owned(), spec: Rc::new(spec) }
     }
 
+    /// Returns the policy without its edits of the request headers that one of the `later` policies sets to the caller's
+    /// identity. Returns `None` if nothing remains.
+    pub(super) fn without_edits_overridden_by(&self, later: &[Policy]) -> Option<Self> {
+        let Self::Inline { hint, spec } = self else { return Some(self.clone()) };
+        let is_kept = |name: &String| !later.iter().any(|policy| policy.sets_identity_header(name));
+        let mut edited = PolicySpec::clone(spec);
+        if let Some(edit) = &mut edited.request_headers {
+            edit.remove.retain(is_kept);
+            edit.set.retain(|name, _| is_kept(name));
+            edit.add.retain(|name, _| is_kept(name));
+        }
+        edited.request_headers.take_if(|edit| *edit == HeaderEditSpec::default());
+        (edited != PolicySpec::default()).then(|| Self::new(hint, edited))
+    }
+
+    fn sets_identity_header(&self, name: &str) -> bool {
+        let Self::Inline { spec, .. } = self else { return false };
+        let user = spec.basic_auth.iter().flat_map(|auth| &auth.forward_user);
+        let copied = spec.forward_auth.iter().flat_map(|auth| &auth.response_headers);
+        user.chain(copied).any(|header| header.eq_ignore_ascii_case(name))
+    }
+
     pub(super) fn ip_filter(ip_allow: Option<Vec<String>>, ip_deny: Option<Vec<String>>) -> Self {
         Self::new("clients", PolicySpec { ip_allow, ip_deny, ..Default::default() })
     }

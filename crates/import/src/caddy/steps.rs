@@ -11,7 +11,7 @@ use super::{
 use crate::{
     cases::{
         CandidateRoutes, Condition, RouteOutcome, branch_on_condition, fail_closed, for_all_requests,
-        prepend_policy,
+        prepend_header_policy, prepend_policy,
     },
     changes::{PathRewrite, prepend_rewrite_to_routes, replace_path},
     files::{FASTCGI_HINT, FILES_ADVICE},
@@ -196,7 +196,7 @@ impl<'a> CaddyTranslator<'a> {
             }
         }
         let policy = if is_request { edit.request_policy() } else { edit.response_policy() };
-        policy.iter().fold(after, |after, policy| prepend_policy(policy, after))
+        policy.iter().fold(after, |after, policy| prepend_header_policy(policy, after))
     }
 }
 

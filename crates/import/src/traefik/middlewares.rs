@@ -5,7 +5,7 @@ use super::{TraefikTranslator, qualified_name, redirect, redirect_to_scheme, rul
 use crate::{
     cases::{
         Action, CandidateRoutes, Condition, FieldKind, Match, RouteOutcome, branch_on_condition, fail_closed,
-        for_all_requests, is_wildcard, prepend_policy,
+        for_all_requests, is_wildcard, prepend_header_policy, prepend_policy,
     },
     changes::{PathRewrite, prepend_rewrite_to_routes, replace_path},
     output::{Note, Translation, insert_new},
@@ -155,6 +155,9 @@ pub(super) fn apply_middleware(
     };
     match policy {
         Some(policy) if policy == PolicySpec::default() => cases,
+        Some(policy) if policy.request_headers.is_some() => {
+            prepend_header_policy(&Policy::new(name, policy), cases)
+        }
         Some(policy) => prepend_policy(&Policy::new(name, policy), cases),
         None => fail_closed(note("")),
     }

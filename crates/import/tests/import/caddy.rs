@@ -68,3 +68,10 @@ fn caddy_variables_placeholders_and_encoded_hashes_are_resolved() {
     let host = ":80 {\nreverse_proxy a:1 {\nheader_up Host {upstream_hostport}\n}\n}";
     assert_translation(Format::Caddy, host, &["set: { Host: \"a:1\" }", "!by hand"]);
 }
+
+#[test]
+fn a_request_header_before_forward_auth_does_not_remove_the_copied_identity() {
+    let steps = "request_header -Remote-User\nforward_auth auth:1 {\nuri /\ncopy_headers Remote-User\n}\nreverse_proxy app:1";
+    let text = format!("http://a.test {{\nroute {{\n{steps}\n}}\n}}");
+    assert_translation(Format::Caddy, &text, &["response_headers: [Remote-User]", "!remove:"]);
+}

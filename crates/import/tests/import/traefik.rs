@@ -187,3 +187,23 @@ fn cors_defaults_are_as_strict_as_in_traefik() {
     let expected = ["allowed_methods: [GET, HEAD, POST]", "allowed_headers: [Accept]"];
     assert_translation(Format::Traefik, &traefik_config(rest), &expected);
 }
+
+#[test]
+fn a_header_edit_before_a_login_does_not_undo_the_identity_that_the_login_sets() {
+    let middlewares = "middlewares: { \
+        clean: { headers: { customRequestHeaders: { remote-user: '', X-Debug: '' } } }, \
+        guest: { headers: { customRequestHeaders: { Remote-User: guest } } }, \
+        sso: { forwardAuth: { address: 'http://auth:1/', authResponseHeaders: [Remote-User] } } }";
+    for (order, expected) in [
+        ("clean, sso", "remove: [X-Debug]"),
+        ("guest, sso", "!guest"),
+        ("sso, clean", "remove: [remote-user, X-Debug]"),
+    ] {
+        let router = format!("routers: {{ r: {{ rule: 'Host(`a`)', service: s, middlewares: [{order}] }} }}");
+        assert_translation(
+            Format::Traefik,
+            &traefik_config(&format!("{middlewares}, {router}")),
+            &[expected],
+        );
+    }
+}

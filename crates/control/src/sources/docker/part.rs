@@ -103,7 +103,7 @@ impl Builder<'_> {
         let (mut assembler, mut groups) = (Assembler::default(), Vec::with_capacity(by_host.len()));
         for (host, indexes) in by_host {
             let routers: Vec<&Router<'_>> = indexes.into_iter().map(|index| &routers[index].0).collect();
-            let translated = self.translator.translate(&routers);
+            let translated = self.translator.translate(&routers, &self.surroundings.document);
             self.report_conflicts(&translated, &routers);
             let routes = translated.document.routes.iter().zip(&translated.origins);
             let mut spec = DocumentSpec::default();
@@ -178,7 +178,7 @@ impl Builder<'_> {
                         self.notices.insert(router.notice(&format!("is closed: {why}")));
                         router.action = Action::Closed;
                     }
-                    let alone = self.translator.translate(&[&router]);
+                    let alone = self.translator.translate(&[&router], &self.surroundings.document);
                     let closed = fail_closed_reasons(&alone)
                         .map(|note| router.notice(&format!("is closed, as this is not understood: {note}")));
                     self.notices.extend(closed);
@@ -225,7 +225,7 @@ impl Builder<'_> {
         let action = Action::Forward { service: ServiceTarget::noop(), steps: Vec::new() };
         let bare =
             Router { listeners: vec![("", false)], priority: LOWEST_PRIORITY, action, ..router.clone() };
-        let translated = self.translator.translate(&[&bare]);
+        let translated = self.translator.translate(&[&bare], &self.surroundings.document);
         if translated.document.routes.len() > ROUTES_PER_RULE_MAX {
             return Err(too_large());
         }
@@ -267,7 +267,10 @@ impl Builder<'_> {
         if fail_closed_reasons(together).next().is_none() {
             return;
         }
-        let alone: Vec<_> = routers.iter().map(|router| self.translator.translate(&[*router])).collect();
+        let alone: Vec<_> = routers
+            .iter()
+            .map(|router| self.translator.translate(&[*router], &self.surroundings.document))
+            .collect();
         let reported: BTreeSet<String> = alone.iter().flat_map(|one| fail_closed_reasons(one)).collect();
         for note in fail_closed_reasons(together).filter(|note| !reported.contains(note)) {
             let text =

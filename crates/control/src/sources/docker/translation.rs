@@ -6,6 +6,7 @@
 
 use std::{collections::HashMap, mem, sync::Arc};
 
+use gogate_config::document::Document;
 use gogate_import::routers::{
     self as traefik, Target, translate_routers, translate_routers_to_basic_matches,
 };
@@ -41,10 +42,12 @@ impl Translator {
         self.previous = mem::take(&mut self.current);
     }
 
-    pub(super) fn translate(&mut self, routers: &[&Router<'_>]) -> Arc<Translation> {
+    /// `document` declares the policies that the routers name without defining them.
+    pub(super) fn translate(&mut self, routers: &[&Router<'_>], document: &Document) -> Arc<Translation> {
         let translate =
             if self.uses_all_keys { translate_routers } else { translate_routers_to_basic_matches };
-        let entry = self.current.entry(routers.iter().copied().map(convert_router).collect());
+        let entry =
+            self.current.entry(routers.iter().map(|router| convert_router(router, document)).collect());
         Arc::clone(entry.or_insert_with_key(|routers| {
             self.previous.remove(routers).unwrap_or_else(|| Arc::new(translate(routers)))
         }))
@@ -57,12 +60,14 @@ pub(super) fn fail_closed_reasons(translation: &Translation) -> impl Iterator<It
     translation.origins.iter().filter_map(|origin| Some(origin.note.as_ref()?.message()))
 }
 
-fn convert_router(router: &Router<'_>) -> traefik::Router {
+fn convert_router(router: &Router<'_>, document: &Document) -> traefik::Router {
     let target = match &router.action {
         Action::Closed => Target::Unavailable,
         Action::NotFound => Target::NotFound,
         Action::Forward { service, steps } => {
-            Target::Forward(convert_service(service), steps.iter().flat_map(convert_step).collect())
+            let mut steps: Vec<_> = steps.iter().flat_map(convert_step).collect();
+            drop_overridden_header_edits(&mut steps, document);
+            Target::Forward(convert_service(service), steps)
         }
     };
     traefik::Router {
@@ -70,6 +75,27 @@ fn convert_router(router: &Router<'_>) -> traefik::Router {
         priority: usize::try_from(router.priority).unwrap_or(usize::MAX),
         listeners: router.listeners.iter().map(|(name, is_tls)| ((*name).to_owned(), *is_tls)).collect(),
         target,
+    }
+}
+
+/// Drops the edits of request headers that a later policy of the document sets to the caller's identity, because gogate
+/// edits headers after authentication. The importer does the same for later middlewares, but cannot see such a policy.
+fn drop_overridden_header_edits(steps: &mut [traefik::Step], document: &Document) {
+    let mut identity_headers = Vec::new();
+    for step in steps.iter_mut().rev() {
+        match step {
+            traefik::Step::Policy(name) => {
+                let kinds = document.policies.get_key_value(name).into_iter().flat_map(|(name, policy)| {
+                    policy.kinds.iter().flat_map(|kind| kind.ways(name, &document.policies))
+                });
+                identity_headers.extend(kinds.flat_map(|(_, kind)| kind.identity_headers()));
+            }
+            traefik::Step::Middleware(middleware) => middleware.options.retain(|option, _| {
+                let header = option.strip_prefix("customrequestheaders.").unwrap_or_default();
+                !identity_headers.iter().any(|name| name.as_str().eq_ignore_ascii_case(header))
+            }),
+            traefik::Step::ForwardAuth(..) | traefik::Step::Errors(..) => {}
+        }
     }
 }
 
