@@ -35,13 +35,16 @@ pub(super) struct Selection {
     /// All responses with this tag in Cache-Tag or Surrogate-Key
     #[arg(long)]
     tag: Option<String>,
+    /// All responses of all routes
+    #[arg(long)]
+    all: bool,
 }
 
 impl Cache {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
-        let Self::Purge(Selection { url, prefix, tag }) = self;
-        let call =
-            Call::new(Method::POST, "/v1/cache/purge").json(&json!(api::CachePurge { url, prefix, tag }));
+        let Self::Purge(Selection { url, prefix, tag, all }) = self;
+        let selection = api::CachePurge { url, prefix, tag, all: all.then_some(true) };
+        let call = Call::new(Method::POST, "/v1/cache/purge").json(&json!(selection));
         let call = Call { repeatable: true, ..call };
         let (api::CachePurgeResult { unreached }, value) =
             fetch(&client.with_timeout(PURGE_TIMEOUT), &call).await?;

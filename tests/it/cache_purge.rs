@@ -55,6 +55,8 @@ fn a_purge_reaches_all_variants_on_all_nodes_and_a_node_that_returns() {
         site.purge(node, flag, value);
         assert_hits(expected);
     }
+    assert_eq!(site.cluster.cli(Some(2), &["cache", "purge", "--all"]).1, "purged on all nodes\n");
+    assert_hits([false; 3]);
     let leader = site.cluster.leader();
     let paused = (leader + 1) % 3;
     site.cluster.signal(paused, Signal::STOP);
@@ -109,6 +111,8 @@ async fn only_a_purge_with_one_valid_selector_is_accepted() {
         json!({ "prefix": "http://shop.test/*" }),
         json!({ "tag": "all, /a" }),
         json!({ "tag": "all", "url": "http://shop.test/a" }),
+        json!({ "all": false }),
+        json!({ "all": true, "tag": "all" }),
     ] {
         assert_eq!(json(admin, "POST", "/v1/cache/purge", &body.to_string()).0, 422, "{body}");
     }

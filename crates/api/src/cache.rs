@@ -15,6 +15,9 @@ requests! {
         /// A tag from the response header `Cache-Tag` or `Surrogate-Key`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub tag: Option<String>,
+        /// `true` selects all responses.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub all: Option<bool>,
     }
 }
 

@@ -38,11 +38,14 @@ fn parse_purge(request: api::CachePurge) -> Result<(Purge, AuditSubject), ApiErr
     let invalid = |key: &str, problem: String| {
         ApiError::Invalid(vec![Problem { path: key.into(), ..Problem::general(problem, None) }])
     };
-    let (key, purge, text) = match (request.url, request.prefix, request.tag) {
-        (Some(url), None, None) => ("url", Purge::url(&url), url),
-        (None, Some(prefix), None) => ("prefix", Purge::prefix(&prefix), prefix),
-        (None, None, Some(tag)) => ("tag", Purge::tag(&tag), tag),
-        _ => return Err(invalid("", "expected exactly one of `url`, `prefix` and `tag`".into())),
+    let (key, purge, text) = match (request.url, request.prefix, request.tag, request.all == Some(true)) {
+        (Some(url), None, None, false) => ("url", Purge::url(&url), url),
+        (None, Some(prefix), None, false) => ("prefix", Purge::prefix(&prefix), prefix),
+        (None, None, Some(tag), false) => ("tag", Purge::tag(&tag), tag),
+        (None, None, None, true) => ("all", Ok(Purge::Everything), "responses".to_owned()),
+        _ => {
+            return Err(invalid("", "expected exactly one of `url`, `prefix`, `tag` and `all: true`".into()));
+        }
     };
     Ok((purge.map_err(|problem| invalid(key, problem))?, AuditSubject(format!("{key} {text}"))))
 }
