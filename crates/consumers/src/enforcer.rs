@@ -59,6 +59,7 @@ impl Enforcer {
             open: Arc::new(RequestCounts::with_capacity(0)),
             write_permit: Arc::default(),
             closed: Vec::new(),
+            credits: Arc::new(RequestCounts::with_capacity(0)),
         };
         Self { view: ArcSwap::from_pointee(view), ban_revision: AtomicU64::new(0), sequence: Mutex::new(1) }
     }

@@ -57,6 +57,12 @@ impl RequestCounts {
         self.overflow.get().map_or(0, |overflow| overflow.get(consumer))
     }
 
+    /// Subtracts one from a consumer's count. Returns `false` if the count is 0.
+    pub(crate) fn try_decrement(&self, consumer: ConsumerId) -> bool {
+        self.get(consumer) > 0
+            && self.counter(consumer).fetch_update(Relaxed, Relaxed, |count| count.checked_sub(1)).is_ok()
+    }
+
     /// Returns the counter of a consumer, and claims a slot for it if necessary.
     pub(crate) fn counter(&self, consumer: ConsumerId) -> &AtomicU64 {
         for slot in self.probe(consumer) {

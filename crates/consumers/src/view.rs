@@ -87,6 +87,8 @@ pub struct EnforcerView {
     pub(crate) write_permit: Arc<()>,
     /// The earlier batches that `catalog` does not contain, oldest first.
     pub(crate) closed: Vec<ClosedBatch>,
+    /// The refunds that came after their request's batch was closed. Each pays for a later request on this node.
+    pub(crate) credits: Arc<RequestCounts>,
 }
 
 #[derive(Debug, Clone)]
@@ -108,7 +110,17 @@ impl Clock {
 impl EnforcerView {
     /// Counts a request of a consumer that has no quota.
     pub fn count(&self, consumer: ConsumerId) {
-        self.open.counter(consumer).fetch_add(1, Relaxed);
+        if !self.credits.try_decrement(consumer) {
+            self.open.counter(consumer).fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Takes back the count of a request that the gateway failed before any service had received it.
+    pub fn refund(&self, consumer: ConsumerId) {
+        // A closed batch must not change, because the cluster may have recorded it.
+        if !self.open.try_decrement(consumer) {
+            self.credits.counter(consumer).fetch_add(1, Relaxed);
+        }
     }
 
     /// Counts a request if the quota permits it and `other_limits` returns true. That callback runs only if the quota permits
@@ -130,15 +142,21 @@ impl EnforcerView {
         let closed = self.closed.iter().filter(|batch| batch.hour.period(quota.unit) == period);
         let closed: u64 = closed.map(|batch| batch.counts.get(consumer)).sum();
         let fits = |open: u64| closed + open < allowance;
-        let open = self.open.get(consumer);
-        let counted = if fits(open) && other_limits() {
-            let counter = self.open.counter(consumer);
-            counter.fetch_update(Relaxed, Relaxed, |open| fits(open).then_some(open + 1)).map(|open| open + 1)
+        let (open, credits) = (self.open.get(consumer), self.credits.get(consumer));
+        let has_credit =
+            credits > 0 && (self.contact, quota.on_partition) != (Contact::Partitioned, PartitionRule::Deny);
+        let (counted, credits) = if !((fits(open) || has_credit) && other_limits()) {
+            (Err(open), credits)
+        } else if has_credit && self.credits.try_decrement(consumer) {
+            (Ok(open), credits - 1)
         } else {
-            Err(open)
+            let counter = self.open.counter(consumer);
+            let before = counter.fetch_update(Relaxed, Relaxed, |open| fits(open).then_some(open + 1));
+            (before.map(|open| open + 1), credits)
         };
         let (Ok(open) | Err(open)) = counted;
-        QuotaDecision { is_admitted: counted.is_ok(), remaining: left.saturating_sub(closed + open), period }
+        let remaining = left.saturating_sub(closed + open).saturating_add(credits).min(quota.limit);
+        QuotaDecision { is_admitted: counted.is_ok(), remaining, period }
     }
 
     /// Returns the number of requests that this node has admitted and the cluster has not recorded yet.

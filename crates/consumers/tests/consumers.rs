@@ -315,3 +315,22 @@ fn reports_of_many_consumers_add_up_in_any_order() {
         assert_eq!(state.catalog().usage.used(consumer, hour.period(PeriodUnit::Hour)), sum);
     }
 }
+
+#[test]
+fn a_refund_frees_the_quota_whether_or_not_its_request_was_reported() {
+    for is_reported in [false, true] {
+        let mut state = state_with_one_consumer();
+        let enforcer = enforcer_of(&state);
+        assert_eq!(admitted(&enforcer, PartitionRule::Deny, 100), 100);
+        if is_reported {
+            flush(&enforcer, &mut state);
+        }
+        (0..3).for_each(|_| enforcer.view().refund(FIRST));
+        enforcer.set_contact(Contact::Partitioned, 3);
+        assert_eq!(admitted(&enforcer, PartitionRule::Deny, 1), 0);
+        enforcer.set_contact(Contact::Connected, 3);
+        assert_eq!(admitted(&enforcer, PartitionRule::Deny, 10), 3);
+        flush(&enforcer, &mut state);
+        assert_eq!(used(&state, FEBRUARY_2028_MS, PeriodUnit::Day), 100);
+    }
+}
