@@ -1,6 +1,9 @@
 //! Tests of the `cache` policy on one node. A response is made stale by its `Age`, so that no test waits for
 //! expiry.
 
+mod keys;
+mod outcomes;
+mod ranges;
 mod users;
 
 use std::{net::SocketAddr, sync::mpsc, time::Duration};
@@ -301,6 +304,16 @@ fn requests_for_a_private_response_reach_the_service_together() {
     assert_eq!(pending[3].request.field("if-none-match"), Some("\"mine\""));
     pending.into_iter().for_each(|request| request.reply(200, "Cache-Control: private", "own"));
     assert_eq!(clients.iter_mut().map(Peer::response).filter(|response| response.text() == "own").count(), 4);
+}
+
+#[test]
+fn a_request_stops_waiting_behind_a_long_poll_after_the_lock_timeout() {
+    let site = CachedSite::start("cache: { lock_timeout: 10ms }");
+    let _first = site.send("GET /events", "Cookie: user=ada");
+    let _long_poll = site.service.next_request();
+    let mut second = site.send("GET /events", "Cookie: user=bob");
+    site.service.next_request().reply(200, "Cache-Control: no-store", "for bob");
+    assert_eq!(second.response().text(), "for bob");
 }
 
 #[test]

@@ -57,9 +57,11 @@ pub enum AccessField {
     UserAgent,
     RequestHeader(HeaderName),
     ResponseHeader(HeaderName),
+    Responder,
+    ServiceStatus,
 }
 
-static NAMED_FIELDS: [(&str, AccessField); 23] = [
+static NAMED_FIELDS: [(&str, AccessField); 25] = [
     ("time", AccessField::Time),
     ("client", AccessField::Client),
     ("method", AccessField::Method),
@@ -83,6 +85,8 @@ static NAMED_FIELDS: [(&str, AccessField); 23] = [
     ("request_id", AccessField::RequestId),
     ("trace_id", AccessField::TraceId),
     ("user_agent", AccessField::UserAgent),
+    ("responder", AccessField::Responder),
+    ("service_status", AccessField::ServiceStatus),
 ];
 
 impl AccessField {

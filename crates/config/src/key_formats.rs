@@ -138,7 +138,15 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 4] = [
             "services.*.tls.subject_alt_names",
         ],
     ),
-    (8, &["policies.*.jwt.trust_unverified_email", "policies.*.oidc.trust_unverified_email"]),
+    (
+        8,
+        &[
+            "policies.*.cache.ignore_query",
+            "policies.*.cache.lock_timeout",
+            "policies.*.jwt.trust_unverified_email",
+            "policies.*.oidc.trust_unverified_email",
+        ],
+    ),
 ];
 
 /// Checks that `document` uses no configuration key that needs a newer storage format than the cluster's

@@ -12,11 +12,11 @@
 //!
 //! 1. `downstream` accepts the connection and reads the request with `framing`, which rejects ambiguous
 //!    messages.
-//! 2. `exchange::respond` loads the worker's view of the routing table and uses it until the request ends.
+//! 2. `exchange::pipeline` loads the worker's view of the routing table and uses it until the request ends.
 //! 3. `exchange::find_route` normalizes the path and finds the route, or fails with 404 or 405.
-//! 4. `head::headers` rewrites the headers, and `policy` runs the route's policies.
-//! 5. `routing::action` selects a service or responds locally. `exchange::mirror` may copy the request to
-//!    another service.
+//! 4. `head::headers` rewrites the headers. The route's `exchange::stages` then run its policies, select a service, and may
+//!    respond from the cache or copy the request to a mirror.
+//! 5. `exchange::action` responds locally or forwards the request.
 //! 6. `upstream` selects an endpoint and a connection. `exchange::forward` sends the request and retries it
 //!    if allowed.
 //! 7. The response is streamed back and the connection returns to its pool. After a 101, `exchange::upgrade`
@@ -226,7 +226,7 @@ impl Proxy {
     /// Removes responses from this node's cache. This may visit every response, so it can block.
     pub fn purge_cache(&self, purges: &[Purge]) {
         if let Some(cache) = self.shared.cache.get() {
-            cache.purge(purges);
+            cache.purge(purges, &self.table().routing.cache_query_filters);
         }
     }
 

@@ -70,6 +70,8 @@ pub const CACHE_REQUESTS_TOTAL: &str = "gogate_cache_requests_total";
 pub const CACHE_BYTES: &str = "gogate_cache_bytes";
 /// The memory that the response cache may use.
 pub const CACHE_LIMIT_BYTES: &str = "gogate_cache_limit_bytes";
+/// The memory that the buffers of connections and requests have reserved; by kind.
+pub const RESERVED_BYTES: &str = "gogate_reserved_bytes";
 /// Mirrored requests; by service and result (`sent`, or the reason for skipping).
 pub const MIRRORS_TOTAL: &str = "gogate_mirrors_total";
 /// Requests refused or failed by the gateway; by reason.

@@ -41,7 +41,7 @@ pub struct Outcomes {
 pub struct RouteOutcomes {
     /// The route's name, which is empty for requests that matched no route.
     pub route: Arc<str>,
-    /// The service's name, which is empty if no service was selected.
+    /// The service's name, which is empty if no service was selected or the cache responded without the service.
     pub service: Arc<str>,
     /// The statuses and durations.
     pub outcomes: Outcomes,

@@ -254,3 +254,17 @@ fn a_null_ip_allow_list_produces_a_warning() {
         ["policies.office.ip_allow"]
     );
 }
+
+#[test]
+fn ignore_query_takes_names_and_prefixes() {
+    let hint = "is not the name of a query parameter (write one name per item, as it appears in a URL; only the last character may be `*`)";
+    for name in ["*_id", "a=1", "a,b"] {
+        let expected = format!("f:1: policies.p.cache.ignore_query[1]: `{name}` {hint}");
+        check_policy(&format!("{{ cache: {{ ignore_query: ['utm_*', '{name}'] }} }}"), &expected);
+    }
+    let many = (0..257).map(|number| format!("p{number}")).collect::<Vec<_>>().join(", ");
+    check_policy(
+        &format!("{{ cache: {{ ignore_query: [{many}] }} }}"),
+        "f:1: policies.p.cache.ignore_query: 257 parameters are more than 256 (use a prefix such as `utm_*`)",
+    );
+}

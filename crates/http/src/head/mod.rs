@@ -5,6 +5,7 @@ pub mod alt_svc;
 pub mod cache_control;
 pub mod client_address;
 pub mod connection_login;
+pub mod content;
 pub mod cookie;
 pub mod grpc;
 pub mod headers;

@@ -66,6 +66,11 @@ pub fn accounted_bytes(bytes: usize) -> usize {
     if bytes < TRACKED_BUFFER_BYTES_MIN { 0 } else { bytes }
 }
 
+/// Returns the number of bytes that all [`UsedMemory`] values count.
+pub fn used_bytes() -> usize {
+    USED_BYTES.load(Ordering::Relaxed)
+}
+
 // === Memory pressure ===
 
 /// Returns whether half of the connection memory is used, so that optional buffers should be avoided.

@@ -14,7 +14,7 @@ use std::{
 use gogate_telemetry::{
     histogram::{Histogram, StreamDurations},
     metrics::OTHER,
-    outcomes::{Outcomes, RouteOutcomes},
+    outcomes::{Outcomes, ResponseCounts, RouteOutcomes},
     traffic::{Bytes, RequestLabels, RequestTotals, Traffic},
 };
 use http::Method;
@@ -96,13 +96,19 @@ pub struct RouteMetrics {
     cache: RefCell<Vec<(&'static str, u64)>>,
     /// Call counts by `grpc-status`.
     grpc: RefCell<Vec<(u8, u64)>>,
-    /// The responses that the service did not complete although their status reports no server error.
-    pub truncated: Counter,
     durations: RefCell<Histogram>,
     /// The durations of WebSockets and other streams, allocated lazily because few routes have any.
     streams: RefCell<Option<Box<StreamDurations>>>,
-    /// The totals at the last call of `take_outcomes`, allocated only for routes with traffic.
-    taken: RefCell<Option<Box<Outcomes>>>,
+    /// The outcomes since the last call of `take_outcomes`, allocated only for routes with traffic.
+    outcomes: RefCell<Option<Box<PendingOutcomes>>>,
+}
+
+/// The outcomes from which changes and canaries are judged.
+#[derive(Debug, Default)]
+struct PendingOutcomes {
+    uncached: Outcomes,
+    /// The responses that the cache produced without the service, which say nothing about the service's quality.
+    cached: ResponseCounts,
 }
 
 impl Counter {
@@ -313,9 +319,8 @@ impl RouteMetrics {
             responses: RefCell::default(),
             cache: RefCell::default(),
             grpc: RefCell::default(),
-            truncated: Counter::default(),
             streams: RefCell::default(),
-            taken: RefCell::default(),
+            outcomes: RefCell::default(),
             durations: RefCell::default(),
         }
     }
@@ -362,23 +367,29 @@ impl RouteMetrics {
         }
     }
 
-    /// Returns the outcomes since the previous call, or `None` if there were no requests. `is_failed_call`
-    /// classifies a gRPC status.
-    pub fn take_outcomes(&self, is_failed_call: fn(u8) -> bool) -> Option<RouteOutcomes> {
-        let (responses, grpc) = (self.responses.borrow(), self.grpc.borrow());
-        if responses.is_empty() {
-            return None;
-        }
-        let mut totals = Outcomes { durations: *self.durations.borrow(), ..Outcomes::default() };
-        responses.iter().for_each(|(_, status, count)| totals.counts.record(*status, *count));
-        totals.counts.add_truncated(self.truncated.get());
-        let failed_calls = grpc.iter().filter(|(status, _)| is_failed_call(*status));
-        totals.counts.include_failed_calls(failed_calls.map(|(_, count)| count).sum());
-        let before = std::mem::replace(&mut **self.taken.borrow_mut().get_or_insert_default(), totals);
-        (totals.counts != before.counts).then(|| RouteOutcomes {
+    /// Counts the result of a request for the analysis of changes and canaries.
+    pub fn count_outcome(&self, result: &ResponseCounts, duration: Duration) {
+        let mut outcomes = self.outcomes.borrow_mut();
+        let uncached = &mut outcomes.get_or_insert_default().uncached;
+        uncached.counts.add(result);
+        uncached.durations.observe(duration);
+    }
+
+    /// Like [`Self::count_outcome`], for a response that the cache produced without the service.
+    pub fn count_cached_outcome(&self, status: u16) {
+        self.outcomes.borrow_mut().get_or_insert_default().cached.record(status, 1);
+    }
+
+    /// Returns the outcomes since the previous call. Cached responses are reported without the service's name.
+    pub fn take_outcomes(&self) -> impl Iterator<Item = RouteOutcomes> {
+        let rows = self.outcomes.take().into_iter().flat_map(|pending| {
+            let cached = Outcomes { counts: pending.cached, ..Outcomes::default() };
+            [(Arc::clone(&self.service), pending.uncached), (Arc::default(), cached)]
+        });
+        rows.filter(|(_, outcomes)| outcomes.counts.total > 0).map(|(service, outcomes)| RouteOutcomes {
             route: Arc::clone(&self.route),
-            service: Arc::clone(&self.service),
-            outcomes: totals.since(&before),
+            service,
+            outcomes,
         })
     }
 

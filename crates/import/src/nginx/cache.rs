@@ -55,6 +55,8 @@ impl<'a> NginxTranslator<'a> {
             ttl,
             stale_while_revalidate: stale_time("updating"),
             stale_if_error: stale_time(ERROR_CONDITIONS),
+            lock_timeout: scope.directive_value("proxy_cache_lock_timeout").and_then(convert_duration),
+            ignore_query: if ignores_query(scope) { vec!["*".to_owned()] } else { Vec::new() },
             max_object: None,
         };
         self.output.advice.insert(CACHE_ADVICE);
@@ -70,6 +72,17 @@ impl<'a> NginxTranslator<'a> {
         let inactive = path.and_then(|path| convert_duration(path.named_argument("inactive")?));
         inactive.unwrap_or_else(|| DEFAULT_INACTIVE_TIME.to_owned())
     }
+}
+
+/// Returns whether `proxy_cache_key` has the path but not the query, as `$host$uri` does.
+fn ignores_query(scope: &Scope<'_>) -> bool {
+    let (mut has_path, mut has_query) = (false, false);
+    substitute_variables(scope.directive_value("proxy_cache_key").unwrap_or_default(), &mut |name| {
+        has_path |= name == "uri";
+        has_query |= list_contains("request_uri args query_string is_args", name);
+        Some(String::new())
+    });
+    has_path && !has_query
 }
 
 fn applies_to_200(validity: &Directive) -> bool {

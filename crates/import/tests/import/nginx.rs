@@ -16,6 +16,9 @@ fn proxy_cache_becomes_a_cache_policy_unless_it_has_rules_for_users() {
         &["ttl: 5m", "stale_while_revalidate: 2h", "stale_if_error: 2h"],
     );
     assert_translation(Format::Nginx, &config(""), &["cache: {}"]);
+    let rules = "proxy_cache_key $host$uri; proxy_cache_lock_timeout 20s;";
+    assert_translation(Format::Nginx, &config(rules), &["ignore_query: [\"*\"]", "lock_timeout: 20s"]);
+    assert_translation(Format::Nginx, &config("proxy_cache_key $host$uri$is_args$args;"), &["cache: {}"]);
     assert_translation(Format::Nginx, &config("proxy_cache off;"), &["!cache: {"]);
     for rule in
         ["proxy_cache_key $request_uri$cookie_user;", "proxy_no_cache $arg_preview;", "proxy_no_cache 1;"]

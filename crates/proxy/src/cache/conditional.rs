@@ -11,8 +11,10 @@ use super::directives::{list_items, parse_date};
 /// Converts a complete response to 304 or 206 if the request calls for that.
 pub(crate) fn adapt_to_request(response: &mut Response<Bytes>, request: &HeaderMap, is_head: bool) {
     if is_not_modified(request, response.status(), response.headers()) {
+        let length = response.body().len();
         *response = not_modified_response(std::mem::take(response.headers_mut()));
-    } else if is_head && response.status() != StatusCode::NO_CONTENT {
+        response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
+    } else if is_head {
         let length = std::mem::take(response.body_mut()).len();
         response.headers_mut().insert(header::CONTENT_LENGTH, length.into());
     } else if let Some(range) = requested_range(request, response) {
@@ -35,12 +37,9 @@ pub(crate) fn is_not_modified(request: &HeaderMap, status: StatusCode, response:
     })
 }
 
-pub(crate) fn not_modified_response(mut headers: HeaderMap) -> Response<Bytes> {
-    for name in
-        [header::CONTENT_ENCODING, header::CONTENT_LANGUAGE, header::CONTENT_LENGTH, header::CONTENT_TYPE]
-    {
-        headers.remove(name);
-    }
+/// Returns a 304 with all headers of the complete response. Those that describe the content are removed only after
+/// compression has read them.
+pub(crate) fn not_modified_response(headers: HeaderMap) -> Response<Bytes> {
     let mut response = Response::new(Bytes::new());
     *response.status_mut() = StatusCode::NOT_MODIFIED;
     *response.headers_mut() = headers;
@@ -52,6 +51,11 @@ pub(crate) fn make_unconditional(request: &mut HeaderMap) {
     for name in [header::IF_NONE_MATCH, header::IF_MODIFIED_SINCE, header::IF_RANGE, header::RANGE] {
         request.remove(name);
     }
+}
+
+/// Returns whether a request has the range with which browsers begin to load audio and video, which covers all content.
+pub(crate) fn has_range_of_everything(request: &HeaderMap) -> bool {
+    request.get_all(header::RANGE).iter().eq(["bytes=0-"]) && !request.contains_key(header::IF_RANGE)
 }
 
 fn without_weakness(tag: &[u8]) -> &[u8] {

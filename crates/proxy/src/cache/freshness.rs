@@ -95,6 +95,10 @@ impl Freshness {
         self.age(now) < self.lifetime + self.stale_if_error
     }
 
+    pub(super) fn has_stale_if_error(&self) -> bool {
+        !self.stale_if_error.is_zero()
+    }
+
     /// Returns `false` if every request has to contact the service, as with `no-cache`.
     pub(super) fn was_usable_on_arrival(&self) -> bool {
         self.is_usable_during_refresh(self.received)

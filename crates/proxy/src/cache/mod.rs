@@ -1,7 +1,7 @@
 //! The response cache of a node (RFC 9111), which all workers share.
 //!
 //! This layer decides which responses may be stored and reused, and stores them.
-//! `exchange::caching` connects it to requests and services.
+//! `exchange::stages::cache` connects it to requests and services.
 
 pub(super) mod conditional;
 pub(super) mod credential_headers;
@@ -12,6 +12,7 @@ mod file_copy;
 pub(super) mod freshness;
 pub(super) mod memory;
 pub(super) mod purge;
+pub(super) mod query;
 pub(super) mod request;
 pub(super) mod response;
 pub(super) mod status;

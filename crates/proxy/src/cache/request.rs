@@ -9,7 +9,8 @@ use super::{credential_headers::is_credential_header, digest::Digest, directives
 /// Identifies the stored responses that a request may receive, apart from `Vary`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct CacheKey {
-    /// The URL that the client requested, in the form of [`url_key`] and [`normalize_escapes`].
+    /// The URL that the client requested, without credentials and ignored parameters, in the form of [`url_key`] and
+    /// [`normalize_escapes`].
     pub(crate) url: String,
     pub(crate) partition: Partition,
     pub(crate) credentials: Credentials,
@@ -30,8 +31,9 @@ pub(crate) struct Partition {
     pub(crate) has_origin: bool,
     /// The URL before [`normalize_escapes`], if that differs. A service may redirect from one spelling to another.
     pub(crate) spelling: Option<Box<str>>,
-    /// The query that the client sent, if the service receives another query, for example without an API key.
-    pub(crate) presented_query: Option<Digest>,
+    /// The queries that the client sent and that the service receives, if either differs from that of the key's URL. An API
+    /// key or a rewrite can cause this.
+    pub(crate) queries: Option<Digest>,
 }
 
 /// The ways in which a request may identify its user.

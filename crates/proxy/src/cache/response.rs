@@ -34,6 +34,8 @@ pub(crate) struct StoredHead {
     pub(crate) freshness: Freshness,
     pub(super) partition: Partition,
     pub(super) variant: Variant,
+    /// The setting of the document that selected the response's endpoint, or `None` if that is unknown.
+    origin: Option<u64>,
     reservation: Reservation,
 }
 
@@ -52,8 +54,12 @@ pub(crate) struct FetchRequest {
     pub(crate) headers: HeaderMap,
     /// The headers that the client sent, including its credentials. A stored response retains only a digest.
     pub(crate) presented_headers: HeaderMap,
+    /// Whether the service receives query parameters that the key ignores.
+    pub(crate) has_ignored_parameters: bool,
     pub(crate) authentication: AuthenticationHeaders,
-    pub(crate) settings: Cache,
+    pub(crate) settings: Arc<Cache>,
+    /// The sorted ids of the settings that now select the service's endpoints.
+    pub(crate) origins: Arc<[u64]>,
 }
 
 impl FetchRequest {
@@ -68,9 +74,14 @@ impl StoredHead {
         request: &FetchRequest,
         status: StatusCode,
         headers: &HeaderMap,
+        origin: Option<u64>,
         delay: Duration,
         memory: &Arc<CacheMemory>,
     ) -> Option<Self> {
+        // A redirect or an error may be caused by the ignored parameters, or repeat them.
+        if request.has_ignored_parameters && !status.is_success() {
+            return None;
+        }
         let key = &request.key;
         let freshness = Freshness::evaluate(status, headers, &request.settings, delay)
             .filter(|freshness| key.credentials.is_subset_of(freshness.allowed_credentials))?;
@@ -82,7 +93,15 @@ impl StoredHead {
         let url_bytes = key.url.len() + key.partition.spelling.as_deref().map_or(0, str::len);
         let bytes = RESPONSE_OVERHEAD_BYTES + url_bytes + variant.allocated_bytes() + sizes.sum::<usize>();
         let reservation = memory.reserve(bytes)?;
-        Some(Self { status, headers, freshness, partition: key.partition.clone(), variant, reservation })
+        Some(Self {
+            status,
+            headers,
+            freshness,
+            partition: key.partition.clone(),
+            variant,
+            origin,
+            reservation,
+        })
     }
 
     /// Returns whether a request may receive this response, regardless of its age.
@@ -90,6 +109,11 @@ impl StoredHead {
         self.partition == key.partition
             && key.credentials.is_subset_of(self.freshness.allowed_credentials)
             && self.variant.matches(request)
+    }
+
+    /// Returns whether the response's endpoint has been removed from the document, as by a deployment or a rollback.
+    pub(super) fn is_superseded(&self, origins: &[u64]) -> bool {
+        self.origin.is_some_and(|origin| origins.binary_search(&origin).is_err())
     }
 
     /// Returns the tags by which the response can be purged.

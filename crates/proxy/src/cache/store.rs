@@ -4,10 +4,14 @@
 //! purge finds every variant. Every change of a list happens under the lock of the [`FetchTable`].
 
 use std::{
+    collections::BTreeSet,
     fmt,
     hash::{BuildHasher, RandomState},
-    sync::Arc,
-    time::Instant,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -24,6 +28,7 @@ use super::{
     fetches::{FetchResult, FetchTable, FetchWaiter, Registration, RequestGroup},
     memory::{BodyBuffer, CacheMemory},
     purge::Purge,
+    query::QueryFilter,
     request::CacheKey,
     response::{FetchRequest, StoredHead, StoredResponse},
     status::CacheStatus,
@@ -47,6 +52,9 @@ const TYPICAL_RESPONSE_BYTES: usize = 16 << 10;
 const UNSHARED_KEYS_MAX: usize = 16 << 10;
 /// No background refresh starts while this many URLs are being fetched.
 const REFRESHED_URLS_MAX: usize = 1024;
+/// How long gogate waits before it tries again to fetch the complete response for a range.
+const COMPLETION_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+const FETCH_COUNTERS: usize = 1024;
 
 /// The responses for one URL, newest first.
 type Variants = Arc<[Arc<StoredResponse>]>;
@@ -59,8 +67,12 @@ pub(crate) struct ResponseCache {
     /// The hashes of the keys whose latest response could not be shared. Their requests do not wait for each
     /// other.
     unshared_keys: Cache<u64, ()>,
+    /// The hashes of the keys whose complete response was requested for a range and has not been stored, with the time.
+    completions: Cache<u64, Instant>,
     hasher: RandomState,
     fetches: Mutex<FetchTable>,
+    /// The number of fetches in flight, by the hash of their URL. They let a write to an uncached URL avoid the lock.
+    fetch_counts: Box<[AtomicU32]>,
     memory: Arc<CacheMemory>,
 }
 
@@ -106,14 +118,41 @@ impl ResponseCache {
                 DefaultLifecycle::default(),
             ),
             unshared_keys: Cache::new(UNSHARED_KEYS_MAX),
+            completions: Cache::new(UNSHARED_KEYS_MAX),
             hasher: RandomState::new(),
             fetches: Mutex::default(),
+            fetch_counts: (0..FETCH_COUNTERS).map(|_| AtomicU32::new(0)).collect(),
             memory,
         })
     }
 
-    /// Returns the newest response that the request may receive, which may be stale, or the kind of miss.
+    /// Returns the newest response that the request may receive, which may be stale, or the kind of miss. `origins` lists
+    /// the settings that now select the service's endpoints.
     pub(crate) fn look_up(
+        &self,
+        key: &CacheKey,
+        request: &VariantSelector<'_>,
+        origins: &[u64],
+    ) -> Result<Arc<StoredResponse>, CacheStatus> {
+        let response = self.look_up_any_release(key, request)?;
+        if response.head.is_superseded(origins) { Err(CacheStatus::Expired) } else { Ok(response) }
+    }
+
+    /// Returns the response that may replace an error of the service. With `stale_if_error`, this may be the response of an
+    /// earlier release.
+    pub(crate) fn look_up_after_error(
+        &self,
+        request: &FetchRequest,
+        now: Instant,
+    ) -> Option<Arc<StoredResponse>> {
+        let response = self.look_up_any_release(&request.key, &request.selector()).ok()?;
+        let StoredHead { freshness, .. } = &response.head;
+        let is_usable = freshness.is_usable_on_error(now)
+            && (freshness.has_stale_if_error() || !response.head.is_superseded(&request.origins));
+        is_usable.then_some(response)
+    }
+
+    fn look_up_any_release(
         &self,
         key: &CacheKey,
         request: &VariantSelector<'_>,
@@ -129,6 +168,32 @@ impl ResponseCache {
     /// Returns whether the latest response for this key could not be shared with other requests.
     pub(crate) fn is_unshared(&self, key: &CacheKey) -> bool {
         self.unshared_keys.get(&self.hasher.hash_one(key)).is_some()
+    }
+
+    /// Returns whether the caller should fetch the complete response, given the headers of a part and the complete length.
+    /// After a claim, further claims fail until a response is stored or [`COMPLETION_RETRY_INTERVAL`] has passed.
+    pub(crate) fn claim_completion(&self, request: &FetchRequest, headers: &HeaderMap, length: u64) -> bool {
+        let key = self.hasher.hash_one(&request.key);
+        let is_worthwhile = length <= self.body_bytes_max(request) as u64
+            && self
+                .completions
+                .get(&key)
+                .is_none_or(|claimed| claimed.elapsed() >= COMPLETION_RETRY_INTERVAL)
+            && StoredHead::new(request, StatusCode::OK, headers, None, Duration::ZERO, &self.memory)
+                .is_some_and(|head| head.freshness.was_usable_on_arrival());
+        if is_worthwhile {
+            self.completions.insert(key, Instant::now());
+        }
+        is_worthwhile
+    }
+
+    fn body_bytes_max(&self, request: &FetchRequest) -> usize {
+        let configured = usize::try_from(request.settings.max_object).unwrap_or(usize::MAX);
+        configured.min(self.memory.limit / BODY_SHARE_DIVISOR)
+    }
+
+    fn fetch_count(&self, url: &str) -> &AtomicU32 {
+        &self.fetch_counts[self.hasher.hash_one(url) as usize % FETCH_COUNTERS]
     }
 
     pub(crate) fn handle_miss(self: &Arc<Self>, request: &Arc<FetchRequest>, may_wait: bool) -> MissAction {
@@ -156,13 +221,14 @@ impl ResponseCache {
         let (key, selector, started) = (&request.key, request.selector(), Instant::now());
         let variants = self.responses.peek(key.url.as_str()).unwrap_or_default();
         let stored = variants.iter().find(|response| response.head.matches(key, &selector));
-        if let Some(stored) = stored.filter(|stored| stored.head.freshness.is_fresh(started)) {
+        if let Some(stored) = stored.filter(|stored| is_current(&stored.head, request, started)) {
             return MissAction::Respond(Arc::clone(stored));
         }
         let group = may_wait.then(|| request_group(request, &variants));
         if let Some(leader) = group.as_ref().and_then(|group| fetches.leader(&key.url, group)) {
             return MissAction::Wait(leader);
         }
+        self.fetch_count(&key.url).fetch_add(1, Ordering::SeqCst);
         let registration = fetches.register(&key.url, group);
         MissAction::Fetch(Box::new(Fetch {
             cache: Arc::clone(self),
@@ -172,19 +238,27 @@ impl ResponseCache {
         }))
     }
 
-    /// Removes all responses for a URL, including those in flight.
-    pub(crate) fn invalidate(&self, url: &str) {
-        let mut fetches = self.fetches.lock();
-        fetches.invalidate(url);
-        self.responses.remove(url);
+    /// Removes all responses for a URL as a client requests it, including those in flight.
+    pub(crate) fn invalidate(&self, url: &str, filters: &BTreeSet<QueryFilter>) {
+        self.remove_url(url);
+        filters.iter().filter_map(|filter| filter.stored_url(url)).for_each(|url| self.remove_url(&url));
+    }
+
+    fn remove_url(&self, url: &str) {
+        // The count is read first, because a fetch stores its response before it leaves the count.
+        if self.fetch_count(url).load(Ordering::SeqCst) > 0 || self.responses.contains_key(url) {
+            let mut fetches = self.fetches.lock();
+            fetches.invalidate(url);
+            self.responses.remove(url);
+        }
     }
 
     /// Applies purges. This may visit every response, so call it on a thread that may block.
-    pub(crate) fn purge(&self, purges: &[Purge]) {
+    pub(crate) fn purge(&self, purges: &[Purge], filters: &BTreeSet<QueryFilter>) {
         let mut patterns = Vec::new();
         for purge in purges {
             if let Purge::Url(url) = purge {
-                self.invalidate(url);
+                self.invalidate(url, filters);
             } else {
                 self.fetches.lock().record_purge(purge);
                 patterns.push(purge);
@@ -244,6 +318,10 @@ impl ResponseCache {
     }
 }
 
+fn is_current(response: &StoredHead, request: &FetchRequest, now: Instant) -> bool {
+    response.freshness.is_fresh(now) && !response.is_superseded(&request.origins)
+}
+
 /// Predicts from the stored responses which requests will receive the same response as `request`.
 fn request_group(request: &FetchRequest, variants: &Variants) -> RequestGroup {
     let key = &request.key;
@@ -260,16 +338,19 @@ impl fmt::Debug for ResponseCache {
 
 impl Fetch {
     /// Copies the head of the response. Returns `None` if the response cannot be stored.
-    pub(crate) fn storable_head(&self, status: StatusCode, headers: &HeaderMap) -> Option<StoredHead> {
-        StoredHead::new(&self.request, status, headers, self.started.elapsed(), &self.cache.memory)
+    pub(crate) fn storable_head(
+        &self,
+        status: StatusCode,
+        headers: &HeaderMap,
+        origin: Option<u64>,
+    ) -> Option<StoredHead> {
+        StoredHead::new(&self.request, status, headers, origin, self.started.elapsed(), &self.cache.memory)
     }
 
     /// Returns a buffer for a body of the announced length, or `None` if the body does not fit.
     pub(crate) fn body_buffer(&self, length: Option<u64>) -> Option<BodyBuffer> {
-        let memory = &self.cache.memory;
-        let bytes_max =
-            usize::try_from(self.request.settings.max_object).ok()?.min(memory.limit / BODY_SHARE_DIVISOR);
-        BodyBuffer::new(memory, usize::try_from(length.unwrap_or(0)).ok()?, bytes_max)
+        let bytes_max = self.cache.body_bytes_max(&self.request);
+        BodyBuffer::new(&self.cache.memory, usize::try_from(length.unwrap_or(0)).ok()?, bytes_max)
     }
 
     /// Stores the response in place of its predecessors, unless it has been purged in the meantime.
@@ -289,11 +370,15 @@ impl Fetch {
     /// Ends a fetch whose response cannot be stored, and removes the stale response that it supersedes.
     pub(crate) fn discard(mut self) {
         self.stop_sharing();
+        if self.request.has_ignored_parameters {
+            // The stale response may still be right for the URL without these parameters.
+            return;
+        }
         let (key, selector, now) = (&self.request.key, self.request.selector(), Instant::now());
         let _exclusive = self.cache.fetches.lock();
         self.cache.replace_variants(
             &key.url,
-            |old| old.matches(key, &selector) && !old.freshness.is_fresh(now),
+            |old| old.matches(key, &selector) && !is_current(old, &self.request, now),
             None,
         );
     }
@@ -317,6 +402,7 @@ impl Fetch {
         let hash = self.cache.hasher.hash_one(&self.request.key);
         if is_shared {
             self.cache.unshared_keys.remove(&hash);
+            self.cache.completions.remove(&hash);
         } else {
             self.cache.unshared_keys.insert(hash, ());
         }
@@ -326,5 +412,6 @@ impl Fetch {
 impl Drop for Fetch {
     fn drop(&mut self) {
         self.cache.fetches.lock().unregister(&self.request.key.url, &mut self.registration);
+        self.cache.fetch_count(&self.request.key.url).fetch_sub(1, Ordering::SeqCst);
     }
 }

@@ -27,9 +27,7 @@ use gogate_http::{
         buffers::DateHeaderCache, deadline::WaitTimer, error::ProxyError, listener_state::ListenerState,
     },
 };
-use gogate_telemetry::metrics::OTHER;
-use http::{Method, StatusCode, Version, header, response};
-use http_body::Body;
+use http::{StatusCode, Version, header, response};
 use hyper::ext::ReasonPhrase;
 
 use crate::{
@@ -39,8 +37,9 @@ use crate::{
     exchange::{
         client::Client,
         early_rejection,
+        pipeline::respond,
         reader::{ClientBody, Reader},
-        respond,
+        response_body::ResponseBody,
         server::Server,
         upgrade::{self, Tunnel},
         write_batching::yield_to_ready_tasks,
@@ -65,7 +64,6 @@ enum ActionAfterResponse {
 /// The properties of a request that determine the framing of its response.
 struct RequestFramingInfo {
     version: Version,
-    is_head: bool,
     takes_trailers: bool,
 }
 
@@ -165,7 +163,6 @@ async fn handle_request(
     let RequestHead { parts, keep_alive, .. } = &mut head;
     let request = RequestFramingInfo {
         version: parts.version,
-        is_head: parts.method == Method::HEAD,
         takes_trailers: headers::accepts_trailers(&parts.headers),
     };
     let mut watch = DisconnectWatch::new(reader.io.tcp());
@@ -181,7 +178,7 @@ async fn handle_request(
     };
     let Some((response, tunnel)) = responded else { return ActionAfterResponse::Close };
     let (head, mut body) = response.into_parts();
-    let end = BodyDelimiter::for_response(head.status, &request, body.size_hint().exact());
+    let end = BodyDelimiter::for_body(&body, &request);
     let closes = head.headers.get(header::CONNECTION).is_some_and(|value| value == "close");
     let stays_open = *keep_alive && !closes && end != BodyDelimiter::Connection && reader.skip_body();
     let buffers = &client.worker.buffers;
@@ -259,10 +256,9 @@ enum BodyDelimiter {
 }
 
 impl BodyDelimiter {
-    fn for_response(status: StatusCode, request: &RequestFramingInfo, length: Option<u64>) -> Self {
-        match length {
-            _ if request.is_head || status.is_informational() => Self::Head,
-            _ if matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED) => Self::Head,
+    fn for_body(body: &ResponseBody, request: &RequestFramingInfo) -> Self {
+        match body.sent_length() {
+            None if body.is_omitted => Self::Head,
             Some(length) => Self::Length(length),
             None if request.version == Version::HTTP_10 => Self::Connection,
             None => Self::Chunks,
@@ -294,10 +290,8 @@ fn write_response_head(
     }
     let mut field = |name: &str, value: &[u8]| write_field(out, name, value);
     // Keep the endpoint's `Content-Length` on a bodiless response, such as a response to HEAD, where it gives
-    // the size that a GET would return. 1xx and 204 responses must not have the header.
-    let keeps_content_length = end == BodyDelimiter::Head
-        && !head.status.is_informational()
-        && head.status != StatusCode::NO_CONTENT;
+    // the size that a GET would return.
+    let keeps_content_length = end == BodyDelimiter::Head;
     let switches = head.status == StatusCode::SWITCHING_PROTOCOLS;
     for (name, value) in &head.headers {
         let is_passed_on = match name {
@@ -339,7 +333,7 @@ async fn send_error_and_close(client: &Client, io: &Io, refusal: Option<ProxyErr
             client.peer.ip.as_bytes(),
             refusal,
         );
-        client.worker.unrouted.count(OTHER, refusal.report_info().status.as_u16(), Duration::ZERO);
+        early_rejection::count_as_request(&client.worker, refusal);
         let mut written = 0;
         let write = poll_fn(|cx| {
             while written < response.len() {

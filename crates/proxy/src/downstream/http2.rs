@@ -29,11 +29,8 @@ use socket2::SockRef;
 
 use crate::{
     downstream::{
-        http2_stream::{StreamOutcome, serve_stream},
-        large::box_pin_in_place,
-        linger::Linger,
-        permit::Permit,
-        rapid_reset::RapidResets,
+        http2_stream::serve_stream, large::box_pin_in_place, linger::Linger, permit::Permit,
+        rapid_reset::RapidResets, request_stream::StreamOutcome,
     },
     exchange::client::Client,
 };

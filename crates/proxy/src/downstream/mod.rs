@@ -11,6 +11,7 @@ pub(super) mod listener;
 pub(super) mod permit;
 mod postgres;
 mod rapid_reset;
+mod request_stream;
 mod sendfile;
 pub(super) mod tcp;
 pub(super) mod thread;

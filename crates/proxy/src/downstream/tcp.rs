@@ -16,7 +16,7 @@ use gogate_telemetry::{clock::wall_clock_ms, failures::FailedRequest};
 
 use crate::{
     downstream::{client_hello::ReceivedHello, large::box_pin_in_place, permit::Permit, postgres},
-    exchange::{bans::until_banned, record::TcpStreamLogRecord, server::Server},
+    exchange::{bans::until_banned, server::Server, tcp_record::TcpStreamLogRecord},
     routing::{
         listener::{CompiledListener, Destination},
         view::View,

@@ -14,12 +14,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gogate_http::{
-    head::grpc,
-    worker::{
-        Worker, activity::Activity, deadline::TICK, gone::RetainedMetrics, listener_state::ListenerState,
-        memory, samples::RequestSample,
-    },
+use gogate_http::worker::{
+    Worker, activity::Activity, deadline::TICK, gone::RetainedMetrics, listener_state::ListenerState, memory,
+    samples::RequestSample,
 };
 use gogate_telemetry::{
     access_log, failures::FailedRequest, outcomes::RouteOutcomes, traces, traffic::Traffic,
@@ -331,7 +328,7 @@ impl WorkerThread {
     fn take_outcomes(&self) -> Vec<RouteOutcomes> {
         let view = self.server.view();
         let routes = view.metrics.iter().chain([&self.server.worker.unrouted]);
-        routes.filter_map(|metrics| metrics.take_outcomes(grpc::is_server_error)).collect()
+        routes.flat_map(|metrics| metrics.take_outcomes()).collect()
     }
 
     fn traffic_totals(&self) -> Activity {

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use gogate_http::{
-    head::headers::RequestId,
+    head::{content, headers::RequestId},
     net::sending::write_field,
     worker::{Worker, error::ProxyError, listener_state::ListenerState},
 };
@@ -13,6 +13,7 @@ use gogate_telemetry::{
     clock::wall_clock_ms,
     failures::FailedRequest,
     metrics::OTHER,
+    outcomes::ResponseCounts,
 };
 use http::{HeaderMap, HeaderValue, Response, Version};
 
@@ -20,6 +21,7 @@ use crate::{
     exchange::{
         client::Client,
         logged_headers,
+        provenance::Responder,
         record::{http_version_name, logged_response_headers},
     },
     policy::CredentialRedactor,
@@ -53,10 +55,21 @@ pub(crate) fn reject_stream(
     is_head: bool,
 ) -> Response<Bytes> {
     let id = new_request_id(&client.worker);
-    let response = refusal.response(&id).map(|body| if is_head { Bytes::new() } else { body });
+    let mut response = refusal.response(&id);
+    if !content::has_body(is_head, response.status()) {
+        response.body_mut().clear();
+    }
     report(&client.worker, &client.listener, client.peer.ip.as_bytes(), version, refusal, &id, &response);
-    client.worker.unrouted.count(OTHER, response.status().as_u16(), Duration::ZERO);
+    count_as_request(&client.worker, refusal);
     response
+}
+
+/// Counts the rejection of a request head as a request without a route.
+pub(crate) fn count_as_request(worker: &Worker, refusal: &ProxyError) {
+    let (status, mut result) = (refusal.report_info().status.as_u16(), ResponseCounts::default());
+    result.record(status, 1);
+    worker.unrouted.count(OTHER, status, Duration::ZERO);
+    worker.unrouted.count_outcome(&result, Duration::ZERO);
 }
 
 fn new_request_id(worker: &Worker) -> HeaderValue {
@@ -101,6 +114,7 @@ fn report(
             response_bytes: response.body().len() as u64,
             reason: info.reason,
             request_id: Some(id.as_bytes()),
+            responder: Some(Responder::Gateway.name()),
             ..Entry::default()
         };
         // gogate has generated every header of this response, so none of them contains a credential.

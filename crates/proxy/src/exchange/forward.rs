@@ -69,7 +69,32 @@ pub(crate) struct ForwardOptions<'a> {
     /// The deadline from `grpc-timeout`. Its expiry is not counted as an endpoint failure.
     pub(crate) grpc_deadline: Option<Instant>,
     pub(crate) is_grpc: bool,
+    /// Whether the gateway sends the request for itself, so that it is not an attempt of the client's request.
+    pub(crate) is_subrequest: bool,
     pub(crate) upload: Option<&'a Upload>,
+}
+
+impl ForwardOptions<'_> {
+    /// Returns the options of a request that the gateway sends for itself, which ends after `timeout` or at `until`.
+    pub(crate) fn for_subrequest(
+        upstream: &LocalUpstream,
+        timeout: Duration,
+        until: Option<Instant>,
+    ) -> Self {
+        let end = Instant::now() + timeout;
+        Self {
+            hash: None,
+            pinned: None,
+            retries: None,
+            response_timeout: timeout,
+            idle: upstream.plan.service.timeouts.idle,
+            until: Some(until.map_or(end, |until| until.min(end))),
+            grpc_deadline: None,
+            is_grpc: false,
+            is_subrequest: true,
+            upload: None,
+        }
+    }
 }
 
 /// The result of one attempt to send a request.
@@ -128,7 +153,7 @@ pub(crate) async fn forward(
         yield_to_ready_tasks().await;
         client.is_yielding.set(false);
     }
-    let log = record.log_fields().map(|log| &**log);
+    let log = record.log_fields().filter(|_| !options.is_subrequest).map(|log| &**log);
     let trace = record.trace();
     let mut retry = RetryState::new(client, upstream, options, record.started);
     let mut unsent = 0;
@@ -163,6 +188,11 @@ pub(crate) async fn forward(
                     upload.begin_attempt(&selected);
                 }
                 let attempt = send_attempt(client, &mut pooled, outgoing, options).await;
+                if !options.is_subrequest
+                    && !matches!(attempt, AttemptResult::Unsent | AttemptResult::Refused)
+                {
+                    record.mark_sent();
+                }
                 (Some(pooled), attempt)
             }
             Err(error) => (None, AttemptResult::Failed(error)),

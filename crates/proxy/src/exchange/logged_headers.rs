@@ -1,7 +1,6 @@
 //! Copies the headers that `log.access_fields` names, without their credentials.
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header};
-use http_body::Body;
+use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 use crate::policy::CredentialRedactor;
 
@@ -30,18 +29,12 @@ pub(super) fn copy(
 /// Like [`copy`], but includes the `Content-Length` that is added when the response is written.
 pub(super) fn copy_response(
     names: &[HeaderName],
-    method: &Method,
-    response: &Response<impl Body>,
+    headers: &HeaderMap,
+    length: Option<u64>,
     credentials: &CredentialRedactor,
 ) -> Vec<Option<HeaderValue>> {
-    let mut values = copy(names, response.headers(), credentials);
-    let has_body = method != Method::HEAD
-        && !response.status().is_informational()
-        && !matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
-    if has_body
-        && let Some(index) = names.iter().position(|name| name == header::CONTENT_LENGTH)
-        && let Some(length) = response.body().size_hint().exact()
-    {
+    let mut values = copy(names, headers, credentials);
+    if let Some((index, length)) = names.iter().position(|name| name == header::CONTENT_LENGTH).zip(length) {
         values[index] = Some(HeaderValue::from(length));
     }
     values

@@ -1,4 +1,4 @@
-//! The phases that the request pipeline has only if the document contains an `oidc` policy.
+//! The parts of single sign-on that precede the stages: its own URLs, and the shortcut for a known session.
 
 use std::{pin::Pin, rc::Rc};
 
@@ -11,7 +11,7 @@ use http::request::Parts;
 
 use crate::{
     exchange::{
-        client::Client, context::RequestContext, find_route::request_host, response::Outcome,
+        client::Client, context::RequestContext, find_route::request_host, reply::Reply,
         routed::RoutedRequest,
     },
     policy::{
@@ -22,7 +22,11 @@ use crate::{
 };
 
 /// Returns the endpoint of a callback or a logout, or `None` if the request should be routed.
+#[inline]
 pub(super) fn find_endpoint<'a>(client: &Client, view: &'a View, parts: &Parts) -> Option<LoginEndpoint<'a>> {
+    if !view.table.routing.has_oidc {
+        return None;
+    }
     let routes =
         view.table.routes(client.listener.id).filter(|routes| routes.login.has_path(parts.uri.path()))?;
     let host = without_port(request_host(parts)?.to_str().ok()?).trim_end_matches('.').to_ascii_lowercase();
@@ -37,7 +41,7 @@ pub(super) fn serve_endpoint(
     view: &View,
     parts: &mut Parts,
     context: &mut RequestContext,
-) -> Pin<Box<impl Future<Output = Result<Outcome, ProxyError>>>> {
+) -> Pin<Box<impl Future<Output = Result<Reply, ProxyError>>>> {
     Box::pin(async move {
         let (host, trusted_proxies) = (request_host(parts), &view.table.routing.trusted_proxies);
         let is_proxied = view.table.is_trusted_proxy(client.address);
@@ -53,12 +57,13 @@ pub(super) fn serve_endpoint(
             sessions: &client.server.node.sessions,
             request_id: context.request_id(),
         };
-        endpoint.respond(request).await.map(|response| Outcome::Local(response.map(LocalBody::Full)))
+        endpoint.respond(request).await.map(|response| Reply::generated(response.map(LocalBody::Full)))
     })
 }
 
 /// Prepares the request's headers like [`RoutedRequest::prepare_request_headers`], and removes the login
 /// cookies unless the route's authenticator still has to read them.
+#[inline]
 pub(super) fn prepare_request_headers(
     request: &mut RoutedRequest<'_>,
     client: &Client,
@@ -66,6 +71,9 @@ pub(super) fn prepare_request_headers(
     parts: &mut Parts,
     context: &mut RequestContext,
 ) -> Result<(), ProxyError> {
+    if !view.table.routing.has_oidc {
+        return request.prepare_request_headers(client, view, parts, context);
+    }
     let identity = already_admitted_identity(request, client, view, parts);
     if identity.is_some() {
         request.policies = None;

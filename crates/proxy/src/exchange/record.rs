@@ -22,7 +22,6 @@ use gogate_http::{
     worker::{
         Worker,
         error::{ErrorInfo, ProxyError},
-        listener_state::ListenerState,
         metrics::{RouteMetrics, method_label},
     },
 };
@@ -30,14 +29,15 @@ use gogate_telemetry::{
     access_log::{Entry, Lines, LoggedHeaders},
     clock::wall_clock_ms,
     failures::{FailedRequest, UPSTREAM_STATUS},
+    outcomes::ResponseCounts,
 };
-use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, Version, header, request::Parts};
-use http_body::Body;
+use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header, request::Parts};
 
 use crate::{
     exchange::{
         client::Client,
         logged_headers,
+        provenance::{Responder, ServiceResult},
         trace::{self, PolicySpan, Trace},
     },
     policy::CredentialRedactor,
@@ -56,7 +56,7 @@ pub(crate) const CLIENT_DISCONNECTED_REASON: &str = "client_left";
 pub(crate) const COMPLETE_REASON: &str = "complete";
 pub(crate) const UPSTREAM_ABORTED_REASON: &str = "upstream_cut";
 /// The request was still in flight when the drain deadline passed.
-const DRAIN_TIMEOUT_REASON: &str = "drain_cut";
+pub(super) const DRAIN_TIMEOUT_REASON: &str = "drain_cut";
 /// One side of a tunnel aborted its connection, and the reset was passed on to the other side.
 const CONNECTION_RESET_REASON: &str = "reset";
 
@@ -77,7 +77,15 @@ pub(crate) struct Record {
     is_stream: bool,
     /// The status of a gRPC call, once the endpoint or the gateway has sent it.
     grpc_status: Option<u8>,
-    /// The endpoint that responded and the start of that attempt, or `None` if the gateway responded.
+    responder: Responder,
+    /// Whether the cache has responded, even if an error page has since replaced that response.
+    has_cache_responded: bool,
+    service_result: ServiceResult,
+    /// Whether any attempt may have delivered the request to the route's service.
+    was_sent: Cell<bool>,
+    /// Whether the source of the response body failed.
+    is_truncated: bool,
+    /// The endpoint whose response the client receives, and the start of that attempt.
     served: Option<(Rc<LocalEndpoint>, Instant)>,
     /// The client's IP address, resolved on first use from the forwarding headers of trusted proxies.
     client_address: Option<IpAddr>,
@@ -126,22 +134,6 @@ pub(crate) struct LogFields {
     trace: Option<Rc<Trace>>,
 }
 
-/// The access log entry of a TCP stream, which is written on drop.
-#[derive(Debug)]
-pub(crate) struct TcpStreamLogRecord {
-    worker: Rc<Worker>,
-    listener: Rc<ListenerState>,
-    client: IpAddr,
-    started: Instant,
-    host: RefCell<Option<String>>,
-    service: RefCell<Option<Arc<str>>>,
-    endpoint: RefCell<Option<Arc<str>>>,
-    attempts: Cell<u32>,
-    connect: Cell<Option<Duration>>,
-    reason: Cell<&'static str>,
-    pub(crate) carried: Rc<RelayStats>,
-}
-
 impl Record {
     pub(crate) fn new(
         client: &Rc<Client>,
@@ -184,6 +176,11 @@ impl Record {
             is_grpc,
             is_stream: false,
             grpc_status: None,
+            responder: Responder::default(),
+            has_cache_responded: false,
+            service_result: ServiceResult::default(),
+            was_sent: Cell::new(false),
+            is_truncated: false,
             served: None,
             client_address: None,
             log: None,
@@ -237,9 +234,35 @@ impl Record {
         self.trace().map(|trace| trace.begin_policy_span(self.client.worker.random(), policy))
     }
 
-    /// Attributes the request to the metrics of the endpoint that responded.
-    pub(crate) fn set_serving_endpoint(&mut self, selected: &SelectedEndpoint) {
+    /// Records that an attempt may have delivered the request to the route's service.
+    pub(crate) fn mark_sent(&self) {
+        self.was_sent.set(true);
+    }
+
+    /// Records that the route's service has responded.
+    pub(crate) fn record_service_response(&mut self, selected: &SelectedEndpoint, status: StatusCode) {
+        (self.responder, self.service_result) = (Responder::Service, ServiceResult::Responded(status));
         self.served = Some((Rc::clone(selected.endpoint()), selected.selected_at()));
+    }
+
+    /// Records that the route's service has not responded. `status` is that of the gateway's error.
+    pub(crate) fn record_service_failure(&mut self, status: StatusCode) {
+        self.service_result = ServiceResult::Failed(status);
+    }
+
+    /// Records that the client receives another response than the service's. The endpoint's part ends here.
+    pub(crate) fn set_responder(&mut self, responder: Responder) {
+        self.responder = responder;
+        self.has_cache_responded |= matches!(responder, Responder::Cache | Responder::StaleCache);
+        if self.served.is_some() {
+            self.count_for_endpoint(Instant::now());
+            self.served = None;
+        }
+    }
+
+    /// Returns `false` if `status` is a server error of the gateway, and no service has received the request.
+    pub(crate) fn is_billable(&self, status: StatusCode) -> bool {
+        !status.is_server_error() || self.has_cache_responded || self.was_sent.get()
     }
 
     /// Records the status and arrival time of the endpoint's response head.
@@ -257,10 +280,41 @@ impl Record {
     }
 
     fn update_request_metrics(&self, now: Instant) {
-        self.metrics.count(self.method, self.status, now.saturating_duration_since(self.started));
-        if let Some((endpoint, since)) = &self.served {
-            endpoint.metrics().count(self.status, now.saturating_duration_since(*since));
+        let duration = now.saturating_duration_since(self.started);
+        self.metrics.count(self.method, self.status, duration);
+        self.count_for_endpoint(now);
+        self.count_outcome(duration);
+    }
+
+    fn count_for_endpoint(&self, now: Instant) {
+        if let Some(((endpoint, since), status)) = self.served.as_ref().zip(self.service_result.own_status())
+        {
+            endpoint.metrics().count(status, now.saturating_duration_since(*since));
         }
+    }
+
+    /// Counts the request for the analysis of changes and canaries, from which the cache must not hide a failing service.
+    fn count_outcome(&self, duration: Duration) {
+        let status = match self.service_result {
+            _ if !self.has_cache_responded => self.status,
+            ServiceResult::NotCalled => return self.metrics.count_cached_outcome(self.status),
+            ServiceResult::Failed(status) | ServiceResult::Responded(status) => status.as_u16(),
+        };
+        let mut result = ResponseCounts::default();
+        result.record(status, 1);
+        if self.is_grpc {
+            result.include_failed_calls(grpc::is_server_error(self.final_grpc_status()).into());
+        } else if self.is_truncated && status < 500 {
+            result.add_truncated(1);
+        }
+        self.metrics.count_outcome(&result, duration);
+    }
+
+    fn final_grpc_status(&self) -> u8 {
+        self.grpc_status.unwrap_or_else(|| match self.reason {
+            CLIENT_DISCONNECTED_REASON => grpc::CANCELLED,
+            _ => grpc::status_from_http_status(self.status),
+        })
     }
 
     /// Returns whether a gRPC call has HTTP status 200 but no `grpc-status` yet.
@@ -290,9 +344,7 @@ impl Record {
     pub(crate) fn record_error(&mut self, row: &ErrorInfo) {
         self.status = row.status.as_u16();
         self.reason = row.reason;
-        // Clear the serving endpoint, so that an error generated by the gateway is not counted in that
-        // endpoint's metrics.
-        self.served = None;
+        self.set_responder(Responder::Gateway);
     }
 
     /// Records an endpoint that failed to respond or responded with 5xx.
@@ -354,13 +406,9 @@ impl Record {
         }
     }
 
-    /// Records that the source of the response body failed. gRPC calls are judged by their own status, and a
-    /// long-lived stream was counted when it began.
+    /// Records that the source of the response body failed.
     pub(crate) fn record_truncation(&mut self) {
-        self.reason = UPSTREAM_ABORTED_REASON;
-        if self.status < 500 && !self.is_grpc && !self.is_stream {
-            self.metrics.truncated.add(1);
-        }
+        (self.reason, self.is_truncated) = (UPSTREAM_ABORTED_REASON, true);
     }
 
     /// Records how the response body ended. If the response is a rejection from an authorization service,
@@ -382,11 +430,7 @@ impl Drop for Record {
             self.update_request_metrics(now);
         }
         if self.is_grpc {
-            let status = self.grpc_status.unwrap_or_else(|| match self.reason {
-                CLIENT_DISCONNECTED_REASON => grpc::CANCELLED,
-                _ => grpc::status_from_http_status(self.status),
-            });
-            self.metrics.count_grpc(status);
+            self.metrics.count_grpc(self.final_grpc_status());
         }
         if let Some(failure) = self.failure.take() {
             self.client.worker.failures.add(failure.into_failed_request(self, total));
@@ -458,11 +502,16 @@ impl LogFields {
     }
 
     /// Copies the response headers that the access log includes.
-    pub(super) fn record_response_headers(&self, client: &Client, response: &Response<impl Body>) {
+    pub(super) fn record_response_headers(
+        &self,
+        client: &Client,
+        headers: &HeaderMap,
+        length: impl FnOnce() -> Option<u64>,
+    ) {
         if let names @ [_, ..] = logged_response_headers(&client.worker) {
             let view = client.server.view();
             self.headers.borrow_mut().response =
-                logged_headers::copy_response(names, &self.method, response, &view.table.routing.credentials);
+                logged_headers::copy_response(names, headers, length(), &view.table.routing.credentials);
         }
     }
 
@@ -535,6 +584,10 @@ impl LogFields {
             request_id: Some(self.request_id.as_bytes()),
             trace_id: self.trace_id.as_ref().map(HeaderValue::as_bytes),
             user_agent: self.user_agent.as_ref().map(HeaderValue::as_bytes),
+            responder: (record.status != CLIENT_DISCONNECTED_STATUS
+                || record.responder != Responder::Gateway)
+                .then(|| record.responder.name()),
+            service_status: record.service_result.own_status(),
         };
         if let Some(lines) = &client.worker.access_log {
             lines.add_with_headers(&entry, &self.headers.borrow());
@@ -561,82 +614,12 @@ pub(super) fn logged_response_headers(worker: &Worker) -> &[http::HeaderName] {
         .map_or(&[], |layout| &layout.response_headers)
 }
 
-fn add_duration(sum: &Cell<Option<Duration>>, more: Duration) {
+pub(super) fn add_duration(sum: &Cell<Option<Duration>>, more: Duration) {
     sum.set(Some(sum.get().unwrap_or_default() + more));
 }
 
-impl TcpStreamLogRecord {
-    /// Starts the record of an accepted connection. Returns `None` if the access log is disabled.
-    pub(crate) fn new(worker: &Rc<Worker>, listener: &Rc<ListenerState>, client: IpAddr) -> Option<Rc<Self>> {
-        worker.access_log.as_ref()?;
-        Some(Rc::new(Self {
-            worker: Rc::clone(worker),
-            listener: Rc::clone(listener),
-            client,
-            started: Instant::now(),
-            host: RefCell::default(),
-            service: RefCell::default(),
-            endpoint: RefCell::default(),
-            attempts: Cell::default(),
-            connect: Cell::default(),
-            reason: Cell::new(DRAIN_TIMEOUT_REASON),
-            carried: Rc::default(),
-        }))
-    }
-
-    /// Records the SNI name from the TLS handshake.
-    pub(crate) fn set_sni_name(&self, name: Option<String>) {
-        *self.host.borrow_mut() = name;
-    }
-
-    pub(crate) fn set_service(&self, service: &Arc<str>) {
-        *self.service.borrow_mut() = Some(Arc::clone(service));
-    }
-
-    /// Records an attempt to reach an endpoint and returns its start time.
-    pub(crate) fn record_attempt(&self, endpoint: &Arc<str>) -> Instant {
-        self.attempts.set(self.attempts.get().saturating_add(1));
-        *self.endpoint.borrow_mut() = Some(Arc::clone(endpoint));
-        Instant::now()
-    }
-
-    /// Adds the time spent on a connection attempt, successful or not.
-    pub(crate) fn add_connect_time(&self, since: Instant) {
-        add_duration(&self.connect, since.elapsed());
-    }
-
-    /// Records the reason why the stream ended.
-    pub(crate) fn record_end_reason(&self, result: &Result<(), ProxyError>) {
-        self.reason.set(match result {
-            Ok(()) if self.endpoint.borrow().is_none() => CLIENT_DISCONNECTED_REASON,
-            result => relay_end_reason(&self.carried, result),
-        });
-    }
-}
-
-impl Drop for TcpStreamLogRecord {
-    fn drop(&mut self) {
-        let Some(lines) = &self.worker.access_log else { return };
-        lines.add(&Entry {
-            client: self.client.to_string().as_bytes(),
-            listener: &self.listener.name.borrow(),
-            protocol: "TCP",
-            host: self.host.borrow().as_deref().map(str::as_bytes),
-            service: self.service.borrow().as_deref(),
-            endpoint: self.endpoint.borrow().as_deref(),
-            attempts: self.attempts.get(),
-            connect: self.connect.get(),
-            total: self.started.elapsed(),
-            request_bytes: self.carried.up.get(),
-            response_bytes: self.carried.down.get(),
-            reason: self.reason.get(),
-            ..Entry::default()
-        });
-    }
-}
-
 /// Returns the reason code for a finished tunnel or TCP stream.
-fn relay_end_reason(carried: &RelayStats, ended: &Result<(), ProxyError>) -> &'static str {
+pub(super) fn relay_end_reason(carried: &RelayStats, ended: &Result<(), ProxyError>) -> &'static str {
     match ended {
         Err(error) => error.report_info().reason,
         Ok(()) if carried.reset.get() => CONNECTION_RESET_REASON,

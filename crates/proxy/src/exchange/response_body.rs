@@ -1,4 +1,4 @@
-//! Streams, compresses and counts the response body for a client.
+//! Streams, filters and counts the response body for a client.
 //!
 //! A body is read no faster than the client receives it. If the endpoint aborts the body, the client sees an
 //! error too, except that a gRPC call always ends with a status.
@@ -20,13 +20,14 @@ use gogate_http::{
         error::ProxyError,
     },
 };
-use http::HeaderMap;
+use http::{HeaderMap, response};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 
 use crate::{
     exchange::{
-        caching::fill::{FillReader, FillStep},
+        body_filter::{BodyFilter, BodySize, FramePoll, poll_filtered},
+        cache_fill::{FillReader, FillStep},
         client::Client,
         context::RequestContext,
         forward::UpstreamExchange,
@@ -34,7 +35,7 @@ use crate::{
         record::{self, Record},
         upload::Upload,
     },
-    policy::{Compressor, ResponsePolicies, recovery},
+    policy::{ResponsePolicies, recovery},
     upstream::outgoing::ResponseError,
 };
 
@@ -44,13 +45,15 @@ pub(crate) struct ResponseBody {
     /// Unparsed response header lines, which are copied directly to an HTTP/1 client to avoid building a
     /// `HeaderMap`.
     pub(crate) lines: Option<FieldLines>,
+    /// Whether the response has no body, as with HEAD or 304. Every protocol then sends only the head.
+    pub(crate) is_omitted: bool,
     content: BodySource,
     client: Rc<Client>,
     /// Whether this is a gRPC response, which must end with trailers even after an error.
     is_grpc: bool,
     /// The encoding to which frames are translated for a gRPC-Web client.
     web: Option<GrpcWeb>,
-    compressor: Option<Box<Compressor>>,
+    filters: Vec<Box<dyn BodyFilter>>,
     /// Writes the request's metrics and access log entry when the body is dropped. It is `None` after an
     /// upgrade, because the tunnel owns the record.
     record: Option<Record>,
@@ -90,11 +93,12 @@ impl ResponseBody {
         let client = Rc::clone(client);
         Box::new(Self {
             lines: None,
+            is_omitted: false,
             content,
             client,
             is_grpc: false,
             web: None,
-            compressor: None,
+            filters: Vec::new(),
             record,
             _policies: policies,
         })
@@ -156,15 +160,35 @@ impl ResponseBody {
         self
     }
 
-    pub(crate) fn with_compressor(mut self: Box<Self>, compressor: Compressor) -> Box<Self> {
-        self.compressor = Some(Box::new(compressor));
-        self
+    /// Lets each filter adapt `head`, and keeps the filters that transform the body.
+    pub(super) fn begin_filters(
+        &mut self,
+        mut filters: Vec<Box<dyn BodyFilter>>,
+        head: &mut response::Parts,
+    ) {
+        let mut size = match self.size_hint().exact() {
+            _ if self.is_omitted => BodySize::Omitted,
+            length => length.map_or(BodySize::Unknown, BodySize::Exact),
+        };
+        filters.retain_mut(|filter| {
+            let is_active = filter.begin(head, size) && size != BodySize::Omitted;
+            if is_active {
+                size = BodySize::Unknown;
+            }
+            is_active
+        });
+        self.filters = filters;
+    }
+
+    /// Returns the value for `Content-Length`, or `None` if the body is omitted or its length is unknown.
+    pub(crate) fn sent_length(&self) -> Option<u64> {
+        self.size_hint().exact().filter(|_| !self.is_omitted)
     }
 
     /// Returns the file of this body if it can be sent with `sendfile`, and the record that counts its bytes.
     pub(crate) fn as_sendable_file(&mut self) -> Option<(&mut FileBody, &mut Record)> {
         match &mut self.content {
-            BodySource::File(file) if file.supports_sendfile() && self.compressor.is_none() => {
+            BodySource::File(file) if file.supports_sendfile() && self.filters.is_empty() => {
                 Some((&mut **file, self.record.as_mut()?))
             }
             _ => None,
@@ -256,11 +280,7 @@ impl ResponseBody {
     /// Returns the next frame of a body that is being read into the cache, and replaces the source when the
     /// cache has stopped reading.
     #[cold]
-    fn follow_fill(
-        &mut self,
-        step: FillStep,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
+    fn follow_fill(&mut self, step: FillStep, cx: &mut Context<'_>) -> FramePoll {
         match step {
             FillStep::Data(data) => Poll::Ready(Some(Ok(Frame::data(data)))),
             FillStep::Complete(rest) => {
@@ -275,31 +295,23 @@ impl ResponseBody {
                 if has_ended {
                     self.finish_upstream_exchange(false);
                 }
-                frame.map_or_else(|| self.poll_uncompressed_frame(cx), |frame| Poll::Ready(Some(Ok(frame))))
+                frame.map_or_else(|| self.poll_source(cx), |frame| Poll::Ready(Some(Ok(frame))))
             }
             FillStep::Failure(kind) => self.abort_on_source_error(cx, kind),
         }
     }
 
-    fn poll_compressed_frame(
-        &mut self,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
-        let Some(mut compressor) = self.compressor.take() else { return self.poll_uncompressed_frame(cx) };
-        if compressor.should_yield() {
-            self.compressor = Some(compressor);
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
+    fn poll_filtered_frame(&mut self, cx: &mut Context<'_>) -> FramePoll {
+        if self.filters.is_empty() {
+            return self.poll_source(cx);
         }
-        let polled = compressor.poll_frame(|| self.poll_uncompressed_frame(cx));
-        self.compressor = Some(compressor);
+        let mut filters = std::mem::take(&mut self.filters);
+        let polled = poll_filtered(&mut filters, cx, &mut |cx| self.poll_source(cx));
+        self.filters = filters;
         polled
     }
 
-    fn poll_uncompressed_frame(
-        &mut self,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, std::io::Error>>> {
+    fn poll_source(&mut self, cx: &mut Context<'_>) -> FramePoll {
         let this = self;
         let (exchange, limit, wait, upload) = match &mut this.content {
             BodySource::Full(content) => {
@@ -378,7 +390,7 @@ impl Body for ResponseBody {
         if this.client.is_newly_banned() {
             this.end_for_ban();
         }
-        let Some(polled) = recovery::catch_panic(|| this.poll_compressed_frame(cx)) else {
+        let Some(polled) = recovery::catch_panic(|| this.poll_filtered_frame(cx)) else {
             let reason = ProxyError::Panicked.report_info().reason;
             this.client.worker.metrics.count_rejection(reason);
             this.record_end_reason(reason);
@@ -401,8 +413,8 @@ impl Body for ResponseBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        if let Some(compressor) = &self.compressor {
-            return compressor.is_end_of_stream();
+        if let Some(filter) = self.filters.last() {
+            return filter.is_end_stream();
         }
         match &self.content {
             BodySource::Full(content) => content.as_ref().is_none_or(Bytes::is_empty),
@@ -417,7 +429,7 @@ impl Body for ResponseBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        if self.compressor.is_some() || self.web.is_some() {
+        if !self.filters.is_empty() || self.web.is_some() {
             return SizeHint::default();
         }
         match &self.content {

@@ -22,7 +22,7 @@ use crate::{
         reader::ClientBody,
         upgrade::{self, UpgradeRequest},
     },
-    policy::{self, CachePolicy, RoutePolicies},
+    policy::{self, RoutePolicies},
     routing::{
         action::{Action, CompiledRoute},
         listener_routes::ListenerRoutes,
@@ -55,8 +55,8 @@ pub(super) struct RoutedRequest<'a> {
     pub(super) is_preflight: bool,
     /// The headers for mirrors, if the policies of a split's share have since edited the request's own.
     pub(super) mirrored_headers: Option<Box<HeaderMap>>,
-    /// The route's `cache` policy, if it has one, and the headers before the gateway removed or added any.
-    pub(super) cache: Option<Box<(&'a CachePolicy, HeaderMap)>>,
+    /// The headers before the gateway removed or added any. They are copied only for a route with `cache`.
+    pub(super) presented_headers: Option<Box<HeaderMap>>,
 }
 
 impl<'a> RoutedRequest<'a> {
@@ -99,9 +99,9 @@ impl<'a> RoutedRequest<'a> {
             host,
             is_plain: false,
             mirrored_headers: None,
-            cache: policies
+            presented_headers: policies
                 .and_then(|policies| policies.cache())
-                .map(|policy| Box::new((policy, parts.headers.clone()))),
+                .map(|_| Box::new(parts.headers.clone())),
             body_bytes_min,
             body_bytes_max,
             until: route.timeout.into_iter().chain(call_time).min().map(after),

@@ -75,17 +75,12 @@ impl ClientStream {
 
     /// Sends a response chunk and returns how many bytes remain queued. The next chunk must wait until none
     /// remain.
-    pub(crate) fn send_data(&self, data: Bytes, is_last: bool) -> Result<usize, StreamResetError> {
+    pub(crate) fn queue_data(&self, data: Bytes, is_last: bool) -> Result<usize, StreamResetError> {
         self.session.borrow_mut().send_data(self.id, data, is_last)
     }
 
-    /// Ends the response, with trailers if there are any.
-    pub(crate) fn send_trailers(&self, trailers: &HeaderMap) -> Result<(), StreamResetError> {
-        if trailers.is_empty() {
-            // Without trailers, end the stream with an empty DATA frame, because some clients reject an empty
-            // HEADERS frame.
-            return self.send_data(Bytes::new(), true).map(drop);
-        }
+    /// Ends the response with trailers.
+    pub(crate) fn queue_trailers(&self, trailers: &HeaderMap) -> Result<(), StreamResetError> {
         self.session.borrow_mut().send_fields(self.id, None, trailers, true)
     }
 

@@ -146,7 +146,7 @@ impl<'a> StreamRelay<'a> {
             if !self.down.pending.is_empty() {
                 self.unsent = self.down.pending.len();
                 self.stream
-                    .send_data(std::mem::take(&mut self.down.pending), false)
+                    .queue_data(std::mem::take(&mut self.down.pending), false)
                     .map_err(stream_reset_to_io_error)?;
             }
             let unsent = self.stream.watch_unsent_bytes(cx).map_err(stream_reset_to_io_error)?;
@@ -158,7 +158,7 @@ impl<'a> StreamRelay<'a> {
             }
             let buffers = &self.client.worker.buffers;
             if ready!(buffers.poll_read(self.endpoint, cx, &mut self.down.pending, usize::MAX))? == 0 {
-                self.stream.send_data(Bytes::new(), true).map_err(stream_reset_to_io_error)?;
+                self.stream.queue_data(Bytes::new(), true).map_err(stream_reset_to_io_error)?;
                 return Poll::Ready(Ok(()));
             }
         }

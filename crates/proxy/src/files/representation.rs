@@ -197,7 +197,10 @@ impl Representation {
     fn response_without_content(&self, status: StatusCode) -> LocalResponse {
         let mut response = Response::new(LocalBody::Full(Bytes::new()));
         *response.status_mut() = status;
-        for name in [header::ETAG, header::VARY, header::CACHE_CONTROL] {
+        // Compression needs the description of the content to adapt a 304. The client does not receive these headers.
+        let content = [header::CONTENT_TYPE, header::CONTENT_LENGTH, header::CONTENT_ENCODING];
+        let content = content.into_iter().filter(|_| status == StatusCode::NOT_MODIFIED);
+        for name in [header::ETAG, header::VARY, header::CACHE_CONTROL].into_iter().chain(content) {
             if let Some(value) = self.headers.get(&name) {
                 response.headers_mut().insert(name, value.clone());
             }

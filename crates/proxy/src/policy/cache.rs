@@ -1,4 +1,4 @@
-//! The `cache` policy's view of the other policies of its route. `exchange::caching` uses the result.
+//! The `cache` policy's view of the other policies of its route. The cache stage uses the result.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -8,9 +8,11 @@ use std::{
 use gogate_config::document::{Cache, CredentialPlace, Document, HeaderEdit, PolicyKind};
 use http::{HeaderName, header};
 
+use crate::cache::query::QueryFilter;
+
 #[derive(Debug)]
 pub(crate) struct CachePolicy {
-    pub(crate) settings: Cache,
+    pub(crate) settings: Arc<Cache>,
     /// A hash of the settings that affect stored responses. Responses survive a change of the document only
     /// if it stays the same.
     pub(crate) fingerprint: u64,
@@ -18,59 +20,42 @@ pub(crate) struct CachePolicy {
     pub(crate) authenticates: bool,
     /// The headers from which the route's policies read credentials.
     pub(crate) credential_headers: Arc<[HeaderName]>,
-    pub(crate) compresses: bool,
+    pub(crate) query: QueryFilter,
+    /// Whether a policy of the route may transform a stored body on its way to the client.
+    pub(crate) transforms_body: bool,
 }
 
 impl CachePolicy {
     pub(super) fn new(settings: &Cache, kinds: &[(&str, &PolicyKind)], document: &Document) -> Self {
-        let (mut hasher, mut authenticates) = (DefaultHasher::new(), false);
+        let effects = kinds.iter().map(|(_, kind)| kind.effects());
+        let authenticates = effects.clone().any(|effects| effects.identifies_caller);
+        let mut hasher = DefaultHasher::new();
+        (format!("{settings:?}"), authenticates).hash(&mut hasher);
         for (_, kind) in kinds {
-            match kind {
-                PolicyKind::Cache(_)
-                | PolicyKind::ReplacePath(_)
-                | PolicyKind::StripPrefix(_)
-                | PolicyKind::AddPrefix(_) => {
-                    format!("{kind:?}").hash(&mut hasher);
-                }
+            let effects = kind.effects();
+            if let PolicyKind::RequestHeaders(HeaderEdit { set, add, remove, replace }) = kind {
                 // Header values are hashed directly, because `Debug` omits sensitive values.
-                PolicyKind::RequestHeaders(HeaderEdit { set, add, remove, replace }) => {
-                    (set, add, remove, format!("{replace:?}")).hash(&mut hasher);
-                }
-                PolicyKind::RequestId(_)
-                | PolicyKind::IpAllow(_)
-                | PolicyKind::IpDeny(_)
-                | PolicyKind::Cors(_)
-                | PolicyKind::MaxInFlight(_)
-                | PolicyKind::InFlightOf(_)
-                | PolicyKind::RateLimit(_)
-                | PolicyKind::BodyLimit(_)
-                | PolicyKind::Buffer(_)
-                | PolicyKind::ResponseHeaders(_)
-                | PolicyKind::Compress(_)
-                | PolicyKind::GrpcWeb
-                | PolicyKind::HttpsOnly
-                | PolicyKind::ErrorPages(_)
-                | PolicyKind::ErrorService(_) => {}
-                // Every other kind counts as authentication, so that a new kind is safe without being listed.
-                _ => authenticates = true,
+                (set, add, remove, format!("{replace:?}")).hash(&mut hasher);
+            } else if effects.changes_target || effects.changes_request_headers {
+                format!("{kind:?}").hash(&mut hasher);
             }
         }
-        authenticates.hash(&mut hasher);
-        let compresses = kinds.iter().any(|(_, kind)| matches!(kind, PolicyKind::Compress(_)));
         let methods = kinds.iter().flat_map(|(name, kind)| kind.ways(name, &document.policies));
-        let places = methods.flat_map(|(_, method)| method.credential_places());
-        let credential_headers = places
-            .filter_map(|place| match place {
-                CredentialPlace::Cookie(_) => Some(header::COOKIE),
-                place => place.field(),
-            })
-            .collect();
+        let (mut headers, mut parameters) = (Vec::new(), Vec::new());
+        for place in methods.flat_map(|(_, method)| method.credential_places()) {
+            match place {
+                CredentialPlace::Cookie(_) => headers.push(header::COOKIE),
+                CredentialPlace::Query(name) => parameters.push(name),
+                place => headers.extend(place.field()),
+            }
+        }
         Self {
-            settings: settings.clone(),
+            settings: Arc::new(settings.clone()),
             fingerprint: hasher.finish(),
             authenticates,
-            credential_headers,
-            compresses,
+            credential_headers: headers.into(),
+            query: QueryFilter::new(settings.ignore_query.clone(), parameters),
+            transforms_body: effects.clone().any(|effects| effects.changes_response_body),
         }
     }
 }

@@ -4,19 +4,21 @@
 //! rejects all requests if one of its policies cannot run on this node.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     sync::{Arc, Weak, atomic::AtomicUsize},
 };
 
-use gogate_config::document::{Budget, BudgetKey, BudgetScope, Document, Listener, PolicyKind, Route};
+use gogate_config::document::{Budget, BudgetKey, BudgetScope, Cache, Document, Listener, PolicyKind, Route};
 use gogate_http::{head::networks::Networks, worker::error::ProxyError};
 use http::header;
 use parking_lot::Mutex;
 
 use crate::{
+    cache::query::QueryFilter,
     limiter::{ClusterBudget, ClusterBudgets, Limiter},
     policy::{
         authenticator::{AuthMethod, Authenticator},
+        cache::CachePolicy,
         forward_auth::ForwardAuth,
         max_in_flight::MaxInFlight,
         plan::Plans,
@@ -57,6 +59,8 @@ pub(crate) struct Compiler<'a> {
     shared: HashMap<Vec<&'a str>, Arc<RoutePolicies>>,
     /// The compiled plans, once a route accepts consumers.
     plans: Option<Arc<Plans>>,
+    /// The distinct query filters of the routes with `cache`.
+    pub(crate) cache_query_filters: BTreeSet<QueryFilter>,
 }
 
 impl<'a> Compiler<'a> {
@@ -70,7 +74,16 @@ impl<'a> Compiler<'a> {
             live_limiters: Arc::clone(&previous.live_limiters),
             ..PolicyCounters::default()
         };
-        Self { document, resources, services, previous, memory, shared: HashMap::new(), plans: None }
+        Self {
+            document,
+            resources,
+            services,
+            previous,
+            memory,
+            shared: HashMap::new(),
+            plans: None,
+            cache_query_filters: BTreeSet::new(),
+        }
     }
 
     /// Returns the limiters and counters to pass to the compiler of the next document.
@@ -249,6 +262,12 @@ impl RouteBuilder<'_, '_> {
         self.policies.after_auth.push(Arc::clone(&plans).request_step());
         self.policies.on_response.push(Arc::clone(&plans).response_step());
         (compiler.plans, self.has_plan_steps) = (Some(plans), true);
+    }
+
+    pub(super) fn add_cache(&mut self, settings: &Cache) {
+        let policy = CachePolicy::new(settings, self.kinds, self.compiler.document);
+        self.compiler.cache_query_filters.insert(policy.query.clone());
+        self.policies.cache = Some(Box::new(policy));
     }
 
     /// Adds one handler for all of the route's path rewriting policies, unless it has been added already.

@@ -8,6 +8,7 @@
 //! fails, so that server-sent events arrive without delay.
 
 use std::{
+    cmp::Reverse,
     io::{self, Write},
     sync::atomic::{AtomicUsize, Ordering},
     task::Poll,
@@ -16,11 +17,9 @@ use std::{
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use gogate_config::document::{Coding, Compress};
-use gogate_http::worker::memory::memory_max;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use gogate_http::{head::content, worker::memory::memory_max};
+use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body::Frame;
-
-use crate::policy::step::RequestStep;
 
 /// Compressed output is sent once it reaches this size.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -42,13 +41,10 @@ const MEMORY_LIMIT_DIVISOR: usize = 8;
 /// The number of active encoders on all workers.
 static ACTIVE_ENCODERS: AtomicUsize = AtomicUsize::new(0);
 
+/// The number of codings that a policy can offer.
+const CODINGS_MAX: usize = 3;
+
 const VARY_ACCEPT_ENCODING: HeaderValue = HeaderValue::from_static("Accept-Encoding");
-/// Headers with a checksum of the body, which compression would invalidate.
-const DIGEST_HEADERS: [HeaderName; 3] = [
-    HeaderName::from_static("content-digest"),
-    HeaderName::from_static("digest"),
-    HeaderName::from_static("content-md5"),
-];
 
 /// Compresses one response body.
 pub(crate) struct Compressor {
@@ -79,37 +75,51 @@ enum Encoder {
 }
 
 /// Selects the coding with the client's highest q-value. The policy's order breaks ties.
-pub(super) fn negotiate_content_coding(policy: &Compress, request: &HeaderMap) -> Option<Coding> {
-    let mut best: Option<(Coding, u16)> = None;
-    for coding in &policy.codings {
-        let quality = accept_encoding_quality(coding.name(), request);
-        if quality > best.map_or(0, |(_, best)| best) {
-            best = Some((*coding, quality));
+pub(crate) fn negotiate_content_coding(policy: &Compress, request: &HeaderMap) -> Option<Coding> {
+    let (mut listed, mut any) = ([None; CODINGS_MAX], 0);
+    for (name, quality) in accepted_codings(request) {
+        match policy.codings.iter().zip(&mut listed).find(|(coding, _)| is_coding(name, coding.name())) {
+            Some((_, listed)) => *listed = listed.or(Some(quality)),
+            None if name == b"*" => any = quality,
+            None => {}
         }
     }
-    best.map(|(coding, _)| coding)
+    let qualities =
+        policy.codings.iter().zip(listed).map(|(coding, listed)| (*coding, listed.unwrap_or(any)));
+    // `min_by_key` returns the first of equal items, whereas `max_by_key` would return the last.
+    qualities
+        .filter(|(_, quality)| *quality > 0)
+        .min_by_key(|(_, quality)| Reverse(*quality))
+        .map(|(coding, _)| coding)
 }
 
 /// Returns a coding's q-value from `Accept-Encoding` in thousandths, or 0 if it is not acceptable.
-pub(crate) fn accept_encoding_quality(name: &str, request: &HeaderMap) -> u16 {
+pub(crate) fn accept_encoding_quality(coding: &str, request: &HeaderMap) -> u16 {
     let mut any = 0;
-    for value in request.get_all(header::ACCEPT_ENCODING) {
-        for item in value.as_bytes().split(|byte| *byte == b',') {
-            let mut parts = item.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
-            let coding = parts.next().unwrap_or_default();
-            let quality = parts.find_map(|part| part.strip_prefix(b"q=").or(part.strip_prefix(b"Q=")));
-            let quality = quality.map_or(1_000, parse_quality);
-            if coding.eq_ignore_ascii_case(name.as_bytes())
-                || (name == "gzip" && coding.eq_ignore_ascii_case(b"x-gzip"))
-            {
-                return quality;
-            }
-            if coding == b"*" {
-                any = quality;
-            }
+    for (name, quality) in accepted_codings(request) {
+        if is_coding(name, coding) {
+            return quality;
+        }
+        if name == b"*" {
+            any = quality;
         }
     }
     any
+}
+
+/// Returns the names and q-values in `Accept-Encoding`.
+fn accepted_codings(request: &HeaderMap) -> impl Iterator<Item = (&[u8], u16)> {
+    let lines = request.get_all(header::ACCEPT_ENCODING).into_iter();
+    lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(|item| {
+        let mut parts = item.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
+        let name = parts.next().unwrap_or_default();
+        let quality = parts.find_map(|part| part.strip_prefix(b"q=").or(part.strip_prefix(b"Q=")));
+        (name, quality.map_or(1_000, parse_quality))
+    })
+}
+
+fn is_coding(name: &[u8], coding: &str) -> bool {
+    name.eq_ignore_ascii_case(coding.as_bytes()) || (coding == "gzip" && name.eq_ignore_ascii_case(b"x-gzip"))
 }
 
 /// Parses a q-value, so that `0.5` becomes 500. An invalid value becomes 0.
@@ -135,16 +145,9 @@ fn parse_quality(quality: &[u8]) -> u16 {
     }
 }
 
-pub(super) fn request_step() -> RequestStep {
-    Box::new(|request, _| {
-        restore_strong_etags(&mut request.parts.headers);
-        Ok(None)
-    })
-}
-
 /// Makes the ETags in `If-Match` strong again. Compression has weakened them, and `If-Match` never accepts a
 /// weak ETag (RFC 9110, section 13.1.1). An ETag that the endpoint itself made weak fails either way.
-fn restore_strong_etags(request: &mut HeaderMap) {
+pub(crate) fn restore_strong_etags(request: &mut HeaderMap) {
     let header::Entry::Occupied(mut field) = request.entry(header::IF_MATCH) else { return };
     for value in field.iter_mut() {
         let strong = value.to_str().map(|tags| tags.replace("W/\"", "\""));
@@ -155,7 +158,7 @@ fn restore_strong_etags(request: &mut HeaderMap) {
 }
 
 /// If the response should be compressed, adjusts its headers and returns the compressor for its body.
-pub(super) fn start_compression(
+pub(crate) fn start_compression(
     policy: &Compress,
     coding: Option<Coding>,
     status: StatusCode,
@@ -165,41 +168,53 @@ pub(super) fn start_compression(
     if !is_compressible(policy, status, headers, length) {
         return None;
     }
-    headers.append(header::VARY, VARY_ACCEPT_ENCODING);
+    add_vary(headers);
     let coding = coding?;
     let compressor = Compressor::new(coding)?;
     headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static(coding.name()));
     headers.remove(header::CONTENT_LENGTH);
     headers.remove(header::ACCEPT_RANGES);
-    let weak = headers.get(header::ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/"));
-    if let Some(weak) = weak.and_then(|tag| HeaderValue::try_from([b"W/", tag.as_bytes()].concat()).ok()) {
-        headers.insert(header::ETAG, weak);
-    }
+    weaken_etag(headers);
     Some(compressor)
 }
 
-fn is_compressible(policy: &Compress, status: StatusCode, headers: &HeaderMap, length: Option<u64>) -> bool {
-    let bodiless = status.is_informational()
-        || matches!(
-            status,
-            StatusCode::NO_CONTENT
-                | StatusCode::RESET_CONTENT
-                | StatusCode::PARTIAL_CONTENT
-                | StatusCode::NOT_MODIFIED
-        );
-    if bodiless
-        || length.is_some_and(|length| length < policy.min_bytes)
-        || headers.contains_key(header::CONTENT_ENCODING)
-        || headers.contains_key(header::CONTENT_RANGE)
-        || DIGEST_HEADERS.iter().any(|digest| headers.contains_key(digest))
-    {
-        return false;
+pub(crate) fn add_vary(headers: &mut HeaderMap) {
+    headers.append(header::VARY, VARY_ACCEPT_ENCODING);
+}
+
+/// Makes the ETag weak, because the compressed bytes differ from those that the tag describes.
+pub(crate) fn weaken_etag(headers: &mut HeaderMap) {
+    let strong = headers.get(header::ETAG).filter(|tag| !tag.as_bytes().starts_with(b"W/"));
+    if let Some(weak) = strong.and_then(|tag| HeaderValue::try_from([b"W/", tag.as_bytes()].concat()).ok()) {
+        headers.insert(header::ETAG, weak);
     }
+}
+
+fn is_compressible(policy: &Compress, status: StatusCode, headers: &HeaderMap, length: Option<u64>) -> bool {
+    content::has_body(false, status)
+        && !matches!(status, StatusCode::RESET_CONTENT | StatusCode::PARTIAL_CONTENT)
+        && !headers.contains_key(header::CONTENT_RANGE)
+        && has_compressible_content(policy, headers, length)
+}
+
+/// Returns `false` if the content is already encoded, or if its bytes must not change.
+pub(crate) fn is_transformable(headers: &HeaderMap) -> bool {
     let no_transform = |value: &HeaderValue| {
         let mut directives = value.as_bytes().split(|byte| *byte == b',');
         directives.any(|directive| directive.trim_ascii().eq_ignore_ascii_case(b"no-transform"))
     };
-    if headers.get_all(header::CACHE_CONTROL).iter().any(no_transform) {
+    // One pass over the few headers of a response is cheaper than a lookup for each name.
+    !headers.iter().any(|(name, value)| match name.as_str() {
+        // Compression would invalidate a checksum of the body.
+        "content-encoding" | "content-digest" | "digest" | "content-md5" => true,
+        "cache-control" => no_transform(value),
+        _ => false,
+    })
+}
+
+/// Returns whether the policy compresses a complete response with these headers and this length.
+pub(crate) fn has_compressible_content(policy: &Compress, headers: &HeaderMap, length: Option<u64>) -> bool {
+    if length.is_some_and(|length| length < policy.min_bytes) || !is_transformable(headers) {
         return false;
     }
     headers.get(header::CONTENT_TYPE).is_some_and(|value| {
@@ -218,6 +233,11 @@ fn matches_media_type(media: &[u8], pattern: &[u8]) -> bool {
         return begin.is_some_and(|begin| media[begin..].eq_ignore_ascii_case(end));
     }
     media.eq_ignore_ascii_case(pattern)
+}
+
+/// Returns the memory that the encoders of all workers have reserved.
+pub(crate) fn reserved_bytes() -> usize {
+    ACTIVE_ENCODERS.load(Ordering::Relaxed) * ENCODER_MEMORY_BYTES
 }
 
 impl EncoderPermit {
@@ -399,7 +419,7 @@ mod tests {
 
     fn header_map(fields: &[(&'static str, &'static str)]) -> HeaderMap {
         let field = |(name, value): &(&'static str, &'static str)| {
-            (HeaderName::from_static(name), HeaderValue::from_static(value))
+            (http::HeaderName::from_static(name), HeaderValue::from_static(value))
         };
         fields.iter().map(field).collect()
     }

@@ -2,7 +2,8 @@
 //!
 //! A policy is a module that provides steps (see [`step`]) and an entry in the `policy_order!` list below. The list is
 //! evaluated when a document is compiled, so a request runs only the steps of its own route, and a route without policies
-//! costs one branch. Steps are synchronous; only authentication and budgets that another node counts can wait.
+//! costs one branch. Steps are synchronous. A policy that waits or handles a body is a stage of `exchange::pipeline`, and its
+//! entry here only compiles the stage's settings.
 //!
 //! Policies see a request after its hop-by-hop headers have been removed. Otherwise a client could remove a header that a
 //! policy adds, by naming it in `Connection`.
@@ -16,7 +17,7 @@ mod basic_auth;
 mod body_limit;
 mod cache;
 mod compiler;
-mod compress;
+pub(crate) mod compress;
 mod consumer;
 mod cors;
 mod credential;
@@ -51,10 +52,11 @@ pub(crate) use self::{
     authenticator::{AuthFailure, Verifiers},
     cache::CachePolicy,
     compiler::{Compiler, PolicyCounters},
-    compress::{Compressor, accept_encoding_quality},
+    compress::accept_encoding_quality,
     consumer::Sender,
     cors::is_preflight,
     credential::remove_reserved_headers,
+    error_service::ErrorServicePolicy,
     explain::PolicyStep,
     forward_auth::ForwardAuth,
     headers::ShareEdits,
@@ -65,7 +67,7 @@ pub(crate) use self::{
     redaction::CredentialRedactor,
     resources::{PolicyLoadError, PolicyResources},
     route_policies::{ResponsePolicies, RoutePolicies},
-    step::{ErrorPageRequest, PolicyInput},
+    step::{Caller, PolicyInput},
 };
 pub use self::{explain::steps_in_execution_order, plan::plan_period_unit};
 
@@ -146,7 +148,7 @@ policy_order! { |document, route, name, kind|
     RequestId(settings) => route.policies.after_auth.push(request_id::request_step(settings.header.clone())),
     RequestHeaders(edit) => route.policies.after_auth.push(headers::request_step(edit)),
     Buffer(buffer) => route.policies.buffered_body_bytes_max = Some(buffer.request),
-    Cache(settings) => route.policies.cache = Some(Box::new(CachePolicy::new(settings, route.kinds, document))),
+    Cache(settings) => route.add_cache(settings),
 
     // The entries from here on apply to the response. They run after the route's action, and after the
     // cookies of `forward_auth` and the rate limit headers have been added.
@@ -155,14 +157,11 @@ policy_order! { |document, route, name, kind|
     Cors(_) => route.policies.on_response.extend(route.policies.cors.clone().map(cors::Cors::response_step)),
 
     // Compression and custom error pages apply to the response body.
-    Compress(settings) => {
-        route.policies.compress = Some(settings.clone());
-        route.policies.after_auth.push(compress::request_step());
-    },
+    Compress(settings) => route.policies.compress = Some(Arc::new(settings.clone())),
     ErrorPages(_) => route.policies.error_pages = route.compiler.resources.error_pages_of(name),
     ErrorService(settings) => {
         let upstream = route.compiler.services.get(settings.service.as_str());
-        route.policies.after_auth.extend(upstream.map(|upstream| error_service::request_step(settings, *upstream)));
+        route.policies.error_service = upstream.map(|&upstream| ErrorServicePolicy { settings: settings.clone(), upstream });
     },
 }
 

@@ -65,12 +65,14 @@ impl Plans {
 
     pub(super) fn request_step(self: Arc<Self>) -> RequestStep {
         Box::new(move |request, state| {
-            let Some(consumer) = &request.sender.consumer else { return Ok(None) };
+            let Some(consumer) = &request.caller.consumer else { return Ok(None) };
             // The plan is missing if this node does not run the document that has added it.
             let index = self.0.binary_search_by(|plan| plan.name.as_str().cmp(&consumer.plan));
             let index = index.map_err(|_| ProxyError::PartUnavailable)?;
-            let decisions = state.plan.insert(PlanDecisions { index, rate: None, quota: None });
-            self.0[index].admit(consumer, request, decisions).map(|()| None)
+            let decisions = state.plan.insert(PlanDecisions { index, rate: None, quota: None, billed: None });
+            self.0[index].admit(consumer, request, decisions)?;
+            decisions.billed = Some(consumer.id);
+            Ok(None)
         })
     }
 

@@ -73,9 +73,10 @@ impl RateLimit {
     pub(super) fn into_request_step(self: Arc<Self>, index: usize) -> RequestStep {
         let no_headers = HeaderMap::new();
         Box::new(move |request, state| {
-            let (budget, client, claims) = (self.limiter.budget(), request.client, request.claims.as_deref());
-            let headers = match (&budget.key, &request.credentials) {
-                _ if request.is_anonymous => &no_headers,
+            let (budget, client, claims) =
+                (self.limiter.budget(), request.client, request.caller.claims.as_deref());
+            let headers = match (&budget.key, &request.caller.credentials) {
+                _ if request.caller.is_anonymous => &no_headers,
                 (BudgetKey::Header(name), Some(credentials)) if credentials.contains_key(name) => credentials,
                 _ => &request.parts.headers,
             };
@@ -83,7 +84,7 @@ impl RateLimit {
             request.metrics.count_rate_limit_decision(&self.name, decision.allowed, budget.enforce);
             if !decision.allowed {
                 let rejected =
-                    RejectedClient { headers, client, claims, consumer: request.consumer.as_deref() };
+                    RejectedClient { headers, client, claims, consumer: request.caller.name.as_deref() };
                 self.count_refusal(&rejected, request.metrics, request.at);
             }
             if budget.enforce {

@@ -3,29 +3,28 @@
 use std::{fmt, net::IpAddr, sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use gogate_config::document::{BudgetKey, Coding, Compress, RequestIdPolicy};
+use gogate_config::document::{BudgetKey, Compress, RequestIdPolicy};
+use gogate_consumers::Enforcer;
 use gogate_http::{
     framing::local_body::LocalResponse,
     head::{cache_control::forbid_caching, origin, path::PathInterpretations},
     worker::{error::ProxyError, metrics::WorkerMetrics},
 };
-use http::{
-    HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, Uri, header, request::Parts, response,
-};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, Uri, header, request::Parts, response};
 
 use crate::policy::{
     authenticator::{AuthFailure, AuthRequest, Authenticator, Verifiers},
     cache::CachePolicy,
-    compress::{self, Compressor},
     cors::Cors,
     credential::AuthGrantReason,
     error_pages::ErrorPages,
+    error_service::ErrorServicePolicy,
     forward_auth::ForwardAuth,
     oidc::{LoginCookies, OidcPolicy},
     rate_limit::{self, RateLimit},
     request_id,
     rewrite::Rewrite,
-    step::{ErrorPageRequest, PolicyInput, PolicyState, RequestStep, ResponseStep, StepResult},
+    step::{PolicyInput, PolicyState, RequestStep, ResponseStep, StepResult},
 };
 
 /// The compiled policies of a route: request and response handlers, and settings that affect routing and
@@ -50,7 +49,8 @@ pub(crate) struct RoutePolicies {
     pub(super) buffered_body_bytes_max: Option<u64>,
     pub(super) rewrite: Option<Arc<Rewrite>>,
     pub(super) cache: Option<Box<CachePolicy>>,
-    pub(super) compress: Option<Compress>,
+    pub(super) compress: Option<Arc<Compress>>,
+    pub(super) error_service: Option<ErrorServicePolicy>,
     pub(super) accepts_grpc_web: bool,
     pub(super) is_https_only: bool,
     pub(super) error_pages: Option<Arc<ErrorPages>>,
@@ -61,8 +61,6 @@ pub(crate) struct RoutePolicies {
 pub(crate) struct ResponsePolicies {
     policies: Arc<RoutePolicies>,
     state: PolicyState,
-    coding: Option<Coding>,
-    is_head: bool,
     /// The `Set-Cookie` values from the `forward_auth` service.
     cookies: Vec<HeaderValue>,
     /// The `Set-Cookie` values of sessions that this request has refreshed.
@@ -96,6 +94,22 @@ impl RoutePolicies {
 
     pub(crate) fn cache(&self) -> Option<&CachePolicy> {
         self.cache.as_deref()
+    }
+
+    pub(crate) fn compress(&self) -> Option<&Arc<Compress>> {
+        self.compress.as_ref()
+    }
+
+    pub(crate) fn error_service(&self) -> Option<&ErrorServicePolicy> {
+        self.error_service.as_ref()
+    }
+
+    pub(crate) fn has_steps_before_auth(&self) -> bool {
+        !self.before_auth.is_empty()
+    }
+
+    pub(crate) fn has_steps_after_auth(&self) -> bool {
+        !self.after_auth.is_empty()
     }
 
     pub(crate) fn is_https_only(&self) -> bool {
@@ -177,7 +191,8 @@ impl RoutePolicies {
             sender: request.sender.clone(),
             cookies: Vec::new(),
         };
-        request.is_anonymous = true;
+        let caller = &mut *request.caller;
+        caller.is_anonymous = true;
         for authenticator in &self.authenticators {
             let grant = authenticator.authenticate(&mut auth_request, verifiers).await?;
             if let Some(user) = &grant.user {
@@ -189,10 +204,10 @@ impl RoutePolicies {
                 .map_err(|error| AuthFailure { error, response: None })?;
             // Save the user or API key name for rate limit rejection statistics. A JWT's subject is not
             // saved, because claims may be secret.
-            if auth_request.claims.is_none() && request.consumer.is_none() {
-                request.consumer = grant.user;
+            if auth_request.claims.is_none() && caller.name.is_none() {
+                caller.name = grant.user;
             }
-            request.is_anonymous &= !matches!(
+            caller.is_anonymous &= !matches!(
                 grant.basis,
                 AuthGrantReason::Credential(_) | AuthGrantReason::Service | AuthGrantReason::Session
             );
@@ -200,11 +215,11 @@ impl RoutePolicies {
                 && self.has_rate_limit_keyed_by_header(&credential.field)
                 && let Ok(text) = HeaderValue::try_from(credential.text)
             {
-                request.credentials.get_or_insert_default().insert(credential.field, text);
+                caller.credentials.get_or_insert_default().insert(credential.field, text);
             }
         }
-        request.sender.consumer = auth_request.sender.consumer;
-        (request.claims, response_policies.cookies) = (auth_request.claims, auth_request.cookies);
+        caller.consumer = auth_request.sender.consumer;
+        (caller.claims, response_policies.cookies) = (auth_request.claims, auth_request.cookies);
         Ok(())
     }
 
@@ -271,15 +286,11 @@ impl ResponsePolicies {
         request_id: &HeaderValue,
     ) -> Box<ResponsePolicies> {
         let headers = &parts.headers;
-        let coding =
-            policies.compress.as_ref().and_then(|policy| compress::negotiate_content_coding(policy, headers));
         let origin = policies.cors.as_ref().and_then(|_| headers.get(header::ORIGIN).cloned());
         let request_id = policies.request_id.as_ref().map(|_| request_id.clone());
         Box::new(ResponsePolicies {
             policies: Arc::clone(policies),
             state: PolicyState { origin, request_id, ..PolicyState::default() },
-            coding,
-            is_head: parts.method == Method::HEAD,
             session_cookies: Vec::new(),
             cookies: Vec::new(),
         })
@@ -305,8 +316,11 @@ impl ResponsePolicies {
         }
     }
 
-    pub(crate) fn take_error_page_request(&mut self) -> Option<Box<ErrorPageRequest>> {
-        self.state.error_page.take()
+    /// Takes the request out of its consumer's usage, if the request was counted.
+    pub(crate) fn refund_usage(&mut self, enforcer: &Enforcer) {
+        if let Some(consumer) = self.state.plan.as_mut().and_then(|plan| plan.billed.take()) {
+            enforcer.view().refund(consumer);
+        }
     }
 
     /// Applies the response policies to the headers of an endpoint's or the gateway's response.
@@ -325,16 +339,5 @@ impl ResponsePolicies {
             // A shared cache would pass the session cookie to other users.
             forbid_caching(response);
         }
-    }
-
-    /// Returns a compressor, and adjusts the headers, if the endpoint's response should be compressed.
-    pub(crate) fn compress(
-        &self,
-        status: StatusCode,
-        response: &mut HeaderMap,
-        length: Option<u64>,
-    ) -> Option<Compressor> {
-        let policy = self.policies.compress.as_ref().filter(|_| !self.is_head)?;
-        compress::start_compression(policy, self.coding, status, response, length)
     }
 }

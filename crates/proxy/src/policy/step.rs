@@ -9,14 +9,13 @@ use std::{
     time::Instant,
 };
 
-use gogate_config::document::ErrorService;
-use gogate_consumers::QuotaDecision;
+use gogate_consumers::{Consumer, ConsumerId, QuotaDecision};
 use gogate_http::{
     framing::local_body::LocalResponse,
     head::path::PathInterpretations,
     worker::{error::ProxyError, metrics::WorkerMetrics},
 };
-use http::{HeaderMap, HeaderValue, Method, Uri, request::Parts};
+use http::{HeaderMap, HeaderValue, Uri, request::Parts};
 
 use crate::{
     limiter::{Decision, Limiter},
@@ -53,6 +52,13 @@ pub(crate) struct PolicyInput<'a> {
     pub(crate) body_bytes_min: u64,
     pub(crate) metrics: &'a WorkerMetrics,
     pub(crate) request_id: &'a HeaderValue,
+    pub(crate) caller: &'a mut Caller,
+    pub(crate) sender: Sender<'a>,
+}
+
+/// What authentication has found out about the caller, for the policies that follow it.
+#[derive(Debug, Default)]
+pub(crate) struct Caller {
     /// The claims of the verified JWT.
     pub(crate) claims: Option<Box<Claims>>,
     /// Verified credentials that are rate limit keys. They are saved here because authentication may remove
@@ -62,8 +68,9 @@ pub(crate) struct PolicyInput<'a> {
     /// they are not used as rate limit keys.
     pub(crate) is_anonymous: bool,
     /// The name of the verified API key or user.
-    pub(crate) consumer: Option<Vec<u8>>,
-    pub(crate) sender: Sender<'a>,
+    pub(crate) name: Option<Vec<u8>>,
+    /// The consumer whose plan applies to the request.
+    pub(crate) consumer: Option<Arc<Consumer>>,
 }
 
 /// Data that policies retain for one request until its response has been sent.
@@ -76,8 +83,6 @@ pub(super) struct PolicyState {
     /// The rate limit decisions to report to the client, each with the index of its limit on the route.
     pub(super) decisions: Vec<(usize, Decision)>,
     pub(super) in_flight: Vec<InFlightPermit>,
-    /// Set if the route has `error_service` and its other policies have admitted the request.
-    pub(super) error_page: Option<Box<ErrorPageRequest>>,
     pub(super) plan: Option<PlanDecisions>,
 }
 
@@ -89,6 +94,8 @@ pub(super) struct PlanDecisions {
     pub(super) rate: Option<Decision>,
     /// The quota's decision, and the seconds until the quota is reset.
     pub(super) quota: Option<(QuotaDecision, u64)>,
+    /// The consumer whose usage includes the request.
+    pub(super) billed: Option<ConsumerId>,
 }
 
 impl PolicyState {
@@ -100,17 +107,6 @@ impl PolicyState {
         }
         Ok(None)
     }
-}
-
-/// The data that is needed to fetch an error page after the request's head has been freed.
-#[derive(Debug)]
-pub(crate) struct ErrorPageRequest {
-    pub(super) settings: Arc<ErrorService>,
-    /// The index of the service in the table's upstreams.
-    pub(crate) upstream: usize,
-    pub(crate) method: Method,
-    /// The headers that select the format and language of the page. They include no credentials.
-    pub(crate) headers: HeaderMap,
 }
 
 /// A `max_in_flight` permit, which is released on drop.

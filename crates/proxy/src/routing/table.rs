@@ -18,6 +18,7 @@ use gogate_config::document::{
 use gogate_http::head::client_address::TrustedProxies;
 
 use crate::{
+    cache::query::QueryFilter,
     limiter::ClusterBudgets,
     policy::{
         Compiler, CredentialRedactor, PolicyCounters, PolicyLoadError, PolicyResources, plan_limit_names,
@@ -88,6 +89,8 @@ pub struct Routing {
     /// Whether a listener has `server_names` or client authentication, so that a request must suit its connection.
     pub(crate) checks_handshakes: bool,
     pub(crate) credentials: CredentialRedactor,
+    /// The distinct query filters of the routes with `cache`. A purge or a write must try each of them.
+    pub(crate) cache_query_filters: BTreeSet<QueryFilter>,
     pub certificates: Certificates,
     service_tls: ServiceTls,
 }
@@ -458,6 +461,7 @@ impl Routing {
             compiled.insert(name.as_str().into(), Arc::new(listener));
         }
         let indexes = Self::compile_listener_routes(document, &mut policies)?;
+        let cache_query_filters = std::mem::take(&mut policies.cache_query_filters);
         let (counted, policy_counters) = (compiler.counted, policies.into_counters());
         Ok(Routing {
             listeners: document.listeners.clone(),
@@ -491,6 +495,7 @@ impl Routing {
             }),
             auths,
             credentials: CredentialRedactor::new(document),
+            cache_query_filters,
             certificates,
             service_tls,
         })

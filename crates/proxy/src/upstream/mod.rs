@@ -19,6 +19,7 @@ pub(super) mod http1;
 pub(super) mod http2;
 pub(super) mod local_endpoint;
 pub(super) mod names;
+mod origins;
 pub(super) mod outgoing;
 pub(super) mod outlier;
 pub(super) mod plan;
@@ -249,12 +250,6 @@ impl SelectedEndpoint {
     /// Returns the id that identifies the endpoint within its service.
     pub(crate) fn id(&self) -> u64 {
         self.endpoint.id
-    }
-
-    /// Returns the endpoint's sticky-cookie value, which is stable across nodes and restarts, or 0 if the
-    /// service was dropped.
-    pub(crate) fn sticky_cookie_value(&self) -> u64 {
-        self.selector.upgrade().map_or(0, |selector| selector.borrow().plan.sticky_cookie_value(self.id()))
     }
 
     /// Records that the endpoint accepted the connection (TCP) or sent a response head (HTTP). `last_tick_time` is

@@ -16,6 +16,7 @@ use crate::upstream::{
     balance::ring::{HashRing, stable_hash},
     endpoint::{EndpointState, ServiceState, ejected_endpoints_max, instant_to_ms},
     names::Names,
+    origins::Origins,
     target::{Target, TargetResolution},
     transport::Transport,
 };
@@ -38,6 +39,7 @@ pub struct Upstream {
     pub(crate) state: Arc<ServiceState>,
     /// Maps sticky-cookie values to endpoint indexes. Empty unless the service is `sticky`.
     pins: HashMap<u64, usize>,
+    pub(crate) origins: Origins,
     /// Maps addresses to endpoint indexes.
     indexes: HashMap<Arc<str>, usize>,
     /// The removal time and state of recently removed endpoints that had failed, by address.
@@ -187,6 +189,10 @@ impl Upstream {
             ring,
             state,
             pins: HashMap::new(),
+            origins: match before {
+                Some(before) if Arc::ptr_eq(&before.service, service) => before.origins.clone(),
+                _ => Origins::new(service, before.map(|before| (&*before.service, &before.origins))),
+            },
             absent: before
                 .map(|before| before.removed_endpoints_to_retain(&indexes, now))
                 .unwrap_or_default(),
@@ -276,6 +282,15 @@ impl Upstream {
             && self.names == other.names
             && self.endpoints.len() == other.endpoints.len()
             && self.endpoints.iter().zip(&other.endpoints).all(same)
+    }
+
+    /// Returns the id of the setting that selects an endpoint, or `None` if the endpoint is unknown.
+    pub(crate) fn origin_of(&self, target: &Target) -> Option<u64> {
+        match self.endpoints[self.index_of_address(&target.address)?].source {
+            EndpointSource::Static => self.origins.of_address(&target.host),
+            EndpointSource::Discovered => Some(self.origins.discovered),
+            EndpointSource::Registered => Some(self.origins.registered),
+        }
     }
 
     /// Returns the sticky-cookie value for an endpoint id. The value is specific to this service.

@@ -122,6 +122,8 @@ impl Layout {
             AccessField::RequestId => text(entry.request_id?),
             AccessField::TraceId => text(entry.trace_id?),
             AccessField::UserAgent => text(entry.user_agent?),
+            AccessField::Responder => text(entry.responder?.as_bytes()),
+            AccessField::ServiceStatus => Value::Number(entry.service_status?.into()),
             AccessField::RequestHeader(name) => {
                 text(find_header(&self.request_headers, &headers.request, name)?)
             }

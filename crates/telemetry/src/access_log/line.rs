@@ -63,6 +63,10 @@ pub struct Entry<'a> {
     pub trace_id: Option<&'a [u8]>,
     /// The `User-Agent` header.
     pub user_agent: Option<&'a [u8]>,
+    /// The producer of the response: `service`, `cache`, `stale_cache` or `gateway`.
+    pub responder: Option<&'a str>,
+    /// The status with which the service responded, which the client may not have received.
+    pub service_status: Option<u16>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -411,6 +415,8 @@ mod tests {
 
     fn sample_entry() -> Entry<'static> {
         Entry {
+            responder: Some("service"),
+            service_status: Some(200),
             client: b"10.0.0.7",
             listener: "web",
             method: Some("GET"),

@@ -36,10 +36,10 @@ use super::{
 };
 use crate::{
     downstream::{
-        http2_stream::StreamOutcome,
         large::box_pin_in_place,
         permit::Permit,
         rapid_reset::RapidResets,
+        request_stream::StreamOutcome,
         tls::{RESULT_LABEL_FAILED, RESULT_LABEL_OK, RESULT_LABEL_TIMEOUT, client_tls},
     },
     exchange::client::Client,

@@ -3,7 +3,6 @@
 use std::{
     cell::RefCell,
     future::poll_fn,
-    pin::{Pin, pin},
     rc::Rc,
     sync::Arc,
     task::{Context, Poll},
@@ -23,19 +22,15 @@ use gogate_http::{
     net::quic::SharedQuic,
     worker::{deadline::TimeLimit, error::ProxyError, listener_state::OpenStream},
 };
-use http::{HeaderMap, Method, Response, StatusCode, Version};
-use http_body::Body;
+use http::{HeaderMap, Method, StatusCode, Version, response};
+use http_body::Frame;
 use quinn_proto::StreamId;
 
 use crate::{
-    downstream::{
-        http2_stream::{RAPID_RESET_THRESHOLD, StreamOutcome, set_length_and_date},
-        linger::Linger,
+    downstream::request_stream::{
+        RequestStream, StreamOutcome, await_response, begin_response, send_rejection,
     },
-    exchange::{
-        client::Client, early_rejection, http3_request::Http3Request, reader::ClientBody, respond,
-        response_body::ResponseBody,
-    },
+    exchange::{client::Client, http3_request::Http3Request, reader::ClientBody},
 };
 
 /// A smaller chunk is copied, because it would keep its whole read buffer alive until it is acknowledged.
@@ -43,12 +38,13 @@ const COPIED_CHUNK_BYTES_MAX: usize = 4 << 10;
 
 /// A request stream. Dropping it resets an unfinished response, so that the response cannot look complete.
 struct Stream {
-    client: Rc<Client>,
     quic: SharedQuic,
     id: StreamId,
     request: Rc<RefCell<Http3Request>>,
     is_head: bool,
     is_upload: bool,
+    /// Whether the client is waiting for `100 Continue`.
+    awaits_continue: bool,
     /// Encoded frames that are not written yet.
     unsent: Vec<u8>,
     /// The code with which to reset the stream, or `None` once the response is complete.
@@ -65,52 +61,43 @@ pub(super) async fn serve_stream(
     let began = client.worker.deadlines.coarse_now();
     let request = Rc::new(RefCell::new(Http3Request::new(Rc::clone(&quic), id, Arc::clone(&limits))));
     let mut stream = Stream {
-        client,
         quic,
         id,
         request,
         is_head: false,
         is_upload: false,
+        awaits_continue: false,
         unsent: Vec::new(),
         reset_code: Some(Code::RequestIncomplete),
     };
-    match stream.serve(&limits).await {
-        Some(outcome) => outcome,
-        None if stream.client.worker.deadlines.last_tick_time() >= began + RAPID_RESET_THRESHOLD => {
-            StreamOutcome::Cancelled
-        }
-        None => StreamOutcome::Reset,
-    }
+    stream.serve(&client, &limits).await.unwrap_or_else(|| StreamOutcome::of_cancellation(&client, began))
 }
 
 impl Stream {
     /// Returns `None` if the client cancels the request before its response begins.
-    async fn serve(&mut self, limits: &Limits) -> Option<StreamOutcome> {
-        let client = Rc::clone(&self.client);
+    async fn serve(&mut self, client: &Rc<Client>, limits: &Limits) -> Option<StreamOutcome> {
         let head = client.deadline.run_with_timeout(limits.header_timeout, self.read_head(limits)).await;
-        if poll_fn(|cx| Poll::Ready(self.is_cancelled(cx))).await {
+        if poll_fn(|cx| Poll::Ready(self.is_upload_cancelled(cx))).await {
             return None;
         }
         self.reset_code = Some(Code::Internal);
-        let outcome = match head.unwrap_or(Err(ProxyError::RequestTimeout)) {
-            Ok(head) => {
-                let response = self.run_pipeline(head).await?;
-                self.send_response(response).await;
-                StreamOutcome::Responded
-            }
+        let mut head = match head.unwrap_or(Err(ProxyError::RequestTimeout)) {
+            Ok(head) => head,
             Err(refusal) => {
-                Box::pin(self.send_rejection(&refusal)).await;
-                StreamOutcome::Refused
+                let is_head = self.is_head;
+                Box::pin(send_rejection(client, self, &refusal, is_head)).await;
+                return Some(StreamOutcome::Refused);
             }
         };
-        if self.reset_code.is_none() && self.request.borrow().is_arriving() {
-            // Give the response time to arrive, because some clients drop it when their upload is stopped.
-            let read = |cx: &mut Context<'_>| {
-                self.request.borrow_mut().poll_frame(cx).map(|frame| Some(frame?.ok()?.data_ref()?.len()))
-            };
-            Box::pin(Linger::BRIEF.discard_input(&client, read)).await;
+        (self.is_upload, self.awaits_continue) = (self.is_request_arriving(), head.expects_continue);
+        if self.is_upload {
+            self.quic.borrow_mut().begin_upload();
         }
-        Some(outcome)
+        let body = (!self.request.borrow().has_ended()).then(|| ClientBody::Http3(Rc::clone(&self.request)));
+        let (response, _) = await_response(client, self, &mut head.parts, body).await?;
+        drop(head);
+        begin_response(client, self, response)?.await;
+        Some(StreamOutcome::Responded)
     }
 
     async fn read_head(&mut self, limits: &Limits) -> Result<RequestHead, ProxyError> {
@@ -138,82 +125,6 @@ impl Stream {
         Ok(head)
     }
 
-    async fn run_pipeline(&mut self, mut head: RequestHead) -> Option<Response<Box<ResponseBody>>> {
-        self.is_upload = self.request.borrow().is_arriving();
-        if self.is_upload {
-            self.quic.borrow_mut().begin_upload();
-        }
-        let body = (!self.request.borrow().has_ended()).then(|| ClientBody::Http3(Rc::clone(&self.request)));
-        let client = Rc::clone(&self.client);
-        let mut pipeline = pin!(respond(&client, &mut head.parts, body));
-        poll_fn(|cx| {
-            if self.is_cancelled(cx) {
-                return Poll::Ready(None);
-            }
-            let response = pipeline.as_mut().poll(cx);
-            if self.request.borrow().is_body_wanted && std::mem::take(&mut head.expects_continue) {
-                qpack::write_headers_frame(&mut self.unsent, Some(StatusCode::CONTINUE), &HeaderMap::new());
-            }
-            self.try_flush(cx);
-            // Hints stay in their bounded queue while the client does not read.
-            if self.unsent.is_empty() {
-                for hint in client.take_early_hints() {
-                    qpack::write_headers_frame(&mut self.unsent, Some(hint.status), &hint.headers);
-                }
-                self.try_flush(cx);
-            }
-            response.map(|(response, _)| Some(response))
-        })
-        .await
-    }
-
-    fn is_cancelled(&self, cx: &Context<'_>) -> bool {
-        self.request.borrow().is_reset || self.quic.borrow_mut().poll_stopped(self.id, cx).is_ready()
-    }
-
-    /// Returns `None` if the response was not sent completely.
-    async fn send_response(&mut self, response: Response<Box<ResponseBody>>) -> Option<()> {
-        let (mut head, mut body) = response.into_parts();
-        let (length, timeout) = (body.size_hint().exact(), body.client_read_timeout());
-        let has_no_body =
-            self.is_head || matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
-        set_length_and_date(&self.client, &mut head, length.filter(|_| !has_no_body));
-        qpack::write_headers_frame(&mut self.unsent, Some(head.status), &head.headers);
-        drop(head);
-        let mut has_ended = has_no_body || length == Some(0);
-        while !has_ended {
-            let frame = poll_fn(|cx| match Pin::new(&mut *body).poll_frame(cx) {
-                Poll::Ready(frame) => Poll::Ready(frame.transpose().ok()),
-                Poll::Pending => {
-                    self.try_flush(cx);
-                    self.quic.borrow_mut().poll_stopped(self.id, cx).map(|_| None)
-                }
-            });
-            match frame.await?.map(|frame| frame.into_data()) {
-                Some(Ok(data)) => {
-                    has_ended = body.is_end_stream();
-                    self.send(data, timeout).await?;
-                }
-                Some(Err(frame)) => {
-                    if let Some(trailers) = frame.trailers_ref().filter(|trailers| !trailers.is_empty()) {
-                        qpack::write_headers_frame(&mut self.unsent, None, trailers);
-                    }
-                    break;
-                }
-                None => break,
-            }
-        }
-        self.finish(Bytes::new(), timeout).await
-    }
-
-    /// Responds to a request whose head is malformed, late or too large.
-    async fn send_rejection(&mut self, refusal: &ProxyError) {
-        let response = early_rejection::reject_stream(&self.client, Version::HTTP_3, refusal, self.is_head);
-        let ((head, content), timeout) = (response.into_parts(), self.client.keep_alive.into());
-        qpack::write_headers_frame(&mut self.unsent, Some(head.status), &head.headers);
-        self.finish(content, timeout).await;
-    }
-
     /// Writes as much of the encoded frames as flow control allows.
     fn try_flush(&mut self, cx: &Context<'_>) {
         if !self.unsent.is_empty() {
@@ -225,9 +136,46 @@ impl Stream {
             self.unsent = chunks[0].to_vec();
         }
     }
+}
 
-    /// Writes the encoded frames and `data`. Returns `None` if the client cancels, or reads nothing in time.
-    async fn send(&mut self, mut data: Bytes, timeout: TimeLimit) -> Option<()> {
+impl RequestStream for Stream {
+    const VERSION: Version = Version::HTTP_3;
+
+    fn is_upload_cancelled(&self, cx: &Context<'_>) -> bool {
+        // A reset is noticed only by reading the body, but a client that cancels also stops the response.
+        self.request.borrow().is_reset || self.quic.borrow_mut().poll_stopped(self.id, cx).is_ready()
+    }
+
+    fn poll_cancelled(&mut self, cx: &Context<'_>) -> bool {
+        self.try_flush(cx);
+        self.quic.borrow_mut().poll_stopped(self.id, cx).is_ready()
+    }
+
+    fn send_informational_responses(&mut self, client: &Client, cx: &Context<'_>) {
+        if self.request.borrow().is_body_wanted && std::mem::take(&mut self.awaits_continue) {
+            qpack::write_headers_frame(&mut self.unsent, Some(StatusCode::CONTINUE), &HeaderMap::new());
+        }
+        self.try_flush(cx);
+        // Hints stay in their bounded queue while the client does not read.
+        if self.unsent.is_empty() {
+            for hint in client.take_early_hints() {
+                qpack::write_headers_frame(&mut self.unsent, Some(hint.status), &hint.headers);
+            }
+        }
+    }
+
+    fn send_head(&mut self, head: &response::Parts, _: bool) -> Option<()> {
+        qpack::write_headers_frame(&mut self.unsent, Some(head.status), &head.headers);
+        Some(())
+    }
+
+    async fn send_data(
+        &mut self,
+        client: &Client,
+        mut data: Bytes,
+        _: bool,
+        timeout: TimeLimit,
+    ) -> Option<()> {
         if !data.is_empty() {
             frame::write_header(&mut self.unsent, frame::DATA, data.len());
         }
@@ -237,16 +185,33 @@ impl Stream {
         let mut chunks = [std::mem::take(&mut self.unsent).into(), data];
         while chunks.iter().any(|chunk| !chunk.is_empty()) {
             let write = poll_fn(|cx| self.quic.borrow_mut().poll_write(self.id, &mut chunks, cx));
-            self.client.deadline.run_with_timeout(timeout, write).await?.ok()?;
+            client.deadline.run_with_timeout(timeout, write).await?.ok()?;
         }
         Some(())
     }
 
-    async fn finish(&mut self, last_data: Bytes, timeout: TimeLimit) -> Option<()> {
-        self.send(last_data, timeout).await?;
+    fn send_trailers(&mut self, trailers: &HeaderMap) -> Option<()> {
+        qpack::write_headers_frame(&mut self.unsent, None, trailers);
+        Some(())
+    }
+
+    async fn finish(&mut self, client: &Client, timeout: TimeLimit) -> Option<()> {
+        self.send_data(client, Bytes::new(), true, timeout).await?;
         self.quic.borrow_mut().connection.send_stream(self.id).finish().ok()?;
         self.reset_code = None;
         Some(())
+    }
+
+    fn abort(&mut self) {
+        self.reset_code = Some(Code::Internal);
+    }
+
+    fn is_request_arriving(&self) -> bool {
+        self.request.borrow().is_arriving()
+    }
+
+    fn poll_request_frame(&self, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ProxyError>>> {
+        self.request.borrow_mut().poll_frame(cx)
     }
 }
 

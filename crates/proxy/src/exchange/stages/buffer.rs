@@ -1,4 +1,4 @@
-//! Buffers request bodies for the `buffer` policy, because some services require `Content-Length`.
+//! The stage that buffers request bodies for the `buffer` policy, because some services require `Content-Length`.
 
 use std::{
     future::poll_fn,
@@ -15,8 +15,17 @@ use gogate_http::worker::{
 };
 
 use crate::{
-    exchange::{client::Client, upload::Upload},
-    upstream::body::StreamingBody,
+    exchange::{
+        client::Client,
+        reply::Reply,
+        stage::{Next, Stage},
+        state::Exchange,
+        upload::Upload,
+    },
+    upstream::{
+        LocalUpstream,
+        body::{RequestBody, StreamingBody},
+    },
 };
 
 /// All buffered bodies together may use the node's memory limit divided by this number.
@@ -28,7 +37,36 @@ static BUFFERED_BYTES: AtomicUsize = AtomicUsize::new(0);
 #[derive(Default)]
 struct BufferedBody(Vec<u8>);
 
-pub(super) async fn read_whole_body(
+pub(in crate::exchange) struct Buffer<'a> {
+    bytes_max: u64,
+    upstream: &'a LocalUpstream,
+}
+
+impl<'a> Stage<'a> for Buffer<'a> {
+    fn select(exchange: &Exchange<'a>) -> Option<Self> {
+        let bytes_max =
+            exchange.request.policies?.buffered_body_bytes_max().filter(|_| exchange.has_body())?;
+        Some(Self { bytes_max, upstream: exchange.upstream? })
+    }
+
+    async fn run(self, exchange: &mut Exchange<'a>, next: Next) -> Result<Reply, ProxyError> {
+        if let Some(upload) = exchange.begin_upload(self.upstream).filter(|upload| upload.length().is_none())
+        {
+            let whole =
+                read_whole_body(exchange.client, &upload, self.bytes_max, exchange.request.until).await?;
+            upload.mark_responded();
+            exchange.body = RequestBody::from_buffered(whole);
+        }
+        next.run(exchange).await
+    }
+}
+
+/// Returns the total size of the bodies that all workers have buffered.
+pub(crate) fn buffered_bytes() -> usize {
+    BUFFERED_BYTES.load(Ordering::Relaxed)
+}
+
+async fn read_whole_body(
     client: &Client,
     upload: &Upload,
     bytes_max: u64,

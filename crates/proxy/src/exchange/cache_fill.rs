@@ -170,6 +170,19 @@ impl FillReader {
         self.length.map(|length| length.saturating_sub(self.position as u64))
     }
 
+    /// Waits until the cache has stopped reading, and returns whether the service failed to complete the body.
+    pub(crate) async fn is_truncated(&self) -> bool {
+        poll_fn(|cx| {
+            let mut progress = self.progress.borrow_mut();
+            progress.reader.clone_from(cx.waker());
+            progress
+                .last_step
+                .as_ref()
+                .map_or(Poll::Pending, |step| Poll::Ready(matches!(step, FillStep::Failure(_))))
+        })
+        .await
+    }
+
     pub(crate) fn poll_step(&mut self, cx: &Context<'_>) -> Poll<FillStep> {
         let mut progress = self.progress.borrow_mut();
         let unread = progress.buffer.as_ref().map_or(&[][..], |buffer| &buffer.as_ref()[self.position..]);

@@ -1,0 +1,122 @@
+//! The end of the pipeline, which performs the route's action.
+
+use std::{mem, time::Instant};
+
+use gogate_http::{
+    head::{
+        grpc,
+        headers::{ClientFields, is_https},
+        protocol::Capabilities,
+    },
+    worker::{deadline::TimeLimit, error::ProxyError},
+};
+use http::StatusCode;
+
+use crate::{
+    exchange::{
+        forward::{ForwardOptions, UpstreamResponse, forward},
+        record::{self, Target},
+        reply::{EndpointBody, Reply, ReplyBody},
+        state::Exchange,
+        upgrade,
+    },
+    files::request::FileRequest,
+    routing::action::{Action, local::ActionRequest},
+    upstream::{LocalUpstream, body::RequestBody, outgoing::OutgoingRequest},
+};
+
+pub(super) async fn perform(exchange: &mut Exchange<'_>) -> Result<Reply, ProxyError> {
+    let Some(upstream) = exchange.upstream else { return respond_without_service(exchange).await };
+    let client = exchange.client;
+    let upload = exchange.begin_upload(upstream);
+    let options = ForwardOptions { upload: upload.as_deref(), ..exchange.forward_options(upstream) };
+    let mut outgoing = build_upstream_request(exchange, upstream);
+    exchange.free_head();
+    let response = forward(client, upstream, &mut outgoing, &options, &exchange.context.record).await;
+    let status =
+        response.as_ref().map_or_else(|error| error.report_info().status, |response| response.head.status);
+    match &response {
+        Ok(response) => exchange.context.record.record_service_response(&response.exchange.selected, status),
+        Err(_) => exchange.context.record.record_service_failure(status),
+    }
+    if response.is_err() || status.is_server_error() {
+        exchange
+            .context
+            .mark_for_failure_log(Target { host: outgoing.host(), path: outgoing.path() }, status);
+    }
+    drop(outgoing);
+    let UpstreamResponse { head, exchange: connection } = response?;
+    exchange.responding_endpoint = Some(connection.selected.id());
+    if head.status != StatusCode::SWITCHING_PROTOCOLS {
+        // The route's timeout covers only the response head, but a gRPC deadline also covers the body.
+        let limit = TimeLimit { time: options.idle, until: options.grpc_deadline };
+        return Ok(Reply::new(
+            head,
+            ReplyBody::Endpoint(EndpointBody { exchange: connection, limit, upload }),
+        ));
+    }
+    let idle = exchange.view.table.listener(client.listener.id).and_then(|listener| listener.idle);
+    let idle = idle.unwrap_or(upstream.plan.service.timeouts.stream);
+    let requested = exchange.request.upgrade.take();
+    let opened = upgrade::take_upgraded_connection(requested, &head.headers, connection, idle);
+    Ok(Reply::new(head, ReplyBody::Tunnel(Box::new(opened.ok_or(ProxyError::UpstreamMalformed)?))))
+}
+
+async fn respond_without_service(exchange: &Exchange<'_>) -> Result<Reply, ProxyError> {
+    let Exchange { client, parts, request, context, .. } = exchange;
+    match &request.route.action {
+        Action::Local(action) => {
+            let scheme = if is_https(&parts.headers) { "https" } else { "http" };
+            let request = ActionRequest { headers: &parts.headers, uri: &request.uri, scheme };
+            action.respond(&request).map(Reply::generated)
+        }
+        Action::Files(route) => {
+            let request = FileRequest {
+                route,
+                head: parts,
+                path: request.uri.path(),
+                is_for_page: context.prefers_html,
+                now: context.record.started,
+                sources: &client.server.node.files,
+                cache: &client.server.files,
+            };
+            Box::pin(request.respond()).await.map(Reply::stored)
+        }
+        Action::Send(_) | Action::Split(_) | Action::Canary(_) => Err(ProxyError::NoEndpoint),
+    }
+}
+
+/// Builds the request that is sent to the endpoint.
+fn build_upstream_request(exchange: &mut Exchange<'_>, upstream: &LocalUpstream) -> OutgoingRequest {
+    let Exchange { client, parts, request, context, body, .. } = exchange;
+    let body = mem::replace(body, RequestBody::None);
+    if let Some(upgrade) = &request.upgrade {
+        upgrade::set_upgrade_headers(&mut parts.headers, upgrade.protocols.clone());
+    }
+    if let Some(until) = request.grpc_deadline {
+        grpc::set_timeout(&mut parts.headers, until.saturating_duration_since(Instant::now()));
+    }
+    let (scratch, transport) = (&client.worker.buffers.scratch, &upstream.plan.transport);
+    let fields =
+        ClientFields { peer: &client.peer, request_id: &context.request_id, host: request.host.as_ref() };
+    let fields = request.is_plain.then_some(fields);
+    let outgoing = OutgoingRequest::new(
+        parts.method.clone(),
+        &request.uri,
+        &parts.headers,
+        fields,
+        body,
+        scratch,
+        transport,
+    );
+    let is_http1 = Capabilities::for_http_version(parts.version).has_header_lines;
+    client.batches_writes.set(is_http1 && !request.is_plain);
+    OutgoingRequest {
+        keeps_lines: request.is_plain
+            // The service's `Alt-Svc` can be replaced only in a header map.
+            && !client.listener.serves_http3.get()
+            && is_http1
+            && record::logged_response_headers(&client.worker).is_empty(),
+        ..outgoing
+    }
+}

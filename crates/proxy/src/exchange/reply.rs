@@ -1,0 +1,78 @@
+//! A response on its way back through the stages, before it is prepared for the client.
+
+use std::rc::Rc;
+
+use gogate_http::{
+    framing::local_body::{LocalBody, LocalResponse},
+    worker::{deadline::TimeLimit, error::ProxyError},
+};
+use http::{StatusCode, response};
+
+use crate::exchange::{
+    body_filter::BodyFilter,
+    cache_fill::FillReader,
+    forward::{UpstreamExchange, UpstreamResponse},
+    upgrade::UpgradedConnection,
+    upload::Upload,
+};
+
+pub(super) struct Reply {
+    pub(super) head: response::Parts,
+    pub(super) body: ReplyBody,
+    pub(super) filters: Vec<Box<dyn BodyFilter>>,
+}
+
+pub(super) enum ReplyBody {
+    Endpoint(EndpointBody),
+    /// An endpoint's body that is being read into the cache.
+    Filling(Box<FillReader>),
+    /// The endpoint has switched to another protocol.
+    Tunnel(Box<UpgradedConnection>),
+    /// A file or a cached response. A 304 still has the headers that describe the content, for the filters.
+    Stored(LocalBody),
+    /// A route action or a policy has generated the response.
+    Generated(LocalBody),
+}
+
+/// An endpoint's body that has not been read yet.
+pub(super) struct EndpointBody {
+    pub(super) exchange: UpstreamExchange,
+    /// The idle timeout and deadline for the response body.
+    pub(super) limit: TimeLimit,
+    /// The request body, which the client may still be sending.
+    pub(super) upload: Option<Rc<Upload>>,
+}
+
+/// Returns the status of a reply, or the HTTP status of an error.
+pub(super) fn status_of(result: &Result<Reply, ProxyError>) -> StatusCode {
+    result.as_ref().map_or_else(|error| error.report_info().status, |reply| reply.head.status)
+}
+
+impl Reply {
+    pub(super) fn new(head: response::Parts, body: ReplyBody) -> Self {
+        Self { head, body, filters: Vec::new() }
+    }
+
+    pub(super) fn generated(response: LocalResponse) -> Self {
+        let (head, body) = response.into_parts();
+        Self::new(head, ReplyBody::Generated(body))
+    }
+
+    pub(super) fn stored(response: LocalResponse) -> Self {
+        let (head, body) = response.into_parts();
+        Self::new(head, ReplyBody::Stored(body))
+    }
+
+    /// Relays the response to a request of the gateway itself, such as the request for an error page.
+    pub(super) fn from_subrequest(
+        UpstreamResponse { head, exchange }: UpstreamResponse,
+        limit: TimeLimit,
+    ) -> Self {
+        Self::new(head, ReplyBody::Endpoint(EndpointBody { exchange, limit, upload: None }))
+    }
+
+    /// Wraps the body, including the filters of later stages.
+    pub(super) fn add_filter(&mut self, filter: impl BodyFilter + 'static) {
+        self.filters.push(Box::new(filter));
+    }
+}

@@ -1,0 +1,59 @@
+//! Derives the cache key of a request.
+
+use std::sync::Arc;
+
+use gogate_http::head::headers;
+use http::header;
+
+use crate::{
+    cache::{
+        digest::Digest,
+        request::{CacheKey, Credentials, Partition, normalize_escapes, url_key},
+    },
+    exchange::state::Exchange,
+    policy::CachePolicy,
+    upstream::LocalUpstream,
+};
+
+pub(super) fn cache_key(exchange: &Exchange<'_>, policy: &CachePolicy, upstream: &LocalUpstream) -> CacheKey {
+    let Exchange { client, parts, request, context, .. } = exchange;
+    // The URL is the client's, because purges and writes name public URLs.
+    let public_query = policy.query.public_query(parts.uri.query());
+    let mut url = url_with_query(exchange, public_query.as_deref());
+    let spelling = normalize_escapes(&mut url);
+    let queries = [&parts.uri, &request.uri].map(|target| policy.query.significant_query(target.query()));
+    let has_other_query = queries.iter().any(|query| *query != public_query);
+    let has_certificate = client.peer.tls.as_ref().is_some_and(|tls| tls.certificate.is_some());
+    CacheKey {
+        url,
+        partition: Partition {
+            route: Arc::clone(&request.route.name),
+            service: Arc::clone(&upstream.plan.name),
+            policies: policy.fingerprint ^ context.share_edits.as_ref().map_or(0, |edits| edits.fingerprint),
+            is_https: is_https(exchange),
+            is_proxied: is_proxied(exchange),
+            has_origin: parts.headers.contains_key(header::ORIGIN),
+            spelling,
+            queries: has_other_query.then(|| Digest::of(queries.iter().map(|query| query.as_deref()))),
+        },
+        credentials: Credentials::of_request(&parts.headers, policy.authenticates || has_certificate),
+    }
+}
+
+/// Returns the host and the path that the client requested, followed by `query`.
+pub(super) fn url_with_query(exchange: &Exchange<'_>, query: Option<&str>) -> String {
+    let host = exchange.request.host.as_ref().and_then(|host| host.to_str().ok()).unwrap_or_default();
+    url_key(is_https(exchange), host, exchange.parts.uri.path(), query)
+}
+
+fn is_proxied(exchange: &Exchange<'_>) -> bool {
+    exchange.view.table.is_trusted_proxy(exchange.client.address)
+}
+
+fn is_https(exchange: &Exchange<'_>) -> bool {
+    if is_proxied(exchange) {
+        headers::is_https(&exchange.parts.headers)
+    } else {
+        exchange.client.peer.tls.is_some()
+    }
+}

@@ -1,0 +1,127 @@
+//! Fetches a response in the background, for `stale-while-revalidate` or because a client has requested only a part.
+
+use std::{rc::Rc, sync::Arc, time::Duration};
+
+use gogate_config::document::Retries;
+use gogate_http::worker::metrics::RouteMetrics;
+use gogate_telemetry::outcomes::ResponseCounts;
+use http::{HeaderMap, Method, StatusCode, Uri};
+
+use super::storing::{self, FetchedBody};
+use crate::{
+    cache::{conditional::make_unconditional, response::StoredResponse, store::Fetch},
+    exchange::{
+        client::Client,
+        forward::{ForwardOptions, UpstreamResponse, forward},
+        record::Record,
+        state::Exchange,
+    },
+    upstream::{LocalUpstream, body::RequestBody, outgoing::OutgoingRequest},
+};
+
+/// The parts of a client's request from which the background request is made.
+pub(super) struct Refresh {
+    stale: Option<Arc<StoredResponse>>,
+    upstream: Rc<LocalUpstream>,
+    /// The route's counters, if the result counts as an outcome of the service.
+    metrics: Option<Rc<RouteMetrics>>,
+    target: Uri,
+    hash: Option<u64>,
+    retries: Option<Retries>,
+    route_timeout: Option<Duration>,
+    response_timeout: Duration,
+    idle: Duration,
+}
+
+impl Refresh {
+    pub(super) fn new(
+        exchange: &mut Exchange<'_>,
+        upstream: &Rc<LocalUpstream>,
+        stale: Option<Arc<StoredResponse>>,
+    ) -> Self {
+        let ForwardOptions { hash, retries, response_timeout, idle, .. } = exchange.forward_options(upstream);
+        Self {
+            stale,
+            upstream: Rc::clone(upstream),
+            metrics: None,
+            target: exchange.request.uri.clone(),
+            hash,
+            retries: retries.cloned(),
+            route_timeout: exchange.request.route.timeout,
+            response_timeout,
+            idle,
+        }
+    }
+
+    /// Reports the result to the analysis of changes and canaries, because no client notices a failure.
+    pub(super) fn counted_in(self, metrics: &Rc<RouteMetrics>) -> Self {
+        Self { metrics: Some(Rc::clone(metrics)), ..self }
+    }
+
+    /// Sends the request in a task that is bounded by the route's timeouts.
+    pub(super) fn start(self, fetch: Box<Fetch>, client: &Client, mut headers: HeaderMap) {
+        make_unconditional(&mut headers);
+        if let Some(stale) = &self.stale {
+            stale.head.add_validators(&mut headers);
+        }
+        let (scratch, transport) = (&client.worker.buffers.scratch, &self.upstream.plan.transport);
+        let mut request = OutgoingRequest::new(
+            Method::GET,
+            &self.target,
+            &headers,
+            None,
+            RequestBody::None,
+            scratch,
+            transport,
+        );
+        // The task needs a timer of its own, because it outlives the client's request.
+        let record = Record::for_background_request(client.clone_for_stream());
+        tokio::task::spawn_local(async move {
+            let options = ForwardOptions {
+                hash: self.hash,
+                retries: self.retries.as_ref(),
+                idle: self.idle,
+                until: self.route_timeout.map(|timeout| record.started + timeout),
+                ..ForwardOptions::for_subrequest(&self.upstream, self.response_timeout, None)
+            };
+            let mut result = ResponseCounts::default();
+            match forward(record.client(), &self.upstream, &mut request, &options, &record).await {
+                Ok(response) => {
+                    result.record(response.head.status.as_u16(), 1);
+                    if let Some(FetchedBody::Filling(body)) = self.update_cache(fetch, response) {
+                        result.add_truncated(body.is_truncated().await.into());
+                    }
+                }
+                Err(error) => {
+                    result.record(error.report_info().status.as_u16(), 1);
+                    fetch.fail();
+                }
+            }
+            if let Some(metrics) = &self.metrics {
+                metrics.count_outcome(&result, record.started.elapsed());
+            }
+        });
+    }
+
+    fn update_cache(&self, fetch: Box<Fetch>, response: UpstreamResponse) -> Option<FetchedBody> {
+        response.exchange.selected.count(response.head.status);
+        match (response.head.status, &self.stale) {
+            (status, _) if status.is_server_error() => fetch.fail(),
+            (StatusCode::NOT_MODIFIED, Some(stale)) => {
+                drop(storing::renew(*fetch, stale, response, &self.upstream));
+            }
+            _ => {
+                let (status, headers) = storing::as_complete_response(&response.head, &response.exchange);
+                return Some(storing::offer(
+                    fetch,
+                    status,
+                    &headers,
+                    response.exchange,
+                    &self.upstream,
+                    self.idle,
+                ));
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,11 @@
+//! The stages of the pipeline, each of which implements `Stage`. `pipeline` lists them in order.
+
+pub(super) mod affinity;
+pub(super) mod authentication;
+pub(crate) mod buffer;
+pub(super) mod cache;
+pub(super) mod compression;
+pub(super) mod error_service;
+pub(super) mod mirrors;
+pub(super) mod policies;
+pub(super) mod traffic_split;

@@ -1,0 +1,204 @@
+//! The state of a routed request, which the stages share.
+
+use std::{mem, rc::Rc, sync::Arc, time::Duration};
+
+use gogate_config::document::Balance;
+use gogate_http::head::protocol::Capabilities;
+use http::request::Parts;
+
+use crate::{
+    exchange::{
+        client::Client, context::RequestContext, find_route::PreflightAmbiguity, forward::ForwardOptions,
+        grpc_web::GrpcWeb, reader::ClientBody, record::Record, routed::RoutedRequest, upload::Upload,
+    },
+    policy::{Caller, PolicyInput, ResponsePolicies, RoutePolicies, Sender},
+    routing::{action::Action, view::View},
+    upstream::{LocalUpstream, balance::hash_key, body::RequestBody},
+};
+
+/// A request between routing and its reply. The request exists in two forms:
+///
+/// | | as the client presented it | as it is forwarded |
+/// |---|---|---|
+/// | target | `parts.uri` | `request.uri` |
+/// | headers | `request.presented_headers`, only on a route that needs them | `parts.headers` |
+pub(super) struct Exchange<'a> {
+    pub(super) client: &'a Rc<Client>,
+    pub(super) view: &'a View,
+    pub(super) parts: &'a mut Parts,
+    pub(super) request: RoutedRequest<'a>,
+    pub(super) context: &'a mut RequestContext,
+    caller: Caller,
+    /// The service that will receive the request. It is `None` for a local action, and until a split has selected one.
+    pub(super) upstream: Option<&'a Rc<LocalUpstream>>,
+    /// The endpoint that the client's sticky cookie selects.
+    pub(super) pinned: Option<u64>,
+    /// The id of the endpoint that has responded.
+    pub(super) responding_endpoint: Option<u64>,
+    /// The client's body, until [`Self::begin_upload`] moves it into `upload`.
+    unread_body: Option<ClientBody>,
+    upload: Option<Rc<Upload>>,
+    /// The body that the service will receive. It is valid after [`Self::begin_upload`].
+    pub(super) body: RequestBody,
+}
+
+impl<'a> Exchange<'a> {
+    #[inline]
+    pub(super) fn new(
+        client: &'a Rc<Client>,
+        view: &'a View,
+        parts: &'a mut Parts,
+        request: RoutedRequest<'a>,
+        body: Option<ClientBody>,
+        context: &'a mut RequestContext,
+    ) -> Self {
+        if let Some(policies) = request.policies {
+            context.policies = Some(ResponsePolicies::new(policies, parts, context.request_id()));
+        }
+        let upstream = match &request.route.action {
+            Action::Send(target) => Some(&view.upstreams[target.upstream]),
+            _ => None,
+        };
+        Self {
+            client,
+            view,
+            parts,
+            request,
+            context,
+            caller: Caller::default(),
+            upstream,
+            pinned: None,
+            responding_endpoint: None,
+            unread_body: body,
+            upload: None,
+            body: RequestBody::None,
+        }
+    }
+
+    /// Returns the request as policies see it, the policies' state, and the record.
+    pub(super) fn policy_input(
+        &mut self,
+        policies: &Arc<RoutePolicies>,
+    ) -> (PolicyInput<'_>, &mut ResponsePolicies, &Record) {
+        let RequestContext { request_id, record, policies: state, .. } = &mut *self.context;
+        let (client, request) = (self.client, &mut self.request);
+        let state = state.get_or_insert_with(|| ResponsePolicies::new(policies, self.parts, &request_id.id));
+        let input = PolicyInput {
+            client: record.client_address(&self.parts.headers, &self.view.table.routing.trusted_proxies),
+            parts: self.parts,
+            uri: &mut request.uri,
+            readings: &request.readings,
+            at: record.started,
+            is_preflight: request.is_preflight,
+            may_cache_preflight: request.ambiguity != Some(PreflightAmbiguity::Uncacheable),
+            is_upgrade: request.upgrade.is_some(),
+            body_bytes_min: request.body_bytes_min,
+            metrics: &client.worker.metrics,
+            request_id: &request_id.id,
+            caller: &mut self.caller,
+            sender: Sender::new(&client.server.node.enforcer, &client.identity, record.started),
+        };
+        (input, state, record)
+    }
+
+    pub(super) fn has_body(&self) -> bool {
+        self.unread_body.is_some() || self.upload.is_some()
+    }
+
+    /// Returns the upload of the client's body to `upstream`, which is created on the first call. Returns `None` if the
+    /// request has no body.
+    #[inline]
+    pub(super) fn begin_upload(&mut self, upstream: &LocalUpstream) -> Option<Rc<Upload>> {
+        if let Some(body) = self.unread_body.take() {
+            let upload = self.upload.insert(self.new_upload(body, upstream));
+            self.body = RequestBody::StreamingBody(Rc::clone(upload) as _);
+        }
+        self.upload.clone()
+    }
+
+    fn new_upload(&self, body: ClientBody, upstream: &LocalUpstream) -> Rc<Upload> {
+        let Self { request, context, .. } = self;
+        let pace = (!self.is_grpc_stream(upstream)).then_some(&*self.view.table.routing.limits);
+        let (response_timeout, idle) = self.timeouts(upstream);
+        let upload = Upload::new(body, &context.record, request.body_bytes_max, pace, idle, response_timeout);
+        if request.policies.is_some()
+            || context.share_edits.is_some()
+            || !request.route.reserved_fields.is_empty()
+        {
+            upload.drop_trailers();
+        }
+        if context.web == Some(GrpcWeb::Text) {
+            upload.enable_base64_decoding();
+        }
+        // Buffer the body for a retry, because an HTTP/2 endpoint may refuse a stream after it has received some
+        // of the body.
+        if Capabilities::for_service_protocol(upstream.plan.service.protocol).can_refuse_streams {
+            upload.enable_replay_buffer();
+        }
+        upload
+    }
+
+    /// Returns whether the request is a gRPC call, which may pause between messages. The service must support gRPC too,
+    /// because any client can send a gRPC content type.
+    fn is_grpc_stream(&self, upstream: &LocalUpstream) -> bool {
+        self.context.is_grpc
+            && Capabilities::for_service_protocol(upstream.plan.service.protocol).carries_grpc
+    }
+
+    /// Returns the timeout of one attempt, and the idle timeout of the bodies.
+    fn timeouts(&self, upstream: &LocalUpstream) -> (Duration, Duration) {
+        let (route, timeouts) = (self.request.route, &upstream.plan.service.timeouts);
+        let (request_time, idle) = if self.is_grpc_stream(upstream) {
+            (timeouts.stream, timeouts.stream)
+        } else {
+            (timeouts.request, timeouts.idle)
+        };
+        let response_timeout = route.timeout.unwrap_or(request_time);
+        if route.retries.as_ref().is_some_and(|retries| retries.on.timeout) {
+            // The route retries on timeouts, so cap each attempt at the service's request timeout. Otherwise the
+            // first attempt could use up the route's overall timeout.
+            return (response_timeout.min(request_time), idle);
+        }
+        (response_timeout, idle)
+    }
+
+    #[inline]
+    pub(super) fn forward_options(&mut self, upstream: &LocalUpstream) -> ForwardOptions<'a> {
+        let (response_timeout, idle) = self.timeouts(upstream);
+        let (request, headers) = (&self.request, &self.parts.headers);
+        let hash = match &upstream.plan.service.balance {
+            Balance::ConsistentHash(on) => hash_key(on, headers, request.uri.path(), || {
+                self.context.record.client_address(headers, &self.view.table.routing.trusted_proxies)
+            }),
+            _ => None,
+        };
+        ForwardOptions {
+            hash,
+            pinned: self.pinned,
+            retries: request.route.retries.as_ref(),
+            response_timeout,
+            idle,
+            until: request.until,
+            grpc_deadline: request.grpc_deadline,
+            is_grpc: self.context.is_grpc,
+            is_subrequest: false,
+            upload: None,
+        }
+    }
+
+    /// Frees the request head before the wait for the endpoint, because freeing is cheaper while the memory is still in
+    /// the CPU cache.
+    #[inline]
+    pub(super) fn free_head(&mut self) {
+        let request = &mut self.request;
+        drop((
+            mem::take(&mut self.parts.uri),
+            mem::take(&mut self.parts.headers),
+            mem::take(&mut request.uri),
+        ));
+        (request.host, request.presented_headers, request.mirrored_headers) = (None, None, None);
+        if request.policies.is_some() {
+            self.caller = Caller::default();
+        }
+    }
+}
