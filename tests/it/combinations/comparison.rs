@@ -16,11 +16,7 @@ pub fn references(combination: &Combination) -> impl Iterator<Item = Combination
 }
 
 fn without_idle_policies(combination: &Combination) -> Option<Combination> {
-    let active = Combination::new(
-        combination.action,
-        combination.extras.iter().copied().filter(|sample| !sample.is_idle),
-    );
-    (active != *combination).then_some(active)
+    Some(combination.without_idle_samples()).filter(|active| active != combination)
 }
 
 /// Returns the policy of a route that has only that policy and forwards to the test's service.

@@ -13,6 +13,8 @@ pub struct Sample {
     pub is_policy: bool,
     /// Whether the sample has nothing to do for the requests of this test.
     pub is_idle: bool,
+    /// Another sample that gives this idle sample something to do.
+    pub busy_with: Option<&'static str>,
     pub login: Option<Login>,
     pub caches: bool,
     /// Whether the sample refuses every request before it is authenticated.
@@ -91,7 +93,8 @@ samples!(POLICIES, samples_of_policy, PolicyKind {
     ForwardAuth(_) => [login("forward-auth", "forward_auth: { service: auth, response_headers: [X-User] }", Login::Ticket)],
     AnyOf(_) => [login("any-of", "any_of: [key, password]", Login::KeyOrPassword)],
     BodyLimit(_) => [idle("body-limit-high", "body_limit: 1MiB"), policy("body-limit-low", "body_limit: 100")],
-    Buffer(_) => [idle("buffer", "buffer: { request: 1MiB }")],
+    // Buffering finds out that a body is too large before the gateway finds out that the service is down.
+    Buffer(_) => [Sample { busy_with: Some("body-limit-low"), ..idle("buffer", "buffer: { request: 1MiB }") }],
     ReplacePath(_) => [
         policy("replace-path", "replace_path: { regex: '^/site/(.*)$', with: '/site/index/$1', query: 'id=$1' }"),
         idle("replace-other-path", "replace_path: { regex: '^/other$', with: /site }"),
@@ -151,6 +154,7 @@ const fn route(name: &'static str, keys: &'static str) -> Sample {
         keys,
         is_policy: false,
         is_idle: false,
+        busy_with: None,
         login: None,
         caches: false,
         refuses_all: false,
@@ -195,6 +199,14 @@ impl Combination {
 
     pub fn contains(&self, sample: &Sample) -> bool {
         self.action == sample || self.extras.contains(&sample)
+    }
+
+    /// Returns the combination without the samples that have nothing to do in it.
+    pub fn without_idle_samples(&self) -> Self {
+        let is_busy = |sample: &&Sample| {
+            !sample.is_idle || self.extras.iter().any(|other| sample.busy_with == Some(other.name))
+        };
+        Self::new(self.action, self.extras.iter().copied().filter(is_busy))
     }
 
     pub fn logins(&self) -> impl Iterator<Item = Login> {
