@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use gogate_proxy::site::{
+use gogate_site::{
     backup_header::BackupHeader,
     pack::{CHUNK_BYTES, PackDecoder},
 };

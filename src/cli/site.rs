@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use gogate_api as api;
-use gogate_proxy::site::pack::PackEncoder;
+use gogate_site::pack::PackEncoder;
 use http::{Method, header};
 use serde_json::{Value, json};
 

@@ -27,7 +27,6 @@ const LAYERS: [(&str, &[&str]); 2] = [
         "crates/proxy/src",
         &[
             "reloading",
-            "site",
             "limiter",
             "cache",
             "policy",

@@ -21,6 +21,7 @@ pub(crate) const PACKAGE_SOURCES: &[&str] = &[
     "crates/http/src",
     "crates/import/src",
     "crates/proxy/src",
+    "crates/site/src",
     "crates/telemetry/src",
     "crates/tls/src",
     "jepsen-lite/src",

@@ -6,7 +6,7 @@
 //! `tests/it/imports.rs` enforces them. The modules `framing`, `head`, `net` and `worker` are in [`gogate_http`].
 //!
 //! The control plane compiles a [`RoutingTable`] and passes it to [`Proxy::publish`]. It also uses [`reloading`] for
-//! its own files, and shares the formats in [`site`].
+//! its own files.
 //!
 //! # HTTP requests
 //!
@@ -49,7 +49,6 @@ mod policy;
 pub mod reloading;
 mod reports;
 mod routing;
-pub mod site;
 mod upstream;
 
 use std::{

@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum total size of the files of one version.
 pub(crate) const SITE_BYTES_MAX: u64 = 1 << 30;
-pub(crate) const FILES_MAX: usize = 50_000;
+/// Maximum number of files in one version.
+pub const FILES_MAX: usize = 50_000;
 const PATH_BYTES_MAX: usize = 1024;
 
 /// A SHA-256 hash.

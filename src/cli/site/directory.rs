@@ -9,7 +9,7 @@ use std::{
 
 use gogate_api as api;
 use gogate_config::document::is_servable_path;
-use gogate_proxy::site::manifest::{Content, check_limits};
+use gogate_site::manifest::{Content, check_limits};
 
 use crate::cli::output::printable;
 

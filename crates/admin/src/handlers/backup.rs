@@ -8,7 +8,7 @@ use std::time::Duration;
 use gogate_api as api;
 use gogate_cluster::{Backup, ManageError, RestoreOptions, state::State};
 use gogate_control::backup;
-use gogate_proxy::site::backup_header::BackupHeader;
+use gogate_site::backup_header::BackupHeader;
 use gogate_telemetry::clock::wall_clock_ms;
 use http::{HeaderValue, StatusCode, header};
 use tokio::time::Instant;

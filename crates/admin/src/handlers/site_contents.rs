@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use gogate_cluster::{Backup, BackupAttachment, PortableBackup};
 use gogate_control::sites::{record::SiteRecord, sync::sites_revision};
-use gogate_proxy::site::{
+use gogate_site::{
     backup_header::BackupHeader,
     pack::{CHUNK_BYTES, PackEncoder},
 };

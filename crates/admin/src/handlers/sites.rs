@@ -12,7 +12,7 @@ use gogate_control::sites::{
     record::{Publication, SiteRecord},
     switch::SwitchOutcome,
 };
-use gogate_proxy::site::{manifest::Manifest, pack::SITE_PACK_BYTES_MAX};
+use gogate_site::{manifest::Manifest, pack::SITE_PACK_BYTES_MAX};
 use gogate_telemetry::clock::wall_clock_ms;
 use http::StatusCode;
 

@@ -7,7 +7,7 @@ use std::{
 };
 
 use gogate_cluster::{Cluster, SITES_DIRECTORY};
-use gogate_proxy::site::manifest::Content;
+use gogate_site::manifest::Content;
 use gogate_telemetry::metrics;
 use parking_lot::Mutex;
 use prometheus::proto::MetricFamily;

@@ -4,7 +4,7 @@ use std::{io, time::Duration};
 
 use bytes::Bytes;
 use gogate_cluster::{Member, state::NodeId};
-use gogate_proxy::site::{manifest::Content, pack::pack_size};
+use gogate_site::{manifest::Content, pack::pack_size};
 use serde::{Deserialize, Serialize};
 
 use super::node::Sites;

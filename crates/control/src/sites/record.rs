@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use gogate_cluster::state::{RecordWrite, State, Table};
-use gogate_proxy::site::manifest::Content;
+use gogate_site::manifest::Content;
 use serde::{Deserialize, Serialize};
 
 /// How long the files of a replaced version are still served.

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use gogate_proxy::site::{
+use gogate_site::{
     manifest::{Content, ContentHash, Manifest},
     pack::{PackDecoder, PackEncoder, PackEvent},
 };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use gogate_cluster::{RecordError, state::RecordRefusal};
-use gogate_proxy::site::manifest::Content;
+use gogate_site::manifest::Content;
 use gogate_telemetry::clock::wall_clock_ms;
 use tokio::time::Instant;
 

@@ -11,7 +11,8 @@ use gogate_cluster::{
     SITE_CONTENTS_TOPIC,
     state::{State, Table},
 };
-use gogate_proxy::{FileSources, ServedSite, site::manifest::Content};
+use gogate_proxy::{FileSources, ServedSite};
+use gogate_site::manifest::Content;
 use gogate_telemetry::clock::wall_clock_ms;
 use tokio::{
     sync::watch,

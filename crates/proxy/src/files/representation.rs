@@ -16,6 +16,7 @@ use gogate_http::{
     net::file_body::{FileBody, OpenFile},
     worker::{disk::DiskQueue, memory::UsedMemory},
 };
+use gogate_site::manifest::{Content, ContentHash};
 use gogate_telemetry::clock::wall_clock_s;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request::Parts};
 use httpdate::HttpDate;
@@ -25,7 +26,6 @@ use super::{
     media_type::HTML,
     tree::TreeFile,
 };
-use crate::site::manifest::{Content, ContentHash};
 
 /// Files up to this size are held in memory, so that the head and the body take one system call.
 const BUFFERED_BYTES_MAX: u64 = 32 << 10;

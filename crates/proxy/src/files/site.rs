@@ -7,8 +7,9 @@ use std::{
     path::PathBuf,
 };
 
+use gogate_site::manifest::{ContentHash, FILES_MAX, Manifest};
+
 use super::tree::{FileTree, LISTED_NAMES_MAX, TreeEntry, TreeFile, join};
-use crate::site::manifest::{ContentHash, FILES_MAX, Manifest};
 
 /// Maximum number of paths that are served from versions other than the current one.
 const OTHER_PATHS_MAX: usize = 4 * FILES_MAX;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs::File, io};
 
-use crate::site::manifest::ContentHash;
+use gogate_site::manifest::ContentHash;
 
 /// Maximum number of names in a directory listing.
 pub(super) const LISTED_NAMES_MAX: usize = 10_000;
