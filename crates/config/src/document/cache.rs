@@ -26,7 +26,7 @@ section! {
         max_object: u64 as Option<Size> = open(size_range(1, 1 << 30)).or("8MiB"),
         /// Query parameters that are not part of the cache key. A final `*` matches a prefix, as in `utm_*`.
         ignore_query: Vec<String> = open(fn_parser(parse_ignored_parameters, || IGNORED_PARAMETERS.schema())).or_empty(),
-        /// How long a request waits for the response to another request for the same URL, before it is forwarded too.
+        /// How long a cache miss waits for a concurrent fetch of the same URL. After this time, the request is sent to the service.
         lock_timeout: Duration as Option<String> = open(duration_range(Duration::ZERO, DAY)).or("5s"),
     }
 }

@@ -2,7 +2,7 @@
 
 use super::policy::PolicyKind;
 
-/// What a policy does to a request and its response.
+/// The ways in which a policy can affect a request and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PolicyEffects {

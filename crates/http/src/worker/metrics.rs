@@ -107,7 +107,7 @@ pub struct RouteMetrics {
 #[derive(Debug, Default)]
 struct PendingOutcomes {
     uncached: Outcomes,
-    /// The responses that the cache produced without the service, which say nothing about the service's quality.
+    /// The cache hits. They are counted separately, because a canary must be judged only by the requests that it handled.
     cached: ResponseCounts,
 }
 

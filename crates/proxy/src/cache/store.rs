@@ -52,7 +52,8 @@ const TYPICAL_RESPONSE_BYTES: usize = 16 << 10;
 const UNSHARED_KEYS_MAX: usize = 16 << 10;
 /// No background refresh starts while this many URLs are being fetched.
 const REFRESHED_URLS_MAX: usize = 1024;
-/// How long gogate waits before it tries again to fetch the complete response for a range.
+/// A range request starts a background fetch of the whole content. If that fetch stores nothing, the next one for the same
+/// key starts no earlier than this.
 const COMPLETION_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const FETCH_COUNTERS: usize = 1024;
 
@@ -245,7 +246,7 @@ impl ResponseCache {
     }
 
     fn remove_url(&self, url: &str) {
-        // The count is read first, because a fetch stores its response before it leaves the count.
+        // The count is read first, because a fetch stores its response before it decrements the count.
         if self.fetch_count(url).load(Ordering::SeqCst) > 0 || self.responses.contains_key(url) {
             let mut fetches = self.fetches.lock();
             fetches.invalidate(url);

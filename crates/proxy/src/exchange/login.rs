@@ -1,4 +1,5 @@
-//! The parts of single sign-on that precede the stages: its own URLs, and the shortcut for a known session.
+//! Serves the callback and logout URLs of `oidc` policies, and admits a recently verified session without running the
+//! route's stages. Both happen before the stages start.
 
 use std::{pin::Pin, rc::Rc};
 

@@ -250,7 +250,7 @@ impl Record {
         self.service_result = ServiceResult::Failed(status);
     }
 
-    /// Records that the client receives another response than the service's. The endpoint's part ends here.
+    /// Records that the client receives another response than the service's, and counts the endpoint's response now.
     pub(crate) fn set_responder(&mut self, responder: Responder) {
         self.responder = responder;
         self.has_cache_responded |= matches!(responder, Responder::Cache | Responder::StaleCache);

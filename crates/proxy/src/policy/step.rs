@@ -56,7 +56,7 @@ pub(crate) struct PolicyInput<'a> {
     pub(crate) sender: Sender<'a>,
 }
 
-/// What authentication has found out about the caller, for the policies that follow it.
+/// The caller's identity as authentication has verified it. Rate limits and plans read it afterwards.
 #[derive(Debug, Default)]
 pub(crate) struct Caller {
     /// The claims of the verified JWT.

@@ -1,8 +1,7 @@
-//! Identifies the settings through which the document selects a service's endpoints: each declared address, `discover`
-//! and `subset`.
+//! Assigns an id to each setting that selects a service's endpoints: every declared address, `discover` and `subset`.
 //!
-//! The cache records the origin of each response, so that a release that leaves the document takes its responses with
-//! it. A setting that returns gets a new id, because its address may then run another release.
+//! A cached response stores the id of the setting that selected its endpoint, and expires when that setting is removed from
+//! the document. A setting that is added again gets a new id, because its address may then run another release.
 
 use std::sync::{
     Arc,
