@@ -252,7 +252,8 @@ pub mod control {
 pub mod proxy {
     pub use gogate_http::{
         framing::Framing,
-        worker::{activity::Activity, descriptors::Descriptors, memory::memory_max},
+        memory::memory_max,
+        worker::{activity::Activity, descriptors::Descriptors},
     };
     pub use gogate_proxy::{
         Backend, Backends, BudgetShare, ChallengeResponses, ClusterBudget, ClusterBudgets, CompileError,

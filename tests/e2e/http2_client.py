@@ -65,7 +65,8 @@ class Connection:
         while not condition():
             self.socket.sendall(self.h2.data_to_send())
             data = self.socket.recv(1 << 16)
-            assert data, "the gateway closed the connection"
+            if not data:
+                raise ConnectionAbortedError("the gateway closed the connection")
             for event in self.h2.receive_data(data):
                 self.handle(event)
 

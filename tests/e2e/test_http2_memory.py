@@ -1,5 +1,7 @@
 """Request bodies that no service reads must not get a node with little memory killed."""
 
+import contextlib
+
 import pytest
 
 MEMORY = 128 << 20
@@ -27,12 +29,12 @@ def test_a_node_survives_stalled_request_bodies(start_gateway, connect, open_str
     for connection in connections:
         connection.round_trip()
     for connection, own_streams in zip(connections, streams, strict=True):
-        connection.send_until_stalled(own_streams)
+        # The node closes some of the connections that do not fit.
+        with contextlib.suppress(ConnectionError) if streams_each > 1 else contextlib.nullcontext():
+            connection.send_until_stalled(own_streams)
 
     probe = observer.request("GET", "/")
     observer.read_until(probe.is_over)
+    assert probe.status == 200
     if streams_each == 1:
-        assert probe.status == 200
         assert not any(stream.is_over() for [stream] in streams)
-    else:
-        assert probe.status in (200, 503)

@@ -78,6 +78,7 @@ mod proxy_protocol;
 mod proxy_upstream;
 mod released;
 mod released_client;
+mod reservations;
 mod resilience;
 mod rewrites;
 mod rollout_analysis;

@@ -74,6 +74,7 @@ fn documented_metrics_and_reasons_match_the_source() {
     assert!(reasons.len() > 30, "{reasons:?}");
     // Also collect the rejection reason codes of connections that are closed without a response.
     for text in [
+        include_str!("../../crates/http/src/memory/worker.rs"),
         include_str!("../../crates/proxy/src/downstream/permit.rs"),
         include_str!("../../crates/proxy/src/downstream/http2.rs"),
         include_str!("../../crates/proxy/src/downstream/http3/connection.rs"),

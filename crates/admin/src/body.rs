@@ -8,10 +8,10 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use gogate_api::request::{FieldSource, Request};
 use gogate_config::{Problem, StrictJson, problem::shown};
-use gogate_http::worker::memory::memory_max;
+use gogate_http::memory::{Kind, ReservedVec, memory_max};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde_json::{Map, Value};
@@ -85,7 +85,7 @@ pub(crate) async fn read_body_until(
         LazyLock::new(|| Semaphore::new(memory_limit_kib() as usize));
     let full =
         |_| ApiError::Unavailable("the request bodies being read use all of their memory: try again".into());
-    let (mut body, mut read) = (Limited::new(body, limit), BytesMut::new());
+    let (mut body, mut read) = (Limited::new(body, limit), ReservedVec::new(Kind::Admin));
     let mut reserved = BODY_MEMORY_KIB_PERMITS.try_acquire_many(0).map_err(full)?;
     loop {
         let frame = match tokio::time::timeout_at(deadline, body.frame()).await {

@@ -6,6 +6,7 @@
 //! - [`framing`] finds the boundaries of HTTP/1.1 messages, and implements the frames and streams of HTTP/2 and HTTP/3.
 //! - [`net`] provides sockets, TLS streams and relays between two connections.
 //! - [`worker`] holds the buffers, timers and counters of one thread, and the errors of the data plane.
+//! - [`memory`] counts what traffic makes the node allocate, and frees memory before the kernel would kill the process.
 //!
 //! [`takeover`] passes the listening sockets to a new process.
 //!
@@ -17,6 +18,7 @@
 
 pub mod framing;
 pub mod head;
+pub mod memory;
 pub mod net;
 pub mod takeover;
 pub mod worker;

@@ -7,7 +7,10 @@ use std::{
 };
 
 use gogate_config::document::{Document, Listener};
-use gogate_http::worker::{activity::Activity, gone::RetainedMetrics, memory, samples::RequestSample};
+use gogate_http::{
+    memory::Kind,
+    worker::{activity::Activity, gone::RetainedMetrics, samples::RequestSample},
+};
 use gogate_telemetry::{
     access_log,
     failures::FailedRequest,
@@ -22,13 +25,11 @@ use tokio::sync::oneshot;
 use super::{
     Backends, Explanation, Proxy, RoutingTable, ServiceView,
     downstream::thread::Command,
-    exchange::stages::buffer,
     exchange::{
         explain::explain,
         find_listener::{BoundListener, find_listener_for_url},
     },
     listeners::listener_key,
-    policy::compress,
     upstream::backends,
 };
 
@@ -131,13 +132,8 @@ impl Proxy {
         families.extend(routing.certificates.expiry_metric_family());
         families.extend(self.shared.cache.get().into_iter().flat_map(|cache| cache.metric_families()));
         families.extend(self.shared.sessions.metric_families());
-        let reserved = [
-            ("connections", memory::used_bytes()),
-            ("buffer", buffer::buffered_bytes()),
-            ("compress", compress::reserved_bytes()),
-        ];
-        let reserved = reserved.map(|(kind, bytes)| (vec![("kind", kind)], bytes as f64));
-        families.push(gauge(RESERVED_BYTES, "memory that connections and requests have reserved", reserved));
+        let reserved = Kind::ALL.map(|kind| (vec![("kind", kind.label())], kind.reserved_bytes() as f64));
+        families.push(gauge(RESERVED_BYTES, "memory that is reserved for traffic", reserved));
         // Count the control plane's tasks, because this method is called on the control plane's runtime.
         let control = tokio::runtime::Handle::current().metrics().num_alive_tasks();
         let tasks = [

@@ -179,9 +179,11 @@ pub async fn check_memory(site: &Site) -> Option<Violation> {
 fn memory_problem(site: &Site) -> Option<String> {
     let metrics = metrics(site);
     assert!(series(&metrics, "gogate_reserved_bytes").count() > 0);
+    // The tables of rate limits and the cache of verified tokens outlast their requests.
+    let is_lasting = |labels: &str| ["rate_limits", "tokens"].iter().any(|kind| labels.contains(kind));
     ["gogate_reserved_bytes", "gogate_cache_bytes"].into_iter().find_map(|name| {
         series(&metrics, name)
-            .find(|(_, bytes)| *bytes > 0)
+            .find(|(labels, bytes)| *bytes > 0 && !is_lasting(labels))
             .map(|(labels, bytes)| format!("{name}{labels} is {bytes}"))
     })
 }

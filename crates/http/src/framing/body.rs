@@ -5,17 +5,20 @@ use bytes::{Buf, Bytes};
 use http::HeaderMap;
 use http_body::Frame;
 
-use crate::framing::line::{
-    LineSplitter, ParseError, parse_header_line, parse_header_name, parse_header_value, slice_or_copy,
-    strip_line_ending,
+use crate::{
+    framing::line::{
+        LineSplitter, ParseError, parse_header_line, parse_header_name, parse_header_value, slice_or_copy,
+        strip_line_ending,
+    },
+    memory::{Kind, ReservedVec},
 };
 
 /// Splits the bytes of a body into data and trailer frames.
 #[derive(Debug, Default)]
 pub(super) struct BodyReader {
     body: BodyValidator,
-    /// The trailer lines received so far.
-    trailers: Vec<u8>,
+    /// The trailer lines received so far. They are boxed, because idle connections should be small.
+    trailers: Option<Box<ReservedVec>>,
     /// Whether [`BodyReader::next_frame`] has more data or trailers to return.
     open: bool,
 }
@@ -150,7 +153,13 @@ impl BodyReader {
             let taken = &rest[..rest.len() - after.len()];
             match next_byte_kind {
                 BodyByteKind::Data => data = Some(bytes.slice_ref(taken)),
-                BodyByteKind::Trailers => self.trailers.extend_from_slice(taken),
+                // The blank line that ends a body without trailers needs no buffer.
+                BodyByteKind::Trailers if self.trailers.is_none() && taken == b"\r\n" => {}
+                BodyByteKind::Trailers => {
+                    self.trailers
+                        .get_or_insert_with(|| Box::new(ReservedVec::new(Kind::Heads)))
+                        .extend_from_slice(taken);
+                }
                 BodyByteKind::Framing => {}
             }
             rest = after;
@@ -160,8 +169,8 @@ impl BodyReader {
         if !self.body.has_ended() {
             return Ok(data.map(Frame::data));
         }
-        if self.trailers.len() <= FINAL_CRLF_BYTES {
-            self.trailers.clear();
+        if self.trailers.as_ref().is_none_or(|trailers| trailers.len() <= FINAL_CRLF_BYTES) {
+            self.trailers = None;
             self.open = false;
             return Ok(data.map(Frame::data));
         }
@@ -169,7 +178,7 @@ impl BodyReader {
             return Ok(Some(Frame::data(data)));
         }
         self.open = false;
-        let trailers = Bytes::from(std::mem::take(&mut self.trailers));
+        let trailers = self.trailers.take().map(|trailers| trailers.freeze()).unwrap_or_default();
         let mut fields = HeaderMap::new();
         for line in trailers.split_inclusive(|byte| *byte == b'\n') {
             let line = strip_line_ending(line)?;

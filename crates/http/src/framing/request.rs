@@ -16,6 +16,7 @@ use crate::{
         body::BodyReader,
         line::{INVALID_HEADER_ERROR, ParseError, parse_header_name, parse_header_value, slice_or_copy},
     },
+    memory::{Kind, Reservation, SMALL_BUFFER_BYTES, pressure},
     worker::error::ProxyError,
 };
 
@@ -24,12 +25,15 @@ pub(super) const TYPICAL_HEADER_COUNT: usize = 24;
 /// A low estimate of a header line's length, used to allocate a smaller map for a short head.
 const ESTIMATED_HEADER_LINE_BYTES: usize = 16;
 
+/// The memory of one entry of a header map, apart from the text of its name and value.
+const HEADER_ENTRY_BYTES: usize = 112;
+
 /// The request parser state of one client connection.
 #[derive(Debug)]
 pub struct RequestFraming {
     /// The partially received head. It is boxed because most heads arrive in one read, and idle connections
     /// should be small.
-    unfinished: Option<Box<PartialHead>>,
+    unfinished: Option<Box<UnfinishedHead>>,
     body: BodyReader,
     limits: Arc<Limits>,
 }
@@ -40,6 +44,14 @@ struct PartialHead {
     method: Method,
     target: Uri,
     headers: HeaderMap,
+    /// The number of bytes that have been consumed.
+    size: usize,
+}
+
+#[derive(Debug)]
+struct UnfinishedHead {
+    parsed: PartialHead,
+    memory: Reservation,
 }
 
 /// A parsed request head, with the flags that affect connection handling.
@@ -51,6 +63,8 @@ pub struct RequestHead {
     pub keep_alive: bool,
     /// Whether the client waits for `100 Continue` before it sends the body.
     pub expects_continue: bool,
+    /// The memory of a large head. Once the response begins, the connection reuses it for the response's head.
+    pub memory: Reservation,
 }
 
 impl RequestFraming {
@@ -61,7 +75,7 @@ impl RequestFraming {
 
     /// Returns whether a request head is partially received.
     pub fn in_head(&self) -> bool {
-        self.unfinished.as_ref().is_some_and(|unfinished| unfinished.head.has_begun())
+        self.unfinished.as_ref().is_some_and(|unfinished| unfinished.parsed.head.has_begun())
     }
 
     /// Returns whether the body of the latest request has been consumed completely.
@@ -77,30 +91,47 @@ impl RequestFraming {
     /// Consumes and returns the next request head. Returns `None` if more input is needed.
     pub fn next_head(&mut self, bytes: &mut Bytes) -> Result<Option<RequestHead>, ProxyError> {
         let mut rest = &bytes[..];
-        let mut read = self.unfinished.take().map_or_else(PartialHead::default, |unfinished| *unfinished);
-        let PartialHead { head, method, target, headers } = &mut read;
+        // The reservation is carried over, because a new one would make a trickling head look young.
+        let (mut read, mut memory) = match self.unfinished.take() {
+            Some(unfinished) => (unfinished.parsed, unfinished.memory),
+            None => (PartialHead::default(), Reservation::empty(Kind::Heads)),
+        };
+        let PartialHead { head, method, target, headers, .. } = &mut read;
+        // The values of a large read are copied, because a single slice, as in the access log, would retain all of it.
+        let shared = if bytes.len() < SMALL_BUFFER_BYTES { &*bytes } else { &Bytes::new() };
         let left = head.consume_lines(&mut rest, &self.limits, |line| {
             match line {
                 RequestHeadLine::Request { method: name, target: text } => {
                     *method = Method::from_bytes(name).map_err(|_| INVALID_HEADER_ERROR)?;
-                    *target = Uri::from_maybe_shared(slice_or_copy(text, bytes))
+                    *target = Uri::from_maybe_shared(slice_or_copy(text, shared))
                         .map_err(|_| ParseError::Malformed("the request target is malformed"))?;
                     headers.reserve((bytes.len() / ESTIMATED_HEADER_LINE_BYTES).min(TYPICAL_HEADER_COUNT));
                 }
                 RequestHeadLine::Field { name, value } => {
                     headers
-                        .append(parse_header_name(name)?, parse_header_value(slice_or_copy(value, bytes))?);
+                        .append(parse_header_name(name)?, parse_header_value(slice_or_copy(value, shared))?);
                 }
             }
             Ok(())
         })?;
         let taken = bytes.len() - rest.len();
         bytes.advance(taken);
+        read.size += taken;
+        if read.size >= SMALL_BUFFER_BYTES && bytes.is_empty() {
+            // Even an empty slice retains its allocation.
+            *bytes = Bytes::new();
+        }
+        if pressure::refuses_head(read.size) {
+            return Err(ProxyError::OutOfMemory);
+        }
         let Some(left) = left else {
-            self.unfinished = Some(Box::new(read));
+            let state_bytes = size_of::<UnfinishedHead>() + read.headers.capacity() * HEADER_ENTRY_BYTES;
+            memory.resize(state_bytes + read.size);
+            self.unfinished = Some(Box::new(UnfinishedHead { parsed: read, memory }));
             return Ok(None);
         };
-        let PartialHead { head, method, target, headers } = read;
+        let PartialHead { head, method, target, headers, size } = read;
+        let memory = reserve_head(size, &headers);
         self.body.start_body(left);
         self.body.validate_buffered(bytes)?;
         let (mut parts, ()) = Request::new(()).into_parts();
@@ -110,6 +141,7 @@ impl RequestFraming {
             parts,
             keep_alive: !head.close && (head.http_11 || head.keep_alive),
             expects_continue: head.expects_continue,
+            memory,
         }))
     }
 
@@ -118,6 +150,13 @@ impl RequestFraming {
     pub fn next_body_frame(&mut self, bytes: &mut Bytes) -> Result<Option<Frame<Bytes>>, ProxyError> {
         self.body.next_frame(bytes).map_err(ProxyError::from)
     }
+}
+
+/// Reserves the memory of a complete head of `size` bytes, unless the head is small.
+#[inline]
+pub(super) fn reserve_head(size: usize, headers: &HeaderMap) -> Reservation {
+    let unusual_headers = headers.len().saturating_sub(TYPICAL_HEADER_COUNT);
+    Reservation::unless_small(Kind::Heads, size + unusual_headers * HEADER_ENTRY_BYTES)
 }
 
 #[cfg(test)]

@@ -24,12 +24,9 @@ use rustix::{
 use tokio::{net::TcpStream, runtime::Handle};
 
 use crate::{
+    memory::{Kind, Reservation, pressure, reserve_chunk},
     net::{page_pipe::PagePipe, socket},
-    worker::{
-        descriptors::UsedDescriptors,
-        disk::DiskQueue,
-        memory::{self, UsedMemory},
-    },
+    worker::{descriptors::UsedDescriptors, disk::DiskQueue},
 };
 
 const CHUNK_BYTES_MAX: usize = 128 << 10;
@@ -69,8 +66,7 @@ pub struct FileBody {
     source: Arc<OpenFile>,
     range: Range<u64>,
     prefetched: Option<PrefetchedRange>,
-    pending_read: Option<BoxFuture<'static, io::Result<Vec<u8>>>>,
-    chunk_memory: UsedMemory,
+    pending_read: Option<(BoxFuture<'static, io::Result<Vec<u8>>>, Reservation)>,
 }
 
 impl OpenFile {
@@ -141,13 +137,7 @@ fn prefetch(file: &File, Range { mut start, end }: Range<u64>) -> io::Result<Pre
 impl FileBody {
     /// Creates a body for the bytes in `range`.
     pub fn new(source: Arc<OpenFile>, range: Range<u64>) -> Self {
-        Self {
-            prefetched: source.prefetched,
-            source,
-            range,
-            pending_read: None,
-            chunk_memory: UsedMemory::default(),
-        }
+        Self { prefetched: source.prefetched, source, range, pending_read: None }
     }
 
     /// Returns the number of bytes that have not been sent.
@@ -162,18 +152,17 @@ impl FileBody {
         }
         let chunk = ready!(self.poll_read(cx))?;
         self.range.start += chunk.len() as u64;
-        Poll::Ready(Some(Ok(chunk.into())))
+        Poll::Ready(Some(Ok(reserve_chunk(chunk))))
     }
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Vec<u8>>> {
         loop {
-            if let Some(pending) = &mut self.pending_read {
+            if let Some((pending, _)) = &mut self.pending_read {
                 let read = ready!(pending.as_mut().poll(cx));
                 self.pending_read = None;
                 return Poll::Ready(read);
             }
-            let size = self.bytes_left().min(CHUNK_BYTES_MAX.min(memory::read_bytes_max()) as u64) as usize;
-            self.chunk_memory.resize(size);
+            let size = self.bytes_left().min(CHUNK_BYTES_MAX.min(pressure::read_bytes_max()) as u64) as usize;
             let (mut chunk, offset) = (vec![0; size], self.range.start);
             if let Ok(read @ 1..) = read_cached(self.source.file(), &mut chunk, offset) {
                 chunk.truncate(read);
@@ -181,7 +170,8 @@ impl FileBody {
             }
             let source = Arc::clone(&self.source);
             let read = move || source.file().read_exact_at(&mut chunk, offset).map(|()| chunk);
-            self.pending_read = Some(Box::pin(self.source.disk.clone().run(read)));
+            self.pending_read =
+                Some((Box::pin(self.source.disk.clone().run(read)), Reservation::new(Kind::Bodies, size)));
         }
     }
 

@@ -10,6 +10,7 @@ use rustix::net::{Shutdown, shutdown};
 use tokio::net::TcpStream;
 
 use crate::{
+    memory,
     net::{socket, tls::TlsStream},
     worker::{
         buffers::ByteSource,
@@ -83,6 +84,17 @@ impl Io {
     pub fn end(&self) -> io::Result<()> {
         self.send_close_notify();
         Ok(shutdown(self.tcp(), Shutdown::Write)?)
+    }
+}
+
+impl Drop for Io {
+    /// Resets the sockets of a connection that is closed for its memory. A reset frees the kernel's queues too, and a
+    /// message that ends with its connection then cannot look complete.
+    fn drop(&mut self) {
+        if memory::is_closing_connection() {
+            // An error means that the socket is already disconnected.
+            let _ = self.tcp().set_zero_linger();
+        }
     }
 }
 

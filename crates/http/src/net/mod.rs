@@ -7,6 +7,7 @@ pub mod file_body;
 pub mod io;
 mod page_pipe;
 pub mod quic;
+pub mod quic_input;
 pub mod relay;
 pub mod sending;
 pub mod socket;

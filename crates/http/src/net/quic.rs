@@ -10,21 +10,18 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use hashbrown::HashMap;
-use quinn_proto::{Connection, ReadError, StreamId, VarInt, WriteError};
+use quinn_proto::{Connection, ConnectionEvent, Event, ReadError, StreamEvent, StreamId, VarInt, WriteError};
 
-use crate::worker::memory::{self, UsedMemory};
-
-/// The receive window of a connection without uploads.
-pub const INITIAL_RECEIVE_WINDOW: u32 = 64 << 10;
-
-/// The receive window of one stream. The connection's window grows by this much for each concurrent upload,
-/// so that a stalled upload does not block the other streams.
-pub const STREAM_RECEIVE_WINDOW: u32 = 1 << 20;
-const UPLOAD_WINDOWS_MAX: u32 = 16;
+use crate::{
+    memory::{Kind, Reservation, pressure, reserve_chunk},
+    net::quic_input::BufferedInput,
+};
 
 /// The bounds of the response bytes that wait for the client's acknowledgement.
 const SEND_WINDOW_MIN: u64 = 32 << 10;
 const SEND_WINDOW_MAX: u64 = 8 << 20;
+/// One connection's send window is at most this fraction of the memory that can be reserved before memory is scarce.
+const SEND_WINDOW_MEMORY_DIVISOR: usize = 8;
 
 /// Estimated size of the state of a connection.
 const STATE_BYTES: usize = 32 << 10;
@@ -45,12 +42,10 @@ pub struct Quic {
     /// The streams that wait for flow control, in the order in which they may write. quinn's own order would
     /// let one large response starve the others.
     blocked: VecDeque<BlockedWriter>,
-    uploads: u32,
-    /// The number of uploads that the receive window was raised for. A window cannot be taken back.
-    upload_windows: u32,
-    /// An upper bound of the written bytes that the client has not acknowledged.
-    unacknowledged_bytes: u64,
-    memory: UsedMemory,
+    /// The events that [`Self::receive`] has taken from the connection for the driving task.
+    events: VecDeque<Event>,
+    input: BufferedInput,
+    _state_memory: Reservation,
 }
 
 #[derive(Debug)]
@@ -74,20 +69,43 @@ pub enum Interest {
 }
 
 impl Quic {
-    /// Wraps an accepted connection.
-    pub fn new(connection: Connection) -> SharedQuic {
-        let mut quic = Self {
+    /// Wraps an accepted connection, whose streams have the receive window `stream_window`.
+    pub fn new(connection: Connection, stream_window: u32) -> SharedQuic {
+        Rc::new(RefCell::new(Self {
             connection,
             driver: None,
             wakers: HashMap::new(),
             blocked: VecDeque::new(),
-            uploads: 0,
-            upload_windows: 0,
-            unacknowledged_bytes: 0,
-            memory: UsedMemory::default(),
-        };
-        quic.account_memory();
-        Rc::new(RefCell::new(quic))
+            events: VecDeque::new(),
+            input: BufferedInput::new(stream_window),
+            _state_memory: Reservation::new(Kind::Connections, STATE_BYTES),
+        }))
+    }
+
+    /// Passes a datagram of `size` bytes to the connection.
+    pub fn receive(&mut self, datagram: ConnectionEvent, size: usize) {
+        self.connection.handle_event(datagram);
+        self.input.add_datagram(size, self.connection.is_handshaking());
+        // Take the events now, because only they show for which streams this datagram has frames.
+        while let Some(event) = self.connection.poll() {
+            if let Event::Stream(StreamEvent::Readable { id }) = event {
+                self.input.add_frame(id, size);
+                self.wake_stream(id, Interest::Read);
+            } else {
+                self.events.push_back(event);
+            }
+        }
+        self.wake_driver();
+    }
+
+    /// Returns the next event for the driving task.
+    pub fn next_event(&mut self) -> Option<Event> {
+        self.events.pop_front().or_else(|| self.connection.poll())
+    }
+
+    /// Reserves the received data that the streams have not read.
+    pub fn reserve_unread_data(&mut self) {
+        self.input.update_reservation();
     }
 
     /// Wakes the driving task, so that it sends the pending packets.
@@ -145,40 +163,44 @@ impl Quic {
         let mut stream = self.connection.recv_stream(id);
         let mut chunks = stream.read(true).map_err(|_| StreamClosed)?;
         // Join the chunks, because each one holds only a packet and would cost a write to the service.
-        let (mut bytes, mut is_finished) = (BytesMut::new(), false);
-        let bytes_max = READ_BYTES_MAX.min(memory::read_bytes_max());
-        while !is_finished && bytes.len() < bytes_max {
+        let (mut bytes, mut frames, mut end) = (BytesMut::new(), 0, None);
+        let bytes_max = READ_BYTES_MAX.min(pressure::read_bytes_max());
+        while end.is_none() && bytes.len() < bytes_max {
             match chunks.next(bytes_max - bytes.len()) {
-                Ok(Some(chunk)) => bytes.extend_from_slice(&chunk.bytes),
-                Ok(None) => is_finished = true,
+                Ok(Some(chunk)) => {
+                    bytes.extend_from_slice(&chunk.bytes);
+                    frames += 1;
+                }
+                Ok(None) => end = Some(Ok(())),
                 Err(ReadError::Blocked) => break,
-                Err(ReadError::Reset(_)) => return Err(StreamClosed),
+                Err(ReadError::Reset(_)) => end = Some(Err(StreamClosed)),
             }
         }
         if chunks.finalize().should_transmit() {
             self.wake_driver();
         }
-        Ok((bytes.freeze(), is_finished))
+        match end {
+            Some(_) => self.input.remove_stream(id),
+            None => self.input.subtract_read(id, frames, bytes.len(), bytes.len() < bytes_max),
+        }
+        Ok((reserve_chunk(bytes), end.transpose()?.is_some()))
     }
 
-    /// Queues as much of `chunks` as flow control allows, and removes that from them.
+    /// Queues as much of `chunks` as flow control allows, and removes that from them. The chunks must hold their own
+    /// reservations, because they stay queued until the client acknowledges them.
     pub fn poll_write(
         &mut self,
         id: StreamId,
         chunks: &mut [Bytes],
         cx: &Context<'_>,
     ) -> Poll<Result<(), StreamClosed>> {
-        let wanted =
-            if memory::is_half_of_limit_used() { 0 } else { 2 * self.connection.congestion_state().window() };
-        let window = wanted.clamp(SEND_WINDOW_MIN, SEND_WINDOW_MAX);
-        self.connection.set_send_window(window);
+        let affordable = (pressure::bytes_until_scarce() / SEND_WINDOW_MEMORY_DIVISOR) as u64;
+        let wanted = 2 * self.connection.congestion_state().window();
+        self.connection.set_send_window(wanted.min(affordable).clamp(SEND_WINDOW_MIN, SEND_WINDOW_MAX));
         self.wake_driver();
         match self.connection.send_stream(id).write_chunks(chunks) {
-            Ok(written) => {
+            Ok(_) => {
                 self.remove_blocked_writer(id);
-                let before = self.unacknowledged_bytes;
-                self.unacknowledged_bytes = (before + written.bytes as u64).min(window).max(before);
-                self.account_memory();
                 Poll::Ready(Ok(()))
             }
             Err(WriteError::Blocked) => {
@@ -204,6 +226,7 @@ impl Quic {
     pub fn release_stream(&mut self, id: StreamId, stop_code: VarInt, reset_code: Option<VarInt>) {
         // Both calls fail only if that direction has already ended.
         let _ = self.connection.recv_stream(id).stop(stop_code);
+        self.input.remove_stream(id);
         if let Some(code) = reset_code {
             let _ = self.connection.send_stream(id).reset(code);
         }
@@ -211,36 +234,5 @@ impl Quic {
         self.wakers.remove(&id);
         self.remove_blocked_writer(id);
         self.wake_driver();
-    }
-
-    /// Counts an upload, and enlarges the connection's receive window if memory allows.
-    pub fn begin_upload(&mut self) {
-        self.uploads += 1;
-        if self.upload_windows < self.uploads.min(UPLOAD_WINDOWS_MAX) && !memory::is_half_of_limit_used() {
-            self.upload_windows += 1;
-            self.connection.set_receive_window(self.receive_window().into());
-            self.account_memory();
-        }
-    }
-
-    /// Ends an upload that [`Self::begin_upload`] counted.
-    pub fn end_upload(&mut self) {
-        self.uploads -= 1;
-    }
-
-    /// Records that the client has acknowledged all responses.
-    pub fn mark_acknowledged(&mut self) {
-        self.unacknowledged_bytes = 0;
-        self.account_memory();
-    }
-
-    fn receive_window(&self) -> u32 {
-        INITIAL_RECEIVE_WINDOW + self.upload_windows * STREAM_RECEIVE_WINDOW
-    }
-
-    /// Counts what the connection may buffer, because quinn does not report what it does buffer.
-    fn account_memory(&mut self) {
-        let sending = memory::accounted_bytes(self.unacknowledged_bytes as usize);
-        self.memory.resize(STATE_BYTES + self.receive_window() as usize + sending);
     }
 }

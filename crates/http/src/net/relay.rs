@@ -19,6 +19,7 @@ use std::{
 use tokio::{io::ReadBuf, net::TcpStream};
 
 use crate::{
+    memory::{Kind, ReservedVec},
     net::{
         io::Io,
         socket::{self, DisconnectWatch},
@@ -30,7 +31,6 @@ use crate::{
         deadline::{Deadline, WaitTimer},
         error::ProxyError,
         listener_state::ListenerState,
-        memory::UsedMemory,
         metrics::Counter,
     },
 };
@@ -108,7 +108,7 @@ enum DirectionState {
 #[derive(Debug)]
 enum PendingData {
     Nothing,
-    Bytes { bytes: Vec<u8>, written: usize, _memory: UsedMemory },
+    Bytes { bytes: ReservedVec, written: usize },
     Pipe(Pipe),
 }
 
@@ -267,8 +267,7 @@ impl RelayDirection {
 
     fn set_pending_bytes(&mut self, bytes: Vec<u8>) {
         if !bytes.is_empty() {
-            let _memory = UsedMemory::new(bytes.len());
-            self.held = PendingData::Bytes { bytes, written: 0, _memory };
+            self.held = PendingData::Bytes { bytes: ReservedVec::from_vec(Kind::Bodies, bytes), written: 0 };
         }
     }
 
@@ -396,15 +395,13 @@ impl RelayDirection {
     ) -> Poll<io::Result<CopyOutcome>> {
         let (written, done) = match &mut self.held {
             PendingData::Nothing => return Poll::Ready(Ok(CopyOutcome::Again)),
-            PendingData::Bytes { bytes, written, .. } => {
-                match ready!(to.poll_write(cx, &bytes[*written..])) {
-                    Ok(more) => {
-                        *written += more;
-                        (more, *written == bytes.len())
-                    }
-                    Err(error) => return Poll::Ready(Ok(CopyOutcome::WriteClosed(error.kind()))),
+            PendingData::Bytes { bytes, written } => match ready!(to.poll_write(cx, &bytes[*written..])) {
+                Ok(more) => {
+                    *written += more;
+                    (more, *written == bytes.len())
                 }
-            }
+                Err(error) => return Poll::Ready(Ok(CopyOutcome::WriteClosed(error.kind()))),
+            },
             PendingData::Pipe(pipe) => match ready!(pipe.poll_splice_to_socket(cx, to.tcp())) {
                 Ok(more) => (more, pipe.is_empty()),
                 Err(error) => return Poll::Ready(Ok(CopyOutcome::WriteClosed(error.kind()))),

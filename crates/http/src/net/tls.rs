@@ -16,14 +16,19 @@ use tokio::{net::TcpStream, sync::Semaphore};
 use tokio_rustls::rustls::{Connection, ProtocolVersion};
 
 use crate::{
+    memory::{Kind, Reservation, SMALL_BUFFER_BYTES},
     net::{socket, tls_records::RecordPosition},
-    worker::{memory::UsedMemory, reuse::Reusable},
+    worker::reuse::Reusable,
 };
 
 /// Maximum number of bytes that are encrypted in one write.
 const UNSENT_BYTES_MAX: usize = 128 << 10;
 /// The estimated memory of an idle TLS session.
-const SESSION_MEMORY_BYTES: usize = 8 << 10;
+const SESSION_MEMORY_BYTES: usize = 8_448;
+/// The estimated memory that a session needs in addition until its handshake is complete, apart from received messages.
+const HANDSHAKE_MEMORY_BYTES: usize = 1 << 10;
+/// The size of the largest TLS record (RFC 8446, section 5.2).
+const RECORD_BYTES_MAX: usize = (16 << 10) + 256 + 5;
 /// Maximum size of one socket read. On its own, rustls would read only 4 KiB at a time.
 const READ_BYTES_MAX: usize = 48 << 10;
 
@@ -43,11 +48,20 @@ pub struct TlsStream {
     /// Whether bytes were written to the socket since the last call of `made_progress`.
     made_progress: Cell<bool>,
     received: Cell<RecordPosition>,
-    _memory: UsedMemory,
+    /// The ciphertext that rustls buffers, in both directions.
+    buffers: RefCell<Reservation>,
+    /// The part of `buffers` that is input.
+    input_bytes: Cell<u32>,
+    /// The ciphertext that a client has sent since its last application data.
+    bytes_since_plaintext: Cell<u16>,
+    _session_memory: Reservation,
 }
 
 /// Adapts the socket to the `Read` and `Write` traits for rustls.
 struct SocketAdapter<'a>(&'a TlsStream);
+
+/// A reader that never has data.
+struct EmptySocket;
 
 impl TlsStream {
     /// Combines a socket with a TLS session.
@@ -59,7 +73,10 @@ impl TlsStream {
             taken: Cell::new(0),
             made_progress: Cell::new(false),
             received: Cell::default(),
-            _memory: UsedMemory::new(SESSION_MEMORY_BYTES),
+            buffers: RefCell::new(Reservation::new(Kind::Handshakes, HANDSHAKE_MEMORY_BYTES)),
+            input_bytes: Cell::new(0),
+            bytes_since_plaintext: Cell::new(0),
+            _session_memory: Reservation::new(Kind::Connections, SESSION_MEMORY_BYTES),
         }
     }
 
@@ -67,6 +84,7 @@ impl TlsStream {
     pub async fn process_received(&self, mut bytes: &[u8], turns: &Semaphore) -> io::Result<()> {
         let _turn = turns.acquire().await;
         self.received.set(self.received.get().advanced_by(bytes));
+        self.reserve_handshake_input(bytes.len());
         while !bytes.is_empty() && self.session.borrow_mut().read_tls(&mut bytes)? > 0 {
             poll_fn(|cx| Poll::Ready(self.process_records(cx, &mut self.session.borrow_mut()))).await?;
         }
@@ -80,6 +98,8 @@ impl TlsStream {
         loop {
             poll_fn(|cx| self.poll_flush(cx, &mut self.session.borrow_mut())).await?;
             if !self.session.borrow().is_handshaking() {
+                *self.buffers.borrow_mut() = Reservation::empty(Kind::Bodies);
+                self.input_bytes.set(0);
                 return Ok(());
             }
             self.tcp.readable().await?;
@@ -95,6 +115,15 @@ impl TlsStream {
             // handshake step.
             tokio::task::yield_now().await;
         }
+    }
+
+    /// Counts received bytes until the end of the handshake, because rustls retains an incomplete message of up to 64 KiB.
+    fn reserve_handshake_input(&self, bytes: usize) {
+        let mut memory = self.buffers.borrow_mut();
+        let received = self.input_bytes.get() as usize + bytes;
+        self.input_bytes.set(received as u32);
+        // rustls doubles its buffer as it fills.
+        memory.resize(HANDSHAKE_MEMORY_BYTES + received.next_power_of_two());
     }
 
     /// Gives access to the negotiated parameters of the TLS session.
@@ -134,7 +163,10 @@ impl TlsStream {
             ready!(self.poll_flush(cx, &mut session))?;
             self.taken.set(session.writer().write_vectored(pieces)?);
         }
-        ready!(self.poll_flush(cx, &mut session))?;
+        let flushed = self.poll_flush(cx, &mut session);
+        let unsent = if flushed.is_pending() { self.taken.get() } else { 0 };
+        self.buffers.borrow_mut().resize(self.input_bytes.get() as usize + unsent);
+        ready!(flushed)?;
         Poll::Ready(Ok(self.taken.take()))
     }
 
@@ -167,19 +199,65 @@ impl TlsStream {
             // Read no more ciphertext than `buffer` can hold. Decryption never enlarges data, so its
             // plaintext fits too.
             let length_max = buffer.remaining_mut().min(READ_BYTES_MAX);
-            let length = ready!(socket::poll_read(&self.tcp, cx, &mut &mut read[..length_max]))?;
+            let polled = socket::poll_read(&self.tcp, cx, &mut &mut read[..length_max])?;
+            self.update_input_memory(session, polled);
+            let length = ready!(polled);
             let (mut left, mut taken) = (&read[..length], None);
             self.received.set(self.received.get().advanced_by(left));
             loop {
-                let is_over = session.read_tls(&mut left)? == 0;
+                let passed = session.read_tls(&mut left)?;
                 self.process_records(cx, session)?;
                 let more = take_plaintext(session, buffer).transpose()?;
+                self.limit_handshake_messages(session, passed, more.is_some())?;
                 taken = taken.map(|taken| taken + more.unwrap_or_default()).or(more);
-                if is_over || left.is_empty() {
+                if passed == 0 || left.is_empty() {
                     return Poll::Ready(Ok(taken));
                 }
             }
         })
+    }
+
+    /// Fails if a client sends more than a record without application data. A client has no large handshake message to send
+    /// after the handshake, and rustls would buffer up to 64 KiB of one.
+    #[inline]
+    fn limit_handshake_messages(
+        &self,
+        session: &Connection,
+        received: usize,
+        has_plaintext: bool,
+    ) -> io::Result<()> {
+        let is_exempt = has_plaintext || matches!(session, Connection::Client(_));
+        let bytes = if is_exempt { 0 } else { usize::from(self.bytes_since_plaintext.get()) + received };
+        if bytes > RECORD_BYTES_MAX + SMALL_BUFFER_BYTES {
+            return Err(io::Error::new(
+                ErrorKind::InvalidData,
+                "the client sends handshake messages instead of data",
+            ));
+        }
+        self.bytes_since_plaintext.set(bytes as u16);
+        Ok(())
+    }
+
+    /// Counts rustls's input buffer, which grows to the size of a record, before `read` is passed to rustls.
+    #[inline]
+    fn update_input_memory(&self, session: &mut Connection, read: Poll<usize>) {
+        let (before, is_empty) = (self.input_bytes.get() as usize, self.received.get().is_between_records());
+        let (read, after) = match read {
+            Poll::Ready(length) if is_empty && before == 0 && length < SMALL_BUFFER_BYTES => return,
+            Poll::Ready(length) => (length, (before + length).min(RECORD_BYTES_MAX)),
+            Poll::Pending if is_empty && before > 0 => {
+                // rustls shrinks its empty buffer only when it is about to read, so an idle connection would retain it.
+                let _ = session.read_tls(&mut EmptySocket);
+                (0, 0)
+            }
+            Poll::Pending => return,
+        };
+        let mut memory = self.buffers.borrow_mut();
+        let unsent = memory.bytes() - before;
+        // Release the replaced bytes first, so that the read counts as the connection's progress.
+        memory.resize(unsent + before.saturating_sub(read));
+        memory.resize(unsent + after);
+        self.input_bytes.set(after as u32);
     }
 
     /// Reads TLS records from the socket and processes them.
@@ -191,7 +269,12 @@ impl TlsStream {
                 read => {
                     let read = read?;
                     self.process_records(cx, session)?;
-                    return Poll::Ready(Ok(read));
+                    self.reserve_handshake_input(read);
+                    // Read the rest of a large ClientHello now. If many sessions grew their buffers in turn, the allocator
+                    // could not reuse the outgrown buffers.
+                    if read == 0 || !awaits_client_hello(session) {
+                        return Poll::Ready(Ok(read));
+                    }
                 }
             }
         }
@@ -223,7 +306,17 @@ impl Reusable for TlsStream {
     /// Checks that the stream holds no leftover data, after consuming TLS control records such as session
     /// tickets.
     fn is_reusable(&self) -> bool {
-        let Self { tcp: _, session, taken: unfinished_write, made_progress: _, received, _memory } = self;
+        let Self {
+            tcp: _,
+            session,
+            taken: unfinished_write,
+            made_progress: _,
+            received,
+            buffers,
+            input_bytes,
+            bytes_since_plaintext: _,
+            _session_memory,
+        } = self;
         let mut session = session.borrow_mut();
         // Process incoming TLS records until the socket is empty. Check rustls for leftover plaintext first,
         // because an earlier read may have decrypted more than it returned.
@@ -234,6 +327,9 @@ impl Reusable for TlsStream {
             match session.read_tls(&mut SocketAdapter(self)) {
                 Ok(1..) => {}
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    // This read has also made rustls shrink its input buffer.
+                    buffers.borrow_mut().resize(0);
+                    input_bytes.set(0);
                     return received.get().is_between_records() && unfinished_write.get() == 0;
                 }
                 Ok(0) | Err(_) => break,
@@ -241,6 +337,10 @@ impl Reusable for TlsStream {
         }
         false
     }
+}
+
+fn awaits_client_hello(session: &Connection) -> bool {
+    matches!(session, Connection::Server(_)) && session.protocol_version().is_none()
 }
 
 /// Moves decrypted bytes into `buffer`. Returns `None` if no plaintext is available yet.
@@ -264,6 +364,12 @@ fn take_plaintext(session: &mut Connection, buffer: &mut impl BufMut) -> Option<
         taken += length;
     }
     (taken > 0).then_some(Ok(taken))
+}
+
+impl Read for EmptySocket {
+    fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
+        Err(ErrorKind::WouldBlock.into())
+    }
 }
 
 impl Read for SocketAdapter<'_> {

@@ -13,16 +13,16 @@ use std::{
 use bytes::{BufMut, Bytes, BytesMut};
 use gogate_telemetry::clock::wall_clock;
 
-use crate::worker::{
-    memory::{self, UsedMemory},
-    reuse::SharedBuffer,
+use crate::{
+    memory::{Kind, Reservation, pressure, reserve_chunk},
+    worker::reuse::SharedBuffer,
 };
 
 /// The size of the shared read buffer, and so the maximum size of one read.
 const READ_BUFFER_BYTES: usize = 128 << 10;
 const READ_BUFFER_FREE_BYTES_MIN: usize = 64 << 10;
 /// Reads of at least this size are passed on without copying. Smaller reads are copied, so that they do not
-/// keep the whole buffer alive.
+/// keep the whole buffer alive. Under memory pressure, all reads are copied.
 const ZERO_COPY_BYTES_MIN: usize = 32 << 10;
 
 /// A connection from which [`Buffers`] can read.
@@ -41,18 +41,6 @@ pub struct Buffers {
     read_max: usize,
     /// The current value of the `Date` header.
     pub date: DateHeaderCache,
-}
-
-/// A chunk that counts against the memory limit until it is dropped.
-struct MemoryTrackedBytes {
-    bytes: Bytes,
-    _memory: UsedMemory,
-}
-
-impl AsRef<[u8]> for MemoryTrackedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
 }
 
 /// Caches the value of the Date header, which is formatted at most once per second.
@@ -101,17 +89,16 @@ impl Buffers {
         // Drop the previous chunk, because even an empty `Bytes` slice keeps the underlying allocation alive.
         *read = Bytes::new();
         let mut block = self.borrow_read_buffer();
-        let bytes_max = bytes_max.min(self.read_max).min(memory::read_bytes_max());
+        let bytes_max = bytes_max.min(self.read_max).min(pressure::read_bytes_max());
         let taken = ready!(source.poll_read(cx, &mut (&mut *block).limit(bytes_max)))?;
-        *read = if taken >= ZERO_COPY_BYTES_MIN {
-            block.split().freeze()
+        *read = if taken >= ZERO_COPY_BYTES_MIN && !pressure::is_half_of_limit_used() {
+            let chunk = block.split().freeze();
+            // The chunk also retains the rest of the buffer if that is too small for another read.
+            let abandoned = if block.capacity() < READ_BUFFER_FREE_BYTES_MIN { block.capacity() } else { 0 };
+            Reservation::new(Kind::Bodies, taken + abandoned).attach_to(chunk)
         } else {
-            Bytes::copy_from_slice(&block)
+            reserve_chunk(Bytes::copy_from_slice(&block))
         };
-        if memory::accounted_bytes(taken) > 0 {
-            let bytes = std::mem::take(read);
-            *read = Bytes::from_owner(MemoryTrackedBytes { bytes, _memory: UsedMemory::new(taken) });
-        }
         Poll::Ready(Ok(taken))
     }
 

@@ -12,10 +12,12 @@ use std::{
 use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice};
 use tokio::{io::Interest, net::TcpStream};
 
-use crate::worker::{
-    descriptors::{Descriptors, UsedDescriptors},
-    memory::{self, UsedMemory},
-    reuse::Reusable,
+use crate::{
+    memory::{Kind, Reservation, pressure},
+    worker::{
+        descriptors::{Descriptors, UsedDescriptors},
+        reuse::Reusable,
+    },
 };
 
 /// The size of the shared copy buffer.
@@ -37,16 +39,15 @@ pub(crate) struct RelayBuffers {
 pub(crate) struct Pipe {
     read: OwnedFd,
     write: OwnedFd,
-    /// The number of bytes in the pipe.
-    buffered: usize,
+    /// The bytes in the pipe.
+    buffered: Reservation,
     _used: UsedDescriptors,
-    _memory: UsedMemory,
 }
 
 impl Pipe {
     fn open() -> io::Result<Self> {
         let used = UsedDescriptors::new(2);
-        if Descriptors::are_scarce() || memory::is_half_of_limit_used() {
+        if Descriptors::are_scarce() || pressure::is_half_of_limit_used() {
             // Open no pipe while descriptors or memory are scarce. The TCP relay then copies through a buffer
             // instead of using splice(2).
             return Err(ErrorKind::QuotaExceeded.into());
@@ -54,7 +55,7 @@ impl Pipe {
         let (read, write) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
         // Ignore errors, because a smaller pipe only means more splice calls.
         let _ = fcntl_setpipe_size(&write, PIPE_CAPACITY_BYTES);
-        Ok(Self { read, write, buffered: 0, _used: used, _memory: UsedMemory::new(PIPE_CAPACITY_BYTES) })
+        Ok(Self { read, write, buffered: Reservation::empty(Kind::Bodies), _used: used })
     }
 
     /// Moves the bytes that a socket has received into the pipe, and returns their number.
@@ -62,7 +63,7 @@ impl Pipe {
         let moved = from.try_io(Interest::READABLE, || {
             Ok(splice(from, None, &self.write, None, PIPE_CAPACITY_BYTES, SPLICE_FLAGS)?)
         })?;
-        self.buffered += moved;
+        self.buffered.resize(self.buffered.bytes() + moved);
         Ok(moved)
     }
 
@@ -75,17 +76,21 @@ impl Pipe {
         loop {
             ready!(to.poll_write_ready(cx))?;
             let moved = to.try_io(Interest::WRITABLE, || {
-                Ok(splice(&self.read, None, to, None, self.buffered, SPLICE_FLAGS)?)
+                Ok(splice(&self.read, None, to, None, self.buffered.bytes(), SPLICE_FLAGS)?)
             });
             match moved {
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
-                moved => return Poll::Ready(moved.inspect(|moved| self.buffered -= moved)),
+                moved => {
+                    return Poll::Ready(
+                        moved.inspect(|moved| self.buffered.resize(self.buffered.bytes() - moved)),
+                    );
+                }
             }
         }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.buffered == 0
+        self.buffered.bytes() == 0
     }
 }
 

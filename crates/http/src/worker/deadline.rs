@@ -304,6 +304,15 @@ impl WorkerTimers {
 
     /// Evicts the connection that has been idle longest. Returns false if no idle connection is found.
     pub fn evict_longest_idle(&self) -> bool {
+        self.evict_idle_since(None)
+    }
+
+    /// Like [`Self::evict_longest_idle`], but spares connections that have been idle for less than `time`.
+    pub fn evict_idle_for(&self, time: Duration) -> bool {
+        self.coarse_now().checked_sub(time).is_some_and(|latest| self.evict_idle_since(Some(latest)))
+    }
+
+    fn evict_idle_since(&self, latest: Option<Instant>) -> bool {
         let mut idle = self.idle.borrow_mut();
         let slab = &self.wheel.deadlines.borrow().taken;
         loop {
@@ -317,7 +326,9 @@ impl WorkerTimers {
                 }));
                 idle.sort_unstable_by_key(|entry| Reverse(*entry));
             }
-            let Some((since, index)) = idle.pop() else { return false };
+            let is_old_enough =
+                |(since, _): &mut (Instant, usize)| latest.is_none_or(|latest| *since <= latest);
+            let Some((since, index)) = idle.pop_if(is_old_enough) else { return false };
             // Evict the connection only if it has stayed idle since the list of candidates was built.
             if let Some(deadline) = slab[index].deadline.upgrade()
                 && deadline.activity.get() == ConnectionIdleState::IdleSince(since)

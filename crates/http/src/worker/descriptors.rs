@@ -18,7 +18,7 @@ use rustix::{
     process::{Resource, Rlimit, getrlimit, setrlimit},
 };
 
-use crate::worker::memory::memory_max;
+use crate::memory::{Kind, add_to_ledger, memory_max};
 
 /// Maximum number of descriptors reserved for the admin API.
 const ADMIN_DESCRIPTORS_MAX: usize = 12_288;
@@ -30,6 +30,9 @@ const RESERVED_DESCRIPTORS_MAX: usize = 1_024;
 /// The open-file limit below which a warning is logged, because clients could easily use up all file
 /// descriptors.
 const RECOMMENDED_OPEN_FILE_LIMIT: usize = 4_096;
+
+/// The kernel's memory for a socket without queued data: its TCP state, inode, file and entry in epoll.
+const KERNEL_BYTES_PER_DESCRIPTOR: usize = 4 << 10;
 
 static DESCRIPTOR_LIMITS: OnceLock<Descriptors> = OnceLock::new();
 /// The number of descriptors that the proxy uses, across all workers.
@@ -54,7 +57,7 @@ pub struct Descriptors {
     proxy_max: usize,
 }
 
-/// Counts file descriptors against the proxy's limit until it is dropped.
+/// Counts file descriptors against the proxy's limit, and their state in the kernel against the memory limit, until it is dropped.
 #[derive(Debug, Default)]
 pub struct UsedDescriptors(Cell<usize>);
 
@@ -153,12 +156,14 @@ impl UsedDescriptors {
     pub fn add(&self, count: usize) {
         self.0.set(self.0.get() + count);
         USED_DESCRIPTORS.fetch_add(count, Ordering::Relaxed);
+        add_to_ledger(Kind::Sockets, (count * KERNEL_BYTES_PER_DESCRIPTOR).cast_signed());
     }
 
     /// Releases some of the descriptors that this value counts.
     pub fn remove(&self, count: usize) {
         self.0.set(self.0.get() - count);
         USED_DESCRIPTORS.fetch_sub(count, Ordering::Relaxed);
+        add_to_ledger(Kind::Sockets, -(count * KERNEL_BYTES_PER_DESCRIPTOR).cast_signed());
     }
 }
 

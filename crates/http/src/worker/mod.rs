@@ -15,7 +15,6 @@ pub mod gone;
 pub(super) mod handshakes;
 pub mod html;
 pub mod listener_state;
-pub mod memory;
 pub mod metrics;
 pub(super) mod refused;
 pub mod reuse;
@@ -59,7 +58,7 @@ pub struct Worker {
     pub mirrors: Cell<usize>,
     /// Whether an idle connection has been chosen for eviction but has not closed yet.
     pub is_evicting: Cell<bool>,
-    /// Whether file descriptors were scarce since the last sweep of the connection pools.
+    /// Whether file descriptors or memory were scarce since the last sweep of the connection pools.
     pub is_short: Cell<bool>,
     /// The read and write buffers that all connections share.
     pub buffers: Rc<Buffers>,

@@ -9,13 +9,12 @@ use std::sync::{
 };
 
 use bytes::Bytes;
-use gogate_http::worker::memory::{UsedMemory, is_scarce, memory_max};
+use gogate_http::memory::{self, Kind, memory_max, pressure};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const DEFAULT_BYTES_MAX: usize = 256 << 20;
-/// The default and the maximum share of the node's memory limit, as divisors.
+/// The default share of the node's memory limit, as a divisor.
 const DEFAULT_SHARE_DIVISOR: usize = 8;
-const MAXIMUM_SHARE_DIVISOR: usize = 4;
 /// Copies for `sendfile` have a small share of the cache, because they do not cause evictions.
 const FILE_COPY_SHARE_DIVISOR: usize = 16;
 
@@ -30,7 +29,7 @@ pub(super) struct CacheMemory {
 #[derive(Debug)]
 pub(super) struct Reservation {
     pub(super) memory: Arc<CacheMemory>,
-    node: UsedMemory,
+    node: memory::Reservation,
 }
 
 /// Collects a response body in reserved memory.
@@ -43,14 +42,15 @@ pub(crate) struct BodyBuffer {
 
 impl CacheMemory {
     pub(super) fn new(configured: Option<u64>) -> Arc<Self> {
-        let default = DEFAULT_BYTES_MAX.min(memory_max() / DEFAULT_SHARE_DIVISOR);
+        let share = pressure::share_of(Kind::Cache);
+        let default = DEFAULT_BYTES_MAX.min(memory_max() / DEFAULT_SHARE_DIVISOR).min(share);
         let requested = configured.map_or(default, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
-        let limit = requested.min(memory_max() / MAXIMUM_SHARE_DIVISOR);
+        let limit = requested.min(share);
         if limit < requested {
             tracing::warn!(
                 requested,
                 limit,
-                "cache.memory exceeds a quarter of the node's memory limit; using a quarter"
+                "cache.memory exceeds its maximum, which is just under a quarter of the node's memory limit; using the maximum"
             );
         }
         let file_copy_bytes = Arc::new(Semaphore::new(limit / FILE_COPY_SHARE_DIVISOR));
@@ -63,12 +63,12 @@ impl CacheMemory {
 
     /// Returns `None` if the cache or the node does not have that much memory left.
     pub(super) fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
-        if is_scarce() {
+        if pressure::is_scarce() {
             return None;
         }
         let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= self.limit);
         self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
-        Some(Reservation { memory: Arc::clone(self), node: UsedMemory::new(bytes) })
+        Some(Reservation { memory: Arc::clone(self), node: memory::Reservation::new(Kind::Cache, bytes) })
     }
 
     pub(super) fn reserve_file_copy(
@@ -83,7 +83,7 @@ impl CacheMemory {
 
 impl Reservation {
     pub(super) fn bytes(&self) -> usize {
-        self.node.accounted_bytes()
+        self.node.bytes()
     }
 }
 

@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use bytes::BufMut;
 use gogate_http::{
     framing::client_hello::{self, ClientHelloResult},
+    memory::{Kind, ReservedVec},
     net::socket,
     worker::error::ProxyError,
 };
@@ -16,14 +17,20 @@ use crate::downstream::postgres;
 const CLIENT_HELLO_BUFFER_BYTES: usize = 2 << 10;
 
 /// The beginning of a connection, which has been consumed from its socket.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ReceivedHello {
     /// The bytes that the TLS server, which is the gateway or an endpoint, still has to process.
-    pub(super) bytes: Vec<u8>,
+    pub(super) bytes: ReservedVec,
     /// The SNI, in lower case.
     pub(super) server_name: Option<String>,
     /// Whether PostgreSQL's SSLRequest came before `bytes`.
     pub(super) is_postgres: bool,
+}
+
+impl Default for ReceivedHello {
+    fn default() -> Self {
+        Self { bytes: ReservedVec::new(Kind::Handshakes), server_name: None, is_postgres: false }
+    }
 }
 
 impl ReceivedHello {
@@ -51,7 +58,7 @@ async fn negotiate_postgres_tls(client: &TcpStream) -> Result<bool, ProxyError> 
 
 /// Reads the ClientHello into `bytes` and returns its SNI, if any. The outer `None` means that the client
 /// disconnected without sending anything.
-async fn read_sni(client: &TcpStream, bytes: &mut Vec<u8>) -> Result<Option<Option<String>>, ProxyError> {
+async fn read_sni(client: &TcpStream, bytes: &mut ReservedVec) -> Result<Option<Option<String>>, ProxyError> {
     let mut wanted = 1;
     loop {
         let before = bytes.len();
@@ -60,9 +67,9 @@ async fn read_sni(client: &TcpStream, bytes: &mut Vec<u8>) -> Result<Option<Opti
         }
         // Reserve enough space to receive a typical ClientHello in one read, or more if the parser needs more
         // bytes.
-        bytes.reserve(CLIENT_HELLO_BUFFER_BYTES.max(wanted));
-        let mut room = (&mut *bytes).limit(client_hello::BYTES_MAX - before);
-        match poll_fn(|cx| socket::poll_read(client, cx, &mut room)).await {
+        bytes.edit(|bytes| bytes.reserve(CLIENT_HELLO_BUFFER_BYTES.max(wanted)));
+        let limit = client_hello::BYTES_MAX - before;
+        match poll_fn(|cx| bytes.edit(|bytes| socket::poll_read(client, cx, &mut bytes.limit(limit)))).await {
             Ok(0) | Err(_) if before == 0 => return Ok(None),
             Ok(0) | Err(_) => return Err(ProxyError::NotTls),
             Ok(read) if read < wanted => {

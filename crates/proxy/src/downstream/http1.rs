@@ -18,6 +18,7 @@ use gogate_config::document::Limits;
 use gogate_http::{
     framing::{field_lines::FieldLines, proxy_protocol::Addresses, request::RequestHead},
     head::headers::{self, ClientTls},
+    memory::{pressure, spawn_connection},
     net::{
         io::Io,
         sending::{Framing, MessageWriter, write_field},
@@ -32,12 +33,16 @@ use hyper::ext::ReasonPhrase;
 
 use crate::{
     downstream::{
-        http2, large::box_pin_in_place, linger::Linger, permit::Permit, sendfile::send_file_response,
+        http2,
+        large::{box_pin_in_place, reserve_request_state},
+        linger::Linger,
+        permit::Permit,
+        sendfile::send_file_response,
     },
     exchange::{
         client::Client,
         early_rejection,
-        pipeline::respond,
+        pipeline::{free_request_head, respond},
         reader::{ClientBody, Reader},
         response_body::ResponseBody,
         server::Server,
@@ -92,7 +97,7 @@ async fn serve_requests(client: Rc<Client>, reader: Rc<Reader>, limits: Arc<Limi
                 // Hand the socket over to the HTTP/2 server. `Rc::into_inner` succeeds, because no request
                 // body holds a reference to the reader yet.
                 if let Some((io, first)) = Rc::into_inner(reader).map(Reader::into_parts) {
-                    tokio::task::spawn_local(http2::serve(client, limits, io, first, permit));
+                    spawn_connection(http2::serve(client, limits, io, first, permit));
                 }
                 return;
             }
@@ -160,7 +165,8 @@ async fn handle_request(
     reader: &Rc<Reader>,
     mut head: RequestHead,
 ) -> ActionAfterResponse {
-    let RequestHead { parts, keep_alive, .. } = &mut head;
+    let _state_memory = reserve_request_state();
+    let RequestHead { parts, keep_alive, memory: head_memory, .. } = &mut head;
     let request = RequestFramingInfo {
         version: parts.version,
         takes_trailers: headers::accepts_trailers(&parts.headers),
@@ -186,8 +192,12 @@ async fn handle_request(
         let mut out = buffers.scratch.borrow_empty();
         out.extend_from_slice(reader.take_unsent_100_continue());
         write_response_head(&mut out, &head, body.lines.take(), &request, end, stays_open, &buffers.date);
-        Rc::from(&out[..])
+        Rc::<[u8]>::from(&out[..])
     };
+    if head_memory.bytes() > 0 {
+        free_request_head(parts);
+    }
+    head_memory.resize_unless_small(bytes.len());
     if body.as_sendable_file().is_some() && end != BodyDelimiter::Head && matches!(reader.io, Io::Tcp(_)) {
         drop(head);
         return match Box::pin(send_file_response(client, reader.io.tcp(), bytes, body)).await {
@@ -344,6 +354,9 @@ async fn send_error_and_close(client: &Client, io: &Io, refusal: Option<ProxyErr
         if !matches!(tokio::time::timeout(ERROR_WRITE_TIMEOUT, write).await, Ok(Ok(()))) {
             return;
         }
+    }
+    if pressure::refuses_lingering() {
+        return;
     }
     // Mark the connection as idle while its input is discarded, so that it can be evicted at the connection
     // limit.

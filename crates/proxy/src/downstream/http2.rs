@@ -22,8 +22,9 @@ use gogate_http::{
         frame::Code,
         session::{Request, Session},
     },
+    memory::pressure,
     net::{io::Io, socket},
-    worker::{deadline::WaitTimer, error::ProxyError, memory},
+    worker::{deadline::WaitTimer, error::ProxyError},
 };
 use socket2::SockRef;
 
@@ -78,7 +79,7 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
     // Ignore a failure to set TCP_NOTSENT_LOWAT, because the connection still works with a longer kernel send
     // queue.
     let _ = SockRef::from(io.tcp())
-        .set_tcp_notsent_lowat(KERNEL_UNSENT_BYTES_MAX.min(memory::output_buffer_bytes_max()));
+        .set_tcp_notsent_lowat(KERNEL_UNSENT_BYTES_MAX.min(pressure::output_buffer_bytes_max()));
     let now = client.worker.deadlines.last_tick_time();
     let session = Rc::new(RefCell::new(Session::new(Arc::clone(&limits), now)));
     let wire = SessionIo { client: &client, io: &io, session: &session };

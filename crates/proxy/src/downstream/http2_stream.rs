@@ -22,6 +22,7 @@ use http_body::Frame;
 
 use crate::{
     downstream::{
+        large::reserve_request_state,
         permit::Permit,
         request_stream::{
             RequestStream, StreamOutcome, await_response, begin_response, send_rejection, set_length_and_date,
@@ -52,7 +53,7 @@ pub(super) async fn serve_stream(
     mut request: Request,
 ) -> StreamOutcome {
     let Request { id, is_head, ref mut head } = request;
-    let _open = (OpenStream::new(&client.listener), StreamRemovalGuard(session, id));
+    let _open = (OpenStream::new(&client.listener), StreamRemovalGuard(session, id), reserve_request_state());
     let began = client.worker.deadlines.coarse_now();
     let cancel_outcome = || match session.borrow().is_cancelled(id) {
         true => StreamOutcome::of_cancellation(&client, began),
@@ -66,9 +67,9 @@ pub(super) async fn serve_stream(
         // connection.
         let tunnel_permit =
             head.opens_websocket.then(|| permit.acquire_for_tunnel(&client.server)).transpose()?;
-        Ok((&mut head.parts, tunnel_permit))
+        Ok((head, tunnel_permit))
     });
-    let (parts, tunnel_permit) = match admitted {
+    let (head, tunnel_permit) = match admitted {
         Ok(admitted) => admitted,
         Err(refusal) => {
             let had_ended = stream.has_ended();
@@ -80,12 +81,12 @@ pub(super) async fn serve_stream(
         }
     };
     let body = if tunnel_permit.is_some() {
-        upgrade::convert_extended_connect(&mut parts.headers);
+        upgrade::convert_extended_connect(&mut head.parts.headers);
         None
     } else {
         ClientBody::from_http2_stream(&shared)
     };
-    let rest = match await_response(&client, stream, parts, body).await {
+    let rest = match await_response(&client, stream, head, body).await {
         Some((response, None)) => begin_response(&client, stream, response),
         Some((response, Some(tunnel))) => {
             Box::pin(serve_websocket(&client, stream, response, tunnel)).await;

@@ -21,8 +21,9 @@ use std::{
 use bytes::Bytes;
 use gogate_http::{
     framing::proxy_protocol::{self, Addresses, Header},
+    memory::{Kind, Reservation, pressure, spawn_connection},
     net::{io::Io, socket::KEEPALIVE},
-    worker::{Worker, descriptors::Descriptors, error::ProxyError, listener_state::ListenerState, memory},
+    worker::{Worker, descriptors::Descriptors, error::ProxyError, listener_state::ListenerState},
 };
 use rustix::net::{SocketFlags, acceptfrom_with};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
@@ -103,7 +104,7 @@ impl BoundSockets {
         for socket in &self.sockets {
             // Accepted connections inherit these socket options.
             socket.set_tcp_keepalive(&KEEPALIVE)?;
-            socket.set_tcp_notsent_lowat(memory::output_buffer_bytes_max())?;
+            socket.set_tcp_notsent_lowat(pressure::output_buffer_bytes_max())?;
             socket.listen(LISTEN_BACKLOG)?;
         }
         Ok(self.sockets.into_iter().map(StdListener::from).collect())
@@ -234,7 +235,7 @@ fn admit_connection(server: &Rc<Server>, listener: &Listener, tcp: TcpStream, cl
         permit,
     };
     if expects_proxy_header {
-        tokio::task::spawn_local(accepted.read_proxy_header());
+        spawn_connection(accepted.read_proxy_header());
     } else {
         accepted.dispatch_by_protocol();
     }
@@ -255,13 +256,13 @@ impl NewConnection {
         let destination = destination.or_else(local_address).unwrap_or(node.address);
         let ends = Addresses { source: client, destination };
         if settings.terminates_tls {
-            tokio::task::spawn_local(serve_tls(server, state, view, settings, tcp, ends, permit));
+            spawn_connection(serve_tls(server, state, view, settings, tcp, ends, permit));
         } else if settings.destination.is_routes() {
             drop(view);
-            tokio::task::spawn_local(http1::serve(server, state, Io::Tcp(tcp), ends, None, permit));
+            spawn_connection(http1::serve(server, state, Io::Tcp(tcp), ends, None, permit));
         } else {
             let client = (Io::Tcp(tcp), None);
-            tokio::task::spawn_local(tcp::serve(server, state, view, settings, client, ends, permit));
+            spawn_connection(tcp::serve(server, state, view, settings, client, ends, permit));
         }
     }
 
@@ -315,7 +316,7 @@ async fn serve_tls(
     }
     let (Some(tls), destination) = settings.select(hello.server_name.as_deref()) else {
         let client = (Io::Tcp(tcp), Some(hello));
-        tokio::task::spawn_local(tcp::serve(server, listener, view, settings, client, ends, permit));
+        spawn_connection(tcp::serve(server, listener, view, settings, client, ends, permit));
         return;
     };
     let accepted = tls::accept(&server.worker, &listener, tls, tcp, &hello.bytes, client, time).await;
@@ -324,19 +325,20 @@ async fn serve_tls(
         let limits = Arc::clone(&view.table.routing.limits);
         drop((view, settings));
         let client = Client::new(server, listener, ends, Some(tls), &limits);
-        tokio::task::spawn_local(http2::serve(client, limits, io, Bytes::new(), permit));
+        spawn_connection(http2::serve(client, limits, io, Bytes::new(), permit));
     } else if destination.is_routes() {
         drop((view, settings));
-        tokio::task::spawn_local(http1::serve(server, listener, io, ends, Some(tls), permit));
+        spawn_connection(http1::serve(server, listener, io, ends, Some(tls), permit));
     } else {
         let client = (io, Some(ReceivedHello { server_name: hello.server_name, ..ReceivedHello::default() }));
-        tokio::task::spawn_local(tcp::serve(server, listener, view, settings, client, ends, permit));
+        spawn_connection(tcp::serve(server, listener, view, settings, client, ends, permit));
     }
 }
 
 /// Reads a PROXY header without consuming any bytes after it.
 async fn read_proxy_header(tcp: &mut TcpStream) -> io::Result<Option<Addresses>> {
     let mut bytes = vec![0; proxy_protocol::BYTES_MAX];
+    let _memory = Reservation::new(Kind::Handshakes, bytes.len());
     let mut taken = 0;
     while taken < bytes.len() {
         let seen = taken + tcp.peek(&mut bytes[taken..]).await?;

@@ -11,17 +11,17 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use gogate_http::{
     head::client_address::client_network_key,
+    memory::{Kind, Reservation, pressure},
     worker::{
         Worker,
         descriptors::{Descriptors, UsedDescriptors},
         error::ProxyError,
         listener_state::ListenerState,
-        memory::{self, UsedMemory},
     },
 };
 
@@ -32,8 +32,12 @@ use crate::{
 /// Maximum number of clients per listener whose connection rate is tracked.
 const RATE_TRACKED_CLIENTS_MAX: usize = 32_768;
 
-/// Estimated memory use of a mostly idle client connection.
-const IDLE_CONNECTION_BYTES: usize = 4 << 10;
+/// While memory is scarce, connections are evicted if they have been idle for this long. A client that sends requests
+/// more often keeps its connection.
+const MEMORY_EVICTION_IDLE_TIME: Duration = Duration::from_secs(1);
+/// While memory is so short that transfers are closed, connections are evicted if they have been idle for this long. A new
+/// client still has time to send its request.
+const URGENT_EVICTION_IDLE_TIME: Duration = Duration::from_millis(200);
 
 /// The `reason` label in `gogate_rejections_total` for an idle connection that was evicted to admit a new
 /// connection.
@@ -46,7 +50,7 @@ pub(crate) struct NodeListener {
     pub(crate) address: SocketAddr,
     open: AtomicUsize,
     /// Per-client connection rates, allocated when a rate limit first applies.
-    rates: OnceLock<ClientRates>,
+    rates: OnceLock<(ClientRates, Reservation)>,
 }
 
 /// A worker's handle to a listener, combining the worker's own state with the state that all workers share.
@@ -63,7 +67,6 @@ pub(crate) struct Permit {
     node: Arc<NodeListener>,
     connections: Arc<AtomicUsize>,
     _used: UsedDescriptors,
-    _memory: UsedMemory,
 }
 
 impl NodeListener {
@@ -81,7 +84,11 @@ impl NodeListener {
     ) -> Result<(), ProxyError> {
         if let Some(rate) = settings.rate {
             let now = Instant::now();
-            let rates = self.rates.get_or_init(|| ClientRates::new(RATE_TRACKED_CLIENTS_MAX, now));
+            let (rates, _) = self.rates.get_or_init(|| {
+                let rates = ClientRates::new(RATE_TRACKED_CLIENTS_MAX, now);
+                let memory = Reservation::new(Kind::RateLimits, rates.size_bytes());
+                (rates, memory)
+            });
             rates
                 .take(client_network_key(client), rate.rate, rate.burst, now)
                 .map_err(|_| ProxyError::ConnectionRate)?;
@@ -107,12 +114,17 @@ impl Permit {
         let of_node = connections.fetch_add(1, Ordering::Relaxed);
         let of_listener = node.open.fetch_add(1, Ordering::Relaxed);
         state.record_connection_opened();
-        let _memory = UsedMemory::new(IDLE_CONNECTION_BYTES);
-        let permit = Self { listener: state, node, connections, _used: UsedDescriptors::new(1), _memory };
+        let permit = Self { listener: state, node, connections, _used: UsedDescriptors::new(1) };
         if of_listener >= listener_max {
             return Err(ProxyError::ListenerFull);
         }
-        let is_short = Descriptors::are_scarce() || memory::is_scarce();
+        if pressure::is_scarce() {
+            worker.is_evicting.set(evict_for_memory(worker));
+            if pressure::is_over_limit() {
+                return Err(ProxyError::TooManyConnections);
+            }
+        }
+        let is_short = Descriptors::are_scarce();
         if is_short {
             worker.is_short.set(true);
         }
@@ -122,7 +134,7 @@ impl Permit {
             }
             worker.is_evicting.set(true);
             worker.metrics.count_rejection(EVICTION_REASON);
-            if Descriptors::are_exhausted() || memory::is_over_limit() {
+            if Descriptors::are_exhausted() {
                 return Err(ProxyError::TooManyConnections);
             }
         }
@@ -137,6 +149,17 @@ impl Permit {
             view.table.listener(self.listener.id).map_or(usize::MAX, |settings| settings.connections_max);
         Self::new(server, &listener, view.table.routing.limits.connections, listener_max)
     }
+}
+
+/// Closes the worker's longest idle connection to free its memory. Returns `false` if no connection has been idle for long.
+pub(super) fn evict_for_memory(worker: &Worker) -> bool {
+    worker.is_short.set(true);
+    let time = if pressure::is_critical() { URGENT_EVICTION_IDLE_TIME } else { MEMORY_EVICTION_IDLE_TIME };
+    let is_evicted = worker.deadlines.evict_idle_for(time);
+    if is_evicted {
+        worker.metrics.count_rejection(EVICTION_REASON);
+    }
+    is_evicted
 }
 
 impl Drop for Permit {

@@ -12,8 +12,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use gogate_http::worker::{deadline::TimeLimit, error::ProxyError};
-use http::{HeaderMap, HeaderValue, Response, StatusCode, Version, header, request, response};
+use gogate_http::{
+    framing::http2::head::RequestHead,
+    worker::{deadline::TimeLimit, error::ProxyError},
+};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, Version, header, response};
 use http_body::{Body, Frame};
 
 use crate::{
@@ -92,23 +95,30 @@ impl StreamOutcome {
 pub(super) async fn await_response(
     client: &Rc<Client>,
     stream: &mut impl RequestStream,
-    parts: &mut request::Parts,
+    head: &mut RequestHead,
     body: Option<ClientBody>,
 ) -> Option<ClientResponse> {
-    let mut response = pin!(pipeline::respond(client, parts, body));
-    poll_fn(|cx| {
-        // Polling the pipeline first would log the truncated request body as malformed.
-        if stream.is_upload_cancelled(cx) {
-            return Poll::Ready(None);
-        }
-        let response = response.as_mut().poll(cx);
-        stream.send_informational_responses(client, cx);
-        match response {
-            Poll::Pending if stream.poll_cancelled(cx) => Poll::Ready(None),
-            response => response.map(Some),
-        }
-    })
-    .await
+    let response = {
+        let mut response = pin!(pipeline::respond(client, &mut head.parts, body));
+        poll_fn(|cx| {
+            // Polling the pipeline first would log the truncated request body as malformed.
+            if stream.is_upload_cancelled(cx) {
+                return Poll::Ready(None);
+            }
+            let response = response.as_mut().poll(cx);
+            stream.send_informational_responses(client, cx);
+            match response {
+                Poll::Pending if stream.poll_cancelled(cx) => Poll::Ready(None),
+                response => response.map(Some),
+            }
+        })
+        .await
+    };
+    if head.memory.bytes() > 0 {
+        pipeline::free_request_head(&mut head.parts);
+        head.memory.resize(0);
+    }
+    response
 }
 
 /// Sends the head of a response, and returns the future that sends the rest. Returns `None` if the client has cancelled

@@ -136,7 +136,7 @@ impl UnroutedConnection {
         let (endpoint, slot) = self.connect_to_endpoint(upstream, is_postgres).await?;
         let idle = settings.idle.unwrap_or(upstream.plan.service.timeouts.stream);
         let mut relay = Relay::new(self.worker, self.listener, self.deadline, idle, self.client, endpoint);
-        relay.queue_for_endpoint(bytes);
+        relay.queue_for_endpoint(bytes.to_vec());
         if let Some(record) = self.record {
             relay.report_stats_to(Rc::clone(&record.carried));
         }

@@ -14,9 +14,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gogate_http::worker::{
-    Worker, activity::Activity, deadline::TICK, gone::RetainedMetrics, listener_state::ListenerState, memory,
-    samples::RequestSample,
+use gogate_http::{
+    memory::{CLOSED_FOR_MEMORY_REASON, WorkerMemory, pressure},
+    worker::{
+        Worker, activity::Activity, deadline::TICK, gone::RetainedMetrics, listener_state::ListenerState,
+        samples::RequestSample,
+    },
 };
 use gogate_telemetry::{
     access_log, failures::FailedRequest, outcomes::RouteOutcomes, traces, traffic::Traffic,
@@ -31,7 +34,7 @@ use crate::{
     downstream::{
         http3::{accept::Http3Handle, ports::WorkerSockets},
         listener,
-        permit::{Listener, NodeListener},
+        permit::{Listener, NodeListener, evict_for_memory},
     },
     exchange::{
         bans::BanWatch,
@@ -44,9 +47,12 @@ use crate::{
 const COMMAND_QUEUE_CAPACITY: usize = 16;
 /// Interval between checks for expired idle upstream connections.
 const IDLE_CONNECTION_SWEEP_PERIOD: Duration = Duration::from_secs(1);
+/// Maximum number of idle connections that one tick closes while memory is scarce.
+const MEMORY_EVICTIONS_PER_TICK_MAX: usize = 32;
 
 struct WorkerThread {
     server: Rc<Server>,
+    memory: WorkerMemory,
     listeners: RefCell<BTreeMap<u64, ListenerEntry>>,
 }
 
@@ -144,8 +150,11 @@ fn run(
 ) {
     runtime.block_on(async move {
         let worker = worker();
-        let thread =
-            WorkerThread { server: Server::new(Rc::clone(&worker), shared), listeners: RefCell::default() };
+        let thread = WorkerThread {
+            server: Server::new(Rc::clone(&worker), shared),
+            memory: WorkerMemory::new(Instant::now()),
+            listeners: RefCell::default(),
+        };
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut swept = Instant::now();
@@ -172,6 +181,7 @@ fn run(
                 () = worker.deadlines.wait_until_resumed() => ticks.reset(),
                 _ = ticks.tick() => {
                     worker.deadlines.tick();
+                    thread.free_memory();
                     bans.poll(&thread.server);
                     if let Some(lines) = &worker.access_log {
                         lines.flush();
@@ -227,6 +237,7 @@ impl WorkerThread {
                 let _ = reply.send(self.snapshot_metrics());
             }
             Command::Scrape(reply) => {
+                self.memory.publish();
                 let _ = reply.send((self.snapshot_metrics(), self.server.worker.metrics.copy_retained()));
             }
             Command::Activity(reply) => {
@@ -308,11 +319,23 @@ impl WorkerThread {
         self.listeners.borrow().values().all(|listener| listener.state.connection_counts().1 == 0)
     }
 
+    /// Closes idle and stalled connections if memory is scarce.
+    fn free_memory(&self) {
+        let worker = &self.server.worker;
+        for _ in 0..self.memory.tick(worker.deadlines.last_tick_time()) {
+            worker.metrics.count_rejection(CLOSED_FOR_MEMORY_REASON);
+        }
+        for _ in 0..MEMORY_EVICTIONS_PER_TICK_MAX {
+            if !pressure::is_scarce() || !evict_for_memory(worker) {
+                break;
+            }
+        }
+    }
+
     /// Closes expired idle upstream connections, and removes closed listeners that have no connections left.
     fn sweep_connections_and_listeners(&self) {
         let now = Instant::now();
         let is_short = self.server.worker.is_short.take();
-        memory::warn_if_scarce();
         self.server.worker.metrics.sweep(now);
         self.server.files.sweep(now);
         for upstream in &self.server.view().upstreams {

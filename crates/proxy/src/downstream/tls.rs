@@ -7,6 +7,7 @@ use std::{io, net::IpAddr, rc::Rc, sync::Arc, time::Duration};
 
 use gogate_http::{
     head::headers::{ClientTls, TlsSelection},
+    memory::pressure,
     net::{io::Io, tls::TlsStream},
     worker::{Worker, error::ProxyError, listener_state::ListenerState},
 };
@@ -26,6 +27,8 @@ pub(super) const CONCURRENT_HANDSHAKES_MAX: usize = 4096;
 
 /// The first byte of a ClientHello's record.
 const HANDSHAKE_RECORD_TYPE: u8 = 0x16;
+/// The headers of the record and of the ClientHello, which end with the ClientHello's length in three bytes.
+const CLIENT_HELLO_HEADER_BYTES: usize = 9;
 /// How long input is discarded before a rejected connection is closed.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -99,6 +102,10 @@ pub(crate) async fn accept(
         .await;
     let result = match &outcome {
         Some(Ok(())) => RESULT_LABEL_OK,
+        Some(Err(error)) if error.kind() == io::ErrorKind::OutOfMemory => {
+            listener.count_handshake("", RESULT_LABEL_OVERLOAD);
+            return None;
+        }
         Some(Err(_)) => RESULT_LABEL_FAILED,
         None => RESULT_LABEL_TIMEOUT,
     };
@@ -170,6 +177,7 @@ async fn peek_client_hello(tcp: &TcpStream, received: &[u8]) -> Option<PeekedHel
         if length == CLIENT_HELLO_BYTES_MAX {
             return None;
         }
+        drop(bytes);
         // Sleep until more of the ClientHello may have arrived. Waiting for readability would return
         // immediately, because the peeked bytes are still in the socket.
         tokio::time::sleep(CLIENT_HELLO_PEEK_INTERVAL).await;
@@ -204,21 +212,35 @@ fn is_certificate_error(error: &io::Error) -> bool {
 }
 
 /// Performs the TLS handshake, after PostgreSQL's negotiation if needed. Fails with `Unsupported` for other
-/// protocols.
+/// protocols, and with `OutOfMemory` if the node has no memory for the ClientHello.
 async fn detect_protocol_and_handshake(
     stream: &TlsStream,
     received: &[u8],
     turns: &Semaphore,
 ) -> io::Result<()> {
-    let mut first = [0];
-    match received {
-        [HANDSHAKE_RECORD_TYPE, ..] => stream.process_received(received, turns).await?,
+    let mut peeked = [0; CLIENT_HELLO_HEADER_BYTES];
+    let start = match received {
+        [] => {
+            let length = stream.tcp.peek(&mut peeked).await?;
+            &peeked[..length]
+        }
+        received => received,
+    };
+    match start {
+        // Refuse a large ClientHello before it waits for its turn, because a waiting handshake occupies memory too.
+        [HANDSHAKE_RECORD_TYPE, _, _, _, _, _, high, middle, low, ..]
+            if pressure::refuses_head(u32::from_be_bytes([0, *high, *middle, *low]) as usize) =>
+        {
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
+        [HANDSHAKE_RECORD_TYPE, ..] if !received.is_empty() => {
+            stream.process_received(received, turns).await?;
+        }
+        [postgres::STARTUP_FIRST_BYTE, ..] if received.is_empty() => {
+            postgres::accept_ssl_request(&stream.tcp).await?;
+        }
+        [HANDSHAKE_RECORD_TYPE, ..] | [] => {}
         [_, ..] => return Err(io::ErrorKind::Unsupported.into()),
-        [] => match (stream.tcp.peek(&mut first).await?, first) {
-            (1, [postgres::STARTUP_FIRST_BYTE]) => postgres::accept_ssl_request(&stream.tcp).await?,
-            (1, [first]) if first != HANDSHAKE_RECORD_TYPE => return Err(io::ErrorKind::Unsupported.into()),
-            _ => {}
-        },
     }
     stream.handshake(turns).await
 }
@@ -227,13 +249,13 @@ async fn detect_protocol_and_handshake(
 /// error.
 async fn linger_close(tcp: &TcpStream) -> io::Result<()> {
     shutdown(tcp, Shutdown::Write)?;
-    let mut buffer = vec![0; 4 << 10];
-    loop {
+    while !pressure::refuses_lingering() {
         tcp.readable().await?;
-        match tcp.try_read(&mut buffer) {
+        match tcp.try_read(&mut [0; 4 << 10]) {
             Ok(0) => return Ok(()),
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
             Ok(_) | Err(_) => {}
         }
     }
+    Ok(())
 }

@@ -15,7 +15,9 @@ use std::{
 
 use bytes::Bytes;
 use gogate_http::{
-    framing::response::ResponsePart, head::headers::prepare_trailers, worker::memory::read_bytes_max,
+    framing::response::ResponsePart,
+    head::headers::prepare_trailers,
+    memory::{pressure::read_bytes_max, reserve_chunk},
 };
 use http_body::Frame;
 
@@ -189,7 +191,7 @@ impl FillReader {
         if !unread.is_empty() {
             let chunk = &unread[..unread.len().min(COPIED_CHUNK_BYTES_MAX).min(read_bytes_max())];
             self.position += chunk.len();
-            return Poll::Ready(FillStep::Data(Bytes::copy_from_slice(chunk)));
+            return Poll::Ready(FillStep::Data(reserve_chunk(chunk.to_vec())));
         }
         match progress.last_step.take() {
             Some(FillStep::Complete(body)) => Poll::Ready(FillStep::Complete(body.slice(self.position..))),

@@ -4,6 +4,7 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::{BufMut, Bytes};
+use gogate_http::memory::reserve_chunk;
 use http::{HeaderMap, HeaderValue, header};
 use http_body::Frame;
 
@@ -73,7 +74,7 @@ impl GrpcWeb {
         };
         Frame::data(match self {
             Self::Binary => data,
-            Self::Text => BASE64.encode(data).into(),
+            Self::Text => reserve_chunk(BASE64.encode(data)),
         })
     }
 }

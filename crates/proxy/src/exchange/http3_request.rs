@@ -12,11 +12,9 @@ use bytes::Bytes;
 use gogate_config::document::Limits;
 use gogate_http::{
     framing::http3::request::{ParseError, RequestParser, RequestPart},
+    memory::{Reservation, pressure},
     net::quic::{Interest, SharedQuic},
-    worker::{
-        error::ProxyError,
-        memory::{self, UsedMemory},
-    },
+    worker::error::ProxyError,
 };
 use http_body::Frame;
 use quinn_proto::StreamId;
@@ -37,13 +35,14 @@ pub(crate) struct Http3Request {
     is_finished: bool,
     /// A part that was read ahead. An error and the end of the request stay here.
     peeked: Option<NextPart>,
+    /// The memory of trailers in `peeked`.
+    peeked_memory: Option<Reservation>,
     /// The number of bytes announced by `Content-Length` that have not been consumed yet.
     pub(crate) left: Option<u64>,
     /// Whether the client has reset the stream.
     pub(crate) is_reset: bool,
     /// Whether the body was polled, which is the time for `100 Continue`.
     pub(crate) is_body_wanted: bool,
-    memory: UsedMemory,
 }
 
 impl Http3Request {
@@ -56,10 +55,10 @@ impl Http3Request {
             input: Bytes::new(),
             is_finished: false,
             peeked: None,
+            peeked_memory: None,
             left: None,
             is_reset: false,
             is_body_wanted: false,
-            memory: UsedMemory::default(),
         }
     }
 
@@ -78,7 +77,11 @@ impl Http3Request {
     /// Waits until the next part, an error or the end of the request has arrived.
     pub(crate) fn poll_peek(&mut self, cx: &Context<'_>) -> Poll<()> {
         if self.peeked.is_none() {
+            self.peeked_memory = None;
             let part = ready!(self.poll_parser(cx));
+            if let Ok(Some(RequestPart::Headers(headers))) = &part {
+                self.peeked_memory = Some(headers.reserve());
+            }
             self.peeked = Some(part.map_err(|error| match error {
                 ParseError::Request(error) => error,
                 ParseError::Connection(code) => {
@@ -92,20 +95,24 @@ impl Http3Request {
 
     fn poll_parser(&mut self, cx: &Context<'_>) -> Poll<Result<Option<RequestPart>, ParseError>> {
         loop {
-            if let Some(part) = self.parser.next(&mut self.input, &self.limits)? {
+            let part = self.parser.next(&mut self.input, &self.limits)?;
+            if self.input.is_empty() {
+                // Even an empty slice retains its allocation.
+                self.input = Bytes::new();
+            }
+            if let Some(part) = part {
                 return Poll::Ready(Ok(Some(part)));
             }
             if self.is_finished {
                 return Poll::Ready(self.parser.finish().map(|()| None));
             }
-            if memory::is_exhausted() {
+            if pressure::is_exhausted() {
                 return Poll::Ready(Err(ParseError::Request(ProxyError::OutOfMemory)));
             }
             let mut quic = self.quic.borrow_mut();
             let read = quic.read(self.id);
             self.is_reset = read.is_err();
             (self.input, self.is_finished) = read.map_err(|_| ParseError::Request(BROKEN_REQUEST))?;
-            self.memory.resize(memory::accounted_bytes(self.input.len() + self.parser.buffered_bytes()));
             if self.input.is_empty() && !self.is_finished {
                 quic.wake_on(self.id, Interest::Read, cx);
                 return Poll::Pending;

@@ -6,9 +6,10 @@
 
 use std::{future::poll_fn, rc::Rc, time::Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use gogate_http::{
     framing::{proxy_protocol, response::ResponsePart},
+    memory::{Kind, Reservation, ReservedVec, pressure},
     worker::error::ProxyError,
 };
 use http::{HeaderMap, Method, Uri};
@@ -29,6 +30,9 @@ const BODY_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of response bytes to discard in order to reuse the connection.
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
+/// The estimated memory of a mirrored request's task and header map.
+const STATE_BYTES: usize = 6 << 10;
+
 /// Metric labels for the result of a mirrored request.
 const RESULT_LABEL_SENT: &str = "sent";
 const RESULT_LABEL_FAILED: &str = "failed";
@@ -45,7 +49,8 @@ pub(crate) struct MirroredRequest {
     headers: HeaderMap,
     /// The PROXY protocol header, if the service expects one.
     proxy_header: Option<Vec<u8>>,
-    body: BytesMut,
+    body: ReservedVec,
+    _head_memory: Reservation,
     /// The metric label for this mirrored request's result, recorded on drop. It starts as `incomplete`.
     result: &'static str,
 }
@@ -62,7 +67,9 @@ impl MirroredRequest {
     ) -> Option<Self> {
         let worker = &client.worker;
         let too_much = match () {
-            () if worker.mirrors.get() >= IN_FLIGHT_MIRRORS_MAX => Some(RESULT_LABEL_BUSY),
+            () if worker.mirrors.get() >= IN_FLIGHT_MIRRORS_MAX || pressure::is_scarce() => {
+                Some(RESULT_LABEL_BUSY)
+            }
             () if bytes_min > BODY_BYTES_MAX as u64 => Some(RESULT_LABEL_BODY_TOO_LONG),
             () => None,
         };
@@ -77,14 +84,18 @@ impl MirroredRequest {
             credentials.redact_headers(&mut headers);
         }
         let announced = upstream.plan.service.send_proxy_protocol;
+        // The head exists twice while it is sent. The kind is `Requests`, because closing the client's connection does not end
+        // a mirrored request.
+        let head_bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
         Some(Self {
+            _head_memory: Reservation::new(Kind::Requests, STATE_BYTES + 2 * head_bytes),
             server: Rc::clone(&client.server),
             upstream: Rc::clone(upstream),
             method: method.clone(),
             uri,
             headers,
             proxy_header: announced.map(|version| proxy_protocol::write(version, &client.ends)),
-            body: BytesMut::new(),
+            body: ReservedVec::new(Kind::Requests),
             result: RESULT_LABEL_INCOMPLETE,
         })
     }
@@ -107,7 +118,7 @@ impl MirroredRequest {
     async fn run(mut self) {
         let timeouts = &self.upstream.plan.service.timeouts;
         let within = timeouts.connect + timeouts.request;
-        let body = RequestBody::from_buffered(std::mem::take(&mut self.body).freeze());
+        let body = RequestBody::from_buffered(self.body.take().freeze());
         let scratch = &self.server.worker.buffers.scratch;
         let request = OutgoingRequest::new(
             self.method.clone(),

@@ -3,9 +3,7 @@
 use std::{future::poll_fn, pin::pin, rc::Rc, task::Poll};
 
 use gogate_http::{
-    framing::local_body::LocalBody,
-    head::headers,
-    worker::{error::ProxyError, memory},
+    framing::local_body::LocalBody, head::headers, memory::pressure, worker::error::ProxyError,
 };
 use http::request::Parts;
 
@@ -109,6 +107,12 @@ pub(crate) async fn respond(
     context.respond(client, reply, parts)
 }
 
+/// Frees the head of a request that [`respond`] has answered, so that a slow download does not retain a large head.
+#[cold]
+pub(crate) fn free_request_head(parts: &mut Parts) {
+    (parts.uri, parts.headers) = Default::default();
+}
+
 async fn run_request_pipeline(
     client: &Rc<Client>,
     view: &View,
@@ -137,7 +141,7 @@ fn check_client(
     parts: &Parts,
     context: &mut RequestContext,
 ) -> Result<(), ProxyError> {
-    if memory::is_over_limit() {
+    if pressure::is_over_limit() {
         return Err(ProxyError::OutOfMemory);
     }
     if bans::is_address_banned(client, view, parts, &mut context.record) {

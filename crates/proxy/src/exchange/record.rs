@@ -18,6 +18,7 @@ use gogate_http::{
         grpc,
         headers::RequestId,
     },
+    memory::{CLOSED_FOR_MEMORY_REASON, Kind, Reservation, is_closing_connection},
     net::relay::RelayStats,
     worker::{
         Worker,
@@ -132,6 +133,8 @@ pub(crate) struct LogFields {
     request_bytes: Cell<u64>,
     /// The request's trace, or `None` if it is not sampled.
     trace: Option<Rc<Trace>>,
+    /// Counts unusually large values, which are retained until the response ends.
+    _memory: Reservation,
 }
 
 impl Record {
@@ -481,14 +484,18 @@ impl LogFields {
     ) -> Self {
         let mut target = parts.uri.clone();
         credentials.redact_query(&mut target);
+        let user_agent = parts.headers.get(header::USER_AGENT).cloned();
+        let target_bytes = target.path_and_query().map_or(0, |target| target.as_str().len());
+        let bytes = target_bytes + user_agent.as_ref().map_or(0, HeaderValue::len);
         Self {
+            _memory: Reservation::unless_small(Kind::Heads, bytes),
             method: parts.method.clone(),
             target,
             version: parts.version,
             host: parts.headers.get(header::HOST).cloned(),
             user: RefCell::default(),
             headers: RefCell::default(),
-            user_agent: parts.headers.get(header::USER_AGENT).cloned(),
+            user_agent,
             request_id: request_id.id.clone(),
             trace_id: request_id.trace_id(&parts.headers),
             endpoint: RefCell::default(),
@@ -578,6 +585,7 @@ impl LogFields {
             request_bytes: self.request_bytes.get(),
             response_bytes: record.response_bytes,
             reason: match record.reason {
+                CLIENT_DISCONNECTED_REASON if is_closing_connection() => CLOSED_FOR_MEMORY_REASON,
                 CLIENT_DISCONNECTED_REASON if client.worker.is_past_drain_deadline() => DRAIN_TIMEOUT_REASON,
                 reason => reason,
             },

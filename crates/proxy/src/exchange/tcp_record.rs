@@ -9,6 +9,7 @@ use std::{
 };
 
 use gogate_http::{
+    memory::{CLOSED_FOR_MEMORY_REASON, is_closing_connection},
     net::relay::RelayStats,
     worker::{Worker, error::ProxyError, listener_state::ListenerState},
 };
@@ -98,7 +99,7 @@ impl Drop for TcpStreamLogRecord {
             total: self.started.elapsed(),
             request_bytes: self.carried.up.get(),
             response_bytes: self.carried.down.get(),
-            reason: self.reason.get(),
+            reason: if is_closing_connection() { CLOSED_FOR_MEMORY_REASON } else { self.reason.get() },
             ..Entry::default()
         });
     }

@@ -11,6 +11,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
 use gogate_http::{
     head::protocol::{Capabilities, TunnelMechanism},
+    memory::{Kind, Reservation},
     net::{
         io::Io,
         relay::{Relay, RelayStats},
@@ -32,6 +33,9 @@ const UPGRADE: HeaderValue = HeaderValue::from_static("upgrade");
 
 /// The constant that is hashed together with `Sec-WebSocket-Key` (RFC 6455, section 1.3).
 const WEBSOCKET_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+
+/// The estimated memory of a tunnel on an HTTP/1 connection, apart from data in transit.
+const TUNNEL_STATE_BYTES: usize = 2 << 10;
 
 /// The protocols that a request may switch to.
 #[derive(Debug)]
@@ -163,6 +167,7 @@ pub(crate) fn accept_extended_connect(head: &mut response::Parts) {
 pub(crate) async fn relay_tunnel(client: &Client, io: Io, first: Bytes, tunnel: Box<Tunnel>) {
     let Tunnel { opened, mut record, policies: _policies } = *tunnel;
     let UpgradedConnection { endpoint, early, exchange, idle, .. } = opened;
+    let _memory = Reservation::new(Kind::Connections, TUNNEL_STATE_BYTES);
     let (worker, listener) = (Rc::clone(&client.worker), Rc::clone(&client.listener));
     let mut relay = Relay::new(worker, listener, Rc::clone(&client.deadline), idle, io, endpoint);
     relay.queue_for_endpoint(first.into());

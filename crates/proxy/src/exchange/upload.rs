@@ -14,11 +14,8 @@ use bytes::Bytes;
 use gogate_config::document::Limits;
 use gogate_http::{
     head::headers,
-    worker::{
-        error::ProxyError,
-        memory::{self, UsedMemory},
-        metrics::RouteMetrics,
-    },
+    memory::{Kind, ReservedVec, reserve_chunk},
+    worker::{error::ProxyError, metrics::RouteMetrics},
 };
 use http_body::Frame;
 
@@ -73,12 +70,11 @@ pub(crate) struct Upload {
 
 /// The start of a body, stored for a retry. Chunks are copied, because a slice would retain its whole read
 /// buffer.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct ReplayBuffer {
-    bytes: Vec<u8>,
+    bytes: ReservedVec,
     /// The number of buffered bytes that have been sent to the current endpoint.
     sent: usize,
-    memory: UsedMemory,
 }
 
 /// Enforces a minimum upload rate. Waiting for the client uses up a time credit, and each received byte earns
@@ -127,7 +123,7 @@ impl Upload {
 
     /// Buffers up to [`REPLAY_BYTES_MAX`] bytes until the endpoint responds, so that the request can be retried.
     pub(crate) fn enable_replay_buffer(&self) {
-        *self.replay.borrow_mut() = Some(ReplayBuffer::default());
+        *self.replay.borrow_mut() = Some(ReplayBuffer { bytes: ReservedVec::new(Kind::Bodies), sent: 0 });
     }
 
     pub(crate) fn enable_base64_decoding(&self) {
@@ -201,7 +197,7 @@ impl Upload {
     fn take_unsent_replay_bytes(&self) -> Option<Bytes> {
         let mut replay = self.replay.borrow_mut();
         let replay = replay.as_mut().filter(|replay| !replay.is_fully_replayed())?;
-        let bytes = Bytes::copy_from_slice(&replay.bytes[replay.sent..]);
+        let bytes = reserve_chunk(replay.bytes[replay.sent..].to_vec());
         replay.sent = replay.bytes.len();
         self.has_progressed.set(true);
         Some(bytes)
@@ -277,7 +273,7 @@ impl StreamingBody for Upload {
             match text.decode(data) {
                 // Check for truncated base64 now, because the body is not polled again after its last chunk.
                 Some(decoded) if text.is_at_base64_group_boundary() || !self.incoming.has_ended() => {
-                    frame = Frame::data(decoded);
+                    frame = Frame::data(reserve_chunk(decoded));
                 }
                 _ => return self.fail(INVALID_BASE64_ERROR),
             }
@@ -334,7 +330,6 @@ impl ReplayBuffer {
         let data = frame.data_ref().filter(|data| self.bytes.len() + data.len() <= REPLAY_BYTES_MAX)?;
         self.bytes.extend_from_slice(data);
         self.sent = self.bytes.len();
-        self.memory.resize(memory::accounted_bytes(self.bytes.capacity()));
         Some(self)
     }
 }

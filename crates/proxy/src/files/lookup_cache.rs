@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gogate_http::worker::{descriptors::Descriptors, memory};
+use gogate_http::{memory::pressure, worker::descriptors::Descriptors};
 use hashbrown::HashMap;
 
 use super::route::Resource;
@@ -44,7 +44,7 @@ struct CacheEntry {
 }
 
 fn are_resources_scarce() -> bool {
-    Descriptors::are_scarce() || memory::is_half_of_limit_used()
+    Descriptors::are_scarce() || pressure::is_half_of_limit_used()
 }
 
 impl LookupCache {

@@ -13,8 +13,9 @@ use bytes::Bytes;
 use gogate_config::document::Coding;
 use gogate_http::{
     framing::local_body::{LocalBody, LocalResponse},
+    memory::{Kind, ReservedVec},
     net::file_body::{FileBody, OpenFile},
-    worker::{disk::DiskQueue, memory::UsedMemory},
+    worker::disk::DiskQueue,
 };
 use gogate_site::manifest::{Content, ContentHash};
 use gogate_telemetry::clock::wall_clock_s;
@@ -58,18 +59,6 @@ struct FileStamp {
     inode: (u64, u64),
     size: u64,
     changed: (i64, i64),
-}
-
-/// A buffer that counts against the node's memory limit until its last response has been sent.
-struct AccountedBuffer {
-    bytes: Vec<u8>,
-    _memory: UsedMemory,
-}
-
-impl AsRef<[u8]> for AccountedBuffer {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
 }
 
 impl Representation {
@@ -124,9 +113,9 @@ impl Representation {
         modified: Option<HttpDate>,
     ) -> Self {
         let Content { hash, size } = Content::from_bytes(&bytes);
-        let buffer = AccountedBuffer { _memory: UsedMemory::new(bytes.capacity()), bytes };
+        let buffer = ReservedVec::from_vec(Kind::Cache, bytes);
         let validators = Validators { etag: content_etag(hash), modified };
-        Self::new(Storage::Memory(Bytes::from_owner(buffer)), size, validators, media_type, coding)
+        Self::new(Storage::Memory(buffer.freeze()), size, validators, media_type, coding)
     }
 
     fn new(

@@ -38,6 +38,10 @@ impl ClientRates {
         Self { started: now, hash: RandomState::new(), shards }
     }
 
+    pub(crate) fn size_bytes(&self) -> usize {
+        size_of_val(&*self.shards)
+    }
+
     /// Takes a token from the client's bucket, which holds `burst` tokens and gains `rate` per second.
     ///
     /// # Errors

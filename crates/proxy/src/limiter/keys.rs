@@ -9,21 +9,26 @@ use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash, RandomState},
     mem,
     sync::{
-        Arc, OnceLock,
+        Arc, Once, OnceLock,
         atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
 };
 
 use arc_swap::ArcSwap;
+use gogate_http::memory::{Kind, Reservation, pressure};
 use parking_lot::Mutex;
 
 /// The associativity of the rate limit key table: the number of slots in which a given key can be stored.
 const KEYS_PER_SET: usize = 16;
 /// The number of hash table buckets (`KeyCounterSet`s) that are allocated together, about one memory page.
 const SETS_PER_PAGE: usize = 16;
-/// The size of the rate limit key table in pages. It gives two million slots, so that a million keys fit
+/// The largest size of a key table in pages. It gives two million slots, so that a million keys fit
 /// despite uneven hashing.
-pub(super) const KEY_TABLE_PAGES: usize = (2 << 20) / KEYS_PER_SET / SETS_PER_PAGE;
+const KEY_TABLE_PAGES_MAX: usize = (2 << 20) / KEYS_PER_SET / SETS_PER_PAGE;
+/// One table may use the memory of all rate limits divided by this number.
+const TABLE_MEMORY_DIVISOR: usize = 2;
+/// A table always gets one page in every group of this many, even if the other tables have used up their common memory.
+const PAGES_PER_GROUP: usize = 64;
 /// A sentinel counter value that marks an entry whose key is being replaced.
 const SLOT_BEING_REPLACED: u64 = u64::MAX;
 const SPINS_BEFORE_YIELD: u32 = 64;
@@ -50,7 +55,15 @@ struct KeyCounterTable {
     /// must hash equally on every node.
     hasher: Option<RandomState>,
     /// The table's storage, in pages that are allocated on first use.
-    pages: Box<[OnceLock<Box<[KeyCounterSet; SETS_PER_PAGE]>>]>,
+    /// A page for which there was no memory is `None`, and its keys are stored in the first page of its group.
+    pages: Box<[OnceLock<Option<Box<Page>>>]>,
+    _memory: Reservation,
+}
+
+#[derive(Debug)]
+struct Page {
+    sets: [KeyCounterSet; SETS_PER_PAGE],
+    _memory: Reservation,
 }
 
 #[derive(Debug, Default)]
@@ -75,6 +88,13 @@ struct RecentAdmissions {
 struct AdmissionCounts {
     is_used: AtomicBool,
     slots: Box<[(AtomicU64, AtomicU32)]>,
+    _memory: Reservation,
+}
+
+/// Returns the size of a key table on this node.
+pub(super) fn key_table_pages() -> usize {
+    (pressure::share_of(Kind::RateLimits) / TABLE_MEMORY_DIVISOR / size_of::<Page>())
+        .clamp(1, KEY_TABLE_PAGES_MAX)
 }
 
 /// Applies `change` in a compare-and-swap loop. If `change` returns `None`, the value stays unchanged.
@@ -129,8 +149,9 @@ impl KeyCounterTable {
     /// Creates a table. Hashing is randomly keyed against collision attacks, unless other nodes must compute
     /// the same hashes.
     fn new(pages: usize, is_shared: bool) -> KeyCounterTable {
-        let pages = std::iter::repeat_with(OnceLock::new).take(pages).collect();
-        KeyCounterTable { hasher: (!is_shared).then(RandomState::new), pages }
+        let pages: Box<[_]> = std::iter::repeat_with(OnceLock::new).take(pages).collect();
+        let memory = Reservation::new(Kind::RateLimits, size_of_val(&*pages));
+        KeyCounterTable { hasher: (!is_shared).then(RandomState::new), pages, _memory: memory }
     }
 
     /// Returns the non-zero hash that identifies a key. Colliding keys would share a counter; with a million
@@ -146,8 +167,32 @@ impl KeyCounterTable {
     /// Applies `change` to the key's counter, which is 0 for a new key.
     fn update_counter<T>(&self, key: u64, change: impl Fn(u64) -> (Option<u64>, T)) -> T {
         let index = (key % (self.pages.len() * SETS_PER_PAGE) as u64) as usize;
-        let page = self.pages[index / SETS_PER_PAGE].get_or_init(Box::default);
-        page[index % SETS_PER_PAGE].update_counter(key, &change)
+        self.page(index / SETS_PER_PAGE).sets[index % SETS_PER_PAGE].update_counter(key, &change)
+    }
+
+    /// Returns the page that stores the keys of page `number`. The choice is permanent, so that no key loses its counter.
+    fn page(&self, number: usize) -> &Page {
+        match self.pages[number].get_or_init(|| Page::allocate(number.is_multiple_of(PAGES_PER_GROUP))) {
+            Some(page) => page,
+            None => self.page(number - number % PAGES_PER_GROUP),
+        }
+    }
+}
+
+impl Page {
+    /// Returns `None` if the page is optional and the tables of all rate limits have used up their memory.
+    fn allocate(is_required: bool) -> Option<Box<Self>> {
+        static WARNING: Once = Once::new();
+        let mut memory = Reservation::empty(Kind::RateLimits);
+        if is_required {
+            memory.resize(size_of::<Self>());
+        } else if !memory.try_resize(size_of::<Self>()) {
+            WARNING.call_once(|| {
+                tracing::warn!("rate limits have used up their share of the node's memory, and may forget idle keys early; raise the memory limit of the container or service");
+            });
+            return None;
+        }
+        Some(Box::new(Self { sets: Default::default(), _memory: memory }))
     }
 }
 
@@ -244,13 +289,18 @@ impl RecentAdmissions {
 
 impl AdmissionCounts {
     fn new() -> Arc<Self> {
-        let slots = std::iter::repeat_with(Default::default).take(KEYS_PER_USAGE_REPORT_MAX).collect();
-        Arc::new(Self { is_used: AtomicBool::new(false), slots })
+        Self::with_slots(KEYS_PER_USAGE_REPORT_MAX)
     }
 
     /// Returns an empty count table that allocates no slots, for an interval without requests.
     fn empty() -> Arc<Self> {
-        Arc::new(Self { is_used: AtomicBool::new(false), slots: Box::default() })
+        Self::with_slots(0)
+    }
+
+    fn with_slots(count: usize) -> Arc<Self> {
+        let slots: Box<[_]> = std::iter::repeat_with(Default::default).take(count).collect();
+        let memory = Reservation::new(Kind::RateLimits, size_of_val(&*slots));
+        Arc::new(Self { is_used: AtomicBool::new(false), slots, _memory: memory })
     }
 
     fn record_admission(&self, key: u64) {
@@ -289,15 +339,22 @@ mod tests {
 
     #[test]
     fn the_table_retains_a_million_keys_in_bounded_memory() {
-        let keys = KeyedBuckets::new(false, KEY_TABLE_PAGES);
+        let keys = KeyedBuckets::new(false, KEY_TABLE_PAGES_MAX);
         let add = |key: u64| keys.update_counter(keys.hash(key), increment_counter);
         assert!((0..1_000_000).all(|key| add(key) == 0));
         let forgotten = (0..1_000_000).filter(|key| add(*key) == 0).count();
         assert!(forgotten < 2_000, "{forgotten} of a million");
-        assert!(
-            size_of::<KeyCounterSet>() * SETS_PER_PAGE * KEY_TABLE_PAGES <= 36 << 20,
-            "the table is bounded by construction"
-        );
+        assert!(size_of::<Page>() * KEY_TABLE_PAGES_MAX <= 36 << 20, "the table is bounded by construction");
+    }
+
+    #[test]
+    fn keys_are_still_counted_if_pages_could_not_be_allocated() {
+        let table = KeyCounterTable::new(2 * PAGES_PER_GROUP, false);
+        let optional = table.pages.iter().enumerate().filter(|(number, _)| number % PAGES_PER_GROUP > 0);
+        optional.for_each(|(_, page)| page.set(None).unwrap());
+        for round in 0..3 {
+            assert!((1..=16).all(|key| table.update_counter(key * 129, increment_counter) == round));
+        }
     }
 
     #[test]

@@ -31,7 +31,7 @@ use tokio::sync::{mpsc, oneshot};
 pub use self::cluster_budget::{ClusterBudget, ClusterBudgets};
 use gogate_config::document::{Budget, BudgetScope, OnPartition};
 
-use self::keys::{KEY_TABLE_PAGES, KeyedBuckets, update_atomically};
+use self::keys::{KeyedBuckets, key_table_pages, update_atomically};
 
 /// Maximum time to fill a bucket, about 146 years, so that the arithmetic cannot overflow.
 const BUCKET_FILL_NS_MAX: u128 = 1 << 62;
@@ -155,7 +155,7 @@ impl Limiter {
 
     /// Creates a rate limiter with one bucket per key.
     pub(crate) fn keyed(budget: Budget) -> Limiter {
-        let keys = KeyedBuckets::new(budget.scope == BudgetScope::Cluster, KEY_TABLE_PAGES);
+        let keys = KeyedBuckets::new(budget.scope == BudgetScope::Cluster, key_table_pages());
         Self::new(budget, LimiterUsage::ByKey(keys))
     }
 

@@ -10,14 +10,16 @@
 use std::{
     cmp::Reverse,
     io::{self, Write},
-    sync::atomic::{AtomicUsize, Ordering},
     task::Poll,
 };
 
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use gogate_config::document::{Coding, Compress};
-use gogate_http::{head::content, worker::memory::memory_max};
+use gogate_http::{
+    head::content,
+    memory::{Kind, Reservation, pressure, reserve_chunk},
+};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use http_body::Frame;
 
@@ -34,12 +36,10 @@ const GZIP_LEVEL: u32 = 4;
 const BROTLI_LEVEL: u32 = 4;
 const ZSTD_LEVEL: i32 = 3;
 
-/// The maximum memory use of one encoder. All encoders together are limited to an eighth of the node's
-/// memory, because a stalled client keeps its encoder allocated.
-const ENCODER_MEMORY_BYTES: usize = 3 << 20;
-const MEMORY_LIMIT_DIVISOR: usize = 8;
-/// The number of active encoders on all workers.
-static ACTIVE_ENCODERS: AtomicUsize = AtomicUsize::new(0);
+/// The memory of one encoder. A stalled client keeps its encoder allocated.
+const GZIP_MEMORY_BYTES: usize = 512 << 10;
+const BROTLI_MEMORY_BYTES: usize = 2 << 20;
+const ZSTD_MEMORY_BYTES: usize = 1_280 << 10;
 
 /// The number of codings that a policy can offer.
 const CODINGS_MAX: usize = 3;
@@ -62,11 +62,8 @@ pub(crate) struct Compressor {
     /// been sent.
     failure: Option<io::Error>,
     trailers: Option<HeaderMap>,
-    _permit: EncoderPermit,
+    memory: Reservation,
 }
-
-/// A reservation of memory for one encoder.
-struct EncoderPermit(());
 
 enum Encoder {
     Gzip(GzEncoder<Vec<u8>>),
@@ -235,29 +232,18 @@ fn matches_media_type(media: &[u8], pattern: &[u8]) -> bool {
     media.eq_ignore_ascii_case(pattern)
 }
 
-/// Returns the memory that the encoders of all workers have reserved.
-pub(crate) fn reserved_bytes() -> usize {
-    ACTIVE_ENCODERS.load(Ordering::Relaxed) * ENCODER_MEMORY_BYTES
-}
-
-impl EncoderPermit {
-    fn try_acquire() -> Option<Self> {
-        let taken = ACTIVE_ENCODERS.fetch_add(1, Ordering::Relaxed);
-        let permit = Self(());
-        (taken < memory_max() / MEMORY_LIMIT_DIVISOR / ENCODER_MEMORY_BYTES).then_some(permit)
-    }
-}
-
-impl Drop for EncoderPermit {
-    fn drop(&mut self) {
-        ACTIVE_ENCODERS.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 impl Compressor {
     /// Returns `None` if there is no memory for another encoder. The response is then sent uncompressed.
     fn new(coding: Coding) -> Option<Self> {
-        let permit = EncoderPermit::try_acquire()?;
+        let mut memory = Reservation::empty(Kind::Compress);
+        let bytes = match coding {
+            Coding::Gzip => GZIP_MEMORY_BYTES,
+            Coding::Brotli => BROTLI_MEMORY_BYTES,
+            Coding::Zstd => ZSTD_MEMORY_BYTES,
+        };
+        if pressure::is_scarce() || !memory.try_resize(bytes) {
+            return None;
+        }
         let encoder = match coding {
             Coding::Gzip => Encoder::Gzip(GzEncoder::new(Vec::new(), Compression::new(GZIP_LEVEL))),
             Coding::Brotli => Encoder::Brotli(Box::new(brotli::CompressorWriter::new(
@@ -281,7 +267,7 @@ impl Compressor {
             should_yield: false,
             failure: None,
             trailers: None,
-            _permit: permit,
+            memory,
         })
     }
 
@@ -291,6 +277,8 @@ impl Compressor {
         &mut self,
         mut poll_content: impl FnMut() -> Poll<Option<io::Result<Frame<Bytes>>>>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        // The caller polls again only after it has sent the previous output.
+        self.memory.mark_progress();
         if let Some(failure) = self.failure.take() {
             return Poll::Ready(Some(Err(failure)));
         }
@@ -316,7 +304,9 @@ impl Compressor {
                     last => {
                         self.trailers = last.and_then(|last| last.err()?.into_trailers().ok());
                         let rest = self.encoder.take().map(Encoder::finish);
-                        return Poll::Ready(rest.map(|rest| rest.map(|rest| Frame::data(rest.into()))));
+                        return Poll::Ready(
+                            rest.map(|rest| rest.map(|rest| Frame::data(reserve_chunk(rest)))),
+                        );
                     }
                 }
             }
@@ -399,7 +389,7 @@ impl Encoder {
     }
 
     fn take_output(&mut self) -> Bytes {
-        std::mem::take(self.output_buffer()).into()
+        reserve_chunk(std::mem::take(self.output_buffer()))
     }
 
     fn finish(self) -> io::Result<Vec<u8>> {

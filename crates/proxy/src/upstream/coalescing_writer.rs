@@ -12,17 +12,15 @@ use std::{
 };
 
 use gogate_http::{
+    memory::{Kind, Reservation, pressure},
     net::io::Io,
-    worker::{
-        buffers::ByteSource,
-        memory::{self, UsedMemory},
-    },
+    worker::buffers::ByteSource,
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 const BUFFERED_BYTES_MAX: usize = 64 << 10;
 /// The estimated memory that `h2` uses for an idle connection.
-const CONNECTION_MEMORY_BYTES: usize = 16 << 10;
+const CONNECTION_MEMORY_BYTES: usize = 32 << 10;
 /// Maximum number of bytes to read before yielding to the thread's other connections.
 const READ_BYTES_PER_POLL: usize = 32 << 10;
 
@@ -39,7 +37,7 @@ struct SharedWriterState {
     speaks_http1: Cell<Option<bool>>,
     /// Bytes read since the last [`CoalescingWriter::poll_flush_buffered`].
     read: Cell<usize>,
-    _memory: UsedMemory,
+    _memory: Reservation,
 }
 
 #[derive(Debug, Default)]
@@ -47,7 +45,7 @@ struct WriteBuffer {
     bytes: Vec<u8>,
     sent: usize,
     /// Counts the buffer against the memory limit while the socket is blocked.
-    memory: Option<UsedMemory>,
+    memory: Option<Reservation>,
 }
 
 impl CoalescingWriter {
@@ -55,10 +53,10 @@ impl CoalescingWriter {
         Self(Rc::new(SharedWriterState {
             io,
             buffered: RefCell::default(),
-            buffered_max: BUFFERED_BYTES_MAX.min(memory::output_buffer_bytes_max() as usize),
+            buffered_max: BUFFERED_BYTES_MAX.min(pressure::output_buffer_bytes_max() as usize),
             speaks_http1: Cell::new(None),
             read: Cell::new(0),
-            _memory: UsedMemory::new(CONNECTION_MEMORY_BYTES),
+            _memory: Reservation::new(Kind::Connections, CONNECTION_MEMORY_BYTES),
         }))
     }
 
@@ -73,10 +71,8 @@ impl CoalescingWriter {
         let mut buffered = self.0.buffered.borrow_mut();
         while buffered.sent < buffered.bytes.len() {
             let Poll::Ready(sent) = self.0.io.poll_write(cx, &buffered.bytes[buffered.sent..]) else {
-                // The socket is full, so count the buffer against the memory limit. It counts twice, because
-                // TLS holds an encrypted copy.
-                let bytes = 2 * buffered.bytes.len();
-                buffered.memory.get_or_insert_with(|| UsedMemory::new(bytes));
+                let bytes = buffered.bytes.capacity();
+                buffered.memory = Some(Reservation::new(Kind::Bodies, bytes));
                 return Poll::Pending;
             };
             buffered.sent += sent?;

@@ -21,6 +21,7 @@ use gogate_http::{
         connection_login,
         headers::{is_read_in_response, keep_alive_timeout},
     },
+    memory::{Kind, Reservation},
     net::{
         io::Io,
         sending::{MessageWriter, SendError},
@@ -34,6 +35,9 @@ use crate::upstream::{
     body::RequestBody,
     outgoing::{OutgoingRequest, ResponseError},
 };
+
+/// The estimated memory of a connection, including the registration of its socket.
+const STATE_BYTES: usize = 768;
 
 /// An open HTTP/1.1 connection to an endpoint, idle or carrying one request.
 pub(crate) struct Http1Connection {
@@ -59,6 +63,7 @@ pub(crate) struct Http1Connection {
     pub(crate) idle_since: Instant,
     /// How long the connection may be idle and still be reused.
     pub(crate) idle_reuse_limit: Duration,
+    _memory: Reservation,
 }
 
 impl Http1Connection {
@@ -78,6 +83,7 @@ impl Http1Connection {
             reused: false,
             idle_since: Instant::now(),
             idle_reuse_limit: Duration::MAX,
+            _memory: Reservation::new(Kind::Connections, STATE_BYTES),
         }
     }
 
@@ -215,6 +221,7 @@ impl Reusable for Http1Connection {
             reused: _,
             idle_since: _,
             idle_reuse_limit: _,
+            _memory,
         } = self;
         let is_free = responses.has_ended() && responses.is_persistent() && request.is_done();
         is_free && !write_closed && !is_closed && read.is_empty() && io.is_reusable()

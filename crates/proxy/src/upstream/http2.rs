@@ -14,11 +14,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use gogate_http::{
     framing::response::{HEAD_BYTES_MAX, ResponsePart},
+    memory::{Kind, Reservation, ReservedVec, SMALL_BUFFER_BYTES, pressure},
     net::io::Io,
-    worker::memory::{self, UsedMemory},
 };
 use h2::{
     Reason, RecvStream, SendStream,
@@ -41,13 +41,14 @@ const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(30);
 const STREAM_LIMIT_UNKNOWN: usize = usize::MAX - 1;
 /// How long to wait for the endpoint's SETTINGS before queued requests open another connection.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Body chunks smaller than this are merged with the following chunks.
-const SMALL_CHUNK_BYTES: usize = 4 << 10;
 /// Maximum number of response bytes that an endpoint may send ahead of the client.
 const STREAM_WINDOW: u32 = 256 << 10;
 /// The connection-level receive window. It is large, so that one stalled client does not block other clients'
 /// responses.
 const CONNECTION_WINDOW: u32 = 64 << 20;
+
+/// The usual size of the buffers into which `h2` reads frames.
+const H2_READ_BUFFER_BYTES: usize = 16 << 10;
 
 const UNEXPECTED_HTTP1_HINT: &str = "the endpoint speaks HTTP/1.1: write `protocol: http1` for its service";
 
@@ -79,9 +80,9 @@ pub(crate) struct Http2Stream {
     left: Option<u64>,
     /// Whether the endpoint refused the stream without processing the request.
     is_refused: bool,
-    /// Counts the stream's receive window against the memory limit while a chunk is being forwarded to the
-    /// client, because `h2` may buffer a full window meanwhile.
-    memory: UsedMemory,
+    /// The data that `h2` buffers while a chunk is being forwarded to the client. The endpoint sends it as fast as it can, so
+    /// it is the rest of the body or a full window.
+    memory: Reservation,
 }
 
 /// Sends a request body under HTTP/2 flow control.
@@ -186,7 +187,7 @@ impl Http2Session {
             has_received: false,
             left: None,
             is_refused: false,
-            memory: UsedMemory::default(),
+            memory: Reservation::empty(Kind::Bodies),
         }
     }
 }
@@ -199,7 +200,20 @@ impl Drop for Http2Session {
 
 /// Returns how much of a body `h2` buffers for one stream, in each direction.
 fn stream_window_bytes() -> u32 {
-    STREAM_WINDOW.min(memory::output_buffer_bytes_max())
+    STREAM_WINDOW.min(pressure::output_buffer_bytes_max())
+}
+
+/// Returns the memory that received data occupies. Each frame retains one of `h2`'s read buffers, which is not quite full.
+/// `benches/overload.py` checks the factor.
+fn with_read_buffer_overhead(bytes: usize) -> usize {
+    bytes + bytes * 3 / 8
+}
+
+fn reserve_received_chunk(data: Bytes) -> Bytes {
+    if data.len() < SMALL_BUFFER_BYTES {
+        return data;
+    }
+    Reservation::new(Kind::Bodies, with_read_buffer_overhead(data.len())).attach_to(data)
 }
 
 /// Drives the connection's I/O until it closes.
@@ -291,12 +305,17 @@ impl Http2Stream {
         if let Poll::Ready(Err(_)) = self.sending.poll(cx) {
             return Poll::Ready(Err(ResponseError::Body));
         }
+        // The previous chunk has been forwarded, and the release counts as the connection's progress.
+        self.memory.resize(0);
         let response = self.poll_response(cx);
         let may_buffer =
             matches!(response, Poll::Ready(Ok(Some(ResponsePart::Body(_))))) && !self.has_ended();
         let bytes =
             if may_buffer { self.left.unwrap_or(u64::MAX).min(stream_window_bytes().into()) } else { 0 };
-        self.memory.resize(memory::accounted_bytes(bytes as usize));
+        // The first and the last frame also retain the frames of other streams that share their read buffers.
+        let bytes = bytes as usize;
+        self.memory
+            .resize_unless_small(with_read_buffer_overhead(bytes) + 2 * bytes.min(H2_READ_BUFFER_BYTES));
         match ready!(response) {
             Ok(part) => Poll::Ready(Ok(part)),
             Err(error) => Poll::Ready(Err(self.handle_stream_error(&error))),
@@ -331,7 +350,7 @@ impl Http2Stream {
                     if body.is_end_stream() {
                         self.response = ResponseState::Ended;
                     }
-                    Some(Frame::data(data))
+                    Some(Frame::data(reserve_received_chunk(data)))
                 }
                 None => {
                     let trailers = ready!(body.poll_trailers(cx))?;
@@ -389,7 +408,7 @@ impl BodySender {
                         self.stream = None;
                     }
                     Some(frame) => match frame?.into_data() {
-                        Ok(data) if data.len() < SMALL_CHUNK_BYTES => {
+                        Ok(data) if data.len() < SMALL_BUFFER_BYTES => {
                             (self.data, self.trailers) = coalesce_chunks(&mut self.body, cx, data)?;
                         }
                         Ok(data) => self.data = data,
@@ -419,7 +438,7 @@ impl BodySender {
 }
 
 /// Merges a small chunk with the chunks that are already available, to save frames. Also returns the
-/// trailers, if reached.
+/// trailers, if reached. The merged chunk holds a reservation, because `h2` can queue a whole window of such chunks.
 fn coalesce_chunks(
     body: &mut RequestBody,
     cx: &mut Context<'_>,
@@ -428,8 +447,8 @@ fn coalesce_chunks(
     if body.is_end_stream() {
         return Ok((first, None));
     }
-    let mut gathered = BytesMut::from(first);
-    while gathered.len() < SMALL_CHUNK_BYTES && !body.is_end_stream() {
+    let mut gathered = ReservedVec::from_vec(Kind::Bodies, first.into());
+    while gathered.len() < SMALL_BUFFER_BYTES && !body.is_end_stream() {
         // Stop merging when no chunk is ready or the body has ended. The caller detects the end on its next
         // poll.
         let Poll::Ready(Some(frame)) = Pin::new(&mut *body).poll_frame(cx) else { break };

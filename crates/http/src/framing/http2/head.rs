@@ -11,9 +11,10 @@ use crate::{
     framing::{
         RequestHeadValidator,
         http2::hpack::{Field, PseudoHeader},
-        request::TYPICAL_HEADER_COUNT,
+        request::{TYPICAL_HEADER_COUNT, reserve_head},
         target::{self, Authority},
     },
+    memory::{Reservation, pressure},
     worker::error::ProxyError,
 };
 
@@ -28,6 +29,8 @@ pub struct RequestHead {
     pub expects_continue: bool,
     /// Whether this is an extended CONNECT, whose DATA frames carry a WebSocket instead of a body.
     pub opens_websocket: bool,
+    /// The memory of a large head, which is needed until the response begins.
+    pub memory: Reservation,
 }
 
 /// The headers decoded so far from one header block.
@@ -92,6 +95,11 @@ impl DecodedHeaders {
         self.pseudo[PseudoHeader::Method as usize].as_deref() == Some(b"HEAD")
     }
 
+    /// Reserves the memory of large trailers, which wait until the body before them has been read.
+    pub fn reserve(&self) -> Reservation {
+        reserve_head(self.size, &self.headers)
+    }
+
     /// Returns the headers as trailers, or `None` if they are malformed or too large.
     pub fn into_trailers(self) -> Option<HeaderMap> {
         (self.refusal.is_none() && self.pseudo.iter().all(Option::is_none)).then_some(self.headers)
@@ -102,8 +110,11 @@ impl DecodedHeaders {
     pub fn into_request(self, is_last: bool, limits: &Limits) -> Result<RequestHead, ProxyError> {
         const BAD_PSEUDO_HEADERS: ProxyError =
             ProxyError::Malformed("the pseudo-header fields are not those of a request");
-        let Self { pseudo, mut headers, refusal, .. } = self;
+        let Self { pseudo, mut headers, size, refusal } = self;
         refusal.map_or(Ok(()), Err)?;
+        if pressure::refuses_head(size) {
+            return Err(ProxyError::OutOfMemory);
+        }
         let [Some(method), scheme, authority, path, protocol, None] = pseudo else {
             return Err(BAD_PSEUDO_HEADERS);
         };
@@ -152,6 +163,7 @@ impl DecodedHeaders {
         parts.uri = Uri::from_maybe_shared(path).map_err(|_| BAD_PSEUDO_HEADERS)?;
         (parts.version, parts.headers) = (Version::HTTP_2, headers);
         Ok(RequestHead {
+            memory: reserve_head(size, &parts.headers),
             parts,
             length: head.content_length,
             expects_continue: head.expects_continue,

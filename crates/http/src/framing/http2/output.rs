@@ -13,7 +13,7 @@ use crate::{
         hpack::Encoder,
         stream::Stream,
     },
-    worker::memory,
+    memory::pressure,
 };
 
 /// The buffer size at which no more DATA frames are added.
@@ -38,7 +38,7 @@ impl OutputBuffer {
         Self {
             bytes: Vec::new(),
             sent: 0,
-            data_max: BUFFERED_DATA_BYTES_MAX.min(memory::output_buffer_bytes_max() as usize),
+            data_max: BUFFERED_DATA_BYTES_MAX.min(pressure::output_buffer_bytes_max() as usize),
             has_data: false,
             encoder: Encoder::default(),
             window: frame::DEFAULT_WINDOW_BYTES,

@@ -14,7 +14,7 @@ use crate::{
         session::{Request, SHUTDOWN_PING_PAYLOAD, Session, ShutdownPhase},
         stream::Stream,
     },
-    worker::memory,
+    memory::pressure,
 };
 
 /// A header block that exceeds `limits.header_bytes` by more than this factor closes the connection. A
@@ -142,11 +142,12 @@ impl Session {
         let Some(stream) = self.stream_open_for_receiving(id) else {
             return ensure(self.recently_reset.contains(&id), Code::Protocol);
         };
+        let memory = fields.reserve();
         match fields.into_trailers() {
             Some(trailers)
                 if start.is_last && !start.depends_on_itself && stream.push_request_data(&[], true) =>
             {
-                stream.trailers = Some(Box::new(trailers));
+                stream.trailers = Some(Box::new((trailers, memory)));
                 self.update_stream_state(id);
             }
             _ => self.reset(id, Code::Protocol),
@@ -188,11 +189,11 @@ impl Session {
             }
             return Ok(());
         };
-        let (padding, was_counted) = (length - data.len() as u32, stream.body.reserved_memory() > 0);
+        let padding = length - data.len() as u32;
         ensure(stream.body.deduct_from_window(length, padding), Code::FlowControl)?;
         if !stream.push_request_data(data, is_last) {
             self.reset(id, Code::Protocol);
-        } else if !was_counted && stream.body.reserved_memory() > 0 && memory::is_exhausted() {
+        } else if stream.body.reserved_memory() > 0 && pressure::is_exhausted() {
             // Reset the stream, because the node has run out of memory for buffering the request body.
             self.shed_streams += 1;
             self.reset(id, Code::EnhanceYourCalm);

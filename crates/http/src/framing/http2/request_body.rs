@@ -2,11 +2,16 @@
 //!
 //! Every stream starts with [`INITIAL_WINDOW`], which never changes after the handshake: some clients hang when SETTINGS raises
 //! it, and others fail when SETTINGS lowers it. A window grows only by WINDOW_UPDATE, in proportion to what the service has
-//! recently read. The client may fill a window at any time, so the window counts against the node's limit.
+//! recently read. Only buffered data is reserved, but the enlarged windows of a node are limited too, because clients may fill
+//! them at any time.
 
-use std::{collections::VecDeque, time::Instant};
+use std::{
+    collections::VecDeque,
+    sync::atomic::{AtomicUsize, Ordering},
+    time::Instant,
+};
 
-use crate::worker::memory::{self, UsedMemory};
+use crate::memory::{Kind, Reservation, pressure};
 
 /// The receive window of a new stream. It exceeds HTTP/2's default window, so a client cannot overrun it
 /// before receiving our SETTINGS.
@@ -23,6 +28,14 @@ const WINDOW_GROWTH_SPARE_MEMORY_DIVISOR: usize = 8;
 /// each need an allocation.
 const CHUNK_BYTES_MAX: usize = 32 << 10;
 
+/// The sum of [`RequestBody::extra_credit`] over all workers.
+static EXTRA_CREDIT_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// Returns the memory that the node has for larger windows, if clients fill the windows that they already have.
+pub(super) fn spare_window_bytes() -> usize {
+    pressure::spare_bytes().saturating_sub(EXTRA_CREDIT_BYTES.load(Ordering::Relaxed))
+}
+
 #[derive(Debug)]
 pub(super) struct RequestBody {
     chunks: VecDeque<Vec<u8>>,
@@ -38,7 +51,9 @@ pub(super) struct RequestBody {
     /// window size.
     recent: u32,
     halved_at: Instant,
-    memory: UsedMemory,
+    /// The credit beyond the initial window, as of the last window update.
+    extra_credit: u32,
+    memory: Reservation,
 }
 
 impl RequestBody {
@@ -52,7 +67,8 @@ impl RequestBody {
             expected: length,
             recent: 0,
             halved_at: now,
-            memory: UsedMemory::default(),
+            extra_credit: 0,
+            memory: Reservation::empty(Kind::Bodies),
         }
     }
 
@@ -66,7 +82,7 @@ impl RequestBody {
 
     /// Returns how many bytes count against the node's memory limit.
     pub(super) fn reserved_memory(&self) -> usize {
-        self.memory.accounted_bytes()
+        self.memory.bytes()
     }
 
     /// Deducts a DATA frame from the window. Returns false if the frame exceeds the window.
@@ -96,8 +112,9 @@ impl RequestBody {
             self.chunks.push_back(rest.to_vec());
         }
         self.buffered += data.len() as u32;
-        if self.reserved_memory() == 0 {
-            self.update_memory_usage();
+        self.memory.resize_unless_small(self.buffered as usize);
+        if self.expected == Some(0) {
+            self.set_extra_credit(0);
         }
         true
     }
@@ -108,9 +125,7 @@ impl RequestBody {
         let chunk = self.chunks.pop_front();
         let length = chunk.as_ref().map_or(0, |chunk| chunk.len() as u32);
         (self.buffered, self.consumed) = (self.buffered - length, self.consumed + length);
-        if chunk.is_none() || self.expected == Some(0) {
-            self.update_memory_usage();
-        }
+        self.memory.resize_unless_small(self.buffered as usize);
         chunk
     }
 
@@ -132,7 +147,7 @@ impl RequestBody {
         // none.
         let increment = window.saturating_sub(promised);
         self.credit += increment;
-        self.update_memory_usage();
+        self.set_extra_credit(self.credit.saturating_sub(INITIAL_WINDOW));
         (increment > 0).then_some(increment)
     }
 
@@ -149,20 +164,18 @@ impl RequestBody {
         self.recent
     }
 
-    /// Reserves memory for a full window, plus one chunk in flight to the service.
-    ///
-    /// A body is counted only while it buffers data or has a grown window. Otherwise idle WebSockets, or
-    /// requests that never send their bodies, could use up the limit without using any memory.
-    fn update_memory_usage(&mut self) {
-        let buffered = self.buffered as usize;
-        let window = (self.credit + self.consumed) as usize + buffered;
-        let bytes = if window <= INITIAL_WINDOW as usize && memory::accounted_bytes(buffered) == 0 {
-            0
-        } else {
-            window
-                .min(self.expected.map_or(window, |expected| buffered + expected.min(window as u64) as usize))
-        };
-        self.memory.resize(bytes + bytes.min(CHUNK_BYTES_MAX));
+    fn set_extra_credit(&mut self, bytes: u32) {
+        let before = std::mem::replace(&mut self.extra_credit, bytes);
+        if bytes != before {
+            // Wrapping arithmetic makes this a subtraction if the credit shrinks.
+            EXTRA_CREDIT_BYTES.fetch_add((bytes as usize).wrapping_sub(before as usize), Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        self.set_extra_credit(0);
     }
 }
 
@@ -192,12 +205,13 @@ mod tests {
     }
 
     #[test]
-    fn the_window_reaches_its_maximum_in_two_round_trips_and_is_counted() {
+    fn the_window_reaches_its_maximum_in_two_round_trips_and_limits_other_windows() {
         let now = Instant::now();
         let mut body = RequestBody::new(None, now);
         assert_eq!(upload_and_consume(&mut body, INITIAL_WINDOW, now, AMPLE_MEMORY_BYTES), 512 << 10);
         assert!(upload_and_consume(&mut body, 512 << 10, now, AMPLE_MEMORY_BYTES) > WINDOW_MAX / 8 * 7);
-        assert!(body.reserved_memory() >= body.remaining_window() as usize);
+        assert_eq!(body.extra_credit + INITIAL_WINDOW, body.remaining_window());
+        assert_eq!(body.reserved_memory(), 0, "an empty window occupies no memory");
     }
 
     #[test]
@@ -229,7 +243,7 @@ mod tests {
             upload_and_consume(&mut body, 4 << 10, now, AMPLE_MEMORY_BYTES);
         }
         assert!(body.remaining_window() <= INITIAL_WINDOW, "{}", body.remaining_window());
-        assert_eq!(body.reserved_memory(), 0);
+        assert_eq!((body.reserved_memory(), body.extra_credit), (0, 0));
     }
 
     proptest! {
@@ -248,9 +262,9 @@ mod tests {
                     body.pop();
                     body.update_window(now, || spare);
                 }
-                let buffered = body.chunks.iter().map(Vec::len).sum();
+                let buffered: usize = body.chunks.iter().map(Vec::len).sum();
                 prop_assert!(body.chunks.iter().map(Vec::capacity).sum::<usize>() <= buffered + CHUNK_BYTES_MAX);
-                prop_assert!(body.reserved_memory() >= memory::accounted_bytes(buffered));
+                prop_assert_eq!(body.reserved_memory(), Reservation::unless_small(Kind::Bodies, buffered).bytes());
                 prop_assert!(body.remaining_window() as usize + buffered <= WINDOW_MAX as usize);
                 prop_assert!(body.remaining_window() > 0 || buffered > 0);
             }

@@ -25,13 +25,11 @@ use crate::{
         head::RequestHead,
         hpack::Decoder,
         output::OutputBuffer,
-        request_body::INITIAL_WINDOW,
+        request_body::{INITIAL_WINDOW, spare_window_bytes},
         stream::Stream,
     },
-    worker::{
-        error::ProxyError,
-        memory::{self, UsedMemory},
-    },
+    memory::{Kind, Reservation, reserve_chunk},
+    worker::error::ProxyError,
 };
 
 /// The connection's receive window. Each stream's own window limits its buffer, so this window is as large as the protocol
@@ -39,10 +37,8 @@ use crate::{
 const CONNECTION_WINDOW: u32 = frame::U31_MAX;
 /// Maximum number of locally reset streams to remember.
 const RECENTLY_RESET_STREAMS_MAX: usize = 256;
-/// The memory reserved for both HPACK tables.
-const HPACK_TABLES_BYTES: usize = 8 << 10;
-/// The estimated memory of a running request's state and endpoint connection. Bodies are counted separately.
-const STREAM_MEMORY_BYTES: usize = 12 << 10;
+/// The estimated memory of an idle session, including its HPACK tables.
+const STATE_BYTES: usize = 1_536;
 /// The payload of the PING sent after the first GOAWAY. Its ACK shows that the client has received the
 /// GOAWAY.
 pub(super) const SHUTDOWN_PING_PAYLOAD: &[u8] = b"last ids";
@@ -81,8 +77,10 @@ pub struct Session {
     data_sent_at: Instant,
     /// The number of streams reset for lack of memory since the last [`Session::take_shed_streams`].
     pub(super) shed_streams: u32,
-    /// Counts this connection's buffers against the node's memory limit.
-    memory: UsedMemory,
+    /// Incomplete frames and header blocks.
+    input_memory: Reservation,
+    output_memory: Reservation,
+    _state_memory: Reservation,
 }
 
 /// The shutdown state of a connection.
@@ -159,7 +157,9 @@ impl Session {
             received_at: now,
             data_sent_at: now,
             shed_streams: 0,
-            memory: UsedMemory::new(HPACK_TABLES_BYTES),
+            input_memory: Reservation::empty(Kind::Heads),
+            output_memory: Reservation::empty(Kind::Bodies),
+            _state_memory: Reservation::new(Kind::Connections, STATE_BYTES),
         }
     }
 
@@ -207,6 +207,10 @@ impl Session {
             self.data_sent_at = now;
         }
         self.output.advance(bytes);
+        if self.output.unsent().is_empty() {
+            // The buffer may be refilled at once, but its release must count as the connection's progress.
+            self.output_memory.resize(0);
+        }
     }
 
     /// Frees unused buffers and updates the memory accounting. Call this at the end of each poll.
@@ -215,10 +219,8 @@ impl Session {
             (self.streams, self.requests, self.queue) = Default::default();
         }
         let block = self.input.block.as_ref().map_or(0, |(_, block, _)| block.capacity());
-        // Count the output buffer's memory twice, because the TLS layer holds an encrypted copy.
-        let bytes =
-            HPACK_TABLES_BYTES + 2 * self.output.free_if_empty() + self.input.partial.capacity() + block;
-        self.memory.resize(bytes + self.streams.len() * STREAM_MEMORY_BYTES);
+        self.input_memory.resize(self.input.partial.capacity() + block);
+        self.output_memory.resize(self.output.free_if_empty());
     }
 
     /// Starts a graceful shutdown that still accepts requests in flight (RFC 9113, section 6.8).
@@ -306,13 +308,13 @@ impl Session {
                 return Poll::Ready(Err(StreamResetError));
             }
             if stream.has_received_all {
-                return Poll::Ready(Ok(stream.trailers.take().map(|trailers| Frame::trailers(*trailers))));
+                return Poll::Ready(Ok(stream.trailers.take().map(|trailers| Frame::trailers(trailers.0))));
             }
             stream.register_waker(cx.waker());
             return Poll::Pending;
         };
         self.update_window(id);
-        Poll::Ready(Ok(Some(Frame::data(chunk.into()))))
+        Poll::Ready(Ok(Some(Frame::data(reserve_chunk(chunk)))))
     }
 
     /// Returns whether the whole request body has been consumed.
@@ -432,7 +434,7 @@ impl Session {
     pub(super) fn update_window(&mut self, id: u32) {
         if let Ok(stream) = stream_unless_reset(&mut self.streams, id)
             && !stream.has_received_all
-            && let Some(increment) = stream.body.update_window(self.received_at, memory::spare_bytes)
+            && let Some(increment) = stream.body.update_window(self.received_at, spare_window_bytes)
         {
             self.output.write_window_update(id, increment);
         }

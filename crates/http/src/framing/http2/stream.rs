@@ -7,7 +7,10 @@ use std::{collections::VecDeque, task::Waker};
 use bytes::Bytes;
 use http::HeaderMap;
 
-use crate::framing::http2::{frame, request_body::RequestBody};
+use crate::{
+    framing::http2::{frame, request_body::RequestBody},
+    memory::Reservation,
+};
 
 #[derive(Debug)]
 pub(super) struct Stream {
@@ -22,7 +25,7 @@ pub(super) struct Stream {
 
     pub(super) has_received_all: bool,
     pub(super) body: RequestBody,
-    pub(super) trailers: Option<Box<HeaderMap>>,
+    pub(super) trailers: Option<Box<(HeaderMap, Reservation)>>,
 
     pub(super) has_sent_all: bool,
     /// The stream's send window. A SETTINGS frame can make it negative.

@@ -11,15 +11,16 @@ use crate::{
             qpack,
         },
     },
+    memory::{Kind, ReservedVec, pressure},
     worker::error::ProxyError,
 };
 
 /// An incremental parser for the frames of one request stream.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct RequestParser {
     frames: FrameParser,
     /// The start of a header block that arrives in several chunks.
-    block: Vec<u8>,
+    block: ReservedVec,
     /// The number of HEADERS frames so far. The second one holds the trailers.
     header_frames: u8,
 }
@@ -42,6 +43,12 @@ pub enum ParseError {
     Request(ProxyError),
 }
 
+impl Default for RequestParser {
+    fn default() -> Self {
+        Self { frames: FrameParser::default(), block: ReservedVec::new(Kind::Heads), header_frames: 0 }
+    }
+}
+
 impl RequestParser {
     /// Returns `None` once `input` is used up.
     pub fn next(&mut self, input: &mut Bytes, limits: &Limits) -> Result<Option<RequestPart>, ParseError> {
@@ -50,6 +57,9 @@ impl RequestParser {
                 FramePart::Header { kind: HEADERS, length } if self.header_frames < 2 => {
                     if length > limits.header_bytes as u64 {
                         return Err(ParseError::Request(ProxyError::HeadTooLarge));
+                    }
+                    if pressure::refuses_head(length as usize) {
+                        return Err(ParseError::Request(ProxyError::OutOfMemory));
                     }
                     self.header_frames += 1;
                 }
@@ -73,7 +83,7 @@ impl RequestParser {
     }
 
     fn decode_headers(&mut self, last_chunk: Bytes, limits: &Limits) -> Result<RequestPart, ParseError> {
-        let start = std::mem::take(&mut self.block);
+        let start = self.block.take();
         let block = if start.is_empty() { last_chunk } else { [&start[..], &last_chunk].concat().into() };
         let mut headers = Box::<DecodedHeaders>::default();
         qpack::decode(&block, |field| headers.add(field, limits))
@@ -84,10 +94,5 @@ impl RequestParser {
     /// Checks that the stream may end here.
     pub fn finish(&self) -> Result<(), ParseError> {
         if self.frames.is_between_frames() { Ok(()) } else { Err(ParseError::Connection(Code::Frame)) }
-    }
-
-    /// Returns the memory that an incomplete header block occupies.
-    pub fn buffered_bytes(&self) -> usize {
-        self.block.capacity()
     }
 }

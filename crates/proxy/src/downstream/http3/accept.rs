@@ -11,10 +11,10 @@ use std::{
 use gogate_config::document::Limits;
 use gogate_http::{
     framing::proxy_protocol::Addresses,
-    net::quic::{INITIAL_RECEIVE_WINDOW, STREAM_RECEIVE_WINDOW},
-    worker::memory,
+    memory::{pressure, spawn_connection},
+    net::{quic::Quic, quic_input::stream_receive_window},
 };
-use quinn_proto::{DatagramEvent, EcnCodepoint, Incoming, ServerConfig, Transmit, TransportConfig};
+use quinn_proto::{DatagramEvent, EcnCodepoint, Incoming, ServerConfig, Transmit, TransportConfig, VarInt};
 use quinn_udp::RecvMeta;
 use tokio::io::Interest;
 use tokio_rustls::rustls;
@@ -55,6 +55,8 @@ struct Receiver {
     forwarder: Forwarder,
     /// The active configuration, and what it was built from.
     config: Option<(ServerConfig, Arc<rustls::ServerConfig>, Arc<Limits>)>,
+    /// The receive window of a stream in the active configuration.
+    stream_window: u32,
 }
 
 impl Http3Handle {
@@ -63,7 +65,9 @@ impl Http3Handle {
         let forwarder = Forwarder::new(unix, listener.node.address, owner)?;
         let endpoint = Rc::new(Endpoint::new(server, listener, udp, owner, port_guard)?);
         endpoint.listener.state.serves_http3.set(true);
-        tokio::task::spawn_local(Receiver { endpoint: Rc::clone(&endpoint), forwarder, config: None }.run());
+        tokio::task::spawn_local(
+            Receiver { endpoint: Rc::clone(&endpoint), forwarder, config: None, stream_window: 0 }.run(),
+        );
         Ok(Self(endpoint))
     }
 }
@@ -75,14 +79,16 @@ impl Drop for Http3Handle {
     }
 }
 
-fn transport_config(limits: &Limits) -> TransportConfig {
+fn transport_config(limits: &Limits, stream_window: u32) -> TransportConfig {
     let mut config = TransportConfig::default();
     config
         .max_concurrent_bidi_streams(limits.streams.into())
         .max_concurrent_uni_streams(UNIDIRECTIONAL_STREAMS_MAX.into())
         .max_idle_timeout((limits.keep_alive + IDLE_TIMEOUT_MARGIN).try_into().ok())
-        .receive_window(INITIAL_RECEIVE_WINDOW.into())
-        .stream_receive_window(STREAM_RECEIVE_WINDOW.into())
+        // As with HTTP/2, only each stream's own window limits its buffer. Otherwise, uploads that wait for their
+        // service would use up the connection's window, and block the uploads that the service is reading.
+        .receive_window(VarInt::MAX)
+        .stream_receive_window(stream_window.into())
         .datagram_receive_buffer_size(None);
     config
 }
@@ -140,9 +146,7 @@ impl Receiver {
         let transmit = match event {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => {
                 if let Some(quic) = endpoint.connections.borrow().get(&handle) {
-                    let mut quic = quic.borrow_mut();
-                    quic.connection.handle_event(event);
-                    quic.wake_driver();
+                    quic.borrow_mut().receive(event, bytes.len());
                 }
                 None
             }
@@ -161,9 +165,11 @@ impl Receiver {
         let view = self.endpoint.server.view();
         let listener = view.table.listener(self.endpoint.listener.state.id)?;
         let tls = listener.tls.as_ref()?.config();
-        let limits = &view.table.routing.limits;
+        let (limits, stream_window) = (&view.table.routing.limits, stream_receive_window());
         if self.config.as_ref().is_some_and(|(_, old_tls, old_limits)| {
-            Arc::ptr_eq(old_tls, &tls) && Arc::ptr_eq(old_limits, limits)
+            Arc::ptr_eq(old_tls, &tls)
+                && Arc::ptr_eq(old_limits, limits)
+                && self.stream_window == stream_window
         }) {
             return None;
         }
@@ -174,9 +180,9 @@ impl Receiver {
             .take()
             .map_or_else(|| ServerConfig::with_crypto(Arc::clone(&crypto)), |(config, ..)| config);
         config.crypto = crypto;
-        config.transport_config(Arc::new(transport_config(limits)));
+        config.transport_config(Arc::new(transport_config(limits, stream_window)));
         self.endpoint.quic.borrow_mut().set_server_config(Some(Arc::new(config.clone())));
-        self.config = Some((config, tls, Arc::clone(limits)));
+        (self.config, self.stream_window) = (Some((config, tls, Arc::clone(limits))), stream_window);
         Some(())
     }
 
@@ -191,7 +197,7 @@ impl Receiver {
         // A forged source address must not use up another client's rate, or the listener's connections.
         let has_limits =
             settings.rate.is_some() || settings.budget.is_some() || settings.connections_max < usize::MAX;
-        let is_busy = handshakes.get() >= UNVALIDATED_HANDSHAKES_MAX || memory::is_half_of_limit_used();
+        let is_busy = handshakes.get() >= UNVALIDATED_HANDSHAKES_MAX || pressure::is_half_of_limit_used();
         if (has_limits || is_busy) && !incoming.remote_address_validated() {
             return quic.retry(incoming, reply).map_err(|error| quic.ignore(error.into_incoming())).ok();
         }
@@ -209,17 +215,17 @@ impl Receiver {
         let bound = listener.node.address;
         let destination = SocketAddr::new(incoming.local_ip().unwrap_or(bound.ip()), bound.port());
         match quic.accept(incoming, Instant::now(), reply, None) {
-            Ok(accepted) => {
+            Ok((handle, connection)) => {
                 drop(quic);
                 let ends = Addresses { source, destination };
                 let connection = Http3Connection::new(
                     Rc::clone(&self.endpoint),
-                    accepted,
+                    (handle, Quic::new(connection, self.stream_window)),
                     ends,
                     Arc::clone(limits),
                     permit,
                 );
-                tokio::task::spawn_local(connection.serve());
+                spawn_connection(connection.serve());
                 None
             }
             Err(error) => {

@@ -22,7 +22,8 @@ use gogate_http::{
         },
         proxy_protocol::Addresses,
     },
-    net::quic::{Interest, Quic, SharedQuic},
+    memory::is_closing_connection,
+    net::quic::{Interest, SharedQuic},
     worker::deadline::WaitTimer,
 };
 use quinn_proto::{Connection, ConnectionHandle, Dir, Event, Side, StreamEvent, StreamId};
@@ -88,12 +89,11 @@ enum Phase {
 impl Http3Connection {
     pub(super) fn new(
         endpoint: Rc<Endpoint>,
-        (handle, connection): (ConnectionHandle, Connection),
+        (handle, quic): (ConnectionHandle, SharedQuic),
         ends: Addresses,
         limits: Arc<Limits>,
         permit: Permit,
     ) -> Self {
-        let quic = Quic::new(connection);
         endpoint.connections.borrow_mut().insert(handle, Rc::clone(&quic));
         endpoint.handshakes.update(|count| count + 1);
         let client = Client::new(
@@ -150,6 +150,7 @@ impl Http3Connection {
             self.requests.clear();
         }
         let mut quic = self.quic.borrow_mut();
+        quic.reserve_unread_data();
         match self.endpoint.send_packets(&mut quic.connection, now) {
             SendProgress::Done => quic.driver = Some(cx.waker().clone()),
             SendProgress::Yielded => cx.waker().wake_by_ref(),
@@ -174,10 +175,9 @@ impl Http3Connection {
         quic.connection.handle_timeout(now);
         self.endpoint.exchange_events(self.handle, &mut quic.connection);
         let mut is_writable = false;
-        while let Some(event) = quic.connection.poll() {
+        while let Some(event) = quic.next_event() {
             match event {
                 Event::Connected => self.begin_http(&mut quic.connection),
-                Event::Stream(StreamEvent::Readable { id }) => quic.wake_stream(id, Interest::Read),
                 Event::Stream(StreamEvent::Writable { id }) => {
                     quic.mark_writable(id);
                     is_writable = true;
@@ -308,7 +308,6 @@ impl Http3Connection {
         }
         self.wait.restart();
         if phase == Phase::Idle {
-            quic.mark_acknowledged();
             self.client.deadline.mark_idle();
         } else {
             self.client.deadline.mark_busy();
@@ -368,7 +367,7 @@ impl Drop for Http3Connection {
         }
         self.requests.clear();
         let mut quic = self.quic.borrow_mut();
-        quic.close(Code::NoError);
+        quic.close(if is_closing_connection() { Code::ExcessiveLoad } else { Code::NoError });
         self.endpoint.send_packets(&mut quic.connection, Instant::now());
         self.endpoint.remove(self.handle);
     }

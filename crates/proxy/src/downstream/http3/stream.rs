@@ -19,6 +19,7 @@ use gogate_http::{
             request::RequestPart,
         },
     },
+    memory::{Kind, ReservedVec, SMALL_BUFFER_BYTES},
     net::quic::SharedQuic,
     worker::{deadline::TimeLimit, error::ProxyError, listener_state::OpenStream},
 };
@@ -27,14 +28,12 @@ use http_body::Frame;
 use quinn_proto::StreamId;
 
 use crate::{
-    downstream::request_stream::{
-        RequestStream, StreamOutcome, await_response, begin_response, send_rejection,
+    downstream::{
+        large::reserve_request_state,
+        request_stream::{RequestStream, StreamOutcome, await_response, begin_response, send_rejection},
     },
     exchange::{client::Client, http3_request::Http3Request, reader::ClientBody},
 };
-
-/// A smaller chunk is copied, because it would keep its whole read buffer alive until it is acknowledged.
-const COPIED_CHUNK_BYTES_MAX: usize = 4 << 10;
 
 /// A request stream. Dropping it resets an unfinished response, so that the response cannot look complete.
 struct Stream {
@@ -42,11 +41,10 @@ struct Stream {
     id: StreamId,
     request: Rc<RefCell<Http3Request>>,
     is_head: bool,
-    is_upload: bool,
     /// Whether the client is waiting for `100 Continue`.
     awaits_continue: bool,
     /// Encoded frames that are not written yet.
-    unsent: Vec<u8>,
+    unsent: ReservedVec,
     /// The code with which to reset the stream, or `None` once the response is complete.
     reset_code: Option<Code>,
 }
@@ -57,7 +55,7 @@ pub(super) async fn serve_stream(
     id: StreamId,
     limits: Arc<Limits>,
 ) -> StreamOutcome {
-    let _open = OpenStream::new(&client.listener);
+    let _open = (OpenStream::new(&client.listener), reserve_request_state());
     let began = client.worker.deadlines.coarse_now();
     let request = Rc::new(RefCell::new(Http3Request::new(Rc::clone(&quic), id, Arc::clone(&limits))));
     let mut stream = Stream {
@@ -65,9 +63,8 @@ pub(super) async fn serve_stream(
         id,
         request,
         is_head: false,
-        is_upload: false,
         awaits_continue: false,
-        unsent: Vec::new(),
+        unsent: ReservedVec::new(Kind::Bodies),
         reset_code: Some(Code::RequestIncomplete),
     };
     stream.serve(&client, &limits).await.unwrap_or_else(|| StreamOutcome::of_cancellation(&client, began))
@@ -89,12 +86,9 @@ impl Stream {
                 return Some(StreamOutcome::Refused);
             }
         };
-        (self.is_upload, self.awaits_continue) = (self.is_request_arriving(), head.expects_continue);
-        if self.is_upload {
-            self.quic.borrow_mut().begin_upload();
-        }
+        self.awaits_continue = head.expects_continue;
         let body = (!self.request.borrow().has_ended()).then(|| ClientBody::Http3(Rc::clone(&self.request)));
-        let (response, _) = await_response(client, self, &mut head.parts, body).await?;
+        let (response, _) = await_response(client, self, &mut head, body).await?;
         drop(head);
         begin_response(client, self, response)?.await;
         Some(StreamOutcome::Responded)
@@ -125,15 +119,19 @@ impl Stream {
         Ok(head)
     }
 
+    fn queue_headers(&mut self, status: Option<StatusCode>, headers: &HeaderMap) {
+        self.unsent.edit(|unsent| qpack::write_headers_frame(unsent, status, headers));
+    }
+
     /// Writes as much of the encoded frames as flow control allows.
     fn try_flush(&mut self, cx: &Context<'_>) {
         if !self.unsent.is_empty() {
-            let mut chunks = [Bytes::from(std::mem::take(&mut self.unsent))];
+            let mut chunks = [self.unsent.take().freeze()];
             let mut quic = self.quic.borrow_mut();
             while !chunks[0].is_empty()
                 && matches!(quic.poll_write(self.id, &mut chunks, cx), Poll::Ready(Ok(())))
             {}
-            self.unsent = chunks[0].to_vec();
+            self.unsent.extend_from_slice(&chunks[0]);
         }
     }
 }
@@ -153,19 +151,19 @@ impl RequestStream for Stream {
 
     fn send_informational_responses(&mut self, client: &Client, cx: &Context<'_>) {
         if self.request.borrow().is_body_wanted && std::mem::take(&mut self.awaits_continue) {
-            qpack::write_headers_frame(&mut self.unsent, Some(StatusCode::CONTINUE), &HeaderMap::new());
+            self.queue_headers(Some(StatusCode::CONTINUE), &HeaderMap::new());
         }
         self.try_flush(cx);
         // Hints stay in their bounded queue while the client does not read.
         if self.unsent.is_empty() {
             for hint in client.take_early_hints() {
-                qpack::write_headers_frame(&mut self.unsent, Some(hint.status), &hint.headers);
+                self.queue_headers(Some(hint.status), &hint.headers);
             }
         }
     }
 
     fn send_head(&mut self, head: &response::Parts, _: bool) -> Option<()> {
-        qpack::write_headers_frame(&mut self.unsent, Some(head.status), &head.headers);
+        self.queue_headers(Some(head.status), &head.headers);
         Some(())
     }
 
@@ -177,12 +175,15 @@ impl RequestStream for Stream {
         timeout: TimeLimit,
     ) -> Option<()> {
         if !data.is_empty() {
-            frame::write_header(&mut self.unsent, frame::DATA, data.len());
+            self.unsent.edit(|unsent| {
+                frame::write_header(unsent, frame::DATA, data.len());
+                // A small chunk has no reservation, and could retain a whole read buffer until it is acknowledged.
+                if data.len() < SMALL_BUFFER_BYTES {
+                    unsent.extend_from_slice(&std::mem::take(&mut data));
+                }
+            });
         }
-        if data.len() <= COPIED_CHUNK_BYTES_MAX {
-            self.unsent.extend_from_slice(&std::mem::take(&mut data));
-        }
-        let mut chunks = [std::mem::take(&mut self.unsent).into(), data];
+        let mut chunks = [self.unsent.take().freeze(), data];
         while chunks.iter().any(|chunk| !chunk.is_empty()) {
             let write = poll_fn(|cx| self.quic.borrow_mut().poll_write(self.id, &mut chunks, cx));
             client.deadline.run_with_timeout(timeout, write).await?.ok()?;
@@ -191,7 +192,7 @@ impl RequestStream for Stream {
     }
 
     fn send_trailers(&mut self, trailers: &HeaderMap) -> Option<()> {
-        qpack::write_headers_frame(&mut self.unsent, None, trailers);
+        self.queue_headers(None, trailers);
         Some(())
     }
 
@@ -218,9 +219,6 @@ impl RequestStream for Stream {
 impl Drop for Stream {
     fn drop(&mut self) {
         let mut quic = self.quic.borrow_mut();
-        if self.is_upload {
-            quic.end_upload();
-        }
         quic.release_stream(self.id, Code::NoError.into(), self.reset_code.map(Into::into));
     }
 }

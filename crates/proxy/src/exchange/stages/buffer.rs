@@ -1,17 +1,14 @@
 //! The stage that buffers request bodies for the `buffer` policy, because some services require `Content-Length`.
 
-use std::{
-    future::poll_fn,
-    sync::atomic::{AtomicUsize, Ordering},
-    task::Poll,
-    time::Instant,
-};
+use std::{future::poll_fn, task::Poll, time::Instant};
 
 use bytes::Bytes;
-use gogate_http::worker::{
-    deadline::{TimeLimit, WaitTimer},
-    error::ProxyError,
-    memory::memory_max,
+use gogate_http::{
+    memory::{Kind, ReservedVec},
+    worker::{
+        deadline::{TimeLimit, WaitTimer},
+        error::ProxyError,
+    },
 };
 
 use crate::{
@@ -27,15 +24,6 @@ use crate::{
         body::{RequestBody, StreamingBody},
     },
 };
-
-/// All buffered bodies together may use the node's memory limit divided by this number.
-const MEMORY_LIMIT_DIVISOR: usize = 8;
-/// The total size of the bodies that all workers have buffered.
-static BUFFERED_BYTES: AtomicUsize = AtomicUsize::new(0);
-
-/// A body whose size is counted in [`BUFFERED_BYTES`] until it is dropped.
-#[derive(Default)]
-struct BufferedBody(Vec<u8>);
 
 pub(in crate::exchange) struct Buffer<'a> {
     bytes_max: u64,
@@ -61,18 +49,13 @@ impl<'a> Stage<'a> for Buffer<'a> {
     }
 }
 
-/// Returns the total size of the bodies that all workers have buffered.
-pub(crate) fn buffered_bytes() -> usize {
-    BUFFERED_BYTES.load(Ordering::Relaxed)
-}
-
 async fn read_whole_body(
     client: &Client,
     upload: &Upload,
     bytes_max: u64,
     until: Option<Instant>,
 ) -> Result<Bytes, ProxyError> {
-    let (mut body, mut wait) = (BufferedBody::default(), WaitTimer::default());
+    let (mut body, mut wait) = (ReservedVec::new(Kind::Buffer), WaitTimer::default());
     loop {
         let frame = poll_fn(|cx| {
             if let Poll::Ready(frame) = upload.poll_frame(cx) {
@@ -88,37 +71,14 @@ async fn read_whole_body(
             upload.failure().unwrap_or(ProxyError::Malformed("the request body is broken or ended early"))
         })?
         else {
-            return Ok(Bytes::from_owner(body));
+            return Ok(body.freeze());
         };
-        if let Some(data) = frame.data_ref() {
-            body.append(data, bytes_max)?;
-        }
-    }
-}
-
-impl BufferedBody {
-    fn append(&mut self, data: &[u8], bytes_max: u64) -> Result<(), ProxyError> {
-        if (self.0.len() + data.len()) as u64 > bytes_max {
+        let Some(data) = frame.data_ref() else { continue };
+        if (body.len() + data.len()) as u64 > bytes_max {
             return Err(ProxyError::BodyTooLarge);
         }
-        let before = BUFFERED_BYTES.fetch_add(data.len(), Ordering::Relaxed);
-        self.0.extend_from_slice(data);
-        if before + data.len() > memory_max() / MEMORY_LIMIT_DIVISOR {
-            Err(ProxyError::OutOfMemory)
-        } else {
-            Ok(())
+        if !body.try_extend_from_slice(data) {
+            return Err(ProxyError::OutOfMemory);
         }
-    }
-}
-
-impl AsRef<[u8]> for BufferedBody {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl Drop for BufferedBody {
-    fn drop(&mut self) {
-        BUFFERED_BYTES.fetch_sub(self.0.len(), Ordering::Relaxed);
     }
 }

@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use gogate_http::worker::memory::memory_max;
+use gogate_http::memory::{Kind, Reservation, memory_max};
 use gogate_tls::jose::KeySet;
 use quick_cache::{Equivalent, Weighter, unsync::Cache};
 
@@ -33,6 +33,7 @@ struct Entry {
     claims: Claims,
     /// Prevents another key set from getting the same address.
     _keys: Weak<KeySet>,
+    memory: Reservation,
 }
 
 #[derive(Clone)]
@@ -52,7 +53,8 @@ pub(super) fn get(keys: &Arc<KeySet>, token: &[u8]) -> Option<Claims> {
 
 /// Caches a token. Only an accepted token may be added, so that invalid tokens cannot evict valid ones.
 pub(super) fn insert(keys: &Arc<KeySet>, token: &[u8], claims: &Claims) {
-    let entry = Entry { claims: claims.clone(), _keys: Arc::downgrade(keys) };
+    let memory = Reservation::new(Kind::Tokens, ENTRY_OVERHEAD_BYTES + BYTES_PER_TOKEN_BYTE * token.len());
+    let entry = Entry { claims: claims.clone(), _keys: Arc::downgrade(keys), memory };
     CACHE.with_borrow_mut(|cache| cache.insert((Arc::as_ptr(keys).addr(), token.into()), entry));
 }
 
@@ -63,8 +65,8 @@ impl Equivalent<Key> for BorrowedKey<'_> {
 }
 
 impl Weighter<Key, Entry> for EntrySize {
-    fn weight(&self, (_, token): &Key, _: &Entry) -> u64 {
-        (ENTRY_OVERHEAD_BYTES + BYTES_PER_TOKEN_BYTE * token.len()) as u64
+    fn weight(&self, _: &Key, entry: &Entry) -> u64 {
+        entry.memory.bytes() as u64
     }
 }
 

@@ -1,0 +1,112 @@
+"""A node with little memory refuses and closes the clients that fill it, and keeps serving the others."""
+
+import contextlib
+import json
+import re
+import socket
+import ssl
+import struct
+import time
+
+import httpx
+import pytest
+
+from .gateway import TIMEOUT, run_gateway
+from .http3_client import Http3Client
+from .servers import Service
+
+MEMORY = 64 << 20
+COOKIE = b"Cookie: c=" + b"x" * 30_000
+HELLO = b"\x01" + (30_001).to_bytes(3, "big") + b"\x03\x03" + bytes(29_998)
+UNFINISHED_HELLO = b"".join(b"\x16\x03\x01" + struct.pack("!H", len(record)) + record for record in (HELLO[:16_384], HELLO[16_384:]))
+# Each load would need more than the node's memory.
+LOADS = {
+    "unfinished heads": ("plain_port", b"GET / HTTP/1.1\r\nHost: site\r\n" + COOKIE),
+    "unfinished ClientHellos": ("tls_port", UNFINISHED_HELLO),
+    "waiting requests": ("plain_port", b"POST /busy HTTP/1.1\r\nHost: site\r\nContent-Length: 1\r\n" + COOKIE + b"\r\n\r\n"),
+}
+CLIENTS = 2_000
+WEBSOCKET = b"GET / HTTP/1.1\r\nHost: site\r\nConnection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: a2V5\r\n\r\n"
+
+
+@pytest.fixture
+def gateway(cleanup, tmp_path, certificate):
+    service = cleanup.enter_context(Service().running())
+    node = {"log": {"access": str(tmp_path / "access.log"), "access_format": "json"}}
+    pool = {"pool": {"idle_timeout": "1s"}}
+    return cleanup.enter_context(run_gateway(tmp_path, certificate, service.port, pool, MEMORY, {"http3": True}, node))
+
+
+def metric(gateway, name):
+    """Returns the samples above zero of a metric with one label."""
+    text = httpx.get(f"http://127.0.0.1:{gateway.admin_port}/metrics", trust_env=False, timeout=TIMEOUT).text
+    samples = re.findall(rf'^{name}{{\w+="(\w+)"}} (\S+)$', text, re.MULTILINE)
+    return {label: float(value) for label, value in samples if float(value) > 0}
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline, "timed out"
+        time.sleep(0.02)
+
+
+def send(clients, port, message):
+    client = clients.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT))
+    with contextlib.suppress(ConnectionError):
+        client.sendall(message)
+    return client
+
+
+def is_open(client):
+    client.setblocking(False)
+    try:
+        return client.recv(1, socket.MSG_PEEK) != b""
+    except BlockingIOError:
+        return True
+    except ConnectionError:
+        return False
+
+
+@pytest.mark.parametrize("load", LOADS)
+def test_small_requests_and_quiet_websockets_continue_under_a_load(gateway, certificate, load):
+    port, message = LOADS[load]
+    context = ssl.create_default_context(cafile=certificate)
+    with contextlib.ExitStack() as clients:
+        websocket = send(clients, gateway.plain_port, WEBSOCKET)
+        assert websocket.recv(4096).startswith(b"HTTP/1.1 101")
+        for number in range(CLIENTS):
+            send(clients, getattr(gateway, port), message)
+            if number % 50 == 0:
+                assert httpx.get(f"https://127.0.0.1:{gateway.tls_port}/1", verify=context, trust_env=False).status_code == 200
+        assert is_open(websocket)
+        websocket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    wait_until(lambda: not metric(gateway, "gogate_reserved_bytes"))
+
+
+def test_stalled_uploads_are_closed_and_logged_when_they_fill_the_node(gateway, connect, tmp_path):
+    # All requests begin before any data is sent, so refusing new requests cannot keep the limit.
+    connections = [connect(gateway.plain_port) for _ in range(40)]
+    streams = [[connection.post("/busy", 1 << 30) for _ in range(10)] for connection in connections]
+    for connection in connections:
+        connection.round_trip()
+    for connection, own_streams in zip(connections, streams, strict=True):
+        with contextlib.suppress(ConnectionError):
+            connection.send_until_stalled(own_streams)
+    wait_until(lambda: "closed_for_memory" in metric(gateway, "gogate_rejections_total"))
+    assert 0 < sum(is_open(connection.socket) for connection in connections) < len(connections)
+    log = tmp_path / "access.log"
+    wait_until(lambda: any(json.loads(line).get("reason") == "closed_for_memory" for line in log.read_text().split("\n")[:-1]))
+
+
+def test_an_idle_http3_connection_reserves_nothing_for_its_earlier_upload(gateway, certificate):
+    with contextlib.closing(Http3Client(gateway.tls_port, certificate)) as client:
+        assert client.finish(client.begin("POST", "/", [("content-length", 50_000)]), bytes(50_000)).body == b"50000"
+        client.run_until(lambda: "bodies" not in metric(gateway, "gogate_reserved_bytes"))
+        assert sum(metric(gateway, "gogate_reserved_bytes").values()) < 64 << 10
+
+
+def test_an_unread_http3_upload_is_reserved(gateway, certificate):
+    with contextlib.closing(Http3Client(gateway.tls_port, certificate)) as client:
+        client.http.send_data(client.begin("POST", "/busy", [("content-length", 1 << 30)]), bytes(4 << 20), end_stream=False)
+        client.run_until(lambda: metric(gateway, "gogate_reserved_bytes").get("bodies", 0) > 100_000)
