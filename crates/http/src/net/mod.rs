@@ -6,6 +6,7 @@
 pub mod file_body;
 pub mod io;
 mod page_pipe;
+pub mod postgres;
 pub mod quic;
 pub mod quic_input;
 pub mod relay;

@@ -6,12 +6,10 @@ use bytes::BufMut;
 use gogate_http::{
     framing::client_hello::{self, ClientHelloResult},
     memory::{Kind, ReservedVec},
-    net::socket,
+    net::{postgres, socket},
     worker::error::ProxyError,
 };
 use tokio::net::TcpStream;
-
-use crate::downstream::postgres;
 
 /// Initial buffer size for reading a ClientHello.
 const CLIENT_HELLO_BUFFER_BYTES: usize = 2 << 10;

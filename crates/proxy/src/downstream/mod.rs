@@ -9,7 +9,6 @@ mod large;
 mod linger;
 pub(super) mod listener;
 pub(super) mod permit;
-mod postgres;
 mod rapid_reset;
 mod request_stream;
 mod sendfile;

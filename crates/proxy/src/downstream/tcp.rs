@@ -9,13 +9,13 @@ use std::{net::IpAddr, pin::pin, rc::Rc, sync::Arc, time::Instant};
 use gogate_config::document::{Balance, HashOn};
 use gogate_http::{
     framing::proxy_protocol::{self, Addresses},
-    net::{io::Io, relay::Relay},
+    net::{io::Io, postgres, relay::Relay},
     worker::{Worker, deadline::Deadline, error::ProxyError, listener_state::ListenerState},
 };
 use gogate_telemetry::{clock::wall_clock_ms, failures::FailedRequest};
 
 use crate::{
-    downstream::{client_hello::ReceivedHello, large::box_pin_in_place, permit::Permit, postgres},
+    downstream::{client_hello::ReceivedHello, large::box_pin_in_place, permit::Permit},
     exchange::{bans::until_banned, server::Server, tcp_record::TcpStreamLogRecord},
     routing::{
         listener::{CompiledListener, Destination},

@@ -8,7 +8,7 @@ use std::{io, net::IpAddr, rc::Rc, sync::Arc, time::Duration};
 use gogate_http::{
     head::headers::{ClientTls, TlsSelection},
     memory::pressure,
-    net::{io::Io, tls::TlsStream},
+    net::{io::Io, postgres, tls::TlsStream},
     worker::{Worker, error::ProxyError, listener_state::ListenerState},
 };
 use http::HeaderValue;
@@ -17,7 +17,6 @@ use tokio::{net::TcpStream, sync::Semaphore};
 use tokio_rustls::rustls::{self, Connection, ServerConnection, server::Acceptor};
 
 use crate::{
-    downstream::postgres,
     exchange::early_rejection,
     routing::{listener_tls::ListenerTls, managed::ACME_TLS_ALPN_PROTOCOL},
 };

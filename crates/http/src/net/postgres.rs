@@ -9,14 +9,15 @@ use std::{
 };
 
 use bytes::BufMut;
-use gogate_http::{
+use tokio::net::TcpStream;
+
+use crate::{
     net::{io::Io, socket},
     worker::{buffers::ByteSource, error::ProxyError},
 };
-use tokio::net::TcpStream;
 
 /// The first byte of a PostgreSQL connection. Neither TLS nor HTTP begins with it.
-pub(super) const STARTUP_FIRST_BYTE: u8 = 0;
+pub const STARTUP_FIRST_BYTE: u8 = 0;
 
 /// The SSLRequest message: its length, followed by the codes 1234 and 5679.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
@@ -34,7 +35,7 @@ const ENCRYPTION_DECLINED: &[u8] = b"N";
 const TLS_REQUIRED_ERROR: &[u8] = b"SFATAL\0C28000\0Mthis port needs TLS: connect with sslmode=require\0\0";
 
 /// Accepts the client's SSLRequest. Fails with [`ErrorKind::Unsupported`] if the protocol is not PostgreSQL.
-pub(super) async fn accept_ssl_request(client: &TcpStream) -> io::Result<()> {
+pub async fn accept_ssl_request(client: &TcpStream) -> io::Result<()> {
     loop {
         let request = read_exact(client, SSL_REQUEST.len()).await?;
         if request[4..].starts_with(&PROTOCOL_MAJOR_VERSION) {
@@ -74,7 +75,7 @@ async fn read_exact(client: &TcpStream, count: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Sends an SSLRequest to the endpoint and waits until it is accepted.
-pub(super) async fn send_ssl_request(endpoint: &Io) -> Result<(), ProxyError> {
+pub async fn send_ssl_request(endpoint: &Io) -> Result<(), ProxyError> {
     let mut response = Vec::with_capacity(1);
     let negotiation = async {
         // One write suffices, because the send buffer of a new connection is empty.
