@@ -50,8 +50,8 @@ def memory_group(limit):
 
 
 @contextlib.contextmanager
-def run_gateway(directory, certificate, service_port, service_keys, memory, tls_listener_keys=None, node_sections=None):
-    """Runs a node that forwards all requests to one service. `service_keys` are added to its configuration."""
+def run_gateway(directory, certificate, service_port, service_keys, memory, tls_listener_keys=None, node_sections=None, additions=None):
+    """Runs a node that forwards requests to one service with `service_keys`. `additions` has further routes and services."""
     plain_port, tls_port, admin_port, peer_port = free_ports(4)
     document = {
         "certificates": {"site": {"cert_file": str(certificate), "key_file": str(certificate.with_suffix(".key"))}},
@@ -62,6 +62,9 @@ def run_gateway(directory, certificate, service_port, service_keys, memory, tls_
         "services": {"app": {"endpoints": [f"127.0.0.1:{service_port}"], **service_keys}},
         "routes": [{"name": "app", "service": "app"}],
     }
+    if additions:
+        document["routes"][:0] = additions["routes"]
+        document["services"].update(additions["services"])
     node = {
         "node": {"name": "n1", "data_dir": str(directory / "data"), "workers": 1},
         "admin": {"listen": f"127.0.0.1:{admin_port}"},

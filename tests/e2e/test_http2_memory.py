@@ -22,7 +22,6 @@ def open_websocket(connection):
 @pytest.mark.parametrize(("clients", "streams_each"), [(80, 1), (16, 100)])
 def test_a_node_survives_stalled_request_bodies(start_gateway, connect, open_stream, clients, streams_each):
     gateway = start_gateway(memory=MEMORY)
-    observer = connect(gateway.plain_port)
     connections = [connect(gateway.plain_port) for _ in range(clients)]
     # All streams are open before any data is sent, so refusing new requests is not enough to keep the limit.
     streams = [[open_stream(connection) for _ in range(streams_each)] for connection in connections]
@@ -33,6 +32,7 @@ def test_a_node_survives_stalled_request_bodies(start_gateway, connect, open_str
         with contextlib.suppress(ConnectionError) if streams_each > 1 else contextlib.nullcontext():
             connection.send_until_stalled(own_streams)
 
+    observer = connect(gateway.plain_port)
     probe = observer.request("GET", "/")
     observer.read_until(probe.is_over)
     assert probe.status == 200

@@ -94,7 +94,7 @@ def test_an_upload_finishes_although_twenty_others_have_filled_their_windows(cle
     client = connect(cleanup.enter_context(run_gateway(tmp_path, certificate, service.port, {}, 64 << 20, {"http3": True})))
     stalled = [client.begin("POST", "/busy", [("content-length", 1 << 30)]) for _ in range(20)]
     for stream in stalled:
-        client.http.send_data(stream, bytes(1 << 20), end_stream=False)
+        client.http.send_data(stream, bytes(8 << 20), end_stream=False)
     senders = [client.quic._streams[stream] for stream in stalled]
     client.run_until(lambda: all(sender.sender.highest_offset == sender.max_stream_data_remote for sender in senders))
     assert client.finish(client.begin("POST", "/", [("content-length", 1_500_000)]), bytes(1_500_000)).body == b"1500000"

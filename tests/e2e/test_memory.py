@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import re
 import socket
 import ssl
@@ -34,7 +35,15 @@ def gateway(cleanup, tmp_path, certificate):
     service = cleanup.enter_context(Service().running())
     node = {"log": {"access": str(tmp_path / "access.log"), "access_format": "json"}}
     pool = {"pool": {"idle_timeout": "1s"}}
-    return cleanup.enter_context(run_gateway(tmp_path, certificate, service.port, pool, MEMORY, {"http3": True}, node))
+    (tmp_path / "site").mkdir()
+    (tmp_path / "site/large").write_bytes(bytes(8 << 20))
+    routes = [
+        {"name": "files", "match": {"host": "files"}, "files": {"root": str(tmp_path / "site")}},
+        {"name": "mirrored", "match": {"host": "mirrored"}, "service": "app", "mirror": {"service": "stalled"}},
+    ]
+    stalled = cleanup.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1024)).getsockname()[1]
+    additions = {"routes": routes, "services": {"stalled": {"endpoints": [f"127.0.0.1:{stalled}"]}}}
+    return cleanup.enter_context(run_gateway(tmp_path, certificate, service.port, pool, MEMORY, {"http3": True}, node, additions))
 
 
 def metric(gateway, name):
@@ -86,7 +95,7 @@ def test_small_requests_and_quiet_websockets_continue_under_a_load(gateway, cert
 
 def test_stalled_uploads_are_closed_and_logged_when_they_fill_the_node(gateway, connect, tmp_path):
     # All requests begin before any data is sent, so refusing new requests cannot keep the limit.
-    connections = [connect(gateway.plain_port) for _ in range(40)]
+    connections = [connect(gateway.plain_port) for _ in range(90)]
     streams = [[connection.post("/busy", 1 << 30) for _ in range(10)] for connection in connections]
     for connection in connections:
         connection.round_trip()
@@ -97,6 +106,36 @@ def test_stalled_uploads_are_closed_and_logged_when_they_fill_the_node(gateway, 
     assert 0 < sum(is_open(connection.socket) for connection in connections) < len(connections)
     log = tmp_path / "access.log"
     wait_until(lambda: any(json.loads(line).get("reason") == "closed_for_memory" for line in log.read_text().split("\n")[:-1]))
+
+
+def test_stalled_downloads_of_a_file_are_closed_and_start_few_threads(gateway):
+    def count_threads():
+        return len(os.listdir(f"/proc/{gateway.process.pid}/task"))
+
+    def is_served():
+        with contextlib.suppress(httpx.TransportError):
+            return httpx.get(f"http://127.0.0.1:{gateway.plain_port}/1", trust_env=False).status_code == 200
+
+    threads = count_threads()
+    with contextlib.ExitStack() as clients:
+        for _ in range(CLIENTS):
+            client = clients.enter_context(socket.socket())
+            client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            with contextlib.suppress(ConnectionError):
+                client.connect(("127.0.0.1", gateway.plain_port))
+                client.sendall(b"GET /large HTTP/1.1\r\nHost: files\r\n\r\n")
+        wait_until(lambda: "closed_for_memory" in metric(gateway, "gogate_rejections_total"))
+        wait_until(is_served)
+    wait_until(lambda: "requests" not in metric(gateway, "gogate_reserved_bytes"))
+    assert count_threads() < threads + 32
+
+
+def test_a_stalled_mirror_does_not_make_the_node_refuse_downloads(gateway):
+    with httpx.Client(base_url=f"http://127.0.0.1:{gateway.plain_port}", trust_env=False) as client:
+        for _ in range(250):
+            assert client.post("/", headers={"Host": "mirrored", "Connection": "close"}, content=bytes(60_000)).status_code == 200
+        assert metric(gateway, "gogate_reserved_bytes")["requests"] > 5 << 20
+        assert client.get("/1000000").status_code == 200
 
 
 def test_an_idle_http3_connection_reserves_nothing_for_its_earlier_upload(gateway, certificate):

@@ -3,7 +3,8 @@
 //! | reserved share of the limit | effect |
 //! |---|---|
 //! | 1/2 | no optional buffers, and smaller windows |
-//! | 3/4 | large heads, large downloads and optional work are refused; idle and stalled connections are closed |
+//! | 5/8 | no new mirrored requests or compression |
+//! | 3/4 | large heads, large downloads and new cache entries are refused; idle and stalled connections are closed |
 //! | 13/16 | rejected clients are disconnected without lingering |
 //! | 7/8 | the connections with the largest and oldest buffers are closed |
 //! | 1 | all new connections and requests are refused |
@@ -65,7 +66,14 @@ pub(crate) fn bytes_until_scarce() -> usize {
     sixteenths(12).saturating_sub(total_bytes())
 }
 
-/// Returns whether optional work must be skipped, and idle connections closed.
+/// Returns whether optional work may reserve `bytes`. Such work stops before memory is scarce, so that it cannot cause
+/// the refusal of other requests.
+#[inline]
+pub fn allows_optional_work(bytes: usize) -> bool {
+    total_bytes() + bytes <= sixteenths(10)
+}
+
+/// Returns whether expensive requests must be refused, and idle connections closed.
 #[inline]
 pub fn is_scarce() -> bool {
     bytes_until_scarce() == 0

@@ -15,13 +15,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
 use rustix::{
     fs::{MemfdFlags, memfd_create, sendfile},
     io::{ReadWriteFlags, preadv2},
 };
-use tokio::{net::TcpStream, runtime::Handle};
+use tokio::net::TcpStream;
 
 use crate::{
     memory::{Kind, Reservation, pressure, reserve_chunk},
@@ -30,6 +30,10 @@ use crate::{
 };
 
 const CHUNK_BYTES_MAX: usize = 128 << 10;
+
+/// What a `sendfile` that waits for its client reserves for the data in the kernel's queue. Without a reservation, the
+/// connection could not be closed for its memory.
+const UNSENT_BYTES: usize = 8 << 10;
 
 /// The size of the range that is loaded into the page cache ahead of `sendfile`.
 const PREFETCH_BYTES: u64 = 2 << 20;
@@ -52,7 +56,7 @@ pub struct OpenFile {
     /// The mutex is never locked. It only allows the guard to be shared between threads.
     _descriptor: Mutex<UsedDescriptors>,
     /// Accounts for the content of a file in memory.
-    _reservation: Option<Box<dyn fmt::Debug + Send + Sync>>,
+    memory: Option<Box<dyn fmt::Debug + Send + Sync>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -80,7 +84,7 @@ impl OpenFile {
             disk,
             prefetched,
             _descriptor: Mutex::new(UsedDescriptors::new(1)),
-            _reservation: None,
+            memory: None,
         }
     }
 
@@ -100,7 +104,7 @@ impl OpenFile {
                 valid_until: Instant::now() + IN_MEMORY_VALIDITY,
             }),
             _descriptor: Mutex::new(UsedDescriptors::new(1)),
-            _reservation: Some(Box::new(reservation)),
+            memory: Some(Box::new(reservation)),
         })
     }
 
@@ -110,10 +114,10 @@ impl OpenFile {
 }
 
 impl Drop for OpenFile {
-    /// Closes the file on another thread, because closing a deleted or remote file waits for the disk.
     fn drop(&mut self) {
-        if let (Some(file), Ok(runtime)) = (self.file.take(), Handle::try_current()) {
-            runtime.spawn_blocking(move || drop(file));
+        // A file in memory is closed here, because that does not block.
+        if let Some(file) = self.file.take().filter(|_| self.memory.is_none()) {
+            self.disk.close(file);
         }
     }
 }
@@ -183,7 +187,10 @@ impl FileBody {
     /// Sends the next bytes with `sendfile`, and returns their number.
     pub async fn send_to(&mut self, tcp: &TcpStream) -> io::Result<usize> {
         loop {
-            tcp.writable().await?;
+            if tcp.writable().now_or_never().transpose()?.is_none() {
+                let _unsent = Reservation::new(Kind::Bodies, UNSENT_BYTES);
+                tcp.writable().await?;
+            }
             let count = (self.prefetched_end().await?.min(self.range.end) - self.range.start) as usize;
             match self.try_send(tcp, count) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}

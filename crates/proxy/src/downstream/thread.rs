@@ -17,8 +17,8 @@ use std::{
 use gogate_http::{
     memory::{CLOSED_FOR_MEMORY_REASON, WorkerMemory, pressure},
     worker::{
-        Worker, activity::Activity, deadline::TICK, gone::RetainedMetrics, listener_state::ListenerState,
-        samples::RequestSample,
+        Worker, activity::Activity, deadline::TICK, disk::blocking_threads_max, gone::RetainedMetrics,
+        listener_state::ListenerState, samples::RequestSample,
     },
 };
 use gogate_telemetry::{
@@ -124,11 +124,12 @@ impl WorkerHandle {
         let (ended_sender, ended) = oneshot::channel();
         let (ready_sender, ready) = std::sync::mpsc::sync_channel(1);
         std::thread::Builder::new().name(format!("proxy-{number}")).spawn(move || {
-            let runtime =
-                match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
-                    Ok(runtime) => runtime,
-                    Err(error) => return drop(ready_sender.send(Err(error))),
-                };
+            let mut builder = Builder::new_current_thread();
+            builder.enable_all().max_blocking_threads(blocking_threads_max());
+            let runtime = match builder.build_local(LocalOptions::default()) {
+                Ok(runtime) => runtime,
+                Err(error) => return drop(ready_sender.send(Err(error))),
+            };
             drop(ready_sender.send(Ok(())));
             let new = || Worker::new(number, access_log.as_ref(), traces.as_ref());
             run(&runtime, new, shared, receiver);

@@ -67,7 +67,9 @@ impl MirroredRequest {
     ) -> Option<Self> {
         let worker = &client.worker;
         let too_much = match () {
-            () if worker.mirrors.get() >= IN_FLIGHT_MIRRORS_MAX || pressure::is_scarce() => {
+            () if worker.mirrors.get() >= IN_FLIGHT_MIRRORS_MAX
+                || !pressure::allows_optional_work(BODY_BYTES_MAX) =>
+            {
                 Some(RESULT_LABEL_BUSY)
             }
             () if bytes_min > BODY_BYTES_MAX as u64 => Some(RESULT_LABEL_BODY_TOO_LONG),

@@ -241,7 +241,7 @@ impl Compressor {
             Coding::Brotli => BROTLI_MEMORY_BYTES,
             Coding::Zstd => ZSTD_MEMORY_BYTES,
         };
-        if pressure::is_scarce() || !memory.try_resize(bytes) {
+        if !pressure::allows_optional_work(bytes) || !memory.try_resize(bytes) {
             return None;
         }
         let encoder = match coding {
