@@ -33,6 +33,7 @@ mod import;
 mod output;
 mod probe;
 mod proxy;
+mod restore_progress;
 mod route;
 mod sample;
 mod secret;

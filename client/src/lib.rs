@@ -264,6 +264,15 @@ impl Client {
         &self.nodes
     }
 
+    /// Returns one client for each node, which never fails over to another node.
+    pub fn per_node(&self) -> impl Iterator<Item = Self> {
+        self.nodes.iter().map(|node| Self {
+            nodes: [node.clone()].into(),
+            preferred_node: Arc::default(),
+            ..self.clone()
+        })
+    }
+
     /// Returns a copy of the client that waits at most `response_timeout` for each node's response.
     #[must_use]
     pub fn with_timeout(&self, response_timeout: Duration) -> Self {

@@ -45,7 +45,7 @@ use crate::{
     },
     platform::ThreadExitReceiver,
     raft::{RaftHandle, RaftLog, Replica, StateMachine},
-    storage::{DataDir, Formats, LogStore, Snapshots},
+    storage::{DataDir, Formats, LogStore, Snapshots, clone_marker},
 };
 
 /// The settings that stay the same when the data directory is reopened.
@@ -176,7 +176,7 @@ pub(crate) async fn open_node(
         committed,
         formats,
         removed: before.map_or_else(|| watch::Sender::new(false), |before| before.removed.clone()),
-        copied: watch::Sender::new(None),
+        copied: watch::Sender::new(clone_marker::read(&settings.data_dir)),
         differences: before.map_or_else(Arc::default, |before| before.differences.clone()),
         diverged: watch::Sender::new(None),
         grown_cluster: Mutex::default(),

@@ -6,6 +6,7 @@
 //! The body of an `async fn` is compiled again in every crate that awaits it, together with everything that the body
 //! awaits. Each public method therefore only awaits a `BoxFuture`, so that Raft and the gRPC client are compiled once.
 
+mod backup;
 mod coordination;
 
 use std::{sync::Arc, time::Duration};
@@ -19,6 +20,8 @@ use tokio::{
     time::Instant,
 };
 
+use self::backup::CurrentRestore;
+pub use self::backup::RunningRestore;
 use crate::{
     assemble::{RaftStores, StartupSettings, Tasks, open_node},
     budgets::owners::Spent,
@@ -32,9 +35,7 @@ use crate::{
     },
     metrics::ClusterMetrics,
     node::{
-        Node, activation,
-        backup::{self, Backup, RestoreOptions},
-        heartbeats,
+        Node, activation, heartbeats,
         leases::Leases,
         readiness::DryRun,
         status::{self, BudgetReport, Member, MemberReport, Status},
@@ -67,6 +68,7 @@ struct ClusterInner {
     stop: watch::Sender<bool>,
     /// The peer server's tasks and the consensus supervisor task. The first call of `shutdown` takes them.
     running: tokio::sync::Mutex<Option<(Tasks, JoinHandle<()>)>>,
+    restore: CurrentRestore,
 }
 
 /// A subscription to the state changes that this node applies.
@@ -199,7 +201,10 @@ impl Cluster {
                 stopping,
             );
             let running = tokio::sync::Mutex::new(Some((server, tokio::spawn(part))));
-            Ok(Self { inner: Arc::new(ClusterInner { id, published, node_identity, stop, running }) })
+            let restore = CurrentRestore::default();
+            Ok(Self {
+                inner: Arc::new(ClusterInner { id, published, node_identity, stop, running, restore }),
+            })
         })
     }
 
@@ -439,51 +444,6 @@ impl Cluster {
     /// Removes a member permanently, whether or not it is running. A leader first transfers its leadership.
     pub async fn remove_member(&self, id: NodeId, timeout: Duration) -> Result<NodeId, ManageError> {
         manage::execute_cluster_change(&self.node(), manage::Change::Remove(id), timeout).await
-    }
-
-    /// Returns a backup of the local state. `made_at_ms` is the caller's wall-clock time.
-    pub fn backup(&self, made_at_ms: u64) -> Backup {
-        let node = self.node();
-        node.replica.read(|state| Backup::from_state(&node.profile, state, made_at_ms))
-    }
-
-    /// Atomically replaces the cluster's data with a backup. The cluster must be empty unless `force` is set.
-    /// Returns the index of the change, after waiting for this node to apply it.
-    ///
-    /// Below storage format 8, this gives back the access that the cluster has withdrawn since the backup.
-    /// [`Self::restore_with`] refuses such a restore.
-    pub async fn restore(&self, backup: Backup, force: bool, timeout: Duration) -> Result<u64, ManageError> {
-        self.commit_restore(backup, RestoreOptions { force, revives_withdrawn: false }, timeout).await
-    }
-
-    /// Like [`Self::restore`], but withdrawn access returns only if `options` ask for it. The caller should first
-    /// call [`Self::linearizable`], because the local state determines whether the restore is refused.
-    pub async fn restore_with(
-        &self,
-        backup: Backup,
-        options: RestoreOptions,
-        timeout: Duration,
-    ) -> Result<u64, ManageError> {
-        if !options.revives_withdrawn {
-            backup::check_withdrawals_can_be_kept(&self.node(), &backup)?;
-        }
-        self.commit_restore(backup, options, timeout).await
-    }
-
-    fn commit_restore(
-        &self,
-        backup: Backup,
-        options: RestoreOptions,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<u64, ManageError>> {
-        Box::pin(async move {
-            let index = backup::restore(&self.node(), backup, options, timeout).await?;
-            // Wait for the local replica too, so that the caller's next read on this node sees the restored data.
-            let mut applied = self.node().replica.applied();
-            let seen = applied.wait_for(|_| self.read(|state| state.index() >= index));
-            let _ = tokio::time::timeout(timeout, seen).await;
-            Ok(index)
-        })
     }
 
     /// Makes every member write a snapshot and compact its log. Returns each member's snapshot index, or

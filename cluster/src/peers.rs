@@ -469,7 +469,7 @@ impl Peer for PeerService {
         request: Request<v1::TakeSnapshotRequest>,
     ) -> Result<Response<v1::TakeSnapshotReply>, Status> {
         let node = self.check_addressed_to_this_node(&request)?;
-        let index = node.group.core.take_snapshot().await.map_err(Status::unavailable)?;
+        let index = node.group.core.compact_log().await.map_err(Status::unavailable)?;
         Ok(Response::new(v1::TakeSnapshotReply { index }))
     }
 

@@ -46,8 +46,8 @@ pub(crate) struct IdentitySnapshot {
     pub(crate) votes_from: u64,
     /// Whether this node blocks upgrades of the cluster's data format.
     pub(crate) holds_format: bool,
-    /// Whether this node was a voter when its address changed. An address change demotes a voter, which must
-    /// then request promotion again.
+    /// Whether this node was a voter when its address changed. A leader of release 0.4.0 or earlier demotes such
+    /// a voter, which must then request promotion again.
     moved_as_voter: bool,
 }
 

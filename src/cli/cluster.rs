@@ -17,6 +17,7 @@ use super::{
     client::{Call, Client},
     fetch::{fetch, get, parse},
     output::{Table, cell, or_dash, print, show},
+    restore_progress,
 };
 use crate::node::offline;
 
@@ -331,9 +332,13 @@ async fn drain(client: &Client) -> Result<(), CliError> {
 const ENCRYPTION_KEY_NOTICE: &str = "Its certificates and stored secrets are encrypted. Keep a copy of the file that \
     `secrets.key_file` names, or of `peer.secret_file` if that is not set. If neither is set, keep the file `secrets.key` from a node's data directory.";
 
-/// Server-side timeout for a restore. The client waits slightly longer, for both backups and restores.
+/// How long the node lets a restore stall. The client waits slightly longer, for both backups and restores.
 const RESTORE_SERVER_TIMEOUT: &str = "60s";
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(65);
+
+/// The timeout of a restore whose progress the node reports. [`restore_progress::follow`] ends the wait earlier
+/// if the node stops working on the restore.
+const FOLLOWED_RESTORE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 
 const BACKUP_EXCLUSIONS_NOTICE: &str = "note: a backup lacks node files, the files that the document names (such as certificates), and which instances are disabled";
 
@@ -376,11 +381,20 @@ async fn restore(client: &Client, output: Format, file: &Path, flags: &str) -> R
     let mut call =
         Call::new(Method::POST, format!("/v1/cluster/restore?timeout={RESTORE_SERVER_TIMEOUT}{flags}"));
     call.headers.push((http::header::CONTENT_TYPE, "application/octet-stream".into()));
-    let client = client.with_timeout(BACKUP_TIMEOUT);
-    let reply = if start.has_sites() {
-        client.upload(&call, std::iter::once(Ok(start.0.into())).chain(chunks)).await?
-    } else {
-        client.call(&Call { body: start.0.into(), ..call }).await?
+    call.headers.push((http::HeaderName::from_static(api::EXTEND_TIMEOUT_HEADER), "true".into()));
+    let reports_progress = restore_progress::status(client).await.is_some();
+    let sender =
+        client.with_timeout(if reports_progress { FOLLOWED_RESTORE_TIMEOUT } else { BACKUP_TIMEOUT });
+    let send = async {
+        if start.has_sites() {
+            sender.upload(&call, std::iter::once(Ok(start.0.into())).chain(chunks)).await
+        } else {
+            sender.call(&Call { body: start.0.into(), ..call }).await
+        }
+    };
+    let reply = tokio::select! {
+        reply = send => reply?,
+        error = restore_progress::follow(client, BACKUP_TIMEOUT), if reports_progress => return Err(error.into()),
     };
     let value = reply.json()?;
     let api::Restored { nodes, kept, warnings, .. } = parse(&value)?;

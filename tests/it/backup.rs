@@ -3,7 +3,7 @@
 mod releases;
 mod withdrawals;
 
-use std::time::Duration;
+use std::{io::Write, net::TcpStream, time::Duration};
 
 use crate::harness::{TestCluster, call, eventually, get, gogate, json, run};
 
@@ -110,6 +110,23 @@ fn node_rejects_an_invalid_restore_body() {
     let backup = call(cluster.admin(0), "GET", "/v1/cluster/backup?stale", &[], "").unwrap();
     assert_eq!(backup.header("content-type"), Some("application/octet-stream"));
     assert!(backup.body.starts_with(b"gogatebk"));
+}
+
+#[test]
+fn a_node_reports_a_restore_from_its_first_byte_to_its_end() {
+    let cluster = TestCluster::start(1);
+    let expect_running = |running: bool| {
+        let (_, status) = json(cluster.admin(0), "GET", "/v1/cluster/restore", "");
+        if status["running"] == running { Ok(()) } else { Err(status.to_string()) }
+    };
+    expect_running(false).unwrap();
+    let mut upload = TcpStream::connect(cluster.admin(0)).unwrap();
+    let head =
+        "POST /v1/cluster/restore?timeout=60s HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n\r\n";
+    upload.write_all(head.as_bytes()).unwrap();
+    eventually(TIMEOUT, "the restore is reported", || expect_running(true));
+    drop(upload);
+    eventually(TIMEOUT, "the abandoned restore has ended", || expect_running(false));
 }
 
 #[test]

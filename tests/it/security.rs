@@ -116,6 +116,7 @@ const ADMIN_ROUTE_CASES: &[(&str, &str, &str, &str, &str)] = &[
     ("POST", "/v1/cluster/transfer-leader", "/v1/cluster/transfer-leader", r#"{"to":99}"#, "admin"),
     ("GET", "/v1/cluster/backup", "/v1/cluster/backup", "", "admin"),
     ("POST", "/v1/cluster/restore", "/v1/cluster/restore", "no backup", "admin"),
+    ("GET", "/v1/cluster/restore", "/v1/cluster/restore", "", "admin"),
     ("POST", "/v1/cluster/snapshot", "/v1/cluster/snapshot", "", "admin"),
     ("PUT", "/v1/cluster/hold", "/v1/cluster/hold", "", "admin"),
     ("DELETE", "/v1/cluster/hold", "/v1/cluster/hold", "", "admin"),

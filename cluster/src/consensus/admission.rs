@@ -29,7 +29,7 @@ use crate::{
         site_contents::SiteContentsCheck,
     },
     profile::NodeProfile,
-    raft::{Membership, PeerLink, Replica},
+    raft::{Membership, PeerLink, Replica, fence, unfenced},
     state::{Command, NewNode, NodeId, Outcome},
     storage::codec::NodeRecord,
 };
@@ -46,7 +46,7 @@ const MEMBERSHIP_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for forwarding a join request to the leader.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Before the leader demotes a voter, a majority without that voter must have responded within this time.
+/// Before the leader fences a voter, a majority without that voter must have responded within this time.
 const VOTER_RESPONSE_AGE_MAX: Duration = Duration::from_millis(300);
 
 const NO_MAJORITY_MESSAGE: &str = "no majority of the other voters agreed in time";
@@ -215,9 +215,9 @@ impl NodeAdmission {
 
     /// Writes a member's new address into the membership. The caller holds [`Self::try_lock_membership`].
     ///
-    /// Unless the other voters have confirmed the new address, a voter is first demoted to learner and must
-    /// request promotion again. A process that still runs at the old address then cannot count towards a
-    /// majority.
+    /// Unless the other voters have confirmed the new address, a voter's old address is first fenced. Only a
+    /// majority without that voter can commit the fence, so a process that still runs at the old address cannot
+    /// complete a majority afterwards. The set of voters stays the same throughout.
     pub(crate) async fn update_member_address(
         &self,
         id: NodeId,
@@ -237,25 +237,24 @@ impl NodeAdmission {
                 if !membership.is_majority(&self.probe_remaining_voters(&membership, id).await) {
                     return Err(JoinError::Retry("the other voters are no majority".to_owned()));
                 }
-                let others = voters.iter().copied().filter(|voter| *voter != id).collect();
-                self.change_membership_with_timeout(self.group.core.set_voters_and_demote_others(others))
-                    .await?;
+                let fenced = NodeRecord { peer: fence(&known.peer, membership.index), ..known.clone() };
+                self.change_membership_with_timeout(self.group.core.update_node_record(id, fenced)).await?;
             }
         }
         tracing::info!(
             node = id,
             name = to.name,
-            from = known.peer,
+            from = unfenced(&known.peer),
             to = to.peer,
             "updated the address of a cluster member"
         );
         self.change_membership_with_timeout(self.group.core.update_node_record(id, to)).await
     }
 
-    /// Probes the voters other than `moved`, which is about to be demoted, and returns this node and those
+    /// Probes the voters other than `moved`, which is about to be fenced, and returns this node and those
     /// that respond.
     ///
-    /// A demotion that the remaining voters cannot commit blocks all writes and elections. Recent heartbeats
+    /// A fence that the remaining voters cannot commit blocks all writes until the move is confirmed. Recent heartbeats
     /// do not rule that out, because a voter may just have stopped, and a new leader assumes that all voters
     /// respond.
     async fn probe_remaining_voters(&self, membership: &Membership, moved: NodeId) -> BTreeSet<NodeId> {
@@ -302,14 +301,14 @@ impl NodeAdmission {
                     .group
                     .links
                     .confirmed_new_address(id, &known.peer)
-                    .unwrap_or_else(|| known.peer.clone());
+                    .unwrap_or_else(|| unfenced(&known.peer).to_owned());
                 self.query_process_id(&at, known.incarnation).await.map(|process| (process, at))
             }
         };
         match original.filter(|(original, _)| *original != process) {
             None => Ok(()),
             Some((_, at)) => Err(format!(
-                "node {id} (`{}`) runs at {at}, and the node at {address} has a copy of its data: stop one of them, or give the new one an empty data folder and its own `node.name`",
+                "node {id} (`{}`) runs at {at}, and the node at {address} has a copy of its data: stop the copy, or give it an empty data folder and its own `node.name`",
                 known.name
             )),
         }
@@ -372,10 +371,11 @@ impl NodeAdmission {
     ) -> Result<(), JoinError> {
         let other = |node: &NodeRecord| node.name == request.name && node.incarnation != request.incarnation;
         for (id, node) in membership.nodes.iter().filter(|(_, node)| other(node)) {
-            if self.query_process_id(&node.peer, node.incarnation).await.is_some() {
+            if self.query_process_id(unfenced(&node.peer), node.incarnation).await.is_some() {
                 return Err(JoinError::Refused(format!(
                     "node {id} at {} is also named `{}` and is running: give the new node another `node.name`",
-                    node.peer, node.name
+                    unfenced(&node.peer),
+                    node.name
                 )));
             }
             // Wait before replacing an unresponsive member of the same name, because that member may only be
@@ -383,7 +383,7 @@ impl NodeAdmission {
             if self.group.core.liveness().time_since_response(*id) < self.replacement {
                 return Err(JoinError::Retry(format!(
                     "node {id} at {} is also named `{}`: a new node takes its place once it has been silent for {} s",
-                    node.peer,
+                    unfenced(&node.peer),
                     node.name,
                     self.replacement.as_secs()
                 )));

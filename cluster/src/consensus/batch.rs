@@ -9,16 +9,13 @@
 //! - A command fails with `NotDone` only if it is certainly in no log, and with `Unknown` otherwise. Only the
 //!   first kind is retried, until its deadline, so a failover looks like a slow write.
 //! - A forwarded command is never forwarded again.
+//! - Small writes overtake bulk data, such as the chunks of a large document. The oldest bulk submission is never
+//!   overtaken, so that it cannot starve.
 //! - Every caller gets a reply by its deadline, even if a partitioned leader never commits the entry.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use gogate_consumers::RestoreItem;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     task::JoinSet,
@@ -28,16 +25,14 @@ use tokio::{
 use crate::{
     bugs, compatibility,
     consensus::{
-        forward::{self, ForwardOutcome},
+        command_size::estimated_size,
+        forward::{ForwardOutcome, Forwarder},
         group::{Leader, RaftGroup},
     },
     error::{NO_LEADER_MESSAGE, ProposeError},
     metrics::DurationHistogram,
     raft::{PeerLink, RaftStateWatcher, Replica, SubmitError},
-    state::{
-        Check, CheckChange, Command, Grant, Instance, NewCheck, Outcome, RecordWrite, Registrar,
-        Registration, RestoreStep, Seal, State, checks_bytes,
-    },
+    state::{Command, Outcome, State},
     storage::codec::{self, Batch},
 };
 
@@ -51,9 +46,12 @@ const PENDING_SUBMISSIONS_MAX: usize = 8192;
 /// Maximum number of commands that are combined into one log entry. A single larger submission is not split.
 pub(crate) const BATCH_COMMANDS_MAX: usize = 512;
 
-/// Maximum size of one log entry, unless a single submission is larger. It limits how long an entry delays
-/// other messages.
+/// Maximum size of the small writes in one log entry, and also of its bulk data, unless a single submission is
+/// larger. It limits how long an entry delays other messages.
 const BATCH_BYTES_MAX: usize = 256 << 10;
+
+/// A submission counts as bulk data if each of its commands has at least this size.
+const BULK_COMMAND_BYTES_MIN: usize = 64 << 10;
 
 /// Maximum size of one command in bytes.
 pub const COMMAND_BYTES_MAX: usize = 4 << 20;
@@ -102,6 +100,7 @@ pub(crate) struct PauseGuard {
 struct CommandSubmission {
     commands: Vec<Command>,
     bytes: usize,
+    is_bulk: bool,
     origin: SubmissionOrigin,
     deadline: Instant,
     give_up: Instant,
@@ -130,6 +129,7 @@ pub(crate) struct Batcher {
     pending: VecDeque<CommandSubmission>,
     /// One task for each batch in flight. A task returns the submissions that must be retried.
     flights: JoinSet<Vec<CommandSubmission>>,
+    forwarder: Arc<Forwarder>,
     clock: BatchTimestamper,
     swept: Instant,
 }
@@ -184,11 +184,15 @@ impl Proposer {
                 "a write of {bytes} bytes exceeds the maximum of {COMMAND_BYTES_MAX}"
             )));
         }
+        // A clock update (`Tick`) must stay at the front of the queue, however many heartbeats it carries.
+        let is_bulk = commands.iter().all(|command| {
+            !matches!(command, Command::Tick { .. }) && estimated_size(command) >= BULK_COMMAND_BYTES_MIN
+        });
         let now = Instant::now();
         let deadline = now + timeout;
         let give_up = deadline - SEND_DEADLINE_MARGIN.min(timeout / 4);
         let (reply, replied) = oneshot::channel();
-        let submission = CommandSubmission { commands, bytes, origin, deadline, give_up, reply };
+        let submission = CommandSubmission { commands, bytes, is_bulk, origin, deadline, give_up, reply };
         self.queue.try_send(submission).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => {
                 not_written_error("too many writes are waiting on this node".to_owned())
@@ -202,132 +206,6 @@ impl Proposer {
             Ok(Err(_)) | Err(_) => Err(unknown_outcome_error(now.elapsed())),
         }
     }
-}
-
-/// Estimates the size of a command in the log, in bytes.
-fn estimated_size(command: &Command) -> usize {
-    const OVERHEAD_BYTES: usize = 64;
-    OVERHEAD_BYTES
-        + match command {
-            Command::Tick { heartbeats, .. } => {
-                heartbeats.iter().map(|heartbeat| heartbeat_size(&heartbeat.id)).sum()
-            }
-            Command::Register(registration) => registration_size(registration),
-            Command::RegisterLimited { registration, registrar } => {
-                registration_size(registration) + registrar.name.len()
-            }
-            Command::ReplaceInstances { set, .. } => codec::encode(set).len(),
-            Command::Deregister { id } | Command::DeregisterEpoch { id, .. } => id.len(),
-            Command::HoldBack { id, .. } | Command::Release { id, .. } => id.len(),
-            #[cfg(feature = "next-format")]
-            Command::DeregisterCounted { id } => id.len(),
-            Command::PutDocument(document) | Command::PutUploaded { document, .. } => {
-                document.content.len() + document.by.len()
-            }
-            Command::PutDelta { delta, document } => delta.size() + document.by.len(),
-            Command::StorePart { bytes, .. } => bytes.len(),
-            Command::RollbackDocument { by, .. } => by.len(),
-            Command::AdmitNode(node) => node.name.len(),
-            Command::ActivateDocument { .. } => 0,
-            Command::RefuseDocument { reason, .. } => reason.len(),
-            Command::Once { key, command, .. } => key.len() + estimated_size(command),
-            Command::Rollout { step, command } => codec::encode(step).len() + estimated_size(command),
-            Command::EndTrial(decision) => decision.reason.len(),
-            Command::RetireNode { .. } | Command::RaiseFormat { .. } => 0,
-            Command::Lease(grants) => grants.iter().map(rate_limit_grant_size).sum(),
-            Command::Seal(change) => match change {
-                Seal::Put { name, bytes, .. } => name.len() + bytes.len(),
-                Seal::Remove { name, .. } => name.len(),
-                Seal::NewKey { wraps, .. } | Seal::Wrap { wraps, .. } => {
-                    wraps.iter().map(|wrap| wrap.len()).sum()
-                }
-                Seal::Request { public, .. } => public.len(),
-                Seal::Grant { public, wrap, .. } => public.len() + wrap.len(),
-            },
-            Command::Consumers(change) => change.bytes(),
-            Command::WriteRecords(writes) => writes.iter().map(RecordWrite::size).sum(),
-            Command::Check(change) => health_check_change_size(change),
-            Command::Restore { step, .. } => match step {
-                RestoreStep::Checks(all) => {
-                    all.iter().map(|(id, checks)| health_checks_size(id, checks)).sum()
-                }
-                RestoreStep::ConsulDetails(all) => {
-                    all.iter().map(|(id, details)| id.len() + details.size()).sum()
-                }
-                RestoreStep::Sealed { values, .. } => {
-                    values.iter().map(|(name, bytes)| name.len() + bytes.len()).sum()
-                }
-                RestoreStep::Consumers(items) => items.iter().map(RestoreItem::bytes).sum(),
-                RestoreStep::Records(writes) => writes.iter().map(RecordWrite::size).sum(),
-                RestoreStep::Instances(instances) => instances.iter().map(instance_size).sum(),
-                RestoreStep::Document(version) => version.content.len() + version.by.len(),
-                RestoreStep::Begin { .. } | RestoreStep::Terms(_) | RestoreStep::Finish { .. } => 0,
-            },
-        }
-}
-
-fn registration_size(registration: &Registration) -> usize {
-    let Registration { id, name, address, metadata, tags, .. } = registration;
-    id.len() + name.len() + address.len() + labels_size(metadata, tags)
-}
-
-/// The estimated size of a health check in the log, without its strings.
-const HEALTH_CHECK_OVERHEAD_BYTES: usize = 128;
-
-fn health_check_change_size(change: &CheckChange) -> usize {
-    let of_check = |check: &NewCheck| HEALTH_CHECK_OVERHEAD_BYTES + check.definition.text_bytes();
-    let of_registrar = |registrar: &Option<Registrar>| registrar.as_ref().map_or(0, |own| own.name.len());
-    match change {
-        CheckChange::Register { registration, registrar, checks, .. } => {
-            registration_size(registration)
-                + of_registrar(registrar)
-                + checks.iter().map(of_check).sum::<usize>()
-        }
-        CheckChange::RegisterAtAgent { registration, registrar, checks, details, .. } => {
-            registration_size(registration)
-                + of_registrar(registrar)
-                + checks.iter().map(of_check).sum::<usize>()
-                + details.size()
-        }
-        CheckChange::Add { id, registrar, check }
-        | CheckChange::AddWithOptions { id, registrar, check, .. } => {
-            id.len() + of_registrar(registrar) + of_check(check)
-        }
-        CheckChange::Remove { id, check } => id.len() + check.len(),
-        CheckChange::Report { id, check, output, .. } => id.len() + check.len() + output.len(),
-        CheckChange::Maintain { id, note } => id.len() + note.as_deref().map_or(0, str::len),
-        CheckChange::Deregister { id } => id.len(),
-    }
-}
-
-/// Estimates the size of an instance's health checks in the log, in bytes.
-pub(crate) fn health_checks_size(id: &str, checks: &[Check]) -> usize {
-    id.len()
-        + checks_bytes(checks)
-        + checks.iter().map(|check| HEALTH_CHECK_OVERHEAD_BYTES + check.output.len()).sum::<usize>()
-}
-
-/// Estimates the size of an instance in the log, in bytes.
-pub(crate) fn instance_size(instance: &Instance) -> usize {
-    const OVERHEAD_BYTES: usize = 32;
-    let Instance { id, name, address, metadata, tags, .. } = instance;
-    OVERHEAD_BYTES + id.len() + name.len() + address.len() + labels_size(metadata, tags)
-}
-
-fn labels_size(metadata: &BTreeMap<String, String>, tags: &[String]) -> usize {
-    let metadata = metadata.iter().map(|(key, value)| key.len() + value.len() + 4);
-    metadata.chain(tags.iter().map(|tag| tag.len() + 2)).sum()
-}
-
-fn rate_limit_grant_size(grant: &Grant) -> usize {
-    const OVERHEAD_BYTES: usize = 16;
-    let parts = grant.parts.iter().chain(&grant.held);
-    OVERHEAD_BYTES + parts.map(|(budget, _)| budget.len() + 5).sum::<usize>()
-}
-
-/// Estimates the size of one service instance's heartbeat in the log, in bytes.
-pub(crate) fn heartbeat_size(id: &str) -> usize {
-    id.len() + 16
 }
 
 fn not_written_error(reason: String) -> ProposeError {
@@ -381,6 +259,7 @@ impl Batcher {
             pause: pause.clone(),
             pending: VecDeque::new(),
             flights: JoinSet::new(),
+            forwarder: Arc::default(),
             clock: BatchTimestamper::default(),
             swept: Instant::now(),
         };
@@ -490,15 +369,23 @@ impl Batcher {
 
     fn next_batch(&mut self, to_log: bool) -> InFlightBatch {
         let mut flight = InFlightBatch { commands: Vec::new(), waiting: Vec::new() };
-        let mut bytes = 0;
+        let (mut small_bytes, mut bulk_bytes, mut overtaken) = (0, 0, Vec::new());
         while let Some(mut next) = self.pending.pop_front() {
             if next.reply.is_closed() {
                 // Skip a submission whose caller has stopped waiting. Otherwise a timed-out clock update
                 // (`Tick`) could be committed after its retry.
                 continue;
             }
-            let fits = flight.commands.len() + next.commands.len() <= BATCH_COMMANDS_MAX
-                && bytes + next.bytes <= BATCH_BYTES_MAX;
+            let total_bytes = small_bytes + bulk_bytes + next.bytes;
+            let bytes = if next.is_bulk { &mut bulk_bytes } else { &mut small_bytes };
+            let has_room = *bytes == 0 || *bytes + next.bytes <= BATCH_BYTES_MAX;
+            if next.is_bulk && !(has_room && overtaken.is_empty()) {
+                overtaken.push(next);
+                continue;
+            }
+            let fits = has_room
+                && total_bytes <= COMMAND_BYTES_MAX
+                && flight.commands.len() + next.commands.len() <= BATCH_COMMANDS_MAX;
             // End the batch when it is full or the next command is a clock update (`Tick`). A `Tick` must
             // start a new batch, because only the first command of a batch gets the elapsed time.
             if (!fits || next.is_clock_tick()) && !flight.commands.is_empty() {
@@ -509,10 +396,13 @@ impl Batcher {
                 next.reply(Err(not_written_error(NOT_LEADER_MESSAGE.to_owned())));
                 continue;
             }
-            bytes += next.bytes;
+            *bytes += next.bytes;
             let count = next.commands.len();
             flight.commands.append(&mut next.commands);
             flight.waiting.push(InFlightSubmission { count, submission: next });
+        }
+        for submission in overtaken.into_iter().rev() {
+            self.pending.push_front(submission);
         }
         flight
     }
@@ -551,10 +441,11 @@ impl Batcher {
     }
 
     fn send_to_leader(&mut self, link: Box<PeerLink>, flight: InFlightBatch) {
-        let roles = self.roles.clone();
+        let (roles, forwarder) = (self.roles.clone(), self.forwarder.clone());
         self.flights.spawn(async move {
             let begun = Instant::now();
-            match forward::send_commands_to_leader(&link, roles, &flight.commands, flight.latest_deadline())
+            match forwarder
+                .send_commands_to_leader(&link, roles, &flight.commands, flight.latest_deadline())
                 .await
             {
                 ForwardOutcome::Outcomes(outcomes) => {

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use gogate_proto::v1;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::{
     bugs,
-    raft::{PeerLink, RaftStateWatcher, was_request_never_sent},
+    raft::{DEDICATED_CONNECTION_IDLE_TIMEOUT, PeerLink, RaftStateWatcher, was_request_never_sent},
     state::{Command, NodeId, Outcome},
     storage::codec,
 };
@@ -33,31 +34,60 @@ pub(crate) enum ForwardOutcome {
 /// How long to keep waiting for the old leader's response after a new leader is known.
 const OLD_LEADER_RESPONSE_GRACE: Duration = Duration::from_millis(100);
 
-/// Forwards `commands`, and waits for the response until `deadline` or until the leader changes.
-pub(crate) async fn send_commands_to_leader(
-    link: &PeerLink,
-    roles: RaftStateWatcher,
-    commands: &[Command],
-    deadline: Instant,
-) -> ForwardOutcome {
-    let timeout = deadline.saturating_duration_since(Instant::now());
-    let request = v1::ProposeRequest {
-        commands: commands.iter().map(|command| codec::encode_in(command.format(), command)).collect(),
-        timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
-    };
-    let link = link.clone().for_message_size(request.commands.iter().map(Bytes::len).sum());
-    let mut client = link.client();
-    tokio::select! {
-        reply = client.propose(link.request(request, Some(timeout))) => match reply {
-            Ok(reply) => decode_outcomes(&reply.into_inner()),
-            Err(status) => classify_failure(&status),
-        },
-        () = wait_for_new_leader_with_grace(roles, link.peer_id()) => match bugs::is_enabled("forwarded-twice") {
-            true => ForwardOutcome::NotDone,
-            false => ForwardOutcome::Unknown,
-        },
-        // Enforce the deadline here too, because the gRPC timeout does not cover the time to connect.
-        () = tokio::time::sleep_until(deadline) => ForwardOutcome::Unknown,
+/// Sends batches to the leader, one at a time.
+#[derive(Default)]
+pub(crate) struct Forwarder {
+    /// The connection of the last large batch, and the time of its response. Reusing the connection saves the next
+    /// large batch several round trips for the handshakes and for TCP's slow start.
+    dedicated: Mutex<Option<(PeerLink, Instant)>>,
+}
+
+impl Forwarder {
+    /// Forwards `commands`, and waits for the response until `deadline` or until the leader changes.
+    pub(crate) async fn send_commands_to_leader(
+        &self,
+        leader: &PeerLink,
+        roles: RaftStateWatcher,
+        commands: &[Command],
+        deadline: Instant,
+    ) -> ForwardOutcome {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let request = v1::ProposeRequest {
+            commands: commands.iter().map(|command| codec::encode_in(command.format(), command)).collect(),
+            timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+        };
+        let bytes = request.commands.iter().map(Bytes::len).sum();
+        let link = self.choose_connection(leader, bytes);
+        let mut client = link.client();
+        tokio::select! {
+            reply = client.propose(link.request(request, Some(timeout))) => match reply {
+                Ok(reply) => {
+                    if PeerLink::needs_dedicated_connection(bytes) {
+                        *self.dedicated.lock() = Some((link.clone(), Instant::now()));
+                    }
+                    decode_outcomes(&reply.into_inner())
+                }
+                Err(status) => classify_failure(&status),
+            },
+            () = wait_for_new_leader_with_grace(roles, link.peer_id()) => match bugs::is_enabled("forwarded-twice") {
+                true => ForwardOutcome::NotDone,
+                false => ForwardOutcome::Unknown,
+            },
+            // Enforce the deadline here too, because the gRPC timeout does not cover the time to connect.
+            () = tokio::time::sleep_until(deadline) => ForwardOutcome::Unknown,
+        }
+    }
+
+    fn choose_connection(&self, leader: &PeerLink, bytes: usize) -> PeerLink {
+        let mut dedicated = self.dedicated.lock();
+        dedicated.take_if(|(link, used)| {
+            (link.peer_id(), link.address()) != (leader.peer_id(), leader.address())
+                || used.elapsed() > DEDICATED_CONNECTION_IDLE_TIMEOUT
+        });
+        match dedicated.take_if(|_| PeerLink::needs_dedicated_connection(bytes)) {
+            Some((link, _)) => link,
+            None => leader.clone().for_message_size(bytes),
+        }
     }
 }
 

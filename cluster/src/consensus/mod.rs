@@ -3,6 +3,7 @@
 
 pub(super) mod admission;
 pub(super) mod batch;
+pub(super) mod command_size;
 pub(super) mod election;
 pub(super) mod forward;
 pub(super) mod group;

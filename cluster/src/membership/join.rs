@@ -9,7 +9,10 @@ use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
 use crate::{
-    membership::bootstrap::{self, NodeIdentity},
+    membership::{
+        bootstrap::{self, NodeIdentity},
+        clones,
+    },
     node::Node,
     platform,
     raft::Membership,
@@ -42,8 +45,8 @@ pub(crate) async fn watch_for_removal_or_address_change(node_identity: Arc<NodeI
             .get(&node.id)
             .is_some_and(|known| *known != node_identity.profile.to_node_record());
         if has_moved && membership.is_voter(node.id) && !node.profile.should_be_voter() {
-            // Persist that this node is a voter, because the leader demotes it during the address change. A
-            // node that is configured as a learner would otherwise not request promotion again.
+            // Persist that this node is a voter, because a leader of release 0.4.0 or earlier demotes it during
+            // the address change. A node that is configured as a learner would otherwise not request promotion again.
             let saved = node_identity.update(|identity| {
                 identity.moved_as_voter = true;
                 Ok::<_, String>(())
@@ -55,7 +58,7 @@ pub(crate) async fn watch_for_removal_or_address_change(node_identity: Arc<NodeI
         let silent = node.election.leader_overdue_by() >= REMOVAL_CHECK_PERIOD && !roles.is_leader();
         let is_due = (has_moved && requested_at.elapsed() >= ADDRESS_UPDATE_PAUSE)
             || (silent && requested_at.elapsed() >= REMOVAL_CHECK_PERIOD);
-        let reply = if !is_due {
+        let reply = if clones::needs_operator(&node_identity, &node) || !is_due {
             None
         } else if roles.term_if_leader_with_quorum().is_some() {
             Some(node.admission.handle_join_request(bootstrap::join_request(&node_identity)).await)
@@ -71,20 +74,20 @@ pub(crate) async fn watch_for_removal_or_address_change(node_identity: Arc<NodeI
             node.mark_removed();
             return;
         }
-        if !has_moved {
-            node.set_duplicate_node_error(None);
-        } else if let Some(reply) = reply.filter(|reply| reply.retry.is_empty()) {
-            // Record whether the leader found this node to run on a copy of a running member's disk. Only a
-            // definite reply changes that status, so that such a node does not report itself ready while
-            // there is no leader.
-            node.set_duplicate_node_error(Some(reply.refused).filter(|_| reply.copied));
+        if let Some(reply) = reply.filter(|reply| reply.copied) {
+            clones::mark(&node_identity, &node, &reply.refused);
         }
         if !roles.is_running() {
             return;
         }
         // Wake on every applied entry, because any entry may remove this node and the check is cheap.
         let pause = if has_moved { ADDRESS_UPDATE_PAUSE } else { REMOVAL_CHECK_PERIOD };
+        let index = *applied.borrow_and_update();
         let _ = tokio::time::timeout(pause, applied.changed()).await;
+        // A leader replicates only to the process that it treats as the member.
+        if *applied.borrow() > index {
+            clones::unmark(&node);
+        }
     }
 }
 
@@ -106,7 +109,9 @@ pub(crate) async fn request_promotion(node_identity: Arc<NodeIdentity>, node: Ar
         if *node.removed.borrow() {
             return;
         }
-        if let Some(address) = choose_join_address(&node_identity, roles.leader(), &membership, node.id) {
+        if !clones::needs_operator(&node_identity, &node)
+            && let Some(address) = choose_join_address(&node_identity, roles.leader(), &membership, node.id)
+        {
             let reason = match bootstrap::send_join_request(&node_identity, &address).await {
                 Ok(reply) if !reply.refused.is_empty() => reply.refused,
                 Ok(reply) => reply.retry,

@@ -139,8 +139,7 @@ pub(crate) fn execute_cluster_change(
     })
 }
 
-/// If the node at `address` is a voter whose address has changed, notifies it that the operator approves the
-/// new address. Returns whether the node was notified.
+/// If the node at `address` is a voter, notifies it that the operator approves that address. Returns whether the node was notified.
 async fn confirm_voter_address_change(node: &Node, address: &str) -> Result<bool, ManageError> {
     let (link, cluster_name) = (node.group.links.for_address(address), &node.profile.configured.cluster_name);
     let message = v1::IdentifyRequest { cluster_name: cluster_name.clone() };
@@ -151,10 +150,10 @@ async fn confirm_voter_address_change(node: &Node, address: &str) -> Result<bool
         link.call_and_measure_round_trip(client.identify(link.request(message, None))),
     );
     let Ok(Ok(reply)) = identified.await else { return Ok(false) };
-    let is_moved_voter = |known: &&NodeRecord| {
-        known.incarnation == reply.incarnation && known.peer != reply.peer && membership.is_voter(reply.node)
-    };
-    let Some(known) = membership.nodes.get(&reply.node).filter(is_moved_voter) else { return Ok(false) };
+    // Do not compare the addresses, because this node's log may already have an address that the voter's log lacks.
+    let is_same_voter =
+        |known: &&NodeRecord| known.incarnation == reply.incarnation && membership.is_voter(reply.node);
+    let Some(known) = membership.nodes.get(&reply.node).filter(is_same_voter) else { return Ok(false) };
     node.admission
         .check_not_cloned(reply.node, known, &reply.peer, reply.process)
         .await

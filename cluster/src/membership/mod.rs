@@ -3,6 +3,7 @@
 pub(super) mod admin_port;
 pub(super) mod bootstrap;
 pub(super) mod catch_up;
+mod clones;
 pub(super) mod join;
 pub(super) mod manage;
 pub(super) mod moves;

@@ -3,7 +3,7 @@
 //! With a leader, a moved node requests its new address through `join`. Without one, the node may be needed
 //! for the election, but it may also be a copy of a member that runs beyond a partition. It therefore votes
 //! only after every other voter, or the operator and a majority, has confirmed the address and has promised
-//! to ignore the old one.
+//! to ignore the old one. No promise is needed if a newer log shows that a leader has already accepted the move.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,9 +16,12 @@ use gogate_proto::v1;
 
 use crate::{
     consensus::election::VotingSuspension,
-    membership::bootstrap::{NodeIdentity, request_peer_identity},
+    membership::{
+        bootstrap::{NodeIdentity, request_peer_identity},
+        clones,
+    },
     node::{Node, status},
-    raft::{Membership, PROBE_TIMEOUT, PeerLink},
+    raft::{Membership, PROBE_TIMEOUT, PeerLink, log_position_from_message, unfenced},
     state::NodeId,
     storage::{ConfirmedMove, codec::NodeRecord},
 };
@@ -43,10 +46,8 @@ pub(crate) async fn run_address_change_confirmation(node_identity: Arc<NodeIdent
     let mut attempts = 0;
     while roles.is_running() && !*node.removed.borrow() {
         let membership = roles.membership();
-        let has_moved = membership.is_voter(node.id)
-            && node.election.voting_suspension() == Some(VotingSuspension::UnconfirmedMove);
         let mut result = forget_completed_address_changes(&node_identity, &node, &membership);
-        if has_moved && !node.election.has_leader_contact() {
+        if membership.is_voter(node.id) && needs_confirmation(&node_identity, &node) {
             result = result.and(confirm_address_with_voters(&node_identity, &node, &membership).await);
             attempts += 1;
         }
@@ -58,6 +59,20 @@ pub(crate) async fn run_address_change_confirmation(node_identity: Arc<NodeIdent
         }
         tokio::time::sleep(ADDRESS_CONFIRMATION_RETRY_PERIOD).await;
     }
+}
+
+fn needs_confirmation(node_identity: &NodeIdentity, node: &Node) -> bool {
+    if node.election.has_leader_contact() || clones::needs_operator(node_identity, node) {
+        return false;
+    }
+    // A voter that has returned to its old address does not know that the other voters have fenced that address.
+    let may_be_fenced = node_identity.is_new_address_confirmed_by_operator()
+        && node.group.core.state_watcher().term_if_leader_with_quorum().is_none();
+    may_be_fenced || has_unconfirmed_move(node)
+}
+
+fn has_unconfirmed_move(node: &Node) -> bool {
+    node.election.voting_suspension() == Some(VotingSuspension::UnconfirmedMove)
 }
 
 /// Deletes the stored address changes that the applied membership already contains.
@@ -86,8 +101,8 @@ async fn confirm_address_with_voters(
     let processes = discover_running_peers(node_identity, node, membership).await;
     let mut copies = processes.get(&profile.identity().incarnation).into_iter().flatten();
     if let Some((_, address)) = copies.find(|(process, _)| **process != profile.process) {
-        let reason = format!("another node with a copy of its data runs at {address}: stop one of them");
-        node.set_duplicate_node_error(Some(reason.clone()));
+        let reason = format!("another node with a copy of its data runs at {address}: stop this node");
+        clones::mark(node_identity, node, &reason);
         return Err(reason);
     }
     let voters = current_voter_addresses(membership, &processes, node.id);
@@ -97,11 +112,19 @@ async fn confirm_address_with_voters(
     for commit in [false, true] {
         let replies =
             join_all(voters.iter().map(|link| request_address_confirmation(node, link, commit))).await;
+        let own_log = node.group.core.last_log_position();
+        let is_newer = |end: &v1::LogId| Some(log_position_from_message(end)) > own_log;
+        // With the operator's confirmation, run both phases anyway, because some voters may still have a fence.
+        if !by_operator
+            && replies.iter().flatten().any(|reply| reply.recorded_by.as_ref().is_some_and(is_newer))
+        {
+            return resume_voting(node_identity, node, membership);
+        }
         let mut confirmed = BTreeSet::from([node.id]);
         for (link, reply) in voters.iter().zip(replies) {
             let Some(reply) = reply else { continue };
             if reply.copied {
-                node.set_duplicate_node_error(Some(reply.refused.clone()));
+                clones::mark(node_identity, node, &reply.refused);
             }
             if !reply.refused.is_empty() {
                 return Err(reply.refused);
@@ -113,9 +136,16 @@ async fn confirm_address_with_voters(
             return Err(format!("node {id} (`{}`) does not respond", record.name));
         }
     }
-    persist_new_address(node_identity, membership, node.id, &profile.configured.advertise)?;
-    node.set_duplicate_node_error(None);
-    tracing::info!(by_operator, "this node's new address is confirmed; it may vote in elections again");
+    resume_voting(node_identity, node, membership)
+}
+
+fn resume_voting(node_identity: &NodeIdentity, node: &Node, membership: &Membership) -> Result<(), String> {
+    let was_suspended = has_unconfirmed_move(node);
+    persist_new_address(node_identity, membership, node.id, &node.profile.configured.advertise)?;
+    if was_suspended {
+        let by_operator = node_identity.is_new_address_confirmed_by_operator();
+        tracing::info!(by_operator, "this node's new address is confirmed; it may vote in elections again");
+    }
     Ok(())
 }
 
@@ -141,7 +171,7 @@ pub(crate) async fn handle_address_confirmation_request(
     node: &Node,
     request: v1::ConfirmMoveRequest,
 ) -> v1::ConfirmMoveReply {
-    let refuse = |refused| v1::ConfirmMoveReply { refused, copied: false };
+    let refuse = |refused| v1::ConfirmMoveReply { refused, ..v1::ConfirmMoveReply::default() };
     let v1::ConfirmMoveRequest { node: id, incarnation, process, address, commit } = request;
     let (roles, name) = (node.group.core.state_watcher(), &node.profile.configured.name);
     let membership = roles.membership();
@@ -149,14 +179,16 @@ pub(crate) async fn handle_address_confirmation_request(
         return refuse(format!("node `{name}` does not know node {id} as a member"));
     };
     if let Err(refused) = node.admission.check_not_cloned(id, known, &address, process).await {
-        return v1::ConfirmMoveReply { refused, copied: true };
+        return v1::ConfirmMoveReply { copied: true, ..refuse(refused) };
     }
     let is_confirmed = node.group.links.confirmed_new_address(id, &known.peer).as_ref() == Some(&address);
     if !is_confirmed && status::responsive_leader(node, roles.leader()).is_some() {
         return refuse(format!("node `{name}` has a leader, which decides on the move"));
     }
     let stored = if commit { persist_new_address(node_identity, &membership, id, &address) } else { Ok(()) };
-    stored.map_or_else(refuse, |()| v1::ConfirmMoveReply::default())
+    let log_end = node.group.core.last_log_position().filter(|_| known.peer == address);
+    let recorded_by = log_end.map(|end| v1::LogId { term: end.term, node: end.node, index: end.index });
+    stored.map_or_else(refuse, |()| v1::ConfirmMoveReply { recorded_by, ..v1::ConfirmMoveReply::default() })
 }
 
 /// Persists a member's new address, so that this node still refuses the old address after a restart.
@@ -184,7 +216,7 @@ async fn discover_running_peers(
 ) -> ProcessesByDataDir {
     let voters = membership.nodes.iter().filter(|(id, _)| membership.is_voter(**id));
     let known = voters.flat_map(|(id, record)| {
-        [Some(record.peer.clone()), node.group.links.confirmed_new_address(*id, &record.peer)]
+        [Some(unfenced(&record.peer).to_owned()), node.group.links.confirmed_new_address(*id, &record.peer)]
     });
     let configured = node.profile.configured.peers.iter().cloned().chain(node_identity.inviter_address());
     let addresses: BTreeSet<String> = known.flatten().chain(configured).collect();

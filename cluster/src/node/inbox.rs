@@ -17,7 +17,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{consensus::batch::heartbeat_size, platform, raft::RaftStateWatcher, state::Heartbeat};
+use crate::{consensus::command_size::heartbeat_size, platform, raft::RaftStateWatcher, state::Heartbeat};
 
 /// Maximum number of instance heartbeats that the leader buffers before committing them. Further heartbeats
 /// are refused and must be retried.

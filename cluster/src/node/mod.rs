@@ -12,6 +12,7 @@ pub(super) mod leases;
 pub(super) mod live_members;
 pub(super) mod portable_backup;
 pub(super) mod readiness;
+pub(super) mod restore;
 pub(super) mod set_aside;
 pub(super) mod status;
 pub(super) mod topics;
@@ -182,18 +183,6 @@ impl Node {
     /// Returns the newest data format that this node supports.
     pub(crate) fn newest_supported_format(&self) -> u8 {
         self.formats.understood()
-    }
-
-    /// Sets or clears the reason why this node is considered a clone of a running member.
-    pub(crate) fn set_duplicate_node_error(&self, copied: Option<String>) {
-        if let Some(reason) = copied.as_ref().filter(|_| self.copied.borrow().is_none()) {
-            tracing::error!(%reason, "this node takes no part in the cluster, because its data directory is a copy of a running member's");
-        }
-        self.copied.send_if_modified(|noted| {
-            let has_changed = *noted != copied;
-            *noted = copied;
-            has_changed
-        });
     }
 
     /// Marks this node as removed from the cluster. It stops campaigning and keeps serving its last known

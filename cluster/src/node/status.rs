@@ -11,8 +11,9 @@ use crate::{
     consensus::election::VotingSuspension,
     metrics::ClusterMetrics,
     node::{Node, live_members::collect_replies_from_live_members},
-    raft::PeerLink,
+    raft::{PeerLink, is_fenced, unfenced},
     state::{NodeId, State},
+    storage::codec::NodeRecord,
 };
 
 /// A status request that omits rate-limit usage, because a node may have thousands of rate limits.
@@ -48,7 +49,8 @@ pub struct Member {
     pub id: NodeId,
     /// The member's configured node name.
     pub name: String,
-    /// The `host:port` of the member's peer gRPC service.
+    /// The `host:port` of the member's peer gRPC service. During a move, it is the old address until the new one
+    /// is committed.
     pub peer: String,
     /// The `host:port` of the member's admin API.
     pub admin: String,
@@ -120,7 +122,10 @@ pub(crate) fn local_status(node: &Node, cluster_uuid: &str) -> Status {
             Member {
                 id: *id,
                 name: record.name.clone(),
-                peer: record.peer.clone(),
+                peer: node
+                    .replica
+                    .address_before_move(*id)
+                    .unwrap_or_else(|| unfenced(&record.peer).to_owned()),
                 admin: record.admin.clone(),
                 voter: membership.is_voter(*id) && !node.replica.is_learner(*id),
                 lag: matched.filter(|_| leads).map(|matched| progress.last_log.saturating_sub(matched)),
@@ -154,7 +159,13 @@ pub(crate) fn responsive_leader(node: &Node, leader: Option<NodeId>) -> Option<N
 /// Returns why a write at this node cannot succeed now, if there is a reason.
 pub(crate) fn write_unavailable_reason(node: &Node) -> Option<String> {
     let Some(leader) = responsive_leader(node, node.group.core.state_watcher().leader()) else {
-        return Some("this node has no leader".to_owned());
+        let membership = node.group.core.state_watcher().membership();
+        return Some(match membership.nodes.values().find(|record| is_fenced(&record.peer)) {
+            Some(NodeRecord { name, .. }) => format!(
+                "this node has no leader, and the move of node `{name}` is unfinished; confirm the address at which that node runs now with `gogate cluster add ADDRESS`"
+            ),
+            None => "this node has no leader".to_owned(),
+        });
     };
     if node.unreachable_leader.load(Ordering::Acquire) == leader {
         return Some(format!("this node cannot connect to the peer port of the leader, node {leader}"));
@@ -211,14 +222,14 @@ pub(crate) fn member_reports(
     })
 }
 
-/// Makes every member write a snapshot, and returns its index, or `None` for a member that did not finish
-/// within `timeout`.
+/// Makes every member write a snapshot and compact its log. Returns each snapshot's index, or `None` for a member
+/// that did not finish within `timeout`.
 pub(crate) fn take_snapshot_on_all_members(
     node: &Node,
     timeout: Duration,
 ) -> BoxFuture<'_, Vec<(Member, Option<u64>)>> {
     Box::pin(async move {
-        let local = async { node.group.core.take_snapshot().await.ok() };
+        let local = async { node.group.core.compact_log().await.ok() };
         query_members(node, timeout, local, |link| async move {
             let request = link.request(v1::TakeSnapshotRequest {}, None);
             Some(link.client().take_snapshot(request).await.ok()?.into_inner().index)

@@ -51,6 +51,9 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// connection's keep-alive pings until they time out.
 const SHARED_CONNECTION_MESSAGE_BYTES_MAX: usize = 128 << 10;
 
+/// A dedicated connection that was idle for this long is closed with the next message to its peer.
+pub(crate) const DEDICATED_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Maximum number of distinct errors that are logged when peers refuse this node's calls.
 const LOGGED_REFUSALS_MAX: usize = 64;
 
@@ -303,7 +306,11 @@ impl PeerLink {
     /// Returns a dedicated connection if a message of size `bytes` is large, and the shared connection
     /// otherwise. The caller must set a timeout on the call.
     pub(crate) fn for_message_size(self, bytes: usize) -> Self {
-        if bytes > SHARED_CONNECTION_MESSAGE_BYTES_MAX { self.with_dedicated_connection() } else { self }
+        if Self::needs_dedicated_connection(bytes) { self.with_dedicated_connection() } else { self }
+    }
+
+    pub(crate) fn needs_dedicated_connection(message_bytes: usize) -> bool {
+        message_bytes > SHARED_CONNECTION_MESSAGE_BYTES_MAX
     }
 
     /// Runs a small peer call with [`PROBE_TIMEOUT`], and records its round-trip time. The call must not need

@@ -10,6 +10,7 @@
 
 mod calls;
 mod convert;
+mod fence;
 mod handshake;
 mod latency;
 mod learner;
@@ -52,9 +53,10 @@ pub use self::recovery::{
 };
 pub(crate) use self::{
     convert::log_position_from_message,
+    fence::{fence, is_fenced, unfenced},
     latency::LatencyTracker,
     learner::LEARNER_HEARTBEAT_INTERVAL,
-    links::{PROBE_TIMEOUT, PeerLink, PeerLinks, was_request_never_sent},
+    links::{DEDICATED_CONNECTION_IDLE_TIMEOUT, PROBE_TIMEOUT, PeerLink, PeerLinks, was_request_never_sent},
     liveness::PeerLiveness,
     log_store::{CommitIndexWriter, RaftLog},
     network::{HeartbeatReply, send_heartbeat},
@@ -150,6 +152,12 @@ const SNAPSHOT_BYTES_DEFAULT: u64 = 256 << 20;
 /// The number of staged documents after which a snapshot is due, checked once per MiB of log. A document's delta is small
 /// in the log, but a restart has to rebuild and hash the whole text.
 const SNAPSHOT_DOCUMENTS_MAX: u64 = 1000;
+
+/// A requested compaction keeps the entries that a member lacks if that member has responded within this time.
+const COMPACTION_RESPONSE_AGE_MAX: Duration = Duration::from_secs(5);
+
+/// How long a requested compaction waits until the entries are deleted.
+const PURGE_WAIT: Duration = Duration::from_secs(1);
 
 /// Maximum number of entries in one `AppendEntries` call. `log_store` limits their total size.
 const APPEND_ENTRIES_MAX: u64 = 256;
@@ -394,14 +402,8 @@ impl RaftHandle {
         self.raft.change_membership(change, false).await.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Replaces the set of voters. Former voters become learners.
-    pub(crate) async fn set_voters_and_demote_others(&self, voters: BTreeSet<NodeId>) -> Result<(), String> {
-        let change = ChangeMembers::ReplaceAllVoters(voters);
-        self.raft.change_membership(change, true).await.map(drop).map_err(|error| error.to_string())
-    }
-
-    /// Replaces the membership record of node `id`. A voter's address may change only after the other voters
-    /// have confirmed the move.
+    /// Replaces the membership record of node `id`. A voter may get a new address only after its old one was fenced,
+    /// or the other voters have confirmed the move.
     pub(crate) async fn update_node_record(&self, id: NodeId, node: NodeRecord) -> Result<(), String> {
         let change = ChangeMembers::SetNodes([(id, node)].into());
         self.raft.change_membership(change, true).await.map(drop).map_err(|error| error.to_string())
@@ -452,7 +454,7 @@ impl RaftHandle {
 
     /// Writes a snapshot of the current state, which lets openraft compact the log. Returns the applied index
     /// that the snapshot covers.
-    pub(crate) async fn take_snapshot(&self) -> Result<u64, String> {
+    async fn take_snapshot(&self) -> Result<u64, String> {
         /// The interval at which the snapshot request is repeated, because openraft ignores it while another
         /// snapshot is being written.
         const RETRY_PERIOD: Duration = Duration::from_millis(100);
@@ -469,6 +471,22 @@ impl RaftHandle {
                 return Err("this node is stopping".to_owned());
             }
         }
+    }
+
+    /// Writes a snapshot, and deletes the entries before it. A leader keeps those that a responsive member still
+    /// needs. Returns the index that the snapshot covers.
+    pub(crate) async fn compact_log(&self) -> Result<u64, String> {
+        let index = self.take_snapshot().await?;
+        let unresponsive = self.liveness.members_unresponsive_for(COMPACTION_RESPONSE_AGE_MAX);
+        let matched = self.progress().matched.into_iter().filter(|(id, _)| !unresponsive.contains(id));
+        // Keep one entry, because the log writer empties a whole log in one step, which would block appends.
+        let upto = matched.map(|(_, matched)| matched).fold(index, u64::min).saturating_sub(1);
+        self.raft.trigger().purge_log(upto).await.map_err(|error| error.to_string())?;
+        let mut metrics = self.raft.metrics();
+        let purged = metrics.wait_for(|metrics| metrics.purged.is_some_and(|id| id.index >= upto));
+        // Ignore a timeout, because the deletion continues in the background.
+        let _ = tokio::time::timeout(PURGE_WAIT, purged).await;
+        Ok(index)
     }
 
     /// Limits the log's size in bytes, because openraft counts only entries. After every `step` appended

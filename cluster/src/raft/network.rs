@@ -29,7 +29,7 @@ use tonic::{Response, Status};
 use super::{
     convert,
     learner::LearnerProgress,
-    links::{PeerLink, PeerLinks, was_request_never_sent},
+    links::{DEDICATED_CONNECTION_IDLE_TIMEOUT, PeerLink, PeerLinks, was_request_never_sent},
     liveness::PeerLiveness,
     log_store::{DurableIndex, LogView},
     state_machine::Replica,
@@ -58,9 +58,6 @@ const TEMPORARY_NODE_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Appends above this size use a dedicated connection, so that they do not delay heartbeats. Sending this
 /// many bytes takes 260 ms at 1 Mbit/s.
 const LARGE_MESSAGE_BYTES: usize = 32 << 10;
-
-/// A dedicated connection is closed after it was idle for this long.
-const DEDICATED_CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of large messages to learners at a time, so that many joining learners leave bandwidth for
 /// the voters.

@@ -5,7 +5,7 @@
 //! that cannot be decoded stops Raft and is never skipped. Each call of `apply` is atomic for readers.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io::{self, SeekFrom},
     sync::{
         Arc,
@@ -28,6 +28,7 @@ use tokio::{
 
 use super::{
     convert::{self, RaftStorageError},
+    fence::{is_fenced, unfenced},
     log_store::DurableIndex,
     recent_hashes::{HashAtIndex, RecentHashes, STATE_HASH_INTERVAL_ENTRIES},
     types::{Outcomes, TypeConfig},
@@ -61,6 +62,8 @@ pub(crate) struct Replica {
     recent_hashes: Mutex<RecentHashes>,
     /// The learners according to the last applied membership.
     learners: Mutex<BTreeSet<NodeId>>,
+    /// The old addresses of the voters that are fenced in the last applied membership.
+    addresses_before_move: Mutex<BTreeMap<NodeId, String>>,
     staged_documents: AtomicU64,
 }
 
@@ -114,6 +117,7 @@ impl Replica {
             record_revision,
             recent_hashes: Mutex::default(),
             learners: Mutex::default(),
+            addresses_before_move: Mutex::default(),
             staged_documents: AtomicU64::new(0),
         }
     }
@@ -216,6 +220,11 @@ impl Replica {
     /// joint consensus has ended, because it adds no fault tolerance before that.
     pub(crate) fn is_learner(&self, id: NodeId) -> bool {
         self.learners.lock().contains(&id)
+    }
+
+    /// Returns the old address of voter `id`, if the voter is moving and its new address is not committed yet.
+    pub(crate) fn address_before_move(&self, id: NodeId) -> Option<String> {
+        self.addresses_before_move.lock().get(&id).cloned()
     }
 
     /// Applies `entries` and returns their outcomes. If the periodic hash of the whole state is due at one of
@@ -338,6 +347,9 @@ impl StateMachine {
         let ids = membership.nodes().map(|(id, _)| *id);
         let learners = ids.filter(|id| voters.is_none_or(|voters| !voters.contains(id))).collect();
         *self.replica.learners.lock() = learners;
+        let fenced = membership.nodes().filter(|(_, node)| is_fenced(&node.peer));
+        *self.replica.addresses_before_move.lock() =
+            fenced.map(|(id, node)| (*id, unfenced(&node.peer).to_owned())).collect();
         self.membership = membership;
     }
 

@@ -19,8 +19,11 @@ use super::{
     types::{Instance, Version},
 };
 
-/// An unfinished restore is discarded this long after it began, on the replicated clock.
+/// An unfinished restore is discarded this long after its last step, on the replicated clock.
 const RESTORE_TIMEOUT_MS: u64 = 10 * 60 * 1000;
+
+/// The first storage format in which each step restarts the timeout. In older formats, only the first step counts.
+const TIMEOUT_PER_STEP_SINCE: u8 = 8;
 
 /// The restore in progress and the result of the last finished one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +39,8 @@ pub(super) struct PendingRestore {
     restore: u64,
     /// The sequence number of the next expected chunk of the backup.
     next: u64,
-    began_ms: u64,
+    /// The start of the timeout, on the replicated clock.
+    active_ms: u64,
     /// Whether existing instances and documents may be overwritten.
     pub(super) force: bool,
     pub(super) instances: Vec<Arc<Instance>>,
@@ -86,6 +90,7 @@ impl RestoreTracker {
         part: u64,
         step: RestoreStep,
         now_ms: u64,
+        format: u8,
     ) -> RestoreProgress {
         if let RestoreStep::Begin { force } = step {
             let is_retry = self.gathered.as_ref().is_some_and(|gathered| gathered.restore == restore);
@@ -93,7 +98,7 @@ impl RestoreTracker {
                 self.gathered = Some(PendingRestore {
                     restore,
                     next: part + 1,
-                    began_ms: now_ms,
+                    active_ms: now_ms,
                     force,
                     instances: Vec::new(),
                     versions: Vec::new(),
@@ -116,6 +121,9 @@ impl RestoreTracker {
             return RestoreProgress::Lost;
         }
         gathered.next += 1;
+        if format >= TIMEOUT_PER_STEP_SINCE {
+            gathered.active_ms = now_ms;
+        }
         match step {
             RestoreStep::Begin { .. } => {}
             RestoreStep::Instances(instances) => {
@@ -187,7 +195,7 @@ impl RestoreTracker {
     /// Discards a restore that has timed out.
     pub(super) fn expire(&mut self, now_ms: u64) {
         let is_expired =
-            |gathered: &PendingRestore| gathered.began_ms.saturating_add(RESTORE_TIMEOUT_MS) <= now_ms;
+            |gathered: &PendingRestore| gathered.active_ms.saturating_add(RESTORE_TIMEOUT_MS) <= now_ms;
         if self.gathered.as_ref().is_some_and(is_expired) {
             self.gathered = None;
         }

@@ -30,7 +30,7 @@ impl State {
         if let Some(refusal) = self.refusal_if_not_empty().filter(|_| !forced) {
             return Outcome::Refused(refusal);
         }
-        match self.restores.apply_step(restore, part, step, now_ms) {
+        match self.restores.apply_step(restore, part, step, now_ms, self.format()) {
             RestoreProgress::Gathered => Outcome::Gathered,
             RestoreProgress::Begun => {
                 self.sealed.discard_restore();

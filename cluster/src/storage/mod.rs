@@ -4,6 +4,7 @@
 //! - `identity`, which names the node and its cluster
 //! - `format`, which records the newest format in use
 //! - `catching-up`, until the node has caught up with its cluster for the first time
+//! - `clone`, while the directory is known to be a copy of a running member's
 //! - `log/`, a sled database with the Raft log and the vote
 //! - `snapshots/`, with the latest snapshot of the state
 //!
@@ -12,6 +13,7 @@
 
 mod catch_up_marker;
 mod checked_text;
+pub(crate) mod clone_marker;
 pub mod codec;
 mod data_dir;
 mod disk;

@@ -46,9 +46,12 @@ async fn a_node_at_a_new_address_rejoins_as_a_voter() {
     let expected = Some((config.advertise.clone(), true));
     let moved = Cluster::start(config).await.unwrap();
     register(&nodes[0], "meanwhile").await;
-    // As soon as the moved node is listed as a voter, the cluster must survive the loss of the leader.
+    // As soon as the moved node is listed at its new address, the cluster must survive the loss of the leader.
     let votes = async {
-        while member_address_and_is_voter(&leader, id) != expected {
+        while let listed = member_address_and_is_voter(&leader, id)
+            && listed != expected
+        {
+            assert!(listed.is_some_and(|(_, is_voter)| is_voter), "the set of voters has shrunk");
             tokio::task::yield_now().await;
         }
     };
@@ -127,7 +130,7 @@ async fn adding_an_existing_member_updates_its_address() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cloned_node_does_not_participate_while_the_original_runs() {
+async fn a_cloned_node_does_not_participate_until_the_operator_adds_it() {
     let fixtures = node_fixtures(3);
     let mut nodes = start_all(&fixtures).await;
     register(&nodes[0], "before").await;
@@ -138,21 +141,40 @@ async fn a_cloned_node_does_not_participate_while_the_original_runs() {
     nodes.insert(original, fixtures[original].start(&fixtures).await.unwrap());
     wait_for_leader(&nodes).await;
 
-    let config = config_at_new_address(&fixtures[original], &addresses(&fixtures));
-    let clone = Cluster::start(ClusterConfig { data_dir: copy.path(), ..config }).await.unwrap();
+    let start_clone = async || {
+        let config = config_at_new_address(&fixtures[original], &addresses(&fixtures));
+        (
+            config.advertise.clone(),
+            Cluster::start(ClusterConfig { data_dir: copy.path(), ..config }).await.unwrap(),
+        )
+    };
+    let (_, clone) = start_clone().await;
     let warning = eventually("the clone is detected", || clone.copied()).await;
     assert!(warning.contains(&address), "{warning}");
     register(&nodes[0], "after").await;
-    assert_eq!(member_address_and_is_voter(&nodes[0], id), Some((address, true)));
+    assert_eq!(member_address_and_is_voter(&nodes[0], id), Some((address.clone(), true)));
     assert!(!has_instance(&clone, "after"));
 
-    // The clone may replace the original after the original has stopped.
+    // The clone remembers that it is one, also if it restarts while the original is down.
+    clone.shutdown().await;
     nodes.remove(original).shutdown().await;
+    let (clone_address, clone) = start_clone().await;
+    assert!(clone.copied().is_some());
+    assert!(clone.linearizable(Duration::from_secs(3)).await.is_err(), "the clone has caught up");
+    assert_eq!(member_address_and_is_voter(&nodes[0], id), Some((address, true)));
+
+    assert_eq!(nodes[0].add_member(&clone_address, false, TIMEOUT).await, Ok(id));
     eventually_within(REDISCOVERY_TIMEOUT, "the clone replaces the original", || {
         (clone.copied().is_none() && has_instance(&clone, "after")).then_some(())
     })
     .await;
-    nodes.push(clone);
+
+    // The original is now the copy, and reports that.
+    let replaced = fixtures[original].start(&fixtures).await.unwrap();
+    let warning =
+        eventually_within(REDISCOVERY_TIMEOUT, "the original is excluded", || replaced.copied()).await;
+    assert!(warning.contains(&clone_address), "{warning}");
+    nodes.extend([clone, replaced]);
     shutdown_all(nodes).await;
 }
 

@@ -2,8 +2,11 @@
 
 use std::{net::TcpListener, time::Duration};
 
-use futures_util::future::try_join_all;
-use gogate_cluster::{Cluster, ClusterConfig, state::Command};
+use futures_util::{StreamExt, future::try_join_all, stream::FuturesUnordered};
+use gogate_cluster::{
+    Cluster, ClusterConfig,
+    state::{Command, PART_BYTES},
+};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     sync::mpsc,
@@ -13,7 +16,7 @@ use tokio::{
 
 use crate::harness::{
     BlockableProxy, NodeFixture, TIMEOUT, eventually, has_instance, node_fixtures, register, registration,
-    shutdown_all, wait_for_leader,
+    shutdown_all, start_all, wait_for_leader,
 };
 
 /// Starts nodes that are reached only through `addresses`.
@@ -84,6 +87,26 @@ async fn a_cluster_with_round_trips_of_300_ms_writes_reads_and_fails_over() {
     register(&nodes[0], "after").await;
     nodes[1].linearizable(TIMEOUT).await.unwrap();
     assert!(has_instance(&nodes[1], "first") && has_instance(&nodes[1], "after"));
+    shutdown_all(nodes).await;
+}
+
+/// The runtime has one thread, so that all commands are queued in order before the first one is sent.
+#[tokio::test]
+async fn a_small_write_overtakes_bulk_data_on_the_leader_and_on_a_follower() {
+    const CHUNKS: u32 = 12;
+    let fixtures = node_fixtures(2);
+    let nodes = start_all(&fixtures).await;
+    for (upload, node) in (0..).zip(&nodes) {
+        register(node, "first").await;
+        let chunks =
+            (0..CHUNKS).map(|part| Command::StorePart { upload, part, bytes: vec![0; PART_BYTES].into() });
+        let writes = chunks.chain([Command::Register(registration("small"))]).map(async |command| {
+            let is_small = matches!(command, Command::Register(_));
+            node.propose(command, TIMEOUT).await.map(|_| is_small).unwrap()
+        });
+        let finished: Vec<bool> = writes.collect::<FuturesUnordered<_>>().collect().await;
+        assert!(finished.iter().position(|is_small| *is_small) < Some(3), "{finished:?}");
+    }
     shutdown_all(nodes).await;
 }
 

@@ -2,11 +2,18 @@
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
-use gogate_cluster::{Cluster, ClusterConfig, state::State, storage::DataDir};
+use gogate_cluster::{
+    Cluster, ClusterConfig,
+    state::State,
+    storage::{
+        DataDir, Meta,
+        codec::{self, LogPosition},
+    },
+};
 
 use crate::harness::{
     NodeFixture, TIMEOUT, eventually, has_instance, node_fixtures, register_with_retries, registration,
-    shutdown_all, wait_for_leader,
+    shutdown_all, start_all, wait_for_leader,
 };
 
 fn config_with_frequent_snapshots(fixture: &NodeFixture, peers: &[NodeFixture]) -> ClusterConfig {
@@ -88,9 +95,6 @@ async fn disk_usage_follows_the_state_size_and_not_the_number_of_writes() {
         }
         sizes.push(directory_bytes(&fixtures[0].data_dir()));
     }
-    let applied = node.status().applied;
-    let written = node.snapshot_all(TIMEOUT).await;
-    assert!(matches!(written[..], [(_, Some(index))] if index >= applied), "{written:?}");
     node.shutdown().await;
     println!("{sizes:?} bytes after each {WRITES_PER_ROUND} entries");
     let dir = DataDir::open_existing(&fixtures[0].data_dir()).unwrap();
@@ -98,6 +102,33 @@ async fn disk_usage_follows_the_state_size_and_not_the_number_of_writes() {
     // The log holds the entries retained before the last snapshot, plus those written since.
     assert!(entries.end - entries.start <= 2 * 40 + 10, "{entries:?}");
     assert!(sizes[5] < 2 * sizes[1], "{sizes:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_requested_snapshot_purges_the_log_of_every_node() {
+    let fixtures = node_fixtures(3);
+    let nodes = start_all(&fixtures).await;
+    for at in 0..50 {
+        register_large_instance(&nodes[0], &format!("{at:02}")).await;
+    }
+    let (written, leader) = (nodes[0].status().applied, &nodes[wait_for_leader(&nodes).await]);
+    eventually("all nodes have applied the writes", || {
+        let is_replicated = leader.status().members.iter().all(|member| member.lag == Some(0));
+        (is_replicated && nodes.iter().all(|node| node.status().applied >= written)).then_some(())
+    })
+    .await;
+    assert!(nodes[0].snapshot_all(TIMEOUT).await.iter().all(|(_, index)| *index >= Some(written)));
+    shutdown_all(nodes).await;
+    for fixture in &fixtures {
+        // Read the recorded position, because the entries themselves are deleted in the background.
+        let purged = DataDir::open_existing(&fixture.data_dir()).unwrap().log.get(Meta::Purged).unwrap();
+        let LogPosition { index, .. } = codec::decode("a position", &purged.unwrap()).unwrap();
+        assert!(index >= written - 1, "the log of {} is purged up to {index} of {written}", fixture.name);
+    }
+    let nodes = start_all(&fixtures).await;
+    register_large_instance(&nodes[0], "after").await;
+    assert!(nodes.iter().all(|node| has_instance(node, "00") && has_instance(node, "49")));
+    shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

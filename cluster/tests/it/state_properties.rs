@@ -215,7 +215,7 @@ struct Model {
 struct PendingRestore {
     restore: u64,
     next: u64,
-    began_ms: u64,
+    active_ms: u64,
     force: bool,
     instances: Vec<(u8, u64, u64)>,
     versions: Vec<u64>,
@@ -609,7 +609,7 @@ impl Model {
         changes: &[Change],
     ) {
         let lost = Outcome::Refused(Refusal::RestoreLost);
-        let refusal_if_not_empty = self.refusal_if_not_empty();
+        let (refusal_if_not_empty, format) = (self.refusal_if_not_empty(), self.format);
         let expected = if let RestorePayload::Begin { force } = *payload {
             match refusal_if_not_empty.filter(|_| !force) {
                 Some(refused) => refused,
@@ -619,7 +619,7 @@ impl Model {
                         self.gathered = Some(PendingRestore {
                             restore,
                             next: 1,
-                            began_ms: now_ms,
+                            active_ms: now_ms,
                             force,
                             instances,
                             versions,
@@ -636,6 +636,9 @@ impl Model {
                 (Some(_), ..=-1) => Outcome::Gathered,
                 (Some(gathered), 0) => {
                     gathered.next += 1;
+                    if format >= 8 {
+                        gathered.active_ms = now_ms;
+                    }
                     match payload {
                         RestorePayload::Begin { .. } => unreachable!("`Begin` is handled above"),
                         RestorePayload::Instances(instances) => {
@@ -731,7 +734,7 @@ impl Model {
         self.clock_ms += elapsed_ms.min(ELAPSED_MS_MAX);
         let clock_ms = self.clock_ms;
         self.stored.retain(|_, (_, at_ms)| *at_ms + UPLOAD_TTL_MS > clock_ms);
-        self.gathered.take_if(|gathered| gathered.began_ms + RESTORE_TIMEOUT_MS <= clock_ms);
+        self.gathered.take_if(|gathered| gathered.active_ms + RESTORE_TIMEOUT_MS <= clock_ms);
         for (number, epoch, received_ms) in std::mem::take(&mut self.pending) {
             if let Some(modelled) =
                 self.registrations.get_mut(&number).filter(|modelled| modelled.epoch == epoch)

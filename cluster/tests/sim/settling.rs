@@ -72,7 +72,9 @@ async fn has_converged(world: &World) -> bool {
         members == intended && status.format == format && status.leader.is_some()
     };
     let looks_settled = |machine: &usize| {
-        let is_settled = |cluster: &Cluster| cluster.is_current() && is_as_intended(&cluster.status());
+        let is_settled = |cluster: &Cluster| {
+            cluster.is_current() && cluster.copied().is_none() && is_as_intended(&cluster.status())
+        };
         world.machine(*machine).inspect(is_settled) == Some(true)
     };
     if !machines.iter().all(|machine| looks_settled(machine) && may_vote(&world.machine(*machine))) {
@@ -97,8 +99,9 @@ fn may_vote(machine: &Machine) -> bool {
 }
 
 async fn confirm_address_changes(world: &World) {
-    let asks_for_confirmation =
-        |cluster: &Cluster| cluster.vote_problem().is_some_and(|problem| problem.contains("cluster add"));
+    let asks_for_confirmation = |cluster: &Cluster| {
+        cluster.vote_problem().or(cluster.copied()).is_some_and(|problem| problem.contains("cluster add"))
+    };
     for moved in world.machines_where(|machine| machine.inspect(asks_for_confirmation) == Some(true)) {
         let learner = !world.machine(moved).is_voter;
         let add = async move |cluster: Cluster| {

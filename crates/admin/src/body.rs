@@ -71,14 +71,15 @@ pub(crate) async fn read_body(
     limit: usize,
     deadline: Instant,
 ) -> Result<Bytes, ApiError> {
-    read_body_until(&mut body, limit, deadline, |_| false).await
+    read_body_until(&mut body, limit, || deadline, |_| false).await
 }
 
-/// Like [`read_body`], but returns as soon as the bytes read so far satisfy `is_enough`.
+/// Like [`read_body`], but returns as soon as the bytes read so far satisfy `is_enough`. `deadline` is
+/// evaluated for each frame of the body.
 pub(crate) async fn read_body_until(
     body: &mut Incoming,
     limit: usize,
-    deadline: Instant,
+    deadline: impl Fn() -> Instant,
     is_enough: fn(&[u8]) -> bool,
 ) -> Result<Bytes, ApiError> {
     static BODY_MEMORY_KIB_PERMITS: LazyLock<Semaphore> =
@@ -88,7 +89,7 @@ pub(crate) async fn read_body_until(
     let (mut body, mut read) = (Limited::new(body, limit), ReservedVec::new(Kind::Admin));
     let mut reserved = BODY_MEMORY_KIB_PERMITS.try_acquire_many(0).map_err(full)?;
     loop {
-        let frame = match tokio::time::timeout_at(deadline, body.frame()).await {
+        let frame = match tokio::time::timeout_at(deadline(), body.frame()).await {
             Ok(None) => return Ok(read.freeze()),
             Ok(Some(Ok(frame))) => frame,
             Ok(Some(Err(error))) if error.is::<LengthLimitError>() => {

@@ -109,6 +109,15 @@ responses! {
         pub warnings: Vec<String>,
     }
 
+    /// The progress of a restore that was sent to this node.
+    pub struct RestoreStatus {
+        pub running: bool,
+        /// The number of parts that the cluster has committed.
+        pub committed_parts: u64,
+        /// The number of parts of the backup, or 0 while the node receives and checks the file.
+        pub parts: u64,
+    }
+
     /// The withdrawals of one kind that a restore has kept.
     pub struct KeptWithdrawals {
         /// One of `revoked_keys`, `shortened_keys`, `disabled_consumers`, `deleted_consumers`, `bans`,
@@ -122,6 +131,9 @@ responses! {
 
 /// The request header with which a client accepts a backup in the compact encoding, which older commands cannot read.
 pub const COMPACT_BACKUP_HEADER: &str = "x-gogate-compact";
+
+/// The request header that makes the timeout of a restore start again whenever the restore progresses.
+pub const EXTEND_TIMEOUT_HEADER: &str = "x-gogate-extend-timeout";
 
 /// Formats the names of the first of `count` items as `a, b and 3 more`.
 #[must_use]

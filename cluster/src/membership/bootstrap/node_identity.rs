@@ -253,6 +253,10 @@ impl NodeIdentity {
         confirmed_at.is_some_and(|at| at.elapsed() < OPERATOR_CONFIRMATION_TTL)
     }
 
+    pub(crate) fn cancel_operator_confirmation(&self) {
+        *self.move_confirmed_at.lock() = None;
+    }
+
     pub(crate) fn inviter_address(&self) -> Option<String> {
         self.inviter_address.lock().clone()
     }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use gogate_cluster::{
-    ClusterConfig, ManageError, RestoreOptions,
+    ClusterConfig, ManageError, RestoreOptions, RestoreTimeout,
     state::{
         Command, FORMAT, Outcome, RecordWrite, Refusal, RestoreReport, RestoreStep, RestoreTerms, Seal,
         State, Table,
@@ -364,15 +364,21 @@ async fn a_cluster_in_format_7_revives_access_only_on_request() {
     let node = gogate_cluster::Cluster::start(config).await.unwrap();
     eventually("format 7 is in use", || (node.read(State::format) == 7).then_some(())).await;
     let (backup, options) = (node.backup(0), RestoreOptions { force: true, revives_withdrawn: false });
-    node.restore_with(backup.clone(), options, TIMEOUT).await.unwrap();
+    node.restore_with(backup.clone(), options, RestoreTimeout::Total(TIMEOUT)).await.unwrap();
     node.propose(Command::Consumers(ConsumerChange::AddBans(vec![ban("eve")])), TIMEOUT).await.unwrap();
     node.linearizable(TIMEOUT).await.unwrap();
-    let refused = node.restore_with(backup.clone(), options, TIMEOUT).await;
+    let refused = node.restore_with(backup.clone(), options, RestoreTimeout::Total(TIMEOUT)).await;
     assert!(
         matches!(&refused, Err(ManageError::Refused(why)) if why.contains("--revive-withdrawn")),
         "{refused:?}"
     );
-    node.restore_with(backup, RestoreOptions { revives_withdrawn: true, ..options }, TIMEOUT).await.unwrap();
+    node.restore_with(
+        backup,
+        RestoreOptions { revives_withdrawn: true, ..options },
+        RestoreTimeout::Total(TIMEOUT),
+    )
+    .await
+    .unwrap();
     assert!(node.read(|state| state.consumers().catalog().is_empty()));
     node.shutdown().await;
 }

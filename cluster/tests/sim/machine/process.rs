@@ -5,7 +5,7 @@
 
 use std::{
     io,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -136,9 +136,10 @@ impl Platform for SimPlatform {
     }
 
     fn connect(&self, address: &str, timeout: Duration) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> {
-        let address = address.to_owned();
+        let address = address.parse::<SocketAddr>();
         Box::pin(async move {
-            let stream = tokio::time::timeout(timeout, TcpStream::connect(address.as_str())).await??;
+            let address = address.map_err(io::Error::other)?;
+            let stream = tokio::time::timeout(timeout, TcpStream::connect(address)).await??;
             Ok(Box::new(SimSocket(stream)) as Box<dyn Socket>)
         })
     }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use gogate_api as api;
-use gogate_cluster::{Backup, ManageError, RestoreOptions, state::State};
+use gogate_cluster::{Backup, ManageError, RestoreOptions, RestoreProgress, RestoreTimeout, state::State};
 use gogate_control::backup;
 use gogate_site::backup_header::BackupHeader;
 use gogate_telemetry::clock::wall_clock_ms;
@@ -59,14 +59,17 @@ pub(crate) async fn backup(
 
 /// `POST /v1/cluster/restore`
 pub(crate) async fn restore(
-    Request { context, query, mut body, .. }: Request<'_>,
+    Request { context, head, query, mut body, .. }: Request<'_>,
 ) -> Result<Response, ApiError> {
-    let (mut deadline, force) = (query.deadline()?, query.flag("force")?);
+    let _running = context.cluster.begin_restore();
+    let (timeout, mut deadline, force) = (query.timeout()?, query.deadline()?, query.flag("force")?);
+    let extends_timeout = head.headers.get(api::EXTEND_TIMEOUT_HEADER).is_some_and(|value| value == "true");
+    let after_progress = |deadline| if extends_timeout { Instant::now() + timeout } else { deadline };
     let (without_secrets, revives_withdrawn) =
         (query.flag("without_secrets")?, query.flag("revive_withdrawn")?);
+    let has_header = |read: &[u8]| BackupHeader::split(read).is_some();
     let start =
-        read_body_until(&mut body, backup::BYTES_MAX, deadline, |read| BackupHeader::split(read).is_some())
-            .await?;
+        read_body_until(&mut body, backup::BYTES_MAX, || after_progress(deadline), has_header).await?;
     let (bytes, sites) = match BackupHeader::split(&start) {
         Some((header, state, pack)) => (start.slice_ref(state), Some((header, start.slice_ref(pack)))),
         None => (start, None),
@@ -91,6 +94,7 @@ pub(crate) async fn restore(
         header.check_pack_size(size).map_err(invalid)?;
         deadline = query.deadline()?;
     }
+    deadline = after_progress(deadline);
     let caught_up = context.cluster.linearizable(time_left(deadline)).await;
     caught_up.map_err(|error| ManageError::NotDone(error.reason))?;
     if let Some(sealed) = contents.sealed.take()
@@ -108,7 +112,12 @@ pub(crate) async fn restore(
     let is_own_backup = contents.cluster_uuid == context.cluster.status().cluster_uuid;
     let (previous, options) =
         (context.cluster.read(PreviousState::read), RestoreOptions { force, revives_withdrawn });
-    let index = context.cluster.restore_with(contents, options, time_left(deadline)).await?;
+    let limit = match extends_timeout {
+        true => RestoreTimeout::Stall(timeout),
+        false => RestoreTimeout::Total(time_left(deadline)),
+    };
+    let index = context.cluster.restore_with(contents, options, limit).await?;
+    deadline = after_progress(deadline);
     let (report, document) =
         context.cluster.read(|state| (state.restore_report(index).cloned(), current_document(state)));
     let finished = FinishedRestore { previous, is_own_backup, revives_withdrawn, report, document };
@@ -129,6 +138,13 @@ pub(crate) async fn restore(
     let nodes =
         wait_for_node_states(context, version, deadline.min(Instant::now() + ACTIVATION_TIMEOUT)).await;
     Ok(json(StatusCode::OK, &api::Restored { index, instances, versions, version, nodes, kept, warnings }))
+}
+
+/// `GET /v1/cluster/restore`
+pub(crate) async fn restore_status(Request { context, .. }: Request<'_>) -> Result<Response, ApiError> {
+    let progress = context.cluster.restore_progress();
+    let RestoreProgress { committed_parts, parts } = progress.unwrap_or_default();
+    Ok(json(StatusCode::OK, &api::RestoreStatus { running: progress.is_some(), committed_parts, parts }))
 }
 
 /// `POST /v1/cluster/snapshot`

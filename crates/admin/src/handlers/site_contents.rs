@@ -53,10 +53,8 @@ pub(super) async fn receive_pack(
             return Err(ApiError::TooLarge { limit: bytes_max as usize });
         }
         writer = writer.write(chunk).await.map_err(store_error)?;
-        chunk = read_body_until(body, usize::MAX, Instant::now() + CHUNK_TIMEOUT, |read| {
-            read.len() >= CHUNK_BYTES
-        })
-        .await?;
+        let deadline = Instant::now() + CHUNK_TIMEOUT;
+        chunk = read_body_until(body, usize::MAX, || deadline, |read| read.len() >= CHUNK_BYTES).await?;
         if chunk.is_empty() {
             return writer.finish().map(|()| size).map_err(store_error);
         }

@@ -722,6 +722,11 @@ pub static CALLS: &[Call] = &[
                 "Also undo the revocations, bans, deletions and changes of secrets since the backup.",
             ),
             TIMEOUT_PARAMETER,
+            header_parameter(
+                "X-Gogate-Extend-Timeout",
+                "With `true`, the timeout starts again whenever the restore progresses, so only a stalled restore fails.",
+            )
+            .with_schema(r#"{ "type": "string" }"#),
         ])
         .with_body(RequestBody {
             content_types: &["application/octet-stream"],
@@ -729,6 +734,9 @@ pub static CALLS: &[Call] = &[
         })
         .with_responses(&[json_success::<api::Restored>(200, "The backup was restored.")])
         .with_error_statuses(&[409, 504]),
+    get("/v1/cluster/restore", Some(Admin), |call| Box::pin(backup::restore_status(call)))
+        .named("cluster", "restoreStatus", "The progress of a restore that was sent to this node")
+        .with_responses(&[json_success::<api::RestoreStatus>(200, "The progress.")]),
     post("/v1/cluster/snapshot", Some(Admin), |call| Box::pin(http_adapters::trigger_raft_snapshot(call)))
         .named("cluster", "takeSnapshots", "Have every node take a snapshot")
         .with_parameters(&[TIMEOUT_PARAMETER])

@@ -1,0 +1,95 @@
+//! Takes and restores backups.
+
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+
+use super::Cluster;
+use crate::{
+    error::ManageError,
+    node::{
+        backup::Backup,
+        restore::{self, RestoreOptions, RestoreProgress, RestoreTimeout},
+    },
+};
+
+/// A guard that makes [`Cluster::restore_progress`] report a restore until the guard is dropped.
+#[derive(Debug)]
+pub struct RunningRestore {
+    progress: Arc<Mutex<RestoreProgress>>,
+}
+
+/// The progress of the restore that runs through this node, if there is one.
+pub(super) type CurrentRestore = Mutex<Weak<Mutex<RestoreProgress>>>;
+
+impl Cluster {
+    /// Returns a backup of the local state. `made_at_ms` is the caller's wall-clock time.
+    pub fn backup(&self, made_at_ms: u64) -> Backup {
+        let node = self.node();
+        node.replica.read(|state| Backup::from_state(&node.profile, state, made_at_ms))
+    }
+
+    /// Atomically replaces the cluster's data with a backup. The cluster must be empty unless `force` is set.
+    /// Returns the index of the change, after waiting for this node to apply it.
+    ///
+    /// Below storage format 8, this gives back the access that the cluster has withdrawn since the backup.
+    /// [`Self::restore_with`] refuses such a restore.
+    pub async fn restore(&self, backup: Backup, force: bool, timeout: Duration) -> Result<u64, ManageError> {
+        self.commit_restore(
+            backup,
+            RestoreOptions { force, revives_withdrawn: false },
+            RestoreTimeout::Total(timeout),
+        )
+        .await
+    }
+
+    /// Like [`Self::restore`], but withdrawn access returns only if `options` ask for it. The caller should first
+    /// call [`Self::linearizable`], because the local state determines whether the restore is refused.
+    pub async fn restore_with(
+        &self,
+        backup: Backup,
+        options: RestoreOptions,
+        timeout: RestoreTimeout,
+    ) -> Result<u64, ManageError> {
+        if !options.revives_withdrawn {
+            restore::check_withdrawals_can_be_kept(&self.node(), &backup)?;
+        }
+        self.commit_restore(backup, options, timeout).await
+    }
+
+    fn commit_restore(
+        &self,
+        backup: Backup,
+        options: RestoreOptions,
+        timeout: RestoreTimeout,
+    ) -> BoxFuture<'_, Result<u64, ManageError>> {
+        Box::pin(async move {
+            let running = self.begin_restore();
+            let report = |progress| *running.progress.lock() = progress;
+            let index = restore::restore(&self.node(), backup, options, timeout, report).await?;
+            // Wait for the local replica too, so that the caller's next read on this node sees the restored data.
+            let mut applied = self.node().replica.applied();
+            let seen = applied.wait_for(|_| self.read(|state| state.index() >= index));
+            let _ = tokio::time::timeout(timeout.duration(), seen).await;
+            Ok(index)
+        })
+    }
+
+    /// Marks a restore as running, so that it is reported while the caller still receives or checks the backup.
+    #[must_use]
+    pub fn begin_restore(&self) -> RunningRestore {
+        let mut current = self.inner.restore.lock();
+        let progress = current.upgrade().unwrap_or_default();
+        *current = Arc::downgrade(&progress);
+        RunningRestore { progress }
+    }
+
+    /// Returns the progress of the restore that runs through this node, if there is one.
+    pub fn restore_progress(&self) -> Option<RestoreProgress> {
+        self.inner.restore.lock().upgrade().map(|progress| *progress.lock())
+    }
+}
