@@ -22,6 +22,8 @@
 //! | `index-only-read` | a linearizable read compares the leader's index, but not its history |
 //! | `fixed-call-timeout` | an append is abandoned after 75 ms |
 //! | `leader-stays` | a leader that no majority answers does not step down |
+//! | `catch-up-skipped` | a new node serves its state before it has caught up |
+//! | `move-demotes` | a voter is demoted while it moves, so that the set of voters is smaller for a moment |
 
 #[cfg(feature = "bugs")]
 mod injection {

@@ -21,7 +21,7 @@ use gogate_proto::v1;
 use tokio::{sync::Mutex, time::Instant};
 
 use crate::{
-    compatibility,
+    bugs, compatibility,
     consensus::{
         batch::Proposer,
         group::{Leader, RaftGroup},
@@ -236,6 +236,9 @@ impl NodeAdmission {
             if id != self.group.id() && voters.contains(&id) && !is_confirmed {
                 if !membership.is_majority(&self.probe_remaining_voters(&membership, id).await) {
                     return Err(JoinError::Retry("the other voters are no majority".to_owned()));
+                }
+                if bugs::is_enabled("move-demotes") {
+                    self.change_membership_with_timeout(self.group.core.demote(id)).await?;
                 }
                 let fenced = NodeRecord { peer: fence(&known.peer, membership.index), ..known.clone() };
                 self.change_membership_with_timeout(self.group.core.update_node_record(id, fenced)).await?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use crate::{membership::bootstrap::NodeIdentity, node::Node};
+use crate::{bugs, membership::bootstrap::NodeIdentity, node::Node};
 
 /// The time within which the node must obtain a commit index and apply it, before the allowance for slow links
 /// and disks. A read that takes longer is repeated, because the cluster has moved on during a long replication.
@@ -19,7 +19,7 @@ const DISK_RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// Returns once the data directory records that this node has caught up. Returns immediately for a node that
 /// had caught up before it was restarted.
 pub(crate) async fn wait_until_caught_up(node_identity: &NodeIdentity, node: &Node) {
-    while !node_identity.has_caught_up() {
+    while !node_identity.has_caught_up() && !bugs::is_enabled("catch-up-skipped") {
         let limit = node.group.latency().extend_timeout(READ_TIMEOUT);
         if !matches!(timeout(limit, node.reader.wait_for_read_index()).await, Ok(Ok(()))) {
             sleep(READ_RETRY_PAUSE).await;

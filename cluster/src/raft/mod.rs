@@ -402,6 +402,12 @@ impl RaftHandle {
         self.raft.change_membership(change, false).await.map(drop).map_err(|error| error.to_string())
     }
 
+    /// Turns a voter into a learner, which only the deliberate bug `move-demotes` does.
+    pub(crate) async fn demote(&self, id: NodeId) -> Result<(), String> {
+        let change = ChangeMembers::RemoveVoters([id].into());
+        self.raft.change_membership(change, true).await.map(drop).map_err(|error| error.to_string())
+    }
+
     /// Replaces the membership record of node `id`. A voter may get a new address only after its old one was fenced,
     /// or the other voters have confirmed the move.
     pub(crate) async fn update_node_record(&self, id: NodeId, node: NodeRecord) -> Result<(), String> {

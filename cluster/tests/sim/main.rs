@@ -18,12 +18,16 @@ mod timeline;
 mod workloads;
 mod world;
 
-use std::{str::FromStr, thread, time::Duration};
+use std::{collections::BTreeSet, str::FromStr, thread, time::Duration};
 
-use gogate_cluster::state::FORMAT;
+use gogate_cluster::state::{Command, FORMAT};
+use serde::{
+    Deserialize,
+    de::value::{self, StrDeserializer},
+};
 
 use crate::{
-    plan::{Fault, Operation, SimulationPlan},
+    plan::{FEATURES, Fault, Feature, Operation, SimulationPlan},
     run::{simulate, simulate_until},
     sweep::sweep,
 };
@@ -38,16 +42,6 @@ const COVERAGE_CHECK_SEEDS_MIN: u64 = 500;
 fn parse_env_var<T: FromStr>(name: &str) -> T {
     let value = std::env::var(name).ok().and_then(|value| value.parse().ok());
     value.unwrap_or_else(|| panic!("{name} is missing or invalid; `.ci/simulate` sets it"))
-}
-
-/// Returns the plan of a seed with the options that `.ci/simulate` has received.
-#[expect(clippy::disallowed_methods, reason = "a test has no other way to receive arguments")]
-fn requested_plan(seed: u64) -> SimulationPlan {
-    SimulationPlan {
-        has_consumers: std::env::var("SIM_CONSUMERS").is_ok_and(|value| value == "true"),
-        has_rollouts: parse_env_var("SIM_ROLLOUTS"),
-        ..SimulationPlan::from_seed(seed)
-    }
 }
 
 #[test]
@@ -70,13 +64,59 @@ fn a_few_seeds_keep_the_invariants() {
     assert!(summary.failures.is_empty(), "{}", summary.failures[0]);
 }
 
+/// Returns the names of all commands, which serde lists in its error for an unknown name.
+fn all_command_names() -> BTreeSet<String> {
+    let error = Command::deserialize(StrDeserializer::<value::Error>::new("")).unwrap_err().to_string();
+    let names: BTreeSet<_> = error.split('`').skip(3).step_by(2).map(str::to_owned).collect();
+    assert!(names.contains("Tick"), "{error}");
+    names
+}
+
+#[test]
+fn every_command_has_a_workload_and_every_script_finishes() {
+    let mut missing_commands = all_command_names();
+    let mut unfinished = vec![
+        Feature::Records,
+        Feature::Secrets,
+        Feature::ConsulChecks,
+        Feature::InstanceSets,
+        Feature::Holds,
+    ];
+    for seed in 0..10 {
+        let report = simulate(SimulationPlan {
+            duration: Duration::from_secs(40),
+            step: Duration::from_millis(10),
+            voters: 3,
+            learners: 0,
+            grows: false,
+            format: FORMAT,
+            document_bytes: 500_000,
+            faults: Vec::new(),
+            operations: vec![Operation::Add, Operation::Remove, Operation::RestoreBackup],
+            features: FEATURES.to_vec(),
+            shows_entries: true,
+            ..SimulationPlan::from_seed(seed)
+        });
+        assert_eq!(report.timeline.violation, None, "{report}");
+        missing_commands.retain(|name| !report.commands.contains(name));
+        unfinished.retain(|feature| {
+            let finished = format!("{feature:?} has finished its script");
+            !report.timeline.lines.iter().any(|line| line.contains(&finished))
+        });
+        if missing_commands.is_empty() && unfinished.is_empty() {
+            return;
+        }
+    }
+    panic!("no workload proposes {missing_commands:?}, or finishes the scripts of {unfinished:?}");
+}
+
 #[test]
 fn quotas_and_revocations_hold_with_and_without_faults() {
     for faults in [vec![], vec![Fault::Kill, Fault::Partition, Fault::OneWayPartition, Fault::PowerCutOfAll]]
     {
         let has_faults = !faults.is_empty();
         let report = simulate(SimulationPlan {
-            has_consumers: true,
+            features: vec![Feature::Consumers],
             duration: Duration::from_secs(23),
             step: Duration::from_millis(10),
             voters: 3,
@@ -99,7 +139,7 @@ fn quotas_and_revocations_hold_with_and_without_faults() {
 #[test]
 fn revocations_survive_the_restore_of_a_backup() {
     let report = simulate(SimulationPlan {
-        has_consumers: true,
+        features: vec![Feature::Consumers],
         duration: Duration::from_secs(30),
         step: Duration::from_millis(10),
         voters: 3,
@@ -124,7 +164,7 @@ fn trials_and_canary_steps_have_exactly_one_decision() {
         faults,
         operations: Vec::new(),
         format: FORMAT,
-        has_rollouts: true,
+        features: vec![Feature::Rollouts],
         step: Duration::from_millis(10),
         document_bytes: 100,
         ..SimulationPlan::from_seed(2)
@@ -143,7 +183,7 @@ fn trials_and_canary_steps_have_exactly_one_decision() {
 fn a_range_of_seeds_keeps_the_invariants() {
     let (first, count) = (parse_env_var("SIM_FIRST_SEED"), parse_env_var::<u64>("SIM_SEEDS"));
     assert!(count > 0, "a sweep needs at least one seed");
-    let summary = sweep(first..first + count, parse_env_var("SIM_FAILURES_MAX"), requested_plan);
+    let summary = sweep(first..first + count, parse_env_var("SIM_FAILURES_MAX"), SimulationPlan::from_seed);
     if let Some(report) = summary.failures.first() {
         println!("\n{report}");
     }
@@ -161,7 +201,7 @@ fn a_range_of_seeds_keeps_the_invariants() {
 fn one_seed_keeps_the_invariants() {
     let report = simulate(SimulationPlan {
         shows_entries: parse_env_var("SIM_ENTRIES"),
-        ..requested_plan(parse_env_var("SIM_SEED"))
+        ..SimulationPlan::from_seed(parse_env_var("SIM_SEED"))
     });
     println!("{report}");
     assert_eq!(report.timeline.violation, None);

@@ -16,7 +16,10 @@ use crate::{
     machine::{NodeSettings, SimDisk},
     network::{self, MACHINES_MAX},
     plan::Operation,
-    settling::{ADMIN_TIMEOUT, RETRY_PAUSE, wait_until_converged},
+    settling::{
+        ADMIN_TIMEOUT, MANUAL_ADDRESS_CONFIRMATION_DELAY, RETRY_PAUSE, confirm_address_changes,
+        wait_until_converged,
+    },
     timeline::{log_event, now},
     workloads::write_numbers_in,
     world::{RestoredNode, World},
@@ -270,6 +273,32 @@ impl<'a> Operator<'a> {
             self.decommission_machine(machine);
         };
         kill_during(world, machine, world.random_bool(0.5), relocate).await;
+        let (moved, voters) = (world.machines.borrow().len() - 1, world.voters());
+        if world.plan.loses_leader_during_moves && voters.len() >= 3 && voters.contains(&moved) {
+            self.lose_leader_during_move(moved).await;
+        }
+    }
+
+    /// Kills the leader in the middle of a move's membership changes. The leader stays down until the moved voter can
+    /// read again, so a move that needs this leader keeps the cluster from settling.
+    async fn lose_leader_during_move(&self, moved: usize) {
+        let world = self.world;
+        let appended = world.appended_memberships.get() + world.random_number(1..=6);
+        let latest = now() + Duration::from_secs(5);
+        world.wait_until(|| world.appended_memberships.get() >= appended || now() >= latest).await;
+        let leader = world.leader();
+        if leader == moved {
+            return;
+        }
+        log_event(format_args!("m{leader} dies during the move"));
+        let recover = async {
+            let read = async |cluster: Cluster| cluster.linearizable(ADMIN_TIMEOUT).await.is_ok();
+            while world.call_on_machine(moved, read).await != Some(true) {
+                confirm_address_changes(world).await;
+                world.sleep(MANUAL_ADDRESS_CONFIRMATION_DELAY).await;
+            }
+        };
+        kill_during(world, leader, false, recover).await;
     }
 
     /// Runs a copy of a node for a while, often on the minority's side of a partition.

@@ -1,7 +1,7 @@
 //! Derives the shape of a run from its seed: the cluster, the load, and which faults may happen.
 //!
-//! Each run enables a random subset of the faults (swarm testing). If all faults were always enabled, the frequent ones would
-//! keep the cluster from reaching the states in which the rare ones do harm.
+//! Each run enables a random subset of the faults and the workloads (swarm testing). If all were always enabled, the frequent ones
+//! would keep the cluster from reaching the states in which the rare ones do harm.
 
 use std::{sync::LazyLock, time::Duration};
 
@@ -50,6 +50,28 @@ pub enum Operation {
     Upgrade,
 }
 
+/// A feature whose workload runs in addition to those that every run has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Feature {
+    Consumers,
+    Rollouts,
+    /// Deltas and rollbacks of the document.
+    DocumentEdits,
+    /// The tables of sites, sessions, cache purges and other features.
+    Records,
+    Secrets,
+    ConsulChecks,
+    InstanceSets,
+    /// Registrations with a quota and an idempotency key, which are disabled and removed.
+    Holds,
+}
+
+#[rustfmt::skip]
+pub const FEATURES: &[Feature] = {
+    use Feature::*;
+    &[Consumers, Rollouts, DocumentEdits, Records, Secrets, ConsulChecks, InstanceSets, Holds]
+};
+
 #[rustfmt::skip]
 const FAULTS: &[Fault] = {
     use Fault::*;
@@ -91,10 +113,9 @@ pub struct SimulationPlan {
     pub faults: Vec<Fault>,
     pub concurrent_faults: usize,
     pub operations: Vec<Operation>,
-    /// Adds the workload of consumers and quotas. The seed does not decide this, because the workload changes the whole run.
-    pub has_consumers: bool,
-    /// Adds versions on trial and a canary. It is an option, because another workload changes each seed's history.
-    pub has_rollouts: bool,
+    pub features: Vec<Feature>,
+    /// The leader dies while a voter moves, and stays down until the other voters work without it.
+    pub loses_leader_during_moves: bool,
     /// Adds every log entry and every vote to the timeline. This does not change the run.
     pub shows_entries: bool,
 }
@@ -141,8 +162,8 @@ impl SimulationPlan {
             faults: random_subset(rng, FAULTS, &[1, 2, 3, 5, 8, FAULTS.len()]),
             concurrent_faults: choose(rng, &[1, 1, 2, 2, 3]),
             operations,
-            has_consumers: false,
-            has_rollouts: false,
+            features: random_subset(rng, FEATURES, &[0, 1, 2, 3, 5, FEATURES.len()]),
+            loses_leader_during_moves: rng.random(),
             shows_entries: false,
         }
     }

@@ -15,6 +15,14 @@ fn assert_no_violation(plan: SimulationPlan) {
     assert!(report.timeline.violation.is_none(), "{report}");
 }
 
+fn plan_without_features(seed: u64) -> SimulationPlan {
+    SimulationPlan {
+        features: Vec::new(),
+        loses_leader_during_moves: false,
+        ..SimulationPlan::from_seed(seed)
+    }
+}
+
 /// Returns a short plan for three voters with the given faults and operations.
 fn short_plan(seed: u64, faults: &[Fault], operations: &[Operation]) -> SimulationPlan {
     SimulationPlan {
@@ -27,7 +35,7 @@ fn short_plan(seed: u64, faults: &[Fault], operations: &[Operation]) -> Simulati
         document_bytes: 100,
         faults: faults.to_vec(),
         operations: operations.to_vec(),
-        ..SimulationPlan::from_seed(seed)
+        ..plan_without_features(seed)
     }
 }
 
@@ -70,10 +78,20 @@ fn diverged_writes_are_backed_up_before_installing_a_snapshot_from_a_reused_term
 
 #[test]
 fn a_leader_behind_a_firewall_hands_over_although_one_voter_is_partitioned_from_it() {
-    assert_no_violation(SimulationPlan::from_seed(1462));
+    assert_no_violation(plan_without_features(1462));
 }
 
 #[test]
 fn three_healthy_voters_elect_a_leader_beside_a_hanging_and_a_failed_disk() {
-    assert_no_violation(SimulationPlan::from_seed(4863));
+    assert_no_violation(plan_without_features(4863));
+}
+
+#[test]
+fn two_voters_of_three_recover_when_the_leader_dies_during_a_move() {
+    for seed in 0..4 {
+        assert_no_violation(SimulationPlan {
+            loses_leader_during_moves: true,
+            ..short_plan(seed, &[], &[Operation::Move])
+        });
+    }
 }

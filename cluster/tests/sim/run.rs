@@ -1,6 +1,7 @@
 //! Runs one simulation of the cluster, from startup to the final invariant checks.
 
 use std::{
+    collections::BTreeSet,
     fmt,
     panic::{self, AssertUnwindSafe},
     pin::pin,
@@ -29,6 +30,8 @@ pub struct SimulationReport {
     pub timeline: Timeline,
     pub simulated: Duration,
     pub acknowledged_writes: usize,
+    /// The names of the commands that reached a log. They are collected only if the plan shows entries.
+    pub commands: BTreeSet<String>,
 }
 
 pub fn simulate(plan: SimulationPlan) -> SimulationReport {
@@ -38,14 +41,18 @@ pub fn simulate(plan: SimulationPlan) -> SimulationReport {
 /// Like [`simulate`], but abandons the run at the time `end`, without the final checks.
 pub fn simulate_until(plan: SimulationPlan, end: Duration) -> SimulationReport {
     timeline::start_recording();
-    let (timeline, acknowledged_writes) = real_clock::with_frozen_clock(|| {
+    let (timeline, acknowledged_writes, commands) = real_clock::with_frozen_clock(|| {
         let world = World::new(plan.clone());
         // The result is ignored, because the panic hook has already recorded any panic as a failure of the
         // run.
         let _ = panic::catch_unwind(AssertUnwindSafe(|| step_until_finished(&world, end)));
-        (timeline::finish_recording(), world.workloads.writes.acknowledged_count())
+        (
+            timeline::finish_recording(),
+            world.workloads.writes.acknowledged_count(),
+            world.appended_commands.take(),
+        )
     });
-    SimulationReport { plan, timeline, simulated: now(), acknowledged_writes }
+    SimulationReport { plan, timeline, simulated: now(), acknowledged_writes, commands }
 }
 
 fn step_until_finished(world: &World, end: Duration) {
@@ -94,17 +101,10 @@ impl fmt::Display for SimulationReport {
         // Print the replay command only if the seed alone reproduces the run, which is not so if a test has
         // overridden parameters.
         if self.plan
-            == (SimulationPlan {
-                shows_entries: self.plan.shows_entries,
-                has_consumers: self.plan.has_consumers,
-                has_rollouts: self.plan.has_rollouts,
-                ..SimulationPlan::from_seed(seed)
-            })
+            == (SimulationPlan { shows_entries: self.plan.shows_entries, ..SimulationPlan::from_seed(seed) })
         {
             let bug = enabled_bug().map(|bug| format!("GOGATE_BUG={bug} ")).unwrap_or_default();
-            let consumers = if self.plan.has_consumers { "SIM_CONSUMERS=true " } else { "" };
-            let rollouts = if self.plan.has_rollouts { "SIM_ROLLOUTS=true " } else { "" };
-            writeln!(formatter, "To repeat this run: {bug}{consumers}{rollouts}.ci/simulate replay {seed}")?;
+            writeln!(formatter, "To repeat this run: {bug}.ci/simulate replay {seed}")?;
         }
         Ok(())
     }

@@ -17,7 +17,7 @@ pub const RETRY_PAUSE: Duration = Duration::from_millis(300);
 
 /// How long the simulated operator waits for the cluster to accept a node's new address, before confirming it
 /// manually.
-const MANUAL_ADDRESS_CONFIRMATION_DELAY: Duration = Duration::from_secs(5);
+pub const MANUAL_ADDRESS_CONFIRMATION_DELAY: Duration = Duration::from_secs(5);
 
 /// Waits until every machine in service is a member in its intended role, and has made a linearizable read in
 /// the same term.
@@ -98,7 +98,7 @@ fn may_vote(machine: &Machine) -> bool {
     machine.identity().is_some_and(|identity| identity.votes_from <= last_index)
 }
 
-async fn confirm_address_changes(world: &World) {
+pub async fn confirm_address_changes(world: &World) {
     let asks_for_confirmation = |cluster: &Cluster| {
         cluster.vote_problem().or(cluster.copied()).is_some_and(|problem| problem.contains("cluster add"))
     };

@@ -5,6 +5,7 @@
 
 use std::{
     cell::{Cell, RefCell, RefMut},
+    collections::BTreeSet,
     future::poll_fn,
     ops::RangeInclusive,
     sync::Arc,
@@ -12,7 +13,10 @@ use std::{
     time::Duration,
 };
 
-use gogate_cluster::{Cluster, ClusterConfig, PeerSecret, Timers, storage::codec::LogPosition};
+use gogate_cluster::{
+    Cluster, ClusterConfig, PeerSecret, Timers,
+    storage::codec::{EntryRecord, LogPosition, PayloadRecord},
+};
 use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 
 use crate::{
@@ -33,6 +37,9 @@ pub struct World {
     pub restored_node: Cell<Option<RestoredNode>>,
     pub is_forked: Cell<bool>,
     pub is_restoring_backup: Cell<bool>,
+    /// The number of times that any node has appended a membership to its log.
+    pub appended_memberships: Cell<u64>,
+    pub appended_commands: RefCell<BTreeSet<String>>,
     exemptions: Cell<InvariantExemptions>,
     rng: RefCell<SmallRng>,
 }
@@ -73,6 +80,8 @@ impl World {
             restored_node: Cell::default(),
             is_forked: Cell::default(),
             is_restoring_backup: Cell::default(),
+            appended_memberships: Cell::default(),
+            appended_commands: RefCell::default(),
             exemptions: Cell::default(),
             rng: RefCell::new(rng),
             plan,
@@ -109,6 +118,10 @@ impl World {
         for event in &events {
             if self.plan.shows_entries {
                 timeline::log_event(format_args!("m{} {event}", machine.index));
+                self.appended_commands.borrow_mut().extend(event.command_names());
+            }
+            if let DiskEvent::Appended(EntryRecord { payload: PayloadRecord::Membership(_), .. }) = event {
+                self.appended_memberships.update(|count| count + 1);
             }
             self.workloads.all.iter().for_each(|workload| workload.observe_disk_writes(machine.index, event));
         }

@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeMap,
+    ffi::OsStr,
     io::{self, Cursor, ErrorKind},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, Weak},
@@ -180,11 +181,12 @@ impl Files for SimDisk {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.begin_operation(to, false)?;
         let entry = self.entry(from).ok_or(ErrorKind::NotFound)?;
-        if let Entry::File(backup) = &entry
-            && to.extension().is_some_and(|extension| extension == "backup")
-        {
-            self.events.lock().unwrap().push(DiskEvent::SetAside(backup.clone()));
-        }
+        let event = match (&entry, to.extension().and_then(OsStr::to_str)) {
+            (Entry::File(contents), Some("backup")) => Some(DiskEvent::SetAside(contents.clone())),
+            (Entry::File(contents), Some("snapshot")) => Some(DiskEvent::Snapshot(contents.clone())),
+            _ => None,
+        };
+        self.events.lock().unwrap().extend(event);
         self.modify_file_tree(to, |tree| {
             tree.remove(from);
             tree.insert(to.to_owned(), entry);

@@ -10,9 +10,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use gogate_cluster::storage::{
-    DirectoryLock, LogStore, Meta, StorageError,
-    codec::{self, Batch, EntryRecord, LogPosition, PayloadRecord, VoteRecord},
+use gogate_cluster::{
+    state::Command,
+    storage::{
+        DirectoryLock, LogStore, Meta, StorageError,
+        codec::{self, Batch, EntryRecord, LogPosition, PayloadRecord, VoteRecord},
+    },
 };
 use rand::{Rng, rngs::SmallRng};
 
@@ -27,6 +30,8 @@ pub enum DiskEvent {
     Voted(VoteRecord),
     /// The node wrote a backup file with these contents before it discarded diverged writes.
     SetAside(Bytes),
+    /// The node wrote or received a snapshot file with these contents.
+    Snapshot(Bytes),
 }
 
 #[derive(Clone)]
@@ -70,6 +75,24 @@ fn skips_syncs() -> bool {
     enabled_bug().is_some_and(|bug| bug == "sync-skipped")
 }
 
+impl DiskEvent {
+    /// Returns the names of the appended commands, including those that another command wraps.
+    pub fn command_names(&self) -> Vec<String> {
+        let Self::Appended(EntryRecord { payload: PayloadRecord::Batch(batch), .. }) = self else {
+            return Vec::new();
+        };
+        let Batch { commands, .. } = codec::decode("a batch", batch).unwrap();
+        let with_wrapped = commands.iter().flat_map(|command| match command {
+            Command::Once { command: wrapped, .. } | Command::Rollout { command: wrapped, .. } => {
+                vec![command, wrapped]
+            }
+            _ => vec![command],
+        });
+        let name = |command| format!("{command:?}").chars().take_while(char::is_ascii_alphabetic).collect();
+        with_wrapped.map(name).collect()
+    }
+}
+
 impl fmt::Display for DiskEvent {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -84,6 +107,7 @@ impl fmt::Display for DiskEvent {
             }
             Self::Voted(vote) => write!(formatter, "saves {vote:?}"),
             Self::SetAside(_) => write!(formatter, "saves a backup file"),
+            Self::Snapshot(_) => write!(formatter, "saves a snapshot"),
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
-use gogate_cluster::state::{ChangeKind, Command, NewDocument, Version};
+use gogate_cluster::state::{ChangeKind, Command, DocumentDelta, NewDocument, Version};
 use rand::Rng;
 use tokio::task::spawn_local;
 
@@ -17,6 +17,7 @@ const HEALTHY_TIME_TO_COUNT_AS_LIVE: Duration = Duration::from_secs(8);
 
 pub struct DocumentWorkload {
     bytes: usize,
+    has_edits: bool,
     /// The configuration versions that the nodes saw decided in this simulation step, each with its content
     /// if activated, or `None` if rejected.
     reports: RefCell<Vec<(u64, Option<Arc<Version>>)>>,
@@ -30,9 +31,31 @@ fn rejecting_machine(document: &Version) -> Option<usize> {
     document.by.parse().ok()
 }
 
+/// Proposes deltas and rollbacks, which are based on this node's possibly stale state.
+async fn edit(mut client: Client) {
+    loop {
+        client.sleep_up_to(PROPOSAL_PAUSE_MAX).await;
+        let Some(base) = client.cluster.read(|state| state.documents().current().cloned()) else { continue };
+        let (expected, by, at_ms) = (Some(base.version), String::new(), now().as_millis() as u64);
+        let command = if client.rng.random() {
+            let delta =
+                DocumentDelta::new(&base, &format!("{:x}\n{}", client.rng.random::<u64>(), base.content));
+            Command::PutDelta { delta, document: NewDocument { expected, content: "".into(), by, at_ms } }
+        } else {
+            Command::RollbackDocument {
+                to: base.version.saturating_sub(client.rng.random_range(1..4)),
+                expected,
+                by,
+                at_ms,
+            }
+        };
+        let _ = client.cluster.propose(command, CALL_TIMEOUT).await;
+    }
+}
+
 impl DocumentWorkload {
-    pub fn new(bytes: usize) -> Self {
-        Self { bytes, reports: RefCell::default(), decisions: RefCell::default() }
+    pub fn new(bytes: usize, has_edits: bool) -> Self {
+        Self { bytes, has_edits, reports: RefCell::default(), decisions: RefCell::default() }
     }
 
     async fn propose(self: Rc<Self>, mut client: Client) {
@@ -101,6 +124,9 @@ fn check_activation(document: &Version, view: &SimulationView<'_>) {
 impl Workload for DocumentWorkload {
     fn start(self: Rc<Self>, mut client: Client) {
         spawn_local(self.clone().report_readiness(client.clone_with_new_rng()));
+        if self.has_edits {
+            spawn_local(edit(client.clone_with_new_rng()));
+        }
         spawn_local(self.propose(client));
     }
 

@@ -1,16 +1,20 @@
 //! The clients that run on every node, and the invariants that their results must satisfy.
 //!
-//! Each kind of replicated state has one file with an implementation of [`Workload`], and one entry in [`Workloads::new`].
+//! Each kind of replicated state has an implementation of [`Workload`] or a script in [`scripts`], and one entry in
+//! [`Workloads::new`].
 
 mod budgets;
 mod catch_up;
 mod consumers;
 mod documents;
 mod instances;
+mod lifecycles;
 mod participation;
 mod progress;
 mod replicas;
 mod rollouts;
+mod scripts;
+mod site_contents;
 mod workload;
 mod writes;
 
@@ -18,14 +22,15 @@ use std::rc::Rc;
 
 use self::{
     budgets::RateLimitWorkload, catch_up::CatchUpChecker, consumers::ConsumerWorkload,
-    documents::DocumentWorkload, instances::InstanceExpiryWorkload, participation::RaftParticipationChecker,
-    progress::WriteProgressChecker, replicas::ReplicaEqualityChecker, rollouts::RolloutWorkload,
+    documents::DocumentWorkload, instances::InstanceExpiryWorkload, lifecycles::LifecycleWorkload,
+    participation::RaftParticipationChecker, progress::WriteProgressChecker,
+    replicas::ReplicaEqualityChecker, rollouts::RolloutWorkload, site_contents::SiteContentsWorkload,
 };
 pub use self::{
     workload::{Client, InvariantExemptions, SimulationView, Workload},
     writes::{ReadWriteWorkload, write_numbers_in},
 };
-use crate::plan::SimulationPlan;
+use crate::plan::{Feature, SimulationPlan};
 
 pub struct Workloads {
     pub writes: Rc<ReadWriteWorkload>,
@@ -42,14 +47,27 @@ impl Workloads {
             Rc::new(ReplicaEqualityChecker::default()),
             Rc::new(CatchUpChecker::default()),
             Rc::new(InstanceExpiryWorkload::default()),
-            Rc::new(DocumentWorkload::new(plan.document_bytes)),
+            Rc::new(DocumentWorkload::new(
+                plan.document_bytes,
+                plan.features.contains(&Feature::DocumentEdits),
+            )),
             Rc::new(RateLimitWorkload::default()),
         ];
-        if plan.has_consumers {
-            all.push(Rc::new(ConsumerWorkload::default()));
+        for feature in &plan.features {
+            let lifecycles = |script| Rc::new(LifecycleWorkload::new(*feature, script));
+            all.push(match feature {
+                Feature::DocumentEdits => continue,
+                Feature::Consumers => Rc::new(ConsumerWorkload::default()),
+                Feature::Rollouts => Rc::new(RolloutWorkload::default()),
+                Feature::Records => lifecycles(scripts::RECORD),
+                Feature::Secrets => lifecycles(scripts::SECRET),
+                Feature::ConsulChecks => lifecycles(scripts::CONSUL_CHECKS),
+                Feature::InstanceSets => lifecycles(scripts::INSTANCE_SET),
+                Feature::Holds => lifecycles(scripts::HOLD),
+            });
         }
-        if plan.has_rollouts {
-            all.push(Rc::new(RolloutWorkload::default()));
+        if plan.features.contains(&Feature::Records) {
+            all.push(Rc::new(SiteContentsWorkload));
         }
         Self { writes, all }
     }

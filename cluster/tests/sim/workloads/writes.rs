@@ -317,7 +317,7 @@ impl Workload for ReadWriteWorkload {
                     history.writes[number].is_in_file = true;
                 }
             }
-            DiskEvent::Voted(_) => {}
+            DiskEvent::Voted(_) | DiskEvent::Snapshot(_) => {}
         }
     }
 
