@@ -20,8 +20,6 @@ use tokio::{
     time::Instant,
 };
 
-use self::backup::CurrentRestore;
-pub use self::backup::RunningRestore;
 use crate::{
     assemble::{RaftStores, StartupSettings, Tasks, open_node},
     budgets::owners::Spent,
@@ -38,6 +36,7 @@ use crate::{
         Node, activation, heartbeats,
         leases::Leases,
         readiness::DryRun,
+        restore::CurrentRestore,
         status::{self, BudgetReport, Member, MemberReport, Status},
     },
     participation::{self, CurrentNode, RaftSession},

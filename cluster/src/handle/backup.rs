@@ -1,30 +1,17 @@
 //! Takes and restores backups.
 
-use std::{
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
 
 use super::Cluster;
 use crate::{
     error::ManageError,
     node::{
         backup::Backup,
-        restore::{self, RestoreOptions, RestoreProgress, RestoreTimeout},
+        restore::{self, RestoreOptions, RestoreProgress, RestoreTimeout, RunningRestore},
     },
 };
-
-/// A guard that makes [`Cluster::restore_progress`] report a restore until the guard is dropped.
-#[derive(Debug)]
-pub struct RunningRestore {
-    progress: Arc<Mutex<RestoreProgress>>,
-}
-
-/// The progress of the restore that runs through this node, if there is one.
-pub(super) type CurrentRestore = Mutex<Weak<Mutex<RestoreProgress>>>;
 
 impl Cluster {
     /// Returns a backup of the local state. `made_at_ms` is the caller's wall-clock time.
@@ -69,7 +56,7 @@ impl Cluster {
     ) -> BoxFuture<'_, Result<u64, ManageError>> {
         Box::pin(async move {
             let running = self.begin_restore();
-            let report = |progress| *running.progress.lock() = progress;
+            let report = |progress| running.report(progress);
             let index = restore::restore(&self.node(), backup, options, timeout, report).await?;
             // Wait for the local replica too, so that the caller's next read on this node sees the restored data.
             let mut applied = self.node().replica.applied();
@@ -82,14 +69,11 @@ impl Cluster {
     /// Marks a restore as running, so that it is reported while the caller still receives or checks the backup.
     #[must_use]
     pub fn begin_restore(&self) -> RunningRestore {
-        let mut current = self.inner.restore.lock();
-        let progress = current.upgrade().unwrap_or_default();
-        *current = Arc::downgrade(&progress);
-        RunningRestore { progress }
+        self.inner.restore.begin()
     }
 
     /// Returns the progress of the restore that runs through this node, if there is one.
     pub fn restore_progress(&self) -> Option<RestoreProgress> {
-        self.inner.restore.lock().upgrade().map(|progress| *progress.lock())
+        self.inner.restore.progress()
     }
 }

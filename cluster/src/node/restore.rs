@@ -1,8 +1,12 @@
 //! Restores a backup through the log. The backup is committed in chunks, and takes effect atomically with the last one.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use gogate_consumers::RestoreItem;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
@@ -52,6 +56,35 @@ pub struct RestoreProgress {
     pub committed_parts: u64,
     /// The number of parts of the whole backup.
     pub parts: u64,
+}
+
+/// A guard that makes [`Cluster::restore_progress`](crate::Cluster::restore_progress) report a restore until the guard is
+/// dropped.
+#[derive(Debug)]
+pub struct RunningRestore(Arc<Mutex<RestoreProgress>>);
+
+/// The progress of the restore that runs through this node, if there is one.
+#[derive(Default)]
+pub(crate) struct CurrentRestore(Mutex<Weak<Mutex<RestoreProgress>>>);
+
+impl RunningRestore {
+    pub(crate) fn report(&self, progress: RestoreProgress) {
+        *self.0.lock() = progress;
+    }
+}
+
+impl CurrentRestore {
+    /// Returns a guard for the running restore, or for a new one if none is running.
+    pub(crate) fn begin(&self) -> RunningRestore {
+        let mut current = self.0.lock();
+        let progress = current.upgrade().unwrap_or_default();
+        *current = Arc::downgrade(&progress);
+        RunningRestore(progress)
+    }
+
+    pub(crate) fn progress(&self) -> Option<RestoreProgress> {
+        self.0.lock().upgrade().map(|progress| *progress.lock())
+    }
 }
 
 impl RestoreTimeout {
