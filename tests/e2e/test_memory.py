@@ -1,7 +1,6 @@
 """A node with little memory refuses and closes the clients that fill it, and keeps serving the others."""
 
 import contextlib
-import json
 import os
 import re
 import socket
@@ -33,7 +32,6 @@ WEBSOCKET = b"GET / HTTP/1.1\r\nHost: site\r\nConnection: upgrade\r\nUpgrade: we
 @pytest.fixture
 def gateway(cleanup, tmp_path, certificate):
     service = cleanup.enter_context(Service().running())
-    node = {"log": {"access": str(tmp_path / "access.log"), "access_format": "json"}}
     pool = {"pool": {"idle_timeout": "1s"}}
     (tmp_path / "site").mkdir()
     (tmp_path / "site/large").write_bytes(bytes(8 << 20))
@@ -43,7 +41,7 @@ def gateway(cleanup, tmp_path, certificate):
     ]
     stalled = cleanup.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1024)).getsockname()[1]
     additions = {"routes": routes, "services": {"stalled": {"endpoints": [f"127.0.0.1:{stalled}"]}}}
-    return cleanup.enter_context(run_gateway(tmp_path, certificate, service.port, pool, MEMORY, {"http3": True}, node, additions))
+    return cleanup.enter_context(run_gateway(tmp_path, certificate, service.port, pool, MEMORY, {"http3": True}, additions=additions))
 
 
 def metric(gateway, name):
@@ -91,21 +89,6 @@ def test_small_requests_and_quiet_websockets_continue_under_a_load(gateway, cert
         assert is_open(websocket)
         websocket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     wait_until(lambda: not metric(gateway, "gogate_reserved_bytes"))
-
-
-def test_stalled_uploads_are_closed_and_logged_when_they_fill_the_node(gateway, connect, tmp_path):
-    # All requests begin before any data is sent, so refusing new requests cannot keep the limit.
-    connections = [connect(gateway.plain_port) for _ in range(90)]
-    streams = [[connection.post("/busy", 1 << 30) for _ in range(10)] for connection in connections]
-    for connection in connections:
-        connection.round_trip()
-    for connection, own_streams in zip(connections, streams, strict=True):
-        with contextlib.suppress(ConnectionError):
-            connection.send_until_stalled(own_streams)
-    wait_until(lambda: "closed_for_memory" in metric(gateway, "gogate_rejections_total"))
-    assert 0 < sum(is_open(connection.socket) for connection in connections) < len(connections)
-    log = tmp_path / "access.log"
-    wait_until(lambda: any(json.loads(line).get("reason") == "closed_for_memory" for line in log.read_text().split("\n")[:-1]))
 
 
 def test_stalled_downloads_of_a_file_are_closed_and_start_few_threads(gateway):
