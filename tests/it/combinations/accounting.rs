@@ -169,7 +169,8 @@ fn counting_problem(site: &Site, reports: &[(&Combination, Report)]) -> Option<S
     })
 }
 
-/// Checks that all memory is returned. This may take a few seconds, until the node's cache of static files has expired.
+/// Checks that all memory is returned. This may take a few seconds, until the node's cache of static files has expired
+/// and its idle connections to services have closed.
 pub async fn check_memory(site: &Site) -> Option<Violation> {
     site.purge(json!({ "all": true })).await;
     let detail = eventually(|| memory_problem(site)).await?;

@@ -212,12 +212,12 @@ fn document_settings(services: &Arc<Services>, authority: &Authority) -> String 
         "certificates: {{ site: {{ cert_file: '{certificate}', key_file: '{key}' }} }}
 listeners: {{ web: {{ address: '127.0.0.1:8443', http3: true, tls: {{ certificates: [site] }} }} }}
 services:
-  app: {{ endpoints: ['{app}'] }}
-  h2c: {{ endpoints: ['{h2c}'], protocol: h2c }}
-  sticky: {{ endpoints: ['{app}'], sticky: {{ cookie: pin }} }}
-  mirror: {{ endpoints: ['{mirror}'] }}
-  auth: {{ endpoints: ['{auth}'] }}
-  pages: {{ endpoints: ['{pages}'] }}
+  app: {{ endpoints: ['{app}'], pool: {{ idle_timeout: 2s }} }}
+  h2c: {{ endpoints: ['{h2c}'], protocol: h2c, pool: {{ idle_timeout: 2s }} }}
+  sticky: {{ endpoints: ['{app}'], sticky: {{ cookie: pin }}, pool: {{ idle_timeout: 2s }} }}
+  mirror: {{ endpoints: ['{mirror}'], pool: {{ idle_timeout: 2s }} }}
+  auth: {{ endpoints: ['{auth}'], pool: {{ idle_timeout: 2s }} }}
+  pages: {{ endpoints: ['{pages}'], pool: {{ idle_timeout: 2s }} }}
   dead: {{ endpoints: ['{dead}'] }}
   absent: {{}}
 plans: {{ large: {{ quota: 100000000 }} }}
