@@ -332,8 +332,9 @@ async fn drain(client: &Client) -> Result<(), CliError> {
 const ENCRYPTION_KEY_NOTICE: &str = "Its certificates and stored secrets are encrypted. Keep a copy of the file that \
     `secrets.key_file` names, or of `peer.secret_file` if that is not set. If neither is set, keep the file `secrets.key` from a node's data directory.";
 
-/// How long the node lets a restore stall. The client waits slightly longer, for both backups and restores.
+/// The node ends a restore that makes no progress for this long.
 const RESTORE_SERVER_TIMEOUT: &str = "60s";
+/// The client's timeout for backups and restores. It is longer than the node's, so that the node's error arrives first.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(65);
 
 /// The timeout of a restore whose progress the node reports. [`restore_progress::follow`] ends the wait earlier

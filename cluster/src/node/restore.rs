@@ -49,7 +49,7 @@ pub enum RestoreTimeout {
     Stall(Duration),
 }
 
-/// How far a restore has got. Both numbers are 0 until the first part is committed.
+/// The progress of a restore. Both numbers are 0 until the first part is committed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RestoreProgress {
     /// The number of parts that the cluster has committed.

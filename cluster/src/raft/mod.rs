@@ -156,7 +156,7 @@ const SNAPSHOT_DOCUMENTS_MAX: u64 = 1000;
 /// A requested compaction keeps the entries that a member lacks if that member has responded within this time.
 const COMPACTION_RESPONSE_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// How long a requested compaction waits until the entries are deleted.
+/// How long `gogate cluster snapshot` waits for the log to be purged. The purge then continues in the background.
 const PURGE_WAIT: Duration = Duration::from_secs(1);
 
 /// Maximum number of entries in one `AppendEntries` call. `log_store` limits their total size.

@@ -15,7 +15,8 @@ use super::{
     worker::{CLOSED_CONNECTIONS, relieve_critical_pressure},
 };
 
-/// The estimated state of a connection outside its future: the task, the socket's registration, the client and its timer.
+/// The estimated memory of a connection in addition to its future. It covers tokio's task, the socket's registration,
+/// the client's state and its timer.
 const STATE_BYTES: usize = 1_280;
 
 pin_project! {

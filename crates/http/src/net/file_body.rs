@@ -31,8 +31,8 @@ use crate::{
 
 const CHUNK_BYTES_MAX: usize = 128 << 10;
 
-/// What a `sendfile` that waits for its client reserves for the data in the kernel's queue. Without a reservation, the
-/// connection could not be closed for its memory.
+/// The bytes that a download reserves while `sendfile` waits for a slow client. They stand for the data in the kernel's
+/// queue, because the node frees memory only by closing connections that have reserved buffers.
 const UNSENT_BYTES: usize = 8 << 10;
 
 /// The size of the range that is loaded into the page cache ahead of `sendfile`.
