@@ -52,7 +52,7 @@ impl DiskCopy {
         self.0.path().to_owned()
     }
 
-    fn restore(&self, fixture: &NodeFixture) {
+    pub fn restore(&self, fixture: &NodeFixture) {
         fixture.wipe_data_dir();
         copy_directory(self.0.path(), &fixture.data_dir());
     }
@@ -298,14 +298,17 @@ fn tamper_with_log(fixture: &NodeFixture) {
         let entry: EntryRecord = codec::decode("an entry", bytes).unwrap();
         let PayloadRecord::Batch(batch) = entry.payload else { return false };
         let batch: Batch = codec::decode("a batch", &batch).unwrap();
-        matches!(batch.commands[..], [Command::Register(_)])
+        batch.commands.iter().any(|command| matches!(command, Command::Register(_)))
     });
     let changed = changed.unwrap();
     let mut entry: EntryRecord = codec::decode("an entry", &records[changed]).unwrap();
     let PayloadRecord::Batch(bytes) = &entry.payload else { unreachable!() };
     let mut batch: Batch = codec::decode("a batch", bytes).unwrap();
-    let Command::Register(registration) = &mut batch.commands[0] else { unreachable!() };
-    registration.id = "false".into();
+    for command in &mut batch.commands {
+        if let Command::Register(registration) = command {
+            registration.id = "false".into();
+        }
+    }
     entry.payload = PayloadRecord::Batch(codec::encode_in(codec::format_of(bytes), &batch));
     records[changed] = codec::encode(&entry);
     let from = indexes.start + changed as u64;

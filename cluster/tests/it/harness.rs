@@ -145,11 +145,13 @@ pub async fn eventually_within<T>(
     }
 }
 
-/// Waits until all nodes agree on a leader, and returns its index in `nodes`.
+/// Waits until all nodes agree on a leader and have a membership, and returns the leader's index in `nodes`.
 pub async fn wait_for_leader(nodes: &[Cluster]) -> usize {
     eventually("all nodes agree on a leader", || {
         let leader = nodes[0].status().leader?;
-        let agreed = nodes.iter().all(|node| node.status().leader == Some(leader));
+        // A new node learns of the leader before it receives the first membership.
+        let mut statuses = nodes.iter().map(Cluster::status);
+        let agreed = statuses.all(|status| status.leader == Some(leader) && !status.members.is_empty());
         nodes.iter().position(|node| agreed && node.node_id() == leader)
     })
     .await
