@@ -27,6 +27,7 @@ COPY crates/import/Cargo.toml crates/import/
 COPY crates/kubernetes/Cargo.toml crates/kubernetes/
 COPY crates/proxy/Cargo.toml crates/proxy/
 COPY crates/site/Cargo.toml crates/site/
+COPY crates/state/Cargo.toml crates/state/
 COPY crates/telemetry/Cargo.toml crates/telemetry/
 COPY crates/tls/Cargo.toml crates/tls/
 COPY jepsen-lite/Cargo.toml jepsen-lite/

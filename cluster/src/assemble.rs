@@ -15,21 +15,17 @@ use tokio::{
 };
 
 use crate::{
+    admission::{NodeAdmission, contents::ContentsCheck},
     budgets::asks::LeaseDemands,
     config::Timers,
     consensus::{
-        admission::NodeAdmission,
-        batch::Batcher,
-        election::Election,
-        group::RaftGroup,
-        leadership::LeaderHeartbeatTask,
+        batch::Batcher, election::Election, group::RaftGroup, leadership::LeaderHeartbeatTask,
         reads::ReadBatcher,
-        site_contents::{SITE_CONTENTS_TOPIC, SiteContentsCheck},
     },
     error::StartError,
     membership::{
         bootstrap::{self, NodeIdentity},
-        join, manage, moves,
+        join, moves, transfer,
         upgrade::DataFormatUpgrader,
     },
     metrics::DurationHistogram,
@@ -44,7 +40,9 @@ use crate::{
         topics::Topics,
     },
     platform::ThreadExitReceiver,
-    raft::{RaftHandle, RaftLog, Replica, StateMachine},
+    raft::{RaftHandle, RaftLog, Replica, StateMachineAdapter},
+    replicated_state::Subscriptions,
+    state::State,
     storage::{DataDir, Formats, LogStore, Snapshots, clone_marker},
 };
 
@@ -61,10 +59,10 @@ pub(crate) type Tasks = JoinSet<()>;
 /// An assembled node whose tasks have not been started.
 pub(crate) struct AssembledNode {
     node: Arc<Node>,
-    batcher: Batcher,
-    read_batcher: ReadBatcher,
+    batcher: Batcher<State>,
+    read_batcher: ReadBatcher<State>,
     duties: LeaderDuties,
-    leadership: LeaderHeartbeatTask,
+    leadership: LeaderHeartbeatTask<State>,
     /// The counter of bytes appended to the log, and the configured number of bytes between two snapshots.
     log_bytes: (watch::Receiver<u64>, Option<u64>),
 }
@@ -92,10 +90,11 @@ pub(crate) async fn open_node(
     let configured = &profile.configured;
     let commit = before.map_or_else(Arc::default, |before| before.commit.clone());
     let fsync: Arc<DurationHistogram> = before.map_or_else(Arc::default, |before| before.fsync.clone());
-    let record_revision = before.map(|before| before.replica.record_revision().clone()).unwrap_or_default();
-    let replica = Arc::new(Replica::new(record_revision));
+    let record_revision =
+        before.map(|before| before.replica.subscriptions.record_revision.clone()).unwrap_or_default();
+    let replica = Arc::new(Replica::new(Subscriptions::new(record_revision)));
     let RaftStores { formats, log, snapshots } = stores;
-    let machine = StateMachine::open(replica.clone(), snapshots, formats.clone())?;
+    let machine = StateMachineAdapter::open(replica.clone(), snapshots, formats.clone())?;
     let (log, writer) = RaftLog::open(
         log,
         formats.clone(),
@@ -132,14 +131,14 @@ pub(crate) async fn open_node(
     };
     let topics: Arc<Topics> = before.map_or_else(Arc::default, |before| before.topics.clone());
     let local_topics = topics.clone();
-    let local_revision = Box::new(move || local_topics.enforced_revision(SITE_CONTENTS_TOPIC));
+    let local_revision = Box::new(move |topic: &str| local_topics.enforced_revision(topic));
     let admission = NodeAdmission::new(
         profile.clone(),
         group.clone(),
         replica.clone(),
         proposer.clone(),
         timers.replacement,
-        SiteContentsCheck { group: group.clone(), replica: replica.clone(), local_revision },
+        ContentsCheck { group: group.clone(), replica: replica.clone(), local_revision },
     );
     let admission = Arc::new(admission);
     let duties = LeaderDuties::new(
@@ -220,13 +219,15 @@ impl AssembledNode {
         tasks.spawn(run_until_stopped(stop.clone(), leadership.run()));
         tasks.spawn(run_until_stopped(
             stop.clone(),
-            manage::transfer_leadership_when_unreachable(node.clone(), unreachable),
+            transfer::transfer_leadership_when_unreachable(node.clone(), unreachable),
         ));
         tasks.spawn(run_until_stopped(stop.clone(), ConfigActivator::new(node.clone()).run()));
         tasks.spawn(run_until_stopped(stop.clone(), DataFormatUpgrader::new(node.clone()).run()));
+        let replica = node.replica.clone();
+        let staged_documents = move || replica.subscriptions.staged_documents();
         tasks.spawn(run_until_stopped(
             stop.clone(),
-            node.group.core.clone().limit_log_size(appended_bytes, step),
+            node.group.core.clone().limit_log_size(appended_bytes, step, staged_documents),
         ));
         let identity = node_identity.clone();
         let save_log_index_required_to_vote = move |index| identity.save_log_index_required_to_vote(index);

@@ -8,16 +8,17 @@
 
 mod backup;
 mod coordination;
+mod proposals;
+mod reports;
+pub(super) mod subscriptions;
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::BoxFuture;
 use gogate_proto::v1;
 use tokio::{
-    sync::{broadcast, mpsc, watch},
+    sync::{mpsc, watch},
     task::JoinHandle,
-    time::Instant,
 };
 
 use crate::{
@@ -37,22 +38,16 @@ use crate::{
         leases::Leases,
         readiness::DryRun,
         restore::CurrentRestore,
-        status::{self, BudgetReport, Member, MemberReport, Status},
+        status::{self, Member, Status},
     },
     participation::{self, CurrentNode, RaftSession},
     peers,
     platform::{self, Listener},
     profile::{NodeSettings, role_name},
     raft::PeerLinks,
-    state::{
-        ActivationStatus, Change, ChangeKind, Command, DELTAS_SINCE, DocumentDelta, Heartbeat, NewDocument,
-        NodeId, Outcome, PART_BYTES, State,
-    },
+    state::{ActivationStatus, Heartbeat, NodeId, State},
     storage::{DataDir, Owner},
 };
-
-/// The pause before an idempotent write with an unknown outcome is proposed again.
-const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// A handle to this process's cluster node. Cheap to clone.
 #[derive(Clone)]
@@ -68,19 +63,6 @@ struct ClusterInner {
     /// The peer server's tasks and the consensus supervisor task. The first call of `shutdown` takes them.
     running: tokio::sync::Mutex<Option<(Tasks, JoinHandle<()>)>>,
     restore: CurrentRestore,
-}
-
-/// A subscription to the state changes that this node applies.
-pub struct Changes {
-    inner: broadcast::Receiver<Arc<[Change]>>,
-    node: watch::Receiver<Arc<Node>>,
-    stop: watch::Receiver<bool>,
-}
-
-/// A subscription that signals when the encrypted secrets may have changed on this node.
-pub struct SealedChanges {
-    inner: watch::Receiver<()>,
-    node: watch::Receiver<Arc<Node>>,
 }
 
 impl Cluster {
@@ -221,108 +203,6 @@ impl Cluster {
         self.inner.id
     }
 
-    /// Commits `command`, and returns once it is on a majority's disks and applied by the leader. A follower
-    /// forwards the command within `timeout`. A large document is first uploaded in chunks.
-    pub async fn propose(&self, command: Command, timeout: Duration) -> Result<Outcome, ProposeError> {
-        self.boxed_propose(command, timeout).await
-    }
-
-    fn boxed_propose(
-        &self,
-        command: Command,
-        timeout: Duration,
-    ) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
-        Box::pin(async move {
-            self.check_raft_available().map_err(|reason| ProposeError::NotDone { reason })?;
-            let begun = Instant::now();
-            let deadline = begun + timeout;
-            let command = self.shrink_if_large(command, deadline).await?;
-            // A command with an idempotency key is applied at most once, so it can be retried after an unknown
-            // outcome.
-            let again = matches!(command, Command::Once { .. }).then(|| command.clone());
-            let proposed = self.propose_with_deadline(command, deadline).await;
-            let (Err(ProposeError::Unknown { .. }), Some(again)) = (&proposed, again) else {
-                return proposed;
-            };
-            while self.check_raft_available().is_ok() && Instant::now() + RETRY_PAUSE < deadline {
-                tokio::time::sleep(RETRY_PAUSE).await;
-                if let Ok(outcome) = self.propose_with_deadline(again.clone(), deadline).await {
-                    return Ok(outcome);
-                }
-            }
-            Err(ProposeError::Unknown {
-                waited_ms: u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX),
-            })
-        })
-    }
-
-    async fn propose_with_deadline(
-        &self,
-        command: Command,
-        deadline: Instant,
-    ) -> Result<Outcome, ProposeError> {
-        self.node().proposer.propose(command, deadline.saturating_duration_since(Instant::now())).await
-    }
-
-    /// Replaces the content of a large document with a delta, or else with a reference to an upload in chunks.
-    /// Other commands are returned unchanged.
-    async fn shrink_if_large(&self, command: Command, deadline: Instant) -> Result<Command, ProposeError> {
-        if let Command::PutDocument(document) = &command
-            && let Some(delta) = self.delta_from_expected_version(document)
-        {
-            return Ok(Command::PutDelta {
-                delta,
-                document: NewDocument { content: "".into(), ..document.clone() },
-            });
-        }
-        match command {
-            Command::PutDocument(mut document) if document.content.len() > PART_BYTES => {
-                let content = Bytes::copy_from_slice(document.content.as_bytes());
-                document.content = "".into();
-                let (upload, parts) = self.upload_chunks(&content, deadline).await?;
-                Ok(Command::PutUploaded { upload, parts, document })
-            }
-            Command::Once { key, fingerprint, command } => {
-                let command = Box::new(Box::pin(self.shrink_if_large(*command, deadline)).await?);
-                Ok(Command::Once { key, fingerprint, command })
-            }
-            Command::Rollout { step, command } => {
-                let command = Box::new(Box::pin(self.shrink_if_large(*command, deadline)).await?);
-                Ok(Command::Rollout { step, command })
-            }
-            other => Ok(other),
-        }
-    }
-
-    /// Returns `None` unless the document is large, and differs little from the version that it must replace.
-    fn delta_from_expected_version(&self, document: &NewDocument) -> Option<DocumentDelta> {
-        const DOCUMENT_BYTES_MIN: usize = 32 << 10;
-        let expected = document.expected.filter(|_| document.content.len() >= DOCUMENT_BYTES_MIN)?;
-        let base = self.read(|state| {
-            state.documents().get(expected).filter(|_| state.format() >= DELTAS_SINCE).cloned()
-        })?;
-        let delta = DocumentDelta::new(&base, &document.content);
-        (delta.size() <= PART_BYTES.min(document.content.len() / 2)).then_some(delta)
-    }
-
-    /// Commits `bytes` in chunks that readers cannot see yet. Returns the upload id and the number of chunks.
-    async fn upload_chunks(&self, bytes: &Bytes, deadline: Instant) -> Result<(u64, u32), ProposeError> {
-        let upload = platform::random();
-        let node = self.node();
-        let parts = (0..).zip(bytes.chunks(PART_BYTES)).map(|(part, chunk)| {
-            let command = Command::StorePart { upload, part, bytes: bytes.slice_ref(chunk) };
-            node.proposer.propose(command, deadline.saturating_duration_since(Instant::now()))
-        });
-        let stored = join_all(parts).await;
-        let count = u32::try_from(stored.len()).unwrap_or(u32::MAX);
-        for part in stored {
-            part.map_err(|error| ProposeError::NotDone {
-                reason: format!("the change is sent in {count} parts, and one was not stored ({error})"),
-            })?;
-        }
-        Ok((upload, count))
-    }
-
     /// Returns once this node's state holds every write that was acknowledged before the call.
     pub async fn linearizable(&self, timeout: Duration) -> Result<(), ReadError> {
         self.check_raft_available().map_err(|reason| ReadError { reason })?;
@@ -345,22 +225,6 @@ impl Cluster {
     /// Reads the local state, which may be stale. `inspect` runs under a lock, so it must return quickly.
     pub fn read<R>(&self, inspect: impl FnOnce(&State) -> R) -> R {
         self.node().replica.read(inspect)
-    }
-
-    /// Subscribes to the changes that this node applies from now on. A subscriber that falls too far behind
-    /// receives `Reset`.
-    pub fn changes(&self) -> Changes {
-        let mut node = self.inner.published.node.subscribe();
-        let inner = node.borrow_and_update().replica.subscribe_to_changes();
-        Changes { inner, node, stop: self.inner.stop.subscribe() }
-    }
-
-    /// Subscribes to changes of the encrypted secrets ([`State::sealed`]), which [`Self::changes`] does not
-    /// report.
-    pub fn sealed_changes(&self) -> SealedChanges {
-        let mut node = self.inner.published.node.subscribe();
-        let inner = node.borrow_and_update().replica.watch_secret_changes();
-        SealedChanges { inner, node }
     }
 
     /// Forwards the heartbeats of service instances to the leader, which commits them in a batch about once a
@@ -541,29 +405,6 @@ impl Cluster {
         status::metrics(&self.node())
     }
 
-    /// Sets the configuration version and error that this node reports in its status.
-    pub fn report(&self, config_version: u64, config_error: String) {
-        let node = self.node();
-        let mut report = node.report.lock();
-        (report.config_version, report.config_error) = (config_version, config_error);
-    }
-
-    /// Sets the error that this node's status reports for its local gateway configuration file. An empty
-    /// string clears the error.
-    pub fn report_file(&self, file_error: String) {
-        self.node().report.lock().file_error = file_error;
-    }
-
-    /// Sets the callback that reports this node's usage of cluster-wide rate limits. Only the first call has
-    /// an effect.
-    pub fn report_budgets_with(&self, report: impl Fn() -> Vec<BudgetReport> + Send + Sync + 'static) {
-        let message = |budget| {
-            let BudgetReport { name, part, wanted, admitted, refused, floor_ms } = budget;
-            v1::BudgetReport { name, part, wanted, admitted, refused, floor_ms }
-        };
-        let _ = self.node().budgets.set(Box::new(move || report().into_iter().map(message).collect()));
-    }
-
     /// Reports whether this node can run the pending configuration `version`. The leader waits for this
     /// result before it activates the configuration.
     pub fn ready(&self, version: u64, result: Result<(), String>) {
@@ -619,51 +460,6 @@ impl Cluster {
         Box::pin(async move { self.node().committed.persist().await })
     }
 
-    /// Queries the status of every member, including this node. The report is `None` for a member that does
-    /// not respond in time.
-    pub async fn member_reports(&self, timeout: Duration) -> Vec<(Member, Option<MemberReport>)> {
-        status::member_reports(&self.node(), status::REQUEST_WITHOUT_RATE_LIMITS, timeout).await
-    }
-
-    /// Like [`Self::member_reports`], but the reports include the usage of cluster-wide rate limits.
-    pub async fn budget_reports(&self, timeout: Duration) -> Vec<(Member, Option<MemberReport>)> {
-        status::member_reports(&self.node(), v1::StatusRequest { without_budgets: false }, timeout).await
-    }
-
-    /// Queries every member for the status of the certificates for `names`, in that order. The result is
-    /// `None` for a member that does not respond in time.
-    pub async fn member_certificates(
-        &self,
-        names: &[String],
-        timeout: Duration,
-    ) -> Vec<(Member, Option<Vec<v1::CertificateReport>>)> {
-        status::query_member_certificates(&self.node(), names, timeout).await
-    }
-
-    /// Sets the callback that reports the status of this node's certificate for a name. It is called from
-    /// several threads and must return quickly. Only the first call has an effect.
-    pub fn report_certificates_with(
-        &self,
-        report: impl Fn(&str) -> v1::CertificateReport + Send + Sync + 'static,
-    ) {
-        let _ = self.node().certificates.set(Box::new(report));
-    }
-
-    /// Requests the JSON diagnostic report named `view` from every member. The result is `None` for a member
-    /// that does not respond in time or does not support the report.
-    pub async fn member_observations(&self, view: &str, timeout: Duration) -> Vec<(Member, Option<Bytes>)> {
-        status::query_member_diagnostics(&self.node(), view, timeout).await
-    }
-
-    /// Sets the callback that renders a named diagnostic report as JSON, or returns no bytes for an unknown
-    /// name. Only the first call has an effect.
-    pub fn observe_with(
-        &self,
-        observe: impl Fn(String) -> BoxFuture<'static, Bytes> + Send + Sync + 'static,
-    ) {
-        let _ = self.node().observe.set(Box::new(observe));
-    }
-
     /// Returns the reason if this node has temporarily left the consensus, for example after a disk failure.
     /// The node serves its last known state meanwhile, and rejoins automatically.
     pub fn absence(&self) -> Option<String> {
@@ -693,40 +489,5 @@ impl Cluster {
         }
         participation::join_or_abort(server).await;
         self.node().topics.remove_handlers();
-    }
-}
-
-impl Changes {
-    /// Returns the changes of the next log entry, or `None` after shutdown.
-    pub async fn next(&mut self) -> Option<Arc<[Change]>> {
-        let received = tokio::select! {
-            received = self.inner.recv() => received.ok(),
-            Ok(()) = self.node.changed() => None,
-            _ = self.stop.wait_for(|stop| *stop) => return None,
-        };
-        // If the subscriber lagged or Raft was restarted, changes were missed. Subscribe again and return a
-        // `Reset` change in that case.
-        Some(received.unwrap_or_else(|| self.resubscribe()))
-    }
-
-    fn resubscribe(&mut self) -> Arc<[Change]> {
-        let node = self.node.borrow_and_update().clone();
-        // Subscribe before reading the index, so that a concurrent change is seen twice instead of being
-        // missed.
-        self.inner = node.replica.subscribe_to_changes();
-        let index = node.replica.read(State::index);
-        [Change { index, kind: ChangeKind::Reset }].into()
-    }
-}
-
-impl SealedChanges {
-    /// Waits until the secrets may have changed.
-    pub async fn next(&mut self) {
-        tokio::select! {
-            Ok(()) = self.inner.changed() => {}
-            // Raft was restarted with a new replica, so subscribe to the changes of that replica's secrets.
-            Ok(()) = self.node.changed() => self.inner = self.node.borrow_and_update().replica.watch_secret_changes(),
-            else => std::future::pending().await,
-        }
     }
 }

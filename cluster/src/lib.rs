@@ -32,9 +32,10 @@
 //!
 //! # Layout
 //!
-//! Only `raft` uses openraft, and only [`storage`] accesses the disk. [`state`] is deterministic, and
-//! [`platform`] wraps the rest of the operating system for the simulation in `tests/sim`. Start reading at
-//! `handle`, and continue with `state`, `consensus::batch` and `consensus::election`.
+//! `raft` and `consensus` replicate any state machine that implements one trait, and `replicated_state` implements
+//! that trait for [`state`]. Only `raft` uses openraft, and only [`storage`] accesses the disk. [`platform`] wraps the
+//! rest of the operating system for the simulation in `tests/sim`. Start reading at `handle`, and continue with
+//! `consensus::batch` and `consensus::election`.
 //!
 //! # Terms
 //!
@@ -48,9 +49,9 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "unit tests run on the real operating system"))]
 
 pub mod platform;
-pub mod state;
 pub mod storage;
 
+mod admission;
 mod assemble;
 mod budgets;
 mod bugs;
@@ -68,6 +69,8 @@ mod participation;
 mod peers;
 mod profile;
 mod raft;
+mod recovery;
+mod replicated_state;
 mod secret;
 mod tls;
 
@@ -75,10 +78,12 @@ pub use budgets::division::{LeaseDemand, divide, grants};
 pub use budgets::owners::Spent;
 pub use config::{ClusterConfig, Timers};
 pub use consensus::batch::COMMAND_BYTES_MAX;
-pub use consensus::site_contents::SITE_CONTENTS_TOPIC;
 pub use error::{ManageError, ProposeError, ReadError, RecordError, StartError};
 pub use gogate_proto::v1::CertificateReport;
-pub use handle::{Changes, Cluster, SealedChanges};
+pub use gogate_state as state;
+pub use gogate_state::SITE_CONTENTS_TOPIC;
+pub use handle::Cluster;
+pub use handle::subscriptions::{Changes, SealedChanges};
 pub use metering::{CONSUMERS_TOPIC, Metering};
 pub use metrics::{BUCKETS, ClusterMetrics, DurationTotals};
 pub use node::backup::Backup;
@@ -87,7 +92,9 @@ pub use node::portable_backup::{BackupAttachment, PortableBackup};
 pub use node::readiness::DryRun;
 pub use node::restore::{RestoreOptions, RestoreProgress, RestoreTimeout, RunningRestore};
 pub use node::status::{BudgetReport, Member, MemberReport, Status};
-pub use raft::{Survivor, check_owner, has_ever_caught_up, has_other_members, owner_of, recover, survivor};
+pub use recovery::{
+    Survivor, check_owner, has_ever_caught_up, has_other_members, owner_of, recover, survivor,
+};
 pub use secret::PeerSecret;
 pub use storage::SITES_DIRECTORY;
 pub use tls::{PeerTls, certificate_is_for};

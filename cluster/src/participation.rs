@@ -225,7 +225,12 @@ pub(crate) async fn supervise_raft(
             }
             majority_index = None;
             published.node.send_replace(next.node.clone());
-            next.node.replica.announce_records();
+            // Notify the subscribers even if the revision is unchanged, because the records may differ.
+            let replica = &next.node.replica;
+            replica
+                .subscriptions
+                .record_revision
+                .send_replace(replica.read(|state| state.records().revision()));
             published.absence.send_replace(None);
             tracing::info!("this node has rejoined the consensus");
         }

@@ -46,8 +46,8 @@ use crate::{
 /// Maximum number of concurrent calls on one connection. Further calls queue at the client.
 const CONCURRENT_CALLS_PER_CONNECTION_MAX: u32 = 256;
 
-/// Maximum number of appends that openraft processes or queues at a time, because its own queue is unbounded.
-/// A leader sends one at a time, but abandoned appends pile up while this node's disk is stalled.
+/// Maximum number of appends that openraft processes or queues at a time, because its own queue is long.
+/// A leader sends a few at a time, but abandoned appends pile up while this node's disk is stalled.
 const CONCURRENT_APPENDS_MAX: usize = 8;
 
 /// Maximum number of concurrent appends without entries. They have their own limit, because each linearizable

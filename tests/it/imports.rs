@@ -131,7 +131,10 @@ fn module_import_graph(folder: &Path) -> ImportGraph {
     let mut modules: BTreeMap<String, ModuleImports> = BTreeMap::new();
     // Imports in test code are ignored.
     let is_test = |file: &PathBuf| {
-        file.strip_prefix(folder).unwrap().iter().any(|part| part == "tests" || part == "tests.rs")
+        file.strip_prefix(folder)
+            .unwrap()
+            .iter()
+            .any(|part| part == "tests" || part == "tests.rs" || part == "suite.rs")
     };
     for file in sources(folder).into_iter().filter(|file| !is_test(file)) {
         let names = ModuleImports::from_source(&std::fs::read_to_string(&file).unwrap());

@@ -22,6 +22,7 @@ pub(crate) const PACKAGE_SOURCES: &[&str] = &[
     "crates/import/src",
     "crates/proxy/src",
     "crates/site/src",
+    "crates/state/src",
     "crates/telemetry/src",
     "crates/tls/src",
     "jepsen-lite/src",
@@ -40,6 +41,8 @@ struct ForbiddenTextRule {
 
 const METRIC_NAMES_REASON: &str = "a metric's name is spelled once, in crates/telemetry/src/metrics.rs";
 
+const GENERIC_RAFT_REASON: &str = "the Raft layer knows the state only through the trait `StateMachine`";
+
 const RULES: &[ForbiddenTextRule] = &[
     ForbiddenTextRule {
         text: "import::",
@@ -52,6 +55,18 @@ const RULES: &[ForbiddenTextRule] = &[
         under: "cluster/src",
         except: &["cluster/src/raft"],
         why: "one folder absorbs a library's changes",
+    },
+    ForbiddenTextRule {
+        text: " state::",
+        under: "cluster/src/raft",
+        except: &["cluster/src/raft/suite.rs"],
+        why: GENERIC_RAFT_REASON,
+    },
+    ForbiddenTextRule {
+        text: " state::",
+        under: "cluster/src/consensus",
+        except: &[],
+        why: GENERIC_RAFT_REASON,
     },
     ForbiddenTextRule {
         text: "sled::",
@@ -84,7 +99,7 @@ const RULES: &[ForbiddenTextRule] = &[
     },
 ];
 
-/// Sources of nondeterminism, forbidden in `cluster/src/state` because all nodes must compute identical state
+/// Sources of nondeterminism, forbidden in `crates/state/src` because all nodes must compute identical state
 /// from the log.
 const NONDETERMINISTIC_APIS: &[&str] = &[
     "std::time::Instant",
@@ -117,7 +132,7 @@ fn sources_follow_the_import_rules() {
 #[test]
 fn replicated_state_uses_no_nondeterministic_api() {
     let mut broken = Vec::new();
-    for file in ["cluster/src/state", "crates/consumers/src/state"].iter().flat_map(sources) {
+    for file in ["crates/state/src", "crates/consumers/src/state"].iter().flat_map(sources) {
         for text in NONDETERMINISTIC_APIS {
             broken.extend(lines_with(&file, text).map(|line| format!("{line}: {text}")));
         }

@@ -63,7 +63,7 @@ impl LeaseDemands {
 
     /// Returns the rate-limit lease grants that the leader should propose. With `renew`, every requesting
     /// node gets a grant. Otherwise only urgent changes are granted.
-    pub(crate) fn grants(&self, replica: &Replica, renew: bool) -> Vec<Grant> {
+    pub(crate) fn grants(&self, replica: &Replica<State>, renew: bool) -> Vec<Grant> {
         let mut latest = self.latest.lock();
         let now = Instant::now();
         latest.retain(|_, (_, asked)| now.saturating_duration_since(*asked) < LEASE_REQUEST_AGE_MAX);

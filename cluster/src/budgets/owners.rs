@@ -16,7 +16,11 @@ use gogate_proto::v1;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{consensus::group::RaftGroup, raft::Membership, state::NodeId};
+use crate::{
+    consensus::group::RaftGroup,
+    raft::Membership,
+    state::{NodeId, State},
+};
 
 /// Timeout for reporting the usage of a rate-limit key to the node that counts that key.
 const USAGE_REPORT_TIMEOUT: Duration = Duration::from_millis(200);
@@ -85,7 +89,7 @@ impl RateLimitOwners {
     /// Returns `None` if neither that node nor its fallback responds.
     pub(crate) fn request_admission<'a>(
         &'a self,
-        group: &'a RaftGroup,
+        group: &'a RaftGroup<State>,
         budget: &'a str,
         requests: u32,
     ) -> BoxFuture<'a, Option<u32>> {
@@ -138,7 +142,7 @@ impl RateLimitOwners {
     /// out.
     pub(crate) fn report_usage<'a>(
         &'a self,
-        group: &'a RaftGroup,
+        group: &'a RaftGroup<State>,
         budget: &'a str,
         spent: Vec<Spent>,
     ) -> BoxFuture<'a, Vec<(u64, u64)>> {

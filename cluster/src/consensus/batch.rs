@@ -23,17 +23,15 @@ use tokio::{
 };
 
 use crate::{
-    bugs, compatibility,
+    bugs,
     consensus::{
-        command_size::estimated_size,
         forward::{ForwardOutcome, Forwarder},
         group::{Leader, RaftGroup},
+        timestamps::BatchTimestamper,
     },
     error::{NO_LEADER_MESSAGE, ProposeError},
     metrics::DurationHistogram,
-    raft::{PeerLink, RaftStateWatcher, Replica, SubmitError},
-    state::{Command, Outcome, State},
-    storage::codec::{self, Batch},
+    raft::{PeerLink, RaftStateWatcher, Replica, StateMachine, SubmitError},
 };
 
 /// Capacity of the batcher's input queue. When the queue is full, proposals fail immediately with `NotDone`.
@@ -78,10 +76,10 @@ const STOPPING_MESSAGE: &str = "this node is stopping";
 
 /// A handle for submitting commands to the batcher. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Proposer {
-    queue: mpsc::Sender<CommandSubmission>,
+pub(crate) struct Proposer<M: StateMachine> {
+    queue: mpsc::Sender<CommandSubmission<M>>,
     pause: Arc<BatcherPauseSignals>,
-    replica: Arc<Replica>,
+    replica: Arc<Replica<M>>,
 }
 
 /// The signals with which a leadership transfer pauses the batcher.
@@ -97,17 +95,17 @@ pub(crate) struct PauseGuard {
 }
 
 /// One caller's commands, which are committed in the same entry and share one reply.
-struct CommandSubmission {
-    commands: Vec<Command>,
+struct CommandSubmission<M: StateMachine> {
+    commands: Vec<M::Command>,
     bytes: usize,
     is_bulk: bool,
     origin: SubmissionOrigin,
     deadline: Instant,
     give_up: Instant,
-    reply: oneshot::Sender<ProposalResult>,
+    reply: oneshot::Sender<ProposalResult<M>>,
 }
 
-type ProposalResult = Result<Vec<Outcome>, ProposeError>;
+type ProposalResult<M> = Result<Vec<<M as StateMachine>::Outcome>, ProposeError>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SubmissionOrigin {
@@ -119,32 +117,28 @@ enum SubmissionOrigin {
 }
 
 /// The task that batches queued commands. It ends when `stop` turns true or all [`Proposer`]s are dropped.
-pub(crate) struct Batcher {
-    group: RaftGroup,
+pub(crate) struct Batcher<M: StateMachine> {
+    group: RaftGroup<M>,
     roles: RaftStateWatcher,
-    replica: Arc<Replica>,
+    replica: Arc<Replica<M>>,
     commit: Arc<DurationHistogram>,
-    queue: mpsc::Receiver<CommandSubmission>,
+    queue: mpsc::Receiver<CommandSubmission<M>>,
     pause: Arc<BatcherPauseSignals>,
-    pending: VecDeque<CommandSubmission>,
+    pending: VecDeque<CommandSubmission<M>>,
     /// One task for each batch in flight. A task returns the submissions that must be retried.
-    flights: JoinSet<Vec<CommandSubmission>>,
+    flights: JoinSet<Vec<CommandSubmission<M>>>,
     forwarder: Arc<Forwarder>,
     clock: BatchTimestamper,
     swept: Instant,
 }
 
-/// Measures the time since the leader last advanced the replicated clock with a `Tick` command. The
-/// measurement restarts in each term.
-#[derive(Debug, Default)]
-struct BatchTimestamper {
-    term: u64,
-    ticked: Option<Instant>,
-}
-
-impl Proposer {
+impl<M: StateMachine> Proposer<M> {
     /// Commits one command, forwarding it to the leader if necessary.
-    pub(crate) async fn propose(&self, command: Command, timeout: Duration) -> Result<Outcome, ProposeError> {
+    pub(crate) async fn propose(
+        &self,
+        command: M::Command,
+        timeout: Duration,
+    ) -> Result<M::Outcome, ProposeError> {
         let mut outcomes = self.submit(vec![command], SubmissionOrigin::Here, timeout).await?;
         outcomes.pop().ok_or_else(|| unknown_outcome_error(timeout))
     }
@@ -152,9 +146,9 @@ impl Proposer {
     /// Commits `commands` if this node is the leader, and fails otherwise.
     pub(crate) async fn propose_as_leader(
         &self,
-        commands: Vec<Command>,
+        commands: Vec<M::Command>,
         timeout: Duration,
-    ) -> Result<Vec<Outcome>, ProposeError> {
+    ) -> Result<Vec<M::Outcome>, ProposeError> {
         self.submit(commands, SubmissionOrigin::LeaderOnly, timeout).await
     }
 
@@ -168,26 +162,24 @@ impl Proposer {
 
     async fn submit(
         &self,
-        commands: Vec<Command>,
+        commands: Vec<M::Command>,
         origin: SubmissionOrigin,
         timeout: Duration,
-    ) -> ProposalResult {
-        let format = self.replica.read(State::format);
-        if let Some(reason) =
-            commands.iter().find_map(|command| compatibility::check_command_format(format, command).err())
-        {
+    ) -> ProposalResult<M> {
+        let format = self.replica.read(M::format);
+        if let Some(reason) = commands.iter().find_map(|command| M::check_command(format, command).err()) {
             return Err(not_written_error(reason));
         }
-        let bytes = commands.iter().map(estimated_size).sum();
+        let bytes = commands.iter().map(M::command_size).sum();
         if bytes > COMMAND_BYTES_MAX {
             return Err(not_written_error(format!(
                 "a write of {bytes} bytes exceeds the maximum of {COMMAND_BYTES_MAX}"
             )));
         }
         // A clock update (`Tick`) must stay at the front of the queue, however many heartbeats it carries.
-        let is_bulk = commands.iter().all(|command| {
-            !matches!(command, Command::Tick { .. }) && estimated_size(command) >= BULK_COMMAND_BYTES_MIN
-        });
+        let is_bulk = commands
+            .iter()
+            .all(|command| !M::is_tick(command) && M::command_size(command) >= BULK_COMMAND_BYTES_MIN);
         let now = Instant::now();
         let deadline = now + timeout;
         let give_up = deadline - SEND_DEADLINE_MARGIN.min(timeout / 4);
@@ -229,22 +221,22 @@ impl Drop for PauseGuard {
     }
 }
 
-impl CommandSubmission {
+impl<M: StateMachine> CommandSubmission<M> {
     fn is_clock_tick(&self) -> bool {
-        matches!(self.commands.first(), Some(Command::Tick { .. }))
+        self.commands.first().is_some_and(M::is_tick)
     }
 
-    fn reply(self, reply: ProposalResult) {
+    fn reply(self, reply: ProposalResult<M>) {
         let _ = self.reply.send(reply);
     }
 }
 
-impl Batcher {
+impl<M: StateMachine> Batcher<M> {
     pub(crate) fn new(
-        group: RaftGroup,
-        replica: Arc<Replica>,
+        group: RaftGroup<M>,
+        replica: Arc<Replica<M>>,
         commit: Arc<DurationHistogram>,
-    ) -> (Proposer, Self) {
+    ) -> (Proposer<M>, Self) {
         let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         let pause = Arc::new(BatcherPauseSignals {
             wanted: watch::Sender::new(false),
@@ -308,7 +300,7 @@ impl Batcher {
 
     /// Queues a submission. A `Tick` command, which advances the replicated clock, goes to the front because
     /// the other commands' timestamps are relative to it.
-    fn enqueue(&mut self, submission: CommandSubmission) {
+    fn enqueue(&mut self, submission: CommandSubmission<M>) {
         match submission.is_clock_tick() {
             true => self.pending.push_front(submission),
             false => self.pending.push_back(submission),
@@ -367,7 +359,7 @@ impl Batcher {
         }
     }
 
-    fn next_batch(&mut self, to_log: bool) -> InFlightBatch {
+    fn next_batch(&mut self, to_log: bool) -> InFlightBatch<M> {
         let mut flight = InFlightBatch { commands: Vec::new(), waiting: Vec::new() };
         let (mut small_bytes, mut bulk_bytes, mut overtaken) = (0, 0, Vec::new());
         while let Some(mut next) = self.pending.pop_front() {
@@ -407,20 +399,14 @@ impl Batcher {
         flight
     }
 
-    async fn send_to_log(&mut self, term: u64, mut flight: InFlightBatch) {
+    async fn send_to_log(&mut self, term: u64, mut flight: InFlightBatch<M>) {
         let begun = Instant::now();
+        let tick_elapsed_ms = flight.commands.first_mut().and_then(M::tick_elapsed_ms);
         let since_tick_ms =
-            self.clock.stamp_elapsed_time(term, &mut flight.commands, bugs::replicated_clock_source());
-        let current = self.replica.read(State::format);
-        let commands = std::mem::take(&mut flight.commands).into_iter();
-        let commands: Vec<_> = commands.map(|command| command.written_in(current)).collect();
-        // Encode the entry in the newest data format that any of its commands needs. The entry that upgrades
-        // the format thus stops an older build, which cannot read it.
-        let format = commands.iter().map(Command::format).fold(current, u8::max);
-        let batch = Batch { since_tick_ms, commands };
+            self.clock.stamp_elapsed_time(term, tick_elapsed_ms, bugs::replicated_clock_source());
+        let encoded = M::encode_batch(self.replica.read(M::format), since_tick_ms, &mut flight.commands);
         // The copy drops the encoder's spare capacity, which the log's cache would retain without counting it.
-        let encoded = Bytes::copy_from_slice(&codec::encode_in(format, &batch));
-        flight.commands = batch.commands;
+        let encoded = Bytes::copy_from_slice(&encoded);
         let reply = self.group.core.submit(encoded).await;
         let commit = self.commit.clone();
         self.flights.spawn(async move {
@@ -431,7 +417,10 @@ impl Batcher {
                     flight.reply_with_outcomes(outcomes);
                     Vec::new()
                 }
-                Ok(Err(SubmitError::NotLeader)) => flight.into_retries(),
+                Ok(Err(SubmitError::NotLeader)) => {
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                    flight.into_retries()
+                }
                 Ok(Err(SubmitError::Unknown)) | Err(_) => {
                     flight.fail_with_unknown_outcome(begun.elapsed());
                     Vec::new()
@@ -440,12 +429,12 @@ impl Batcher {
         });
     }
 
-    fn send_to_leader(&mut self, link: Box<PeerLink>, flight: InFlightBatch) {
+    fn send_to_leader(&mut self, link: Box<PeerLink>, flight: InFlightBatch<M>) {
         let (roles, forwarder) = (self.roles.clone(), self.forwarder.clone());
         self.flights.spawn(async move {
             let begun = Instant::now();
             match forwarder
-                .send_commands_to_leader(&link, roles, &flight.commands, flight.latest_deadline())
+                .send_commands_to_leader::<M>(&link, roles, &flight.commands, flight.latest_deadline())
                 .await
             {
                 ForwardOutcome::Outcomes(outcomes) => {
@@ -470,24 +459,24 @@ impl Batcher {
 }
 
 /// A batch of commands in flight, and the callers that wait for their outcomes.
-struct InFlightBatch {
-    commands: Vec<Command>,
-    waiting: Vec<InFlightSubmission>,
+struct InFlightBatch<M: StateMachine> {
+    commands: Vec<M::Command>,
+    waiting: Vec<InFlightSubmission<M>>,
 }
 
 /// A caller that waits for the outcomes of `count` consecutive commands of a batch.
-struct InFlightSubmission {
+struct InFlightSubmission<M: StateMachine> {
     count: usize,
     /// The original submission, whose commands were moved into the batch.
-    submission: CommandSubmission,
+    submission: CommandSubmission<M>,
 }
 
-impl InFlightBatch {
+impl<M: StateMachine> InFlightBatch<M> {
     fn latest_deadline(&self) -> Instant {
         self.waiting.iter().map(|waiting| waiting.submission.deadline).max().unwrap_or_else(Instant::now)
     }
 
-    fn reply_with_outcomes(self, outcomes: Vec<Outcome>) {
+    fn reply_with_outcomes(self, outcomes: Vec<M::Outcome>) {
         let complete = outcomes.len() == self.commands.len();
         let mut outcomes = outcomes.into_iter();
         for InFlightSubmission { count, submission } in self.waiting {
@@ -498,7 +487,7 @@ impl InFlightBatch {
     }
 
     /// Splits a batch that was not written back into its submissions, so that they can be retried.
-    fn into_retries(self) -> Vec<CommandSubmission> {
+    fn into_retries(self) -> Vec<CommandSubmission<M>> {
         let mut commands = self.commands.into_iter();
         let mut retries = Vec::with_capacity(self.waiting.len());
         for InFlightSubmission { count, mut submission } in self.waiting {
@@ -518,98 +507,5 @@ impl InFlightBatch {
         for InFlightSubmission { submission, .. } in self.waiting {
             submission.reply(Err(not_written_error(reason.to_owned())));
         }
-    }
-}
-
-impl BatchTimestamper {
-    /// Returns a batch's timestamp, in milliseconds since the leader last advanced the replicated clock in
-    /// `term`.
-    ///
-    /// If the batch itself advances the clock (it starts with a `Tick` whose `elapsed_ms` is not 0), the
-    /// elapsed time is written into that command instead, and the timestamp is 0.
-    fn stamp_elapsed_time(&mut self, term: u64, commands: &mut [Command], now: Instant) -> u64 {
-        if self.term != term {
-            *self = Self { term, ticked: None };
-        }
-        let since = self.ticked.map_or(Duration::ZERO, |ticked| now.saturating_duration_since(ticked));
-        let since_ms = u64::try_from(since.as_millis()).unwrap_or(u64::MAX);
-        match commands.first_mut() {
-            Some(Command::Tick { elapsed_ms, .. }) if *elapsed_ms > 0 => {
-                *elapsed_ms = since_ms;
-                // Move the reference time forward by whole milliseconds only, so that rounding does not make
-                // the replicated clock drift.
-                self.ticked =
-                    Some(self.ticked.map_or(now, |ticked| ticked + Duration::from_millis(since_ms)));
-                0
-            }
-            _ => since_ms,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn clock_tick_command() -> Command {
-        Command::Tick { elapsed_ms: 77, heartbeats: Vec::new() }
-    }
-
-    fn tick_elapsed_ms(commands: &[Command]) -> Option<u64> {
-        match commands.first() {
-            Some(Command::Tick { elapsed_ms, .. }) => Some(*elapsed_ms),
-            _ => None,
-        }
-    }
-
-    #[test]
-    fn a_new_leaders_first_tick_does_not_advance_the_cluster_clock() {
-        let mut clock = BatchTimestamper::default();
-        let start = Instant::now();
-        let mut stamp = |term, now| {
-            let mut commands = [clock_tick_command()];
-            assert_eq!(clock.stamp_elapsed_time(term, &mut commands, now), 0);
-            tick_elapsed_ms(&commands)
-        };
-        assert_eq!(stamp(3, start), Some(0));
-        let later = start + Duration::from_micros(1_000_900);
-        assert_eq!(stamp(3, later), Some(1000));
-        assert_eq!(stamp(4, later + Duration::from_secs(9)), Some(0));
-    }
-
-    #[test]
-    fn fractions_of_a_millisecond_carry_over_to_the_next_tick() {
-        let mut clock = BatchTimestamper::default();
-        let start = Instant::now();
-        clock.stamp_elapsed_time(1, &mut [clock_tick_command()], start);
-        let mut total_ms = 0;
-        for step in 1..=10u32 {
-            let mut commands = [clock_tick_command()];
-            clock.stamp_elapsed_time(1, &mut commands, start + Duration::from_micros(1500) * step);
-            total_ms += tick_elapsed_ms(&commands).expect("it is a tick");
-        }
-        assert_eq!(total_ms, 15);
-    }
-
-    #[test]
-    fn a_heartbeat_only_tick_does_not_restart_the_clock() {
-        let mut clock = BatchTimestamper::default();
-        let start = Instant::now();
-        clock.stamp_elapsed_time(1, &mut [clock_tick_command()], start);
-        let mut heartbeats = [Command::Tick { elapsed_ms: 0, heartbeats: Vec::new() }];
-        assert_eq!(clock.stamp_elapsed_time(1, &mut heartbeats, start + Duration::from_millis(700)), 700);
-        assert_eq!(tick_elapsed_ms(&heartbeats), Some(0));
-        let mut commands = [clock_tick_command()];
-        clock.stamp_elapsed_time(1, &mut commands, start + Duration::from_secs(1));
-        assert_eq!(tick_elapsed_ms(&commands), Some(1000));
-    }
-
-    #[test]
-    fn ordinary_commands_carry_the_time_since_the_last_clock_tick() {
-        let mut clock = BatchTimestamper::default();
-        let start = Instant::now();
-        clock.stamp_elapsed_time(1, &mut [clock_tick_command()], start);
-        let mut commands = [Command::Deregister { id: "a".into() }];
-        assert_eq!(clock.stamp_elapsed_time(1, &mut commands, start + Duration::from_millis(420)), 420);
     }
 }

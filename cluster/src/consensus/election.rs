@@ -29,11 +29,10 @@ use crate::{
     consensus::group::RaftGroup,
     platform,
     raft::{
-        LEARNER_HEARTBEAT_INTERVAL, PROBE_TIMEOUT, PeerLink, RaftStateWatcher, Replica,
+        PROBE_TIMEOUT, PeerLink, RaftStateWatcher, Replica, StateMachine, learner_heartbeat_interval,
         log_position_from_message,
     },
-    state::NodeId,
-    storage::codec::LogPosition,
+    storage::codec::{LogPosition, NodeId},
 };
 
 /// The bounds of the random pause after a refused pre-vote or a campaign.
@@ -61,9 +60,9 @@ pub(crate) enum VotingSuspension {
 }
 
 /// This node's election state, as a candidate and as a voter.
-pub(crate) struct Election {
-    group: RaftGroup,
-    replica: Arc<Replica>,
+pub(crate) struct Election<M: StateMachine> {
+    group: RaftGroup<M>,
+    replica: Arc<Replica<M>>,
     timers: Timers,
     /// This node's peer address.
     advertise: String,
@@ -99,10 +98,10 @@ impl fmt::Display for VotingSuspension {
     }
 }
 
-impl Election {
+impl<M: StateMachine> Election<M> {
     pub(crate) fn new(
-        group: RaftGroup,
-        replica: Arc<Replica>,
+        group: RaftGroup<M>,
+        replica: Arc<Replica<M>>,
         timers: Timers,
         advertise: String,
         votes_from: u64,
@@ -189,7 +188,7 @@ impl Election {
         self.time_without_leader().saturating_sub(if is_voter {
             Duration::ZERO
         } else {
-            LEARNER_HEARTBEAT_INTERVAL
+            learner_heartbeat_interval::<M>()
         })
     }
 
@@ -290,19 +289,11 @@ impl Election {
         if let Some(suspension) = self.voting_suspension() {
             return Err(suspension.to_string());
         }
-        // Wait briefly until this node's log has the leader's last entry. openraft's metrics may not show
-        // that entry yet, although this node has acknowledged it.
-        if timeout(TRANSFER_CATCH_UP_TIMEOUT, self.group.core.wait_for_log_position(leaders_log))
-            .await
-            .is_err()
-        {
-            return Err("its log is shorter".to_owned());
-        }
-        self.group.core.set_leadership_transfer_term(term + 1);
         tracing::info!(term = term + 1, "leadership is being transferred to this node: starting an election");
         let limit = self.group.latency().extend_timeout(self.timers.election_min);
         self.delay_campaign(limit);
-        self.group.core.start_election().await;
+        let started = self.group.core.start_election_for_transfer(term, leaders_log);
+        timeout(TRANSFER_CATCH_UP_TIMEOUT, started).await.map_err(|_| "its log is shorter")??;
         let elected = async {
             while !roles.is_leader() && roles.term() <= term + 1 && roles.changed().await {}
             roles.is_leader()

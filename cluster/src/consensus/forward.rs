@@ -8,21 +8,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use gogate_proto::v1;
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::{
     bugs,
-    raft::{DEDICATED_CONNECTION_IDLE_TIMEOUT, PeerLink, RaftStateWatcher, was_request_never_sent},
-    state::{Command, NodeId, Outcome},
-    storage::codec,
+    raft::{
+        DEDICATED_CONNECTION_IDLE_TIMEOUT, PeerLink, RaftStateWatcher, StateMachine, was_request_never_sent,
+    },
+    storage::codec::{self, NodeId},
 };
 
 /// The result of forwarding commands to the leader.
 #[derive(Debug)]
-pub(crate) enum ForwardOutcome {
+pub(crate) enum ForwardOutcome<O> {
     /// The commands were applied, with one outcome for each command.
-    Outcomes(Vec<Outcome>),
+    Outcomes(Vec<O>),
     /// The commands were not written, and a retry may succeed.
     NotDone,
     /// The commands were not written, and a retry will not help.
@@ -44,16 +46,16 @@ pub(crate) struct Forwarder {
 
 impl Forwarder {
     /// Forwards `commands`, and waits for the response until `deadline` or until the leader changes.
-    pub(crate) async fn send_commands_to_leader(
+    pub(crate) async fn send_commands_to_leader<M: StateMachine>(
         &self,
         leader: &PeerLink,
         roles: RaftStateWatcher,
-        commands: &[Command],
+        commands: &[M::Command],
         deadline: Instant,
-    ) -> ForwardOutcome {
+    ) -> ForwardOutcome<M::Outcome> {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let request = v1::ProposeRequest {
-            commands: commands.iter().map(|command| codec::encode_in(command.format(), command)).collect(),
+            commands: commands.iter().map(M::encode_command).collect(),
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
         };
         let bytes = request.commands.iter().map(Bytes::len).sum();
@@ -91,7 +93,7 @@ impl Forwarder {
     }
 }
 
-fn decode_outcomes(reply: &v1::ProposeReply) -> ForwardOutcome {
+fn decode_outcomes<O: DeserializeOwned>(reply: &v1::ProposeReply) -> ForwardOutcome<O> {
     let mut decoded = Vec::with_capacity(reply.outcomes.len());
     for bytes in &reply.outcomes {
         match codec::decode("an outcome", bytes) {
@@ -104,7 +106,7 @@ fn decode_outcomes(reply: &v1::ProposeReply) -> ForwardOutcome {
 }
 
 /// Classifies a failed call by whether the leader may have written the commands.
-pub(crate) fn classify_failure(status: &Status) -> ForwardOutcome {
+pub(crate) fn classify_failure<O>(status: &Status) -> ForwardOutcome<O> {
     if was_request_never_sent(status) {
         return ForwardOutcome::NotDone;
     }

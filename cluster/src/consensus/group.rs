@@ -3,14 +3,14 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
-    raft::{LatencyTracker, Membership, PeerLink, PeerLinks, RaftHandle},
-    state::NodeId,
+    raft::{LatencyTracker, Membership, PeerLink, PeerLinks, RaftHandle, StateMachine},
+    storage::codec::NodeId,
 };
 
 /// The local Raft core and the connections to the other members. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct RaftGroup {
-    pub(crate) core: RaftHandle,
+pub(crate) struct RaftGroup<M: StateMachine> {
+    pub(crate) core: RaftHandle<M>,
     pub(crate) links: PeerLinks,
 }
 
@@ -24,7 +24,7 @@ pub(crate) enum Leader {
     Unknown,
 }
 
-impl RaftGroup {
+impl<M: StateMachine> RaftGroup<M> {
     pub(crate) fn id(&self) -> NodeId {
         self.core.id()
     }

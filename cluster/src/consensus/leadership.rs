@@ -20,8 +20,8 @@ use crate::{
         election::{Election, VotingSuspension},
         group::RaftGroup,
     },
-    raft::{HeartbeatReply, Membership, PeerLink, RaftStateWatcher, Replica, send_heartbeat},
-    state::{NodeId, State},
+    raft::{HeartbeatReply, Membership, PeerLink, RaftStateWatcher, Replica, StateMachine, send_heartbeat},
+    storage::codec::NodeId,
 };
 
 /// A leader refuses writes when no majority has responded for this long, because another node may lead
@@ -34,10 +34,10 @@ const FIRST_FORMAT_WITHOUT_LEARNER_HEARTBEATS: u8 = 6;
 
 /// The task that sends the leader's Raft heartbeats, and steps down when no majority responds. It is idle on
 /// other nodes.
-pub(crate) struct LeaderHeartbeatTask {
-    pub(crate) group: RaftGroup,
-    pub(crate) replica: Arc<Replica>,
-    pub(crate) election: Arc<Election>,
+pub(crate) struct LeaderHeartbeatTask<M: StateMachine> {
+    pub(crate) group: RaftGroup<M>,
+    pub(crate) replica: Arc<Replica<M>>,
+    pub(crate) election: Arc<Election<M>>,
     pub(crate) timers: Timers,
     /// Signals that a majority of the voters cannot connect to this leader, which triggers a leadership
     /// transfer.
@@ -48,7 +48,7 @@ async fn send_heartbeat_to_member(link: PeerLink, vote: v1::Vote) -> (NodeId, Op
     (link.peer_id(), send_heartbeat(&link, vote).await.ok())
 }
 
-impl LeaderHeartbeatTask {
+impl<M: StateMachine> LeaderHeartbeatTask<M> {
     /// Sends heartbeats in every term that this node leads. Runs until Raft stops.
     pub(crate) async fn run(self) {
         let mut roles = self.group.core.state_watcher();
@@ -131,7 +131,7 @@ impl LeaderHeartbeatTask {
         if self.group.latency().is_disk_stalled() {
             return Vec::new();
         }
-        let includes_learners = self.replica.read(State::format) < FIRST_FORMAT_WITHOUT_LEARNER_HEARTBEATS;
+        let includes_learners = self.replica.read(M::format) < FIRST_FORMAT_WITHOUT_LEARNER_HEARTBEATS;
         let is_recipient = |id| id != self.group.id() && (includes_learners || membership.is_voter(id));
         let recipients = membership.nodes.iter().filter(|(id, _)| is_recipient(**id));
         recipients.map(|(id, record)| self.group.links.member(*id, record)).collect()

@@ -18,7 +18,7 @@ use crate::{
         forward,
         group::{Leader, RaftGroup},
     },
-    raft::{RaftStateWatcher, Replica},
+    raft::{RaftStateWatcher, Replica, StateMachine},
 };
 
 /// Maximum number of queued reads. Further reads fail immediately.
@@ -32,20 +32,20 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// A handle for linearizable reads. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct LinearizableReader {
+pub(crate) struct LinearizableReader<M: StateMachine> {
     queue: mpsc::Sender<oneshot::Sender<v1::ReadIndexReply>>,
-    replica: Arc<Replica>,
+    replica: Arc<Replica<M>>,
 }
 
 /// The task that obtains one read index for all queued readers.
-pub(crate) struct ReadBatcher {
-    group: RaftGroup,
+pub(crate) struct ReadBatcher<M: StateMachine> {
+    group: RaftGroup<M>,
     roles: RaftStateWatcher,
     queue: mpsc::Receiver<oneshot::Sender<v1::ReadIndexReply>>,
     waiting: Vec<oneshot::Sender<v1::ReadIndexReply>>,
 }
 
-impl LinearizableReader {
+impl<M: StateMachine> LinearizableReader<M> {
     /// Returns once this node's state holds every write that was acknowledged before the call. Dropping the
     /// future cancels it.
     pub(crate) fn wait_for_read_index(&self) -> BoxFuture<'_, Result<(), String>> {
@@ -72,9 +72,9 @@ impl LinearizableReader {
 }
 
 /// Handles a follower's read index request on the leader.
-pub(crate) async fn handle_read_index(
-    group: &RaftGroup,
-    replica: &Replica,
+pub(crate) async fn handle_read_index<M: StateMachine>(
+    group: &RaftGroup<M>,
+    replica: &Replica<M>,
 ) -> Result<v1::ReadIndexReply, String> {
     let index = group.core.read_index().await?;
     replica.wait_until_applied(index).await;
@@ -82,8 +82,8 @@ pub(crate) async fn handle_read_index(
     Ok(v1::ReadIndexReply { index, entries: held.hash })
 }
 
-impl ReadBatcher {
-    pub(crate) fn new(group: RaftGroup, replica: Arc<Replica>) -> (LinearizableReader, Self) {
+impl<M: StateMachine> ReadBatcher<M> {
+    pub(crate) fn new(group: RaftGroup<M>, replica: Arc<Replica<M>>) -> (LinearizableReader<M>, Self) {
         let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         let rounds = Self { roles: group.core.state_watcher(), group, queue, waiting: Vec::new() };
         (LinearizableReader { queue: sender, replica }, rounds)

@@ -43,7 +43,7 @@ impl Cluster {
     /// Watches the revision of this node's records. The revision decreases only if the node replaces its
     /// state, for example after a disk failure.
     pub fn record_revisions(&self) -> watch::Receiver<u64> {
-        self.node().replica.record_revision().subscribe()
+        self.node().replica.subscriptions.record_revision.subscribe()
     }
 
     /// Sets the handler for calls of `topic` at this node. Requests and replies must be smaller than 16 MiB.

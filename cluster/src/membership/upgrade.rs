@@ -17,7 +17,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use crate::{
     compatibility::format_version_from_message,
-    membership::manage::query_statuses,
+    membership::members::query_statuses,
     node::Node,
     state::{Command, NodeId, Outcome, State},
 };

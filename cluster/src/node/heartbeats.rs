@@ -212,7 +212,7 @@ async fn call_heartbeats_rpc(
         Ok(Err(status)) => status,
         Err(_) => return Err(unknown_outcome_error(begun)),
     };
-    match forward::classify_failure(&status) {
+    match forward::classify_failure::<()>(&status) {
         ForwardOutcome::NotDone => {
             Err(not_written_error(format!("the leader did not accept the heartbeats: {}", status.message())))
         }

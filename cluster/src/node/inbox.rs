@@ -17,7 +17,11 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{consensus::command_size::heartbeat_size, platform, raft::RaftStateWatcher, state::Heartbeat};
+use crate::{
+    platform,
+    raft::RaftStateWatcher,
+    state::{Heartbeat, command_size::heartbeat_size},
+};
 
 /// Maximum number of instance heartbeats that the leader buffers before committing them. Further heartbeats
 /// are refused and must be retried.

@@ -12,11 +12,12 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 
 use crate::{
+    admission::NodeAdmission,
     budgets::asks::LeaseDemands,
-    consensus::{admission::NodeAdmission, batch::Proposer, group::RaftGroup},
+    consensus::{batch::Proposer, group::RaftGroup},
     node::inbox::HeartbeatInbox,
     raft::{RaftStateWatcher, Replica},
-    state::{Change, ChangeKind, Command, ELAPSED_MS_MAX, NewNode, SPREAD_TICKS, TICK_PERIOD},
+    state::{Change, ChangeKind, Command, ELAPSED_MS_MAX, NewNode, SPREAD_TICKS, State, TICK_PERIOD},
     storage::Identity,
 };
 
@@ -40,9 +41,9 @@ type TermChangeSubscription = Option<(u64, Receiver<Arc<[Change]>>)>;
 /// The leader's task that advances the replicated clock, commits instance heartbeats and maintains the
 /// membership. It is idle on other nodes.
 pub(crate) struct LeaderDuties {
-    group: RaftGroup,
-    replica: Arc<Replica>,
-    proposer: Proposer,
+    group: RaftGroup<State>,
+    replica: Arc<Replica<State>>,
+    proposer: Proposer<State>,
     inbox: Arc<HeartbeatInbox>,
     asks: Arc<LeaseDemands>,
     admission: Arc<NodeAdmission>,
@@ -54,9 +55,9 @@ pub(crate) struct LeaderDuties {
 
 impl LeaderDuties {
     pub(crate) fn new(
-        group: RaftGroup,
-        replica: Arc<Replica>,
-        proposer: Proposer,
+        group: RaftGroup<State>,
+        replica: Arc<Replica<State>>,
+        proposer: Proposer<State>,
         inbox: Arc<HeartbeatInbox>,
         asks: Arc<LeaseDemands>,
         admission: Arc<NodeAdmission>,
@@ -171,7 +172,7 @@ impl LeaderDuties {
     /// subscribes to state changes, because no instance has expired under this leader yet.
     fn log_expired_instances(&self, term: u64, changes: &mut TermChangeSubscription) {
         let Some((_, changes)) = changes.as_mut().filter(|(of, _)| *of == term) else {
-            *changes = Some((term, self.replica.subscribe_to_changes()));
+            *changes = Some((term, self.replica.subscriptions.changes.subscribe()));
             return;
         };
         let mut count = 0;

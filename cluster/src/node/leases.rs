@@ -194,7 +194,7 @@ impl LeaseTracker {
             any,
             needs_all_names,
             until,
-            floor: floor(spenders),
+            floor: floor(spenders) * if bugs::is_enabled("floors-for-each") { places(spenders) } else { 1 },
             places: places(spenders),
         }
     }

@@ -16,7 +16,7 @@ use gogate_proto::v1;
 
 use crate::{
     consensus::group::{Leader, RaftGroup},
-    state::NodeId,
+    state::{NodeId, State},
 };
 
 /// Cluster-wide queries do not wait for a member that has not responded to the leader for this long. The
@@ -36,7 +36,7 @@ const LIVENESS_QUERY_INTERVAL: Duration = Duration::from_millis(500);
 /// Unresponsive members are called too, because they may have just recovered. Each call must have a timeout
 /// of its own.
 pub(crate) async fn collect_replies_from_live_members<T>(
-    group: &RaftGroup,
+    group: &RaftGroup<State>,
     calls: impl IntoIterator<Item = (NodeId, impl Future<Output = T>)>,
     is_final: impl Fn(&T) -> bool,
 ) -> BTreeMap<NodeId, T> {
@@ -70,12 +70,12 @@ pub(crate) async fn collect_replies_from_live_members<T>(
 
 /// Returns the members that this node, as the leader, knows to be unresponsive. The set is empty on every
 /// other node.
-pub(crate) fn known_unresponsive_members(group: &RaftGroup) -> BTreeSet<NodeId> {
+pub(crate) fn known_unresponsive_members(group: &RaftGroup<State>) -> BTreeSet<NodeId> {
     group.core.liveness().members_unresponsive_for(MEMBER_UNRESPONSIVE_THRESHOLD)
 }
 
 /// Returns the members that the leader knows to be unresponsive, or none if there is no leader to consult.
-async fn query_unresponsive_members(group: &RaftGroup) -> BTreeSet<NodeId> {
+async fn query_unresponsive_members(group: &RaftGroup<State>) -> BTreeSet<NodeId> {
     let Leader::There(link) = group.leader() else { return known_unresponsive_members(group) };
     let request = link.request(v1::StatusRequest { without_budgets: true }, None);
     link.call_and_measure_round_trip(link.client().status(request))

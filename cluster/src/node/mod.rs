@@ -32,11 +32,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
+    admission::NodeAdmission,
     budgets::{asks::LeaseDemands, owners::RateLimitOwners},
-    consensus::{
-        admission::NodeAdmission, batch::Proposer, election::Election, group::RaftGroup,
-        reads::LinearizableReader,
-    },
+    consensus::{batch::Proposer, election::Election, group::RaftGroup, reads::LinearizableReader},
     metrics::DurationHistogram,
     node::{
         inbox::{HeartbeatInbox, UncommittedHeartbeats},
@@ -45,7 +43,7 @@ use crate::{
     },
     profile::NodeProfile,
     raft::{CommitIndexWriter, Membership, Replica},
-    state::NodeId,
+    state::{NodeId, State},
     storage::Formats,
 };
 
@@ -54,11 +52,11 @@ pub(crate) struct Node {
     pub(crate) id: NodeId,
     pub(crate) profile: Arc<NodeProfile>,
     pub(crate) build: String,
-    pub(crate) group: RaftGroup,
-    pub(crate) replica: Arc<Replica>,
-    pub(crate) election: Arc<Election>,
-    pub(crate) proposer: Proposer,
-    pub(crate) reader: LinearizableReader,
+    pub(crate) group: RaftGroup<State>,
+    pub(crate) replica: Arc<Replica<State>>,
+    pub(crate) election: Arc<Election<State>>,
+    pub(crate) proposer: Proposer<State>,
+    pub(crate) reader: LinearizableReader<State>,
     pub(crate) inbox: Arc<HeartbeatInbox>,
     pub(crate) unlogged: UncommittedHeartbeats,
     pub(crate) asks: Arc<LeaseDemands>,

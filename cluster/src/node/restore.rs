@@ -10,13 +10,13 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    consensus::command_size::{health_checks_size, instance_size},
     error::{ManageError, ProposeError},
     node::{Node, backup::Backup},
     platform,
     state::{
         Command, Outcome, RecordWrite, Refusal, RestoreStep, RestoreTerms, STORED_SECRET_PREFIX,
         SealedBackup, State, Version, WITHDRAWALS_SINCE,
+        command_size::{health_checks_size, instance_size},
     },
 };
 

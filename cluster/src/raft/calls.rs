@@ -4,24 +4,26 @@
 //! restored disk breaks the assumptions on which openraft removes entries (docs/design/consensus.md).
 
 use gogate_proto::v1::{self, append_reply::Result as Reply};
-use openraft::{
-    CommittedLeaderId, EntryPayload, LogId, Vote,
-    raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, VoteRequest},
-};
+use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit};
 use tonic::Status;
 
-use super::{RaftHandle, convert, log_store::LogMatch, recent_hashes::HashAtIndex, types::TypeConfig};
+use super::{
+    RaftHandle, convert,
+    log_store::LogMatch,
+    machine::StateMachine,
+    recent_hashes::HashAtIndex,
+    types::{LogId, Snapshot, TypeConfig, Vote},
+};
 use crate::{
     bugs,
-    state::{Command, HashCheckpoints, NodeId, Seal},
-    storage::codec::{self, Batch},
+    storage::codec::{self, HashCheckpoints, LogPosition, SnapshotRecord},
 };
 
 /// An `AppendEntries` request that was verified not to conflict with this node's committed log.
 pub(crate) struct CheckedAppend {
-    /// The request for openraft, or `None` if this node's log lacks the entry that precedes the new entries.
-    request: Option<AppendEntriesRequest<TypeConfig>>,
+    /// The request for openraft, or the reply with which the append is rejected.
+    request: Result<AppendEntriesRequest<TypeConfig>, Reply>,
     /// Whether the append overwrites local uncommitted writes that may have been acknowledged to a client.
     pub(crate) replaces_writes: bool,
     /// Prevents this node from electing itself and committing entries between validating the request and
@@ -40,21 +42,13 @@ pub(crate) struct CheckedSnapshot {
     guard: OwnedRwLockReadGuard<()>,
 }
 
-/// Returns whether a client may have requested `command`. Nodes propose the other commands themselves, and
-/// repeat them if they are lost.
-fn is_client_write(command: &Command) -> bool {
-    !matches!(
-        command,
-        Command::Tick { .. }
-            | Command::Lease(_)
-            | Command::AdmitNode(_)
-            | Command::RaiseFormat { .. }
-            | Command::Seal(Seal::Wrap { .. } | Seal::Request { .. } | Seal::Grant { .. })
-    )
+fn parse_required_vote(message: Option<&v1::Vote>) -> Result<Vote, Status> {
+    message.map(convert::vote_from_message).ok_or_else(|| Status::invalid_argument("the message has no vote"))
 }
 
-fn parse_required_vote(message: Option<&v1::Vote>) -> Result<Vote<NodeId>, Status> {
-    message.map(convert::vote_from_message).ok_or_else(|| Status::invalid_argument("the message has no vote"))
+/// Parses the vote of a leader's message. openraft requires that vote to be committed.
+fn parse_leader_vote(message: Option<&v1::Vote>) -> Result<Vote, Status> {
+    parse_required_vote(message.filter(|vote| vote.committed))
 }
 
 fn raft_stopped_status(error: impl std::fmt::Display) -> Status {
@@ -65,7 +59,7 @@ fn decode<T: serde::de::DeserializeOwned>(what: &'static str, bytes: &[u8]) -> R
     codec::decode(what, bytes).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
-impl RaftHandle {
+impl<M: StateMachine> RaftHandle<M> {
     /// Returns whether the sender's term and node id (`vote`) are at least as high as any that this node has
     /// seen.
     pub(crate) fn is_sender_term_current(&self, vote: Option<&v1::Vote>) -> bool {
@@ -73,18 +67,20 @@ impl RaftHandle {
     }
 
     /// Returns whether the leader that sent `vote` is outdated, because this node has saved a vote from a
-    /// later election. Returns an error while this node is stopping, because the saved vote is unavailable
-    /// although openraft still accepts messages.
-    fn is_leader_deposed(&self, vote: &Vote<NodeId>) -> Result<bool, Status> {
-        Ok(*vote < self.log.saved_vote().ok_or_else(|| raft_stopped_status("its log is closed"))?)
+    /// later election.
+    fn is_leader_deposed(&self, vote: &Vote) -> Result<bool, Status> {
+        Ok(*vote < self.saved_vote()?)
+    }
+
+    /// Returns the vote on this node's disk. Returns an error while this node is stopping, because the vote is
+    /// then unavailable although openraft still accepts messages.
+    fn saved_vote(&self) -> Result<Vote, Status> {
+        self.log.saved_vote().ok_or_else(|| raft_stopped_status("its log is closed"))
     }
 
     /// Answers a leader's heartbeat without involving openraft, which may be waiting for the disk.
     pub(crate) fn handle_raft_heartbeat(&self, vote: Option<&v1::Vote>) -> Result<v1::AppendReply, Status> {
-        let (vote, saved) = (
-            parse_required_vote(vote)?,
-            self.log.saved_vote().ok_or_else(|| raft_stopped_status("its log is closed"))?,
-        );
+        let (vote, saved) = (parse_required_vote(vote)?, self.saved_vote()?);
         if *self.refused_leader.borrow() == Some(convert::vote_to_message(&vote)) {
             return Err(Status::unavailable("this node has applied another history than the leader"));
         }
@@ -99,30 +95,39 @@ impl RaftHandle {
     pub(crate) async fn check_append(&self, message: v1::AppendRequest) -> Result<CheckedAppend, Status> {
         let entries =
             message.entries.iter().map(|bytes| decode("an entry", bytes).map(convert::entry_from_record));
-        let request = AppendEntriesRequest {
-            vote: parse_required_vote(message.vote.as_ref())?,
+        let mut request = AppendEntriesRequest {
+            vote: parse_leader_vote(message.vote.as_ref())?,
             prev_log_id: message.previous.as_ref().map(convert::log_id_from_message),
             entries: entries.collect::<Result<_, _>>()?,
             leader_commit: message.commit.as_ref().map(convert::log_id_from_message),
         };
         let guard = self.checked_messages.clone().read_owned().await;
         let log_match = self.log.compare_append(&request).await.map_err(raft_stopped_status)?;
-        // A deposed leader's entries need no validation, because openraft rejects them without changing the
-        // log.
+        // Reject a deposed leader without calling openraft, which would still accept its commit index. After a
+        // disk was restored, that index can name entries that this node does not have.
         if self.is_leader_deposed(&request.vote)? {
-            return Ok(CheckedAppend { request: Some(request), replaces_writes: false, guard });
+            let reply = Reply::HigherVote(convert::vote_to_message(&self.saved_vote()?));
+            return Ok(CheckedAppend { request: Err(reply), replaces_writes: false, guard });
         }
+        // Commit only entries that were compared with the leader's, because openraft remembers a higher index.
+        request.leader_commit = request.leader_commit.min(request.last_log_id());
         let replaces_writes = match log_match {
             LogMatch::Continues => false,
             LogMatch::Mismatch | LogMatch::Replaces(_) if bugs::is_enabled("probe-truncates") => false,
             // The log lacks the leader's preceding entry, so reply with a conflict without calling openraft.
             // openraft would truncate the log before the leader is known to have this node's committed
             // entries.
-            LogMatch::Mismatch => return Ok(CheckedAppend { request: None, replaces_writes: false, guard }),
+            LogMatch::Mismatch => {
+                return Ok(CheckedAppend {
+                    request: Err(Reply::Conflict(true)),
+                    replaces_writes: false,
+                    guard,
+                });
+            }
             LogMatch::Replaces(from) => self.has_client_writes_from_index(from).await?,
             LogMatch::Contradicts(index) => return Err(self.refuse_diverged_leader(&request.vote, index)),
         };
-        Ok(CheckedAppend { request: Some(request), replaces_writes, guard })
+        Ok(CheckedAppend { request: Ok(request), replaces_writes, guard })
     }
 
     /// Appends a leader's entries. The concurrency `permit` is held until openraft has handled them, even if
@@ -132,8 +137,9 @@ impl RaftHandle {
         checked: CheckedAppend,
         permit: OwnedSemaphorePermit,
     ) -> Result<v1::AppendReply, Status> {
-        let Some(request) = checked.request else {
-            return Ok(self.build_append_reply(Reply::Conflict(true)));
+        let request = match checked.request {
+            Ok(request) => request,
+            Err(rejection) => return Ok(self.build_append_reply(rejection)),
         };
         let (raft, guard) = (self.raft.clone(), checked.guard);
         let response = tokio::spawn(async move {
@@ -142,15 +148,9 @@ impl RaftHandle {
         });
         Ok(self.build_append_reply(
             match response.await.map_err(raft_stopped_status)?.map_err(raft_stopped_status)? {
-                AppendEntriesResponse::Success => Reply::Success(true),
-                AppendEntriesResponse::PartialSuccess(Some(id)) => {
-                    Reply::Partial(convert::log_id_to_message(id))
-                }
-                AppendEntriesResponse::PartialSuccess(None) => {
-                    return Err(Status::internal("no entry of the append was accepted"));
-                }
-                AppendEntriesResponse::Conflict => Reply::Conflict(true),
-                AppendEntriesResponse::HigherVote(vote) => Reply::HigherVote(convert::vote_to_message(&vote)),
+                Ok(_) => Reply::Success(true),
+                Err(AppendError::Conflict { .. }) => Reply::Conflict(true),
+                Err(AppendError::HigherVote(vote)) => Reply::HigherVote(convert::vote_to_message(&vote)),
             },
         ))
     }
@@ -163,7 +163,7 @@ impl RaftHandle {
 
     /// Records that a leader's log conflicts with this node's at `index`, and returns the error for that
     /// leader. `node::comparison` later decides which node has diverged.
-    fn refuse_diverged_leader(&self, vote: &Vote<NodeId>, index: u64) -> Status {
+    fn refuse_diverged_leader(&self, vote: &Vote, index: u64) -> Status {
         let vote = Some(convert::vote_to_message(vote));
         self.refused_leader.send_if_modified(|refused| std::mem::replace(refused, vote) != vote);
         Status::unavailable(format!("this node and the leader have different histories up to entry {index}"))
@@ -177,9 +177,7 @@ impl RaftHandle {
             // Skip the uncommitted entries that this process created as the leader, because it knows that it
             // never acknowledged them to a client.
             let is_own = leader.node_id == self.id && leader.term > self.term_at_start;
-            let EntryPayload::Normal(proposal) = &entry.payload else { return false };
-            let batch = || codec::decode::<Batch>("a batch of commands", &proposal.batch);
-            !is_own && batch().is_ok_and(|batch| batch.commands.iter().any(is_client_write))
+            !is_own && matches!(convert::decode_batch::<M>(entry), Ok(Some(batch)) if M::has_client_writes(&batch))
         }))
     }
 
@@ -197,7 +195,7 @@ impl RaftHandle {
         if self.is_leader_deposed(&parse_required_vote(message.vote.as_ref())?)? {
             return Ok(false);
         }
-        let record: convert::SnapshotRecord = decode("a snapshot's description", &message.meta)?;
+        let record: SnapshotRecord = decode("a snapshot's description", &message.meta)?;
         let Some(last) = record.last.map(convert::log_id_from_position) else { return Ok(false) };
         let lineage = match message.lineage.is_empty() {
             true => HashCheckpoints::default(),
@@ -209,6 +207,10 @@ impl RaftHandle {
             return Err(self.refuse_diverged_leader(&parse_required_vote(message.vote.as_ref())?, index));
         }
         let committed = self.log.committed_log_id();
+        // Terms never decrease along a log, so a higher term at a committed index proves a divergence.
+        if committed.is_some_and(|committed| last > committed && last.index <= committed.index) {
+            return Err(self.refuse_diverged_leader(&parse_required_vote(message.vote.as_ref())?, last.index));
+        }
         let uncommitted_from = committed.map_or(0, |id| id.index + 1);
         if !message.done
             || Some(last) <= committed
@@ -239,20 +241,25 @@ impl RaftHandle {
         &self,
         checked: CheckedSnapshot,
     ) -> Result<v1::SnapshotReply, Status> {
-        let CheckedSnapshot { chunk: message, guard: _guard, .. } = checked;
-        let request = InstallSnapshotRequest {
-            vote: parse_required_vote(message.vote.as_ref())?,
-            meta: convert::snapshot_meta_from_record(decode("a snapshot's description", &message.meta)?),
-            offset: message.offset,
-            data: message.data.into(),
-            done: message.done,
+        let CheckedSnapshot { chunk, guard: _guard, .. } = checked;
+        let vote = parse_leader_vote(chunk.vote.as_ref())?;
+        let record: SnapshotRecord = decode("a snapshot's description", &chunk.meta)?;
+        let file = match self.is_leader_deposed(&vote)? {
+            true => None,
+            false => self.incoming_snapshot.receive(&record.id, &chunk).await?,
         };
-        if let Some(last) = request.meta.last_log_id.filter(|_| request.done) {
-            self.truncate_entries_conflicting_with_snapshot(last, request.vote).await?;
-        }
-        let response = self.raft.install_snapshot(request).await;
-        let response = response.map_err(|error| Status::aborted(error.to_string()))?;
-        Ok(v1::SnapshotReply { vote: Some(convert::vote_to_message(&response.vote)) })
+        let own_vote = match file {
+            None => self.saved_vote()?,
+            Some(snapshot) => {
+                let meta = convert::snapshot_meta_from_record(record);
+                if let Some(last) = meta.last_log_id {
+                    self.truncate_entries_conflicting_with_snapshot(last, vote).await?;
+                }
+                let installed = self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await;
+                installed.map_err(raft_stopped_status)?.vote
+            }
+        };
+        Ok(v1::SnapshotReply { vote: Some(convert::vote_to_message(&own_vote)) })
     }
 
     /// Truncates a deposed leader's uncommitted entries before a snapshot is installed, if they have a higher
@@ -262,8 +269,8 @@ impl RaftHandle {
     /// first.
     async fn truncate_entries_conflicting_with_snapshot(
         &self,
-        snapshot: LogId<NodeId>,
-        vote: Vote<NodeId>,
+        snapshot: LogId,
+        vote: Vote,
     ) -> Result<(), Status> {
         let committed = self.log.committed_log_id();
         if self.log.last_log_id().is_none_or(|last| last < snapshot || last.index >= snapshot.index)
@@ -291,14 +298,14 @@ impl RaftHandle {
         message: &v1::VoteRequest,
         leaves_leader: bool,
     ) -> Result<v1::VoteReply, Status> {
+        let vote = parse_required_vote(message.vote.as_ref())?;
+        let is_candidate = !vote.committed && vote.leader_id.node_id != self.id;
         let request = VoteRequest {
-            vote: parse_required_vote(message.vote.as_ref())?,
+            vote,
             last_log_id: message.last_log.as_ref().map(convert::log_id_from_message),
+            // openraft ignores its leader's lease for an election that this leader has authorized.
+            leadership_transfer_from: Some(self.saved_vote()?).filter(|_| leaves_leader && is_candidate),
         };
-        let is_candidate = !request.vote.committed && request.vote.leader_id.node_id != self.id;
-        if leaves_leader && is_candidate && request.last_log_id >= self.log.last_log_id() {
-            self.save_vote_if_higher(request.vote).await;
-        }
         let response = self.raft.vote(request).await.map_err(raft_stopped_status)?;
         Ok(v1::VoteReply {
             vote: Some(convert::vote_to_message(&response.vote)),
@@ -307,25 +314,36 @@ impl RaftHandle {
         })
     }
 
-    /// Ends this node's leadership of `term`.
-    pub(crate) async fn step_down(&self, term: u64) {
-        // Make openraft step down by giving it a higher vote. Votes are ordered by term and then node id, so
-        // `id + 1` is the smallest increase and deposes no other leader.
-        self.save_vote_if_higher(Vote::new(term, self.id + 1)).await;
+    /// Starts an election on behalf of the leader of `term`, once this node's log is on disk up to `leaders_log`.
+    /// The voters grant their votes although they have a leader.
+    pub(crate) async fn start_election_for_transfer(
+        &self,
+        term: u64,
+        leaders_log: Option<LogPosition>,
+    ) -> Result<(), String> {
+        let leader = self.log.saved_vote().filter(|vote| vote.leader_id.term == term);
+        let leader = leader.ok_or("it is in another term")?;
+        let request =
+            TransferLeaderRequest::new(leader, self.id, leaders_log.map(convert::log_id_from_position));
+        let started = self.raft.handle_transfer_leader(request).await.map_err(|error| error.to_string())?;
+        started.map_err(|_| "it is in another term".to_owned())
     }
 
-    /// Makes openraft stop leading, or stop following its leader, by saving `vote` if that is higher than its
-    /// current vote.
+    /// Ends this node's leadership of `term`.
     ///
-    /// openraft has no API for this, but it saves the vote of every `AppendEntries` request. This function
-    /// sends it a request that can never match the log, and so has no other effect. Saving a vote does not
-    /// grant it, because a candidate counts only the reply to its own request.
-    async fn save_vote_if_higher(&self, vote: Vote<NodeId>) {
-        const NONEXISTENT_LOG_INDEX: u64 = u64::MAX >> 1;
-        let leader = CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
-        let prev_log_id = Some(LogId::new(leader, NONEXISTENT_LOG_INDEX));
-        let request = AppendEntriesRequest { vote, prev_log_id, entries: Vec::new(), leader_commit: None };
+    /// openraft has no call for this, so the function makes it vote for a candidate that does not run. Votes are
+    /// ordered by term and then node id, so `id + 1` is the smallest increase and deposes no other leader.
+    pub(crate) async fn step_down(&self, term: u64) {
+        let request = VoteRequest {
+            vote: Vote::new(term, self.id + 1),
+            last_log_id: Some(convert::log_id_from_position(LogPosition {
+                term,
+                node: self.id + 1,
+                index: 0,
+            })),
+            leadership_transfer_from: Some(Vote::new_committed(term, self.id)),
+        };
         // Ignore the error, which only means that Raft has stopped.
-        let _ = self.raft.append_entries(request).await;
+        let _ = self.raft.vote(request).await;
     }
 }

@@ -1,61 +1,66 @@
 //! Conversions between openraft's types, the stored records and the gRPC messages.
 
-use openraft::{
-    CommittedLeaderId, Entry, EntryPayload, LogId, SnapshotMeta, StorageError, StorageIOError,
-    StoredMembership, Vote,
-};
-
 use gogate_proto::v1;
-use serde::{Deserialize, Serialize};
+use openraft::{EntryPayload, impls::leader_id_adv::LeaderId};
 
-use super::types::{Proposal, TypeConfig};
+use super::{
+    machine::{CommittedEntry, StateMachine},
+    types::{Entry, LogId, Proposal, SnapshotMeta, StoredMembership, Vote},
+};
 use crate::{
-    state::{self, NodeId},
+    platform,
     storage::codec::{
-        self, EntryRecord, LogPosition, MembershipRecord, NodeRecord, PayloadRecord, VoteRecord,
+        self, CodecError, EntryRecord, LogPosition, MembershipRecord, NodeId, NodeRecord, PayloadRecord,
+        SnapshotRecord, VoteRecord,
     },
 };
 
-/// The error type of openraft's storage traits.
-pub(super) type RaftStorageError = StorageError<NodeId>;
-
-pub(super) fn position_from_log_id(id: LogId<NodeId>) -> LogPosition {
+pub(super) fn position_from_log_id(id: LogId) -> LogPosition {
     LogPosition { term: id.leader_id.term, node: id.leader_id.node_id, index: id.index }
 }
 
-pub(super) fn log_id_from_position(position: LogPosition) -> LogId<NodeId> {
-    LogId::new(CommittedLeaderId::new(position.term, position.node), position.index)
+pub(super) fn log_id_from_position(position: LogPosition) -> LogId {
+    LogId::new(LeaderId { term: position.term, node_id: position.node }, position.index)
 }
 
-pub(super) fn vote_to_record(vote: &Vote<NodeId>) -> VoteRecord {
+pub(super) fn vote_to_record(vote: &Vote) -> VoteRecord {
     VoteRecord { term: vote.leader_id.term, node: vote.leader_id.node_id, committed: vote.committed }
 }
 
-pub(super) fn vote_from_record(record: VoteRecord) -> Vote<NodeId> {
+pub(super) fn vote_from_record(record: VoteRecord) -> Vote {
     match record.committed {
         true => Vote::new_committed(record.term, record.node),
         false => Vote::new(record.term, record.node),
     }
 }
 
-pub(super) fn entry_to_record(entry: &Entry<TypeConfig>) -> EntryRecord {
+pub(super) fn entry_to_record(entry: &Entry) -> EntryRecord {
     let payload = match &entry.payload {
         EntryPayload::Blank => PayloadRecord::Blank,
-        EntryPayload::Normal(proposal) => PayloadRecord::Batch(proposal.batch.clone()),
+        EntryPayload::Normal(proposal) => PayloadRecord::Batch(proposal.0.clone()),
         EntryPayload::Membership(membership) => PayloadRecord::Membership(membership_to_record(membership)),
     };
     EntryRecord { position: position_from_log_id(entry.log_id), payload }
 }
 
-/// Returns the hash of an entry as the log stores it.
-pub(super) fn entry_digest(entry: &Entry<TypeConfig>) -> [u8; 32] {
-    state::digest(&codec::encode(&entry_to_record(entry)))
+/// Decodes the commands of an entry, if it has any.
+pub(super) fn decode_batch<M: StateMachine>(entry: &Entry) -> Result<Option<M::Batch>, CodecError> {
+    let EntryPayload::Normal(proposal) = &entry.payload else { return Ok(None) };
+    codec::decode("a batch of commands", &proposal.0).map(Some)
 }
 
-pub(super) fn entry_from_record(record: EntryRecord) -> Entry<TypeConfig> {
+pub(super) fn decode_entry<M: StateMachine>(entry: &Entry) -> Result<CommittedEntry<M>, CodecError> {
+    Ok(CommittedEntry {
+        position: position_from_log_id(entry.log_id),
+        digest: codec::digest(&codec::encode(&entry_to_record(entry))),
+        batch: decode_batch::<M>(entry)?,
+    })
+}
+
+pub(super) fn entry_from_record(record: EntryRecord) -> Entry {
     let payload = match record.payload {
         PayloadRecord::Blank => EntryPayload::Blank,
-        PayloadRecord::Batch(batch) => EntryPayload::Normal(Proposal { batch, appended: None }),
+        PayloadRecord::Batch(batch) => EntryPayload::Normal(Proposal(batch)),
         PayloadRecord::Membership(record) => EntryPayload::Membership(membership_from_record(record)),
     };
     Entry { log_id: log_id_from_position(record.position), payload }
@@ -71,65 +76,50 @@ pub(super) fn membership_to_record(
 }
 
 pub(super) fn membership_from_record(record: MembershipRecord) -> openraft::Membership<NodeId, NodeRecord> {
-    openraft::Membership::new(record.voters, record.nodes)
+    let MembershipRecord { voters, nodes } = record;
+    // Every stored voter has a record. The fallback only avoids a panic on a peer's malformed message.
+    openraft::Membership::new(voters.clone(), nodes)
+        .unwrap_or_else(|_| openraft::Membership::new_with_defaults(voters, []))
 }
 
 pub(super) fn stored_membership_from_record(
     at: Option<LogPosition>,
     record: MembershipRecord,
-) -> StoredMembership<NodeId, NodeRecord> {
+) -> StoredMembership {
     StoredMembership::new(at.map(log_id_from_position), membership_from_record(record))
 }
 
-/// The serialized metadata of a snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SnapshotRecord {
-    pub(super) last: Option<LogPosition>,
-    pub(super) membership_at: Option<LogPosition>,
-    pub(super) membership: MembershipRecord,
-    pub(super) id: String,
-}
-
-pub(super) fn snapshot_meta_to_record(meta: &SnapshotMeta<NodeId, NodeRecord>) -> SnapshotRecord {
+pub(super) fn snapshot_meta_to_record(meta: &SnapshotMeta) -> SnapshotRecord {
     SnapshotRecord {
         last: meta.last_log_id.map(position_from_log_id),
         membership_at: meta.last_membership.log_id().map(position_from_log_id),
         membership: membership_to_record(meta.last_membership.membership()),
-        id: meta.snapshot_id.clone(),
+        id: format!("{}-{:08x}", meta.last_log_id.map_or(0, |id| id.index), platform::random::<u32>()),
     }
 }
 
-pub(super) fn snapshot_meta_from_record(record: SnapshotRecord) -> SnapshotMeta<NodeId, NodeRecord> {
+pub(super) fn snapshot_meta_from_record(record: SnapshotRecord) -> SnapshotMeta {
     SnapshotMeta {
         last_log_id: record.last.map(log_id_from_position),
         last_membership: stored_membership_from_record(record.membership_at, record.membership),
-        snapshot_id: record.id,
     }
-}
-
-pub(super) fn storage_read_error(error: &(impl std::error::Error + 'static)) -> RaftStorageError {
-    StorageIOError::read(openraft::AnyError::new(error)).into()
-}
-
-pub(super) fn storage_write_error(error: &(impl std::error::Error + 'static)) -> RaftStorageError {
-    StorageIOError::write(openraft::AnyError::new(error)).into()
 }
 
 // === gRPC messages ===
 
-pub(super) fn vote_to_message(vote: &Vote<NodeId>) -> v1::Vote {
+pub(super) fn vote_to_message(vote: &Vote) -> v1::Vote {
     v1::Vote { term: vote.leader_id.term, node: vote.leader_id.node_id, committed: vote.committed }
 }
 
-pub(super) fn vote_from_message(message: &v1::Vote) -> Vote<NodeId> {
+pub(super) fn vote_from_message(message: &v1::Vote) -> Vote {
     vote_from_record(VoteRecord { term: message.term, node: message.node, committed: message.committed })
 }
 
-pub(super) fn log_id_to_message(id: LogId<NodeId>) -> v1::LogId {
+pub(super) fn log_id_to_message(id: LogId) -> v1::LogId {
     v1::LogId { term: id.leader_id.term, node: id.leader_id.node_id, index: id.index }
 }
 
-pub(super) fn log_id_from_message(message: &v1::LogId) -> LogId<NodeId> {
+pub(super) fn log_id_from_message(message: &v1::LogId) -> LogId {
     log_id_from_position(log_position_from_message(message))
 }
 

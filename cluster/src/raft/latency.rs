@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::state::NodeId;
+use crate::storage::codec::NodeId;
 
 /// Round-trip measurements older than this are ignored when timeouts are computed.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);

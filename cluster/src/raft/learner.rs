@@ -6,64 +6,60 @@
 
 use std::time::Duration;
 
-use openraft::{
-    LogId,
-    raft::{AppendEntriesRequest, AppendEntriesResponse},
+use openraft::raft::AppendEntriesRequest;
+
+use super::{
+    log_store::LogView,
+    machine::StateMachine,
+    replica::Replica,
+    types::{LogId, TypeConfig},
 };
 
-use super::{log_store::LogView, state_machine::Replica, types::TypeConfig};
-use crate::state::{NodeId, TICK_PERIOD};
-
-/// The longest expected gap between messages to a learner: the interval of the leader's periodic log entry,
-/// plus a margin.
-pub(crate) const LEARNER_HEARTBEAT_INTERVAL: Duration =
-    TICK_PERIOD.saturating_add(Duration::from_millis(200));
+/// Returns the longest expected gap between messages to a learner: the interval of the leader's periodic log
+/// entry, plus a margin.
+pub(crate) fn learner_heartbeat_interval<M: StateMachine>() -> Duration {
+    M::TICK_PERIOD + Duration::from_millis(200)
+}
 
 /// How long the leader delays sending entries to a learner while it waits for their commit. The wait is
 /// bounded, because the commit may depend on a learner that is being promoted.
 const COMMIT_WAIT_TIMEOUT: Duration = Duration::from_millis(30);
 
-type OptionalLogId = Option<LogId<NodeId>>;
-
 /// The last entry and the commit position that a learner has acknowledged.
 #[derive(Debug, Default)]
 pub(super) struct LearnerProgress {
-    acknowledged: Option<(OptionalLogId, OptionalLogId)>,
+    acknowledged: Option<(Option<LogId>, Option<LogId>)>,
 }
 
 /// Returns the last entry that `request` covers, and the commit position that the receiver learns from it.
-fn last_entry_and_commit(request: &AppendEntriesRequest<TypeConfig>) -> (OptionalLogId, OptionalLogId) {
-    let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+fn last_entry_and_commit(request: &AppendEntriesRequest<TypeConfig>) -> (Option<LogId>, Option<LogId>) {
+    let last = request.last_log_id();
     (last, request.leader_commit.min(last))
 }
 
+/// Waits briefly for the entries in `request` to be committed, and then raises its commit index.
+pub(super) async fn piggyback_commit_index(
+    request: &mut AppendEntriesRequest<TypeConfig>,
+    replica: &Replica<impl StateMachine>,
+    log: &LogView,
+) {
+    if let Some(last) = request.entries.last().map(|entry| entry.log_id)
+        && request.leader_commit < Some(last)
+        && tokio::time::timeout(COMMIT_WAIT_TIMEOUT, replica.wait_until_applied(last.index)).await.is_ok()
+        && log.has_committed(last)
+    {
+        request.leader_commit = Some(last);
+    }
+}
+
 impl LearnerProgress {
-    /// Waits briefly for the entries in `request` to be committed, and then raises its commit index. Returns
-    /// false if the request need not be sent, because the learner already has everything in it.
-    pub(super) async fn piggyback_commit_index(
-        &self,
-        request: &mut AppendEntriesRequest<TypeConfig>,
-        replica: &Replica,
-        log: &LogView,
-    ) -> bool {
+    /// Returns whether the learner already has everything in `request`.
+    pub(super) fn covers(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         let (last, committed) = last_entry_and_commit(request);
-        if request.entries.is_empty() {
-            return self.acknowledged.is_none_or(|known| known.0 != last || known.1 < committed);
-        }
-        if let Some(last) = last.filter(|_| committed < last)
-            && tokio::time::timeout(COMMIT_WAIT_TIMEOUT, replica.wait_until_applied(last.index)).await.is_ok()
-            && log.has_committed(last)
-        {
-            request.leader_commit = Some(last);
-        }
-        true
+        self.acknowledged.is_some_and(|known| known.0 == last && known.1 >= committed)
     }
 
-    pub(super) fn record_append_response(
-        &mut self,
-        request: &AppendEntriesRequest<TypeConfig>,
-        response: &AppendEntriesResponse<NodeId>,
-    ) {
-        self.acknowledged = response.is_success().then(|| last_entry_and_commit(request));
+    pub(super) fn record_acknowledged(&mut self, request: &AppendEntriesRequest<TypeConfig>) {
+        self.acknowledged = Some(last_entry_and_commit(request));
     }
 }

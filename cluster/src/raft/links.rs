@@ -35,8 +35,10 @@ use super::{
 };
 use crate::{
     secret::PeerSecret,
-    state::NodeId,
-    storage::{ConfirmedMove, codec::NodeRecord},
+    storage::{
+        ConfirmedMove,
+        codec::{NodeId, NodeRecord},
+    },
     tls::PeerTls,
 };
 

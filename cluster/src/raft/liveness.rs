@@ -11,7 +11,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::state::NodeId;
+use crate::storage::codec::NodeId;
 
 /// When each member last responded. The record is empty unless this node leads.
 #[derive(Debug, Default)]

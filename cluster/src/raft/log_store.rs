@@ -3,8 +3,7 @@
 //! One thread writes in the order of the calls, and all writes that are queued when it wakes share one sync
 //! (group commit). Breaking any of these rules loses data:
 //!
-//! - An append is reported as flushed only after its sync, and callbacks run in log order. The leader's own
-//!   command batches are an exception, which is described below.
+//! - An append is reported as flushed only after its sync, and callbacks run in log order.
 //! - A vote is synced before any later write reaches the store, so that no entry of a term survives a crash
 //!   without the vote for that term.
 //! - The in-memory tail evicts only entries that the store has accepted, so readers never miss an entry.
@@ -17,18 +16,9 @@
 //!
 //! # The leader replicates while it writes
 //!
-//! openraft replicates an entry only after the leader has flushed it, which puts two syncs in sequence. To
-//! run them in parallel (section 10.2.1 of the Raft thesis), the leader reports its own command batches as
-//! flushed immediately. An entry can therefore count towards a majority before it is on the leader's disk.
-//!
-//! This is safe because the commit stays invisible until [`DurableIndex`] reaches the entry. The state
-//! machine waits before it applies the entry, which also delays responses and reads, and `network` waits
-//! before it sends the commit index to a follower. A crash thus loses only commits that were never observed.
-//! While the leader runs, its log contains the entry, so it votes for no candidate that lacks the entry, and
-//! any vote is synced after the entry.
-//!
-//! Membership entries and the first entry of a term are reported only after their sync, because openraft
-//! proposes the second step of a membership change as soon as the first is committed.
+//! openraft replicates an entry before it is on the leader's disk, so the followers alone can commit it. A node
+//! neither applies an entry nor sends its commit index until [`DurableIndex`] reaches the entry. A leader with a
+//! stalled disk thus falls silent and is replaced, and no snapshot is ahead of the log.
 //!
 //! # The commit index
 //!
@@ -45,12 +35,12 @@ use std::{
     fmt::Debug,
     io,
     ops::{Bound, RangeBounds},
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
 };
 
 use openraft::{
-    Entry, EntryPayload, LogId, LogState, OptionalSend, RaftLogReader, Vote,
-    storage::{LogFlushed, RaftLogStorage},
+    EntryPayload, LogIdOptionExt, LogState, OptionalSend, RaftLogReader,
+    storage::{IOFlushed, RaftLogStorage},
 };
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -61,14 +51,13 @@ use self::{
     writer::{LogWriter, WriteRequest, WriteResultSender, purge},
 };
 use super::{
-    convert::{self, RaftStorageError},
+    convert,
     latency::LatencyTracker,
-    types::TypeConfig,
+    types::{Entry, LogId, TypeConfig, Vote},
 };
 use crate::{
     metrics::DurationHistogram,
     platform::{self, ThreadExitReceiver},
-    state::NodeId,
     storage::{Formats, LogStore, StorageError, codec},
 };
 
@@ -160,7 +149,7 @@ impl RaftLog {
         }
         let (durable, durable_end) = watch::channel(Some(tail.next_index()));
         let (appended_bytes, appended_receiver) = watch::channel(0);
-        let saved_vote = watch::Sender::new(Some(tail.vote.unwrap_or_default()));
+        let saved_vote = watch::Sender::new(Some(tail.vote.unwrap_or(Vote::new(0, 0))));
         let shared = Arc::new(SharedLogState {
             store,
             tail: Mutex::new(tail),
@@ -188,44 +177,34 @@ impl RaftLog {
         CommitIndexWriter { writer: self.writer.downgrade() }
     }
 
-    /// Raises the commit index to `applied`, because the stored commit index is written lazily and may be
-    /// older than the snapshot. Must be called before openraft starts.
-    pub(super) fn raise_commit_index(&self, applied: Option<LogId<NodeId>>) {
-        let mut tail = self.shared.tail();
-        tail.committed = tail.committed.max(applied);
+    /// Makes the log consistent with a snapshot that ends at `applied`. Must be called before openraft starts.
+    pub(super) async fn align_with_snapshot(&mut self, applied: Option<LogId>) -> io::Result<()> {
+        let last = {
+            let mut tail = self.shared.tail();
+            // The stored commit index is written lazily, and may be older than the snapshot.
+            tail.committed = tail.committed.max(applied);
+            tail.last
+        };
+        // After a crash during the installation of a snapshot, the log can still have the entries that the
+        // snapshot replaces. openraft would reject such a log as corrupt.
+        match applied.filter(|_| last < applied) {
+            Some(applied) => self.purge(applied).await,
+            None => Ok(()),
+        }
     }
 
     pub(super) fn view(&self) -> LogView {
         LogView::new(&self.shared)
     }
 
-    /// Makes a former leader restart as a follower (section 5.2 of the Raft paper).
-    ///
-    /// openraft would resume the leadership in the same term. Linearizable reads could then miss acknowledged
-    /// writes, because the stored commit index may be outdated. The change is made only in memory, because
-    /// the next saved vote has a higher term anyway.
-    pub(crate) fn restart_as_follower(&self, id: NodeId) {
-        let mut tail = self.shared.tail();
-        if let Some(vote) = tail.vote.as_mut().filter(|vote| vote.leader_id.node_id == id) {
-            vote.committed = false;
-        }
+    async fn send_to_writer(&self, write: WriteRequest) -> io::Result<()> {
+        self.writer.send(write).await.map_err(|_| writer_stopped_error())
     }
 
-    async fn send_to_writer(&self, write: WriteRequest) -> Result<(), RaftStorageError> {
-        self.writer.send(write).await.map_err(|_| convert::storage_write_error(&writer_stopped_error()))
-    }
-
-    async fn write_and_wait(
-        &self,
-        write: impl FnOnce(WriteResultSender) -> WriteRequest,
-    ) -> Result<(), RaftStorageError> {
+    async fn write_and_wait(&self, write: impl FnOnce(WriteResultSender) -> WriteRequest) -> io::Result<()> {
         let (done, written) = oneshot::channel();
         self.send_to_writer(write(done)).await?;
-        match written.await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(convert::storage_write_error(&error)),
-            Err(_) => Err(convert::storage_write_error(&writer_stopped_error())),
-        }
+        written.await.map_err(|_| writer_stopped_error())?.map_err(io::Error::other)
     }
 }
 
@@ -233,7 +212,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry<TypeConfig>>, RaftStorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let start = match range.start_bound() {
             Bound::Included(start) => *start,
             Bound::Excluded(before) => before + 1,
@@ -247,11 +226,11 @@ impl RaftLogReader<TypeConfig> for RaftLog {
         self.shared.read(start..end, usize::MAX).await
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry<TypeConfig>>, RaftStorageError> {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.shared.tail().vote)
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.shared.read(start..end, REPLICATION_READ_BYTES_MAX).await
     }
 }
@@ -259,7 +238,7 @@ impl RaftLogReader<TypeConfig> for RaftLog {
 impl RaftLogStorage<TypeConfig> for RaftLog {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, RaftStorageError> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let tail = self.shared.tail();
         Ok(LogState { last_purged_log_id: tail.purged, last_log_id: tail.last })
     }
@@ -268,7 +247,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<NodeId>) -> Result<(), RaftStorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let record = codec::encode(&convert::vote_to_record(vote));
         self.write_and_wait(|done| WriteRequest::Vote { vote: record, done }).await?;
         self.shared.tail().vote = Some(*vote);
@@ -276,11 +255,7 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         Ok(())
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote<NodeId>>, RaftStorageError> {
-        Ok(self.shared.tail().vote)
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId<NodeId>>) -> Result<(), RaftStorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         self.shared.tail().committed = committed;
         match committed {
             None => Ok(()),
@@ -291,37 +266,23 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
         }
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId<NodeId>>, RaftStorageError> {
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
         Ok(self.shared.tail().committed)
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<TypeConfig>,
-    ) -> Result<(), RaftStorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry<TypeConfig>> + OptionalSend,
+        I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
         let mut records = Vec::new();
         let mut first = None;
-        let (mut early, mut format) = (true, 0);
+        let mut format = 0;
         {
             let mut tail = self.shared.tail();
-            for mut entry in entries {
-                let proposed = match &mut entry.payload {
-                    EntryPayload::Normal(proposal) => {
-                        format = format.max(codec::format_of(&proposal.batch));
-                        proposal.appended.take()
-                    }
-                    EntryPayload::Blank | EntryPayload::Membership(_) => None,
-                };
-                // Report the append as flushed before its disk sync only if all entries are this leader's own
-                // commands, so that replication overlaps with the sync.
-                early &= proposed.is_some();
-                if let Some(appended) = proposed {
-                    appended.store(true, Ordering::Release);
+            for entry in entries {
+                if let EntryPayload::Normal(proposal) = &entry.payload {
+                    format = format.max(codec::format_of(&proposal.0));
                 }
                 let record = codec::encode(&convert::entry_to_record(&entry));
                 first.get_or_insert(entry.log_id.index);
@@ -330,46 +291,39 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             }
         }
         let Some(first) = first else {
-            callback.log_io_completed(Ok(()));
+            callback.io_completed(Ok(()));
             return Ok(());
         };
-        let (early, flushed) = if early { (Some(callback), None) } else { (None, Some(callback)) };
-        self.send_to_writer(WriteRequest::Append { first, format, records, flushed }).await?;
-        if let Some(early) = early {
-            early.log_io_completed(Ok(()));
-        }
-        Ok(())
+        self.send_to_writer(WriteRequest::Append { first, format, records, flushed: callback }).await
     }
 
-    async fn truncate(&mut self, log_id: LogId<NodeId>) -> Result<(), RaftStorageError> {
-        let from = log_id.index;
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let from = last.next_index();
+        if from >= self.shared.tail().next_index() {
+            return Ok(());
+        }
         if let Some(committed) = self.shared.tail().committed.filter(|committed| from <= committed.index) {
             let problem = format!(
                 "cannot truncate the log: entry {from} is committed (commit index {})",
                 committed.index
             );
-            return Err(convert::storage_write_error(&io::Error::other(problem)));
+            return Err(io::Error::other(problem));
         }
-        // Read the new last entry before taking the lock, because it may have to be loaded from disk.
-        let before = match from.checked_sub(1) {
-            Some(last) => self.shared.read(last..from, usize::MAX).await?.pop().map(|entry| entry.log_id),
-            None => None,
-        };
         {
             let mut tail = self.shared.tail();
             tail.truncate(from);
-            tail.last = before.or(tail.purged);
+            tail.last = last.or(tail.purged);
         }
         self.write_and_wait(|done| WriteRequest::Truncate { from, done }).await
     }
 
-    async fn purge(&mut self, log_id: LogId<NodeId>) -> Result<(), RaftStorageError> {
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         // Wait until a snapshot that contains the purged entries is on disk. This cannot deadlock, because
         // the state machine writes it without waiting for the Raft core.
         let mut covered = self.covered.clone();
         let on_disk = covered.wait_for(|covered| *covered >= Some(log_id.index)).await.is_ok();
         if !on_disk {
-            return Err(convert::storage_write_error(&io::Error::other("the state machine has ended")));
+            return Err(io::Error::other("the state machine has ended"));
         }
         let all = self.shared.tail().purge(log_id);
         let position = codec::encode(&convert::position_from_log_id(log_id));

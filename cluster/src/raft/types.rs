@@ -1,12 +1,13 @@
 //! The application types with which openraft is instantiated.
 
-use std::sync::{Arc, atomic::AtomicBool};
+use std::{any::Any, fmt};
 
 use bytes::Bytes;
+use openraft::type_config::alias;
 
-use crate::{
-    state::{NodeId, Outcome},
-    storage::{OpenFile, codec::NodeRecord},
+use crate::storage::{
+    OpenFile,
+    codec::{NodeId, NodeRecord},
 };
 
 openraft::declare_raft_types!(
@@ -16,18 +17,25 @@ openraft::declare_raft_types!(
         R = Outcomes,
         NodeId = NodeId,
         Node = NodeRecord,
-        SnapshotData = Box<dyn OpenFile>,
 );
+
+pub(super) type Entry = alias::EntryOf<TypeConfig>;
+pub(super) type LogId = alias::LogIdOf<TypeConfig>;
+pub(super) type Vote = alias::VoteOf<TypeConfig>;
+pub(super) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
+pub(super) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+pub(super) type Snapshot = alias::SnapshotOf<TypeConfig, Box<dyn OpenFile>>;
+
+/// The outcomes of one entry's commands. Their type is erased, so that the log and the network do not depend on
+/// the state machine.
+pub(crate) type Outcomes = Box<dyn Any + Send + Sync>;
 
 /// The payload of a log entry: an encoded batch of commands.
 #[derive(Debug, Clone)]
-pub(crate) struct Proposal {
-    pub(crate) batch: Bytes,
-    /// A flag that the log store sets when it receives this entry. If a proposal fails with the flag unset,
-    /// it was not written and can be retried.
-    pub(super) appended: Option<Arc<AtomicBool>>,
-}
+pub(crate) struct Proposal(pub(crate) Bytes);
 
-/// The outcomes of one entry's commands, in order.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Outcomes(pub(crate) Vec<Outcome>);
+impl fmt::Display for Proposal {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "a batch of {} bytes", self.0.len())
+    }
+}

@@ -1,18 +1,16 @@
 //! An in-memory cache of the newest Raft log entries. Reads fall back to the disk for older entries.
 
-use std::{collections::VecDeque, ops::Range, sync::Arc};
+use std::{collections::VecDeque, io, ops::Range, sync::Arc};
 
-use openraft::{Entry, LogId, Vote};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::{
     platform,
     raft::{
-        convert::{self, RaftStorageError},
-        types::TypeConfig,
+        convert,
+        types::{Entry, LogId, Vote},
     },
-    state::NodeId,
     storage::{
         LogStore, Meta, StorageError,
         codec::{self, EntryRecord, LogPosition, VoteRecord},
@@ -28,7 +26,7 @@ pub(super) struct SharedLogState {
     pub(super) store: Arc<dyn LogStore>,
     pub(super) tail: Mutex<LogTailCache>,
     /// The vote that is on the disk. Its value is `None` once the node has stopped.
-    pub(super) saved_vote: watch::Sender<Option<Vote<NodeId>>>,
+    pub(super) saved_vote: watch::Sender<Option<Vote>>,
     /// The error of the first write that failed.
     pub(super) failure: watch::Sender<Option<String>>,
 }
@@ -36,12 +34,12 @@ pub(super) struct SharedLogState {
 /// The newest log entries and the log's metadata, cached in memory.
 pub(super) struct LogTailCache {
     /// The newest entries with their encoded sizes, without gaps.
-    entries: VecDeque<(Entry<TypeConfig>, usize)>,
+    entries: VecDeque<(Entry, usize)>,
     bytes: usize,
-    pub(super) last: Option<LogId<NodeId>>,
-    pub(super) purged: Option<LogId<NodeId>>,
-    pub(super) committed: Option<LogId<NodeId>>,
-    pub(super) vote: Option<Vote<NodeId>>,
+    pub(super) last: Option<LogId>,
+    pub(super) purged: Option<LogId>,
+    pub(super) committed: Option<LogId>,
+    pub(super) vote: Option<Vote>,
 }
 
 impl SharedLogState {
@@ -54,7 +52,7 @@ impl SharedLogState {
         self: &Arc<Self>,
         range: Range<u64>,
         bytes_max: usize,
-    ) -> Result<Vec<Entry<TypeConfig>>, RaftStorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let on_disk = {
             let tail = self.tail();
             let start = range.start.max(tail.purged.map_or(0, |purged| purged.index + 1));
@@ -70,9 +68,8 @@ impl SharedLogState {
         let shared = self.clone();
         let (range, on_disk_end) = (on_disk.start..range.end, on_disk.end);
         let mut entries = platform::spawn_blocking(move || shared.read_disk(on_disk, bytes_max))
-            .await
-            .map_err(|error| convert::storage_read_error(&error))?
-            .map_err(|error| convert::storage_read_error(&error))?;
+            .await?
+            .map_err(io::Error::other)?;
         // Read the rest of the range from memory, unless those entries were removed during the disk read.
         let next = entries.last().map_or(range.start, |entry| entry.log_id.index + 1);
         if entries.is_empty() || (next == on_disk_end && bytes_max == usize::MAX) {
@@ -88,7 +85,7 @@ impl SharedLogState {
 
     /// Reads entries from the store in small batches, so that a size-limited read does not load the whole
     /// range.
-    fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry<TypeConfig>>, StorageError> {
+    fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
         const READ_BATCH_ENTRIES: u64 = 32;
         let mut entries = Vec::new();
         let mut bytes = 0;
@@ -114,7 +111,7 @@ impl SharedLogState {
 
 impl LogTailCache {
     pub(super) fn load(store: &dyn LogStore) -> Result<Self, StorageError> {
-        let position = |meta| -> Result<Option<LogId<NodeId>>, StorageError> {
+        let position = |meta| -> Result<Option<LogId>, StorageError> {
             let Some(bytes) = store.get(meta)? else { return Ok(None) };
             Ok(Some(convert::log_id_from_position(decode_record::<LogPosition>(&bytes)?)))
         };
@@ -147,13 +144,13 @@ impl LogTailCache {
         self.last.map_or(0, |last| last.index + 1)
     }
 
-    pub(super) fn push(&mut self, entry: Entry<TypeConfig>, bytes: usize) {
+    pub(super) fn push(&mut self, entry: Entry, bytes: usize) {
         self.last = Some(entry.log_id);
         self.bytes += bytes;
         self.entries.push_back((entry, bytes));
     }
 
-    fn read(&self, range: Range<u64>, bytes_max: usize) -> Vec<Entry<TypeConfig>> {
+    fn read(&self, range: Range<u64>, bytes_max: usize) -> Vec<Entry> {
         let Some(first) = self.first_cached_index() else { return Vec::new() };
         let from = usize::try_from(range.start - first).unwrap_or(usize::MAX);
         let count = usize::try_from(range.end.saturating_sub(range.start)).unwrap_or(usize::MAX);
@@ -196,12 +193,14 @@ impl LogTailCache {
 
     /// Removes the entries up to and including `upto`, and returns whether the log is now empty. If the
     /// remaining entries have a lower term than `upto`, they were never committed and are removed too.
-    pub(super) fn purge(&mut self, upto: LogId<NodeId>) -> bool {
+    pub(super) fn purge(&mut self, upto: LogId) -> bool {
         while self.entries.front().is_some_and(|(entry, _)| entry.log_id.index <= upto.index) {
             self.pop_front();
         }
         self.purged = self.purged.max(Some(upto));
         self.last = self.last.max(self.purged);
+        // An installed snapshot commits its entries without a call that saves the commit index.
+        self.committed = self.committed.max(self.purged);
         let all = self.last == self.purged;
         if all {
             self.entries.clear();

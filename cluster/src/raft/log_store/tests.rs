@@ -1,28 +1,25 @@
 //! Tests of the log's durability rules, using a store whose syncs the test completes one at a time.
 
-use std::{ops::Range, path::Path, sync::atomic::AtomicBool, time::Duration};
+use std::{ops::Range, path::Path, time::Duration};
 
 use bytes::Bytes;
 use futures_util::poll;
-use openraft::{CommittedLeaderId, Membership, raft::AppendEntriesRequest, storage::RaftLogStorageExt};
+use openraft::{Membership, raft::AppendEntriesRequest, storage::RaftLogStorageExt};
 
 use super::{super::Proposal, *};
 use crate::storage::{MemoryLog, Meta};
 
-fn log_id(term: u64, index: u64) -> LogId<NodeId> {
-    LogId::new(CommittedLeaderId::new(term, 1), index)
+fn log_id(term: u64, index: u64) -> LogId {
+    convert::log_id_from_position(codec::LogPosition { term, node: 1, index })
 }
 
-fn blank_entries(term: u64, range: Range<u64>) -> Vec<Entry<TypeConfig>> {
+fn blank_entries(term: u64, range: Range<u64>) -> Vec<Entry> {
     let entry = |index| Entry { log_id: log_id(term, index), payload: EntryPayload::Blank };
     range.map(entry).collect()
 }
 
-/// Builds a command entry, which is this leader's own proposal if `proposed` is set, and a replicated entry
-/// otherwise.
-fn command_entry(index: u64, proposed: bool) -> Entry<TypeConfig> {
-    let appended = proposed.then(|| Arc::new(AtomicBool::new(false)));
-    let payload = EntryPayload::Normal(Proposal { batch: codec::encode(&0_u8), appended });
+fn command_entry(index: u64) -> Entry {
+    let payload = EntryPayload::Normal(Proposal(codec::encode(&0_u8)));
     Entry { log_id: log_id(1, index), payload }
 }
 
@@ -98,10 +95,10 @@ impl LogStore for ManualSyncLogStore {
 }
 
 #[tokio::test]
-async fn a_failed_sync_of_a_leaders_append_is_reported_without_another_write() {
+async fn a_failed_sync_is_reported_without_another_write() {
     let (mut log, barrier) = ManualSyncLogStore::open();
     let view = log.view();
-    log.blocking_append([command_entry(0, true)]).await.unwrap();
+    log.append([command_entry(0)], IOFlushed::noop()).await.unwrap();
     let mut failed = std::pin::pin!(view.wait_for_write_error());
     assert!(poll!(&mut failed).is_pending());
     barrier.send(false).unwrap();
@@ -109,11 +106,11 @@ async fn a_failed_sync_of_a_leaders_append_is_reported_without_another_write() {
 }
 
 #[tokio::test]
-async fn a_leaders_proposal_is_readable_immediately_and_durable_after_the_sync() {
+async fn an_entry_is_readable_immediately_and_durable_after_the_sync() {
     let (mut log, barrier) = ManualSyncLogStore::open();
     let (mut first, mut second) = (log.watch_durable_index(), log.watch_durable_index());
-    log.blocking_append([command_entry(0, true)]).await.unwrap();
-    log.blocking_append([command_entry(1, true)]).await.unwrap();
+    log.append([command_entry(0)], IOFlushed::noop()).await.unwrap();
+    log.append([command_entry(1)], IOFlushed::noop()).await.unwrap();
     assert_eq!(
         log.shared.read(0..2, usize::MAX).await.unwrap().len(),
         2,
@@ -130,9 +127,9 @@ async fn a_leaders_proposal_is_readable_immediately_and_durable_after_the_sync()
 }
 
 #[tokio::test]
-async fn membership_and_replicated_entries_wait_for_the_sync() {
+async fn an_append_is_reported_as_flushed_only_after_its_sync() {
     let membership = EntryPayload::Membership(Membership::default());
-    for entry in [Entry { log_id: log_id(1, 0), payload: membership }, command_entry(0, false)] {
+    for entry in [Entry { log_id: log_id(1, 0), payload: membership }, command_entry(0)] {
         let (mut log, barrier) = ManualSyncLogStore::open();
         let mut durable = log.watch_durable_index();
         let mut append = std::pin::pin!(log.blocking_append([entry]));
@@ -147,7 +144,7 @@ async fn membership_and_replicated_entries_wait_for_the_sync() {
 async fn an_entry_is_never_durable_after_a_failed_sync() {
     let (mut log, barrier) = ManualSyncLogStore::open();
     let mut durable = log.watch_durable_index();
-    log.blocking_append([command_entry(0, true)]).await.unwrap();
+    log.append([command_entry(0)], IOFlushed::noop()).await.unwrap();
     barrier.send(false).unwrap();
     durable.wait_until_durable(0).await.unwrap_err();
     log.save_vote(&Vote::new(2, 2)).await.unwrap_err();
@@ -157,13 +154,11 @@ async fn an_entry_is_never_durable_after_a_failed_sync() {
 async fn an_entry_appended_after_truncation_needs_its_own_sync() {
     let (mut log, barrier) = ManualSyncLogStore::open();
     barrier.send(true).unwrap();
-    log.blocking_append([command_entry(0, false), command_entry(1, false), command_entry(2, false)])
-        .await
-        .unwrap();
-    log.truncate(log_id(1, 1)).await.unwrap();
+    log.blocking_append([command_entry(0), command_entry(1), command_entry(2)]).await.unwrap();
+    log.truncate_after(Some(log_id(1, 0))).await.unwrap();
     let mut durable = log.watch_durable_index();
     durable.wait_until_durable(0).await.unwrap();
-    log.blocking_append([command_entry(1, true)]).await.unwrap();
+    log.append([command_entry(1)], IOFlushed::noop()).await.unwrap();
     let mut again = std::pin::pin!(durable.wait_until_durable(1));
     assert!(poll!(&mut again).is_pending());
     barrier.send(true).unwrap();
@@ -208,7 +203,7 @@ async fn an_entry_in_an_unsupported_format_is_not_written() {
     let (mut log, _) = log.unwrap();
     let entry = |index, format| {
         let batch = codec::encode_in(format, &0_u8);
-        let payload = EntryPayload::Normal(Proposal { batch, appended: None });
+        let payload = EntryPayload::Normal(Proposal(batch));
         [Entry { log_id: log_id(1, index), payload }]
     };
     log.blocking_append(entry(0, 5)).await.unwrap();
@@ -242,6 +237,19 @@ async fn entries_replaced_by_a_snapshot_are_deleted_even_after_a_crash() {
     assert_eq!(store.indexes(), 0..0);
     log.blocking_append(blank_entries(2, 10..12)).await.unwrap();
     assert_eq!(log.get_log_state().await.unwrap().last_log_id, Some(log_id(2, 11)));
+}
+
+#[tokio::test]
+async fn a_log_that_a_snapshot_has_replaced_is_emptied_at_the_next_start() {
+    let (snapshots, _) = watch::channel(Some(9));
+    let store = Arc::new(MemoryLog::default());
+    open(&store, &snapshots).blocking_append(blank_entries(1, 0..20)).await.unwrap();
+    for (applied, expected) in [(log_id(1, 9), 0..20), (log_id(2, 9), 0..0)] {
+        let mut log = open(&store, &snapshots);
+        log.align_with_snapshot(Some(applied)).await.unwrap();
+        assert_eq!(store.indexes(), expected);
+        assert_eq!(log.read_committed().await.unwrap(), Some(applied));
+    }
 }
 
 #[tokio::test]
@@ -292,7 +300,7 @@ async fn a_message_is_compared_with_the_log_by_ids_and_contents() {
     assert_eq!(compare(log_id(1, 2), blank_entries(3, 3..8), None).await, LogMatch::Contradicts(3));
     assert_eq!(compare(log_id(1, 1), Vec::new(), Some(log_id(3, 2))).await, LogMatch::Contradicts(2));
     assert_eq!(
-        compare(log_id(1, 6), vec![command_entry(7, false)], None).await,
+        compare(log_id(1, 6), vec![command_entry(7)], None).await,
         LogMatch::Contradicts(7),
         "same id, other content"
     );

@@ -7,20 +7,20 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use openraft::{Entry, LogId, Vote, raft::AppendEntriesRequest};
+use openraft::raft::AppendEntriesRequest;
 use tokio::sync::watch;
 
 use super::tail::SharedLogState;
-use crate::{
-    raft::{convert, types::TypeConfig},
-    state::NodeId,
+use crate::raft::{
+    convert,
+    types::{Entry, LogId, TypeConfig, Vote},
 };
 
 /// A weak handle to the log.
 #[derive(Clone)]
 pub(in crate::raft) struct LogView {
     shared: Weak<SharedLogState>,
-    saved_vote: watch::Sender<Option<Vote<NodeId>>>,
+    saved_vote: watch::Sender<Option<Vote>>,
     failure: watch::Sender<Option<String>>,
 }
 
@@ -58,15 +58,12 @@ impl LogView {
 
     /// Returns the Raft vote that is saved on disk, or `None` if the node has stopped. The value is updated
     /// before a vote is granted to a candidate.
-    pub(in crate::raft) fn saved_vote(&self) -> Option<Vote<NodeId>> {
+    pub(in crate::raft) fn saved_vote(&self) -> Option<Vote> {
         *self.saved_vote.borrow()
     }
 
     /// Completes when this node has saved a higher vote than `vote`, or has stopped.
-    pub(in crate::raft) fn wait_for_higher_vote(
-        &self,
-        vote: Vote<NodeId>,
-    ) -> impl Future<Output = ()> + use<> {
+    pub(in crate::raft) fn wait_for_higher_vote(&self, vote: Vote) -> impl Future<Output = ()> + use<> {
         let mut saved = self.saved_vote.subscribe();
         async move {
             let _ = saved.wait_for(|saved| saved.is_none_or(|saved| saved.leader_id > vote.leader_id)).await;
@@ -85,24 +82,24 @@ impl LogView {
     }
 
     /// Returns the id of the last entry.
-    pub(in crate::raft) fn last_log_id(&self) -> Option<LogId<NodeId>> {
+    pub(in crate::raft) fn last_log_id(&self) -> Option<LogId> {
         self.shared.upgrade()?.tail().last
     }
 
     /// Returns the id of the last entry that is known to be committed.
-    pub(in crate::raft) fn committed_log_id(&self) -> Option<LogId<NodeId>> {
+    pub(in crate::raft) fn committed_log_id(&self) -> Option<LogId> {
         self.shared.upgrade()?.tail().committed
     }
 
     /// Returns whether `entry`, or a later entry of the same leader, is committed.
-    pub(in crate::raft) fn has_committed(&self, entry: LogId<NodeId>) -> bool {
+    pub(in crate::raft) fn has_committed(&self, entry: LogId) -> bool {
         self.committed_log_id()
             .is_some_and(|last| last.leader_id == entry.leader_id && last.index >= entry.index)
     }
 
     /// Returns the entries of `range` that the log contains.
-    pub(in crate::raft) async fn entries(&self, range: Range<u64>) -> io::Result<Vec<Entry<TypeConfig>>> {
-        self.upgrade_shared_state()?.read(range, usize::MAX).await.map_err(io::Error::other)
+    pub(in crate::raft) async fn entries(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
+        self.upgrade_shared_state()?.read(range, usize::MAX).await
     }
 
     /// Compares a leader's `AppendEntries` request with this node's log.
@@ -156,19 +153,14 @@ impl LogView {
         })
     }
 
-    async fn entry(&self, index: u64) -> io::Result<Option<Entry<TypeConfig>>> {
+    async fn entry(&self, index: u64) -> io::Result<Option<Entry>> {
         Ok(self.entries(index..index.saturating_add(1)).await?.pop())
     }
 
     /// Returns the ids of this node's entry and the sent entry, at the first index where their ids or
     /// contents differ.
-    async fn first_differing_entry(
-        &self,
-        sent: &[Entry<TypeConfig>],
-    ) -> io::Result<Option<(LogId<NodeId>, LogId<NodeId>)>> {
-        let is_same = |own: &Entry<TypeConfig>, theirs| {
-            convert::entry_to_record(own) == convert::entry_to_record(theirs)
-        };
+    async fn first_differing_entry(&self, sent: &[Entry]) -> io::Result<Option<(LogId, LogId)>> {
+        let is_same = |own: &Entry, theirs| convert::entry_to_record(own) == convert::entry_to_record(theirs);
         let (Some(first), Some(last)) = (sent.first(), sent.last()) else { return Ok(None) };
         // Compare the last entry first. If it matches, Raft's log matching property guarantees that all
         // earlier entries match too.

@@ -3,7 +3,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use openraft::storage::LogFlushed;
+use openraft::storage::IOFlushed;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::Instant,
@@ -33,8 +33,8 @@ pub(super) enum WriteRequest {
         /// The newest data format among the appended entries.
         format: u8,
         records: Vec<Bytes>,
-        /// The callback to run after the sync, or `None` if the append was already reported as flushed.
-        flushed: Option<LogFlushed<TypeConfig>>,
+        /// The callback to run after the sync.
+        flushed: IOFlushed<TypeConfig>,
     },
     Vote {
         vote: Bytes,
@@ -142,7 +142,7 @@ impl LogWriter {
 
     /// Executes one request to the writer thread. An append's callback is added to `appended`, and runs after
     /// the next disk sync.
-    async fn handle_request(&mut self, write: WriteRequest, appended: &mut Vec<LogFlushed<TypeConfig>>) {
+    async fn handle_request(&mut self, write: WriteRequest, appended: &mut Vec<IOFlushed<TypeConfig>>) {
         match write {
             WriteRequest::Append { first, format, records, flushed } => {
                 let formats = self.formats.clone();
@@ -157,13 +157,9 @@ impl LogWriter {
                             *appended_bytes >> 20 > before
                         });
                         self.shared.tail().evict(self.end);
-                        appended.extend(flushed);
+                        appended.push(flushed);
                     }
-                    Err(error) => {
-                        if let Some(flushed) = flushed {
-                            flushed.log_io_completed(Err(io::Error::other(error.to_string())));
-                        }
-                    }
+                    Err(error) => flushed.io_completed(Err(io::Error::other(error))),
                 }
             }
             WriteRequest::Vote { vote, done } => {
@@ -175,7 +171,7 @@ impl LogWriter {
                 // Complete the callbacks of the earlier appends before replying, because syncing the vote has
                 // synced those entries too.
                 match &result {
-                    Ok(()) => appended.drain(..).for_each(|flushed| flushed.log_io_completed(Ok(()))),
+                    Ok(()) => appended.drain(..).for_each(|flushed| flushed.io_completed(Ok(()))),
                     Err(_) => self.sync_and_complete_appends(appended).await,
                 }
                 send_write_result(done, result);
@@ -224,13 +220,13 @@ impl LogWriter {
         self.durable.send_modify(|durable| *durable = durable.map(|durable| durable.min(end)));
     }
 
-    async fn sync_and_complete_appends(&mut self, appended: &mut Vec<LogFlushed<TypeConfig>>) {
+    async fn sync_and_complete_appends(&mut self, appended: &mut Vec<IOFlushed<TypeConfig>>) {
         if appended.is_empty() && *self.durable.borrow() == Some(self.end) {
             return;
         }
         let result = self.sync_to_disk().await.map_err(|error| error.to_string());
         for flushed in appended.drain(..) {
-            flushed.log_io_completed(result.clone().map_err(io::Error::other));
+            flushed.io_completed(result.clone().map_err(io::Error::other));
         }
     }
 

@@ -1,0 +1,121 @@
+//! Commits commands, and sends large documents as deltas or in chunks.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, join_all};
+use tokio::time::Instant;
+
+use super::Cluster;
+use crate::{
+    error::ProposeError,
+    platform,
+    state::{Command, DELTAS_SINCE, DocumentDelta, NewDocument, Outcome, PART_BYTES},
+};
+
+/// The pause before an idempotent write with an unknown outcome is proposed again.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+impl Cluster {
+    /// Commits `command`, and returns once it is on a majority's disks and applied by the leader. A follower
+    /// forwards the command within `timeout`. A large document is first uploaded in chunks.
+    pub async fn propose(&self, command: Command, timeout: Duration) -> Result<Outcome, ProposeError> {
+        self.boxed_propose(command, timeout).await
+    }
+
+    fn boxed_propose(
+        &self,
+        command: Command,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
+        Box::pin(async move {
+            self.check_raft_available().map_err(|reason| ProposeError::NotDone { reason })?;
+            let begun = Instant::now();
+            let deadline = begun + timeout;
+            let command = self.shrink_if_large(command, deadline).await?;
+            // A command with an idempotency key is applied at most once, so it can be retried after an unknown
+            // outcome.
+            let again = matches!(command, Command::Once { .. }).then(|| command.clone());
+            let proposed = self.propose_with_deadline(command, deadline).await;
+            let (Err(ProposeError::Unknown { .. }), Some(again)) = (&proposed, again) else {
+                return proposed;
+            };
+            while self.check_raft_available().is_ok() && Instant::now() + RETRY_PAUSE < deadline {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                if let Ok(outcome) = self.propose_with_deadline(again.clone(), deadline).await {
+                    return Ok(outcome);
+                }
+            }
+            Err(ProposeError::Unknown {
+                waited_ms: u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX),
+            })
+        })
+    }
+
+    async fn propose_with_deadline(
+        &self,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<Outcome, ProposeError> {
+        self.node().proposer.propose(command, deadline.saturating_duration_since(Instant::now())).await
+    }
+
+    /// Replaces the content of a large document with a delta, or else with a reference to an upload in chunks.
+    /// Other commands are returned unchanged.
+    async fn shrink_if_large(&self, command: Command, deadline: Instant) -> Result<Command, ProposeError> {
+        if let Command::PutDocument(document) = &command
+            && let Some(delta) = self.delta_from_expected_version(document)
+        {
+            return Ok(Command::PutDelta {
+                delta,
+                document: NewDocument { content: "".into(), ..document.clone() },
+            });
+        }
+        match command {
+            Command::PutDocument(mut document) if document.content.len() > PART_BYTES => {
+                let content = Bytes::copy_from_slice(document.content.as_bytes());
+                document.content = "".into();
+                let (upload, parts) = self.upload_chunks(&content, deadline).await?;
+                Ok(Command::PutUploaded { upload, parts, document })
+            }
+            Command::Once { key, fingerprint, command } => {
+                let command = Box::new(Box::pin(self.shrink_if_large(*command, deadline)).await?);
+                Ok(Command::Once { key, fingerprint, command })
+            }
+            Command::Rollout { step, command } => {
+                let command = Box::new(Box::pin(self.shrink_if_large(*command, deadline)).await?);
+                Ok(Command::Rollout { step, command })
+            }
+            other => Ok(other),
+        }
+    }
+
+    /// Returns `None` unless the document is large, and differs little from the version that it must replace.
+    fn delta_from_expected_version(&self, document: &NewDocument) -> Option<DocumentDelta> {
+        const DOCUMENT_BYTES_MIN: usize = 32 << 10;
+        let expected = document.expected.filter(|_| document.content.len() >= DOCUMENT_BYTES_MIN)?;
+        let base = self.read(|state| {
+            state.documents().get(expected).filter(|_| state.format() >= DELTAS_SINCE).cloned()
+        })?;
+        let delta = DocumentDelta::new(&base, &document.content);
+        (delta.size() <= PART_BYTES.min(document.content.len() / 2)).then_some(delta)
+    }
+
+    /// Commits `bytes` in chunks that readers cannot see yet. Returns the upload id and the number of chunks.
+    async fn upload_chunks(&self, bytes: &Bytes, deadline: Instant) -> Result<(u64, u32), ProposeError> {
+        let upload = platform::random();
+        let node = self.node();
+        let parts = (0..).zip(bytes.chunks(PART_BYTES)).map(|(part, chunk)| {
+            let command = Command::StorePart { upload, part, bytes: bytes.slice_ref(chunk) };
+            node.proposer.propose(command, deadline.saturating_duration_since(Instant::now()))
+        });
+        let stored = join_all(parts).await;
+        let count = u32::try_from(stored.len()).unwrap_or(u32::MAX);
+        for part in stored {
+            part.map_err(|error| ProposeError::NotDone {
+                reason: format!("the change is sent in {count} parts, and one was not stored ({error})"),
+            })?;
+        }
+        Ok((upload, count))
+    }
+}

@@ -1,0 +1,199 @@
+//! This node's copy of the replicated state, with the hashes by which it is compared with other copies.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use gogate_proto::v1;
+use parking_lot::{Mutex, RwLock};
+use tokio::{sync::watch, time::Instant};
+
+use super::{
+    fence::{is_fenced, unfenced},
+    machine::{CommittedEntry, StateMachine},
+    recent_hashes::{HashAtIndex, RecentHashes, STATE_HASH_INTERVAL_ENTRIES},
+    types::StoredMembership,
+};
+use crate::{
+    platform,
+    storage::codec::{self, LogPosition, NodeId},
+};
+
+/// This node's copy of the replicated state, shared with readers.
+#[derive(Debug)]
+pub(crate) struct Replica<M: StateMachine> {
+    state: RwLock<M>,
+    pub(crate) subscriptions: M::Subscriptions,
+    applied: watch::Sender<u64>,
+    /// The time at which the last entry was applied.
+    applied_at: Mutex<Instant>,
+    recent_hashes: Mutex<RecentHashes>,
+    /// The learners according to the last applied membership.
+    learners: Mutex<BTreeSet<NodeId>>,
+    /// The old addresses of the voters that are fenced in the last applied membership.
+    addresses_before_move: Mutex<BTreeMap<NodeId, String>>,
+}
+
+impl<M: StateMachine> Replica<M> {
+    pub(crate) fn new(subscriptions: M::Subscriptions) -> Self {
+        Self {
+            state: RwLock::default(),
+            subscriptions,
+            applied: watch::Sender::new(0),
+            applied_at: Mutex::new(Instant::now()),
+            recent_hashes: Mutex::default(),
+            learners: Mutex::default(),
+            addresses_before_move: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn read<R>(&self, inspect: impl FnOnce(&M) -> R) -> R {
+        inspect(&self.state.read())
+    }
+
+    /// Watches the index of the last applied entry. The index is updated after the state.
+    pub(crate) fn applied(&self) -> watch::Receiver<u64> {
+        self.applied.subscribe()
+    }
+
+    /// Returns once the state has reached `index`.
+    pub(crate) async fn wait_until_applied(&self, index: u64) {
+        let _ = self.applied().wait_for(|applied| *applied >= index).await;
+    }
+
+    /// Returns the time since the last entry was applied.
+    pub(crate) fn time_since_last_apply(&self) -> Duration {
+        self.applied_at.lock().elapsed()
+    }
+
+    pub(super) fn set_applied(&self, index: u64) {
+        *self.applied_at.lock() = Instant::now();
+        self.applied.send_replace(index);
+    }
+
+    /// Returns the rolling log hash at `index`, or at the last applied entry if that is earlier. Returns
+    /// `None` if the hash is no longer retained.
+    pub(crate) fn log_hash_at(&self, index: u64) -> Option<HashAtIndex> {
+        self.recent_hashes.lock().hash_at_index(index)
+    }
+
+    /// Returns the stored checkpoint of the rolling log hash that applies to `index`. Checkpoints cover older
+    /// entries than [`Self::log_hash_at`], but are sparse and so can miss a recent divergence.
+    pub(crate) fn hash_checkpoint_at(&self, index: u64) -> Option<HashAtIndex> {
+        let index = index.min(*self.applied.borrow());
+        self.read(|state| state.hash_checkpoints().hash_at(index)).map(|hash| HashAtIndex { index, hash })
+    }
+
+    /// Returns the last applied index with its log hashes, which peers use to detect divergence. Returns
+    /// `None` if no entry was applied.
+    pub(crate) fn log_fingerprint(&self) -> Option<v1::Fingerprint> {
+        let applied = *self.applied.borrow();
+        let HashAtIndex { index, hash } = self.log_hash_at(applied)?;
+        let lineage = self.hash_checkpoint_at(index).map_or(0, |held| held.hash);
+        Some(v1::Fingerprint { index, entries: hash, lineage })
+    }
+
+    /// Returns whether another node's log hash proves that its log has diverged from this node's. Divergence
+    /// is detectable only at an index that this node has applied.
+    pub(crate) fn has_diverged_from(&self, other: Option<v1::Fingerprint>) -> bool {
+        let Some(other) = other.filter(|other| other.index <= *self.applied.borrow()) else { return false };
+        match self.log_hash_at(other.index) {
+            Some(own) => own.index == other.index && own.hash != other.entries,
+            None => {
+                other.lineage != 0
+                    && self.hash_checkpoint_at(other.index).is_some_and(|own| own.hash != other.lineage)
+            }
+        }
+    }
+
+    /// Returns a copy of the state, and the index of the first entry that it does not contain.
+    pub(super) fn copy_state(&self) -> (M::Snapshot, u64) {
+        // Read the last applied index while holding the state's lock, so that the index matches the copied
+        // state.
+        self.read(|state| (state.snapshot(), self.log_hash_at(u64::MAX).map_or(0, |last| last.index + 1)))
+    }
+
+    /// Returns the latest periodic hash of the whole state.
+    pub(crate) fn latest_state_hash(&self) -> Option<HashAtIndex> {
+        self.recent_hashes.lock().checkpoint
+    }
+
+    /// Returns whether member `id` is a learner. A node that is being promoted counts as a learner until
+    /// its promotion is applied, because it adds no fault tolerance before that.
+    pub(crate) fn is_learner(&self, id: NodeId) -> bool {
+        self.learners.lock().contains(&id)
+    }
+
+    /// Returns the old address of voter `id`, if the voter is moving and its new address is not committed yet.
+    pub(crate) fn address_before_move(&self, id: NodeId) -> Option<String> {
+        self.addresses_before_move.lock().get(&id).cloned()
+    }
+
+    pub(super) fn set_membership(&self, membership: &StoredMembership) {
+        // During joint consensus, the first set holds the old voters.
+        let voters = membership.get_joint_config().first();
+        let ids = membership.nodes().map(|(id, _)| *id);
+        *self.learners.lock() = ids.filter(|id| voters.is_none_or(|voters| !voters.contains(id))).collect();
+        let fenced = membership.nodes().filter(|(_, node)| is_fenced(&node.peer));
+        *self.addresses_before_move.lock() =
+            fenced.map(|(id, node)| (*id, unfenced(&node.peer).to_owned())).collect();
+    }
+
+    /// Applies `entries`, of which there is at least one, and returns their outcomes.
+    pub(super) fn apply(self: &Arc<Self>, entries: Vec<CommittedEntry<M>>) -> Vec<Vec<M::Outcome>> {
+        let mut changes = M::Changes::default();
+        let mut outcomes = Vec::with_capacity(entries.len());
+        let mut checkpoint = None;
+        {
+            let mut state = self.state.write();
+            let mut recent_hashes = self.recent_hashes.lock();
+            for entry in entries {
+                let position = entry.position;
+                outcomes.push(state.apply_entry(entry, &mut changes));
+                recent_hashes.push(rolling_log_hash(&*state, position));
+                if state.log_hash().is_some() && position.index.is_multiple_of(STATE_HASH_INTERVAL_ENTRIES) {
+                    checkpoint = Some((position.index, state.snapshot()));
+                }
+            }
+        }
+        M::publish(&self.subscriptions, changes);
+        if let Some((index, state)) = checkpoint {
+            let replica = self.clone();
+            // Hash the state in the background. Until that finishes, divergence checks use the previous state
+            // hash.
+            drop(platform::spawn_blocking(move || replica.record_state_hash(index, &state)));
+        }
+        outcomes
+    }
+
+    fn record_state_hash(&self, index: u64, state: &M::Snapshot) {
+        let hash = codec::truncate_digest(&codec::digest(&M::encode_snapshot(state)));
+        self.recent_hashes.lock().checkpoint = Some(HashAtIndex { index, hash });
+    }
+
+    /// Replaces the state with that of a snapshot whose last entry is `applied`, and sends a reset to
+    /// subscribers.
+    pub(super) fn replace_state(&self, state: M, applied: Option<LogPosition>) {
+        let mut recent_hashes = RecentHashes::default();
+        if let Some(applied) = applied {
+            recent_hashes.push(rolling_log_hash(&state, applied));
+        }
+        let changes = state.replacement_changes();
+        {
+            let mut current = self.state.write();
+            *self.recent_hashes.lock() = recent_hashes;
+            *current = state;
+        }
+        M::publish(&self.subscriptions, changes);
+    }
+}
+
+/// Returns the rolling hash of the log up to `position`, the last entry applied to `state`. Old data formats
+/// have no rolling hash, so the entry's id is hashed instead.
+fn rolling_log_hash(state: &impl StateMachine, position: LogPosition) -> HashAtIndex {
+    let hash =
+        state.log_hash().unwrap_or_else(|| codec::truncate_digest(&codec::digest(&codec::encode(&position))));
+    HashAtIndex { index: position.index, hash }
+}
