@@ -95,7 +95,7 @@ fn every_command_has_a_workload_and_every_script_finishes() {
             operations: vec![Operation::Add, Operation::Remove, Operation::RestoreBackup],
             features: FEATURES.to_vec(),
             shows_entries: true,
-            ..SimulationPlan::from_seed(seed)
+            ..SimulationPlan::with_one_operator(seed)
         });
         assert_eq!(report.timeline.violation, None, "{report}");
         missing_commands.retain(|name| !report.commands.contains(name));
@@ -126,7 +126,7 @@ fn quotas_and_revocations_hold_with_and_without_faults() {
             document_bytes: 100,
             faults,
             operations: Vec::new(),
-            ..SimulationPlan::from_seed(58)
+            ..SimulationPlan::with_one_operator(58)
         });
         assert_eq!(report.timeline.violation, None, "{report}");
         assert!(
@@ -149,7 +149,7 @@ fn revocations_survive_the_restore_of_a_backup() {
         document_bytes: 100,
         faults: Vec::new(),
         operations: vec![Operation::RestoreBackup],
-        ..SimulationPlan::from_seed(58)
+        ..SimulationPlan::with_one_operator(58)
     });
     assert_eq!(report.timeline.violation, None, "{report}");
     assert!(report.timeline.lines.iter().any(|line| line.contains("a backup of index")), "{report}");
@@ -167,7 +167,7 @@ fn trials_and_canary_steps_have_exactly_one_decision() {
         features: vec![Feature::Rollouts],
         step: Duration::from_millis(10),
         document_bytes: 100,
-        ..SimulationPlan::from_seed(2)
+        ..SimulationPlan::with_one_operator(2)
     });
     assert!(report.timeline.violation.is_none(), "{report}");
     for decision in ["is accepted", "is reverted", "is promoted", "is failed"] {

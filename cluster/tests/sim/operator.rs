@@ -1,4 +1,4 @@
-//! An operator who sets the cluster up and then changes it, one operation at a time, while the faults go on.
+//! An operator who sets the cluster up and then changes it, up to two operations at a time, while the faults go on.
 
 use std::{
     cell::{Cell, OnceCell},
@@ -15,7 +15,7 @@ use crate::{
     faults::{kill_during, machines_except, partition, shut_down_during},
     machine::{NodeSettings, SimDisk},
     network::{self, MACHINES_MAX},
-    plan::Operation,
+    plan::{Operation, SideOperation},
     settling::{
         ADMIN_TIMEOUT, MANUAL_ADDRESS_CONFIRMATION_DELAY, RETRY_PAUSE, confirm_address_changes,
         wait_until_converged,
@@ -65,14 +65,55 @@ impl<'a> Operator<'a> {
         for index in world.machines_in_service().len()..plan.voters + plan.learners {
             self.add_machine(self.joining_node_settings(index >= plan.voters));
         }
+        let mut recovery_time =
+            plan.recovers.then(|| plan.duration.mul_f64(world.random_number(0..=80) as f64 / 100.0));
         loop {
             wait_until_converged(world).await;
             world.sleep(world.random_duration_ms(0..=5000)).await;
-            let Some(operation) = world.choose(&plan.operations).filter(|_| now() < plan.duration) else {
+            let (operation, side_operation) =
+                (world.choose(&plan.operations), world.choose(&plan.side_operations));
+            if now() >= plan.duration
+                || (operation.is_none() && side_operation.is_none() && recovery_time.is_none())
+            {
                 return;
-            };
-            self.perform_operation(operation).await;
+            }
+            if recovery_time.take_if(|time| *time <= now()).is_some() {
+                self.recover().await;
+                continue;
+            }
+            let first = async { self.perform_operation(operation?).await };
+            join(first, async { self.perform_side_operation(side_operation?, operation).await }).await;
         }
+    }
+
+    /// Performs a second operation, shortly after the `first` has begun.
+    async fn perform_side_operation(&self, operation: SideOperation, first: Option<Operation>) -> Option<()> {
+        use Operation::*;
+        let world = self.world;
+        world.sleep(world.random_duration_ms(0..=1500)).await;
+        // The other operations choose their machines for the members that the cluster had when they began.
+        let may_add = first.is_none_or(|first| {
+            matches!(
+                first,
+                Add | Promote | Remove | ReplaceDisk | Move | TransferLeadership | Snapshot | RestoreBackup
+            )
+        });
+        // Leave a machine for the first operation.
+        let may_add = may_add
+            && world.machines.borrow().len() + 1 < MACHINES_MAX
+            && world.machines_in_service().len() < NODES_MAX;
+        match operation {
+            SideOperation::Add if may_add => {
+                self.add_node(world.voters().len() >= VOTERS_MAX || world.random_bool(0.4)).await;
+            }
+            SideOperation::RunTemporaryNode if may_add => self.run_temporary_node().await,
+            SideOperation::TransferLeadership => {
+                self.transfer_leadership(world.pick_fault_target(), None).await?;
+            }
+            SideOperation::Snapshot => self.take_snapshots(world.pick_fault_target()).await?,
+            SideOperation::Add | SideOperation::RunTemporaryNode => return None,
+        }
+        Some(())
     }
 
     /// Performs an administrative operation. Returns `None` if the cluster's current state does not allow it.
@@ -110,6 +151,7 @@ impl<'a> Operator<'a> {
             }
             Operation::RestoreFirstNode
                 if world.plan.format >= LOG_HASHES_SINCE_FORMAT
+                    && !world.plan.recovers
                     && voters.len() >= 3
                     && voters.contains(&0) =>
             {
@@ -125,16 +167,9 @@ impl<'a> Operator<'a> {
                     .choose(&voters)
                     .filter(|_| world.random_bool(0.5))
                     .map(|machine| self.node_id(machine));
-                let result = world.call_on_machine(victim, async move |cluster| {
-                    cluster.transfer_leader(target, ADMIN_TIMEOUT).await
-                });
-                log_event(format_args!("a transfer of the leadership returns {:?}", result.await?));
+                self.transfer_leadership(victim, target).await?;
             }
-            Operation::Snapshot => {
-                _ = world
-                    .call_on_machine(victim, async |cluster| cluster.snapshot_all(ADMIN_TIMEOUT).await)
-                    .await;
-            }
+            Operation::Snapshot => self.take_snapshots(victim).await?,
             Operation::RestoreBackup => self.restore_backup(victim).await?,
             Operation::Upgrade => self.upgrade().await,
             _ => return None,
@@ -152,6 +187,7 @@ impl<'a> Operator<'a> {
             expect: 0,
             peers: world.machines_in_service(),
             learner,
+            temporary: false,
             format: format.unwrap_or(world.plan.format),
         }
     }
@@ -228,6 +264,56 @@ impl<'a> Operator<'a> {
         self.world.machine(machine).settings.peers = peers;
     }
 
+    /// Runs a temporary node until its machine disappears. The cluster must remove the node by itself.
+    async fn run_temporary_node(&self) {
+        let machine = self.add_machine(NodeSettings { temporary: true, ..self.joining_node_settings(true) });
+        self.world.sleep(self.world.random_duration_ms(0..=8000)).await;
+        log_event("a temporary node disappears");
+        self.decommission_machine(machine);
+    }
+
+    async fn transfer_leadership(&self, machine: usize, target: Option<NodeId>) -> Option<()> {
+        let transfer = async move |cluster: Cluster| cluster.transfer_leader(target, ADMIN_TIMEOUT).await;
+        let result = self.world.call_on_machine(machine, transfer).await?;
+        log_event(format_args!("a transfer of the leadership returns {result:?}"));
+        Some(())
+    }
+
+    async fn take_snapshots(&self, machine: usize) -> Option<()> {
+        self.world
+            .call_on_machine(machine, async |cluster| drop(cluster.snapshot_all(ADMIN_TIMEOUT).await))
+            .await
+    }
+
+    /// Loses every machine but the voter with the newest log, which has all acknowledged writes. Then recovers
+    /// the cluster from that voter's disk, and adds up to two new voters.
+    async fn recover(&self) {
+        let world = self.world;
+        let machines = world.machines_in_service();
+        if machines.len() < 2 {
+            return;
+        }
+        machines.iter().for_each(|machine| world.machine(*machine).kill(true));
+        let survivor =
+            world.voters().into_iter().max_by_key(|voter| world.machine(*voter).durable_position()).unwrap();
+        machines_except(&machines, &[survivor])
+            .into_iter()
+            .for_each(|machine| self.decommission_machine(machine));
+        // The recovery changes the state without a log entry, so states at the same index differ.
+        world.is_forked.set(true);
+        world.machine(survivor).is_changing = true;
+        let recover = async {
+            while !world.machine(survivor).recover() {
+                world.sleep(RETRY_PAUSE).await;
+            }
+        };
+        kill_during(world, survivor, true, recover).await;
+        let spare_machines = MACHINES_MAX - world.machines.borrow().len();
+        for _ in 0..spare_machines.min(2) {
+            self.add_machine(self.joining_node_settings(false));
+        }
+    }
+
     async fn promote(&self, machine: usize) {
         log_event(format_args!("m{machine} is promoted"));
         let id = self.node_id(machine);
@@ -266,14 +352,15 @@ impl<'a> Operator<'a> {
 
     async fn move_to_new_address(&self, machine: usize) {
         let world = self.world;
+        let moved = Cell::new(machine);
         let relocate = async {
             world.sleep(world.random_duration_ms(0..=3000)).await;
             log_event(format_args!("m{machine} moves"));
-            self.add_machine_with_copied_disk(machine);
+            moved.set(self.add_machine_with_copied_disk(machine));
             self.decommission_machine(machine);
         };
         kill_during(world, machine, world.random_bool(0.5), relocate).await;
-        let (moved, voters) = (world.machines.borrow().len() - 1, world.voters());
+        let (moved, voters) = (moved.get(), world.voters());
         if world.plan.loses_leader_during_moves && voters.len() >= 3 && voters.contains(&moved) {
             self.lose_leader_during_move(moved).await;
         }

@@ -50,6 +50,15 @@ pub enum Operation {
     Upgrade,
 }
 
+/// Something that a second operator does, while an [`Operation`] may be in progress.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SideOperation {
+    Add,
+    RunTemporaryNode,
+    TransferLeadership,
+    Snapshot,
+}
+
 /// A feature whose workload runs in addition to those that every run has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Feature {
@@ -90,6 +99,11 @@ const OPERATIONS: &[Operation] = {
     ]
 };
 
+const SIDE_OPERATIONS: &[SideOperation] = {
+    use SideOperation::*;
+    &[Add, RunTemporaryNode, TransferLeadership, Snapshot]
+};
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SimulationPlan {
     pub seed: u64,
@@ -116,6 +130,9 @@ pub struct SimulationPlan {
     pub features: Vec<Feature>,
     /// The leader dies while a voter moves, and stays down until the other voters work without it.
     pub loses_leader_during_moves: bool,
+    pub side_operations: Vec<SideOperation>,
+    /// All machines but one are lost for good, and the operator recovers the cluster from the last disk.
+    pub recovers: bool,
     /// Adds every log entry and every vote to the timeline. This does not change the run.
     pub shows_entries: bool,
 }
@@ -137,6 +154,11 @@ fn random_subset<T: Copy>(rng: &mut impl Rng, all: &[T], sizes: &[usize]) -> Vec
 }
 
 impl SimulationPlan {
+    /// Returns the plan of `seed` without a second operator and without a recovery.
+    pub fn with_one_operator(seed: u64) -> Self {
+        Self { side_operations: Vec::new(), recovers: false, ..Self::from_seed(seed) }
+    }
+
     pub fn from_seed(seed: u64) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed);
         let millis = Duration::from_millis;
@@ -164,6 +186,8 @@ impl SimulationPlan {
             operations,
             features: random_subset(rng, FEATURES, &[0, 1, 2, 3, 5, FEATURES.len()]),
             loses_leader_during_moves: rng.random(),
+            side_operations: random_subset(rng, SIDE_OPERATIONS, &[0, 0, 1, 2]),
+            recovers: rng.random_bool(0.08),
             shows_entries: false,
         }
     }

@@ -19,7 +19,7 @@ fn plan_without_features(seed: u64) -> SimulationPlan {
     SimulationPlan {
         features: Vec::new(),
         loses_leader_during_moves: false,
-        ..SimulationPlan::from_seed(seed)
+        ..SimulationPlan::with_one_operator(seed)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::{
 
 /// Code paths that few simulation runs reach, each with a name and the log text that shows that it was
 /// reached.
-const RARE_CODE_PATHS: [(&str, &str); 11] = [
+const RARE_CODE_PATHS: [(&str, &str); 13] = [
     ("a state set aside", "replica diverged from the majority"),
     ("uncommitted writes saved", "the leader replaces uncommitted writes"),
     ("a snapshot installed", "snapshot installed"),
@@ -25,6 +25,8 @@ const RARE_CODE_PATHS: [(&str, &str); 11] = [
     ("a move confirmed without a leader", "new address is confirmed"),
     ("a leader lost during a move", "dies during the move"),
     ("a return after a disk failure", "has rejoined the consensus"),
+    ("a temporary node lost", "a temporary node disappears"),
+    ("a recovery from one disk", "a recovery from the disk"),
     ("unsynced writes lost", "unsynced writes are lost"),
     ("a vote with a restored disk", "votes before it has caught up"),
 ];

@@ -155,7 +155,7 @@ impl World {
     }
 
     fn start(&self, machine: &mut Machine) {
-        let NodeSettings { name, expect, peers, learner, format } = machine.settings.clone();
+        let NodeSettings { name, expect, peers, learner, temporary, format } = machine.settings.clone();
         let config = ClusterConfig {
             name,
             data_dir: DATA_DIR.into(),
@@ -163,7 +163,7 @@ impl World {
             expect,
             peers: peers.into_iter().map(network::address).collect(),
             learner,
-            temporary: false,
+            temporary,
             listener: None,
             unauthenticated_connections_max: 64,
             advertise: network::address(machine.index),
@@ -175,6 +175,7 @@ impl World {
             timers: Timers {
                 snapshot_entries: self.plan.snapshot_entries,
                 replacement: Duration::from_secs(3),
+                silence: Duration::from_secs(5),
                 ..Timers::default()
             },
             waits_for: Default::default(),

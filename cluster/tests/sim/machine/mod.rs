@@ -44,6 +44,7 @@ pub struct NodeSettings {
     pub expect: usize,
     pub peers: Vec<usize>,
     pub learner: bool,
+    pub temporary: bool,
     /// The newest format that the installed build understands.
     pub format: u8,
 }
@@ -192,6 +193,17 @@ impl Machine {
     pub fn identity(&self) -> Option<Identity> {
         storage::install_disk(self.disk.clone());
         Identity::load(Path::new(DATA_DIR)).unwrap()
+    }
+
+    /// Runs `gogate cluster recover` on the disk. Returns whether the disk now holds a cluster of one node.
+    pub fn recover(&mut self) -> bool {
+        storage::install_disk(self.disk.clone());
+        let result =
+            gogate_cluster::recover(Path::new(DATA_DIR)).map(drop).map_err(|error| error.to_string());
+        timeline::log_event(format_args!("a recovery from the disk of m{} returns {result:?}", self.index));
+        let has_lost_power = self.disk.device().has_lost_power();
+        self.kill(has_lost_power);
+        result.err().is_none_or(|problem| problem.contains("is the only member"))
     }
 
     /// Returns the position of the last entry that would survive a power cut.
