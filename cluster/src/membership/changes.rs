@@ -76,7 +76,8 @@ pub(super) async fn add_member(
             role_name(learner)
         ));
     }
-    if let Some(id) = known() {
+    // A member that stopped before it stored its id needs another invitation.
+    if let Some(id) = known().filter(|_| reply.node != 0) {
         let record = NodeRecord {
             name: reply.name,
             peer: reply.peer,

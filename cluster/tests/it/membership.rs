@@ -10,9 +10,12 @@ use gogate_cluster::{
     state::{Command, Outcome},
 };
 
-use crate::harness::{
-    NodeFixture, TIMEOUT, eventually, has_instance, make_leader, node_fixtures, register, registration,
-    shutdown_all, start_all, start_with_stable_leader, wait_for_leader,
+use crate::{
+    differences::DiskCopy,
+    harness::{
+        NodeFixture, TIMEOUT, eventually, has_instance, make_leader, node_fixtures, register, registration,
+        shutdown_all, start_all, start_with_stable_leader, wait_for_leader,
+    },
 };
 
 fn voter_ids(node: &Cluster) -> Vec<u64> {
@@ -225,6 +228,28 @@ async fn a_removal_that_would_lose_the_quorum_is_refused() {
     register(&leads, "a").await;
     living.shutdown().await;
     leads.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_stopped_before_storing_its_id_can_be_added_again() {
+    let fixtures = node_fixtures(2);
+    let (nodes, joining) = (start_all(&fixtures[..1]).await, &fixtures[1]);
+    let mut disk_without_id = None;
+    for _ in 0..2 {
+        let config = config_without_peers(joining, true);
+        let mut waits_for = config.waits_for.subscribe();
+        let invited = async {
+            waits_for.wait_for(|reason| reason.contains("cluster add")).await.unwrap();
+            disk_without_id.get_or_insert_with(|| DiskCopy::from_fixture(joining));
+            add_member_with_retries(&nodes[0], &joining.address, true).await
+        };
+        let (learner, id) = tokio::join!(tokio::time::timeout(TIMEOUT, Cluster::start(config)), invited);
+        let learner = learner.expect("the node is invited").unwrap();
+        assert_eq!((learner.node_id(), id), (2, 2));
+        learner.shutdown().await;
+        disk_without_id.as_ref().unwrap().restore(joining);
+    }
+    shutdown_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
