@@ -133,13 +133,13 @@ pub(crate) struct Batcher<M: StateMachine> {
 }
 
 impl<M: StateMachine> Proposer<M> {
-    /// Commits one command, forwarding it to the leader if necessary.
+    /// Commits `commands` in one entry, forwarding them to the leader if necessary. Returns the last outcome.
     pub(crate) async fn propose(
         &self,
-        command: M::Command,
+        commands: Vec<M::Command>,
         timeout: Duration,
     ) -> Result<M::Outcome, ProposeError> {
-        let mut outcomes = self.submit(vec![command], SubmissionOrigin::Here, timeout).await?;
+        let mut outcomes = self.submit(commands, SubmissionOrigin::Here, timeout).await?;
         outcomes.pop().ok_or_else(|| unknown_outcome_error(timeout))
     }
 

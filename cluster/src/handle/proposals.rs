@@ -1,6 +1,6 @@
 //! Commits commands, and sends large documents as deltas or in chunks.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, join_all};
@@ -10,7 +10,10 @@ use super::Cluster;
 use crate::{
     error::ProposeError,
     platform,
-    state::{Command, DELTAS_SINCE, DocumentDelta, NewDocument, Outcome, PART_BYTES},
+    state::{
+        COMPRESSED_UPLOADS_SINCE, Command, DELTAS_SINCE, DocumentDelta, NewDocument, Outcome, PART_BYTES,
+        State, compress_upload,
+    },
 };
 
 /// The pause before an idempotent write with an unknown outcome is proposed again.
@@ -18,7 +21,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 impl Cluster {
     /// Commits `command`, and returns once it is on a majority's disks and applied by the leader. A follower
-    /// forwards the command within `timeout`. A large document is first uploaded in chunks.
+    /// forwards the command within `timeout`. A large document is compressed, and uploaded in chunks if necessary.
     pub async fn propose(&self, command: Command, timeout: Duration) -> Result<Outcome, ProposeError> {
         self.boxed_propose(command, timeout).await
     }
@@ -32,11 +35,14 @@ impl Cluster {
             self.check_raft_available().map_err(|reason| ProposeError::NotDone { reason })?;
             let begun = Instant::now();
             let deadline = begun + timeout;
-            let command = self.shrink_if_large(command, deadline).await?;
             // A command with an idempotency key is applied at most once, so it can be retried after an unknown
             // outcome.
-            let again = matches!(command, Command::Once { .. }).then(|| command.clone());
-            let proposed = self.propose_with_deadline(command, deadline).await;
+            let is_idempotent = matches!(command, Command::Once { .. });
+            let mut commands = Vec::with_capacity(1);
+            let command = self.shrink_if_large(command, &mut commands, deadline).await?;
+            commands.push(command);
+            let again = is_idempotent.then(|| commands.clone());
+            let proposed = self.propose_with_deadline(commands, deadline).await;
             let (Err(ProposeError::Unknown { .. }), Some(again)) = (&proposed, again) else {
                 return proposed;
             };
@@ -54,15 +60,21 @@ impl Cluster {
 
     async fn propose_with_deadline(
         &self,
-        command: Command,
+        commands: Vec<Command>,
         deadline: Instant,
     ) -> Result<Outcome, ProposeError> {
-        self.node().proposer.propose(command, deadline.saturating_duration_since(Instant::now())).await
+        self.node().proposer.propose(commands, deadline.saturating_duration_since(Instant::now())).await
     }
 
-    /// Replaces the content of a large document with a delta, or else with a reference to an upload in chunks.
-    /// Other commands are returned unchanged.
-    async fn shrink_if_large(&self, command: Command, deadline: Instant) -> Result<Command, ProposeError> {
+    /// Replaces the content of a large document with a delta, or else with a reference to an upload.
+    /// Other commands are returned unchanged. An upload of one chunk is added to `preceding`, the commands that go
+    /// into the same entry.
+    async fn shrink_if_large(
+        &self,
+        command: Command,
+        preceding: &mut Vec<Command>,
+        deadline: Instant,
+    ) -> Result<Command, ProposeError> {
         if let Command::PutDocument(document) = &command
             && let Some(delta) = self.delta_from_expected_version(document)
         {
@@ -73,17 +85,22 @@ impl Cluster {
         }
         match command {
             Command::PutDocument(mut document) if document.content.len() > PART_BYTES => {
-                let content = Bytes::copy_from_slice(document.content.as_bytes());
-                document.content = "".into();
-                let (upload, parts) = self.upload_chunks(&content, deadline).await?;
+                let bytes = self.encode_upload(std::mem::take(&mut document.content)).await?;
+                let upload = platform::random();
+                let parts = if bytes.len() > PART_BYTES {
+                    self.upload_chunks(upload, &bytes, deadline).await?
+                } else {
+                    preceding.push(Command::StorePart { upload, part: 0, bytes });
+                    1
+                };
                 Ok(Command::PutUploaded { upload, parts, document })
             }
             Command::Once { key, fingerprint, command } => {
-                let command = Box::new(Box::pin(self.shrink_if_large(*command, deadline)).await?);
+                let command = Box::new(Box::pin(self.shrink_if_large(*command, preceding, deadline)).await?);
                 Ok(Command::Once { key, fingerprint, command })
             }
             Command::Rollout { step, command } => {
-                let command = Box::new(Box::pin(self.shrink_if_large(*command, deadline)).await?);
+                let command = Box::new(Box::pin(self.shrink_if_large(*command, preceding, deadline)).await?);
                 Ok(Command::Rollout { step, command })
             }
             other => Ok(other),
@@ -101,13 +118,27 @@ impl Cluster {
         (delta.size() <= PART_BYTES.min(document.content.len() / 2)).then_some(delta)
     }
 
-    /// Commits `bytes` in chunks that readers cannot see yet. Returns the upload id and the number of chunks.
-    async fn upload_chunks(&self, bytes: &Bytes, deadline: Instant) -> Result<(u64, u32), ProposeError> {
-        let upload = platform::random();
+    async fn encode_upload(&self, text: Arc<str>) -> Result<Bytes, ProposeError> {
+        if self.read(State::format) < COMPRESSED_UPLOADS_SINCE {
+            return Ok(Bytes::copy_from_slice(text.as_bytes()));
+        }
+        let compressed = platform::spawn_blocking(move || compress_upload(&text)).await;
+        compressed.map_err(|error| ProposeError::NotDone {
+            reason: format!("the document cannot be compressed: {error}"),
+        })
+    }
+
+    /// Commits `bytes` in chunks that readers cannot see yet. Returns the number of chunks.
+    async fn upload_chunks(
+        &self,
+        upload: u64,
+        bytes: &Bytes,
+        deadline: Instant,
+    ) -> Result<u32, ProposeError> {
         let node = self.node();
         let parts = (0..).zip(bytes.chunks(PART_BYTES)).map(|(part, chunk)| {
             let command = Command::StorePart { upload, part, bytes: bytes.slice_ref(chunk) };
-            node.proposer.propose(command, deadline.saturating_duration_since(Instant::now()))
+            node.proposer.propose(vec![command], deadline.saturating_duration_since(Instant::now()))
         });
         let stored = join_all(parts).await;
         let count = u32::try_from(stored.len()).unwrap_or(u32::MAX);
@@ -116,6 +147,6 @@ impl Cluster {
                 reason: format!("the change is sent in {count} parts, and one was not stored ({error})"),
             })?;
         }
-        Ok((upload, count))
+        Ok(count)
     }
 }

@@ -201,7 +201,7 @@ pub(crate) async fn restore(
     if node.replica.read(State::format) >= WITHDRAWALS_SINCE {
         steps.insert(1, RestoreStep::Terms(terms));
     }
-    let propose = |command, timeout| node.proposer.propose(command, timeout);
+    let propose = |command, timeout| node.proposer.propose(vec![command], timeout);
     commit_restore_steps(steps, timeout, propose, report).await
 }
 

@@ -13,6 +13,7 @@ use super::{
     once::{restore_metadata_and_tags, strip_metadata_and_tags},
     registry::OldAndNewInstance,
     types::Instance,
+    uploads::decode_upload,
     withdrawals::WITHDRAWALS_SINCE,
 };
 
@@ -111,7 +112,7 @@ impl State {
                 let content = self
                     .uploads
                     .take_if_complete(upload, parts)
-                    .and_then(|bytes| String::from_utf8(bytes).ok());
+                    .and_then(|bytes| decode_upload(bytes, self.format()));
                 let staged = content.ok_or(Refusal::UploadGone).and_then(|content| {
                     self.documents.stage(NewDocument { content: content.into(), ..document })
                 });

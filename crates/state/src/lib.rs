@@ -84,7 +84,7 @@ use serde::{Deserialize, Serialize};
 pub use snapshot::{StateSnapshot, decode_state, encode_state};
 pub use trials::{ROLLOUTS_SINCE, Rollouts, Trial, TrialRefusal, TrialTerms};
 pub use types::{Instance, NodeId, Version};
-pub use uploads::PART_BYTES;
+pub use uploads::{COMPRESSED_UPLOADS_SINCE, PART_BYTES, compress_upload};
 pub use withdrawals::{RestoreReport, STORED_SECRET_PREFIX, WITHDRAWALS_SINCE};
 
 use self::{

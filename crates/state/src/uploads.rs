@@ -4,14 +4,24 @@
 //! chunks, followed by a command that refers to the upload. An upload expires [`UPLOAD_TTL_MS`] after its last
 //! chunk, and the oldest upload is evicted when the total exceeds [`TOTAL_UPLOAD_BYTES_MAX`]. An incomplete upload is
 //! never used.
+//!
+//! From format [`COMPRESSED_UPLOADS_SINCE`] on, an upload may be compressed with gzip, so that a large document needs
+//! few round trips.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, io::Read};
 
 use bytes::Bytes;
+use flate2::{Compression, bufread};
 use serde::{Deserialize, Serialize};
 
 /// The size of one upload chunk.
 pub const PART_BYTES: usize = 256 << 10;
+
+/// The first storage format in which an upload may be compressed.
+pub const COMPRESSED_UPLOADS_SINCE: u8 = 8;
+
+/// The first bytes of gzip data. No valid UTF-8 begins with them.
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 
 /// How long an unused upload is retained after its last chunk.
 const UPLOAD_TTL_MS: u64 = 60_000;
@@ -32,6 +42,25 @@ struct Upload {
     at_ms: u64,
 }
 
+/// Compresses a document for an upload.
+#[must_use]
+pub fn compress_upload(text: &str) -> Bytes {
+    let mut compressed = Vec::new();
+    let mut encoder = bufread::GzEncoder::new(text.as_bytes(), Compression::new(3));
+    encoder.read_to_end(&mut compressed).expect("compressing in memory cannot fail");
+    compressed.into()
+}
+
+/// Returns the text of a complete upload in a cluster that writes `format`, or `None` if the upload is invalid.
+pub(super) fn decode_upload(bytes: Vec<u8>, format: u8) -> Option<String> {
+    if format < COMPRESSED_UPLOADS_SINCE || !bytes.starts_with(&GZIP_MAGIC) {
+        return String::from_utf8(bytes).ok();
+    }
+    let mut text = String::new();
+    let mut decoder = bufread::GzDecoder::new(&bytes[..]).take(TOTAL_UPLOAD_BYTES_MAX as u64 + 1);
+    (decoder.read_to_string(&mut text).ok()? <= TOTAL_UPLOAD_BYTES_MAX).then_some(text)
+}
+
 impl Uploads {
     pub(super) fn insert(&mut self, id: u64, part: u32, bytes: Bytes, now_ms: u64) {
         let upload = self.by_id.entry(id).or_default();
@@ -48,7 +77,7 @@ impl Uploads {
     pub(super) fn take_if_complete(&mut self, id: u64, parts: u32) -> Option<Vec<u8>> {
         let upload = self.by_id.remove(&id)?;
         let whole = upload.parts.keys().copied().eq(0..parts);
-        whole.then(|| upload.parts.into_values().flatten().collect())
+        whole.then(|| upload.parts.into_values().collect::<Vec<_>>().concat())
     }
 
     /// Removes the expired uploads.
@@ -66,6 +95,17 @@ impl Upload {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_compressed_upload_is_accepted_only_if_it_is_intact_and_the_format_supports_it() {
+        let text = "routes: []\n".repeat(1000);
+        let compressed = compress_upload(&text).to_vec();
+        assert!(compressed.len() < text.len() / 10);
+        assert_eq!(decode_upload(compressed.clone(), 8).as_ref(), Some(&text));
+        assert_eq!(decode_upload(text.clone().into_bytes(), 8), Some(text));
+        assert_eq!(decode_upload(compressed[..compressed.len() - 1].to_vec(), 8), None);
+        assert_eq!(decode_upload(compressed, 7), None);
+    }
 
     #[test]
     fn chunks_in_any_order_are_assembled_once() {

@@ -4,7 +4,10 @@
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
 use gogate_cluster::state::{ChangeKind, Command, DocumentDelta, NewDocument, Version};
-use rand::Rng;
+use rand::{
+    Rng,
+    distr::{Alphanumeric, SampleString},
+};
 use tokio::task::spawn_local;
 
 use super::workload::{CALL_TIMEOUT, Client, SimulationView, Workload};
@@ -61,11 +64,9 @@ impl DocumentWorkload {
     async fn propose(self: Rc<Self>, mut client: Client) {
         loop {
             client.sleep_up_to(PROPOSAL_PAUSE_MAX).await;
-            let content = format!(
-                "{:x}{}",
-                client.rng.random::<u64>(),
-                "#".repeat(client.rng.random_range(0..self.bytes))
-            );
+            // Random text compresses little, so that large documents still need several chunks.
+            let length = 16 + client.rng.random_range(0..self.bytes);
+            let content = Alphanumeric.sample_string(&mut client.rng, length);
             let by =
                 if client.rng.random() { client.rng.random_range(0..5).to_string() } else { String::new() };
             let document =
