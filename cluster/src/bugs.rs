@@ -23,6 +23,7 @@
 //! | `fixed-call-timeout` | an append is abandoned after 75 ms |
 //! | `leader-stays` | a leader that no majority answers does not step down |
 //! | `catch-up-skipped` | a new node serves its state before it has caught up |
+//! | `snapshot-outrun` | a leader purges the entries that the receiver of its snapshot needs next |
 //! | `move-demotes` | a voter is demoted while it moves, so that the set of voters is smaller for a moment |
 
 #[cfg(feature = "bugs")]

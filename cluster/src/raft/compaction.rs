@@ -31,6 +31,8 @@ impl<M: StateMachine> RaftHandle<M> {
         let wanted = self.raft.data_metrics().borrow_watched().last_applied;
         let mut snapshot = self.raft.watch_snapshot_progress();
         while snapshot.get() < wanted {
+            // Do not wait for a peer that is receiving a snapshot, so that the log's size stays bounded.
+            *self.replica.snapshots_deferred_until.lock() = None;
             self.raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
             if let Ok(Err(_)) = tokio::time::timeout(RETRY_PERIOD, snapshot.wait_until_ge(&wanted)).await {
                 return Err("this node is stopping".to_owned());

@@ -34,6 +34,8 @@ pub(crate) struct Replica<M: StateMachine> {
     learners: Mutex<BTreeSet<NodeId>>,
     /// The old addresses of the voters that are fenced in the last applied membership.
     addresses_before_move: Mutex<BTreeMap<NodeId, String>>,
+    /// The time until which no periodic snapshot is taken, because a peer is receiving the current snapshot.
+    pub(super) snapshots_deferred_until: Mutex<Option<Instant>>,
 }
 
 impl<M: StateMachine> Replica<M> {
@@ -46,6 +48,7 @@ impl<M: StateMachine> Replica<M> {
             recent_hashes: Mutex::default(),
             learners: Mutex::default(),
             addresses_before_move: Mutex::default(),
+            snapshots_deferred_until: Mutex::default(),
         }
     }
 

@@ -7,6 +7,7 @@ use gogate_proto::v1;
 use tokio::{
     io::{self, AsyncReadExt, AsyncSeekExt, AsyncWriteExt},
     sync::Mutex,
+    time::Instant,
 };
 use tonic::Status;
 
@@ -26,6 +27,10 @@ const CHUNK_BYTES: u64 = 1 << 20;
 const CHUNK_ATTEMPTS_MAX: u32 = 5;
 
 const CHUNK_RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// No periodic snapshot is taken for this long after a peer has accepted a chunk. A newer snapshot would purge the
+/// entries that the peer needs next, and a busy leader would then send one snapshot after the other forever.
+const NEXT_SNAPSHOT_DELAY: Duration = Duration::from_secs(10);
 
 /// Receives one snapshot at a time.
 pub(super) struct SnapshotReceiver {
@@ -64,6 +69,7 @@ pub(super) async fn send_snapshot<M: StateMachine>(
             },
         };
         let peers_vote = vote_from_peer_response(&send_chunk(peer, &vote, &chunk).await?, &vote);
+        *peer.context.replica.snapshots_deferred_until.lock() = Some(Instant::now() + NEXT_SNAPSHOT_DELAY);
         if chunk.done || peers_vote > vote {
             return Ok(peers_vote);
         }

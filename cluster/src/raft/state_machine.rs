@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt, AsyncSeekExt},
     sync::watch,
+    time::Instant,
 };
 
 use super::{
@@ -28,7 +29,7 @@ use super::{
     types::{Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig},
 };
 use crate::{
-    platform,
+    bugs, platform,
     storage::{self, Formats, OpenFile, Snapshots, StorageError, codec},
 };
 
@@ -169,6 +170,12 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineAdapter<M> {
             }
         }
         Ok(())
+    }
+
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<StateSnapshotBuilder<M>> {
+        let is_deferred = *self.replica.snapshots_deferred_until.lock() > Some(Instant::now())
+            && !bugs::is_enabled("snapshot-outrun");
+        if is_deferred && !force { None } else { Some(self.get_snapshot_builder().await) }
     }
 
     async fn get_snapshot_builder(&mut self) -> StateSnapshotBuilder<M> {
