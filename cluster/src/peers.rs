@@ -248,12 +248,17 @@ fn handle_raft_heartbeat(node: &Node, vote: Option<v1::Vote>) -> Result<v1::Appe
     if node.group.core.is_sender_term_current(vote.as_ref()) {
         node.election.record_leader_contact();
     }
-    if node.group.latency().is_disk_stalled() {
-        return Err(Status::unavailable("this node's disk is stalled"));
-    }
+    check_disk_responds(node)?;
     reply.leader_unreachable =
         vote.is_some_and(|vote| vote.node == node.unreachable_leader.load(Ordering::Acquire));
     Ok(reply)
+}
+
+fn check_disk_responds(node: &Node) -> Result<(), Status> {
+    match node.group.latency().is_disk_stalled() {
+        true => Err(Status::unavailable("this node's disk is stalled")),
+        false => Ok(()),
+    }
 }
 
 fn propose_error_status(error: ProposeError) -> Status {
@@ -274,6 +279,10 @@ impl Peer for PeerService {
         let message = request.into_inner();
         if message.heartbeat {
             return handle_raft_heartbeat(&node, vote).map(Response::new);
+        }
+        // An append without entries needs no disk access, but its success would count towards the leader's quorum.
+        if message.entries.is_empty() {
+            check_disk_responds(&node)?;
         }
         let permits = if message.entries.is_empty() { &self.empty_appends } else { &self.appends };
         // Check the append before resetting the election timer, so that a refused leader does not keep this

@@ -87,6 +87,11 @@ fn three_healthy_voters_elect_a_leader_beside_a_hanging_and_a_failed_disk() {
 }
 
 #[test]
+fn a_voter_with_a_hanging_disk_does_not_keep_quotas_from_noticing_the_lost_quorum() {
+    assert_no_violation(SimulationPlan::from_seed(358));
+}
+
+#[test]
 fn two_voters_of_three_recover_when_the_leader_dies_during_a_move() {
     for seed in 0..4 {
         assert_no_violation(SimulationPlan {
