@@ -257,11 +257,14 @@ impl PartitionProxy {
             while let Ok((mut near, _)) = listener.accept().await {
                 let mut open = opened.clone();
                 tokio::spawn(async move {
-                    let _ = open.wait_for(|open| *open).await;
-                    let Ok(mut far) = tokio::net::TcpStream::connect(target).await else { return };
-                    tokio::select! {
-                        _ = tokio::io::copy_bidirectional(&mut near, &mut far) => return,
-                        _ = open.wait_for(|open| !*open) => {}
+                    // A connection that is opened during the partition must fail too. Its call would keep the
+                    // leader from purging the log, and would then replicate the log instead of a snapshot.
+                    if *open.borrow() {
+                        let Ok(mut far) = tokio::net::TcpStream::connect(target).await else { return };
+                        tokio::select! {
+                            _ = tokio::io::copy_bidirectional(&mut near, &mut far) => return,
+                            _ = open.wait_for(|open| !*open) => {}
+                        }
                     }
                     let _ = open.wait_for(|open| *open).await;
                 });
@@ -284,8 +287,9 @@ async fn resync(watcher: &mut Watcher, node: &Cluster, base_index: u64) -> u64 {
 
 /// Returns the next notification, skipping the heartbeats that may occur on a busy machine.
 async fn next_change(watcher: &mut Watcher) -> Notification {
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
-        match tokio::time::timeout(TIMEOUT, watcher.next()).await.expect("a notification arrives") {
+        match tokio::time::timeout_at(deadline, watcher.next()).await.expect("a notification arrives") {
             Notification::Heartbeat(_) => {}
             notification => return notification,
         }

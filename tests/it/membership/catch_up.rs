@@ -156,15 +156,15 @@ impl Fixture {
         response.json()["applied"].as_u64().ok_or_else(|| response.text())
     }
 
-    /// Returns whether the learner lags behind the voter by its whole log.
-    fn has_replicated_nothing(&self) -> Result<bool, String> {
+    /// Returns the index of the last entry that the learner has acknowledged to the voter.
+    fn replicated(&self) -> Result<u64, String> {
         let metrics = self.call(VOTER, ADMIN_TOKEN, "GET", "/metrics", "").unwrap().text();
         let value = |name: &str| {
             let line = metrics.lines().find(|line| line.starts_with(name));
             line.and_then(|line| line.rsplit(' ').next()?.parse::<u64>().ok())
                 .ok_or_else(|| format!("no {name}"))
         };
-        Ok(value("gogate_raft_peer_lag")? >= value("gogate_raft_applied_index")?)
+        Ok(value("gogate_raft_applied_index")?.saturating_sub(value("gogate_raft_peer_lag")?))
     }
 
     /// Makes `/reports` public, issues a key for `/api`, and logs in to the console.
@@ -200,7 +200,8 @@ impl Fixture {
     fn join_half_way(&mut self) -> Grants {
         let grants = self.grant();
         let granted_at = self.applied(VOTER).unwrap();
-        for _ in 0..6 {
+        // Compressed, the padding has 3 MiB. That is more than a call in flight and a new allowance together.
+        for _ in 0..12 {
             let padding = (0..15_000).map(|_| format!("{:032x}", rand::random::<u128>())).collect::<Vec<_>>();
             self.write("PUT", "/v1/config", &format!("{}# {}\n", document(""), padding.concat()));
         }
@@ -209,7 +210,7 @@ impl Fixture {
         self.start(LEARNER);
         eventually(TIMEOUT, "the learner has applied the grants", || {
             // The leader searches for the end of the learner's log with calls that use up the allowance.
-            if self.allowance.load(Ordering::SeqCst) == 0 && self.has_replicated_nothing()? {
+            if self.allowance.load(Ordering::SeqCst) == 0 && self.replicated()? < granted_at {
                 self.limit_replication(PARTIAL_REPLICATION_BYTES);
             }
             let applied = self.applied(LEARNER)?;
