@@ -27,7 +27,7 @@ pub(crate) trait StateMachine: Debug + Clone + Default + Send + Sync + 'static {
     fn apply_entry(&mut self, entry: CommittedEntry<Self>, changes: &mut Self::Changes)
     -> Vec<Self::Outcome>;
 
-    /// Returns the changes that tell subscribers that this state has replaced another.
+    /// Returns the notification that subscribers receive after this state was installed from a snapshot.
     fn replacement_changes(&self) -> Self::Changes;
 
     /// Notifies the subscribers. The state is not locked during the call.

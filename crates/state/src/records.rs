@@ -49,7 +49,7 @@ pub struct ExternalContents {
     pub topic: &'static str,
     /// The name of the contents in error messages.
     pub description: &'static str,
-    /// What the operator can do if contents are lost.
+    /// The advice in the error message about lost contents, which tells the operator what to do.
     pub remedy: &'static str,
 }
 
