@@ -1,4 +1,4 @@
-//! `gogate consumer`: manages consumers and their API keys, and shows their usage.
+//! `gogate consumer`: manages consumers and their API keys.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -13,6 +13,7 @@ use super::{
     ban::{RESPONSE_TIMEOUT, bans_of, bans_table},
     client::{Call, Client, encode},
     consumer_import,
+    consumer_usage::{CreditOptions, UsageOptions},
     fetch::{fetch, fetch_pages, get},
     output::{self, Table, or_dash, show, text_or_dash},
 };
@@ -35,23 +36,28 @@ pub(super) enum Consumer {
     },
     /// Create a consumer, or change its plan, metadata or state
     Set(Settings),
-    /// Delete a consumer with its keys and usage
+    /// Delete a consumer with its keys; its usage stays in the exports
     Delete {
         /// Name of the consumer
         name: String,
+        /// Also erase the usage, even that of an already deleted consumer
+        #[arg(long)]
+        erase: bool,
     },
-    /// Create and revoke API keys
+    /// Create, change and revoke API keys
     #[command(subcommand)]
     Key(KeyCommand),
     /// Show the usage of all consumers, or the history of one
     Usage(UsageOptions),
+    /// Subtract requests from a consumer's usage in the current period
+    Credit(CreditOptions),
     /// Import consumers and their existing keys; only the hashes of the keys are sent
     Import {
-        /// Kong's declarative file, or a file with NAME:SHA256 lines; `-` reads standard input
+        /// A CSV file, Kong's declarative file, or a file with NAME:SHA256 lines; `-` reads standard input
         file: PathBuf,
-        /// Plan of the imported consumers
+        /// Plan of the imported consumers; in a CSV file, of the rows without a plan
         #[arg(long)]
-        plan: String,
+        plan: Option<String>,
     },
     /// List the plans with their numbers of consumers
     Plans,
@@ -73,6 +79,12 @@ pub(super) struct Settings {
     /// Accept the requests of a disabled consumer again
     #[arg(long)]
     enable: bool,
+    /// A quota for this consumer, which overrides that of its plan
+    #[arg(long, value_name = "REQUESTS", conflicts_with = "plan_quota")]
+    quota: Option<u64>,
+    /// Remove the consumer's own quota
+    #[arg(long)]
+    plan_quota: bool,
 }
 
 #[derive(Subcommand)]
@@ -87,6 +99,22 @@ pub(super) enum KeyCommand {
         /// Add the existing key with this hash instead of generating one
         #[arg(long, value_name = "HASH")]
         sha256: Option<String>,
+        /// A text that identifies the key, such as the name of its client
+        #[arg(long, value_name = "TEXT")]
+        label: Option<String>,
+    },
+    /// Change the label or the expiry of a key
+    Set {
+        /// Name of the consumer
+        name: String,
+        /// Id of the key, as `gogate consumer get` shows it
+        id: String,
+        /// Time from now after which the key is refused, such as 24h
+        #[arg(long, value_name = "DURATION", required_unless_present = "label")]
+        expires_in: Option<String>,
+        /// A text that identifies the key; an empty text removes the label
+        #[arg(long, value_name = "TEXT")]
+        label: Option<String>,
     },
     /// Revoke a key on all nodes
     Revoke {
@@ -99,21 +127,6 @@ pub(super) enum KeyCommand {
         #[arg(long, value_name = "HASH", conflicts_with = "id")]
         sha256: Option<String>,
     },
-}
-
-#[derive(Args)]
-pub(super) struct UsageOptions {
-    /// Name of the consumer [default: all consumers]
-    name: Option<String>,
-    /// Length of the periods [default: the plan's `quota_per`]
-    #[arg(long, value_parser = ["hour", "day", "month"])]
-    per: Option<String>,
-    /// Show an earlier period; 1 is the last complete period
-    #[arg(long, value_name = "PERIODS", default_value_t = 0)]
-    ago: u32,
-    /// Print all consumers as CSV
-    #[arg(long, conflicts_with = "name")]
-    csv: bool,
 }
 
 fn parse_metadata(text: &str) -> Result<(String, String), &'static str> {
@@ -159,13 +172,15 @@ impl Consumer {
                 Ok(())
             }
             Self::Set(settings) => settings.run(client, output).await,
-            Self::Delete { name } => {
-                client.call(&Call::new(Method::DELETE, consumer_path(&name)).once()).await?;
+            Self::Delete { name, erase } => {
+                let path = format!("{}{}", consumer_path(&name), if erase { "?erase" } else { "" });
+                client.call(&Call::new(Method::DELETE, path).once()).await?;
                 Ok(())
             }
             Self::Key(command) => command.run(client, output).await,
             Self::Usage(options) => options.run(client, output).await,
-            Self::Import { file, plan } => consumer_import::run(client, output, &file, &plan).await,
+            Self::Credit(options) => options.run(client, output).await,
+            Self::Import { file, plan } => consumer_import::run(client, output, &file, plan.as_deref()).await,
             Self::Plans => {
                 let (plans, value) = fetch::<Vec<api::Plan>>(client, &Call::get("/v1/plans")).await?;
                 show(output, &value, || plans_table(&plans))
@@ -194,6 +209,8 @@ impl Settings {
             plan,
             metadata,
             disabled: (self.disable || self.enable).then_some(self.disable),
+            quota: self.quota,
+            plan_quota: self.plan_quota.then_some(true),
         };
         let (consumer, value) =
             fetch::<api::Consumer>(client, &Call::new(Method::PUT, path).json(&json!(settings)).once())
@@ -205,8 +222,8 @@ impl Settings {
 impl KeyCommand {
     async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
-            Self::New { name, expires_in, sha256 } => {
-                let request = api::NewKey { expires_in, sha256 };
+            Self::New { name, expires_in, sha256, label } => {
+                let request = api::NewKey { expires_in, sha256, label };
                 let call =
                     Call::new(Method::POST, format!("{}/keys", consumer_path(&name))).json(&json!(request));
                 let (created, value) = fetch::<api::ConsumerKey>(client, &call.once()).await?;
@@ -215,6 +232,16 @@ impl KeyCommand {
                 };
                 eprintln!("created the key {}; it is shown only now", created.id);
                 output::print(&format!("{key}\n"))
+            }
+            Self::Set { name, id, expires_in, label } => {
+                // A key must not reach the path of a call, because the audit log records the path.
+                if u32::from_str_radix(&id, 16).is_err() {
+                    return Err(CliError::Failed("give the id that `gogate consumer get` shows".into()));
+                }
+                let call = Call::new(Method::PATCH, format!("{}/keys/{id}", consumer_path(&name)));
+                let call = call.json(&json!(api::KeySettings { expires_in, label })).once();
+                let (key, value) = fetch::<api::ConsumerKey>(client, &call).await?;
+                show(output, &value, || keys_table(&[key]))
             }
             Self::Revoke { name, id, sha256 } => {
                 // A key must not reach the path of a call, because the audit log records the path.
@@ -230,25 +257,6 @@ impl KeyCommand {
                 Ok(())
             }
         }
-    }
-}
-
-impl UsageOptions {
-    async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
-        let query = format!("per={}&ago={}", self.per.unwrap_or_default(), self.ago);
-        if let Some(name) = self.name {
-            let (usage, value) =
-                fetch::<api::Usage>(client, &Call::get(format!("{}/usage?{query}", consumer_path(&name))))
-                    .await?;
-            return show(output, &value, || history_table(&usage));
-        }
-        if self.csv {
-            let reply = client.call(&Call::get(format!("/v1/usage?{query}&format=csv"))).await?;
-            return output::write(&reply.body).map(drop);
-        }
-        let (all, value) =
-            fetch_pages::<api::Usage>(client, &format!("/v1/usage?{query}"), "consumer").await?;
-        show(output, &value, || usage_table(all))
     }
 }
 
@@ -271,38 +279,15 @@ fn consumers_table(consumers: &[api::Consumer]) -> Table {
 }
 
 fn keys_table(keys: &[api::ConsumerKey]) -> Table {
-    let mut table = Table::new(&["KEY ID", "CREATED", "EXPIRES"]);
+    let mut table = Table::new(&["KEY ID", "CREATED", "EXPIRES", "LAST USED", "LABEL"]);
     for key in keys {
-        table.row([key.id.clone(), key.created_at.clone(), or_dash(&key.expires_at)]);
-    }
-    table
-}
-
-fn usage_table(all: Vec<api::Usage>) -> Table {
-    let mut table = Table::new(&["CONSUMER", "PLAN", "USED", "QUOTA", "FROM", "UNTIL"]);
-    for usage in all {
         table.row([
-            usage.consumer,
-            usage.plan,
-            usage.used.to_string(),
-            or_dash(&usage.quota),
-            usage.period_start,
-            usage.period_end,
+            key.id.clone(),
+            key.created_at.clone(),
+            or_dash(&key.expires_at),
+            or_dash(&key.last_used_at),
+            or_dash(&key.label),
         ]);
-    }
-    table
-}
-
-fn history_table(usage: &api::Usage) -> Table {
-    let mut table = Table::new(&["FROM", "UNTIL", "USED", "QUOTA"]);
-    table.row([
-        usage.period_start.clone(),
-        usage.period_end.clone(),
-        usage.used.to_string(),
-        or_dash(&usage.quota),
-    ]);
-    for past in &usage.previous {
-        table.row([past.period_start.clone(), past.period_end.clone(), past.used.to_string()]);
     }
     table
 }
@@ -311,7 +296,9 @@ fn plans_table(plans: &[api::Plan]) -> Table {
     let mut table = Table::new(&["PLAN", "RATE", "QUOTA", "CONSUMERS"]);
     for plan in plans {
         let rate = plan.rate.map(|rate| format!("{rate}/{:?}", Duration::from_millis(plan.per_ms)));
-        let quota = plan.quota.map(|quota| format!("{quota}/{}", plan.quota_per));
+        let quota = plan
+            .quota
+            .map(|quota| format!("{quota}/{}{}", plan.quota_per, if plan.soft_quota { ",soft" } else { "" }));
         table.row([plan.name.clone(), or_dash(&rate), or_dash(&quota), plan.consumers.to_string()]);
     }
     table

@@ -1,4 +1,4 @@
-//! `gogate consumer import`: reads consumers from Kong's declarative file or from a `keys_file`, and stores them in batches.
+//! `gogate consumer import`: reads consumers from a CSV file, Kong's declarative file or a `keys_file`, and stores them in batches.
 //!
 //! Error messages never quote a value, because it may be a key.
 
@@ -11,7 +11,7 @@ use gogate_api as api;
 use gogate_config::{
     Problem,
     document::{HOW_TO_HASH_A_KEY, sha256_hash},
-    read_argument, sha256_hex,
+    sha256_hex,
     yaml::{self, Node, Style, Value},
 };
 use http::Method;
@@ -20,6 +20,7 @@ use serde_json::json;
 use super::{
     CliError, Format,
     client::{Call, Client},
+    consumer_csv,
     fetch::fetch,
     output::{Table, printable, show},
 };
@@ -28,16 +29,29 @@ use super::{
 const KNOWN_KONG_KEYS: [&str; 7] =
     ["id", "username", "custom_id", "keyauth_credentials", "tags", "created_at", "updated_at"];
 
-/// The consumers of a file, by name. Their `name` and `plan` are filled in when they are sent.
+const CSV_SEPARATORS: [char; 3] = [',', ';', '\t'];
+
+/// The consumers of a file, by name. Their `name`, and a `plan` that the file lacks, are filled in when they are sent.
 type Consumers = BTreeMap<String, api::ImportedConsumer>;
 
-pub(super) async fn run(client: &Client, output: Format, file: &Path, plan: &str) -> Result<(), CliError> {
-    let consumers = read_argument(file).and_then(|text| parse(&text));
+pub(super) async fn run(
+    client: &Client,
+    output: Format,
+    file: &Path,
+    plan: Option<&str>,
+) -> Result<(), CliError> {
+    let (plans, _) = fetch::<Vec<api::Plan>>(client, &Call::get("/v1/plans")).await?;
+    let plans: Vec<&str> = plans.iter().map(|plan| plan.name.as_str()).collect();
+    let consumers = yaml::read_spreadsheet_argument(file).and_then(|text| parse(&text, &plans));
     let consumers =
         consumers.map_err(|problem| CliError::Failed(problem.in_file(&file.display().to_string())))?;
+    if let Some((name, _)) = consumers.iter().find(|(_, consumer)| consumer.plan.is_empty() && plan.is_none())
+    {
+        return Err(CliError::Usage(format!("the file gives `{}` no plan; add --plan", printable(name))));
+    }
     let consumers = consumers.into_iter().map(|(name, consumer)| api::ImportedConsumer {
         name,
-        plan: plan.to_owned(),
+        plan: plan.filter(|_| consumer.plan.is_empty()).map_or(consumer.plan, str::to_owned),
         ..consumer
     });
     let mut total = api::ImportSummary::default();
@@ -73,16 +87,29 @@ fn split_into_batches(
     })
 }
 
-fn parse(text: &str) -> Result<Consumers, Problem> {
-    let consumers = match significant_lines(text).next().and_then(|(_, line)| parse_key_line(line)) {
-        Some(_) => parse_keys_file(text)?,
-        None => match yaml::parse(text)? {
-            Some(root) if matches!(root.value, Value::Map(_)) => parse_kong_file(&root)?,
-            _ => parse_keys_file(text)?,
-        },
+/// Recognizes the format of a file, and parses the file. `plans` are the plans of the gateway document.
+fn parse(text: &str, plans: &[&str]) -> Result<Consumers, Problem> {
+    let first_line = significant_lines(text).next().map(|(_, line)| line).unwrap_or_default();
+    let consumers = if parse_key_line(first_line).is_some() {
+        parse_keys_file(text)?
+    } else {
+        match yaml::parse(text) {
+            Ok(Some(root)) if child(&root, "consumers").is_some() => parse_kong_file(&root)?,
+            parsed => match consumer_csv::parse(text, plans)? {
+                Some(consumers) => consumers,
+                None if first_line.contains(CSV_SEPARATORS) && !first_line.starts_with('{') => {
+                    return Err(missing_header(1));
+                }
+                None => match parsed? {
+                    Some(root) if matches!(root.value, Value::Map(_)) => parse_kong_file(&root)?,
+                    _ => parse_keys_file(text)?,
+                },
+            },
+        }
     };
     if consumers.is_empty() {
-        let suggestion = "use Kong's declarative file with `consumers`, or NAME:SHA256 lines";
+        let suggestion =
+            "use a CSV file with a header, Kong's declarative file with `consumers`, or NAME:SHA256 lines";
         return Err(Problem::general("there is no consumer in this file", Some(suggestion.into())));
     }
     Ok(consumers)
@@ -95,7 +122,21 @@ fn significant_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 fn parse_key_line(line: &str) -> Option<(&str, api::NewKey)> {
     let (name, hash) = line.rsplit_once(':')?;
     sha256_hash(hash.trim())?;
-    Some((name.trim(), api::NewKey { expires_in: None, sha256: Some(hash.trim().to_owned()) }))
+    Some((name.trim(), api::NewKey { sha256: Some(hash.trim().to_owned()), ..api::NewKey::default() }))
+}
+
+/// Returns whether the text before a hash is the start of a row such as `globex;pro;sha256:HASH`, rather than a name.
+fn is_table_row(name: &str) -> bool {
+    let last_cell = name.rsplit_once(CSV_SEPARATORS).map(|(_, cell)| cell.trim_matches([' ', '"']));
+    name.contains('\t') || last_cell.is_some_and(|cell| cell.eq_ignore_ascii_case("sha256"))
+}
+
+fn missing_header(line: usize) -> Problem {
+    let suggestion = "add a row above the data that names the columns, such as name,plan,sha256";
+    Problem {
+        line,
+        ..Problem::general("this looks like a table, but no row has a column `name`", Some(suggestion.into()))
+    }
 }
 
 fn parse_keys_file(text: &str) -> Result<Consumers, Problem> {
@@ -106,6 +147,9 @@ fn parse_keys_file(text: &str) -> Result<Consumers, Problem> {
             ..Problem::general("the line is not NAME:SHA256", Some(HOW_TO_HASH_A_KEY.into()))
         };
         let (name, key) = parse_key_line(content).ok_or_else(invalid)?;
+        if is_table_row(name) {
+            return Err(missing_header(line));
+        }
         consumers.entry(name.to_owned()).or_default().keys.push(key);
     }
     Ok(consumers)
@@ -194,7 +238,7 @@ fn parse_kong_key(node: &Node) -> Result<api::NewKey, Problem> {
     }
     let expires_in =
         text_at(node, "ttl").filter(|seconds| *seconds != "0").map(|seconds| format!("{seconds}s"));
-    Ok(api::NewKey { expires_in, sha256: Some(sha256_hex(key)) })
+    Ok(api::NewKey { expires_in, sha256: Some(sha256_hex(key)), label: None })
 }
 
 fn owner_reference(node: &Node) -> Option<&str> {

@@ -15,7 +15,7 @@ use gogate_admin::{
 use gogate_cluster::{BUILD, Changes, Cluster, Metering, state::State};
 use gogate_config::node::NodeConfig;
 use gogate_control::{
-    cache_purges,
+    billing_calendar, cache_purges,
     catch_up::CatchUp,
     certificates::{Certificates, leader::Leader},
     drain::Drain,
@@ -93,6 +93,7 @@ impl ControlPlane {
             dns,
             hangup,
         } = self;
+        components.start("billing", billing_calendar::run(cluster.clone(), proxy.clone(), metering.clone()));
         let catch_up = Arc::new(CatchUp::new(cluster.clone(), proxy.clone(), metering));
         components.start("catch-up", catch_up.clone().run());
         let (caught_up, has_caught_up) = watch::channel(false);

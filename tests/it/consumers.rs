@@ -31,23 +31,23 @@ fn start(nodes: usize) -> TestCluster {
 }
 
 #[track_caller]
-fn cli(cluster: &TestCluster, command: &str) -> String {
+pub(crate) fn cli(cluster: &TestCluster, command: &str) -> String {
     let (code, output, error) = cluster.cli(None, &command.split(' ').collect::<Vec<_>>());
     assert_eq!(code, Some(0), "{command}: {error}");
     output.trim_end().to_owned()
 }
 
-fn new_key(cluster: &TestCluster, name: &str, plan: &str) -> String {
+pub(crate) fn new_key(cluster: &TestCluster, name: &str, plan: &str) -> String {
     cli(cluster, &format!("consumer set {name} --plan {plan}"));
     cli(cluster, &format!("consumer key new {name}"))
 }
 
-fn request(web: SocketAddr, path: &str, key: &str) -> Response {
+pub(crate) fn request(web: SocketAddr, path: &str, key: &str) -> Response {
     call(web, "GET", path, &[("x-api-key", key)], "").unwrap()
 }
 
 /// Waits until the usage of all periods adds up to `expected`.
-fn await_usage(cluster: &TestCluster, name: &str, expected: u64) {
+pub(crate) fn await_usage(cluster: &TestCluster, name: &str, expected: u64) {
     eventually(TIMEOUT, "the usage is recorded", || {
         let (_, usage) = json(cluster.admin(0), "GET", &format!("/v1/consumers/{name}/usage"), "");
         let used: u64 =

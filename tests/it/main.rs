@@ -12,6 +12,7 @@ mod auth;
 mod backup;
 mod bad_input;
 mod balance;
+mod billing;
 mod browsers;
 mod budgets;
 mod bypass;

@@ -8,7 +8,7 @@ mod clock;
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, join4};
-use gogate_consumers::{ConsumerChange, ConsumerState, Contact, Enforcer, Reporter, UsageReport};
+use gogate_consumers::{ConsumerChange, ConsumerState, Contact, Enforcer, Reporter, UsageBatch, UsageReport};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -82,16 +82,33 @@ impl Metering {
         self.report_closed_batches().await;
     }
 
-    /// Returns the reports that the cluster has not confirmed, in order. Call this after the last request of the process.
+    /// Returns the batches that the cluster has not confirmed, in order. Call this after the last request of the process.
     #[must_use]
-    pub fn unconfirmed_reports(&self) -> Vec<UsageReport> {
+    pub fn unconfirmed_batches(&self) -> Vec<UsageBatch> {
         self.enforcer.close_batch();
-        (0..).map_while(|position| self.enforcer.report(position, self.reporter)).collect()
+        (0..).map_while(|position| self.enforcer.batch(position, self.reporter)).collect()
     }
 
-    /// Commits a report, which may be from an earlier process. Repeating the call never counts a request twice.
+    /// Like [`Self::unconfirmed_batches`], but returns only the counts of requests.
+    #[must_use]
+    pub fn unconfirmed_reports(&self) -> Vec<UsageReport> {
+        self.unconfirmed_batches().into_iter().map(|batch| batch.report).collect()
+    }
+
+    /// Waits until a majority has confirmed the time, and returns that Unix time in milliseconds.
+    pub async fn confirmed_time_ms(&self) -> u64 {
+        self.clock.wait_until_confirmed().await;
+        self.clock.now_ms()
+    }
+
+    /// Commits a batch, which may be from an earlier process. Repeating the call never counts a request twice.
+    pub async fn submit_batch(&self, batch: UsageBatch) -> Result<(), ProposeError> {
+        self.cluster.propose(Command::Consumers(batch.into()), CALL_TIMEOUT).await.map(drop)
+    }
+
+    /// Like [`Self::submit_batch`] for a batch without details.
     pub async fn submit(&self, report: UsageReport) -> Result<(), ProposeError> {
-        self.cluster.propose(Command::Consumers(ConsumerChange::Report(report)), CALL_TIMEOUT).await.map(drop)
+        self.submit_batch(UsageBatch { report, details: None }).await
     }
 
     fn has_consumers(&self) -> bool {
@@ -113,9 +130,10 @@ impl Metering {
         loop {
             let mut applied = self.cluster.watch_applied_index();
             self.publish();
-            let revision = self.published.borrow().revision();
+            let version_of = |state: &ConsumerState| (state.revision(), state.has_ledger());
+            let published = version_of(&self.published.borrow());
             let changed = async {
-                while self.cluster.read(|state| state.consumers().revision()) == revision {
+                while self.cluster.read(|state| version_of(state.consumers())) == published {
                     applied.changed().await.ok()?;
                 }
                 Some(())
@@ -193,16 +211,16 @@ impl Metering {
     fn report_closed_batches(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             while self.enforcer.has_closed_batch() {
-                let Some(report) = self.enforcer.report(0, self.reporter) else {
+                let Some(batch) = self.enforcer.batch(0, self.reporter) else {
                     sleep(WORKER_PAUSE).await;
                     continue;
                 };
-                let (sequence, mut published) = (report.sequence, self.published.subscribe());
+                let (sequence, mut published) = (batch.report.sequence, self.published.subscribe());
                 let recorded = async {
                     let _ = published.wait_for(|state| state.last_sequence(self.reporter) >= sequence).await;
                 };
                 let attempt = async {
-                    let is_committed = self.submit(report).await.is_ok();
+                    let is_committed = self.submit_batch(batch).await.is_ok();
                     sleep(if is_committed { CALL_TIMEOUT } else { RETRY_PAUSE }).await;
                 };
                 tokio::select! {

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use gogate_consumers::Catalog;
+use gogate_consumers::{Catalog, Ledger};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -31,6 +31,8 @@ const VERSION_WITH_SECRETS: u8 = 2;
 const VERSION_WITH_HEALTH_CHECKS: u8 = 3;
 /// The file version of a backup with state of storage format 7, which is stored after the health checks.
 const VERSION_WITH_RECORDS: u8 = 4;
+/// The file version of a backup with the ledger of consumers, which is stored after the consumers.
+const VERSION_WITH_LEDGER: u8 = 5;
 pub(super) const HEADER_BYTES: usize = 8 + 1 + 8;
 pub(super) const CHECKSUM_BYTES: usize = 4;
 
@@ -102,7 +104,9 @@ impl Backup {
     /// Returns the oldest file version that can hold the backup.
     pub(super) fn file_version(&self) -> u8 {
         let has_consumer_state = self.consumers.restore_items().next().is_some();
-        if has_consumer_state || !self.records.is_empty() || !self.consul.is_empty() {
+        if self.consumers.ledger != Ledger::default() {
+            VERSION_WITH_LEDGER
+        } else if has_consumer_state || !self.records.is_empty() || !self.consul.is_empty() {
             VERSION_WITH_RECORDS
         } else if !self.checks.is_empty() {
             VERSION_WITH_HEALTH_CHECKS
@@ -122,7 +126,11 @@ impl Backup {
             (VERSION_WITH_SECRETS, Some(sealed)) => codec::encode(&(self, sealed)),
             (VERSION_WITH_HEALTH_CHECKS, sealed) => codec::encode(&(self, sealed, &self.checks)),
             (_, sealed) => {
-                codec::encode(&(self, sealed, &self.checks, &self.consul, &self.records, &self.consumers))
+                let with_records = (self, sealed, &self.checks, &self.consul, &self.records, &self.consumers);
+                match version {
+                    VERSION_WITH_RECORDS => codec::encode(&with_records),
+                    _ => codec::encode(&(with_records, &self.consumers.ledger)),
+                }
             }
         };
         let mut bytes = BytesMut::with_capacity(HEADER_BYTES + body.len() + CHECKSUM_BYTES);
@@ -145,8 +153,8 @@ impl Backup {
         let (mut header, body) = checked.split_at(HEADER_BYTES);
         header.advance(MAGIC.len());
         let version = header.get_u8();
-        if version < VERSION || (version > VERSION_WITH_RECORDS && newer == NewerVersions::Refuse) {
-            return Err(format!("its version is {version}, this build reads up to {VERSION_WITH_RECORDS}"));
+        if version < VERSION || (version > VERSION_WITH_LEDGER && newer == NewerVersions::Refuse) {
+            return Err(format!("its version is {version}, this build reads up to {VERSION_WITH_LEDGER}"));
         }
         let len = header.get_u64_le();
         if len != body.len() as u64 {
@@ -166,6 +174,11 @@ impl Backup {
             consumers,
             ..rest
         };
+        let with_ledger = |(rest, ledger)| {
+            let mut backup = with_records(rest);
+            backup.consumers.ledger = ledger;
+            backup
+        };
         let decoded =
             match version {
                 VERSION => codec::decode("a backup", body),
@@ -174,7 +187,8 @@ impl Backup {
                 VERSION_WITH_HEALTH_CHECKS => codec::decode("a backup", body)
                     .map(|(rest, sealed, checks)| Self { sealed, checks, ..rest }),
                 VERSION_WITH_RECORDS => codec::decode("a backup", body).map(with_records),
-                _ => codec::decode_start("a backup", body).map(with_records),
+                VERSION_WITH_LEDGER => codec::decode("a backup", body).map(with_ledger),
+                _ => codec::decode_start("a backup", body).map(with_ledger),
             };
         decoded.map_err(|error| error.to_string())
     }

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use gogate_consumers::RestoreItem;
+use gogate_consumers::{Ledger, RestoreItem};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -14,8 +14,8 @@ use crate::{
     node::{Node, backup::Backup},
     platform,
     state::{
-        Command, Outcome, RecordWrite, Refusal, RestoreStep, RestoreTerms, STORED_SECRET_PREFIX,
-        SealedBackup, State, Version, WITHDRAWALS_SINCE,
+        Command, LEDGER_SINCE, Outcome, RecordWrite, Refusal, RestoreStep, RestoreTerms,
+        STORED_SECRET_PREFIX, SealedBackup, State, Version, WITHDRAWALS_SINCE,
         command_size::{health_checks_size, instance_size},
     },
 };
@@ -197,6 +197,12 @@ pub(crate) async fn restore(
     report: impl Fn(RestoreProgress),
 ) -> Result<u64, ManageError> {
     let terms = RestoreTerms { revives_withdrawn, is_own_backup: backup.was_made_by_cluster_of(node) };
+    if node.replica.read(State::format) < LEDGER_SINCE && backup.consumers.ledger != Ledger::default() {
+        return Err(ManageError::Refused(format!(
+            "the usage in this backup requires the storage format {LEDGER_SINCE}: upgrade every node and run \
+             `gogate cluster upgrade --finish` first"
+        )));
+    }
     let mut steps = backup.into_restore_steps(force);
     if node.replica.read(State::format) >= WITHDRAWALS_SINCE {
         steps.insert(1, RestoreStep::Terms(terms));

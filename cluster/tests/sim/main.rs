@@ -134,7 +134,7 @@ fn every_command_has_a_workload_and_every_script_finishes() {
 }
 
 #[test]
-fn quotas_and_revocations_hold_with_and_without_faults() {
+fn quotas_revocations_and_bills_hold_with_and_without_faults() {
     for faults in [vec![], vec![Fault::Kill, Fault::Partition, Fault::OneWayPartition, Fault::PowerCutOfAll]]
     {
         let has_faults = !faults.is_empty();
@@ -156,6 +156,9 @@ fn quotas_and_revocations_hold_with_and_without_faults() {
             has_faults || report.timeline.lines.iter().any(|line| line.contains("had no fault")),
             "{report}"
         );
+        for event in ["is final with", "the repeated credit"] {
+            assert!(has_faults || report.timeline.lines.iter().any(|line| line.contains(event)), "{report}");
+        }
     }
 }
 

@@ -15,8 +15,10 @@ responses! {
         pub keys: Vec<ConsumerKey>,
         /// The number of admitted requests in the current period.
         pub used: u64,
-        /// The quota of the plan, or null if it has none.
+        /// The consumer's own quota, or else that of the plan. Null if there is none.
         pub quota: Option<u64>,
+        /// Whether `quota` overrides the quota of the plan.
+        pub has_own_quota: bool,
         #[schemars(extend("format" = "date-time"))]
         pub period_end: String,
     }
@@ -32,15 +34,20 @@ responses! {
         /// Null if the key does not expire.
         #[schemars(extend("format" = "date-time"))]
         pub expires_at: Option<String>,
+        pub label: Option<String>,
+        /// The time of the last request with this key, which can be up to a minute too early. Null if none was recorded.
+        #[schemars(extend("format" = "date-time"))]
+        pub last_used_at: Option<String>,
     }
 
     /// The admitted requests of a consumer in one period.
     pub struct Usage => v1::Usage {
         pub consumer: String,
-        /// The consumer's current plan.
+        /// The plan at the end of the period, or the current plan if the period has not ended.
         pub plan: String,
+        /// The requests under all plans, after credits.
         pub used: u64,
-        /// The quota of the plan, or null if it has none for periods of this length.
+        /// The quota at the end of the period, or null if there was none for periods of this length.
         pub quota: Option<u64>,
         #[schemars(extend("format" = "date-time"))]
         pub period_start: String,
@@ -48,6 +55,32 @@ responses! {
         pub period_end: String,
         /// Up to 13 earlier periods, newest first. Periods without requests are omitted.
         pub previous: Vec<PastUsage>,
+        /// The usage under each plan that the consumer had in the period. `plan` is the last.
+        pub plans: Vec<PlanUsage>,
+        /// The requests that credits have subtracted from `used`.
+        pub credited: u64,
+        /// The requests beyond `quota`.
+        pub overage: u64,
+        /// Whether the period's figures can no longer change.
+        pub r#final: bool,
+        /// Whether the consumer was deleted before the period ended.
+        pub deleted: bool,
+        /// The requested metadata, as it was at the end of the period.
+        pub metadata: BTreeMap<String, String>,
+    }
+
+    /// The requests of a consumer under one plan.
+    pub struct PlanUsage => v1::PlanUsage {
+        pub plan: String,
+        pub used: u64,
+    }
+
+    /// The result of a credit.
+    pub struct CreditResult => v1::CreditResult {
+        /// The requests that the credit has subtracted, which are fewer than requested if the consumer had used fewer.
+        pub credited: u64,
+        /// Whether an earlier call had already applied the credit.
+        pub repeated: bool,
     }
 
     /// The admitted requests of a consumer in an earlier period.
@@ -77,6 +110,8 @@ responses! {
         pub quota_per: String,
         /// The number of consumers with this plan.
         pub consumers: u64,
+        /// Whether requests beyond the quota are served.
+        pub soft_quota: bool,
     }
 }
 
@@ -90,6 +125,35 @@ requests! {
         pub metadata: Option<BTreeMap<String, String>>,
         #[serde(skip_serializing_if = "Option::is_none")]
         pub disabled: Option<bool>,
+        /// A quota for this consumer, which overrides that of its plan.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub quota: Option<u64>,
+        /// True removes the consumer's own quota, so that the quota of its plan applies.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub plan_quota: Option<bool>,
+    }
+
+    /// The changes to an existing key. An omitted setting keeps its value.
+    pub struct KeySettings <= v1::UpdateKeyRequest(name, id) {
+        /// The time from now after which the key is refused, such as `24h`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub expires_in: Option<String> => expires_in_ms,
+        /// A text of up to 64 bytes. An empty text removes the label.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub label: Option<String>,
+    }
+
+    /// A correction of a consumer's usage in the current period of its plan. Set either `requests` or `reset`.
+    pub struct NewCredit <= v1::CreditUsageRequest(name, id) {
+        /// The number of requests to subtract.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub requests: Option<u64>,
+        /// True subtracts all usage.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub reset: Option<bool>,
+        /// A text for the audit log.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub reason: Option<String>,
     }
 
     /// A key to generate or to import.
@@ -100,6 +164,9 @@ requests! {
         /// The SHA-256 of an existing key, in hexadecimal. Without it, a key is generated.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub sha256: Option<String>,
+        /// A text of up to 64 bytes, such as the name of the client that uses the key.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub label: Option<String>,
     }
 
     /// A consumer with its existing keys.
@@ -112,6 +179,9 @@ requests! {
         pub disabled: Option<bool>,
         /// The keys to add, each with `sha256`.
         pub keys: Vec<NewKey> = default,
+        /// A quota for this consumer, which overrides that of its plan.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub quota: Option<u64>,
     }
 
     /// Up to 1,000 consumers, which are stored together or not at all.

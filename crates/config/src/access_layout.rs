@@ -59,9 +59,10 @@ pub enum AccessField {
     ResponseHeader(HeaderName),
     Responder,
     ServiceStatus,
+    KeyId,
 }
 
-static NAMED_FIELDS: [(&str, AccessField); 25] = [
+static NAMED_FIELDS: [(&str, AccessField); 26] = [
     ("time", AccessField::Time),
     ("client", AccessField::Client),
     ("method", AccessField::Method),
@@ -87,6 +88,7 @@ static NAMED_FIELDS: [(&str, AccessField); 25] = [
     ("user_agent", AccessField::UserAgent),
     ("responder", AccessField::Responder),
     ("service_status", AccessField::ServiceStatus),
+    ("key_id", AccessField::KeyId),
 ];
 
 impl AccessField {

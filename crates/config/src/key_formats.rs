@@ -141,6 +141,8 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 4] = [
     (
         8,
         &[
+            "plans.*.count_server_errors",
+            "plans.*.soft_quota",
             "policies.*.cache.ignore_query",
             "policies.*.cache.lock_timeout",
             "policies.*.jwt.trust_unverified_email",

@@ -43,6 +43,17 @@ pub fn decode(bytes: &[u8]) -> Result<&str, NotText> {
     })
 }
 
+/// Decodes UTF-16 that begins with a byte-order mark or an ASCII character. Returns `None` for any other input.
+pub(crate) fn decode_utf16(bytes: &[u8]) -> Option<String> {
+    let to_unit = match bytes {
+        [0xff, 0xfe, ..] | [1..=127, 0, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] | [0, 1..=127, ..] => u16::from_be_bytes,
+        _ => return None,
+    };
+    let (pairs, []) = bytes.as_chunks::<2>() else { return None };
+    char::decode_utf16(pairs.iter().copied().map(to_unit)).collect::<Result<_, _>>().ok()
+}
+
 /// Converts CR-only line endings to LF, even if an editor appended a final LF. Also removes the byte-order
 /// marks that concatenating files leaves at the start of lines.
 #[must_use]

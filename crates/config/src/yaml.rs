@@ -127,6 +127,22 @@ pub fn read_argument(file: &Path) -> Result<String, Problem> {
     if file == Path::new("-") { decode_file(read_bounded(io::stdin().lock())) } else { read(file) }
 }
 
+/// Like [`read_argument`], but also accepts UTF-16, in which spreadsheets save "Unicode text".
+///
+/// # Errors
+/// Fails if the file cannot be read, is too large, or is neither UTF-8 nor UTF-16.
+pub fn read_spreadsheet_argument(file: &Path) -> Result<String, Problem> {
+    let read = if file == Path::new("-") {
+        read_bounded(io::stdin().lock())
+    } else {
+        File::open(file).and_then(read_bounded)
+    };
+    decode_file(read.map(|bytes| match saved_text::decode_utf16(&bytes) {
+        Some(text) if bytes.len() <= TEXT_BYTES_MAX => text.into_bytes(),
+        _ => bytes,
+    }))
+}
+
 /// Reads up to one byte past the size limit, so that oversized input can be detected.
 fn read_bounded(from: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();

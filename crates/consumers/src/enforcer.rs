@@ -18,23 +18,26 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
 use crate::{
+    batch_counts::{BatchCounts, BatchEntry, Column, split_entries},
     period::Hour,
     request_counts::RequestCounts,
     state::{
         ConsumerState,
         catalog::Catalog,
-        consumer::ConsumerId,
-        usage::{Reporter, UsageReport},
+        usage::{Reporter, UsageBatch, UsageReport},
     },
     target::Identity,
-    view::{Clock, ClosedBatch, Contact, EnforcerView},
+    view::{Clock, ClosedBatch, Contact, EnforcerView, KEY_USE_INTERVAL_S},
 };
 
-/// Maximum number of consumers in one report, so that the report fits into a log entry.
+/// Maximum number of entries in one report, so that the report fits into a log entry.
 const COUNTS_PER_REPORT_MAX: usize = 30_000;
 
 /// A partitioned node closes one batch per hour. Beyond this number of batches, the oldest hours are merged.
 const CLOSED_BATCHES_MAX: usize = 100;
+
+/// A change of consumers closes the open batch only while fewer batches wait, so that many changes cause few reports.
+const BATCHES_CLOSED_BY_CHANGES_MAX: usize = 4;
 
 /// One node's access to consumers and bans, and its count of admitted requests.
 #[derive(Debug)]
@@ -56,7 +59,11 @@ impl Enforcer {
             hour: Hour::at(clock.unix_ms),
             contact: Contact::Connected,
             nodes: 1,
-            open: Arc::new(RequestCounts::with_capacity(0)),
+            has_ledger: false,
+            revision: 0,
+            reported_keys: Arc::new(RequestCounts::with_capacity(0)),
+            reported_keys_since_s: 0,
+            open: Arc::new(BatchCounts::from_entries(&[])),
             write_permit: Arc::default(),
             closed: Vec::new(),
             credits: Arc::new(RequestCounts::with_capacity(0)),
@@ -112,6 +119,15 @@ impl Enforcer {
                 view.closed.remove(0);
                 *sequence += 1;
             }
+            // Each batch belongs to one revision, so that its requests are billed under the plans that admitted them.
+            if view.has_ledger
+                && view.revision != state.restriction_revision()
+                && view.closed.len() < BATCHES_CLOSED_BY_CHANGES_MAX
+                && !view.open.is_empty()
+            {
+                close_open_batch(view);
+            }
+            (view.has_ledger, view.revision) = (state.has_ledger(), state.restriction_revision());
         });
         let has_bans = state.catalog().bans.count() > 0;
         self.ban_revision.store(if has_bans { state.ban_revision() } else { 0 }, Ordering::Release);
@@ -142,22 +158,22 @@ impl Enforcer {
         }
         self.update(|view, _| {
             // Without consumers, nothing is reported, and the empty batches would accumulate.
-            if view.catalog.directory.count() > 0 {
+            if view.catalog.directory.count() > 0 || !view.open.is_empty() {
                 close_open_batch(view);
             }
             view.hour = hour;
             if view.closed.len() > CLOSED_BATCHES_MAX {
                 // The first batch must not change, because the cluster may have recorded it.
                 let older = view.closed.remove(1);
-                let counts: Vec<_> = older.counts.iter().chain(view.closed[1].counts.iter()).collect();
-                view.closed[1] = final_batch(view.closed[1].hour, &counts);
+                let entries: Vec<_> = older.counts.entries().chain(view.closed[1].counts.entries()).collect();
+                view.closed[1] = with_entries(&view.closed[1], &entries);
             }
         });
     }
 
-    /// Closes the open batch if it has any request.
+    /// Closes the open batch if it has anything to report.
     pub fn close_batch(&self) {
-        if self.view().open.iter().next().is_some() {
+        if !self.view().open.is_empty() {
             self.update(|view, _| close_open_batch(view));
         }
     }
@@ -168,33 +184,54 @@ impl Enforcer {
         !self.view().closed.is_empty()
     }
 
-    /// Returns the report of the closed batch at `position`, where 0 is the oldest. Request the positions in ascending order.
-    /// Returns `None` if there is no such batch, or if a worker may still add to it.
+    /// Like [`Self::batch`], but returns only the counts of requests.
     #[must_use]
     pub fn report(&self, position: usize, reporter: Reporter) -> Option<UsageReport> {
+        self.batch(position, reporter).map(|batch| batch.report)
+    }
+
+    /// Returns the closed batch at `position`, where 0 is the oldest. Request the positions in ascending order.
+    /// Returns `None` if there is no such batch, or if a worker may still add to it.
+    #[must_use]
+    pub fn batch(&self, position: usize, reporter: Reporter) -> Option<UsageBatch> {
         self.update(|view, sequence| {
-            let batch = view.closed.get(position).filter(|batch| batch.writers.strong_count() == 0)?;
+            let batch = view.closed.get(position).filter(|batch| batch.writers.strong_count() == 0)?.clone();
             // The fence pairs with the release of the last write permit, and makes all additions visible.
             fence(Ordering::Acquire);
-            let (hour, mut counts) = (batch.hour, batch.counts.iter().collect::<Vec<_>>());
-            counts.sort_unstable();
-            if counts.len() > COUNTS_PER_REPORT_MAX {
-                let parts = counts.chunks(COUNTS_PER_REPORT_MAX).map(|part| final_batch(hour, part));
+            let mut entries: Vec<_> = batch.counts.entries().collect();
+            entries.sort_unstable();
+            if entries.len() > COUNTS_PER_REPORT_MAX {
+                let parts = entries.chunks(COUNTS_PER_REPORT_MAX).map(|part| with_entries(&batch, part));
                 view.closed.splice(position..=position, parts);
-                counts.truncate(COUNTS_PER_REPORT_MAX);
+                entries.truncate(COUNTS_PER_REPORT_MAX);
             }
-            Some(UsageReport { reporter, sequence: *sequence + position as u64, hour, counts })
+            let (counts, details) = split_entries(&entries, batch.revision);
+            let report =
+                UsageReport { reporter, sequence: *sequence + position as u64, hour: batch.hour, counts };
+            Some(UsageBatch { report, details: view.has_ledger.then_some(details) })
         })
     }
 }
 
 fn close_open_batch(view: &mut EnforcerView) {
-    let next = Arc::new(RequestCounts::with_capacity(view.open.iter().count()));
+    let next = Arc::new(BatchCounts::with_capacity_for(view.open.entries()));
     let counts = std::mem::replace(&mut view.open, next);
+    renew_reported_keys(view, &counts);
     let writers = Arc::downgrade(&std::mem::take(&mut view.write_permit));
-    view.closed.push(ClosedBatch { hour: view.hour, counts, writers });
+    view.closed.push(ClosedBatch { hour: view.hour, revision: view.revision, counts, writers });
 }
 
-fn final_batch(hour: Hour, counts: &[(ConsumerId, u64)]) -> ClosedBatch {
-    ClosedBatch { hour, counts: Arc::new(RequestCounts::from_counts(counts)), writers: Weak::new() }
+/// Replaces the table of reported keys once per interval, so that it holds only the keys that are in use.
+fn renew_reported_keys(view: &mut EnforcerView, batch: &BatchCounts) {
+    let Some((_, now_s)) = batch.column(Column::KeyUses).iter().next() else { return };
+    if view.reported_keys.has_overflowed() || now_s.abs_diff(view.reported_keys_since_s) >= KEY_USE_INTERVAL_S
+    {
+        view.reported_keys = Arc::new(RequestCounts::with_capacity(view.reported_keys.iter().count()));
+        view.reported_keys_since_s = now_s;
+    }
+}
+
+/// Returns a batch like `batch` with other entries, to which no worker can add.
+fn with_entries(batch: &ClosedBatch, entries: &[BatchEntry]) -> ClosedBatch {
+    ClosedBatch { counts: Arc::new(BatchCounts::from_entries(entries)), writers: Weak::new(), ..*batch }
 }

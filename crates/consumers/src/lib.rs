@@ -8,6 +8,7 @@
 
 #![forbid(unsafe_code)]
 
+mod batch_counts;
 mod enforcer;
 mod period;
 mod request_counts;
@@ -21,15 +22,20 @@ pub use self::{
     period::{Hour, Period, PeriodUnit},
     state::{
         ConsumerState,
+        account::{BillingSettings, CREDITS_PER_MONTH_MAX, Credit},
+        amounts::Amounts,
         bans::{BANS_MAX, Ban, Bans},
+        calendar::{Calendar, CalendarStep, PlanQuotas},
         catalog::{Catalog, RestoreItem},
         change::{ConsumerChange, Receipt},
         consumer::{Consumer, ConsumerId, ConsumerUpdate, KEYS_PER_CONSUMER_MAX, Key, Metadata},
         directory::{CONSUMERS_MAX, Directory},
+        ledger::Ledger,
         refusal::ConsumerRefusal,
         removals::Removals,
         restore_merge::{MergeSummary, Tally},
-        usage::{PAST_PERIODS_MAX, Reporter, Usage, UsageReport},
+        statement::Statement,
+        usage::{BatchDetails, PAST_PERIODS_MAX, Reporter, Usage, UsageBatch, UsageReport},
     },
     target::{BanTarget, Identity, Network},
     view::{Clock, Contact, EnforcerView, PartitionRule, Quota, QuotaDecision},

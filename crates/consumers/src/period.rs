@@ -31,6 +31,13 @@ pub struct Period {
 }
 
 impl Hour {
+    pub(crate) const MIN: Self = Self(0);
+    pub(crate) const MAX: Self = Self(u32::MAX);
+
+    pub(crate) fn previous(self) -> Self {
+        Self(self.0.saturating_sub(1))
+    }
+
     /// Returns the hour that contains a Unix time.
     #[must_use]
     pub fn at(unix_ms: u64) -> Self {
@@ -59,6 +66,12 @@ impl PeriodUnit {
 }
 
 impl Period {
+    /// Returns the length of the period.
+    #[must_use]
+    pub fn unit(self) -> PeriodUnit {
+        self.unit
+    }
+
     /// Returns the Unix time at which the period begins.
     #[must_use]
     pub fn start_ms(self) -> u64 {

@@ -31,12 +31,9 @@ impl RequestCounts {
         Self { slots: std::iter::repeat_with(Slot::default).take(slots).collect(), overflow: OnceLock::new() }
     }
 
-    pub(crate) fn from_counts(counts: &[(ConsumerId, u64)]) -> Self {
-        let table = Self::with_capacity(counts.len());
-        for (consumer, requests) in counts {
-            table.counter(*consumer).fetch_add(*requests, Relaxed);
-        }
-        table
+    /// Returns whether the table was too small, which makes lookups slow.
+    pub(crate) fn has_overflowed(&self) -> bool {
+        self.overflow.get().is_some()
     }
 
     /// Returns the slots that may hold a consumer. Fibonacci hashing spreads the consecutive ids evenly.

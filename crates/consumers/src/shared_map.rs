@@ -247,6 +247,21 @@ impl<K: MapKey + Clone, V: Clone> SharedMap<K, V> {
         self.root.seek(Some(start))
     }
 
+    /// Returns the keys whose values differ from those in `earlier`, or that `earlier` lacks. Leaves that both maps share
+    /// are skipped without a comparison.
+    pub(crate) fn changed_since<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = &'a K>
+    where
+        V: PartialEq,
+    {
+        let leaves =
+            std::iter::successors(Some(self.iter()), |entries| Some(self.iter_from(entries.next_leaf?)));
+        let is_shared = |leaf: &[(K, V)]| {
+            leaf.first().is_some_and(|(key, _)| std::ptr::eq(earlier.iter_from(key).leaf.as_slice(), leaf))
+        };
+        let copied = leaves.map(|entries| entries.leaf.as_slice()).filter(move |leaf| !is_shared(leaf));
+        copied.flatten().filter(|(key, value)| earlier.get(key) != Some(value)).map(|(key, _)| key)
+    }
+
     /// Serializes the map as a sequence with one element for each entry.
     pub(crate) fn serialize_as<'a, T: Serialize, S: Serializer>(
         &'a self,

@@ -9,10 +9,18 @@ use std::{
 };
 
 use crate::{
+    batch_counts::{BatchCounts, Column},
     period::{Hour, Period, PeriodUnit},
     request_counts::RequestCounts,
-    state::{catalog::Catalog, consumer::ConsumerId},
+    state::{
+        catalog::Catalog,
+        consumer::{Consumer, ConsumerId},
+        directory::index_key,
+    },
 };
+
+/// The interval at which a node reports the use of a key again.
+pub(crate) const KEY_USE_INTERVAL_S: u64 = 60;
 
 /// A Unix time that advances with the monotonic clock, so that a jump of the machine's wall clock does not affect it.
 #[derive(Debug, Clone, Copy)]
@@ -81,20 +89,28 @@ pub struct EnforcerView {
     pub contact: Contact,
     /// The number of nodes that may admit requests.
     pub(crate) nodes: u64,
+    /// Whether the cluster records the details of batches.
+    pub(crate) has_ledger: bool,
+    /// The restriction revision of `catalog`.
+    pub(crate) revision: u64,
+    /// The time at which each recently used key was last added to a batch, by the key's shortened hash.
+    pub(crate) reported_keys: Arc<RequestCounts>,
+    pub(crate) reported_keys_since_s: u64,
     /// The batch to which admitted requests are added.
-    pub(crate) open: Arc<RequestCounts>,
+    pub(crate) open: Arc<BatchCounts>,
     /// A token that all views with the same open batch share.
     pub(crate) write_permit: Arc<()>,
     /// The earlier batches that `catalog` does not contain, oldest first.
     pub(crate) closed: Vec<ClosedBatch>,
-    /// The refunds that came after their request's batch was closed. Each pays for a later request on this node.
+    /// Without a ledger, the refunds that came after their request's batch was closed. Each pays for a later request on this node.
     pub(crate) credits: Arc<RequestCounts>,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct ClosedBatch {
     pub(crate) hour: Hour,
-    pub(crate) counts: Arc<RequestCounts>,
+    pub(crate) revision: u64,
+    pub(crate) counts: Arc<BatchCounts>,
     /// The token of the views in which this batch is still open. The counts are final once the last of these views is dropped.
     pub(crate) writers: Weak<()>,
 }
@@ -108,19 +124,50 @@ impl Clock {
 }
 
 impl EnforcerView {
-    /// Counts a request of a consumer that has no quota.
+    /// Returns the owner and the id of the valid key with this hash, and records that the key was used.
+    #[must_use]
+    pub fn use_key(&self, sha256: &[u8; 32], now: Instant) -> Option<(&Arc<Consumer>, u32)> {
+        let now_ms = self.clock.unix_ms_at(now);
+        let (consumer, key) = self.catalog.directory.find_key(sha256, now_ms)?;
+        let (index, now_s) = (index_key(sha256), now_ms / 1000);
+        if self.has_ledger && now_s.abs_diff(self.reported_keys.get(index)) >= KEY_USE_INTERVAL_S {
+            self.reported_keys.counter(index).store(now_s, Relaxed);
+            self.open.column(Column::KeyUses).counter(index).store(now_s, Relaxed);
+        }
+        Some((consumer, key.id))
+    }
+
+    /// Counts a request without checking a quota.
     pub fn count(&self, consumer: ConsumerId) {
-        if !self.credits.try_decrement(consumer) {
-            self.open.counter(consumer).fetch_add(1, Relaxed);
+        if self.has_ledger || !self.credits.try_decrement(consumer) {
+            self.open.column(Column::Requests).counter(consumer).fetch_add(1, Relaxed);
         }
     }
 
-    /// Takes back the count of a request that the gateway failed before any service had received it.
-    pub fn refund(&self, consumer: ConsumerId) {
-        // A closed batch must not change, because the cluster may have recorded it.
-        if !self.open.try_decrement(consumer) {
-            self.credits.counter(consumer).fetch_add(1, Relaxed);
+    /// Takes back the count of a request that was admitted in `hour`, and is not billed.
+    pub fn refund(&self, consumer: ConsumerId, hour: Hour) {
+        if hour == self.hour && self.open.column(Column::Requests).try_decrement(consumer) {
+            return;
         }
+        // A closed batch must not change, because the cluster may have recorded it.
+        let refunds = match (self.has_ledger, hour == self.hour) {
+            (true, true) => self.open.column(Column::Refunds),
+            (true, false) => self.open.column(Column::LateRefunds),
+            (false, _) => &*self.credits,
+        };
+        refunds.counter(consumer).fetch_add(1, Relaxed);
+    }
+
+    /// Sums a column of the closed batches in `period`.
+    fn closed_sum(&self, column: Column, consumer: ConsumerId, period: Period) -> u64 {
+        let batches = self.closed.iter().filter(|batch| batch.hour.period(period.unit) == period);
+        batches.map(|batch| batch.counts.column(column).get(consumer)).sum()
+    }
+
+    /// Returns the refunds in `period` that the cluster has not recorded yet.
+    #[cold]
+    fn unreported_refunds(&self, consumer: ConsumerId, period: Period) -> u64 {
+        self.closed_sum(Column::Refunds, consumer, period) + self.open.column(Column::Refunds).get(consumer)
     }
 
     /// Counts a request if the quota permits it and `other_limits` returns true. That callback runs only if the quota permits
@@ -139,18 +186,22 @@ impl EnforcerView {
             (Contact::Connected, _) | (Contact::Delayed, PartitionRule::Allow) => left,
             (Contact::Delayed | Contact::Partitioned, _) => left.div_ceil(self.nodes),
         };
-        let closed = self.closed.iter().filter(|batch| batch.hour.period(quota.unit) == period);
-        let closed: u64 = closed.map(|batch| batch.counts.get(consumer)).sum();
-        let fits = |open: u64| closed + open < allowance;
-        let (open, credits) = (self.open.get(consumer), self.credits.get(consumer));
-        let has_credit =
-            credits > 0 && (self.contact, quota.on_partition) != (Contact::Partitioned, PartitionRule::Deny);
+        let is_denied = (self.contact, quota.on_partition) == (Contact::Partitioned, PartitionRule::Deny);
+        let (closed, requests) =
+            (self.closed_sum(Column::Requests, consumer, period), self.open.column(Column::Requests));
+        let fits = |open: u64| {
+            closed + open < allowance
+                || (!is_denied && closed + open - allowance < self.unreported_refunds(consumer, period))
+        };
+        let (open, credits) =
+            (requests.get(consumer), if self.has_ledger { 0 } else { self.credits.get(consumer) });
+        let has_credit = credits > 0 && !is_denied;
         let (counted, credits) = if !((fits(open) || has_credit) && other_limits()) {
             (Err(open), credits)
         } else if has_credit && self.credits.try_decrement(consumer) {
             (Ok(open), credits - 1)
         } else {
-            let counter = self.open.counter(consumer);
+            let counter = requests.counter(consumer);
             let before = counter.fetch_update(Relaxed, Relaxed, |open| fits(open).then_some(open + 1));
             (before.map(|open| open + 1), credits)
         };
@@ -163,6 +214,6 @@ impl EnforcerView {
     #[must_use]
     pub fn unreported_requests(&self) -> u64 {
         let batches = self.closed.iter().map(|batch| &batch.counts).chain([&self.open]);
-        batches.flat_map(|counts| counts.iter()).map(|(_, requests)| requests).sum()
+        batches.flat_map(|counts| counts.column(Column::Requests).iter()).map(|(_, requests)| requests).sum()
     }
 }

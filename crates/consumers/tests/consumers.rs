@@ -69,12 +69,12 @@ fn enforcer_of(state: &ConsumerState) -> Enforcer {
 fn flush(enforcer: &Enforcer, state: &mut ConsumerState) {
     enforcer.close_batch();
     while enforcer.has_closed_batch() {
-        let Some(report) = enforcer.report(0, REPORTER) else {
+        let Some(batch) = enforcer.batch(0, REPORTER) else {
             std::thread::yield_now();
             continue;
         };
         for _ in 0..2 {
-            state.apply(ConsumerChange::Report(report.clone()), None).unwrap();
+            state.apply(batch.clone().into(), None).unwrap();
             enforcer.publish(state, REPORTER);
         }
     }
@@ -318,14 +318,17 @@ fn reports_of_many_consumers_add_up_in_any_order() {
 
 #[test]
 fn a_refund_frees_the_quota_whether_or_not_its_request_was_reported() {
-    for is_reported in [false, true] {
+    for (is_reported, has_ledger) in [(false, false), (true, false), (false, true), (true, true)] {
         let mut state = state_with_one_consumer();
+        if has_ledger {
+            state.enable_ledger();
+        }
         let enforcer = enforcer_of(&state);
         assert_eq!(admitted(&enforcer, PartitionRule::Deny, 100), 100);
         if is_reported {
             flush(&enforcer, &mut state);
         }
-        (0..3).for_each(|_| enforcer.view().refund(FIRST));
+        (0..3).for_each(|_| enforcer.view().refund(FIRST, Hour::at(FEBRUARY_2028_MS)));
         enforcer.set_contact(Contact::Partitioned, 3);
         assert_eq!(admitted(&enforcer, PartitionRule::Deny, 1), 0);
         enforcer.set_contact(Contact::Connected, 3);

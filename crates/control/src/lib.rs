@@ -21,6 +21,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backup;
+pub mod billing_calendar;
 pub mod cache_purges;
 pub mod catch_up;
 pub mod certificates;

@@ -13,10 +13,14 @@ use std::{
 };
 
 use gogate_cluster::{Metering, storage::codec};
-use gogate_consumers::UsageReport;
+use gogate_consumers::{UsageBatch, UsageReport};
 use tracing::warn;
 
-const EXTENSION: &str = "usage";
+/// The extension of a file with [`UsageReport`]s, which release 0.4.0 can read too.
+const REPORTS_EXTENSION: &str = "usage";
+
+/// The extension of a file with [`UsageBatch`]es.
+const BATCHES_EXTENSION: &str = "batches";
 
 /// How long a stopping node tries to report its usage before it writes the file instead.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -46,8 +50,8 @@ impl UsageSpool {
 
     /// Writes the unreported counts to a file. Call this after the last request.
     pub async fn save(self) {
-        let reports = self.metering.unconfirmed_reports();
-        if let Err(error) = write_reports(&self.directory, &reports) {
+        let batches = self.metering.unconfirmed_batches();
+        if let Err(error) = write_batches(&self.directory, &batches) {
             warn!(%error, "cannot save the unreported usage of consumers; these requests are not counted");
         }
     }
@@ -55,11 +59,11 @@ impl UsageSpool {
     async fn submit_files(&self) {
         loop {
             let directory = self.directory.clone();
-            if let Ok(Some((file, reports))) =
+            if let Ok(Some((file, batches))) =
                 tokio::task::spawn_blocking(move || read_any_file(&directory)).await
             {
-                for report in reports {
-                    while self.metering.submit(report.clone()).await.is_err() {
+                for batch in batches {
+                    while self.metering.submit_batch(batch.clone()).await.is_err() {
                         tokio::time::sleep(CHECK_INTERVAL).await;
                     }
                 }
@@ -71,21 +75,37 @@ impl UsageSpool {
     }
 }
 
-fn write_reports(directory: &Path, reports: &[UsageReport]) -> io::Result<()> {
-    let Some(first) = reports.first() else { return Ok(()) };
+fn write_batches(directory: &Path, batches: &[UsageBatch]) -> io::Result<()> {
+    let Some(first) = batches.first() else { return Ok(()) };
+    let (extension, bytes) = if batches.iter().any(|batch| batch.details.is_some()) {
+        (BATCHES_EXTENSION, codec::encode(&batches))
+    } else {
+        (REPORTS_EXTENSION, codec::encode(&batches.iter().map(|batch| &batch.report).collect::<Vec<_>>()))
+    };
     let mut file = tempfile::NamedTempFile::new_in(directory)?;
-    file.write_all(&codec::encode(&reports))?;
+    file.write_all(&bytes)?;
     file.as_file().sync_all()?;
-    file.persist(directory.join(format!("{:016x}.{EXTENSION}", first.reporter.process)))?;
+    file.persist(directory.join(format!("{:016x}.{extension}", first.report.reporter.process)))?;
     Ok(())
 }
 
-fn read_any_file(directory: &Path) -> Option<(PathBuf, Vec<UsageReport>)> {
+fn read_any_file(directory: &Path) -> Option<(PathBuf, Vec<UsageBatch>)> {
+    let has_extension =
+        |file: &Path, wanted: &str| file.extension().is_some_and(|extension| extension == wanted);
     let mut files = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
-    let file = files.find(|file| file.extension().is_some_and(|extension| extension == EXTENSION))?;
-    let reports = codec::decode("unreported usage", &fs::read(&file).ok()?).unwrap_or_else(|error| {
+    let file = files
+        .find(|file| has_extension(file, REPORTS_EXTENSION) || has_extension(file, BATCHES_EXTENSION))?;
+    let bytes = fs::read(&file).ok()?;
+    let decoded = if has_extension(&file, BATCHES_EXTENSION) {
+        codec::decode("unreported usage", &bytes)
+    } else {
+        codec::decode("unreported usage", &bytes).map(|reports: Vec<UsageReport>| {
+            reports.into_iter().map(|report| UsageBatch { report, details: None }).collect()
+        })
+    };
+    let batches = decoded.unwrap_or_else(|error| {
         warn!(file = %file.display(), %error, "discarding a damaged file with unreported usage of consumers");
         Vec::new()
     });
-    Some((file, reports))
+    Some((file, batches))
 }

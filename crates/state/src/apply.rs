@@ -7,7 +7,7 @@ use super::{
     check::Checks,
     command::{Command, NewDocument, Outcome, Refusal, Registrar, Registration, Seal},
     consumers,
-    format::{CONSUMERS_SINCE, Format},
+    format::{CONSUMERS_SINCE, Format, LEDGER_SINCE},
     held::HoldExpiry,
     instance_set::InstanceSet,
     once::{restore_metadata_and_tags, strip_metadata_and_tags},
@@ -178,6 +178,9 @@ impl State {
                 }
                 self.escape_literal_references(to, changes);
                 self.format = self.format.max(Format(to));
+                if self.format() >= LEDGER_SINCE {
+                    self.consumers.enable_ledger();
+                }
                 if self.format() >= 6 {
                     // Start the change counter at 1, because clients treat 0 as "no index" and would not wait
                     // for the first change.

@@ -17,15 +17,13 @@ pub(super) fn apply(
     members: &Members,
 ) -> Outcome {
     let settled_document = documents.staged_version().is_none().then(|| documents.current_version());
-    let result = match change {
+    let result = match removals {
         // The sequence numbers of a removed node are discarded, so its repeated reports could not be recognized.
-        ConsumerChange::Report(report) if !members.has(report.reporter.node) => {
+        _ if change.reporter().is_some_and(|reporter| !members.has(reporter.node)) => {
             Err(ConsumerRefusal::UnknownReporter)
         }
-        change => match removals {
-            Some(removals) => removals.apply(state, change, settled_document),
-            None => state.apply(change, settled_document),
-        },
+        Some(removals) => removals.apply(state, change, settled_document),
+        None => state.apply(change, settled_document),
     };
     result.map_or_else(|refusal| Outcome::Refused(Refusal::Consumer(refusal)), Outcome::ConsumersChanged)
 }

@@ -167,6 +167,7 @@ pub fn encode_state(state: &StateSnapshot) -> Bytes {
     if format >= 8 {
         bytes = append_encoded(bytes, &state.withdrawals);
         bytes = append_encoded(bytes, &state.versions.differences());
+        bytes = append_encoded(bytes, &state.consumers.ledgers());
     }
     #[cfg(feature = "next-format")]
     if format >= 9 {
@@ -212,6 +213,7 @@ pub fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
             what: STATE_ERROR_LABEL,
             problem: "the document versions do not fit together".to_owned(),
         })?;
+        state.consumers.load_ledgers(take_section(bytes)?);
     }
     #[cfg(feature = "next-format")]
     if format >= 9 {

@@ -81,7 +81,7 @@ async fn commit(cluster: &Cluster, change: ConsumerChange) -> Option<u64> {
 }
 
 async fn create_consumers(cluster: &Cluster) {
-    while cluster.read(|state| state.consumers().catalog().is_empty()) {
+    while cluster.read(|state| state.consumers().catalog().directory.get(&consumer_name(0)).is_none()) {
         let update = |round| ConsumerUpdate {
             name: consumer_name(round).into(),
             plan: "free".into(),

@@ -3,6 +3,7 @@
 //! Each kind of replicated state has an implementation of [`Workload`] or a script in [`scripts`], and one entry in
 //! [`Workloads::new`].
 
+mod billing;
 mod budgets;
 mod catch_up;
 mod consumers;
@@ -22,10 +23,11 @@ mod writes;
 use std::rc::Rc;
 
 use self::{
-    budgets::RateLimitWorkload, catch_up::CatchUpChecker, consumers::ConsumerWorkload,
-    documents::DocumentWorkload, instances::InstanceExpiryWorkload, lifecycles::LifecycleWorkload,
-    participation::RaftParticipationChecker, progress::WriteProgressChecker, releases::ReleaseWorkload,
-    replicas::ReplicaEqualityChecker, rollouts::RolloutWorkload, site_contents::SiteContentsWorkload,
+    billing::BillingWorkload, budgets::RateLimitWorkload, catch_up::CatchUpChecker,
+    consumers::ConsumerWorkload, documents::DocumentWorkload, instances::InstanceExpiryWorkload,
+    lifecycles::LifecycleWorkload, participation::RaftParticipationChecker, progress::WriteProgressChecker,
+    releases::ReleaseWorkload, replicas::ReplicaEqualityChecker, rollouts::RolloutWorkload,
+    site_contents::SiteContentsWorkload,
 };
 pub use self::{
     workload::{Client, InvariantExemptions, SimulationView, Workload},
@@ -67,6 +69,9 @@ impl Workloads {
                 Feature::InstanceSets => lifecycles(scripts::INSTANCE_SET),
                 Feature::Holds => lifecycles(scripts::HOLD),
             });
+        }
+        if plan.features.contains(&Feature::Consumers) {
+            all.push(Rc::new(BillingWorkload::default()));
         }
         if plan.features.contains(&Feature::Records) {
             all.push(Rc::new(SiteContentsWorkload));

@@ -99,6 +99,14 @@ export async function getText(path) {
   return { text: text.replaceAll('\r\n', '\n'), version: Number(headers.get('x-gogate-version')) };
 }
 
+/** Saves the response to a GET as a file. A link could not do this, because it cannot send the token. */
+export async function download(path, fileName, type) {
+  // The byte-order mark makes spreadsheets read the file as UTF-8.
+  const url = URL.createObjectURL(new Blob(['\ufeff', (await call(path)).text], { type }));
+  Object.assign(document.createElement('a'), { href: url, download: fileName }).click();
+  URL.revokeObjectURL(url);
+}
+
 /** A list that may be cut, and how long it would be. */
 export async function getList(path) {
   const response = await call(path);

@@ -1,6 +1,6 @@
 // Forms and buttons that change consumers and bans, and the notice that reports the result.
 
-import { isUnknown, write } from './api.js';
+import { Lost, isUnknown, write } from './api.js';
 import { h } from './dom.js';
 import { field, link, notice, reveal } from './parts.js';
 
@@ -41,6 +41,17 @@ export async function change(context, [method, path, body], describe, next = {})
   if (context.page !== page) return clearResult();
   context.go(parameters);
   reveal('result');
+}
+
+/** Runs an action that changes nothing, and reports only its failure. */
+export async function attempt(context, action) {
+  try {
+    await action();
+  } catch (error) {
+    result = () => notice('bad', error instanceof Lost ? 'The node did not respond.' : describeFailure(error));
+    context.go({});
+    reveal('result');
+  }
 }
 
 /** A form in one row. Its fields keep their input while the page reloads, until `key` changes. */

@@ -3,7 +3,11 @@
 pub(crate) mod accounts;
 pub(crate) mod bans;
 pub(crate) mod change;
+pub(crate) mod credits;
 pub(crate) mod export;
 mod input;
+pub(crate) mod keys;
 pub(crate) mod metrics;
 pub(crate) mod snapshot;
+pub(crate) mod usage;
+pub(crate) mod usage_watch;

@@ -189,7 +189,7 @@ fn estimated_size(instance: &Instance) -> usize {
 }
 
 /// Formats a server-sent event. `data` must not contain a line break.
-fn encode_sse_event(index: Option<u64>, name: &str, data: &[u8]) -> Bytes {
+pub(super) fn encode_sse_event(index: Option<u64>, name: &str, data: &[u8]) -> Bytes {
     let id = index.map_or_else(String::new, |index| format!("id: {index}\n"));
     let head = format!("{id}event: {name}\ndata: ");
     let mut bytes = Vec::with_capacity(head.len() + data.len() + 2);
@@ -230,15 +230,9 @@ impl WatchStream {
             let frame = watch_stream.next().await?;
             Some((Ok::<_, Infallible>(frame), watch_stream))
         });
-        let mut response = Response::new(Body::Stream(StreamBody::new(frames).boxed_unsync()));
-        response.extensions_mut().insert(WatchMarker);
-        let headers = response.headers_mut();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        // Disable buffering in nginx, which would otherwise delay small events.
-        headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
-        headers.insert(CHANGE_INDEX_HEADER, HeaderValue::from(index));
-        if form == Form::Grpc { grpc::with_grpc_content_type(response) } else { response }
+        let mut response = stream_response(form, Body::Stream(StreamBody::new(frames).boxed_unsync()));
+        response.headers_mut().insert(CHANGE_INDEX_HEADER, HeaderValue::from(index));
+        response
     }
 
     /// Returns the next frame, or `None` at the end of the stream.
@@ -343,10 +337,27 @@ impl WatchStream {
     /// Ends the stream and returns the final frame, which reports `error`.
     fn end_with_error(&mut self, error: &ApiError) -> Frame<Bytes> {
         self.ended = true;
-        match self.form {
-            Form::Json => Frame::data(encode_sse_event(None, "end", &error.problem_json(None))),
-            Form::Grpc => grpc::status_trailers(Some(error)),
-        }
+        end_frame(self.form, error)
+    }
+}
+
+/// Returns the response for a stream of events that has no end.
+pub(super) fn stream_response(form: Form, body: Body) -> Response {
+    let mut response = Response::new(body);
+    response.extensions_mut().insert(WatchMarker);
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    // Disable buffering in nginx, which would otherwise delay small events.
+    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
+    if form == Form::Grpc { grpc::with_grpc_content_type(response) } else { response }
+}
+
+/// Returns the final frame of a stream of events, which reports `error`.
+pub(super) fn end_frame(form: Form, error: &ApiError) -> Frame<Bytes> {
+    match form {
+        Form::Json => Frame::data(encode_sse_event(None, "end", &error.problem_json(None))),
+        Form::Grpc => grpc::status_trailers(Some(error)),
     }
 }
 

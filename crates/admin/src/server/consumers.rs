@@ -12,8 +12,8 @@ use crate::{
         json_success, patch, post, put, success_with_content_types,
     },
     query::{
-        IDEMPOTENCY_KEY, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER, integer_parameter,
-        path_parameter, string_parameter,
+        IDEMPOTENCY_KEY, Parameter, STALE_READ_PARAMETER, TIMEOUT_PARAMETER, boolean_parameter,
+        integer_parameter, path_parameter, repeatable_string_parameter, string_parameter,
     },
 };
 
@@ -27,6 +27,10 @@ const PER: Parameter =
         .with_schema(r#"{ "type": "string", "enum": ["hour", "day", "month"] }"#);
 const AGO: Parameter = integer_parameter("ago", "0 is the current period, and 1 the last complete period.")
     .with_schema(r#"{ "type": "integer", "minimum": 0, "maximum": 13, "default": 0 }"#);
+const METADATA: Parameter = repeatable_string_parameter("metadata", "The name of metadata to include.");
+const ABOVE: Parameter =
+    integer_parameter("above", "Only consumers that have used at least this percentage of their quota.");
+const KEY_ID: Parameter = path_parameter("id", "The id of the key, or its SHA-256 hash.");
 
 const TOTAL: &[(&str, &str)] = &[("X-Gogate-Total", "Total")];
 const UNREACHED: &[(&str, &str)] = &[("X-Gogate-Unreached", "Unreached")];
@@ -77,8 +81,13 @@ pub(super) const PUT_CONSUMER: Call =
 
 pub(super) const DELETE_CONSUMER: Call =
     delete("/v1/consumers/{name}", Some(Consumers), |call| Box::pin(http::delete_consumer(call)))
-        .named(CONSUMERS_TAG, "deleteConsumer", "Delete a consumer with its keys and usage")
-        .with_parameters(&[NAME, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+        .named(CONSUMERS_TAG, "deleteConsumer", "Delete a consumer with its keys")
+        .with_parameters(&[
+            NAME,
+            boolean_parameter("erase", "Also erase the usage, even that of an already deleted consumer."),
+            TIMEOUT_PARAMETER,
+            IDEMPOTENCY_KEY,
+        ])
         .with_responses(&[empty_success(204, "Every live node refuses its keys.").with_headers(UNREACHED)])
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Consumers/Delete"], |call| Box::pin(grpc::delete_consumer(call)));
@@ -97,20 +106,43 @@ pub(super) const CREATE_KEY: Call =
 pub(super) const REVOKE_KEY: Call =
     delete("/v1/consumers/{name}/keys/{id}", Some(Consumers), |call| Box::pin(http::revoke_key(call)))
         .named(CONSUMERS_TAG, "revokeKey", "Revoke an API key")
-        .with_parameters(&[
-            NAME,
-            path_parameter("id", "The id of the key, or its SHA-256 hash."),
-            TIMEOUT_PARAMETER,
-            IDEMPOTENCY_KEY,
-        ])
+        .with_parameters(&[NAME, KEY_ID, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
         .with_responses(&[empty_success(204, "Every live node refuses the key.").with_headers(UNREACHED)])
         .with_error_statuses(&[404, 409, 422, 504])
         .grpc(&["Consumers/RevokeKey"], |call| Box::pin(grpc::revoke_key(call)));
 
+pub(super) const UPDATE_KEY: Call =
+    patch("/v1/consumers/{name}/keys/{id}", Some(Consumers), |call| Box::pin(http::update_key(call)))
+        .named(CONSUMERS_TAG, "updateKey", "Change the label or the expiry of an API key")
+        .with_parameters(&[NAME, KEY_ID, TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+        .with_body(json_request_body::<api::KeySettings>())
+        .with_responses(&[json_success::<api::ConsumerKey>(200, "Every live node applies the expiry.")
+            .with_headers(UNREACHED)])
+        .with_error_statuses(&[404, 409, 422, 504])
+        .grpc(&["Consumers/UpdateKey"], |call| Box::pin(grpc::update_key(call)));
+
+pub(super) const CREDIT_USAGE: Call =
+    put("/v1/consumers/{name}/credits/{id}", Some(Consumers), |call| Box::pin(http::credit_usage(call)))
+        .named(CONSUMERS_TAG, "creditUsage", "Credit or reset the current usage of a consumer")
+        .with_parameters(&[
+            NAME,
+            path_parameter("id", "Your name for the credit. A second call with the same id has no effect."),
+            TIMEOUT_PARAMETER,
+            IDEMPOTENCY_KEY,
+        ])
+        .with_body(json_request_body::<api::NewCredit>())
+        .with_responses(&[json_success::<api::CreditResult>(
+            200,
+            "Every live node uses the corrected usage.",
+        )
+        .with_headers(UNREACHED)])
+        .with_error_statuses(&[404, 409, 422, 504])
+        .grpc(&["Consumers/CreditUsage"], |call| Box::pin(grpc::credit_usage(call)));
+
 pub(super) const GET_USAGE: Call =
     get("/v1/consumers/{name}/usage", Some(Read), |call| Box::pin(http::get_usage(call)))
         .named(CONSUMERS_TAG, "getUsage", "The usage of one consumer")
-        .with_parameters(&[NAME, PER, AGO, STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_parameters(&[NAME, PER, AGO, METADATA, STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[json_success::<api::Usage>(200, "With the earlier periods.")])
         .with_error_statuses(&[404])
         .grpc(&["Consumers/GetUsage"], |call| Box::pin(grpc::get_usage(call)));
@@ -122,6 +154,9 @@ pub(super) const LIST_USAGE: Call = get("/v1/usage", Some(Read), |call| Box::pin
             .with_schema(r#"{ "type": "string", "enum": ["json", "csv"] }"#),
         PER,
         AGO,
+        boolean_parameter("by_plan", "In CSV, one row for each plan of a consumer, with the columns `credited`, `overage`, `final` and `deleted`."),
+        METADATA,
+        ABOVE,
         integer_parameter("limit", "The maximum number of consumers; by default all."),
         AFTER_NAME,
         STALE_READ_PARAMETER,
@@ -133,6 +168,16 @@ pub(super) const LIST_USAGE: Call = get("/v1/usage", Some(Read), |call| Box::pin
         &["application/json", "text/csv"],
     )])
     .grpc(&["Consumers/ListUsage"], |call| Box::pin(grpc::list_usage(call)));
+
+pub(super) const WATCH_USAGE: Call = get("/v1/usage/watch", Some(Read), |call| Box::pin(http::watch_usage(call)))
+    .named(CONSUMERS_TAG, "watchUsage", "Watch for consumers that reach a share of their quota")
+    .with_parameters(&[ABOVE.required(), METADATA, TIMEOUT_PARAMETER])
+    .with_responses(&[success_with_content_types::<api::Usage>(
+        200,
+        "A server-sent event `above` for each consumer that is above the share, and then for each that reaches it.",
+        &["text/event-stream"],
+    )])
+    .grpc(&["Consumers/WatchUsage"], |call| Box::pin(grpc::watch_usage(call)));
 
 pub(super) const LIST_PLANS: Call = get("/v1/plans", Some(Read), |call| Box::pin(http::list_plans(call)))
     .named(CONSUMERS_TAG, "listPlans", "The plans of the gateway document")

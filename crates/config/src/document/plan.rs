@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{
     super::{
         field::{Field, Section},
-        kind::{DAY, duration_range, integer_range, keywords},
+        kind::{BOOLEAN, DAY, duration_range, integer_range, keywords},
         table::{Table, open, section},
     },
     budget::{Budget, BudgetKey, OnPartition, PARTITION_BEHAVIOR_NAMES, check_rate},
@@ -25,6 +25,10 @@ section! {
         quota: Option<u64> = open(integer_range(1, 1_000_000_000_000)),
         /// The calendar period of the quota and of usage reports, in UTC.
         quota_per: QuotaPeriod as Option<String> = open(keywords(&QUOTA_PERIOD_NAMES)).or("month"),
+        /// Whether requests beyond the quota are served and reported as overage, instead of being refused.
+        soft_quota: bool = open(BOOLEAN).or("false"),
+        /// Whether a request counts as usage if the service has received it and the client gets a 5xx status.
+        count_server_errors: bool = open(BOOLEAN).or("true"),
         /// How a node behaves while it is partitioned from the cluster.
         on_partition: OnPartition as Option<String> = open(keywords(&PARTITION_BEHAVIOR_NAMES)).or("floor"),
     }

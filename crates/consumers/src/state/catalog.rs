@@ -6,8 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     bans::{Ban, Bans},
+    calendar::Calendar,
     consumer::Consumer,
     directory::Directory,
+    ledger::{Ledger, LedgerEntries, Lifetime},
     recent_map::RecentMap,
     refusal::ConsumerRefusal,
     usage::{ConsumerUsage, Usage},
@@ -27,6 +29,9 @@ pub struct Catalog {
     pub bans: Bans,
     /// The shortened hashes of revoked keys, so that an import or a restore does not make them valid again.
     pub(super) revoked_keys: RecentMap<u64, (), REVOKED_KEYS_MAX>,
+    /// The history that bills need. It is serialized separately, because the encoding of the catalog is fixed by format 7.
+    #[serde(skip)]
+    pub ledger: Ledger,
 }
 
 /// One consumer, ban or revoked key of a backup that is being restored.
@@ -38,9 +43,19 @@ enum Item {
     Consumer(Arc<Consumer>, Option<ConsumerUsage>),
     Ban(u64, Arc<Ban>),
     RevokedKey(u64),
+    /// The entries of the consumer with this name, which an earlier item has added.
+    LedgerEntries(Arc<str>, Box<LedgerEntries>),
+    DeletedConsumer(Arc<Consumer>, Option<ConsumerUsage>, Box<LedgerEntries>),
+    Calendar(Arc<Calendar>),
 }
 
 impl RestoreItem {
+    /// Returns whether the item can be restored only to a state with a ledger.
+    #[must_use]
+    pub fn needs_ledger(&self) -> bool {
+        !matches!(self.0, Item::Consumer(..) | Item::Ban(..) | Item::RevokedKey(_))
+    }
+
     /// Returns an estimate of the encoded size.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -48,37 +63,96 @@ impl RestoreItem {
             Item::Consumer(consumer, _) => consumer.bytes(),
             Item::Ban(_, ban) => ban.bytes(),
             Item::RevokedKey(_) => 2 * size_of::<u64>(),
+            Item::LedgerEntries(name, entries) => name.len() + entries.bytes(),
+            Item::DeletedConsumer(consumer, _, entries) => consumer.bytes() + entries.bytes(),
+            Item::Calendar(_) => size_of::<Calendar>(),
         }
     }
 }
 
 impl Catalog {
-    /// Returns whether there is no consumer and no ban.
+    /// Returns whether there is no consumer, no usage of a deleted consumer and no ban.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.directory.count() == 0 && self.bans.count() == 0
+        self.directory.count() == 0 && self.ledger.deleted_count() == 0 && self.bans.count() == 0
+    }
+
+    /// Adds or replaces a consumer, and forgets the details of the keys that it no longer has.
+    pub(super) fn store(&mut self, consumer: Consumer) -> Result<(), ConsumerRefusal> {
+        let previous_keys =
+            self.directory.get(&consumer.name).into_iter().flat_map(|previous| &previous.keys);
+        previous_keys
+            .filter(|key| consumer.key(&key.sha256).is_none())
+            .for_each(|key| self.ledger.forget_key(key));
+        self.directory.insert(consumer)
     }
 
     /// Returns the items that recreate the catalog.
     pub fn restore_items(&self) -> impl Iterator<Item = RestoreItem> {
+        // Deleted consumers come first, so that the new ids of consumers with the same name keep their order.
+        let deleted = self.ledger.deleted.after("").map(|consumer| {
+            Item::DeletedConsumer(
+                consumer.clone(),
+                self.usage.export(consumer.id),
+                self.ledger.export(consumer).into(),
+            )
+        });
         let consumers = self
             .directory
             .after("")
             .map(|consumer| Item::Consumer(consumer.clone(), self.usage.export(consumer.id)));
         let bans = self.bans.after(0).map(|(id, ban)| Item::Ban(*id, ban.clone()));
-        consumers.chain(bans).chain(self.revoked_keys.keys().copied().map(Item::RevokedKey)).map(RestoreItem)
+        let revoked_keys = self.revoked_keys.keys().copied().map(Item::RevokedKey);
+        deleted.chain(consumers).chain(bans).chain(revoked_keys).chain(self.ledger_items()).map(RestoreItem)
+    }
+
+    fn ledger_items(&self) -> impl Iterator<Item = Item> {
+        let current = self.directory.after("").filter_map(|consumer| {
+            let entries = self.ledger.export(consumer);
+            (entries != LedgerEntries::default())
+                .then(|| Item::LedgerEntries(consumer.name.clone(), entries.into()))
+        });
+        let calendar = Some(&self.ledger.calendar).filter(|calendar| ***calendar != Calendar::default());
+        current.chain(calendar.cloned().map(Item::Calendar))
+    }
+
+    /// Adds the usage of a consumer from a backup, and returns the consumer with a new id. The id must be new, because
+    /// nodes may still report requests of a different consumer under the old id.
+    fn restore_usage(
+        &mut self,
+        consumer: Arc<Consumer>,
+        usage: Option<ConsumerUsage>,
+        last_id: &mut u64,
+    ) -> Consumer {
+        *last_id = last_id.saturating_add(1);
+        if let Some(usage) = usage {
+            self.usage.restore(*last_id, usage);
+        }
+        Consumer { id: *last_id, ..Arc::unwrap_or_clone(consumer) }
     }
 
     /// Adds an item of a backup, and raises `last_id` to the item's id.
     pub(super) fn restore(&mut self, item: RestoreItem, last_id: &mut u64) -> Result<(), ConsumerRefusal> {
         match item.0 {
             Item::Consumer(consumer, usage) => {
-                // The consumer gets a new id, because nodes may still report requests of a different consumer under the old id.
-                *last_id = last_id.saturating_add(1);
-                if let Some(usage) = usage {
-                    self.usage.restore(*last_id, usage);
-                }
-                self.directory.insert(Consumer { id: *last_id, ..Arc::unwrap_or_clone(consumer) })
+                let consumer = self.restore_usage(consumer, usage, last_id);
+                self.directory.insert(consumer)
+            }
+            Item::LedgerEntries(name, entries) => {
+                let consumer =
+                    self.directory.get(&name).ok_or(ConsumerRefusal::UnknownConsumer(name.clone()))?;
+                self.ledger.restore(consumer.id, *entries);
+                Ok(())
+            }
+            Item::DeletedConsumer(consumer, usage, entries) => {
+                let consumer = self.restore_usage(consumer, usage, last_id);
+                self.ledger.deleted.insert(&consumer, entries.lifetime.unwrap_or(Lifetime::UNLIMITED).last);
+                self.ledger.restore(consumer.id, *entries);
+                Ok(())
+            }
+            Item::Calendar(calendar) => {
+                self.ledger.calendar = calendar;
+                Ok(())
             }
             Item::Ban(id, ban) => {
                 *last_id = id.max(*last_id);

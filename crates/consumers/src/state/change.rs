@@ -7,10 +7,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    account::Credit,
     bans::Ban,
+    calendar::CalendarStep,
     consumer::{ConsumerUpdate, Key},
-    usage::UsageReport,
+    usage::{BatchDetails, Reporter, UsageBatch, UsageReport},
 };
+use crate::period::{Hour, PeriodUnit};
 
 /// A change of consumers, usage or bans. It takes effect entirely or not at all.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,7 +25,7 @@ pub enum ConsumerChange {
         /// The version of the gateway document in which the proposer has found the plans.
         document_version: u64,
     },
-    /// Deletes the consumer of this name, with its keys and usage.
+    /// Deletes the consumer of this name with its keys. Its usage is retained if the state has a ledger.
     Delete(Arc<str>),
     /// Adds a key to the consumer of this name.
     AddKey(Arc<str>, Key),
@@ -36,6 +39,22 @@ pub enum ConsumerChange {
     RemoveEndedBans(u64),
     /// Records admitted requests.
     Report(UsageReport),
+    /// Applies several changes together, and bills them in this hour. This variant and those below need a ledger.
+    Dated(Hour, Vec<ConsumerChange>),
+    /// Records admitted requests with their details.
+    Batch(UsageReport, BatchDetails),
+    /// Makes periods final, and records the quotas of the plans.
+    AdvanceCalendar(CalendarStep),
+    /// Gives the consumer of this name a quota of its own, or returns it to the quota of its plan.
+    SetQuota(Arc<str>, Option<u64>),
+    /// Corrects the usage of the consumer of this name, in the current period of this length.
+    Credit(Arc<str>, PeriodUnit, Credit),
+    /// Sets the label of the key with this hash, if there is such a key. An empty label removes the label.
+    LabelKey([u8; 32], Arc<str>),
+    /// Sets the expiry time of the key with this id, which belongs to the consumer of this name.
+    ExpireKey(Arc<str>, u32, u64),
+    /// Deletes the consumer of this name, and erases the usage of every consumer that ever had the name.
+    Erase(Arc<str>),
 }
 
 /// The result of a [`ConsumerChange`] that was applied.
@@ -43,20 +62,81 @@ pub enum ConsumerChange {
 pub struct Receipt {
     /// The revision of the state that contains the change.
     pub revision: u64,
-    /// The number of consumers or bans that were created.
+    /// The number of consumers, bans or credits that were created.
     pub created: u64,
-    /// The id of the added key, or of the last added ban.
+    /// The id of the added key, or of the last added ban. For a credit, the number of subtracted requests.
     pub id: u64,
 }
 
+impl From<UsageBatch> for ConsumerChange {
+    fn from(UsageBatch { report, details }: UsageBatch) -> Self {
+        match details {
+            Some(details) => Self::Batch(report, details),
+            None => Self::Report(report),
+        }
+    }
+}
+
 impl ConsumerChange {
+    /// Returns whether the change can be applied only to a state with a ledger.
+    #[must_use]
+    pub fn needs_ledger(&self) -> bool {
+        match self {
+            Self::Put { .. }
+            | Self::Delete(_)
+            | Self::AddKey(..)
+            | Self::RevokeKey(..)
+            | Self::AddBans(_)
+            | Self::LiftBan(_)
+            | Self::RemoveEndedBans(_)
+            | Self::Report(_) => false,
+            Self::Dated(..)
+            | Self::Batch(..)
+            | Self::AdvanceCalendar(_)
+            | Self::SetQuota(..)
+            | Self::Credit(..)
+            | Self::LabelKey(..)
+            | Self::ExpireKey(..)
+            | Self::Erase(_) => true,
+        }
+    }
+
+    /// Returns the process whose usage the change reports.
+    #[must_use]
+    pub fn reporter(&self) -> Option<Reporter> {
+        match self {
+            Self::Report(report) | Self::Batch(report, _) => Some(report.reporter),
+            _ => None,
+        }
+    }
+
+    /// Returns the changes that this change consists of.
+    pub(super) fn parts_mut(&mut self) -> &mut [Self] {
+        match self {
+            Self::Dated(_, changes) => changes,
+            other => std::slice::from_mut(other),
+        }
+    }
+
     /// Returns an estimate of the encoded size, by which the leader limits its batches.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
             Self::Put { updates, .. } => updates.iter().map(ConsumerUpdate::bytes).sum(),
-            Self::Delete(name) | Self::AddKey(name, _) | Self::RevokeKey(name, _) => {
-                name.len() + size_of::<Key>()
+            Self::Delete(text)
+            | Self::AddKey(text, _)
+            | Self::RevokeKey(text, _)
+            | Self::SetQuota(text, _)
+            | Self::LabelKey(_, text)
+            | Self::ExpireKey(text, ..)
+            | Self::Erase(text) => text.len() + size_of::<Key>(),
+            Self::Credit(name, _, credit) => name.len() + credit.id.len() + size_of::<Credit>(),
+            Self::Dated(_, changes) => changes.iter().map(Self::bytes).sum(),
+            Self::AdvanceCalendar(step) => {
+                step.quotas.keys().map(|plan| plan.len() + size_of::<u128>()).sum()
+            }
+            Self::Batch(report, details) => {
+                size_of::<UsageBatch>() + (report.counts.len() + 2 * details.entries()) * size_of::<u64>()
             }
             Self::AddBans(bans) => bans.iter().map(Ban::bytes).sum(),
             Self::LiftBan(_) | Self::RemoveEndedBans(_) => size_of::<u64>(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::{
-    consumer::{Consumer, ConsumerId},
+    consumer::{Consumer, ConsumerId, Key},
     refusal::ConsumerRefusal,
 };
 use crate::shared_map::SharedMap;
@@ -22,7 +22,7 @@ const MEBIBYTES_MAX: usize = 512;
 pub struct Directory {
     by_name: SharedMap<Arc<str>, Arc<Consumer>>,
     by_key: SharedMap<u64, Arc<Consumer>>,
-    ids: SharedMap<ConsumerId, ()>,
+    by_id: SharedMap<ConsumerId, Arc<Consumer>>,
     /// The number of consumers of each plan that is in use.
     plans: SharedMap<Arc<str>, usize>,
     bytes: usize,
@@ -30,7 +30,7 @@ pub struct Directory {
 
 /// Shortens the hash of a key for the index. Every byte contributes, because imported hashes need not be random.
 /// The result is stored for revoked keys, so this function must not change.
-pub(super) fn index_key(sha256: &[u8; 32]) -> u64 {
+pub(crate) fn index_key(sha256: &[u8; 32]) -> u64 {
     const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
     let words = sha256.as_chunks::<8>().0.iter().map(|word| u64::from_le_bytes(*word));
     words.fold(0, |sum: u64, word| (sum.rotate_left(29) ^ word).wrapping_mul(MULTIPLIER))
@@ -58,8 +58,14 @@ impl Directory {
     /// Returns the consumer that has a key with this hash, unless the key has expired at `now_ms`.
     #[must_use]
     pub fn owner_of_key(&self, sha256: &[u8; 32], now_ms: u64) -> Option<&Arc<Consumer>> {
+        self.find_key(sha256, now_ms).map(|(consumer, _)| consumer)
+    }
+
+    /// Like [`Self::owner_of_key`], but also returns the key.
+    #[must_use]
+    pub fn find_key(&self, sha256: &[u8; 32], now_ms: u64) -> Option<(&Arc<Consumer>, &Key)> {
         let consumer = self.by_key.get(&index_key(sha256))?;
-        (now_ms < consumer.key(sha256)?.expires_ms).then_some(consumer)
+        consumer.key(sha256).filter(|key| now_ms < key.expires_ms).map(|key| (consumer, key))
     }
 
     /// Returns the consumers whose names sort after `name`, in that order.
@@ -81,8 +87,13 @@ impl Directory {
         self.plans.get(plan).is_some()
     }
 
-    pub(super) fn has_id(&self, id: ConsumerId) -> bool {
-        self.ids.get(&id).is_some()
+    pub(super) fn with_id(&self, id: ConsumerId) -> Option<&Arc<Consumer>> {
+        self.by_id.get(&id)
+    }
+
+    /// Returns whether a consumer has a key with this shortened hash.
+    pub(super) fn has_key(&self, index: u64) -> bool {
+        self.by_key.get(&index).is_some()
     }
 
     /// Adds a consumer, or replaces the consumer of the same name.
@@ -110,7 +121,7 @@ impl Directory {
         for key in &consumer.keys {
             self.by_key.insert(index_key(&key.sha256), consumer.clone());
         }
-        self.ids.insert(consumer.id, ());
+        self.by_id.insert(consumer.id, consumer.clone());
         self.by_name.insert(consumer.name.clone(), consumer);
         Ok(())
     }
@@ -134,7 +145,7 @@ impl Directory {
         for key in &consumer.keys {
             self.by_key.remove(&index_key(&key.sha256));
         }
-        self.ids.remove(&consumer.id);
+        self.by_id.remove(&consumer.id);
         self.bytes -= consumer.bytes();
         match self.plans.get_mut(&consumer.plan) {
             Some(count) if *count > 1 => *count -= 1,
@@ -154,7 +165,7 @@ impl From<Vec<Arc<Consumer>>> for Directory {
         });
         Self {
             by_key: keys.collect(),
-            ids: consumers.iter().map(|consumer| (consumer.id, ())).collect(),
+            by_id: consumers.iter().map(|consumer| (consumer.id, consumer.clone())).collect(),
             by_name: consumers.into_iter().map(|consumer| (consumer.name.clone(), consumer)).collect(),
             ..totals
         }

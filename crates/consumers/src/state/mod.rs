@@ -1,15 +1,23 @@
 //! The replicated state of consumers, usage and bans, which is a pure function of the changes applied to it.
 
+pub(crate) mod account;
+pub(crate) mod amounts;
 mod ban_filter;
 pub(crate) mod bans;
+mod billing;
+pub(crate) mod calendar;
 pub(crate) mod catalog;
 pub(crate) mod change;
 pub(crate) mod consumer;
+mod deleted;
 pub(crate) mod directory;
+pub(crate) mod ledger;
+mod period_records;
 mod recent_map;
 pub(crate) mod refusal;
 pub(crate) mod removals;
 pub(crate) mod restore_merge;
+pub(crate) mod statement;
 pub(crate) mod usage;
 
 use std::sync::Arc;
@@ -22,8 +30,9 @@ use self::{
     change::{ConsumerChange, Receipt},
     consumer::{Consumer, ConsumerUpdate, Key},
     directory::index_key,
+    ledger::Ledger,
     refusal::ConsumerRefusal,
-    usage::{Reporter, UsageReport},
+    usage::{BatchDetails, Reporter, UsageReport},
 };
 use crate::{period::Hour, shared_map::SharedMap};
 
@@ -44,6 +53,18 @@ pub struct ConsumerState {
     /// For each node, its processes with the sequence number of their last report, most recent first.
     sequences: SharedMap<u64, Arc<[(u64, u64)]>>,
     last_reported_hour: Option<Hour>,
+    /// Whether the storage format includes the catalog's ledger. Otherwise the ledger must stay empty.
+    #[serde(skip)]
+    has_ledger: bool,
+}
+
+/// The circumstances in which a change is applied.
+#[derive(Clone, Copy)]
+struct ChangeContext {
+    /// The version of the gateway document, or `None` while another version is staged.
+    settled_document: Option<u64>,
+    /// The hour in which the change is billed.
+    hour: Hour,
 }
 
 impl ConsumerState {
@@ -51,6 +72,32 @@ impl ConsumerState {
     #[must_use]
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
+    }
+
+    /// Returns whether the state keeps a [`Ledger`].
+    #[must_use]
+    pub fn has_ledger(&self) -> bool {
+        self.has_ledger
+    }
+
+    /// Makes all further changes maintain the [`Ledger`].
+    pub fn enable_ledger(&mut self) {
+        self.has_ledger = true;
+    }
+
+    /// Returns the ledgers of the catalog and of an unfinished restore, which the serialization of the state leaves out.
+    #[must_use]
+    pub fn ledgers(&self) -> (&Ledger, Option<&Ledger>) {
+        (&self.catalog.ledger, self.restored.as_ref().map(|restored| &restored.ledger))
+    }
+
+    /// Completes a deserialized state with the result of [`Self::ledgers`].
+    pub fn load_ledgers(&mut self, (current, restored): (Ledger, Option<Ledger>)) {
+        self.enable_ledger();
+        self.catalog.ledger = current;
+        if let Some((catalog, ledger)) = self.restored.as_mut().zip(restored) {
+            catalog.ledger = ledger;
+        }
     }
 
     /// Returns a number that increases with every change.
@@ -96,32 +143,59 @@ impl ConsumerState {
         // Work on a clone, so that a batch that is refused halfway changes nothing.
         let mut next = Self { revision: self.revision + 1, ..self.clone() };
         let mut receipt = Receipt { revision: next.revision, ..Receipt::default() };
-        match change {
-            ConsumerChange::Put { updates, document_version } => {
-                for update in updates {
-                    receipt.created +=
-                        u64::from(next.put(update, settled_document == Some(document_version))?);
-                }
-            }
-            ConsumerChange::Delete(name) => next.delete(name)?,
-            ConsumerChange::AddKey(name, key) => {
-                next.add_key(name, key)?;
-                receipt.id = key.id.into();
-            }
-            ConsumerChange::RevokeKey(name, id) => next.revoke_key(name, id)?,
-            ConsumerChange::AddBans(bans) => {
-                receipt.created = bans.len() as u64;
-                next.add_bans(bans)?;
-                receipt.id = next.last_id;
-            }
-            ConsumerChange::LiftBan(id) => {
-                next.catalog.bans.remove(id).ok_or(ConsumerRefusal::UnknownBan)?;
-            }
-            ConsumerChange::RemoveEndedBans(now_ms) => next.catalog.bans.remove_ended(now_ms),
-            ConsumerChange::Report(report) => next.record(&report),
-        }
+        let hour = self.last_reported_hour.unwrap_or_default();
+        next.apply_part(change, ChangeContext { settled_document, hour }, &mut receipt)?;
         *self = next;
         Ok(receipt)
+    }
+
+    fn apply_part(
+        &mut self,
+        change: ConsumerChange,
+        context: ChangeContext,
+        receipt: &mut Receipt,
+    ) -> Result<(), ConsumerRefusal> {
+        match change {
+            ConsumerChange::Put { updates, document_version } => {
+                let is_document_unchanged = context.settled_document == Some(document_version);
+                for update in updates {
+                    receipt.created += u64::from(self.put(update, is_document_unchanged, context.hour)?);
+                }
+            }
+            ConsumerChange::Delete(name) => self.delete(name, context.hour)?,
+            ConsumerChange::AddKey(name, key) => {
+                self.add_key(name, key)?;
+                receipt.id = key.id.into();
+            }
+            ConsumerChange::RevokeKey(name, id) => self.revoke_key(name, id)?,
+            ConsumerChange::AddBans(bans) => {
+                receipt.created = bans.len() as u64;
+                self.add_bans(bans)?;
+                receipt.id = self.last_id;
+            }
+            ConsumerChange::LiftBan(id) => {
+                self.catalog.bans.remove(id).ok_or(ConsumerRefusal::UnknownBan)?;
+            }
+            ConsumerChange::RemoveEndedBans(now_ms) => self.catalog.bans.remove_ended(now_ms),
+            ConsumerChange::Report(report) => self.record(&report, None),
+            ConsumerChange::Batch(report, details) => self.record(&report, Some(&details)),
+            ConsumerChange::Dated(hour, changes) => {
+                for change in changes {
+                    self.apply_part(change, ChangeContext { hour, ..context }, receipt)?;
+                }
+            }
+            ConsumerChange::AdvanceCalendar(step) => self.catalog.advance_calendar(step),
+            ConsumerChange::SetQuota(name, quota) => self.set_quota(&name, quota, context.hour)?,
+            ConsumerChange::Credit(name, unit, credit) => {
+                let consumer = self.copy_of(&name)?;
+                let (subtracted, is_new) = self.catalog.credit(&consumer, credit, unit, context.hour)?;
+                (receipt.created, receipt.id) = (is_new.into(), subtracted.requests);
+            }
+            ConsumerChange::LabelKey(sha256, label) => self.label_key(index_key(&sha256), label),
+            ConsumerChange::ExpireKey(name, id, expires_ms) => self.expire_key(name, id, expires_ms)?,
+            ConsumerChange::Erase(name) => self.erase(name)?,
+        }
+        Ok(())
     }
 
     fn next_id(&mut self) -> u64 {
@@ -135,7 +209,12 @@ impl ConsumerState {
     }
 
     /// Creates or changes a consumer, and returns whether it is new.
-    fn put(&mut self, update: ConsumerUpdate, is_document_unchanged: bool) -> Result<bool, ConsumerRefusal> {
+    fn put(
+        &mut self,
+        update: ConsumerUpdate,
+        is_document_unchanged: bool,
+        hour: Hour,
+    ) -> Result<bool, ConsumerRefusal> {
         let ConsumerUpdate { name, plan, metadata, is_disabled, keys } = update;
         // Nodes refuse a document that lacks a plan in use. Only the first consumer of a plan can race with the plan's removal.
         if !is_document_unchanged && !self.catalog.directory.uses_plan(&plan) {
@@ -150,10 +229,17 @@ impl ConsumerState {
         }
         let mut consumer = Consumer {
             plan,
-            metadata: metadata.unwrap_or(previous.metadata),
+            metadata: metadata.unwrap_or_else(|| previous.metadata.clone()),
             is_disabled: is_disabled.unwrap_or(previous.is_disabled),
-            ..previous
+            ..previous.clone()
         };
+        if self.has_ledger && is_new {
+            self.catalog.record_creation(consumer.id, hour);
+        } else if self.has_ledger
+            && (consumer.plan != previous.plan || consumer.metadata != previous.metadata)
+        {
+            self.catalog.save_settings(&previous, &consumer.plan, hour, self.revision);
+        }
         for key in keys {
             if consumer.key(&key.sha256).is_none()
                 && !self.catalog.revoked_keys.contains(&index_key(&key.sha256))
@@ -161,15 +247,61 @@ impl ConsumerState {
                 consumer.add_key(key)?;
             }
         }
-        self.catalog.directory.insert(consumer)?;
+        self.catalog.store(consumer)?;
         Ok(is_new)
     }
 
-    fn delete(&mut self, name: Arc<str>) -> Result<(), ConsumerRefusal> {
+    fn delete(&mut self, name: Arc<str>, hour: Hour) -> Result<(), ConsumerRefusal> {
         let consumer = self.catalog.directory.remove(&name).ok_or(ConsumerRefusal::UnknownConsumer(name))?;
-        self.catalog.usage.remove(consumer.id);
+        if self.has_ledger {
+            self.catalog.retain_deleted(&consumer, hour);
+        } else {
+            self.catalog.erase(&consumer);
+        }
         self.restriction_revision = self.revision;
         Ok(())
+    }
+
+    fn erase(&mut self, name: Arc<str>) -> Result<(), ConsumerRefusal> {
+        let current = self.catalog.directory.remove(&name);
+        let consumers: Vec<_> = self.catalog.deleted_named(&name).cloned().chain(current).collect();
+        if consumers.is_empty() {
+            return Err(ConsumerRefusal::UnknownConsumer(name));
+        }
+        consumers.iter().for_each(|consumer| self.catalog.erase(consumer));
+        self.restriction_revision = self.revision;
+        Ok(())
+    }
+
+    fn set_quota(&mut self, name: &Arc<str>, quota: Option<u64>, hour: Hour) -> Result<(), ConsumerRefusal> {
+        let consumer = self.copy_of(name)?;
+        if self.catalog.ledger.own_quota(consumer.id) == quota {
+            return Ok(());
+        }
+        self.catalog.save_settings(&consumer, &consumer.plan, hour, self.revision);
+        match quota {
+            Some(quota) => self.catalog.ledger.quotas.insert(consumer.id, quota),
+            None => _ = self.catalog.ledger.quotas.remove(&consumer.id),
+        }
+        self.restriction_revision = self.revision;
+        Ok(())
+    }
+
+    fn label_key(&mut self, index: u64, label: Arc<str>) {
+        if label.is_empty() {
+            self.catalog.ledger.key_labels.remove(&index);
+        } else if self.catalog.directory.has_key(index) {
+            self.catalog.ledger.key_labels.insert(index, label);
+        }
+    }
+
+    fn expire_key(&mut self, name: Arc<str>, id: u32, expires_ms: u64) -> Result<(), ConsumerRefusal> {
+        let mut consumer = self.copy_of(&name)?;
+        let key =
+            consumer.keys.iter_mut().find(|key| key.id == id).ok_or(ConsumerRefusal::UnknownKey(name))?;
+        key.expires_ms = expires_ms;
+        self.restriction_revision = self.revision;
+        self.catalog.store(consumer)
     }
 
     fn add_key(&mut self, name: Arc<str>, key: Key) -> Result<(), ConsumerRefusal> {
@@ -179,7 +311,7 @@ impl ConsumerState {
         }
         consumer.add_key(key)?;
         self.catalog.revoked_keys.remove(&index_key(&key.sha256));
-        self.catalog.directory.insert(consumer)
+        self.catalog.store(consumer)
     }
 
     fn revoke_key(&mut self, name: Arc<str>, id: u32) -> Result<(), ConsumerRefusal> {
@@ -192,7 +324,7 @@ impl ConsumerState {
         }
         consumer.retain_keys(|key| key.id != id);
         self.restriction_revision = self.revision;
-        self.catalog.directory.insert(consumer)
+        self.catalog.store(consumer)
     }
 
     fn add_bans(&mut self, bans: Vec<Ban>) -> Result<(), ConsumerRefusal> {
@@ -204,7 +336,7 @@ impl ConsumerState {
         Ok(())
     }
 
-    fn record(&mut self, report: &UsageReport) {
+    fn record(&mut self, report: &UsageReport, details: Option<&BatchDetails>) {
         if report.sequence <= self.last_sequence(report.reporter) {
             return;
         }
@@ -214,7 +346,7 @@ impl ConsumerState {
             [(process, report.sequence)].into_iter().chain(others).take(PROCESSES_PER_NODE_MAX).collect();
         self.sequences.insert(node, processes);
         self.last_reported_hour = Some(report.hour);
-        self.catalog.usage.add(report, |consumer| self.catalog.directory.has_id(consumer));
+        self.catalog.add_usage(report, details);
     }
 
     /// Discards the sequence numbers of a removed node. The caller must refuse that node's reports from now on.

@@ -30,4 +30,8 @@ pub enum ConsumerRefusal {
     DocumentChanged(Arc<str>),
     #[error("the node that reports this usage is not a member of the cluster")]
     UnknownReporter,
+    #[error("the consumer already has a credit `{0}` with another amount: give each credit an id of its own")]
+    CreditIdTaken(Arc<str>),
+    #[error("a consumer may get at most {max} credits in a month: give it a quota of its own instead")]
+    TooManyCredits { max: usize },
 }

@@ -45,18 +45,20 @@ impl Removals {
         mut change: ConsumerChange,
         settled_document: Option<u64>,
     ) -> Result<Receipt, ConsumerRefusal> {
-        let directory = &state.catalog.directory;
-        if let ConsumerChange::Put { updates, .. } = &mut change {
-            for update in updates {
-                self.restrict_update(update, directory);
+        let (directory, mut deleted) = (&state.catalog.directory, Vec::new());
+        for part in change.parts_mut() {
+            match part {
+                ConsumerChange::Put { updates, .. } => {
+                    updates.iter_mut().for_each(|update| self.restrict_update(update, directory));
+                }
+                ConsumerChange::Delete(name) | ConsumerChange::Erase(name) => {
+                    deleted.extend(directory.get(name).cloned());
+                }
+                _ => {}
             }
         }
-        let deleted = match &change {
-            ConsumerChange::Delete(name) => directory.get(name).cloned(),
-            _ => None,
-        };
         let receipt = state.apply(change, settled_document)?;
-        if let Some(consumer) = deleted {
+        for consumer in deleted {
             self.consumers.insert(consumer.name.clone(), Restriction::Deleted);
             for key in &consumer.keys {
                 self.keys.insert(index_key(&key.sha256), NEVER_VALID);

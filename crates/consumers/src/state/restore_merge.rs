@@ -150,13 +150,18 @@ impl Merge<'_> {
         if is_disabled == consumer.is_disabled && keys == consumer.keys {
             return Ok(());
         }
-        self.restored.directory.insert(Consumer { is_disabled, keys, ..consumer.clone() })
+        self.restored.store(Consumer { is_disabled, keys, ..consumer.clone() })
     }
 
-    /// Removes a deleted consumer. Its keys count as revoked, so that a later import skips them.
+    /// Removes a deleted consumer, and retains its usage unless the cluster has erased it. Its keys count as revoked, so
+    /// that a later import skips them.
     fn leave_out(&mut self, consumer: &Consumer) {
         self.restored.directory.remove(&consumer.name);
-        self.restored.usage.remove(consumer.id);
+        let deleted = self.live.deleted_named(&consumer.name).last();
+        match deleted.map(|deleted| self.live.ledger.lifetime(deleted.id).last) {
+            Some(hour) => self.restored.retain_deleted(consumer, hour),
+            None => self.restored.erase(consumer),
+        }
         for key in &consumer.keys {
             self.restored.revoked_keys.insert(index_key(&key.sha256), ());
         }

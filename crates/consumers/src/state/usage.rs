@@ -39,6 +39,39 @@ pub struct UsageReport {
     pub counts: Vec<(ConsumerId, u64)>,
 }
 
+/// A [`UsageReport`] with everything else that a process has observed in the same time. This type is stored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsageBatch {
+    /// The admitted requests.
+    pub report: UsageReport,
+    /// The other observations, or `None` if the cluster's storage format cannot record them.
+    pub details: Option<BatchDetails>,
+}
+
+/// The parts of a [`UsageBatch`] that are recorded since format 8.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BatchDetails {
+    /// The restriction revision of the state under which the requests were admitted. It identifies their plans.
+    pub revision: u64,
+    /// The requests of earlier batches in the same hour that have turned out not to count.
+    pub refunds: Vec<(ConsumerId, u64)>,
+    /// Like `refunds`, for requests that were admitted in the previous hour.
+    pub late_refunds: Vec<(ConsumerId, u64)>,
+    /// The tokens that each consumer has sent to language models.
+    pub input_tokens: Vec<(ConsumerId, u64)>,
+    /// The tokens that language models have generated for each consumer.
+    pub output_tokens: Vec<(ConsumerId, u64)>,
+    /// The shortened hashes of keys, each with the Unix time in seconds at which it was used.
+    pub key_uses: Vec<(u64, u32)>,
+}
+
+impl BatchDetails {
+    pub(super) fn entries(&self) -> usize {
+        let counts = [&self.refunds, &self.late_refunds, &self.input_tokens, &self.output_tokens];
+        self.key_uses.len() + counts.map(Vec::len).iter().sum::<usize>()
+    }
+}
+
 /// The usage of all consumers. Cloning takes constant time.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
@@ -123,17 +156,42 @@ impl Usage {
         self.history.get(&consumer).map(PackedHistory::unpack).unwrap_or_default()
     }
 
+    /// Returns the consumers whose latest counts differ from those in `earlier`.
+    pub(super) fn changed_since<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = ConsumerId> {
+        self.latest.changed_since(&earlier.latest).copied()
+    }
+
+    /// Subtracts up to `count` from one period, and leaves the periods of other lengths unchanged.
+    pub(super) fn subtract(&mut self, consumer: ConsumerId, period: Period, count: u64) {
+        let Some(latest) = self.latest.get_mut(&consumer).filter(|_| count > 0) else { return };
+        if period == latest.hour.period(period.unit) {
+            let used = &mut latest.by_unit[period.unit as usize];
+            *used = used.saturating_sub(count);
+            return;
+        }
+        let mut history = self.history_of(consumer);
+        if let Some(used) = history[period.unit as usize].get_mut(&period.number) {
+            *used = used.saturating_sub(count);
+            self.history.insert(consumer, PackedHistory::pack(&history));
+        }
+    }
+
     /// Adds the counts of a report. `exists` is called only for a consumer without usage, which may have been deleted.
-    pub(super) fn add(&mut self, report: &UsageReport, exists: impl Fn(ConsumerId) -> bool) {
+    pub(super) fn add(
+        &mut self,
+        hour: Hour,
+        counts: &[(ConsumerId, u64)],
+        exists: impl Fn(ConsumerId) -> bool,
+    ) {
         let mut first_of_hour = Vec::new();
-        self.latest.update_many(&report.counts, |&(consumer, count), latest| match latest {
-            Some(latest) if latest.hour == report.hour => {
+        self.latest.update_many(counts, |&(consumer, count), latest| match latest {
+            Some(latest) if latest.hour == hour => {
                 latest.by_unit = latest.by_unit.map(|sum| sum.saturating_add(count));
             }
             _ => first_of_hour.push((consumer, count)),
         });
         for (consumer, count) in first_of_hour {
-            let new = LatestCounts { hour: report.hour, by_unit: [count; 3] };
+            let new = LatestCounts { hour, by_unit: [count; 3] };
             match self.latest.get(&consumer) {
                 Some(&latest) if latest.hour < new.hour => self.merge(consumer, latest, new),
                 Some(&latest) => self.merge(consumer, new, latest),

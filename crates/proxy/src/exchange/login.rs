@@ -84,7 +84,7 @@ pub(super) fn prepare_request_headers(
     }
     request.prepare_request_headers(client, view, parts, context)?;
     if let Some(identity) = identity {
-        context.record.set_user(identity.subject.as_bytes());
+        context.record.set_user(identity.subject.as_bytes(), None);
         Sender::new(&client.server.node.enforcer, &client.identity, context.record.started)
             .check_bans(Some(&identity.claims))?;
         for (name, value) in &identity.headers {

@@ -121,6 +121,7 @@ pub(crate) struct LogFields {
     version: Version,
     host: Option<HeaderValue>,
     user: RefCell<Option<Box<[u8]>>>,
+    key_id: Cell<Option<u32>>,
     user_agent: Option<HeaderValue>,
     headers: RefCell<LoggedHeaders>,
     request_id: HeaderValue,
@@ -210,9 +211,10 @@ impl Record {
         *self.client_address.get_or_insert_with(|| client_address(headers, peer, trusted))
     }
 
-    /// Records the authenticated user. If several policies report a user, the first is logged.
-    pub(crate) fn set_user(&self, user: &[u8]) {
+    /// Records the authenticated user, and the id of a consumer's key. If several policies report a user, the first is logged.
+    pub(crate) fn set_user(&self, user: &[u8], key_id: Option<u32>) {
         if let Some(log) = &self.log {
+            log.key_id.set(key_id);
             log.user.borrow_mut().get_or_insert_with(|| user.into());
         }
     }
@@ -269,9 +271,10 @@ impl Record {
         self.has_cache_responded && self.service_result == ServiceResult::NotCalled
     }
 
-    /// Returns `false` if `status` is a server error of the gateway, and no service has received the request.
-    pub(crate) fn is_billable(&self, status: StatusCode) -> bool {
-        !status.is_server_error() || self.has_cache_responded || self.was_sent.get()
+    /// Returns `None` unless the client receives `status` because of a failure. Otherwise returns whether the route's
+    /// service may have received the request.
+    pub(crate) fn failure_has_reached_service(&self, status: StatusCode) -> Option<bool> {
+        (status.is_server_error() && !self.has_cache_responded).then(|| self.was_sent.get())
     }
 
     /// Records the status and arrival time of the endpoint's response head.
@@ -499,6 +502,7 @@ impl LogFields {
             version: parts.version,
             host: parts.headers.get(header::HOST).cloned(),
             user: RefCell::default(),
+            key_id: Cell::default(),
             headers: RefCell::default(),
             user_agent,
             request_id: request_id.id.clone(),
@@ -570,6 +574,7 @@ impl LogFields {
         let (route, service) = record.metrics.route_and_service_names();
         let (listener, user, endpoint) =
             (client.listener.name.borrow(), self.user.borrow(), self.endpoint.borrow());
+        let key_id = self.key_id.get().map(|id| format!("{id:08x}"));
         let entry = Entry {
             client: address,
             listener: &listener,
@@ -601,6 +606,7 @@ impl LogFields {
                 || record.responder != Responder::Gateway)
                 .then(|| record.responder.name()),
             service_status: record.service_result.own_status(),
+            key_id: key_id.as_deref(),
         };
         if let Some(lines) = &client.worker.access_log {
             lines.add_with_headers(&entry, &self.headers.borrow());

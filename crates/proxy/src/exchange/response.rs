@@ -64,9 +64,10 @@ impl RequestContext {
         request: &request::Parts,
     ) -> ClientResponse {
         if let Some(policies) = &mut self.policies
-            && !self.record.is_billable(reply::status_of(&result))
+            && let Some(has_reached_service) =
+                self.record.failure_has_reached_service(reply::status_of(&result))
         {
-            policies.refund_usage(&client.server.node.enforcer);
+            policies.refund_failure(&client.server.node.enforcer, has_reached_service);
         }
         let (is_error, log) = (result.is_err(), self.record.log_fields().cloned());
         let Reply { mut head, body, filters } =

@@ -43,7 +43,8 @@ enum ApiKeySource {
 enum KeyOwner<'a> {
     /// The name of one of the policy's own keys.
     Name(HeaderValue),
-    Consumer(Arc<Consumer>, &'a ConsumerAccess),
+    /// A consumer, the id of its key, and the policy's rules for consumers.
+    Consumer(Arc<Consumer>, u32, &'a ConsumerAccess),
 }
 
 /// Key hashes with their names, sorted by hash.
@@ -104,7 +105,8 @@ impl ApiKey {
                 grant.fields = vec![(self.policy.forward_name.clone(), name)];
                 sender.set_user(&grant);
             }
-            KeyOwner::Consumer(consumer, access) => {
+            KeyOwner::Consumer(consumer, key_id, access) => {
+                sender.key_id = Some(key_id);
                 grant.user = Some(consumer.name.as_bytes().to_vec());
                 sender.accept_consumer(consumer, access, &mut grant)?;
             }
@@ -123,9 +125,9 @@ impl ApiKey {
             return None;
         }
         if let Some(access) = &self.consumers
-            && let Some(consumer) = sender.owner_of_key(&sha256(key))
+            && let Some((consumer, key_id)) = sender.use_key(&sha256(key))
         {
-            return Some(KeyOwner::Consumer(consumer, access));
+            return Some(KeyOwner::Consumer(consumer, key_id, access));
         }
         let name = match &self.keys {
             ApiKeySource::Fixed(names) => names.find_name(key).cloned(),

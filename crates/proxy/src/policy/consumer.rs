@@ -21,6 +21,8 @@ pub(crate) struct Sender<'a> {
     identity: &'a Cell<Identity>,
     /// The consumer whose plan applies to the request.
     pub(super) consumer: Option<Arc<Consumer>>,
+    /// The id of the consumer's key, if the request has presented one.
+    pub(super) key_id: Option<u32>,
 }
 
 fn deny(reason: &'static str) -> Refusal {
@@ -29,13 +31,12 @@ fn deny(reason: &'static str) -> Refusal {
 
 impl<'a> Sender<'a> {
     pub(crate) fn new(enforcer: &'a Enforcer, identity: &'a Cell<Identity>, at: Instant) -> Self {
-        Self { enforcer, at, identity, consumer: None }
+        Self { enforcer, at, identity, consumer: None, key_id: None }
     }
 
-    /// Returns the consumer that has a valid key with this hash.
-    pub(super) fn owner_of_key(&self, sha256: &[u8; 32]) -> Option<Arc<Consumer>> {
-        let view = self.enforcer.view();
-        view.catalog.directory.owner_of_key(sha256, view.clock.unix_ms_at(self.at)).cloned()
+    /// Returns the consumer that has a valid key with this hash, and the key's id. The key counts as used.
+    pub(super) fn use_key(&self, sha256: &[u8; 32]) -> Option<(Arc<Consumer>, u32)> {
+        self.enforcer.view().use_key(sha256, self.at).map(|(consumer, id)| (consumer.clone(), id))
     }
 
     /// Like [`Self::accept_consumer`] for the consumer that the claim `claim` names.

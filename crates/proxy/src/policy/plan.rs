@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use gogate_config::document::{Budget, OnPartition, Plan, QuotaPeriod};
-use gogate_consumers::{Consumer, PartitionRule, PeriodUnit, Quota, QuotaDecision};
+use gogate_consumers::{Consumer, EnforcerView, PartitionRule, PeriodUnit, Quota};
 use gogate_http::worker::error::ProxyError;
 use http::{HeaderMap, HeaderValue};
 
@@ -14,7 +14,7 @@ use crate::{
     limiter::Limiter,
     policy::{
         rate_limit::{RATELIMIT, RATELIMIT_POLICY, RateLimit, seconds_until_reset},
-        step::{PlanDecisions, PolicyInput, RequestStep, ResponseStep},
+        step::{BilledRequest, PlanDecisions, PolicyInput, QuotaStatus, RequestStep, ResponseStep},
     },
 };
 
@@ -26,13 +26,18 @@ pub(super) struct Plans(Vec<CompiledPlan>);
 struct CompiledPlan {
     name: String,
     rate: Option<RateLimit>,
-    quota: Option<QuotaLimit>,
+    quota: QuotaRules,
+    counts_server_errors: bool,
 }
 
+/// The rules of a plan's quota, which also apply to a consumer's own quota.
 #[derive(Debug)]
-struct QuotaLimit {
+struct QuotaRules {
     name: Arc<str>,
-    quota: Quota,
+    limit: Option<u64>,
+    unit: PeriodUnit,
+    on_partition: PartitionRule,
+    is_soft: bool,
 }
 
 /// Returns the names of the rate limit and of the quota of a plan. They cannot be the names of budgets, which have no colon.
@@ -58,7 +63,8 @@ impl Plans {
         let compiled = plans.iter().map(|(name, plan)| {
             let [rate_name, quota_name] = plan_limit_names(name);
             let rate = plan.budget().map(|budget| RateLimit::new(&rate_name, limiter(&rate_name, &budget)));
-            CompiledPlan { name: name.clone(), rate, quota: QuotaLimit::new(quota_name, plan) }
+            let quota = QuotaRules::new(quota_name, plan);
+            CompiledPlan { name: name.clone(), rate, quota, counts_server_errors: plan.count_server_errors }
         });
         Self(compiled.collect())
     }
@@ -70,8 +76,11 @@ impl Plans {
             let index = self.0.binary_search_by(|plan| plan.name.as_str().cmp(&consumer.plan));
             let index = index.map_err(|_| ProxyError::PartUnavailable)?;
             let decisions = state.plan.insert(PlanDecisions { index, rate: None, quota: None, billed: None });
-            self.0[index].admit(consumer, request, decisions)?;
-            decisions.billed = Some(consumer.id);
+            let (plan, view) = (&self.0[index], request.sender.enforcer.view());
+            plan.admit(consumer, &view, request, decisions)?;
+            let counts_server_errors = plan.counts_server_errors;
+            decisions.billed =
+                Some(BilledRequest { consumer: consumer.id, hour: view.hour, counts_server_errors });
             Ok(None)
         })
     }
@@ -83,8 +92,8 @@ impl Plans {
             if let Some((limit, decision)) = plan.rate.as_ref().zip(decisions.rate) {
                 limit.add_headers(&decision, headers);
             }
-            if let Some((limit, (decision, reset_s))) = plan.quota.as_ref().zip(decisions.quota) {
-                limit.add_headers(decision, reset_s, headers);
+            if let Some(status) = decisions.quota {
+                plan.quota.add_headers(status, headers);
             }
         })
     }
@@ -95,22 +104,28 @@ impl CompiledPlan {
     fn admit(
         &self,
         consumer: &Consumer,
+        view: &EnforcerView,
         request: &PolicyInput<'_>,
         decisions: &mut PlanDecisions,
     ) -> Result<(), ProxyError> {
-        let view = request.sender.enforcer.view();
-        let Some(QuotaLimit { name, quota }) = &self.quota else {
+        let QuotaRules { ref name, limit, unit, on_partition, is_soft } = self.quota;
+        let Some(limit) = view.catalog.ledger.own_quota(consumer.id).or(limit) else {
             return self.charge_rate(consumer, request, decisions).map(|()| view.count(consumer.id));
         };
-        let mut rate = Ok(());
-        let decision = view.admit(consumer.id, *quota, || {
-            rate = self.charge_rate(consumer, request, decisions);
-            rate.is_ok()
+        let mut rate = None;
+        let decision = view.admit(consumer.id, Quota { limit, unit, on_partition }, || {
+            rate.insert(self.charge_rate(consumer, request, decisions)).is_ok()
         });
         let reset_s =
             decision.period.end_ms().saturating_sub(view.clock.unix_ms_at(request.at)).div_ceil(1000).max(1);
-        decisions.quota = Some((decision, reset_s));
-        rate?;
+        decisions.quota = Some(QuotaStatus { decision, limit, reset_s });
+        if is_soft && !decision.is_admitted {
+            rate.unwrap_or_else(|| self.charge_rate(consumer, request, decisions))?;
+            view.count(consumer.id);
+            request.metrics.count_rate_limit_decision(name, decision.remaining > 0, false);
+            return Ok(());
+        }
+        rate.transpose()?;
         // If some of the quota remains, only this node's share during a partition is used up, and a retry may succeed soon.
         let retry_after_s = if decision.remaining > 0 { 1 } else { reset_s };
         record_decision(name, consumer, request, decision.is_admitted);
@@ -147,20 +162,20 @@ fn record_decision(limit: &Arc<str>, consumer: &Consumer, request: &PolicyInput<
     }
 }
 
-impl QuotaLimit {
-    fn new(name: Arc<str>, plan: &Plan) -> Option<Self> {
+impl QuotaRules {
+    fn new(name: Arc<str>, plan: &Plan) -> Self {
         let on_partition = match plan.on_partition {
             OnPartition::Floor => PartitionRule::Share,
             OnPartition::Allow => PartitionRule::Allow,
             OnPartition::Deny => PartitionRule::Deny,
         };
-        Some(Self { name, quota: Quota { limit: plan.quota?, unit: plan_period_unit(plan), on_partition } })
+        Self { name, limit: plan.quota, unit: plan_period_unit(plan), on_partition, is_soft: plan.soft_quota }
     }
 
-    fn add_headers(&self, decision: QuotaDecision, reset_s: u64, headers: &mut HeaderMap) {
+    fn add_headers(&self, QuotaStatus { decision, limit, reset_s }: QuotaStatus, headers: &mut HeaderMap) {
         let window_s = (decision.period.end_ms() - decision.period.start_ms()) / 1000;
         for (header, [(first, amount), (second, seconds)]) in [
-            (RATELIMIT_POLICY, [("\";q=", self.quota.limit), (";w=", window_s)]),
+            (RATELIMIT_POLICY, [("\";q=", limit), (";w=", window_s)]),
             (RATELIMIT, [("\";r=", decision.remaining), (";t=", reset_s)]),
         ] {
             let (mut amount_text, mut seconds_text) = (itoa::Buffer::new(), itoa::Buffer::new());

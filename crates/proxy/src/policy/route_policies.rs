@@ -163,7 +163,7 @@ impl RoutePolicies {
         self.authenticators.iter().any(Authenticator::has_forward_auth)
     }
 
-    /// Runs all authenticators, and reports each verified user name to `set_user`.
+    /// Runs all authenticators, and reports each verified user name to `set_user`, with the id of a consumer's key.
     pub(crate) async fn authenticate<R>(
         &self,
         request: &mut PolicyInput<'_>,
@@ -172,7 +172,7 @@ impl RoutePolicies {
             '_,
             impl AsyncFn(&ForwardAuth, HeaderMap) -> Result<(response::Parts, R), ProxyError>,
         >,
-        set_user: &dyn Fn(&[u8]),
+        set_user: &dyn Fn(&[u8], Option<u32>),
     ) -> Result<(), AuthFailure<R>> {
         let mut auth_request = AuthRequest {
             authenticators: &self.authenticators,
@@ -198,7 +198,7 @@ impl RoutePolicies {
         for authenticator in &self.authenticators {
             let grant = authenticator.authenticate(&mut auth_request, verifiers).await?;
             if let Some(user) = &grant.user {
-                set_user(user);
+                set_user(user, auth_request.sender.key_id);
             }
             auth_request
                 .sender
@@ -318,10 +318,12 @@ impl ResponsePolicies {
         }
     }
 
-    /// Takes the request out of its consumer's usage, if the request was counted.
-    pub(crate) fn refund_usage(&mut self, enforcer: &Enforcer) {
-        if let Some(consumer) = self.state.plan.as_mut().and_then(|plan| plan.billed.take()) {
-            enforcer.view().refund(consumer);
+    /// Takes a failed request out of its consumer's usage, unless the plan counts it.
+    pub(crate) fn refund_failure(&mut self, enforcer: &Enforcer, has_reached_service: bool) {
+        if let Some(billed) = self.state.plan.as_mut().and_then(|plan| plan.billed.take())
+            && !(has_reached_service && billed.counts_server_errors)
+        {
+            enforcer.view().refund(billed.consumer, billed.hour);
         }
     }
 

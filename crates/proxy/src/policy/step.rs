@@ -9,7 +9,7 @@ use std::{
     time::Instant,
 };
 
-use gogate_consumers::{Consumer, ConsumerId, QuotaDecision};
+use gogate_consumers::{Consumer, ConsumerId, Hour, QuotaDecision};
 use gogate_http::{
     framing::local_body::LocalResponse,
     head::path::PathInterpretations,
@@ -92,10 +92,25 @@ pub(super) struct PlanDecisions {
     /// The position of the plan among the document's plans.
     pub(super) index: usize,
     pub(super) rate: Option<Decision>,
-    /// The quota's decision, and the seconds until the quota is reset.
-    pub(super) quota: Option<(QuotaDecision, u64)>,
-    /// The consumer whose usage includes the request.
-    pub(super) billed: Option<ConsumerId>,
+    pub(super) quota: Option<QuotaStatus>,
+    pub(super) billed: Option<BilledRequest>,
+}
+
+/// The state of a consumer's quota after a request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct QuotaStatus {
+    pub(super) decision: QuotaDecision,
+    pub(super) limit: u64,
+    /// The seconds until the quota is reset.
+    pub(super) reset_s: u64,
+}
+
+/// A request that is counted as usage, with what a refund needs.
+#[derive(Debug)]
+pub(super) struct BilledRequest {
+    pub(super) consumer: ConsumerId,
+    pub(super) hour: Hour,
+    pub(super) counts_server_errors: bool,
 }
 
 impl PolicyState {

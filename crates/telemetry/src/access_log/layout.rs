@@ -124,6 +124,7 @@ impl Layout {
             AccessField::UserAgent => text(entry.user_agent?),
             AccessField::Responder => text(entry.responder?.as_bytes()),
             AccessField::ServiceStatus => Value::Number(entry.service_status?.into()),
+            AccessField::KeyId => text(entry.key_id?.as_bytes()),
             AccessField::RequestHeader(name) => {
                 text(find_header(&self.request_headers, &headers.request, name)?)
             }

@@ -67,6 +67,8 @@ pub struct Entry<'a> {
     pub responder: Option<&'a str>,
     /// The status with which the service responded, which the client may not have received.
     pub service_status: Option<u16>,
+    /// The id of the consumer's API key that authenticated the request.
+    pub key_id: Option<&'a str>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -417,6 +419,7 @@ mod tests {
         Entry {
             responder: Some("service"),
             service_status: Some(200),
+            key_id: None,
             client: b"10.0.0.7",
             listener: "web",
             method: Some("GET"),

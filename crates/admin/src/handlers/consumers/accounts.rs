@@ -1,30 +1,19 @@
-//! Creates, changes and deletes consumers and their keys.
+//! Creates, changes and deletes consumers.
 
 use std::{sync::Arc, time::Duration};
 
 use gogate_api as api;
-use gogate_config::{
-    document::sha256_hash,
-    problem::{nearest, shown},
-    sha256,
-};
-use gogate_consumers::{Consumer, ConsumerChange, ConsumerRefusal, Key, Receipt};
+use gogate_config::problem::{nearest, shown};
+use gogate_consumers::{Consumer, ConsumerChange, Receipt};
 use gogate_proxy::RoutingTable;
-use rand::distr::{Alphanumeric, SampleString};
 use tokio::time::Instant;
 
 use super::{
-    change::{ChangeResult, cluster_time_ms, commit},
-    input::{validate_consumer, validate_items, validate_key},
-    snapshot::{ConsumerSnapshot, describe_key},
+    change::{ChangeResult, cluster_time_ms, commit_dated},
+    input::{validate_consumer, validate_items},
+    snapshot::ConsumerSnapshot,
 };
 use crate::{body::Fields, error::ApiError, invocation::Invocation, query::time_left};
-
-/// The prefix by which people and secret scanners recognize a generated key.
-const KEY_PREFIX: &str = "ggk_";
-
-/// The number of random letters and digits in a generated key, which gives 256 bits.
-const KEY_CHARACTERS: usize = 43;
 
 const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -32,21 +21,34 @@ const ACTIVATION_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) async fn put(
     call: Invocation<'_>,
     name: String,
-    api::ConsumerSettings { plan, metadata, disabled }: api::ConsumerSettings,
+    api::ConsumerSettings { plan, metadata, disabled, quota, plan_quota }: api::ConsumerSettings,
 ) -> Result<ChangeResult<(api::Consumer, bool)>, ApiError> {
-    let request = api::ImportedConsumer { name, plan, metadata, disabled, keys: Vec::new() };
+    let request = api::ImportedConsumer { name, plan, metadata, disabled, keys: Vec::new(), quota };
     let table = table_with_current_plans(call, std::slice::from_ref(&request)).await?;
     let mut fields = Fields::default();
     check_plan(&mut fields, &request.plan, &table);
-    let update = validate_consumer(&mut fields, &request, cluster_time_ms(call.context));
+    let (update, mut further) = validate_consumer(&mut fields, &request, cluster_time_ms(call.context));
+    if plan_quota == Some(true) {
+        if quota.is_some() {
+            fields.add_problem("plan_quota", "contradicts `quota`".into(), "set only one of them");
+        }
+        further.push(ConsumerChange::SetQuota(update.name.clone(), None));
+    }
     fields.into_result()?;
     // The response describes the request if a concurrent call deletes the consumer, or if this node lags.
     let requested = Consumer { name: update.name.clone(), plan: update.plan.clone(), ..Consumer::default() };
-    let change = ConsumerChange::Put { updates: vec![update], document_version: table.version() };
-    let result = commit(call, change, &request).await?;
+    let put = ConsumerChange::Put { updates: vec![update], document_version: table.version() };
+    let changes = [put].into_iter().chain(further).collect();
+    // A request without `plan_quota` has the same fingerprint as on nodes of release 0.4.0.
+    let result = match plan_quota {
+        Some(true) => commit_dated(call, changes, &(&request, plan_quota)).await?,
+        _ => commit_dated(call, changes, &request).await?,
+    };
     let snapshot = ConsumerSnapshot::local(call.context);
     let consumer = snapshot.describe(snapshot.find(&request.name).unwrap_or(&requested));
-    let subject = format!("plan {}{}", consumer.plan, if consumer.disabled { ", disabled" } else { "" });
+    let own_quota = consumer.quota.filter(|_| consumer.has_own_quota).map(|quota| format!(", quota {quota}"));
+    let disabled = if consumer.disabled { ", disabled" } else { "" };
+    let subject = format!("plan {}{}{disabled}", consumer.plan, own_quota.unwrap_or_default());
     let is_new = result.value.created > 0;
     Ok(result.with((consumer, is_new), subject))
 }
@@ -58,13 +60,15 @@ pub(crate) async fn import(
 ) -> Result<ChangeResult<api::ImportSummary>, ApiError> {
     let table = table_with_current_plans(call, &consumers).await?;
     let (mut fields, now_ms) = (Fields::default(), cluster_time_ms(call.context));
-    let updates = validate_items(&mut fields, "consumers", &consumers, |fields, consumer| {
+    let validated = validate_items(&mut fields, "consumers", &consumers, |fields, consumer| {
         check_plan(fields, &consumer.plan, &table);
         Some(validate_consumer(fields, consumer, now_ms))
     });
     fields.into_result()?;
-    let result =
-        commit(call, ConsumerChange::Put { updates, document_version: table.version() }, &consumers).await?;
+    let (updates, further): (Vec<_>, Vec<_>) = validated.into_iter().unzip();
+    let put = ConsumerChange::Put { updates, document_version: table.version() };
+    let changes = [put].into_iter().chain(further.into_iter().flatten()).collect();
+    let result = commit_dated(call, changes, &consumers).await?;
     let (count, created) = (consumers.len() as u64, result.value.created);
     Ok(result.with(
         api::ImportSummary { created, updated: count.saturating_sub(created) },
@@ -73,51 +77,17 @@ pub(crate) async fn import(
 }
 
 /// `DELETE /v1/consumers/{name}`
-pub(crate) async fn delete(call: Invocation<'_>, name: &str) -> Result<ChangeResult<Receipt>, ApiError> {
-    commit(call, ConsumerChange::Delete(name.into()), &()).await
-}
-
-/// `POST /v1/consumers/{name}/keys`
-pub(crate) async fn create_key(
+pub(crate) async fn delete(
     call: Invocation<'_>,
     name: &str,
-    request: api::NewKey,
-) -> Result<ChangeResult<api::ConsumerKey>, ApiError> {
-    let generated = request.sha256.is_none().then(generate_key);
-    let mut fields = Fields::default();
-    let key =
-        validate_key(&mut fields, &request, generated.as_ref().map(sha256), cluster_time_ms(call.context));
-    fields.into_result()?;
-    let result = commit(call, ConsumerChange::AddKey(name.into(), key), &request).await?;
-    // After a retry with an idempotency key, the stored key is that of the first attempt.
-    let stored = Key { id: result.value.id as u32, ..key };
-    let description = api::ConsumerKey { key: generated, ..describe_key(&stored) };
-    if stored.id != key.id && description.key.is_some() {
-        return Err(ApiError::Refused(format!(
-            "an earlier attempt of this call created the key {}, which cannot be shown again: revoke it, and create another",
-            description.id
-        )));
+    erases_usage: bool,
+) -> Result<ChangeResult<Receipt>, ApiError> {
+    if !erases_usage {
+        return commit_dated(call, vec![ConsumerChange::Delete(name.into())], &()).await;
     }
-    let subject = format!("key {}", description.id);
-    Ok(result.with(description, subject))
-}
-
-/// `DELETE /v1/consumers/{name}/keys/{id}`
-pub(crate) async fn revoke_key(
-    call: Invocation<'_>,
-    name: &str,
-    id: &str,
-) -> Result<ChangeResult<()>, ApiError> {
-    let id = match sha256_hash(id) {
-        Some(hash) => ConsumerSnapshot::read(call).await?.find(name)?.key(&hash).map(|key| key.id),
-        None => u32::from_str_radix(id, 16).ok(),
-    };
-    let id = id.ok_or_else(|| ConsumerRefusal::UnknownKey(name.into()))?;
-    Ok(commit(call, ConsumerChange::RevokeKey(name.into(), id), &id).await?.with((), format!("key {id:08x}")))
-}
-
-fn generate_key() -> String {
-    format!("{KEY_PREFIX}{}", Alphanumeric.sample_string(&mut rand::rng(), KEY_CHARACTERS))
+    let result = commit_dated(call, vec![ConsumerChange::Erase(name.into())], &erases_usage).await?;
+    let receipt = result.value;
+    Ok(result.with(receipt, "with its usage".into()))
 }
 
 fn check_plan(fields: &mut Fields, plan: &str, table: &RoutingTable) {

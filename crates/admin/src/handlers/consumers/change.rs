@@ -4,16 +4,16 @@ use std::time::Instant;
 
 use gogate_cluster::{
     CONSUMERS_TOPIC,
-    state::{CONSUMERS_SINCE, Command, Outcome, State},
+    state::{CONSUMERS_SINCE, Command, LEDGER_SINCE, Outcome, State},
 };
-use gogate_consumers::{ConsumerChange, Receipt};
+use gogate_consumers::{ConsumerChange, Hour, Receipt};
 use serde::Serialize;
 
 use crate::{
     audit::AuditSubject,
     context::Context,
     error::ApiError,
-    handlers::services::outcome_to_error,
+    handlers::{required_format::require_format, services::outcome_to_error},
     invocation::Invocation,
     once::IdempotencyKey,
     query::time_left,
@@ -47,6 +47,28 @@ impl<T> ChangeResult<T> {
 /// Returns the Unix time on which the nodes agree.
 pub(super) fn cluster_time_ms(context: &Context) -> u64 {
     context.proxy.enforcer().view().clock.unix_ms_at(Instant::now())
+}
+
+/// Commits `changes` together, with the hour in which they are billed. Without a ledger, only one change can be committed.
+pub(super) async fn commit_dated(
+    call: Invocation<'_>,
+    changes: Vec<ConsumerChange>,
+    request: &(impl Serialize + Sync),
+) -> Result<ChangeResult<Receipt>, ApiError> {
+    if call.context.cluster.read(State::format) < LEDGER_SINCE {
+        if let [change] = &changes[..]
+            && !change.needs_ledger()
+        {
+            return commit(call, change.clone(), request).await;
+        }
+        require_format(
+            call,
+            LEDGER_SINCE,
+            "credits, quotas of single consumers, erasures, labels and changes of keys",
+        )
+        .await?;
+    }
+    commit(call, ConsumerChange::Dated(Hour::at(cluster_time_ms(call.context)), changes), request).await
 }
 
 /// Commits `change`. A retry with the same idempotency key must have the same `request`.

@@ -9,10 +9,10 @@ use http::{HeaderValue, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 
-use super::snapshot::{ConsumerSnapshot, PeriodChoice};
+use super::{snapshot::ConsumerSnapshot, usage::UsageQuery};
 use crate::response::{Body, Response, json_bytes};
 
-const CONSUMERS_PER_CHUNK: usize = 250;
+const CONSUMERS_PER_CHUNK: usize = 1000;
 
 /// Spreadsheets display a longer number in scientific notation.
 const UNCHANGED_DIGITS_MAX: usize = 11;
@@ -20,60 +20,96 @@ const UNCHANGED_DIGITS_MAX: usize = 11;
 #[derive(Clone, Copy)]
 pub(crate) enum ExportFormat {
     Json,
+    /// One row for each consumer.
     Csv,
+    /// One row for each plan that a consumer had, with the further columns that an invoice needs.
+    CsvByPlan,
 }
 
 /// The remaining rows of an export.
 pub(crate) struct UsageExport {
     pub(crate) snapshot: ConsumerSnapshot,
-    pub(crate) period: PeriodChoice,
+    pub(crate) query: UsageQuery,
     pub(crate) format: ExportFormat,
     /// The name after which the export continues.
     pub(crate) after: String,
-    /// The maximum number of further rows.
+    /// The maximum number of further consumers.
     pub(crate) limit: usize,
 }
 
 impl UsageExport {
-    pub(crate) fn into_response(mut self) -> Response {
-        let (content_type, start, end) = match self.format {
-            ExportFormat::Json => ("application/json", "[", "]"),
-            ExportFormat::Csv => {
-                ("text/csv; charset=utf-8", "consumer,plan,used,quota,period_start,period_end\r\n", "")
-            }
+    pub(crate) fn into_response(self) -> Response {
+        let (content_type, start) = match self.format {
+            ExportFormat::Json => ("application/json", "[".to_owned()),
+            ExportFormat::Csv | ExportFormat::CsvByPlan => ("text/csv; charset=utf-8", self.csv_header()),
         };
-        let rows = (0_usize..).map_while(move |index| self.next_chunk(index == 0));
-        let chunks = [Bytes::from(start)].into_iter().chain(rows).chain([Bytes::from(end)]);
-        let frames = stream::iter(chunks).then(|chunk: Bytes| async move {
-            // All admin calls share one thread.
-            tokio::task::yield_now().await;
-            Ok::<_, Infallible>(Frame::data(chunk))
+        let rest = stream::unfold(Some((self, true)), |state| async move {
+            let (mut export, is_first) = state?;
+            // After a failure, the missing end of a JSON array shows that the export is incomplete.
+            let page = export
+                .snapshot
+                .usage_page(&export.query, &export.after, export.limit.min(CONSUMERS_PER_CHUNK))
+                .await
+                .ok()?;
+            let Some(last) = page.last() else {
+                return matches!(export.format, ExportFormat::Json).then(|| (Bytes::from("]"), None));
+            };
+            export.after.clone_from(&last.consumer);
+            export.limit = export.limit.saturating_sub(page.len());
+            Some((export.encode(&page, is_first), Some((export, false))))
         });
+        let frames = stream::iter([Bytes::from(start)])
+            .chain(rest)
+            .map(|chunk| Ok::<_, Infallible>(Frame::data(chunk)));
         let mut response = Response::new(Body::Stream(StreamBody::new(frames).boxed_unsync()));
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
         response
     }
 
-    fn next_chunk(&mut self, is_first: bool) -> Option<Bytes> {
-        let page = self.snapshot.usage_page(self.period, &self.after, self.limit.min(CONSUMERS_PER_CHUNK));
-        self.after.clone_from(&page.last()?.consumer);
-        self.limit -= page.len();
+    fn csv_header(&self) -> String {
+        let further = if matches!(self.format, ExportFormat::CsvByPlan) {
+            ",credited,overage,final,deleted"
+        } else {
+            ""
+        };
+        let metadata: String = self.query.metadata.iter().map(|name| format!(",metadata.{name}")).collect();
+        format!("consumer,plan,used,quota,period_start,period_end{further}{metadata}\r\n")
+    }
+
+    fn encode(&self, page: &[api::Usage], is_first: bool) -> Bytes {
         let mut chunk: Vec<u8> = Vec::new();
-        for usage in &page {
+        for usage in page {
             match self.format {
-                ExportFormat::Csv => chunk.extend(csv_row(usage).bytes()),
+                ExportFormat::Csv | ExportFormat::CsvByPlan => chunk.extend(self.csv_rows(usage).bytes()),
                 ExportFormat::Json if is_first && chunk.is_empty() => chunk.extend(json_bytes(usage)),
                 ExportFormat::Json => chunk.extend([b','].into_iter().chain(json_bytes(usage))),
             }
         }
-        Some(chunk.into())
+        chunk.into()
     }
-}
 
-fn csv_row(usage: &api::Usage) -> String {
-    let api::Usage { consumer, plan, used, quota, period_start, period_end, previous: _ } = usage;
-    let quota = quota.map(|quota| quota.to_string()).unwrap_or_default();
-    format!("{},{},{used},{quota},{period_start},{period_end}\r\n", csv_text(consumer), csv_text(plan))
+    fn csv_rows(&self, usage: &api::Usage) -> String {
+        let value_of =
+            |name: &String| usage.metadata.get(name).map(|value| csv_text(value)).unwrap_or_default();
+        let metadata: String =
+            self.query.metadata.iter().map(|name| format!(",{}", value_of(name))).collect();
+        let row = |plan: &str, used: u64, quota: Option<u64>, further: &str| {
+            let (consumer, quota) =
+                (csv_text(&usage.consumer), quota.map(|quota| quota.to_string()).unwrap_or_default());
+            let (start, end) = (&usage.period_start, &usage.period_end);
+            format!("{consumer},{},{used},{quota},{start},{end}{further}{metadata}\r\n", csv_text(plan))
+        };
+        if matches!(self.format, ExportFormat::Csv) {
+            return row(&usage.plan, usage.used, usage.quota, "");
+        }
+        // The figures of the whole period appear only in the row of the last plan, so that the columns can be summed.
+        let rows = usage.plans.iter().map(|api::PlanUsage { plan, used }| {
+            let (quota, credited, overage) =
+                if *plan == usage.plan { (usage.quota, usage.credited, usage.overage) } else { (None, 0, 0) };
+            row(plan, *used, quota, &format!(",{credited},{overage},{},{}", usage.r#final, usage.deleted))
+        });
+        rows.collect()
+    }
 }
 
 /// Quotes a text, and puts an apostrophe before a text that a spreadsheet would evaluate or reformat. A text that begins with an

@@ -9,11 +9,15 @@ use gogate_config::{
     parse_duration, parse_ip_network,
     problem::shown,
 };
-use gogate_consumers::{Ban, BanTarget, ConsumerUpdate, KEYS_PER_CONSUMER_MAX, Key, Metadata, Network};
+use gogate_consumers::{
+    Ban, BanTarget, ConsumerChange, ConsumerUpdate, KEYS_PER_CONSUMER_MAX, Key, Metadata, Network,
+};
 
 use crate::{body::Fields, call::TEXT_BYTES_MAX};
 
-const METADATA_ENTRIES_MAX: usize = 16;
+pub(super) const METADATA_ENTRIES_MAX: usize = 16;
+const LABEL_BYTES_MAX: usize = 64;
+const QUOTA_MAX: u64 = 1_000_000_000_000;
 const LIFETIME_HOURS_MAX: u64 = 100 * 365 * 24;
 
 /// Validates each item of an import under its own path.
@@ -35,7 +39,7 @@ pub(super) fn validate_items<T, U>(
 }
 
 /// Checks that a text fits into a header value and a log line.
-fn check_text(fields: &mut Fields, path: &str, text: &str) {
+pub(super) fn check_text(fields: &mut Fields, path: &str, text: &str) {
     if text.len() > TEXT_BYTES_MAX {
         fields.add_problem(
             path,
@@ -56,7 +60,7 @@ fn check_header_text(fields: &mut Fields, path: &str, text: &str) {
 }
 
 /// Returns the Unix time at which a duration from now ends, or `u64::MAX` if there is no duration.
-fn end_of(fields: &mut Fields, path: &str, duration: Option<&str>, now_ms: u64) -> u64 {
+pub(super) fn end_of(fields: &mut Fields, path: &str, duration: Option<&str>, now_ms: u64) -> u64 {
     let Some(text) = duration else { return u64::MAX };
     match parse_duration(text) {
         Ok(duration) if !duration.is_zero() && duration <= Duration::from_secs(LIFETIME_HOURS_MAX * 3600) => {
@@ -93,13 +97,13 @@ fn validate_metadata(fields: &mut Fields, metadata: &BTreeMap<String, String>) -
     entries.collect()
 }
 
-/// Validates a consumer, except for the existence of its plan.
+/// Validates a consumer, except for the existence of its plan. Returns its update, and the changes that must follow the update.
 pub(super) fn validate_consumer(
     fields: &mut Fields,
     consumer: &api::ImportedConsumer,
     now_ms: u64,
-) -> ConsumerUpdate {
-    let api::ImportedConsumer { name, plan, metadata, disabled, keys } = consumer;
+) -> (ConsumerUpdate, Vec<ConsumerChange>) {
+    let api::ImportedConsumer { name, plan, metadata, disabled, keys, quota } = consumer;
     check_header_text(fields, "name", name);
     if matches!(name.as_str(), "" | "." | "..") {
         fields.add_problem("name", format!("`{name}` cannot be a segment of a URL"), "choose another name");
@@ -111,15 +115,39 @@ pub(super) fn validate_consumer(
             "remove some",
         );
     }
-    ConsumerUpdate {
+    if quota.is_some_and(|quota| !(1..=QUOTA_MAX).contains(&quota)) {
+        let suggestion = "to refuse all requests, disable the consumer";
+        fields.add_problem("quota", format!("is not a number from 1 to {QUOTA_MAX}"), suggestion);
+    }
+    let mut further: Vec<_> =
+        quota.iter().map(|quota| ConsumerChange::SetQuota(name.as_str().into(), Some(*quota))).collect();
+    let update = ConsumerUpdate {
         name: name.as_str().into(),
         plan: plan.as_str().into(),
         metadata: metadata.as_ref().map(|metadata| validate_metadata(fields, metadata)),
         is_disabled: *disabled,
         keys: validate_items(fields, "keys", keys, |fields, key| {
-            Some(validate_key(fields, key, None, now_ms))
+            let validated = validate_key(fields, key, None, now_ms);
+            further.extend(validate_label(fields, &validated, key.label.as_deref()));
+            Some(validated)
         }),
+    };
+    (update, further)
+}
+
+/// Returns the change that gives `key` the label, or `None` if there is no label.
+pub(super) fn validate_label(fields: &mut Fields, key: &Key, label: Option<&str>) -> Option<ConsumerChange> {
+    let label = label?;
+    if label.len() > LABEL_BYTES_MAX {
+        fields.add_problem(
+            "label",
+            format!("{} bytes are more than {LABEL_BYTES_MAX}", label.len()),
+            "shorten it",
+        );
+    } else {
+        check_text(fields, "label", label);
     }
+    Some(ConsumerChange::LabelKey(key.sha256, label.into()))
 }
 
 /// Validates a key. `generated` is the hash of a key that the gateway has generated, which makes `sha256` unnecessary.

@@ -1,13 +1,14 @@
-//! Reads consumers, plans and usage. A call works on a copy of the state that takes constant time to make, so that a search or
+//! Reads consumers and plans. A call works on a copy of the state that takes constant time to make, so that a search or
 //! an export holds no lock.
 
 use std::sync::Arc;
 
 use gogate_api as api;
+use gogate_cluster::Cluster;
 use gogate_config::{document::Plan, problem::shown};
-use gogate_consumers::{Catalog, Consumer, ConsumerRefusal, Hour, Key, PAST_PERIODS_MAX, PeriodUnit};
+use gogate_consumers::{Catalog, Consumer, ConsumerRefusal, Hour, Key, PeriodUnit};
 use gogate_control::search::contains;
-use gogate_proxy::{RoutingTable, plan_period_unit};
+use gogate_proxy::{Proxy, RoutingTable, plan_period_unit};
 
 use crate::{
     context::Context,
@@ -20,14 +21,17 @@ use crate::{
 const PAGE_SIZE_DEFAULT: u64 = 1000;
 const PAGE_SIZE_MAX: u64 = 10_000;
 
-const UNIT_NAMES: [(&str, PeriodUnit); 3] =
+pub(super) const UNIT_NAMES: [(&str, PeriodUnit); 3] =
     [("hour", PeriodUnit::Hour), ("day", PeriodUnit::Day), ("month", PeriodUnit::Month)];
 
 /// The consumers, usage, bans and plans at one moment.
+#[derive(Clone)]
 pub(crate) struct ConsumerSnapshot {
     pub(super) catalog: Catalog,
     pub(super) table: Arc<RoutingTable>,
-    hour: Hour,
+    pub(super) hour: Hour,
+    /// Changes whenever a consumer's plan or own quota may have changed.
+    pub(super) restriction_revision: u64,
 }
 
 /// The filters and the page of `GET /v1/consumers`. An empty text does not filter.
@@ -36,15 +40,6 @@ pub(crate) struct ConsumerQuery {
     pub(crate) plan: String,
     pub(crate) after: String,
     pub(crate) limit: Option<u64>,
-}
-
-/// The period for which usage is reported.
-#[derive(Clone, Copy, Default)]
-pub(crate) struct PeriodChoice {
-    /// The length of the period, or `None` for that of each consumer's plan.
-    unit: Option<PeriodUnit>,
-    /// The number of periods before the current one.
-    ago: u32,
 }
 
 /// Validates the `limit` of a list.
@@ -62,30 +57,6 @@ pub(super) fn describe_end(expires_ms: u64) -> Option<String> {
     (expires_ms != u64::MAX).then(|| rfc3339(expires_ms))
 }
 
-pub(super) fn describe_key(key: &Key) -> api::ConsumerKey {
-    api::ConsumerKey {
-        id: format!("{:08x}", key.id),
-        key: None,
-        created_at: rfc3339(u64::from(key.created_s) * 1000),
-        expires_at: describe_end(key.expires_ms),
-    }
-}
-
-impl PeriodChoice {
-    pub(crate) fn parse(per: &str, ago: u64) -> Result<Self, ApiError> {
-        let unit = UNIT_NAMES.iter().find(|(name, _)| *name == per).map(|(_, unit)| *unit);
-        if unit.is_none() && !per.is_empty() {
-            return Err(ApiError::Malformed(format!("`per` is hour, day or month, not `{}`", shown(per))));
-        }
-        if ago > PAST_PERIODS_MAX as u64 {
-            return Err(ApiError::Malformed(format!(
-                "`ago` is at most {PAST_PERIODS_MAX}, because older usage is not stored"
-            )));
-        }
-        Ok(Self { unit, ago: ago as u32 })
-    }
-}
-
 impl ConsumerSnapshot {
     /// Returns a snapshot that is as consistent as the call requests.
     pub(crate) async fn read(call: Invocation<'_>) -> Result<Self, ApiError> {
@@ -94,8 +65,13 @@ impl ConsumerSnapshot {
     }
 
     pub(super) fn local(context: &Context) -> Self {
-        let catalog = context.cluster.read(|state| state.consumers().catalog().clone());
-        Self { catalog, table: context.proxy.table(), hour: context.proxy.enforcer().view().hour }
+        Self::of_node(&context.cluster, &context.proxy)
+    }
+
+    pub(super) fn of_node(cluster: &Cluster, proxy: &Proxy) -> Self {
+        let (catalog, restriction_revision) = cluster
+            .read(|state| (state.consumers().catalog().clone(), state.consumers().restriction_revision()));
+        Self { catalog, table: proxy.table(), hour: proxy.enforcer().view().hour, restriction_revision }
     }
 
     pub(crate) fn find(&self, name: &str) -> Result<&Consumer, ApiError> {
@@ -103,50 +79,48 @@ impl ConsumerSnapshot {
         consumer.ok_or_else(|| ConsumerRefusal::UnknownConsumer(shown(name).into()).into())
     }
 
+    /// Returns the length of the periods in which a plan counts usage.
+    pub(super) fn plan_unit(&self, plan: &str) -> PeriodUnit {
+        self.table.routing.plans.get(plan).map_or(PeriodUnit::Month, plan_period_unit)
+    }
+
+    /// Returns the quota that now applies to a consumer.
+    pub(super) fn quota(&self, consumer: &Consumer) -> Option<u64> {
+        self.catalog
+            .ledger
+            .own_quota(consumer.id)
+            .or_else(|| self.table.routing.plans.get(&*consumer.plan)?.quota)
+    }
+
     pub(crate) fn describe(&self, consumer: &Consumer) -> api::Consumer {
-        let api::Usage { consumer: name, plan, used, quota, period_end, .. } =
-            self.usage(consumer, PeriodChoice::default());
+        let period = self.hour.period(self.plan_unit(&consumer.plan));
         api::Consumer {
-            name,
-            plan,
+            name: consumer.name.to_string(),
+            plan: consumer.plan.to_string(),
             metadata: consumer
                 .metadata
                 .iter()
                 .map(|(name, value)| (name.to_string(), value.to_string()))
                 .collect(),
             disabled: consumer.is_disabled,
-            keys: consumer.keys.iter().map(describe_key).collect(),
-            used,
-            quota,
-            period_end,
-        }
-    }
-
-    pub(crate) fn usage(&self, consumer: &Consumer, choice: PeriodChoice) -> api::Usage {
-        let plan = self.table.routing.plans.get(&*consumer.plan);
-        let plan_unit = plan.map_or(PeriodUnit::Month, plan_period_unit);
-        let unit = choice.unit.unwrap_or(plan_unit);
-        let period = self.hour.period(unit).earlier(choice.ago);
-        let previous =
-            self.catalog.usage.before(consumer.id, period).into_iter().map(|(period, used)| api::PastUsage {
-                used,
-                period_start: rfc3339(period.start_ms()),
-                period_end: rfc3339(period.end_ms()),
-            });
-        api::Usage {
-            consumer: consumer.name.to_string(),
-            plan: consumer.plan.to_string(),
+            keys: consumer.keys.iter().map(|key| self.describe_key(key)).collect(),
             used: self.catalog.usage.used(consumer.id, period),
-            quota: plan.and_then(|plan| plan.quota).filter(|_| unit == plan_unit),
-            period_start: rfc3339(period.start_ms()),
+            quota: self.quota(consumer),
+            has_own_quota: self.catalog.ledger.own_quota(consumer.id).is_some(),
             period_end: rfc3339(period.end_ms()),
-            previous: previous.collect(),
         }
     }
 
-    /// Returns the usage of up to `limit` consumers whose names sort after `after`.
-    pub(crate) fn usage_page(&self, choice: PeriodChoice, after: &str, limit: usize) -> Vec<api::Usage> {
-        self.catalog.directory.after(after).take(limit).map(|consumer| self.usage(consumer, choice)).collect()
+    pub(super) fn describe_key(&self, key: &Key) -> api::ConsumerKey {
+        let (ledger, time) = (&self.catalog.ledger, |unix_s: u32| rfc3339(u64::from(unix_s) * 1000));
+        api::ConsumerKey {
+            id: format!("{:08x}", key.id),
+            key: None,
+            created_at: time(key.created_s),
+            expires_at: describe_end(key.expires_ms),
+            label: ledger.key_label(key).map(str::to_owned),
+            last_used_at: ledger.key_last_used_s(key).map(time),
+        }
     }
 
     /// Returns a page of consumers, and the number of matches on all pages.
@@ -176,6 +150,7 @@ impl ConsumerSnapshot {
             rate: plan.rate,
             per_ms: plan.per.as_millis() as u64,
             quota: plan.quota,
+            soft_quota: plan.soft_quota,
             quota_per: UNIT_NAMES[plan_period_unit(plan) as usize].0.to_owned(),
             consumers: self
                 .catalog

@@ -1,6 +1,7 @@
 //! The gRPC adapters of the calls for consumers, usage and bans.
 
 use gogate_api::{self as api, FromProto, IntoProto};
+use gogate_control::watch::Form;
 use gogate_proto::v1;
 
 use crate::{
@@ -8,8 +9,10 @@ use crate::{
     error::ApiError,
     grpc::unary_reply,
     handlers::consumers::{
-        accounts, bans,
-        snapshot::{ConsumerQuery, ConsumerSnapshot, PeriodChoice, page_size},
+        accounts, bans, credits, keys,
+        snapshot::{ConsumerQuery, ConsumerSnapshot, page_size},
+        usage::UsageQuery,
+        usage_watch,
     },
     response::Response,
 };
@@ -41,36 +44,60 @@ pub(super) async fn import_consumers(request: GrpcRequest<'_>) -> Result<Respons
 }
 
 pub(super) async fn delete_consumer(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::DeleteConsumerRequest { name } = request.decode_message()?;
-    let result = accounts::delete(request.invocation_for_resource(&name)?, &name).await?;
+    let v1::DeleteConsumerRequest { name, erase } = request.decode_message()?;
+    let result = accounts::delete(request.invocation_for_resource(&name)?, &name, erase).await?;
     Ok(result.respond(|_| unary_reply(&v1::DeleteConsumerReply {})))
 }
 
 pub(super) async fn create_key(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::CreateKeyRequest { name, key } = request.decode_message()?;
     let key = api::NewKey::from_proto(key.unwrap_or_default());
-    let result = accounts::create_key(request.invocation_for_resource(&name)?, &name, key).await?;
+    let result = keys::create_key(request.invocation_for_resource(&name)?, &name, key).await?;
     Ok(result.respond(|key| unary_reply(&key.into_proto())))
 }
 
 pub(super) async fn revoke_key(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::RevokeKeyRequest { name, id } = request.decode_message()?;
-    let result = accounts::revoke_key(request.invocation_for_resource(&name)?, &name, &id).await?;
+    let result = keys::revoke_key(request.invocation_for_resource(&name)?, &name, &id).await?;
     Ok(result.respond(|()| unary_reply(&v1::RevokeKeyReply {})))
 }
 
+pub(super) async fn update_key(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let message: v1::UpdateKeyRequest = request.decode_message()?;
+    let (call, name, id) =
+        (request.invocation_for_resource(&message.name)?, message.name.clone(), message.id.clone());
+    let result = keys::update_key(call, &name, &id, api::KeySettings::from_proto(message)).await?;
+    Ok(result.respond(|key| unary_reply(&key.into_proto())))
+}
+
+pub(super) async fn credit_usage(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let message: v1::CreditUsageRequest = request.decode_message()?;
+    let (call, name, id) =
+        (request.invocation_for_resource(&message.name)?, message.name.clone(), message.id.clone());
+    let result = credits::credit(call, &name, &id, api::NewCredit::from_proto(message)).await?;
+    Ok(result.respond(|credit| unary_reply(&credit.into_proto())))
+}
+
 pub(super) async fn get_usage(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::GetUsageRequest { name, per, ago, stale } = request.decode_message()?;
-    let period = PeriodChoice::parse(&per, ago)?;
+    let v1::GetUsageRequest { name, per, ago, stale, metadata } = request.decode_message()?;
+    let query = UsageQuery::parse(&per, ago, metadata, None)?;
     let snapshot = ConsumerSnapshot::read(request.invocation_for_resource(&name)?.with_stale(stale)).await?;
-    Ok(unary_reply(&snapshot.usage(snapshot.find(&name)?, period).into_proto()))
+    Ok(unary_reply(&snapshot.usage_by_name(&name, &query)?.into_proto()))
 }
 
 pub(super) async fn list_usage(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ListUsageRequest { per, ago, after, limit, stale } = request.decode_message()?;
-    let (period, limit) = (PeriodChoice::parse(&per, ago)?, page_size(limit)?);
+    let v1::ListUsageRequest { per, ago, after, limit, stale, metadata, above } = request.decode_message()?;
+    let (query, limit) = (UsageQuery::parse(&per, ago, metadata, above)?, page_size(limit)?);
     let snapshot = ConsumerSnapshot::read(request.into_invocation().with_stale(stale)).await?;
-    Ok(unary_reply(&v1::ListUsageReply { usage: snapshot.usage_page(period, &after, limit).into_proto() }))
+    Ok(unary_reply(&v1::ListUsageReply {
+        usage: snapshot.usage_page(&query, &after, limit).await?.into_proto(),
+    }))
+}
+
+pub(super) async fn watch_usage(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
+    let v1::WatchUsageRequest { above, metadata } = request.decode_message()?;
+    let query = UsageQuery::parse("", 0, metadata, Some(above))?;
+    usage_watch::watch(request.into_invocation(), Form::Grpc, query).await
 }
 
 pub(super) async fn list_plans(request: GrpcRequest<'_>) -> Result<Response, ApiError> {

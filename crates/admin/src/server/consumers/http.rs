@@ -2,6 +2,7 @@
 
 use gogate_api as api;
 use gogate_config::problem::shown;
+use gogate_control::watch::Form;
 use http::{HeaderValue, StatusCode, header};
 use serde::Serialize;
 
@@ -10,9 +11,12 @@ use crate::{
     call::Request,
     error::ApiError,
     handlers::consumers::{
-        accounts, bans,
+        accounts, bans, credits,
         export::{ExportFormat, UsageExport},
-        snapshot::{ConsumerQuery, ConsumerSnapshot, PeriodChoice},
+        keys,
+        snapshot::{ConsumerQuery, ConsumerSnapshot},
+        usage::UsageQuery,
+        usage_watch,
     },
     query::Query,
     response::{Response, json, no_content},
@@ -48,43 +52,70 @@ pub(super) async fn import_consumers(request: Request<'_>) -> Result<Response, A
 
 pub(super) async fn delete_consumer(request: Request<'_>) -> Result<Response, ApiError> {
     let name = request.path_parameter()?;
-    Ok(accounts::delete(request.invocation, &name).await?.respond(|_| no_content()))
+    Ok(accounts::delete(request.invocation, &name, request.query.flag("erase")?)
+        .await?
+        .respond(|_| no_content()))
 }
 
 pub(super) async fn create_key(request: Request<'_>) -> Result<Response, ApiError> {
     let (call, name) = (request.invocation, request.path_parameter()?);
     let key = parse_body(request).await?;
     let mut response =
-        accounts::create_key(call, &name, key).await?.respond(|key| json(StatusCode::CREATED, &key));
+        keys::create_key(call, &name, key).await?.respond(|key| json(StatusCode::CREATED, &key));
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     Ok(response)
 }
 
 pub(super) async fn revoke_key(request: Request<'_>) -> Result<Response, ApiError> {
-    let (name, id) =
-        (request.path_parameter()?, request.head.uri.path().rsplit('/').next().unwrap_or_default());
-    Ok(accounts::revoke_key(request.invocation, &name, id).await?.respond(|()| no_content()))
+    let (name, id) = (request.path_parameter()?, last_segment(&request));
+    Ok(keys::revoke_key(request.invocation, &name, id).await?.respond(|()| no_content()))
+}
+
+pub(super) async fn update_key(request: Request<'_>) -> Result<Response, ApiError> {
+    let (call, name, id) = (request.invocation, request.path_parameter()?, last_segment(&request));
+    let settings = parse_body(request).await?;
+    Ok(keys::update_key(call, &name, id, settings).await?.respond(|key| json(StatusCode::OK, &key)))
+}
+
+pub(super) async fn credit_usage(request: Request<'_>) -> Result<Response, ApiError> {
+    let (call, name, id) = (request.invocation, request.path_parameter()?, last_segment(&request));
+    let credit = parse_body(request).await?;
+    Ok(credits::credit(call, &name, id, credit).await?.respond(|credit| json(StatusCode::OK, &credit)))
 }
 
 pub(super) async fn get_usage(request: Request<'_>) -> Result<Response, ApiError> {
-    let period = period_choice(&request.query)?;
+    let query = usage_query(&request.query)?;
     let snapshot = ConsumerSnapshot::read(request.invocation).await?;
-    Ok(json(StatusCode::OK, &snapshot.usage(snapshot.find(&request.path_parameter()?)?, period)))
+    Ok(json(StatusCode::OK, &snapshot.usage_by_name(&request.path_parameter()?, &query)?))
 }
 
 pub(super) async fn list_usage(request: Request<'_>) -> Result<Response, ApiError> {
     let query = &request.query;
     let accept = request.head.headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
+    let csv = if query.flag("by_plan")? { ExportFormat::CsvByPlan } else { ExportFormat::Csv };
     let format = match text(query, "format")?.as_str() {
-        "csv" => ExportFormat::Csv,
-        "" if accept.is_some_and(|accept| accept.starts_with("text/csv")) => ExportFormat::Csv,
+        "csv" => csv,
+        "" if accept.is_some_and(|accept| accept.starts_with("text/csv")) => csv,
         "" | "json" => ExportFormat::Json,
         other => return Err(ApiError::Malformed(format!("`format` is json or csv, not `{}`", shown(other)))),
     };
-    let (period, after) = (period_choice(query)?, text(query, "after")?);
+    let (selection, after) = (usage_query(query)?, text(query, "after")?);
     let limit = query.number("limit")?.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
     let snapshot = ConsumerSnapshot::read(request.invocation).await?;
-    Ok(UsageExport { snapshot, period, format, after, limit }.into_response())
+    Ok(UsageExport { snapshot, query: selection, format, after, limit }.into_response())
+}
+
+pub(super) async fn watch_usage(request: Request<'_>) -> Result<Response, ApiError> {
+    if request.is_head() {
+        // Reject `HEAD`, because a watch stream never ends and so has no length to report.
+        return Err(ApiError::Method { allow: "GET".into() });
+    }
+    if request.query.number("above")?.is_none() {
+        return Err(ApiError::Malformed(
+            "`above` is required: give a percentage of the quota, such as 80".into(),
+        ));
+    }
+    usage_watch::watch(request.invocation, Form::Json, usage_query(&request.query)?).await
 }
 
 pub(super) async fn list_plans(request: Request<'_>) -> Result<Response, ApiError> {
@@ -127,8 +158,19 @@ fn text(query: &Query<'_>, name: &str) -> Result<String, ApiError> {
     Ok(query.text(name)?.unwrap_or_default().into_owned())
 }
 
-fn period_choice(query: &Query<'_>) -> Result<PeriodChoice, ApiError> {
-    PeriodChoice::parse(&text(query, "per")?, query.number("ago")?.unwrap_or(0))
+fn last_segment<'a>(request: &Request<'a>) -> &'a str {
+    request.head.uri.path().rsplit('/').next().unwrap_or_default()
+}
+
+fn usage_query(query: &Query<'_>) -> Result<UsageQuery, ApiError> {
+    let metadata =
+        query.all("metadata").map(|name| Ok(name?.into_owned())).collect::<Result<_, ApiError>>()?;
+    UsageQuery::parse(
+        &text(query, "per")?,
+        query.number("ago")?.unwrap_or(0),
+        metadata,
+        query.number("above")?,
+    )
 }
 
 fn page_response(page: &impl Serialize, total: u64) -> Response {

@@ -71,7 +71,9 @@ impl Authentication<'_> {
             sessions: client.server.session_context(),
             send_subrequest,
         };
-        self.0.authenticate(&mut input, state, &verifiers, &|user| record.set_user(user)).await
+        self.0
+            .authenticate(&mut input, state, &verifiers, &|user, key_id| record.set_user(user, key_id))
+            .await
     }
 }
 

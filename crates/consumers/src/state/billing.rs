@@ -1,0 +1,168 @@
+//! The changes that involve the ledger. None of them alters a final period, because each is dated no earlier than the
+//! calendar's first open hour.
+
+use std::sync::Arc;
+
+use super::{
+    account::{AppliedCredit, CREDITS_PER_MONTH_MAX, Credit},
+    amounts::Amounts,
+    calendar::CalendarStep,
+    catalog::Catalog,
+    consumer::{Consumer, ConsumerId},
+    ledger::Lifetime,
+    refusal::ConsumerRefusal,
+    usage::{BatchDetails, PAST_PERIODS_MAX, UsageReport},
+};
+use crate::period::{Hour, Period, PeriodUnit};
+
+/// Maximum number of deleted consumers that one calendar step erases, so that applying it takes little time.
+const ERASURES_PER_STEP_MAX: usize = 10_000;
+
+impl Catalog {
+    pub(super) fn record_creation(&mut self, consumer: ConsumerId, hour: Hour) {
+        let first = self.ledger.effective_hour(consumer, hour);
+        self.ledger.lifetimes.insert(consumer, Lifetime { first, ..Lifetime::UNLIMITED });
+    }
+
+    /// Saves the current settings of `consumer` before they change. `revision` is that of the change.
+    pub(super) fn save_settings(&mut self, consumer: &Consumer, next_plan: &str, hour: Hour, revision: u64) {
+        let hour = self.ledger.effective_hour(consumer.id, hour);
+        let settings = Arc::new(self.billing_settings(consumer));
+        let totals = PeriodUnit::ALL.map(|unit| self.amounts_used(consumer.id, hour.period(unit)));
+        self.ledger.change_account(consumer.id, |account| {
+            account.save_settings(hour, &settings);
+            if *settings.plan != *next_plan {
+                account.leave_plan(&settings, totals, revision);
+            }
+        });
+    }
+
+    /// Retains the usage of a consumer that has left the directory.
+    pub(super) fn retain_deleted(&mut self, consumer: &Consumer, hour: Hour) {
+        let last = self.ledger.effective_hour(consumer.id, hour);
+        let lifetime = Lifetime { last, ..self.ledger.lifetime(consumer.id) };
+        self.ledger.lifetimes.insert(consumer.id, lifetime);
+        self.ledger.deleted.insert(consumer, last);
+        consumer.keys.iter().for_each(|key| self.ledger.forget_key(key));
+        while let Some((_, oldest)) =
+            self.ledger.deleted.oldest().filter(|_| self.ledger.deleted.is_over_limit())
+        {
+            self.erase(&oldest);
+        }
+    }
+
+    /// Removes the usage and the history of a consumer that has left the directory.
+    pub(super) fn erase(&mut self, consumer: &Consumer) {
+        self.usage.remove(consumer.id);
+        self.ledger.forget_consumer(consumer);
+    }
+
+    pub(super) fn advance_calendar(&mut self, step: CalendarStep) {
+        let oldest_month = step.now.period(PeriodUnit::Month).earlier(PAST_PERIODS_MAX as u32);
+        Arc::make_mut(&mut self.ledger.calendar).advance(step);
+        for _ in 0..ERASURES_PER_STEP_MAX {
+            match self.ledger.deleted.oldest() {
+                Some((hour, consumer)) if hour.period(PeriodUnit::Month) < oldest_month => {
+                    self.erase(&consumer);
+                }
+                _ => break,
+            }
+        }
+    }
+
+    /// Adds a report. Usage of a final hour is billed in the first hour that is not final, so that it is not lost.
+    pub(super) fn add_usage(&mut self, report: &UsageReport, details: Option<&BatchDetails>) {
+        let first_open = self.ledger.calendar.final_before();
+        let (hour, ledger) = (report.hour.max(first_open), &mut self.ledger);
+        let exists = |id| self.directory.with_id(id).is_some() || ledger.lifetimes.get(&id).is_some();
+        self.usage.add(hour, &report.counts, exists);
+        let Some(details) = details else { return };
+        ledger.input_tokens.add(hour, &details.input_tokens, exists);
+        ledger.output_tokens.add(hour, &details.output_tokens, exists);
+        self.assign_to_former_plans(hour, report, details);
+        for (hour, refunds) in
+            [(hour, &details.refunds), (report.hour.previous().max(first_open), &details.late_refunds)]
+        {
+            for (consumer, requests) in refunds {
+                for unit in PeriodUnit::ALL {
+                    self.subtract(*consumer, hour.period(unit), Amounts::of_requests(*requests));
+                }
+            }
+        }
+        for (key, used_s) in details.key_uses.iter().filter(|(key, _)| self.directory.has_key(*key)) {
+            let latest = self.ledger.key_uses.get(key).map_or(*used_s, |earlier| *earlier.max(used_s));
+            self.ledger.key_uses.insert(*key, latest);
+        }
+    }
+
+    fn assign_to_former_plans(&mut self, hour: Hour, report: &UsageReport, details: &BatchDetails) {
+        let none = Amounts::default();
+        let requests = report.counts.iter().map(|&(id, requests)| (id, Amounts { requests, ..none }));
+        let input =
+            details.input_tokens.iter().map(|&(id, input_tokens)| (id, Amounts { input_tokens, ..none }));
+        let output =
+            details.output_tokens.iter().map(|&(id, output_tokens)| (id, Amounts { output_tokens, ..none }));
+        for (id, amounts) in requests.chain(input).chain(output) {
+            if self
+                .ledger
+                .accounts
+                .get(&id)
+                .is_some_and(|account| account.has_changed_plan_since(details.revision))
+            {
+                self.ledger.change_account(id, |account| account.add_to_former_plan(hour, amounts));
+            }
+        }
+    }
+
+    /// Subtracts usage from one period, and returns the amounts that were really subtracted.
+    fn subtract(&mut self, consumer: ConsumerId, period: Period, amounts: Amounts) -> Amounts {
+        let used = self.amounts_used(consumer, period);
+        let subtracted = amounts.at_most(used);
+        self.usage.subtract(consumer, period, subtracted.requests);
+        self.ledger.input_tokens.subtract(consumer, period, subtracted.input_tokens);
+        self.ledger.output_tokens.subtract(consumer, period, subtracted.output_tokens);
+        if self.ledger.accounts.get(&consumer).is_some() {
+            self.ledger.change_account(consumer, |account| {
+                account.limit_former_plans(period, used.minus(subtracted));
+            });
+        }
+        subtracted
+    }
+
+    /// Subtracts a credit from the current period of the length `unit`, and from the longer periods that contain it.
+    /// Returns the subtracted amounts, and whether the credit is new.
+    pub(super) fn credit(
+        &mut self,
+        consumer: &Consumer,
+        credit: Credit,
+        unit: PeriodUnit,
+        hour: Hour,
+    ) -> Result<(Amounts, bool), ConsumerRefusal> {
+        let hour = self.ledger.effective_hour(consumer.id, hour);
+        let month = hour.period(PeriodUnit::Month);
+        if let Some(account) = self.ledger.accounts.get(&consumer.id) {
+            match account.find_credit(&credit.id) {
+                Some(earlier) if earlier.credit == credit => return Ok((earlier.subtracted, false)),
+                Some(_) => return Err(ConsumerRefusal::CreditIdTaken(credit.id)),
+                None if account.count_credits(month) >= CREDITS_PER_MONTH_MAX => {
+                    return Err(ConsumerRefusal::TooManyCredits { max: CREDITS_PER_MONTH_MAX });
+                }
+                None => {}
+            }
+        }
+        let used = self.amounts_used(consumer.id, hour.period(unit));
+        let subtracted = credit.amounts.map_or(used, |amounts| amounts.at_most(used));
+        let settings = Arc::new(self.billing_settings(consumer));
+        for period in PeriodUnit::ALL.into_iter().filter(|other| *other >= unit).map(|unit| hour.period(unit))
+        {
+            let amounts = self.subtract(consumer.id, period, subtracted);
+            self.ledger
+                .change_account(consumer.id, |account| account.add_credited(period, &settings, amounts));
+        }
+        self.ledger.change_account(consumer.id, |account| {
+            account.latest_hour = hour;
+            account.remember_credit(AppliedCredit { credit, month, subtracted });
+        });
+        Ok((subtracted, true))
+    }
+}

@@ -1,0 +1,335 @@
+//! Tests the ledger on its own: plans within a period, final periods, credits, refunds and the details of keys.
+
+// Test support functions may unwrap, like the tests themselves.
+#![allow(clippy::unwrap_used)]
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use gogate_consumers::{
+    Amounts, BatchDetails, CREDITS_PER_MONTH_MAX, CalendarStep, Clock, ConsumerChange, ConsumerRefusal,
+    ConsumerState, ConsumerUpdate, Credit, Enforcer, Hour, Key, PAST_PERIODS_MAX, Period, PeriodUnit,
+    Receipt, Reporter, Statement, UsageReport,
+};
+use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+
+const HOUR_MS: u64 = 3_600_000;
+const FEBRUARY_2028_MS: u64 = 1_832_976_000_000;
+const HOURS_IN_FEBRUARY: u64 = 29 * 24;
+const REPORTER: Reporter = Reporter { node: 1, process: 7 };
+const UNITS: [PeriodUnit; 3] = [PeriodUnit::Hour, PeriodUnit::Day, PeriodUnit::Month];
+const KEY: Key = Key { id: 5, sha256: [7; 32], created_s: 0, expires_ms: u64::MAX };
+
+/// A state with a ledger, and the number of hours since the start of February.
+struct Books {
+    state: ConsumerState,
+    hours: u64,
+}
+
+fn hour(hours: u64) -> Hour {
+    Hour::at(FEBRUARY_2028_MS + hours * HOUR_MS)
+}
+
+fn february() -> Period {
+    hour(0).period(PeriodUnit::Month)
+}
+
+fn by_plan(statement: &Statement) -> Vec<(&str, u64)> {
+    statement.by_plan.iter().map(|(plan, used)| (&**plan, used.requests)).collect()
+}
+
+impl Books {
+    fn with_acme() -> Self {
+        let mut books = Self { state: ConsumerState::default(), hours: 0 };
+        books.state.enable_ledger();
+        books.put("acme", "free");
+        books
+    }
+
+    fn apply(&mut self, change: ConsumerChange) -> Result<Receipt, ConsumerRefusal> {
+        self.state.apply(ConsumerChange::Dated(hour(self.hours), vec![change]), Some(1))
+    }
+
+    fn put(&mut self, name: &str, plan: &str) {
+        let metadata = Some([("changed".into(), self.hours.to_string().into())].into());
+        let update = ConsumerUpdate { name: name.into(), plan: plan.into(), metadata, ..Default::default() };
+        self.apply(ConsumerChange::Put { updates: vec![update], document_version: 1 }).unwrap();
+    }
+
+    fn id(&self, name: &str) -> u64 {
+        self.state.catalog().directory.get(name).map_or(u64::MAX, |consumer| consumer.id)
+    }
+
+    fn report(&mut self, id: u64, hours: u64, requests: u64, details: BatchDetails) {
+        let sequence = self.state.last_sequence(REPORTER) + 1;
+        let report =
+            UsageReport { reporter: REPORTER, sequence, hour: hour(hours), counts: vec![(id, requests)] };
+        self.apply(ConsumerChange::Batch(report, details)).unwrap();
+    }
+
+    fn use_now(&mut self, requests: u64) {
+        let details = BatchDetails { revision: self.state.restriction_revision(), ..Default::default() };
+        self.report(self.id("acme"), self.hours, requests, details);
+    }
+
+    fn credit(&mut self, id: &str, requests: Option<u64>) -> Result<(u64, bool), ConsumerRefusal> {
+        let credit = Credit { id: id.into(), amounts: requests.map(Amounts::of_requests) };
+        let receipt = self.apply(ConsumerChange::Credit("acme".into(), PeriodUnit::Month, credit))?;
+        Ok((receipt.id, receipt.created == 1))
+    }
+
+    /// Moves to another hour, and makes all hours before it final.
+    fn move_to(&mut self, hours: u64) {
+        self.hours = hours;
+        let quotas = BTreeMap::from([("free".to_owned(), (PeriodUnit::Month, Some(hours)))]);
+        let step = CalendarStep { now: hour(hours), final_before: hour(hours), quotas };
+        self.apply(ConsumerChange::AdvanceCalendar(step)).unwrap();
+    }
+
+    fn export(&self, period: Period) -> Vec<(Arc<str>, Statement)> {
+        let catalog = self.state.catalog();
+        let billed =
+            catalog.current_and_deleted_after("").filter(|consumer| catalog.is_billed_in(consumer, period));
+        billed.map(|consumer| (consumer.name.clone(), catalog.statement(consumer, period))).collect()
+    }
+
+    fn acme(&self, period: Period) -> Statement {
+        self.export(period).remove(0).1
+    }
+
+    fn enforcer(&self) -> Enforcer {
+        let enforcer = Enforcer::new(Clock { at: Instant::now(), unix_ms: FEBRUARY_2028_MS });
+        enforcer.publish(&self.state, REPORTER);
+        enforcer
+    }
+
+    fn flush(&mut self, enforcer: &Enforcer) {
+        enforcer.close_batch();
+        while let Some(batch) = enforcer.batch(0, REPORTER) {
+            self.state.apply(batch.into(), None).unwrap();
+            enforcer.publish(&self.state, REPORTER);
+        }
+    }
+
+    fn back_up_and_restore(&mut self) {
+        self.state.buffer_restored(self.state.catalog().restore_items().collect()).unwrap();
+        self.state.finish_restore();
+    }
+
+    fn store_and_load(&mut self) {
+        let bytes = postcard::to_stdvec(&(&self.state, self.state.ledgers())).unwrap();
+        let (mut loaded, ledgers): (ConsumerState, _) = postcard::from_bytes(&bytes).unwrap();
+        loaded.load_ledgers(ledgers);
+        assert_eq!(loaded, self.state);
+    }
+}
+
+#[test]
+fn random_changes_never_alter_a_final_period() {
+    for seed in 0..12 {
+        let (mut rng, mut books, mut exports) =
+            (StdRng::seed_from_u64(seed), Books::with_acme(), BTreeMap::new());
+        let mut ids = vec![books.id("acme")];
+        for step in 0..500 {
+            let name = *["acme", "globex"].choose(&mut rng).unwrap();
+            match rng.random_range(0..20) {
+                0..=3 => {
+                    books.put(name, ["free", "pro", "team"].choose(&mut rng).unwrap());
+                    ids.push(books.id(name));
+                }
+                4 => _ = books.apply(ConsumerChange::Delete(name.into())),
+                5 => {
+                    _ = books
+                        .apply(ConsumerChange::SetQuota(name.into(), rng.random_bool(0.5).then_some(step)));
+                }
+                6 => {
+                    _ = books
+                        .credit(&step.to_string(), rng.random_bool(0.8).then(|| rng.random_range(1..30)));
+                }
+                7..=9 => books.move_to(books.hours + [1, 1, 5, 30, 400].choose(&mut rng).unwrap()),
+                10 if step % 5 == 0 => books.back_up_and_restore(),
+                _ => {
+                    let id =
+                        if rng.random_bool(0.7) { books.id(name) } else { *ids.choose(&mut rng).unwrap() };
+                    let details = BatchDetails {
+                        revision: books.state.restriction_revision().saturating_sub(rng.random_range(0..3)),
+                        refunds: vec![(id, rng.random_range(0..3))],
+                        late_refunds: vec![(id, rng.random_range(0..3))],
+                        output_tokens: vec![(id, rng.random_range(0..90))],
+                        ..Default::default()
+                    };
+                    books.report(
+                        id,
+                        books.hours.saturating_sub(rng.random_range(0..3)),
+                        rng.random_range(1..20),
+                        details,
+                    );
+                }
+            }
+            for (unit, ago) in
+                UNITS.into_iter().flat_map(|unit| [0, 1, 2, PAST_PERIODS_MAX as u32].map(|ago| (unit, ago)))
+            {
+                let (period, calendar) =
+                    (hour(books.hours).period(unit).earlier(ago), books.state.catalog().ledger.calendar());
+                let export = (books.export(period), calendar.quotas_at_end_of(period).cloned());
+                for (_, statement) in &export.0 {
+                    assert_eq!(
+                        by_plan(statement).iter().map(|(_, used)| used).sum::<u64>(),
+                        statement.used.requests
+                    );
+                }
+                if calendar.is_final(period) {
+                    assert_eq!(
+                        exports.entry(period).or_insert_with(|| export.clone()),
+                        &export,
+                        "seed {seed}, step {step}"
+                    );
+                }
+            }
+        }
+        books.store_and_load();
+    }
+}
+
+#[test]
+fn a_period_records_the_usage_under_each_plan_and_outlives_its_consumer() {
+    let mut books = Books::with_acme();
+    for (hours, plan, requests) in [(0, "free", 4), (30, "pro", 50), (60, "free", 1), (90, "team", 7)] {
+        books.move_to(hours);
+        books.put("acme", plan);
+        books.use_now(requests);
+    }
+    books.move_to(HOURS_IN_FEBRUARY);
+    books.put("acme", "free");
+    books.put("newcomer", "free");
+    books.apply(ConsumerChange::Delete("acme".into())).unwrap();
+    let [(_, statement)] = &books.export(february())[..] else { panic!("{:?}", books.export(february())) };
+    assert_eq!(by_plan(statement), [("free", 5), ("pro", 50), ("team", 7)]);
+    assert_eq!((&*statement.settings.metadata[0].1, statement.is_deleted), ("90", false));
+
+    books.move_to(HOURS_IN_FEBRUARY + 15 * 31 * 24);
+    assert_eq!(books.state.catalog().ledger.deleted_count(), 0);
+}
+
+#[test]
+fn requests_are_billed_under_the_plan_that_admitted_them_even_if_they_are_reported_later() {
+    let mut books = Books::with_acme();
+    let (enforcer, id) = (books.enforcer(), books.id("acme"));
+    (0..3).for_each(|_| enforcer.view().count(id));
+    books.put("acme", "pro");
+    enforcer.publish(&books.state, REPORTER);
+    (0..2).for_each(|_| enforcer.view().count(id));
+    books.flush(&enforcer);
+    assert_eq!(by_plan(&books.acme(february())), [("free", 3), ("pro", 2)]);
+}
+
+#[test]
+fn usage_that_is_reported_after_its_period_became_final_is_billed_in_the_next_period() {
+    let mut books = Books::with_acme();
+    books.move_to(HOURS_IN_FEBRUARY);
+    books.report(books.id("acme"), 5, 9, BatchDetails::default());
+    let march = hour(HOURS_IN_FEBRUARY).period(PeriodUnit::Month);
+    assert_eq!([february(), march].map(|month| books.acme(month).used.requests), [0, 9]);
+}
+
+#[test]
+fn a_clock_that_returns_from_the_future_opens_its_periods_again() {
+    let mut books = Books::with_acme();
+    books.move_to(10 * HOURS_IN_FEBRUARY);
+    books.move_to(1);
+    books.use_now(2);
+    assert_eq!(books.acme(february()).used.requests, 2);
+}
+
+#[test]
+fn a_refund_corrects_the_period_that_admitted_the_request() {
+    let mut books = Books::with_acme();
+    let (enforcer, id, last_hour) = (books.enforcer(), books.id("acme"), hour(HOURS_IN_FEBRUARY - 1));
+    enforcer.begin_hour(last_hour);
+    (0..5).for_each(|_| enforcer.view().count(id));
+    books.flush(&enforcer);
+    enforcer.view().refund(id, last_hour);
+    enforcer.begin_hour(hour(HOURS_IN_FEBRUARY));
+    enforcer.view().count(id);
+    enforcer.view().refund(id, last_hour);
+    books.flush(&enforcer);
+    let march = hour(HOURS_IN_FEBRUARY).period(PeriodUnit::Month);
+    assert_eq!([february(), march].map(|month| books.acme(month).used.requests), [3, 1]);
+}
+
+#[test]
+fn a_credit_applies_once_and_never_exceeds_the_usage() {
+    let mut books = Books::with_acme();
+    books.use_now(10);
+    books.put("acme", "pro");
+    books.use_now(5);
+    assert_eq!(books.credit("outage", Some(7)), Ok((7, true)));
+    books.back_up_and_restore();
+    assert_eq!(books.credit("outage", Some(7)), Ok((7, false)));
+    assert_eq!(books.credit("outage", Some(8)), Err(ConsumerRefusal::CreditIdTaken("outage".into())));
+    assert_eq!(by_plan(&books.acme(february())), [("free", 8), ("pro", 0)]);
+    assert_eq!(books.credit("large", Some(100)), Ok((8, true)));
+    assert_eq!(books.acme(february()).credited.requests, 15);
+    let refused = (2..).find(|number| books.credit(&number.to_string(), None).is_err());
+    assert_eq!(refused, Some(CREDITS_PER_MONTH_MAX));
+}
+
+#[test]
+fn tokens_are_recorded_and_reset_like_requests() {
+    let mut books = Books::with_acme();
+    let id = books.id("acme");
+    books.report(
+        id,
+        0,
+        1,
+        BatchDetails { input_tokens: vec![(id, 20)], output_tokens: vec![(id, 300)], ..Default::default() },
+    );
+    books.put("acme", "pro");
+    let used = Amounts { requests: 1, input_tokens: 20, output_tokens: 300 };
+    assert_eq!(books.acme(february()).by_plan[0], ("free".into(), used));
+    books.credit("reset", None).unwrap();
+    let statement = books.acme(february());
+    assert_eq!((statement.used, statement.credited), (Amounts::default(), used));
+}
+
+#[test]
+fn the_use_of_a_key_is_reported_once_a_minute_and_forgotten_with_the_key() {
+    let mut books = Books::with_acme();
+    books.apply(ConsumerChange::AddKey("acme".into(), KEY)).unwrap();
+    books.apply(ConsumerChange::LabelKey(KEY.sha256, "backend".into())).unwrap();
+    let (enforcer, start_s) = (books.enforcer(), (FEBRUARY_2028_MS / 1000) as u32);
+    let start = enforcer.view().clock.at;
+    let recorded = [0, 61, 62, 100, 125].map(|seconds| {
+        assert_eq!(
+            enforcer.view().use_key(&KEY.sha256, start + Duration::from_secs(seconds)).unwrap().1,
+            KEY.id
+        );
+        books.flush(&enforcer);
+        seconds as u32 - (books.state.catalog().ledger.key_last_used_s(&KEY).unwrap() - start_s)
+    });
+    assert!(recorded.iter().all(|age| *age < 60) && recorded.iter().any(|age| *age > 0), "{recorded:?}");
+    books.back_up_and_restore();
+    assert_eq!(books.state.catalog().ledger.key_label(&KEY), Some("backend"));
+    books.apply(ConsumerChange::RevokeKey("acme".into(), KEY.id)).unwrap();
+    let ledger = &books.state.catalog().ledger;
+    assert_eq!((ledger.key_label(&KEY), ledger.key_last_used_s(&KEY)), (None, None));
+}
+
+#[test]
+fn a_comparison_of_two_catalogs_finds_exactly_the_active_consumers() {
+    let mut books = Books::with_acme();
+    for number in 0..300 {
+        books.put(&format!("c{number}"), "free");
+        books.report(books.id(&format!("c{number}")), 0, 1, BatchDetails::default());
+    }
+    let earlier = books.state.catalog().clone();
+    for name in ["acme", "c150", "c299"] {
+        books.report(books.id(name), 0, 1, BatchDetails::default());
+    }
+    let active: Vec<&str> =
+        books.state.catalog().with_usage_since(&earlier).map(|consumer| &*consumer.name).collect();
+    assert_eq!(active, ["acme", "c150", "c299"]);
+}
