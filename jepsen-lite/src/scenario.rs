@@ -10,6 +10,7 @@ mod membership;
 mod progress;
 mod restarts;
 mod returning_follower;
+mod sites;
 mod upgrade;
 
 use std::{

@@ -2,33 +2,28 @@
 
 mod directory;
 mod progress;
+mod publish;
+mod rule_files;
 
-use std::{collections::BTreeSet, path::PathBuf, time::Duration};
+use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use gogate_api as api;
-use gogate_site::pack::PackEncoder;
-use http::{Method, header};
-use serde_json::{Value, json};
+use http::Method;
 
 use self::{
-    directory::LocalFile,
-    progress::{ProgressBar, format_size},
+    progress::format_size,
+    publish::{Publish, site_path},
 };
 use super::{
     CliError, Format,
-    client::{Call, Client, Error, encode},
+    client::{Call, Client},
     fetch::fetch,
     output::{Table, show},
 };
 
 /// The client waits longer than the node, so that it receives the node's error.
-const SERVER_TIMEOUT: &str = "60s";
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(75);
-
-/// A publication is repeated if a node fails, or if the nodes need more time to copy the files.
-const ATTEMPTS_MAX: u32 = 5;
-const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Subcommand)]
 pub(super) enum Site {
@@ -52,22 +47,6 @@ pub(super) enum Site {
         /// The name of the site
         name: String,
     },
-}
-
-#[derive(Args)]
-pub(super) struct Publish {
-    /// The built site. Dot files are skipped, except for .well-known
-    dir: PathBuf,
-    /// The name by which routes refer to the site
-    #[arg(long)]
-    name: String,
-    /// The part whose tokens may publish and serve the site [default: its present part, or the token's]
-    #[arg(long)]
-    part: Option<String>,
-}
-
-fn site_path(name: &str, action: &str) -> String {
-    format!("/v1/sites/{}{action}?timeout={SERVER_TIMEOUT}", encode(name))
 }
 
 impl Site {
@@ -94,62 +73,6 @@ impl Site {
     }
 }
 
-impl Publish {
-    async fn run(self, client: &Client) -> Result<(api::Site, Value), CliError> {
-        let files = directory::scan(&self.dir).map_err(CliError::Failed)?;
-        let (mut attempts, mut unknown_outcome) = (0, None);
-        loop {
-            attempts += 1;
-            let error = match self.attempt(client, &files).await {
-                Ok(published) => return Ok(published),
-                Err(error) => error,
-            };
-            let is_temporary =
-                matches!(error, Error::Unknown(_) | Error::Refused { status: 412 | 429 | 503, .. });
-            if !is_temporary || attempts == ATTEMPTS_MAX {
-                return Err(CliError::from(unknown_outcome.unwrap_or(error)));
-            }
-            eprintln!("retrying after an error: {error}");
-            if matches!(error, Error::Unknown(_)) {
-                unknown_outcome = Some(error);
-            }
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-    }
-
-    async fn attempt(&self, client: &Client, files: &[LocalFile]) -> Result<(api::Site, Value), Error> {
-        let manifest = json!(api::SiteManifest { files: files.iter().map(LocalFile::to_api).collect() });
-        let part = self.part.as_ref().map(|part| format!("&part={}", encode(part))).unwrap_or_default();
-        let call = |method, action| {
-            Call::new(method, format!("{}{part}", site_path(&self.name, action))).json(&manifest).repeatable()
-        };
-        let (api::MissingContents { missing }, _) = fetch(client, &call(Method::POST, "/missing")).await?;
-        let mut missing = BTreeSet::from_iter(missing);
-        let new: Vec<_> =
-            files.iter().filter(|file| missing.remove(&file.content.hash.to_string())).collect();
-        let size = new.iter().map(|file| file.content.size).sum();
-        eprintln!("uploading {} of {} files, {}", new.len(), files.len(), format_size(size));
-        if !new.is_empty() {
-            self.upload(client, &new).await?;
-        }
-        fetch(client, &call(Method::PUT, "")).await
-    }
-
-    async fn upload(&self, client: &Client, files: &[&LocalFile]) -> Result<(), Error> {
-        let pack = PackEncoder::new(files.iter().map(|file| (file.content, file.source.clone())), 0);
-        let mut progress = ProgressBar::new(pack.bytes_left());
-        let mut call = Call::new(Method::POST, site_path(&self.name, "/contents"));
-        call.headers.push((header::CONTENT_TYPE, "application/octet-stream".into()));
-        let chunks =
-            pack.inspect(|chunk| progress.advance(chunk.as_ref().map_or(0, |chunk| chunk.len() as u64)));
-        match client.upload(&call, chunks).await {
-            // An upload alone never changes the site, so its failure is a temporary refusal.
-            Err(Error::Unknown(detail)) => Err(Error::Refused { status: 503, kind: String::new(), detail }),
-            result => result.map(drop),
-        }
-    }
-}
-
 async fn list(client: &Client, output: Format, name: Option<&str>) -> Result<(), CliError> {
     let (sites, value) = fetch::<Vec<api::Site>>(client, &Call::get("/v1/sites")).await?;
     let Some(name) = name else { return show(output, &value, || versions_table(&sites, false)) };
@@ -166,10 +89,11 @@ fn versions_table(sites: &[api::Site], has_all_versions: bool) -> Table {
         if site.versions.is_empty() {
             table.row([site.name.clone(), site.part.clone(), "-".into()]);
         }
-        for api::SiteVersion { version, files, size, at, by } in site.versions.iter().cloned() {
+        for api::SiteVersion { version, files, size, at, by, lost } in site.versions.iter().cloned() {
             let version = match (version == site.version, has_all_versions) {
                 (false, false) => continue,
                 (true, true) => format!("{version} (current)"),
+                _ if lost => format!("{version} (lost)"),
                 _ => version.to_string(),
             };
             table.row([

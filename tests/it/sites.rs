@@ -14,7 +14,7 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a command, and returns its diagnostics as the result or as the error.
-fn command(cluster: &TestCluster, arguments: &[&str]) -> Result<String, String> {
+pub(crate) fn command(cluster: &TestCluster, arguments: &[&str]) -> Result<String, String> {
     let (code, _, diagnostics) = cluster.cli(None, arguments);
     if code == Some(0) { Ok(diagnostics) } else { Err(diagnostics) }
 }
@@ -26,18 +26,18 @@ fn publish_with(cluster: &TestCluster, files: &[(&str, &str)], options: &[&str])
 }
 
 #[track_caller]
-fn publish(cluster: &TestCluster, files: &[(&str, &str)]) -> String {
+pub(crate) fn publish(cluster: &TestCluster, files: &[(&str, &str)]) -> String {
     publish_with(cluster, files, &["--name", "shop"]).unwrap()
 }
 
-fn start_with_route(nodes: usize) -> TestCluster {
+pub(crate) fn start_with_route(nodes: usize) -> TestCluster {
     let cluster = TestCluster::start(nodes);
     cluster.apply(0, &document(&json!({ "site": "shop" })));
     cluster
 }
 
 #[track_caller]
-fn await_content(cluster: &TestCluster, node: usize, path: &str, content: &str) {
+pub(crate) fn await_content(cluster: &TestCluster, node: usize, path: &str, content: &str) {
     eventually(TIMEOUT, "the node serves the file", || match get(cluster.web(node), path) {
         Ok(response) if response.text() == content => Ok(()),
         other => Err(format!("{:?}", other.map(|response| response.status))),

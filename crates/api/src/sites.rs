@@ -29,6 +29,14 @@ responses! {
         pub version: u64,
         /// The stored versions, newest first.
         pub versions: Vec<SiteVersion>,
+        /// The nodes that are still copying an unfinished publication. They are listed only with `progress`.
+        pub copying: Vec<SiteCopy>,
+    }
+
+    /// The progress of one node that copies the files of a site.
+    pub struct SiteCopy => v1::SiteCopy {
+        pub node: String,
+        pub fetched_bytes: u64,
     }
 
     pub struct SiteVersion => v1::SiteVersion {
@@ -39,10 +47,14 @@ responses! {
         #[schemars(extend("format" = "date-time"))]
         pub at: String,
         pub by: String,
+        /// Whether no node has the version's files, so that a rollback to the version is refused.
+        pub lost: bool,
     }
 
     pub struct MissingContents {
         /// The SHA-256 hashes of the contents that must be uploaded to this node.
         pub missing: Vec<String>,
+        /// Advice about files of the manifest that the site's routes will not use.
+        pub hints: Vec<String>,
     }
 }

@@ -154,6 +154,8 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 4] = [
             "policies.*.oidc.tenants",
             "policies.*.oidc.trust_unverified_email",
             "routes.*.canary.deadline",
+            "routes.*.files.media_types",
+            "routes.*.files.pages",
             "services.*.endpoints.*.zone",
             "services.*.prefer_zone",
             "services.*.timeouts.hold",

@@ -7,3 +7,4 @@
 pub mod backup_header;
 pub mod manifest;
 pub mod pack;
+pub mod rules;

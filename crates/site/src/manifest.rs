@@ -19,7 +19,7 @@ pub const FILES_MAX: usize = 50_000;
 const PATH_BYTES_MAX: usize = 1024;
 
 /// A SHA-256 hash.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ContentHash(pub(super) [u8; 32]);
 
@@ -51,7 +51,10 @@ impl ContentHash {
 
 impl fmt::Display for ContentHash {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(formatter, "{byte:02x}"))
+        let (high, low) = self.0.split_at(16);
+        let [high, low] =
+            [high, low].map(|half| half.iter().fold(0, |number, byte| number << 8 | u128::from(*byte)));
+        write!(formatter, "{high:032x}{low:032x}")
     }
 }
 
@@ -65,11 +68,15 @@ impl TryFrom<String> for ContentHash {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let digit = |digit: &u8| char::from(*digit).to_digit(16);
-        let byte = |pair: &[u8]| u8::try_from(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?).ok();
-        let bytes: Option<Vec<u8>> = text.as_bytes().chunks(2).map(byte).collect();
-        let hash = bytes.and_then(|bytes| bytes.try_into().ok()).map(Self);
-        hash.ok_or_else(|| format!("`{}` is not a SHA-256 hash in hexadecimal", shown(&text)))
+        let (mut hash, mut is_valid) = ([0; 32], text.len() == 64);
+        for (index, digit) in text.bytes().take(64).enumerate() {
+            let value = char::from(digit).to_digit(16);
+            is_valid &= value.is_some();
+            hash[index / 2] = hash[index / 2] << 4 | value.unwrap_or(0) as u8;
+        }
+        is_valid
+            .then_some(Self(hash))
+            .ok_or_else(|| format!("`{}` is not a SHA-256 hash in hexadecimal", shown(&text)))
     }
 }
 
@@ -109,7 +116,33 @@ pub fn check_limits(files: usize, bytes: u64) -> Result<(), String> {
     Ok(())
 }
 
+/// Encodes the body of the calls that submit a manifest. The JSON of manifests is handled in this crate, because the
+/// quick build does not optimise the command line and the admin API.
+pub fn encode_submitted(manifest: &api::SiteManifest) -> Vec<u8> {
+    serde_json::to_vec(manifest).expect("a manifest consists of strings and numbers")
+}
+
+/// Parses the body of the calls that submit a manifest.
+pub fn decode_submitted(json: &[u8]) -> serde_json::Result<api::SiteManifest> {
+    serde_json::from_slice(json)
+}
+
 impl Manifest {
+    /// Parses a stored manifest.
+    pub fn from_json(json: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(json)
+    }
+
+    /// Returns the stored form of the manifest.
+    pub fn to_json(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("a manifest consists of strings and numbers")
+    }
+
+    /// Returns whether the version has a file with this path.
+    pub fn contains(&self, path: &str) -> bool {
+        self.files.contains_key(path)
+    }
+
     /// Validates the manifest that a caller has submitted.
     pub fn new(submitted: api::SiteManifest) -> Result<Self, String> {
         let mut files = BTreeMap::new();

@@ -36,6 +36,10 @@ pub const ACME_ON_DEMAND_CERTIFICATES: &str = "gogate_acme_on_demand_certificate
 pub const ACME_ON_DEMAND_REQUESTS_TOTAL: &str = "gogate_acme_on_demand_requests_total";
 /// The version of a published site that this node serves; by site.
 pub const SITE_VERSION: &str = "gogate_site_version";
+/// Damaged files of published sites that have not been replaced.
+pub const SITE_FILES_DAMAGED: &str = "gogate_site_files_damaged";
+/// Damaged files of published sites that were replaced.
+pub const SITE_FILES_REPAIRED: &str = "gogate_site_files_repaired_total";
 /// Responses; by route, service, method and code.
 pub const REQUESTS_TOTAL: &str = "gogate_requests_total";
 /// Time from the request head to the end of the response, or to the start of a stream; by route and service.

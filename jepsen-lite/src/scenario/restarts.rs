@@ -2,13 +2,13 @@
 //! The scenarios `restarts`, `restores` and `clones` differ only in their faults.
 //!
 //! The next fault is injected as soon as all nodes serve and vote. The workload and the checks are those of
-//! the `kill` scenario, which detect every lost write.
+//! the `kill` scenario, which detect every lost write. Before a power cut, a site is published too.
 
 use std::{collections::BTreeMap, io, thread, time::Duration};
 
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::SliceRandom};
 
-use super::{Testbed, faults::fault_context, membership::current_leader};
+use super::{Testbed, faults::fault_context, membership::current_leader, sites};
 use crate::{
     history::Event,
     links::Links,
@@ -115,6 +115,10 @@ fn run_fault_round(
     let (all, leader) = (testbed.running_nodes(), current_leader(testbed));
     let saved = all.iter().map(|node| SavedStates::read_from_node(&testbed.processes, *node));
     let saved = saved.collect::<io::Result<Vec<_>>>()?;
+    let site_version = match nemesis.cuts_power() {
+        true => sites::publish(&fault_context(testbed, links, &all, leader, false), rng)?,
+        false => None,
+    };
     // The fault needs no `undo` call, because the faults of this scenario are over when `inject` returns.
     let fault = nemesis.inject(
         &mut FaultContext {
@@ -134,6 +138,13 @@ fn run_fault_round(
             );
             context.record_violation(*node, &problem);
         }
+    }
+    match site_version {
+        Some(version) if serves => sites::check(&context, version),
+        None if nemesis.cuts_power() => {
+            context.record_violation(all[0], "a healthy cluster did not publish the site")
+        }
+        _ => {}
     }
     Ok(serves && context.await_all_voters())
 }

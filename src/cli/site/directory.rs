@@ -15,15 +15,15 @@ use crate::cli::output::printable;
 
 pub(super) struct LocalFile {
     /// The path within the site.
-    path: String,
+    pub(super) path: String,
     pub(super) source: PathBuf,
     pub(super) content: Content,
 }
 
 struct Scanner {
     root: PathBuf,
-    /// The directories that remain to be read, relative to the root.
-    pending: Vec<PathBuf>,
+    /// The directories that remain to be read, each relative to the root and with its links resolved.
+    pending: Vec<(PathBuf, PathBuf)>,
     files: Vec<LocalFile>,
     size: u64,
 }
@@ -39,12 +39,18 @@ pub(super) fn scan(root: &Path) -> Result<Vec<LocalFile>, String> {
         printable(&format!("cannot publish {}: {error}", root.join(path).display()))
     };
     let resolved = root.canonicalize().map_err(|error| failed(Path::new(""), error))?;
-    let mut scanner = Scanner { root: resolved, pending: vec![PathBuf::new()], files: Vec::new(), size: 0 };
-    while let Some(directory) = scanner.pending.pop() {
-        for entry in fs::read_dir(root.join(&directory)).map_err(|error| failed(&directory, error))? {
-            let path = directory.join(entry.map_err(|error| failed(&directory, error))?.file_name());
+    let mut scanner = Scanner {
+        pending: vec![(PathBuf::new(), resolved.clone())],
+        root: resolved,
+        files: Vec::new(),
+        size: 0,
+    };
+    while let Some((directory, resolved)) = scanner.pending.pop() {
+        for entry in fs::read_dir(resolved).map_err(|error| failed(&directory, error))? {
+            let entry = entry.map_err(|error| failed(&directory, error))?;
+            let path = directory.join(entry.file_name());
             if is_visible(&path) {
-                scanner.visit(&path).map_err(|error| failed(&path, error))?;
+                scanner.visit(&path, &entry).map_err(|error| failed(&path, error))?;
             }
         }
     }
@@ -66,10 +72,12 @@ fn is_visible(path: &Path) -> bool {
 }
 
 impl Scanner {
-    fn visit(&mut self, path: &Path) -> io::Result<()> {
-        let source = self.root.join(path).canonicalize()?;
+    fn visit(&mut self, path: &Path, entry: &fs::DirEntry) -> io::Result<()> {
+        // Resolving the whole path fails for a cycle of links, which ends the scan.
+        let is_link = entry.file_type()?.is_symlink();
+        let source = if is_link { self.root.join(path).canonicalize()? } else { entry.path() };
         let metadata = fs::metadata(&source)?;
-        if !source.strip_prefix(&self.root).is_ok_and(is_visible)
+        if (is_link && !source.strip_prefix(&self.root).is_ok_and(is_visible))
             || !(metadata.is_dir() || metadata.is_file())
         {
             eprintln!(
@@ -77,7 +85,7 @@ impl Scanner {
                 printable(&path.to_string_lossy())
             );
         } else if metadata.is_dir() {
-            self.pending.push(path.to_owned());
+            self.pending.push((path.to_owned(), source));
         } else {
             self.size = self.size.saturating_add(metadata.len());
             check_limits(self.files.len() + 1, self.size).map_err(io::Error::other)?;

@@ -1,13 +1,17 @@
-//! The progress bar of an upload, which is drawn only if standard error is a terminal.
+//! The progress of a publication. A terminal gets one line that is redrawn, and a log gets a new line now and then.
 
-use std::io::{IsTerminal, stderr};
+use std::{
+    io::{IsTerminal, stderr},
+    time::{Duration, Instant},
+};
 
-const WIDTH: usize = 30;
+const BAR_WIDTH: usize = 30;
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) struct ProgressBar {
-    total: u64,
-    done: u64,
-    is_visible: bool,
+pub(super) struct Progress {
+    is_terminal: bool,
+    has_open_line: bool,
+    logged_at: Instant,
 }
 
 pub(super) fn format_size(bytes: u64) -> String {
@@ -18,23 +22,31 @@ pub(super) fn format_size(bytes: u64) -> String {
     }
 }
 
-impl ProgressBar {
-    pub(super) fn new(total: u64) -> Self {
-        Self { total: total.max(1), done: 0, is_visible: stderr().is_terminal() }
+impl Progress {
+    pub(super) fn new() -> Self {
+        Self { is_terminal: stderr().is_terminal(), has_open_line: false, logged_at: Instant::now() }
     }
 
-    pub(super) fn advance(&mut self, bytes: u64) {
-        self.done += bytes;
-        if self.is_visible {
-            let percent = (self.done * 100 / self.total) as usize;
-            eprint!("\r[{:<WIDTH$}] {percent:>3} %", "#".repeat(percent * WIDTH / 100));
+    pub(super) fn show_share(&mut self, done: u64, total: u64) {
+        let percent = (done * 100 / total.max(1)) as usize;
+        self.show(&format!("[{:<BAR_WIDTH$}] {percent:>3} %", "#".repeat(percent * BAR_WIDTH / 100)));
+    }
+
+    pub(super) fn show(&mut self, text: &str) {
+        if self.is_terminal {
+            // The escape sequence erases the rest of a longer line.
+            eprint!("\r{text}\x1b[K");
+            self.has_open_line = true;
+        } else if self.logged_at.elapsed() >= LOG_INTERVAL {
+            eprintln!("{text}");
+            self.logged_at = Instant::now();
         }
     }
 }
 
-impl Drop for ProgressBar {
+impl Drop for Progress {
     fn drop(&mut self) {
-        if self.is_visible {
+        if self.has_open_line {
             eprintln!();
         }
     }

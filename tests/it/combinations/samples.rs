@@ -138,7 +138,7 @@ samples!(ACTIONS, samples_of_action, Action {
     ],
     Redirect(_) => [route("redirect", "redirect: { to: 'https://other.test{path}' }")],
     Respond(_) => [route("respond", "respond: { body: hello }")],
-    Files(_) => [route("files", "files: { root: '$FILES' }")],
+    Files(_) => [route("files", "files: { root: '$FILES' }"), route("pages", "files: { root: '$FILES', pages: true }")],
     // A document cannot specify this action.
     ; Unavailable
 });

@@ -64,6 +64,7 @@ const FILES: &[File] = files![
     SCRIPT_CONTENT_TYPE "secrets.js",
     SCRIPT_CONTENT_TYPE "services.js",
     SCRIPT_CONTENT_TYPE "session.js",
+    SCRIPT_CONTENT_TYPE "purge.js",
     SCRIPT_CONTENT_TYPE "sites.js",
     SCRIPT_CONTENT_TYPE "sso.js",
     SCRIPT_CONTENT_TYPE "table.js",

@@ -3,6 +3,8 @@
 import { all, getEvery } from './api.js';
 import { versions } from './chart.js';
 import { h } from './dom.js';
+import { clearResult, resultNotice } from './forms.js';
+import { purgeSection } from './purge.js';
 import { breakable, filterField, link, matching, sparkline, without } from './parts.js';
 import { canaries, canaryState, rollouts } from './rollouts.js';
 import { routePage } from './route.js';
@@ -77,13 +79,14 @@ function list({ document: { routes }, stats, history, canaries }, context) {
       context,
       below,
     }),
+    context.mayWrite() && purgeSection(context),
   ];
 }
 
 function view(data, context) {
-  if (!context.parameters.name) return list(data, context);
+  if (!context.parameters.name) return [resultNotice(), list(data, context)];
   const route = byName(data.document.routes).get(context.parameters.name);
   return routePage(route && { ...route, place: place(route), conditions: conditions({ ...route, listeners: [] }) }, data, context);
 }
 
-export default { title: 'Routes', load, view };
+export default { title: 'Routes', load, view, reset: clearResult };

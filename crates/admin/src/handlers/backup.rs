@@ -41,7 +41,7 @@ pub(crate) async fn backup(
     Request { context, head, invocation, .. }: Request<'_>,
 ) -> Result<Response, ApiError> {
     invocation.ensure_consistent().await?;
-    let (contents, sites) = site_contents::back_up(context).await?;
+    let (contents, sites) = site_contents::back_up(context, invocation.deadline).await?;
     let index = contents.index;
     let name = format!("{}-{index}.gogate-backup", context.cluster_name);
     let accepts_compact = head.headers.get(api::COMPACT_BACKUP_HEADER).is_some_and(|value| value == "true");

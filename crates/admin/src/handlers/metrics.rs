@@ -59,7 +59,7 @@ pub(crate) async fn metrics(Request { context, head, .. }: Request<'_>) -> Resul
     }
     families.extend(context.certificates.families());
     families.extend(consumers::metrics::families(&context.proxy.enforcer().view()));
-    families.extend(context.sites.metric_family());
+    families.extend(context.sites.metric_families());
     families.extend(context.reload_problems.metric_family());
     families.extend(super::rollouts::metric_families(context));
     if let Some(bytes) = store_size(&context.data_dir).await {

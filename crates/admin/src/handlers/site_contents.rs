@@ -9,10 +9,12 @@ use std::{
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use gogate_cluster::{Backup, BackupAttachment, PortableBackup};
-use gogate_control::sites::{record::SiteRecord, sync::sites_revision};
+use gogate_control::sites::{
+    pack_writer::PackWriter, record::SiteRecord, store::REPAIR_TIMEOUT, sync::sites_revision,
+};
 use gogate_site::{
     backup_header::BackupHeader,
-    pack::{CHUNK_BYTES, PackEncoder},
+    pack::{CHUNK_BYTES, pack_size},
 };
 use gogate_telemetry::clock::wall_clock_ms;
 use http_body::Frame;
@@ -23,11 +25,20 @@ use crate::{
     body::{Incoming, read_body_until},
     context::Context,
     error::ApiError,
+    query::time_left,
     response::{Body, Response},
 };
 
 /// Timeout for each chunk of an upload. The whole upload may take longer than any other call.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The contents of the sites in a backup.
+pub(super) struct BackupPack {
+    bytes: u64,
+    chunks: Box<dyn Iterator<Item = io::Result<Bytes>> + Send>,
+}
 
 #[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
 pub(super) fn store_error(error: io::Error) -> ApiError {
@@ -46,7 +57,7 @@ pub(super) async fn receive_pack(
     body: &mut Incoming,
     bytes_max: u64,
 ) -> Result<u64, ApiError> {
-    let (mut writer, mut size) = (context.sites.store.pack_writer(), 0);
+    let (mut writer, mut size) = (PackWriter::new(context.sites.store.clone()), 0);
     loop {
         size += chunk.len() as u64;
         if size > bytes_max {
@@ -56,13 +67,13 @@ pub(super) async fn receive_pack(
         let deadline = Instant::now() + CHUNK_TIMEOUT;
         chunk = read_body_until(body, usize::MAX, || deadline, |read| read.len() >= CHUNK_BYTES).await?;
         if chunk.is_empty() {
-            return writer.finish().map(|()| size).map_err(store_error);
+            return writer.finish().await.map(|()| size).map_err(store_error);
         }
     }
 }
 
-/// Returns a backup of the replicated state, and the contents of its sites if it has any.
-pub(super) async fn back_up(context: &Context) -> Result<(Backup, Option<PackEncoder>), ApiError> {
+/// Returns a backup of the replicated state, and the contents of its sites.
+pub(super) async fn back_up(context: &Context, deadline: Instant) -> Result<(Backup, BackupPack), ApiError> {
     let (backup, sites) = loop {
         let (revision, sites) =
             context.cluster.read(|state| (sites_revision(state), SiteRecord::read_all(state)));
@@ -71,31 +82,41 @@ pub(super) async fn back_up(context: &Context) -> Result<(Backup, Option<PackEnc
             break (backup, sites);
         }
     };
-    let pack = context.sites.store.run(move |store| {
-        let contents = store.referenced_contents(sites.values().flat_map(SiteRecord::published_manifests))?;
-        if !store.reserve(&contents).is_empty() {
-            return Err(io::Error::other("it has not fetched all files yet"));
+    let deadline = Instant::now() + REPAIR_TIMEOUT.min(time_left(deadline));
+    loop {
+        let manifests: Vec<_> = sites.values().flat_map(SiteRecord::published_manifests).collect();
+        let pack = context.sites.store.run(move |store| {
+            let contents = store.referenced_contents(manifests)?;
+            if !store.reserve(&contents).is_empty() {
+                return Err(io::Error::other("some files are damaged, or have not been fetched yet"));
+            }
+            let contents = Vec::from_iter(contents);
+            Ok(BackupPack {
+                bytes: pack_size(contents.iter().copied()),
+                chunks: Box::new(store.verified_pack(&contents)),
+            })
+        });
+        match pack.await {
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(REPAIR_POLL_INTERVAL).await,
+            pack => return Ok((backup, pack.map_err(store_error)?)),
         }
-        Ok((!contents.is_empty()).then(|| store.pack_encoder(contents, 0)))
-    });
-    Ok((backup, pack.await.map_err(store_error)?))
+    }
 }
 
 /// Stores the pack that a portable backup contains.
 pub(super) async fn store_attached_pack(context: &Context, pack: BackupAttachment) -> Result<(), ApiError> {
-    let mut writer = context.sites.store.pack_writer();
+    let mut writer = PackWriter::new(context.sites.store.clone());
     for chunk in pack {
         let chunk = chunk.map_err(|problem| store_error(io::Error::new(ErrorKind::InvalidData, problem)))?;
         writer = writer.write(chunk).await.map_err(store_error)?;
     }
-    writer.finish().map_err(store_error)
+    writer.finish().await.map_err(store_error)
 }
 
 /// Encodes a backup with the contents of its sites. Unless the file would be too large for the commands of earlier
 /// releases, `is_portable` selects the encoding that all of them accept. Call it on a blocking thread.
-pub(super) fn backup_response(backup: &Backup, pack: Option<PackEncoder>, is_portable: bool) -> Response {
-    let pack_bytes = pack.as_ref().map_or(0, PackEncoder::bytes_left);
-    let mut pack = pack.into_iter().flatten();
+pub(super) fn backup_response(backup: &Backup, pack: BackupPack, is_portable: bool) -> Response {
+    let BackupPack { bytes: pack_bytes, chunks: mut pack } = pack;
     if is_portable {
         match PortableBackup::new(backup, pack, pack_bytes) {
             Ok(file) => return streamed_response(file.file_bytes(), file),

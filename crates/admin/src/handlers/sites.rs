@@ -1,18 +1,23 @@
 //! `/v1/sites`: publishes, lists, rolls back and deletes sites.
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use gogate_api as api;
 use gogate_cluster::state::Table;
 use gogate_config::{
     Problem, check_name,
-    document::{DEFAULT_PART, FileSource},
+    document::{DEFAULT_PART, FileSource, Files},
     problem::shown,
 };
 use gogate_control::sites::{
     record::{Publication, SiteRecord},
     switch::SwitchOutcome,
 };
-use gogate_site::{manifest::Manifest, pack::SITE_PACK_BYTES_MAX};
+use gogate_site::{
+    manifest::{Manifest, decode_submitted},
+    pack::SITE_PACK_BYTES_MAX,
+    rules::{HEADERS_FILE, NOT_FOUND_FILE, REDIRECTS_FILE},
+};
 use gogate_telemetry::clock::wall_clock_ms;
 use http::StatusCode;
 
@@ -35,22 +40,56 @@ const MANIFEST_BYTES_MAX: usize = 16 << 20;
 const SITES_MAX: usize = 256;
 
 /// `GET /v1/sites`
-pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::Site>, ApiError> {
+pub(crate) async fn list(call: Invocation<'_>, with_progress: bool) -> Result<Vec<api::Site>, ApiError> {
     call.ensure_consistent().await?;
     let records = call.context.cluster.read(SiteRecord::read_all);
-    Ok(records.into_iter().map(|(name, record)| to_api_site(&name, record)).collect())
+    let sites = records.into_iter().map(|(name, record)| async move {
+        let copies = match record.announced_manifest(wall_clock_ms()).filter(|_| with_progress) {
+            Some(manifest) => call.context.sites.copies_in_progress(manifest).await,
+            None => Vec::new(),
+        };
+        let copying =
+            copies.into_iter().map(|(node, fetched_bytes)| api::SiteCopy { node, fetched_bytes }).collect();
+        api::Site { copying, ..to_api_site(&name, record) }
+    });
+    Ok(join_all(sites).await)
 }
 
 /// `POST /v1/sites/{name}/missing`
 pub(crate) async fn find_missing(request: Request<'_>) -> Result<Response, ApiError> {
-    let store = &request.context.sites.store;
-    record_to_publish(request.invocation, &request.path_parameter()?, request.query.text("part")?.as_deref())
-        .await?;
+    let (call, name, store) = (request.invocation, request.path_parameter()?, &request.context.sites.store);
+    record_to_publish(call, &name, request.query.text("part")?.as_deref()).await?;
     let manifest = read_manifest(request).await?;
+    let hints = hint_at_pages(call, &name, &manifest).await?.into_iter().collect();
     let missing =
         store.run(move |store| Ok(store.reserve(&manifest.contents()))).await.map_err(store_error)?;
     let missing = missing.into_iter().map(|content| content.hash.into()).collect();
-    Ok(json(StatusCode::OK, &api::MissingContents { missing }))
+    Ok(json(StatusCode::OK, &api::MissingContents { missing, hints }))
+}
+
+/// Returns a hint if the manifest has files that only `pages` uses, and no route serves the site with `pages`.
+async fn hint_at_pages(
+    call: Invocation<'_>,
+    name: &str,
+    manifest: &Manifest,
+) -> Result<Option<String>, ApiError> {
+    let files: Vec<_> = [REDIRECTS_FILE, HEADERS_FILE, NOT_FOUND_FILE]
+        .into_iter()
+        .filter(|file| manifest.contains(file))
+        .collect();
+    if files.is_empty() {
+        return Ok(None);
+    }
+    let (files, routes) = (files.join(", "), routes_serving(call, name).await?);
+    Ok(match routes.first() {
+        _ if routes.iter().any(|(_, files)| files.pages) => None,
+        Some((route, _)) => Some(format!(
+            "route `{route}` serves {files} as ordinary files: add `pages: true` to its `files` to apply them"
+        )),
+        None => {
+            Some(format!("to apply {files}, serve the site with `files: {{ site: {name}, pages: true }}`"))
+        }
+    })
 }
 
 /// `POST /v1/sites/{name}/contents`
@@ -97,6 +136,11 @@ pub(crate) async fn roll_back(
             "the site `{name}` has no {wanted}: `gogate site list {name}` shows its versions"
         ))
     })?;
+    if record.versions.get(&number).is_some_and(|version| version.is_lost) {
+        return Err(ApiError::Refused(format!(
+            "the files of version {number} are lost: choose another version of `gogate site list {name}` with --to, or publish it again"
+        )));
+    }
     let SwitchOutcome { record, unreached } =
         call.context.sites.switch(name, record, number, call.deadline).await?;
     Ok((to_api_site(name, record), unreached))
@@ -162,7 +206,8 @@ async fn new_record(call: Invocation<'_>, name: &str, part: &str) -> Result<Site
     // A route may name a site before it exists. A team must neither supply nor receive another team's files that way.
     let is_limited = call.caller.part_grant().is_some();
     let routes = routes_serving(call, name).await?;
-    match routes.iter().find(|(_, owner)| owner != part && (is_limited || owner != DEFAULT_PART)) {
+    let mut owners = routes.iter().map(|(route, files)| (route, &files.part));
+    match owners.find(|(_, owner)| *owner != part && (is_limited || *owner != DEFAULT_PART)) {
         Some((route, owner)) => Err(ApiError::Refused(format!(
             "route `{route}` of the part `{owner}` already names the site `{name}`: publish it with `--part {owner}`, or choose another name"
         ))),
@@ -170,8 +215,8 @@ async fn new_record(call: Invocation<'_>, name: &str, part: &str) -> Result<Site
     }
 }
 
-/// Returns the name and the part of each route that serves a site.
-async fn routes_serving(call: Invocation<'_>, site: &str) -> Result<Vec<(String, String)>, ApiError> {
+/// Returns the name and the settings of each route that serves a site.
+async fn routes_serving(call: Invocation<'_>, site: &str) -> Result<Vec<(String, Files)>, ApiError> {
     let Some(current) = call.context.cluster.read(|state| state.documents().current().cloned()) else {
         return Ok(Vec::new());
     };
@@ -179,17 +224,13 @@ async fn routes_serving(call: Invocation<'_>, site: &str) -> Result<Vec<(String,
         run_on_blocking_thread("the routes could not be read", move || file_routes(&current.content))
             .await??;
     let source = FileSource::Site(site.into());
-    Ok(routes
-        .into_iter()
-        .filter(|(_, files)| files.source == source)
-        .map(|(route, files)| (route, files.part))
-        .collect())
+    Ok(routes.into_iter().filter(|(_, files)| files.source == source).collect())
 }
 
 async fn read_manifest(request: Request<'_>) -> Result<Manifest, ApiError> {
     let body = read_body(request.body, MANIFEST_BYTES_MAX, request.invocation.deadline).await?;
     let parsed = run_on_blocking_thread("the manifest could not be read", move || {
-        let submitted = serde_json::from_slice(&body)
+        let submitted = decode_submitted(&body)
             .map_err(|error| ApiError::Malformed(format!("the body is not a manifest: {error}")))?;
         Manifest::new(submitted).map_err(|problem| {
             ApiError::Invalid(vec![Problem { path: "files".into(), ..Problem::general(problem, None) }])
@@ -202,12 +243,13 @@ fn to_api_site(name: &str, record: SiteRecord) -> api::Site {
     let published = record.versions.into_iter().rev().filter(|(_, version)| version.was_current);
     let versions = published.map(|(number, version)| {
         let Publication { files, size, at_ms, by, .. } = version.publication;
-        api::SiteVersion { version: number, files, size, at: rfc3339(at_ms), by }
+        api::SiteVersion { version: number, files, size, at: rfc3339(at_ms), by, lost: version.is_lost }
     });
     api::Site {
         name: name.into(),
         part: record.part,
         version: record.current.unwrap_or(0),
         versions: versions.collect(),
+        copying: Vec::new(),
     }
 }

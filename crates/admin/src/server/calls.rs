@@ -570,7 +570,7 @@ pub static CALLS: &[Call] = &[
         .grpc(&["Cache/Purge"], |call| Box::pin(grpc_adapters::purge_cache(call))),
     get("/v1/sites", Some(Read), |call| Box::pin(site_adapters::http_list(call)))
         .named("sites", "listSites", "The published sites")
-        .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
+        .with_parameters(&[boolean_parameter("progress", "List the nodes that still copy an unfinished publication."), STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
         .with_responses(&[json_success::<Vec<api::Site>>(200, "The sites, sorted by name.")])
         .grpc(&["Sites/List"], |call| Box::pin(site_adapters::grpc_list(call))),
     post("/v1/sites/{name}/missing", Some(Write), |call| Box::pin(sites::find_missing(call)))

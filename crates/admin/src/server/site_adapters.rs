@@ -13,12 +13,12 @@ use crate::{
 };
 
 pub(super) async fn http_list(request: Request<'_>) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &sites::list(request.invocation).await?))
+    Ok(json(StatusCode::OK, &sites::list(request.invocation, request.query.flag("progress")?).await?))
 }
 
 pub(super) async fn grpc_list(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
-    let v1::ListSitesRequest { stale } = request.decode_message()?;
-    let sites = sites::list(request.into_invocation().with_stale(stale)).await?.into_proto();
+    let v1::ListSitesRequest { stale, progress } = request.decode_message()?;
+    let sites = sites::list(request.into_invocation().with_stale(stale), progress).await?.into_proto();
     Ok(unary_reply(&v1::ListSitesReply { sites }))
 }
 

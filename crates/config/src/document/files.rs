@@ -1,11 +1,11 @@
 //! The `files` action, which serves a directory or a published site.
 
-use std::{fmt, path::PathBuf};
+use std::{collections::BTreeMap, fmt, path::PathBuf};
 
 use super::{
     super::{
         field::{Field, Section},
-        kind::{BOOLEAN, NAME, fn_parser, list, path_schema, text_schema},
+        kind::{BOOLEAN, NAME, fn_parser, list, map_by_name, path_schema, text_schema},
         problem::shown,
         table::{open, section},
     },
@@ -27,6 +27,10 @@ section! {
         fallback: Option<String> = open(fn_parser(parse_fallback, path_schema)),
         /// Lists directories that have no index file.
         browse: bool = open(BOOLEAN).or("false"),
+        /// Serves `about.html` at `/about` and `404.html` for missing paths, and applies `_redirects` and `_headers`.
+        pages: bool = open(BOOLEAN).or("false"),
+        /// Media types by file extension, which extend and override the built-in table.
+        media_types: Option<BTreeMap<String, String>> = open(map_by_name(fn_parser(parse_media_type, text_schema))),
     }
 }
 
@@ -41,6 +45,10 @@ pub struct Files {
     pub fallback: Option<String>,
     /// Whether directories without an index file are listed.
     pub browse: bool,
+    /// Whether the files are served as Netlify and Cloudflare Pages serve them.
+    pub pages: bool,
+    /// Media types by file extension, in lower case and without a dot.
+    pub media_types: BTreeMap<String, String>,
     /// The part of the document that owns the route.
     pub part: String,
 }
@@ -82,7 +90,25 @@ pub(super) fn validate_files(keys: FilesKeys, section: &Section<'_>) -> Option<F
         section.field.problem(format!("`index` has more than {INDEX_NAMES_MAX} names"), None);
     }
     let source = keys.root.map(FileSource::Root).or(keys.site.map(FileSource::Site))?;
-    Some(Files { source, index, fallback: keys.fallback, browse: keys.browse, part: DEFAULT_PART.into() })
+    let media_types = keys.media_types.into_iter().flatten();
+    let media_types: BTreeMap<_, _> =
+        media_types.map(|(extension, media_type)| (extension.to_ascii_lowercase(), media_type)).collect();
+    if let Some(extension) = media_types.keys().find(|extension| extension.contains('.')) {
+        let suggestion = "write only the text after the last dot of a file's name";
+        section.field.problem(
+            format!("the extension `{extension}` in `media_types` contains a dot"),
+            Some(suggestion.into()),
+        );
+    }
+    Some(Files {
+        source,
+        index,
+        fallback: keys.fallback,
+        browse: keys.browse,
+        pages: keys.pages,
+        media_types,
+        part: DEFAULT_PART.into(),
+    })
 }
 
 fn parse_root(field: &Field<'_>) -> Option<PathBuf> {
@@ -98,6 +124,15 @@ fn parse_index_name(field: &Field<'_>) -> Option<String> {
 fn parse_fallback(field: &Field<'_>) -> Option<String> {
     parse_text(field, "the path of a visible file below the root, such as /index.html", |text| {
         text.strip_prefix('/').is_some_and(|path| is_servable_path(path.as_bytes()))
+    })
+}
+
+fn parse_media_type(field: &Field<'_>) -> Option<String> {
+    parse_text(field, "a media type such as text/plain; charset=utf-8", |text| {
+        let essence = text.split(';').next().and_then(|essence| essence.trim_end().split_once('/'));
+        let is_token = |token: &str| http::HeaderName::from_bytes(token.as_bytes()).is_ok();
+        essence.is_some_and(|(kind, subtype)| is_token(kind) && is_token(subtype))
+            && text.bytes().all(|byte| matches!(byte, b' '..=b'~'))
     })
 }
 

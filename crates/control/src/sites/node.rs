@@ -30,9 +30,9 @@ pub(super) struct SyncStatus {
     /// The manifests whose files are all on this node's disk.
     pub(super) complete: BTreeSet<Content>,
     pub(super) served_versions: BTreeMap<Arc<str>, u64>,
-    /// The number of bytes fetched from other nodes, by which a publisher sees that this node makes progress.
-    pub(super) fetched_bytes: u64,
-    /// Whether a synchronization has ended since this node caught up with its cluster.
+    /// The bytes fetched for each missing manifest, by which a publisher sees that this node makes progress.
+    pub(super) fetched_bytes: BTreeMap<Content, u64>,
+    /// Whether this node has tried to fetch the current version of each site since it caught up with its cluster.
     pub(super) has_caught_up: bool,
 }
 
@@ -54,16 +54,30 @@ impl Sites {
         records.iter().any(|(name, record)| record.current.as_ref() != status.served_versions.get(name))
     }
 
-    /// Returns the metric with the version of each site that this node serves, or `None` if there is no site.
-    pub fn metric_family(&self) -> Option<MetricFamily> {
+    /// Returns the metrics of sites, or nothing if this node serves no site.
+    pub fn metric_families(&self) -> Vec<MetricFamily> {
         let served = self.status.lock().served_versions.clone();
-        let samples = served.iter().map(|(name, version)| (vec![("site", &**name)], *version as f64));
-        (!served.is_empty()).then(|| {
+        if served.is_empty() {
+            return Vec::new();
+        }
+        let versions = served.iter().map(|(name, version)| (vec![("site", &**name)], *version as f64));
+        let damage = self.store.damage.borrow();
+        vec![
             metrics::gauge(
                 metrics::SITE_VERSION,
                 "The version of a published site that this node serves.",
-                samples,
-            )
-        })
+                versions,
+            ),
+            metrics::gauge(
+                metrics::SITE_FILES_DAMAGED,
+                "Damaged files of published sites that this node has not replaced yet.",
+                [(vec![], damage.files.len() as f64)],
+            ),
+            metrics::counter(
+                metrics::SITE_FILES_REPAIRED,
+                "Damaged files of published sites that this node has replaced.",
+                [(vec![], damage.repaired)],
+            ),
+        ]
     }
 }

@@ -36,6 +36,9 @@ pub struct SiteVersion {
     pub publication: Publication,
     /// Whether the version has ever been current, which implies that a majority has stored it.
     pub was_current: bool,
+    /// Whether no node has the files of this old version, for example after `gogate cluster recover`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_lost: bool,
     /// The version that this one first replaced, to which a rollback returns.
     predecessor: Option<u64>,
     /// The time at which the version was last announced or replaced.
@@ -101,11 +104,17 @@ impl SiteRecord {
         self.versions.get(&self.current?)?.predecessor
     }
 
-    /// Returns the manifests of the versions that have been current.
+    /// Returns the manifest of the latest publication that has not finished.
+    pub fn announced_manifest(&self, now_ms: u64) -> Option<Content> {
+        let mut versions = self.stored_versions(now_ms).into_iter().map(|(_, version)| version);
+        versions.find(|version| !version.was_current).map(|version| version.publication.manifest)
+    }
+
+    /// Returns the manifests of the versions that have been current, and are not lost.
     pub fn published_manifests(&self) -> impl Iterator<Item = Content> {
         self.versions
             .values()
-            .filter(|version| version.was_current)
+            .filter(|version| version.was_current && !version.is_lost)
             .map(|version| version.publication.manifest)
     }
 
@@ -130,8 +139,13 @@ impl SiteRecord {
             return *number;
         }
         self.last_number += 1;
-        let version =
-            SiteVersion { used_at_ms: publication.at_ms, publication, was_current: false, predecessor: None };
+        let version = SiteVersion {
+            used_at_ms: publication.at_ms,
+            publication,
+            was_current: false,
+            is_lost: false,
+            predecessor: None,
+        };
         self.versions.insert(self.last_number, version);
         self.last_number
     }
@@ -150,6 +164,7 @@ impl SiteRecord {
     pub(super) fn activate(mut self, number: u64, manifest: Content, now_ms: u64) -> Option<Self> {
         let version =
             self.versions.get_mut(&number).filter(|version| version.publication.manifest == manifest)?;
+        version.is_lost = false;
         if !version.was_current {
             (version.was_current, version.predecessor) = (true, self.current);
         }

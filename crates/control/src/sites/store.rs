@@ -1,24 +1,27 @@
 //! A node's copy of the sites' contents, with one file for each hash.
 //!
-//! A file gets its name only after it has been verified and synced, so every named file is complete.
+//! A file gets its name only after it has been verified and synced, so every named file is complete. A file that is later
+//! found damaged counts as missing, but stays on the disk until another copy replaces it, because it may be the last copy.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, HashMap},
     fs::{self, File},
     io::{self, ErrorKind, Write},
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use gogate_site::{
     manifest::{Content, ContentHash, Manifest},
-    pack::{PackDecoder, PackEncoder, PackEvent},
+    pack::{CHUNK_BYTES, PackEncoder, pack_size},
 };
 use parking_lot::Mutex;
+use rustix::io::Errno;
 use tempfile::NamedTempFile;
-use tokio::task::spawn_blocking;
+use tokio::{sync::watch, task::spawn_blocking};
+use tracing::{info, warn};
 
 /// The disk space that sites leave free, because the Raft log shares the disk.
 const DISK_RESERVE_BYTES: u64 = 128 << 20;
@@ -26,24 +29,48 @@ const DISK_RESERVE_BYTES: u64 = 128 << 20;
 /// How long an unreferenced file is retained, because a publication or a backup may be using it.
 const UNREFERENCED_LIFETIME: Duration = Duration::from_secs(3600);
 
+/// How long a backup waits for the replacement of a damaged file.
+pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Maximum number of contents in a group, which limits the size of a request that lists them.
+const CONTENTS_PER_GROUP_MAX: usize = 1024;
+
 /// The methods that are not `async` block, and are called through [`Self::run`].
 #[derive(Debug, Clone)]
 pub struct ContentStore {
     pub(super) directory: Arc<Path>,
-    /// Prevents the removal of a file between the check of its age and a concurrent reservation.
-    removal: Arc<Mutex<()>>,
+    /// The time at which each stored file was last reserved. The lock is also held while a file is removed.
+    reservations: Arc<Mutex<HashMap<ContentHash, Instant>>>,
+    pub(super) damage: watch::Sender<Damage>,
 }
 
-/// Stores the contents of a pack as its chunks arrive.
-pub struct PackWriter {
-    store: ContentStore,
-    decoder: PackDecoder,
-    file: Option<NamedTempFile>,
+/// The damaged files of a store. Subscribers are notified when a file is found damaged.
+#[derive(Debug, Default)]
+pub(super) struct Damage {
+    /// The files that have not been replaced yet.
+    pub(super) files: BTreeSet<ContentHash>,
+    /// The number of files that were replaced since the process started.
+    pub(super) repaired: u64,
+}
+
+/// Splits contents into groups that fill about one chunk of a pack. A large file forms a group of its own.
+pub(super) fn group_by_size(mut contents: &[Content]) -> impl Iterator<Item = &[Content]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fitting = contents.iter().take(CONTENTS_PER_GROUP_MAX).take_while(|content| {
+            bytes += pack_size([**content]);
+            bytes <= CHUNK_BYTES as u64
+        });
+        let (group, rest) = contents.split_at_checked(fitting.count().max(1))?;
+        contents = rest;
+        Some(group)
+    })
 }
 
 impl ContentStore {
     pub(super) fn new(directory: PathBuf) -> Self {
-        Self { directory: directory.into(), removal: Arc::default() }
+        Self { directory: directory.into(), reservations: Arc::default(), damage: watch::Sender::default() }
     }
 
     /// Runs `work` on a blocking thread.
@@ -55,30 +82,78 @@ impl ContentStore {
         spawn_blocking(move || work(&store)).await?
     }
 
-    pub(super) fn contains(&self, content: Content) -> bool {
+    pub(super) fn has_file(&self, content: Content) -> bool {
         fs::metadata(content.hash.path_in(&self.directory)).is_ok_and(|file| file.len() == content.size)
+    }
+
+    pub(super) fn contains(&self, content: Content) -> bool {
+        self.has_file(content) && !self.is_damaged(content.hash)
+    }
+
+    pub(super) fn is_damaged(&self, hash: ContentHash) -> bool {
+        self.damage.borrow().files.contains(&hash)
     }
 
     /// Protects `contents` from removal for an hour, and returns those that are missing.
     pub fn reserve(&self, contents: &BTreeSet<Content>) -> Vec<Content> {
-        let _no_removal = self.removal.lock();
-        for content in contents {
-            // Ignore errors, because nothing is removed from a read-only disk either.
-            let _ = File::open(content.hash.path_in(&self.directory))
-                .and_then(|file| file.set_modified(SystemTime::now()));
+        let (mut reservations, now) = (self.reservations.lock(), Instant::now());
+        let (stored, missing): (Vec<_>, _) = contents.iter().partition(|content| self.contains(**content));
+        reservations.extend(stored.into_iter().map(|content: Content| (content.hash, now)));
+        missing
+    }
+
+    /// Reads a file and compares it with its hash. Returns its size, or `None` if the file is missing or damaged, which is
+    /// then recorded.
+    pub(super) fn verify(&self, hash: ContentHash) -> io::Result<Option<u64>> {
+        match File::open(hash.path_in(&self.directory)).and_then(Content::from_reader) {
+            Ok(found) if found.hash == hash => return Ok(Some(found.size)),
+            Err(error)
+                if error.kind() != ErrorKind::NotFound && Errno::from_io_error(&error) != Some(Errno::IO) =>
+            {
+                return Err(error);
+            }
+            _ => self.mark_damaged(hash),
         }
-        contents.iter().copied().filter(|content| !self.contains(*content)).collect()
+        Ok(None)
+    }
+
+    fn mark_damaged(&self, hash: ContentHash) {
+        if self.damage.send_if_modified(|damage| damage.files.insert(hash)) {
+            let file = hash.path_in(&self.directory);
+            warn!(file = %file.display(), "a file of a published site is damaged or missing; fetching it from another node");
+        }
+    }
+
+    /// Gives a verified and synced file its name.
+    pub(super) fn persist(&self, file: tempfile::TempPath, hash: ContentHash) -> io::Result<()> {
+        file.persist(hash.path_in(&self.directory))?;
+        self.damage.send_if_modified(|damage| {
+            if damage.files.remove(&hash) {
+                info!(%hash, "replaced a damaged file of a published site");
+                damage.repaired += 1;
+            }
+            false
+        });
+        Ok(())
     }
 
     pub(super) fn read_manifest(&self, manifest: Content) -> io::Result<Manifest> {
-        Ok(serde_json::from_slice(&fs::read(manifest.hash.path_in(&self.directory))?)?)
+        let json = fs::read(manifest.hash.path_in(&self.directory))?;
+        if Content::from_bytes(&json) != manifest {
+            self.mark_damaged(manifest.hash);
+            return Err(io::Error::other("the manifest is damaged"));
+        }
+        Ok(Manifest::from_json(&json)?)
     }
 
+    /// Stores a manifest, and returns its hash and size.
     pub fn write_manifest(&self, manifest: &Manifest) -> io::Result<Content> {
-        let json = serde_json::to_vec(manifest)?;
-        let (content, mut file) = (Content::from_bytes(&json), self.create_temporary()?);
-        append(&mut file, &json)?;
-        self.persist(file, content.hash).map(|()| content)
+        let json = manifest.to_json();
+        self.prepare_for_writing()?;
+        let (content, mut file) = (Content::from_bytes(&json), NamedTempFile::new_in(&self.directory)?);
+        file.write_all(&json)?;
+        file.as_file().sync_data()?;
+        self.persist(file.into_temp_path(), content.hash).map(|()| content)
     }
 
     /// Returns `manifests` and all contents that they refer to.
@@ -94,15 +169,40 @@ impl ContentStore {
         Ok(contents)
     }
 
-    pub fn pack_encoder(&self, contents: impl IntoIterator<Item = Content>, offset: u64) -> PackEncoder {
+    pub(super) fn pack_encoder(
+        &self,
+        contents: impl IntoIterator<Item = Content>,
+        offset: u64,
+    ) -> PackEncoder {
         PackEncoder::new(
             contents.into_iter().map(|content| (content, content.hash.path_in(&self.directory))),
             offset,
         )
     }
 
-    pub fn pack_writer(&self) -> PackWriter {
-        PackWriter { store: self.clone(), decoder: PackDecoder::default(), file: None }
+    /// Yields the chunks of a pack, and verifies each file first. A damaged file is replaced if another node has it.
+    pub fn verified_pack(&self, contents: &[Content]) -> impl Iterator<Item = io::Result<Bytes>> + use<> {
+        let (store, groups) =
+            (self.clone(), group_by_size(contents).map(<[Content]>::to_vec).collect::<Vec<_>>());
+        groups.into_iter().flat_map(move |group| {
+            let failure =
+                group.iter().try_for_each(|content| store.verify_or_wait_for_repair(content.hash)).err();
+            failure.map(Err).into_iter().chain(store.pack_encoder(group, 0))
+        })
+    }
+
+    fn verify_or_wait_for_repair(&self, hash: ContentHash) -> io::Result<()> {
+        let deadline = Instant::now() + REPAIR_TIMEOUT;
+        self.verify(hash)?;
+        while self.is_damaged(hash) {
+            if Instant::now() >= deadline {
+                return Err(io::Error::other(format!(
+                    "the file {hash} is damaged, and no other node has replaced it"
+                )));
+            }
+            std::thread::sleep(REPAIR_POLL_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Makes the names of all stored files durable.
@@ -111,64 +211,46 @@ impl ContentStore {
         File::open(self.directory.join(".."))?.sync_all()
     }
 
+    /// Returns the hashes of all stored files.
+    pub(super) fn hashes(&self) -> io::Result<Vec<ContentHash>> {
+        let names = fs::read_dir(&self.directory)?
+            .flatten()
+            .map(|entry| entry.file_name().to_string_lossy().into_owned());
+        Ok(names.filter_map(|name| name.try_into().ok()).collect())
+    }
+
     /// Removes the old files that none of `manifests` refers to, including those of interrupted transfers.
     pub(super) fn remove_unreferenced(&self, manifests: BTreeSet<Content>) -> io::Result<()> {
         let referenced: BTreeSet<_> =
             self.referenced_contents(manifests)?.iter().map(|content| content.hash).collect();
+        self.reservations.lock().retain(|_, reserved_at| reserved_at.elapsed() < UNREFERENCED_LIFETIME);
+        self.reservations.lock().shrink_to_fit();
         for entry in fs::read_dir(&self.directory)? {
             let entry = entry?;
             let hash = ContentHash::try_from(entry.file_name().to_string_lossy().into_owned());
-            let _no_reservation = self.removal.lock();
-            if !hash.is_ok_and(|hash| referenced.contains(&hash))
+            let reservations = self.reservations.lock();
+            if !hash.is_ok_and(|hash| referenced.contains(&hash) || reservations.contains_key(&hash))
                 && entry.metadata()?.modified()?.elapsed().is_ok_and(|age| age > UNREFERENCED_LIFETIME)
             {
                 fs::remove_file(entry.path())?;
             }
         }
+        self.damage.send_if_modified(|damage| {
+            damage.files.retain(|hash| referenced.contains(hash) || hash.path_in(&self.directory).exists());
+            false
+        });
         Ok(())
     }
 
-    fn create_temporary(&self) -> io::Result<NamedTempFile> {
+    /// Creates the directory, and fails if the disk is nearly full.
+    pub(super) fn prepare_for_writing(&self) -> io::Result<()> {
         fs::create_dir_all(&self.directory)?;
-        NamedTempFile::new_in(&self.directory)
-    }
-
-    fn persist(&self, file: NamedTempFile, hash: ContentHash) -> io::Result<()> {
-        file.as_file().sync_data()?;
-        file.persist(hash.path_in(&self.directory))?;
-        Ok(())
-    }
-}
-
-fn append(file: &mut NamedTempFile, data: &[u8]) -> io::Result<()> {
-    let disk = rustix::fs::fstatvfs(file.as_file())?;
-    if disk.f_bavail.saturating_mul(disk.f_frsize) < DISK_RESERVE_BYTES {
-        let problem =
-            format!("the data directory has less than {} MiB of free space", DISK_RESERVE_BYTES >> 20);
-        return Err(io::Error::new(ErrorKind::StorageFull, problem));
-    }
-    file.write_all(data)
-}
-
-impl PackWriter {
-    pub async fn write(mut self, chunk: Bytes) -> io::Result<Self> {
-        spawn_blocking(move || self.write_blocking(&chunk).map(|()| self)).await?
-    }
-
-    fn write_blocking(&mut self, mut chunk: &[u8]) -> io::Result<()> {
-        while let Some(event) = self.decoder.next_event(&mut chunk)? {
-            match event {
-                PackEvent::Begin => self.file = Some(self.store.create_temporary()?),
-                PackEvent::Data(data) => self.file.as_mut().map_or(Ok(()), |file| append(file, data))?,
-                PackEvent::End(hash) => {
-                    self.file.take().map_or(Ok(()), |file| self.store.persist(file, hash))?;
-                }
-            }
+        let disk = rustix::fs::statvfs(&*self.directory)?;
+        if disk.f_bavail.saturating_mul(disk.f_frsize) < DISK_RESERVE_BYTES {
+            let problem =
+                format!("the data directory has less than {} MiB of free space", DISK_RESERVE_BYTES >> 20);
+            return Err(io::Error::new(ErrorKind::StorageFull, problem));
         }
         Ok(())
-    }
-
-    pub fn finish(self) -> io::Result<()> {
-        self.decoder.finish()
     }
 }

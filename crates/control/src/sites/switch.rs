@@ -19,6 +19,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Once a majority has a version, the other nodes delay the switch until they make no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Once a majority has the target of a rollback, the other nodes delay the switch for at most this long, because the current
+/// version may be broken.
+const ROLLBACK_DELAY_MAX: Duration = Duration::from_secs(3);
+
+/// How long the nodes outside a complete majority may delay a switch.
+#[derive(Clone, Copy)]
+enum Patience {
+    /// Until these nodes have made no progress for this long.
+    UntilStalled(Duration),
+    Total(Duration),
+}
+
 /// The reason why a site could not be switched to another version.
 #[derive(Debug, thiserror::Error)]
 pub enum SwitchError {
@@ -58,6 +70,7 @@ impl Sites {
         number: u64,
         deadline: Instant,
     ) -> Result<SwitchOutcome, SwitchError> {
+        let is_rollback = record.versions.get(&number).is_some_and(|version| version.was_current);
         let manifest = record.announce(number, wall_clock_ms()).ok_or_else(version_removed)?;
         let revision =
             match self.cluster.write_records(vec![record.to_write(name)], time_until(deadline)).await {
@@ -69,13 +82,17 @@ impl Sites {
                 })?,
             };
         let request = ProgressRequest { manifests: vec![manifest], revision };
-        self.wait_for_copies(&request, STALL_TIMEOUT.min(time_until(deadline) / 2), deadline)
-            .await
-            .map_err(SwitchError::NotSwitched)?;
+        let patience = match is_rollback {
+            true => Patience::Total(ROLLBACK_DELAY_MAX.min(time_until(deadline) / 2)),
+            false => Patience::UntilStalled(STALL_TIMEOUT.min(time_until(deadline) / 2)),
+        };
+        self.wait_for_copies(&request, patience, deadline).await.map_err(SwitchError::NotSwitched)?;
         let (record, revision) = self.activate(name, number, manifest, deadline).await?;
         let unreached = self.cluster.wait_until_enforced(SERVING_TOPIC, revision).await;
         // Count again, because a change of voters does not wait for versions that are only announced.
-        self.wait_for_copies(&request, Duration::ZERO, deadline).await.map_err(SwitchError::NotDurable)?;
+        self.wait_for_copies(&request, Patience::Total(Duration::ZERO), deadline)
+            .await
+            .map_err(SwitchError::NotDurable)?;
         Ok(SwitchOutcome { record, unreached })
     }
 
@@ -119,19 +136,23 @@ impl Sites {
         let (revision, records) =
             self.cluster.read(|state| (sites_revision(state), SiteRecord::read_all(state)));
         let manifests = records.values().flat_map(SiteRecord::published_manifests).collect();
-        self.wait_for_copies(&ProgressRequest { manifests, revision }, STALL_TIMEOUT, deadline)
-            .await
-            .map_err(SwitchError::NotDurable)
+        self.wait_for_copies(
+            &ProgressRequest { manifests, revision },
+            Patience::UntilStalled(STALL_TIMEOUT),
+            deadline,
+        )
+        .await
+        .map_err(SwitchError::NotDurable)
     }
 
-    /// Waits until a majority of the voters is complete, and every other live node is complete or has stalled.
+    /// Waits until a majority of the voters is complete, and every other live node is complete or has used up `patience`.
     async fn wait_for_copies(
         &self,
         request: &ProgressRequest,
-        stall_timeout: Duration,
+        patience: Patience,
         deadline: Instant,
     ) -> Result<(), String> {
-        let (mut last_progress, mut progressed_at) = (Vec::new(), Instant::now());
+        let (began, mut last_progress, mut progressed_at) = (Instant::now(), Vec::new(), Instant::now());
         loop {
             let mut members = self.query_progress(request).await;
             let voters = members.iter().filter(|(member, _)| member.voter).count();
@@ -141,7 +162,11 @@ impl Sites {
             if progress != last_progress {
                 (last_progress, progressed_at) = (progress, Instant::now());
             }
-            if has_majority && (last_progress.is_empty() || progressed_at.elapsed() >= stall_timeout) {
+            let has_waited = match patience {
+                Patience::UntilStalled(timeout) => progressed_at.elapsed() >= timeout,
+                Patience::Total(timeout) => began.elapsed() >= timeout,
+            };
+            if has_majority && (last_progress.is_empty() || has_waited) {
                 return Ok(());
             }
             if Instant::now() + POLL_INTERVAL >= deadline {

@@ -2,16 +2,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, ErrorKind},
+    io::ErrorKind,
     sync::Arc,
     time::Duration,
 };
 
 use gogate_cluster::{
-    SITE_CONTENTS_TOPIC,
+    Cluster, SITE_CONTENTS_TOPIC,
     state::{State, Table},
 };
-use gogate_proxy::{FileSources, ServedSite};
+use gogate_proxy::FileSources;
 use gogate_site::manifest::Content;
 use gogate_telemetry::clock::wall_clock_ms;
 use tokio::{
@@ -20,15 +20,23 @@ use tokio::{
 };
 use tracing::warn;
 
-use super::{node::Sites, record::SiteRecord, store::ContentStore};
+use super::{
+    fetcher::{Fetcher, Need, WantedVersion},
+    integrity,
+    node::Sites,
+    record::SiteRecord,
+    serving::{LoadedSite, ServingPlan},
+    store::ContentStore,
+};
 
 /// The topic under which a node reports the revision of the sites that it serves.
 pub(super) const SERVING_TOPIC: &str = "sites";
 
 /// How long after startup a request for an unknown file of a site may wait for this node to catch up.
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_secs(5);
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+
+/// The pause before a site is loaded again, or a lost version is marked again, after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The interval at which unreferenced files are removed and lost files are detected.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1800);
@@ -36,19 +44,15 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Records = BTreeMap<Arc<str>, SiteRecord>;
 
-/// The versions of a site that this node serves, each with its number and manifest.
-#[derive(Clone, PartialEq, Eq)]
-struct ServingPlan {
-    current: (u64, Content),
-    others: Vec<(u64, Content)>,
-}
-
 struct Synchronizer {
     sites: Sites,
     files: Arc<FileSources>,
     /// The manifests whose files are known to be on disk.
     complete: BTreeSet<Content>,
-    served: BTreeMap<Arc<str>, (ServingPlan, Arc<ServedSite>)>,
+    served: BTreeMap<Arc<str>, LoadedSite>,
+    fetcher: Fetcher,
+    /// Whether a step of this round has failed that no fetch will repeat.
+    needs_retry: bool,
 }
 
 /// Returns the revision of the latest change to any site.
@@ -64,50 +68,81 @@ pub fn task(
 ) -> impl Future<Output = ()> {
     sites.serve_peers();
     files.is_catching_up.send_replace(true);
-    let synchronizer =
-        Synchronizer { sites, files: files.clone(), complete: BTreeSet::new(), served: BTreeMap::new() };
+    let store = sites.store.clone();
+    let synchronizer = Synchronizer {
+        fetcher: Fetcher::new(sites.clone()),
+        sites,
+        files: files.clone(),
+        complete: BTreeSet::new(),
+        served: BTreeMap::new(),
+        needs_retry: false,
+    };
     async move {
-        tokio::join!(synchronizer.run(caught_up), async {
+        let end_catch_up = async {
             sleep(CATCH_UP_WAIT_MAX).await;
             files.is_catching_up.send_replace(false);
-        });
+        };
+        tokio::join!(
+            synchronizer.run(caught_up),
+            end_catch_up,
+            integrity::verify_suspects(&store, &files),
+            integrity::verify_all(&store)
+        );
     }
 }
 
-fn stored_manifests(records: &Records) -> Vec<(&str, Content)> {
-    let mut manifests = Vec::new();
+/// Returns the versions that every node stores, the most urgent first.
+fn wanted_versions(records: &Records) -> Vec<WantedVersion> {
+    let mut wanted = Vec::new();
     for (name, record) in records {
-        manifests.extend(
-            record
-                .stored_versions(wall_clock_ms())
-                .iter()
-                .map(|(_, version)| (&**name, version.publication.manifest)),
-        );
+        for (rank, (number, version)) in record.stored_versions(wall_clock_ms()).into_iter().enumerate() {
+            let need = match (Some(number) == record.current, version.was_current, version.is_lost) {
+                (true, ..) => Need::Current,
+                (false, false, _) => Need::Announced,
+                (false, true, false) => Need::Old,
+                (false, true, true) => Need::Lost,
+            };
+            wanted.push((
+                rank,
+                WantedVersion { site: name.clone(), manifest: version.publication.manifest, need },
+            ));
+        }
     }
-    manifests
+    wanted.sort_by_key(|(rank, version)| (version.need, *rank));
+    wanted.into_iter().map(|(_, version)| version).collect()
 }
 
 impl Synchronizer {
     async fn run(mut self, mut caught_up: watch::Receiver<bool>) {
-        let (mut retry_delay, mut maintain_at) = (RETRY_DELAY_MIN, Instant::now() + MAINTENANCE_INTERVAL);
-        let mut persisted_revision = 0;
+        let (mut maintain_at, mut damage) =
+            (Instant::now() + MAINTENANCE_INTERVAL, self.sites.store.damage.subscribe());
+        let (mut persisted_revision, cluster) = (0, self.sites.cluster.clone());
         loop {
             let has_caught_up = *caught_up.borrow_and_update();
             let (revision, records) =
-                self.sites.cluster.read(|state| (sites_revision(state), SiteRecord::read_all(state)));
+                cluster.read(|state| (sites_revision(state), SiteRecord::read_all(state)));
             if std::mem::replace(&mut persisted_revision, revision) != revision {
                 // A node that restarts without its peers must not return to a version that it has replaced.
-                self.sites.cluster.keep_applied().await;
+                cluster.keep_applied().await;
             }
-            let is_complete = self.synchronize(revision, &records).await;
-            if has_caught_up {
+            self.needs_retry = false;
+            let missing = self.synchronize(revision, &records).await;
+            let is_untried = |version: &WantedVersion| {
+                version.need == Need::Current && !self.fetcher.has_failed(version.manifest)
+            };
+            if has_caught_up && !missing.iter().any(is_untried) {
                 self.sites.status.lock().has_caught_up = true;
-                self.files.is_catching_up.send_replace(false);
+                if missing.iter().all(|version| version.need != Need::Announced) {
+                    self.files.is_catching_up.send_replace(false);
+                }
             }
+            self.update_lost_marks(&records).await;
             tokio::select! {
-                () = self.wait_for_change(revision) => retry_delay = RETRY_DELAY_MIN,
-                Ok(()) = caught_up.changed() => {}
-                () = sleep(retry_delay), if !is_complete => retry_delay = RETRY_DELAY_MAX.min(retry_delay * 2),
+                () = wait_for_change(&cluster, revision) => self.fetcher.reset_delays(),
+                Ok(()) = caught_up.changed() => self.fetcher.reset_delays(),
+                () = self.fetcher.wait() => self.files.repairs.send_modify(|()| {}),
+                Ok(()) = damage.changed() => self.complete.clear(),
+                () = sleep(RETRY_DELAY), if self.needs_retry => {}
                 () = sleep_until(maintain_at) => {
                     self.remove_unreferenced().await;
                     self.complete.clear();
@@ -117,40 +152,23 @@ impl Synchronizer {
         }
     }
 
-    async fn wait_for_change(&self, revision: u64) {
-        let mut revisions = self.sites.cluster.record_revisions();
-        while self.sites.cluster.read(sites_revision) == revision {
-            if revisions.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
-    }
-
-    /// Serves what is on disk, and then fetches and serves the rest. Returns whether nothing is missing.
-    async fn synchronize(&mut self, revision: u64, records: &Records) -> bool {
-        let wanted = stored_manifests(records);
+    /// Serves what is on disk, and starts to fetch the rest. Returns the versions that are missing.
+    async fn synchronize(&mut self, revision: u64, records: &Records) -> Vec<WantedVersion> {
+        let mut wanted = wanted_versions(records);
         self.complete =
-            &self.complete & &wanted.iter().map(|(_, manifest)| *manifest).collect::<BTreeSet<_>>();
-        for (_, manifest) in &wanted {
-            self.check_complete(*manifest).await;
+            &self.complete & &wanted.iter().map(|version| version.manifest).collect::<BTreeSet<_>>();
+        for version in &wanted {
+            self.check_complete(version.manifest).await;
         }
+        wanted.retain(|version| !self.complete.contains(&version.manifest));
+        self.fetcher.schedule(&wanted);
         self.serve(revision, records).await;
-        for (site, manifest) in &wanted {
-            if self.complete.contains(manifest) {
-                continue;
-            }
-            if let Err(error) = self.sites.fetch_version(*manifest).await {
-                warn!(site, %error, "cannot fetch a version of a published site; retrying");
-                continue;
-            }
-            self.check_complete(*manifest).await;
-            self.serve(revision, records).await;
-        }
-        wanted.iter().all(|(_, manifest)| self.complete.contains(manifest))
+        wanted
     }
 
     async fn check_complete(&mut self, manifest: Content) {
         if !self.complete.contains(&manifest)
+            && !self.fetcher.is_fetching(manifest)
             && self.sites.missing_contents(manifest).await.is_ok_and(|missing| missing.is_empty())
             && self.sites.store.run(ContentStore::sync_names).await.is_ok()
         {
@@ -158,39 +176,70 @@ impl Synchronizer {
         }
     }
 
+    /// Marks the old versions that no node has, so that backups and changes of voters do not wait for them. A node that
+    /// has such a version after all removes the mark.
+    async fn update_lost_marks(&mut self, records: &Records) {
+        for (name, record) in records {
+            let mut updated = record.clone();
+            for (number, version) in updated.versions.iter_mut().filter(|(_, version)| version.was_current) {
+                let manifest = version.publication.manifest;
+                if self.complete.contains(&manifest) {
+                    version.is_lost = false;
+                } else if Some(*number) != record.current
+                    && self.sites.cluster.leads()
+                    && self.fetcher.is_lost(manifest)
+                {
+                    warn!(site = %name, version = number, "no node has the files of an old version of a site; marking it as lost");
+                    version.is_lost = true;
+                }
+            }
+            if updated != *record {
+                self.needs_retry |= self
+                    .sites
+                    .cluster
+                    .write_records(vec![updated.to_write(name)], QUORUM_TIMEOUT)
+                    .await
+                    .is_err();
+            }
+        }
+    }
+
     /// Passes the complete versions to the proxy, and reports them to the cluster.
     async fn serve(&mut self, revision: u64, records: &Records) {
         self.served.retain(|name, _| records.get(name).is_some_and(|record| record.current.is_some()));
         for (name, record) in records {
-            let Some(plan) =
-                self.plan(record).filter(|plan| self.served.get(name).is_none_or(|(old, _)| old != plan))
-            else {
-                continue;
-            };
+            let previous = self.served.get(name).cloned();
+            let served = previous.as_ref().map(|previous| &previous.plan);
+            let Some(plan) = self.plan(record, served).filter(|plan| served != Some(plan)) else { continue };
             let manifest = plan.current.1;
-            match self.sites.store.run(move |store| plan.load(store).map(|site| (plan, Arc::new(site)))).await
-            {
-                Ok(served) => drop(self.served.insert(name.clone(), served)),
+            match self.sites.store.run(move |store| plan.load(store, previous.as_ref())).await {
+                Ok(loaded) => drop(self.served.insert(name.clone(), loaded)),
                 Err(error) => {
                     warn!(site = %name, %error, "cannot read the manifest of a published site; retrying");
                     self.complete.remove(&manifest);
+                    self.needs_retry = true;
                 }
             }
         }
-        self.files.sites.store(Arc::new(
-            self.served.iter().map(|(name, (_, site))| (name.clone(), site.clone())).collect(),
-        ));
+        let sites = self.served.iter().map(|(name, loaded)| (name.clone(), loaded.site.clone()));
+        self.files.sites.store(Arc::new(sites.collect()));
         self.report(revision, records);
     }
 
-    /// Selects the current version or, while its files are missing, the latest earlier version.
-    fn plan(&self, record: &SiteRecord) -> Option<ServingPlan> {
+    /// Selects the current version or, while its files are missing, the latest earlier version. A version that is already
+    /// `served` stays available although one of its files is damaged.
+    fn plan(&self, record: &SiteRecord, served: Option<&ServingPlan>) -> Option<ServingPlan> {
         let now_ms = wall_clock_ms();
+        let is_available = |manifest: Content| {
+            self.complete.contains(&manifest) || served.is_some_and(|plan| plan.includes(manifest))
+        };
         let mut versions = record.stored_versions(now_ms);
-        versions.retain(|(_, version)| self.complete.contains(&version.publication.manifest));
+        versions.retain(|(_, version)| is_available(version.publication.manifest));
         let (number, current) =
             versions.remove(versions.iter().position(|(_, version)| version.was_current)?);
-        versions.retain(|(_, version)| version.is_recent(now_ms));
+        versions.retain(|(_, version)| {
+            version.is_recent(now_ms) && !self.sites.store.is_damaged(version.publication.manifest.hash)
+        });
         let others =
             versions.iter().map(|(number, version)| (*number, version.publication.manifest)).collect();
         Some(ServingPlan { current: (number, current.publication.manifest), others })
@@ -201,7 +250,7 @@ impl Synchronizer {
         status.revision = revision;
         status.complete.clone_from(&self.complete);
         status.served_versions =
-            self.served.iter().map(|(name, (plan, _))| (name.clone(), plan.current.0)).collect();
+            self.served.iter().map(|(name, loaded)| (name.clone(), loaded.plan.current.0)).collect();
         if records.iter().all(|(name, record)| record.current.as_ref() == status.served_versions.get(name)) {
             self.sites.cluster.mark_enforced(SERVING_TOPIC, revision);
         }
@@ -219,10 +268,10 @@ impl Synchronizer {
         }
         let records = self.sites.cluster.read(SiteRecord::read_all);
         let mut manifests: BTreeSet<_> =
-            stored_manifests(&records).into_iter().map(|(_, manifest)| manifest).collect();
-        manifests.extend(self.served.values().map(|(plan, _)| plan.current.1));
+            wanted_versions(&records).into_iter().map(|version| version.manifest).collect();
+        manifests.extend(self.served.values().map(|loaded| loaded.plan.current.1));
         let removed = self.sites.store.run(move |store| {
-            manifests.retain(|manifest| store.contains(*manifest));
+            manifests.retain(|manifest| store.has_file(*manifest));
             store.remove_unreferenced(manifests)
         });
         if let Some(error) = removed.await.err().filter(|error| error.kind() != ErrorKind::NotFound) {
@@ -231,12 +280,11 @@ impl Synchronizer {
     }
 }
 
-impl ServingPlan {
-    fn load(&self, store: &ContentStore) -> io::Result<ServedSite> {
-        let mut site = ServedSite::new(store.directory.to_path_buf(), &store.read_manifest(self.current.1)?);
-        for (number, manifest) in &self.others {
-            site.add_other_version(*number, &store.read_manifest(*manifest)?);
+async fn wait_for_change(cluster: &Cluster, revision: u64) {
+    let mut revisions = cluster.record_revisions();
+    while cluster.read(sites_revision) == revision {
+        if revisions.changed().await.is_err() {
+            std::future::pending::<()>().await;
         }
-        Ok(site)
     }
 }

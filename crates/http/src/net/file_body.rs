@@ -74,10 +74,12 @@ pub struct FileBody {
 }
 
 impl OpenFile {
-    /// Loads the start of `file` into the page cache, and therefore blocks.
-    pub fn new(file: File, disk: DiskQueue) -> Self {
+    /// Reads from `file`, and therefore blocks. With `loads_start`, the start of the file is loaded into the page cache now,
+    /// which saves the first response a wait for another thread.
+    pub fn new(file: File, disk: DiskQueue, loads_start: bool) -> Self {
         let read_first_byte = || file.read_at(&mut [0], 0).and_then(|_| read_cached(&file, &mut [0], 0));
-        let prefetched = read_first_byte().and_then(|_| prefetch(&file, 0..PREFETCH_BYTES)).ok();
+        let end = if loads_start { PREFETCH_BYTES } else { 0 };
+        let prefetched = read_first_byte().and_then(|_| prefetch(&file, 0..end)).ok();
         Self {
             file: Some(file),
             first_pages: None,

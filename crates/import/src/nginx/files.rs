@@ -57,7 +57,13 @@ impl<'a> NginxTranslator<'a> {
         }
         self.output.advice.extend(scope.directive_value("expires").map(|_| EXPIRES_ADVICE));
         let browse = (scope.directive_value("autoindex") == Some("on")).then_some(true);
-        let files = FilesSpec { root: Some(root), index: index_names(scope)?, fallback, browse, site: None };
+        let files = FilesSpec {
+            root: Some(root),
+            index: index_names(scope)?,
+            fallback,
+            browse,
+            ..FilesSpec::default()
+        };
         policies.extend(self.response_header_policy(scope));
         let gzip = scope.directive_value("gzip").filter(|gzip| *gzip == "on");
         policies.extend(gzip.map(|_| Policy::new("gzip", compression_policy())));

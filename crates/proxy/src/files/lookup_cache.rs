@@ -18,9 +18,6 @@ const REFRESH_AGE: Duration = Duration::from_millis(500);
 /// The age from which a result is not served.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
-/// How long a result is retained, so that the next lookup does not have to hash an unchanged file.
-const RETENTION: Duration = Duration::from_secs(10);
-
 const WEIGHT_MAX: usize = 16 << 20;
 
 /// The estimated memory of an entry or of a representation's headers.
@@ -48,13 +45,13 @@ fn are_resources_scarce() -> bool {
 }
 
 impl LookupCache {
-    /// Returns the last result for `path`, and whether the caller may serve it without another lookup.
-    pub(super) fn get(&self, tree: TreeId, path: &str, now: Instant) -> Option<(Arc<Resource>, bool)> {
+    /// Returns the last result for `path`, or `None` if the caller must repeat the lookup.
+    pub(super) fn get(&self, tree: TreeId, path: &str, now: Instant) -> Option<Arc<Resource>> {
         let mut trees = self.trees.borrow_mut();
         let entry = trees.get_mut(&tree)?.get_mut(path)?;
         let age = now.saturating_duration_since(entry.looked_up_at);
         let is_fresh = age < REFRESH_AGE || age < AGE_MAX && mem::replace(&mut entry.is_refreshing, true);
-        Some((Arc::clone(&entry.resource), is_fresh))
+        is_fresh.then(|| Arc::clone(&entry.resource))
     }
 
     /// Replaces the result for `path`. A full cache admits no new paths, so that a crawler cannot displace
@@ -78,11 +75,9 @@ impl LookupCache {
 
     /// Drops old results, which closes their files.
     pub(crate) fn sweep(&self, now: Instant) {
-        let retention =
-            if are_resources_scarce() || self.weight.get() > WEIGHT_MAX / 2 { AGE_MAX } else { RETENTION };
         let mut trees = self.trees.borrow_mut();
         trees.retain(|_, entries| {
-            entries.retain(|_, entry| now < entry.looked_up_at + retention);
+            entries.retain(|_, entry| now < entry.looked_up_at + AGE_MAX);
             !entries.is_empty()
         });
         self.weight.set(trees.values().flat_map(HashMap::values).map(|entry| entry.weight).sum());

@@ -1,10 +1,21 @@
 //! Media types by file extension. The table is built in, so that all nodes agree regardless of their system.
 
+use std::collections::BTreeMap;
+
+use http::HeaderValue;
+
 pub(super) const HTML: &str = "text/html; charset=utf-8";
 
-pub(super) fn for_path(path: &[u8]) -> &'static str {
-    let extension = memchr::memrchr(b'.', path).map(|dot| path[dot + 1..].to_ascii_lowercase());
-    match &extension.unwrap_or_default()[..] {
+/// Returns the media type of a file. `configured` has the route's own types by extension.
+pub(super) fn for_path(path: &[u8], configured: &BTreeMap<String, String>) -> HeaderValue {
+    let extension =
+        memchr::memrchr(b'.', path).map(|dot| path[dot + 1..].to_ascii_lowercase()).unwrap_or_default();
+    let own = str::from_utf8(&extension).ok().and_then(|extension| configured.get(extension)?.parse().ok());
+    own.unwrap_or_else(|| HeaderValue::from_static(built_in(&extension)))
+}
+
+fn built_in(extension: &[u8]) -> &'static str {
+    match extension {
         b"html" | b"htm" => HTML,
         b"css" => "text/css; charset=utf-8",
         b"js" | b"mjs" | b"cjs" => "text/javascript; charset=utf-8",

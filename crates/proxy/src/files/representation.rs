@@ -24,8 +24,8 @@ use httpdate::HttpDate;
 
 use super::{
     conditions::{Selection, Validators},
-    media_type::HTML,
-    tree::TreeFile,
+    hash_cache::HashCache,
+    tree::{DamagedContent, TreeFile},
 };
 
 /// Files up to this size are held in memory, so that the head and the body take one system call.
@@ -34,8 +34,13 @@ const BUFFERED_BYTES_MAX: u64 = 32 << 10;
 /// The entity tag of a file up to this size is the hash of its content.
 const HASHED_BYTES_MAX: u64 = 8 << 20;
 
-/// The coarsest resolution of file times. A file that is younger could change again without getting a new time.
-const TIME_RESOLUTION_S: i64 = 2;
+/// The resources with which a lookup loads files.
+pub(super) struct Loader<'a> {
+    pub(super) hashes: &'a HashCache,
+    pub(super) disk: &'a DiskQueue,
+    /// Whether the request will probably receive the file from its start.
+    pub(super) sends_start: bool,
+}
 
 #[derive(Debug)]
 pub(super) struct Representation {
@@ -44,8 +49,6 @@ pub(super) struct Representation {
     validators: Validators,
     size: u64,
     storage: Storage,
-    /// The metadata for which the entity tag is valid, or `None` if the file is too young to rely on that.
-    stamp: Option<FileStamp>,
 }
 
 #[derive(Debug)]
@@ -54,65 +57,56 @@ enum Storage {
     Disk(Arc<OpenFile>),
 }
 
-#[derive(Debug, PartialEq, Eq)]
-struct FileStamp {
-    inode: (u64, u64),
-    size: u64,
-    changed: (i64, i64),
-}
-
 impl Representation {
-    /// Reads a file, and therefore blocks. An unchanged file reuses its entity tag from `previous`.
+    /// Reads a file, and therefore blocks. A file of a published site is verified.
     pub(super) fn load(
         TreeFile { file, hash, .. }: TreeFile,
-        media_type: &'static str,
+        media_type: HeaderValue,
         coding: Option<Coding>,
-        previous: &[Self],
-        disk: &DiskQueue,
+        loader: &Loader<'_>,
     ) -> io::Result<Self> {
         let metadata = file.metadata()?;
-        let (size, stamp) = (metadata.len(), FileStamp::new(&metadata));
+        let size = metadata.len();
         // The files of a site have a different time on each node.
         let modified = modification_date(&metadata).filter(|_| hash.is_none());
         if size <= BUFFERED_BYTES_MAX {
             let mut bytes = Vec::with_capacity(size as usize);
             file.take(size).read_to_end(&mut bytes)?;
-            return Ok(Self::from_bytes(bytes, media_type, coding, modified));
+            let found = Content::from_bytes(&bytes).hash;
+            DamagedContent::check(hash, found)?;
+            return Ok(Self::in_memory(bytes, found, media_type, coding, modified));
         }
-        let etag = match (
-            hash,
-            previous.iter().find(|old| stamp.is_some() && old.stamp == stamp && old.coding == coding),
-        ) {
-            (Some(hash), _) => content_etag(hash),
-            (None, Some(unchanged)) => unchanged.validators.etag.clone(),
-            (None, None) if size <= HASHED_BYTES_MAX => {
-                content_etag(Content::from_reader((&file).take(size))?.hash)
-            }
-            (None, None) => {
-                let time = if modified.is_some() {
-                    (metadata.mtime(), metadata.mtime_nsec())
-                } else {
-                    (metadata.ctime(), metadata.ctime_nsec())
-                };
-                ascii_value(format!(
-                    "\"{:x}.{:x}-{size:x}{}\"",
-                    time.0,
-                    time.1,
-                    coding.map_or("", Coding::name)
-                ))
-            }
+        let etag = if hash.is_some() || size <= HASHED_BYTES_MAX {
+            let found = loader.hashes.hash(&file, &metadata, hash.is_some())?;
+            DamagedContent::check(hash, found)?;
+            content_etag(found)
+        } else {
+            let (seconds, nanoseconds) = match modified {
+                Some(_) => (metadata.mtime(), metadata.mtime_nsec()),
+                None => (metadata.ctime(), metadata.ctime_nsec()),
+            };
+            ascii_value(format!(
+                "\"{seconds:x}.{nanoseconds:x}-{size:x}{}\"",
+                coding.map_or("", Coding::name)
+            ))
         };
-        let storage = Storage::Disk(Arc::new(OpenFile::new(file, disk.clone())));
-        Ok(Self { stamp, ..Self::new(storage, size, Validators { etag, modified }, media_type, coding) })
+        let storage = Storage::Disk(Arc::new(OpenFile::new(file, loader.disk.clone(), loader.sends_start)));
+        Ok(Self::new(storage, size, Validators { etag, modified }, media_type, coding))
     }
 
-    pub(super) fn from_bytes(
+    pub(super) fn generated(bytes: Vec<u8>, media_type: &'static str) -> Self {
+        let hash = Content::from_bytes(&bytes).hash;
+        Self::in_memory(bytes, hash, HeaderValue::from_static(media_type), None, None)
+    }
+
+    fn in_memory(
         bytes: Vec<u8>,
-        media_type: &'static str,
+        hash: ContentHash,
+        media_type: HeaderValue,
         coding: Option<Coding>,
         modified: Option<HttpDate>,
     ) -> Self {
-        let Content { hash, size } = Content::from_bytes(&bytes);
+        let size = bytes.len() as u64;
         let buffer = ReservedVec::from_vec(Kind::Cache, bytes);
         let validators = Validators { etag: content_etag(hash), modified };
         Self::new(Storage::Memory(buffer.freeze()), size, validators, media_type, coding)
@@ -122,11 +116,11 @@ impl Representation {
         storage: Storage,
         size: u64,
         validators: Validators,
-        media_type: &'static str,
+        media_type: HeaderValue,
         coding: Option<Coding>,
     ) -> Self {
-        let mut headers = HeaderMap::new();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(media_type));
+        let (mut headers, is_html) = (HeaderMap::new(), media_type.as_bytes().starts_with(b"text/html"));
+        headers.insert(header::CONTENT_TYPE, media_type);
         headers.insert(header::CONTENT_LENGTH, size.into());
         headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         headers.insert(header::ETAG, validators.etag.clone());
@@ -136,11 +130,11 @@ impl Representation {
         if let Some(coding) = coding {
             headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static(coding.name()));
         }
-        if media_type == HTML {
+        if is_html {
             // Otherwise, browsers estimate a lifetime and keep a page whose scripts a release has removed.
             headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         }
-        Self { coding, headers, validators, size, storage, stamp: None }
+        Self { coding, headers, validators, size, storage }
     }
 
     /// Returns the cost of caching this value in bytes. An open file counts like the largest buffered file.
@@ -174,6 +168,16 @@ impl Representation {
         }
     }
 
+    /// Responds with the whole file as the page of an error, to which conditions and ranges do not apply.
+    pub(super) fn respond_with_error(&self, status: StatusCode) -> LocalResponse {
+        let mut response = self.response_with_range(0..self.size);
+        *response.status_mut() = status;
+        for name in [header::ETAG, header::LAST_MODIFIED, header::ACCEPT_RANGES] {
+            response.headers_mut().remove(name);
+        }
+        response
+    }
+
     fn response_with_range(&self, range: Range<u64>) -> LocalResponse {
         let mut response = Response::new(match &self.storage {
             Storage::Memory(bytes) => LocalBody::Full(bytes.slice(range.start as usize..range.end as usize)),
@@ -195,16 +199,6 @@ impl Representation {
             }
         }
         response
-    }
-}
-
-impl FileStamp {
-    fn new(metadata: &Metadata) -> Option<Self> {
-        (metadata.ctime() < wall_clock_s() - TIME_RESOLUTION_S).then(|| Self {
-            inode: (metadata.dev(), metadata.ino()),
-            size: metadata.len(),
-            changed: (metadata.ctime(), metadata.ctime_nsec()),
-        })
     }
 }
 

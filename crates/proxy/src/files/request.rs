@@ -3,7 +3,7 @@
 use std::{
     io::{self, ErrorKind},
     sync::Arc,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -17,13 +17,21 @@ use http::{HeaderValue, Method, Response, StatusCode, header, request::Parts};
 
 use super::{
     lookup_cache::LookupCache,
-    route::{FileRoute, Resource, decode_path},
+    representation::Loader,
+    route::{FileRoute, Resource, Target, decode_path},
     site::ServedSite,
     sources::FileSources,
+    tree::DamagedContent,
 };
 
 const NO_SITE: ProxyError =
     ProxyError::FilesUnavailable("the site has not been published, or this node is still fetching it");
+
+/// How long a request waits for this node to replace a damaged file.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The key of a tree's rules in the lookup cache. It differs from all paths, which begin with a slash.
+pub(super) const RULES_KEY: &str = "rules";
 
 /// A request that has passed the policies of a `files` route.
 pub(crate) struct FileRequest<'a> {
@@ -49,87 +57,164 @@ impl FileRequest<'_> {
         };
         let current_site = || self.sources.sites.load().get(name.as_str()).cloned();
         let site = current_site();
-        let error = match self.respond_from(site.as_ref()).await {
-            Ok(response) => return Ok(response),
-            Err(error) => error,
-        };
+        let result = self.respond_from(site.as_ref()).await;
+        if result.as_ref().is_ok_and(|response| response.status() != StatusCode::NOT_FOUND) {
+            return result;
+        }
         // The page that refers to this file may come from a node that has a newer version of the site.
         let mut is_catching_up = self.sources.is_catching_up.subscribe();
         drop(is_catching_up.wait_for(|is_catching_up| !is_catching_up).await);
         match current_site().filter(|newer| site.is_none_or(|site| site.id != newer.id)) {
             Some(newer) => self.respond_from(Some(&newer)).await,
-            None => Err(error),
+            None => result,
         }
     }
 
     async fn respond_from(&self, site: Option<&Arc<ServedSite>>) -> Result<LocalResponse, ProxyError> {
-        let fallback = self.route.fallback.as_deref().filter(|_| self.is_for_page);
-        let resource = self.look_up(site, self.path, fallback.is_some()).await?;
-        let is_removed_page = resource.is_from_other_version && self.is_for_page;
-        let is_file_with_slash = !resource.is_directory && self.path.ends_with('/');
-        if let Some(representation) =
-            resource.negotiate(&self.head.headers).filter(|_| !is_removed_page && !is_file_with_slash)
-        {
-            let redirect = if resource.is_directory { self.redirect_to_trailing_slash() } else { None };
-            return Ok(redirect.unwrap_or_else(|| representation.respond(self.head)));
+        if self.route.settings.pages {
+            return Box::pin(self.respond_as_pages(site)).await;
         }
-        let resource = self.look_up(site, fallback.ok_or(ProxyError::NoFile)?, false).await?;
-        let representation =
-            resource.negotiate(&self.head.headers).filter(|_| !resource.is_from_other_version);
-        let mut response = representation.ok_or(ProxyError::NoFile)?.respond(self.head);
-        response.headers_mut().append(header::VARY, HeaderValue::from_static("Accept"));
-        Ok(response)
+        match self.respond_with_file(site).await? {
+            Some(response) => Ok(response),
+            None => self.respond_with_fallback(site).await?.ok_or(ProxyError::NoFile),
+        }
     }
 
-    /// Looks up `path`. A directory is checked again before a 404, so that a new file is found at once.
-    async fn look_up(
+    /// Returns the requested file or the redirect to its URL, or `None` if there is no such file.
+    pub(super) async fn respond_with_file(
+        &self,
+        site: Option<&Arc<ServedSite>>,
+    ) -> Result<Option<LocalResponse>, ProxyError> {
+        let resource = self.look_up(site, self.path, self.fallback().is_some()).await?;
+        let is_removed_page = resource.is_from_other_version && self.is_for_page;
+        let Some(representation) = resource.negotiate(&self.head.headers).filter(|_| !is_removed_page) else {
+            return Ok(None);
+        };
+        Ok(match (resource.is_directory, self.path.ends_with('/')) {
+            (true, _) => {
+                Some(self.redirect_to_trailing_slash().unwrap_or_else(|| representation.respond(self.head)))
+            }
+            (false, false) => Some(representation.respond(self.head)),
+            (false, true) if resource.is_clean_url => self.redirect_to_page(),
+            (false, true) => None,
+        })
+    }
+
+    fn fallback(&self) -> Option<&str> {
+        self.route.fallback.as_deref().filter(|_| self.is_for_page)
+    }
+
+    pub(super) async fn respond_with_fallback(
+        &self,
+        site: Option<&Arc<ServedSite>>,
+    ) -> Result<Option<LocalResponse>, ProxyError> {
+        let Some(fallback) = self.fallback() else { return Ok(None) };
+        let resource = self.look_up(site, fallback, false).await?;
+        let representation =
+            resource.negotiate(&self.head.headers).filter(|_| !resource.is_from_other_version);
+        Ok(representation.map(|representation| {
+            let mut response = representation.respond(self.head);
+            response.headers_mut().append(header::VARY, HeaderValue::from_static("Accept"));
+            response
+        }))
+    }
+
+    /// Looks up `path`, or the rules for [`RULES_KEY`]. Unless `trusts_absence` is set, a directory is checked again for
+    /// a missing file, so that a new file is found at once.
+    pub(super) async fn look_up(
         &self,
         site: Option<&Arc<ServedSite>>,
         path: &str,
-        has_fallback: bool,
+        trusts_absence: bool,
     ) -> Result<Arc<Resource>, ProxyError> {
         let tree = (self.route.id, site.map_or_else(|| self.route.root_id(), |site| site.id));
-        let previous = match self.cache.get(tree, path, self.now) {
-            Some((resource, true))
-                if has_fallback || site.is_some() || !resource.representations.is_empty() =>
-            {
-                return Ok(resource);
+        match self.cache.get(tree, path, self.now) {
+            Some(resource) if trusts_absence || site.is_some() || !resource.representations.is_empty() => {
+                Ok(resource)
             }
-            cached => cached.map(|(resource, _)| resource).unwrap_or_default(),
-        };
-        let (resource, tree_id) = Box::pin(self.look_up_on_disk(site, path, previous)).await?;
+            _ => Box::pin(self.look_up_and_cache(site, path)).await,
+        }
+    }
+
+    async fn look_up_and_cache(
+        &self,
+        site: Option<&Arc<ServedSite>>,
+        path: &str,
+    ) -> Result<Arc<Resource>, ProxyError> {
+        let mut found = self.look_up_on_disk(site, path).await?;
+        if let Some(hash) = found.as_ref().err().and_then(DamagedContent::in_error) {
+            let mut repairs = self.sources.repairs.subscribe();
+            self.sources.suspects.send_if_modified(|suspects| suspects.insert(hash));
+            drop(tokio::time::timeout(REPAIR_TIMEOUT, repairs.changed()).await);
+            found = self.look_up_on_disk(site, path).await?;
+        }
+        let (resource, tree_id) = found.map_err(|error| describe_disk_error(&error))?;
         let resource = Arc::new(resource);
         self.cache.insert((self.route.id, tree_id), path, &resource, Instant::now());
         Ok(resource)
     }
 
-    /// Returns the result, and the id of the site or directory in which it was found.
+    /// Returns the result, and the id of the site or directory in which it was found. The inner error is that of the disk.
     async fn look_up_on_disk(
         &self,
         site: Option<&Arc<ServedSite>>,
         path: &str,
-        previous: Arc<Resource>,
-    ) -> Result<(Resource, u64), ProxyError> {
-        let path = decode_path(path).ok_or(ProxyError::NoFile)?;
+    ) -> Result<io::Result<(Resource, u64)>, ProxyError> {
+        let target = match decode_path(path) {
+            Some(decoded) => Target::Path(decoded, path.ends_with('/')),
+            None if path == RULES_KEY => Target::Rules,
+            None if self.route.settings.pages => return Ok(Ok((Resource::default(), 0))),
+            None => return Err(ProxyError::NoFile),
+        };
         if Descriptors::are_exhausted() {
             return Err(ProxyError::FilesUnavailable("this node has too many open files"));
         }
-        let (route, disk) = (Arc::clone(self.route), self.route.disk.clone());
-        let found = match &self.route.settings.source {
+        let (route, disk, hashes) =
+            (Arc::clone(self.route), self.route.disk.clone(), Arc::clone(&self.sources.hashes));
+        let sends_start = self.head.method == Method::GET
+            && ![header::RANGE, header::IF_NONE_MATCH, header::IF_MODIFIED_SINCE]
+                .iter()
+                .any(|name| self.head.headers.contains_key(name));
+        Ok(match &self.route.settings.source {
             FileSource::Site(_) => {
                 let site = Arc::clone(site.ok_or(NO_SITE)?);
-                disk.run(move || Ok((route.look_up(&*site, &path, &previous)?, site.id))).await
+                disk.run(move || {
+                    let loader = Loader { hashes: &hashes, disk: &route.disk, sends_start };
+                    Ok((route.look_up(&*site, &target, &loader)?, site.id))
+                })
+                .await
             }
             FileSource::Root(root) => {
                 let (root, protected) = (root.clone(), self.sources.protected.load_full());
                 disk.run(move || {
                     let (tree, id) = route.open_root(&root, &protected)?;
-                    Ok((route.look_up(&tree, &path, &previous)?, id))
+                    let loader = Loader { hashes: &hashes, disk: &route.disk, sends_start };
+                    Ok((route.look_up(&tree, &target, &loader)?, id))
                 })
                 .await
             }
-        };
-        found.map_err(|error| describe_disk_error(&error))
+        })
+    }
+
+    /// Returns a redirect from `/about/` to `/about`, against which the page's relative links resolve.
+    fn redirect_to_page(&self) -> Option<LocalResponse> {
+        let requested = normalize(self.head.uri.path()).ok()?.text;
+        self.redirect(
+            StatusCode::PERMANENT_REDIRECT,
+            requested.strip_suffix('/').filter(|page| !page.is_empty())?,
+        )
+    }
+
+    /// Returns a redirect that keeps the request's query, unless `location` has a query of its own.
+    pub(super) fn redirect(&self, status: StatusCode, location: &str) -> Option<LocalResponse> {
+        let (start, fragment) = location.split_at(location.find('#').unwrap_or(location.len()));
+        let query = self.head.uri.query().filter(|_| !start.contains('?')).map(|query| format!("?{query}"));
+        let location = format!("{start}{}{fragment}", query.unwrap_or_default());
+        Response::builder()
+            .status(status)
+            .header(header::LOCATION, location)
+            .body(LocalBody::Full(Bytes::new()))
+            .ok()
     }
 
     /// Returns a redirect if the client's URL of a directory lacks the final slash that relative links require.
@@ -145,18 +230,14 @@ impl FileRequest<'_> {
         if requested.ends_with('/') || self.path.ends_with('/') && !is_stripped_prefix() {
             return None;
         }
-        let query = self.head.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
-        let redirect = Response::builder().status(StatusCode::PERMANENT_REDIRECT);
-        redirect
-            .header(header::LOCATION, format!("{requested}/{query}"))
-            .body(LocalBody::Full(Bytes::new()))
-            .ok()
+        self.redirect(StatusCode::PERMANENT_REDIRECT, &format!("{requested}/"))
     }
 }
 
 fn describe_disk_error(error: &io::Error) -> ProxyError {
     tracing::debug!(%error, "cannot read a static file");
     ProxyError::FilesUnavailable(match error.kind() {
+        _ if DamagedContent::in_error(error).is_some() => "the file is damaged on this node",
         ErrorKind::NotFound => "the files of this route are missing on this node",
         ErrorKind::PermissionDenied => "the gateway has no permission to read this directory",
         ErrorKind::TimedOut => "the file system did not respond in time",

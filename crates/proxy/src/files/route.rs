@@ -3,7 +3,10 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
 };
 
 use gogate_config::document::{Coding, Files, is_servable_path};
@@ -14,7 +17,8 @@ use percent_encoding::percent_decode_str;
 use super::{
     directory::DirectoryTree,
     listing, media_type,
-    representation::Representation,
+    representation::{Loader, Representation},
+    rules::{PageRules, RULE_FILES, RulesCache},
     tree::{FileTree, TreeEntry, TreeFile, join},
 };
 use crate::policy::accept_encoding_quality;
@@ -32,6 +36,7 @@ pub(crate) struct FileRoute {
     /// The percent-encoded path of the fallback file.
     pub(super) fallback: Option<String>,
     pub(super) disk: DiskQueue,
+    rules: RulesCache,
     /// The id of the directory to which the root last resolved. It is part of the cache key, so that all workers
     /// stop serving a release as soon as one lookup has seen the next release.
     root_id: AtomicU64,
@@ -48,6 +53,17 @@ pub(super) struct Resource {
     pub(super) is_directory: bool,
     /// Whether the file is absent from the current version of its site.
     pub(super) is_from_other_version: bool,
+    /// Whether the file's name is the path with `.html` appended.
+    pub(super) is_clean_url: bool,
+    /// The result of looking up [`Target::Rules`].
+    pub(super) rules: Option<Arc<PageRules>>,
+}
+
+/// The subject of a lookup.
+pub(super) enum Target {
+    /// A decoded path, and whether the request has a slash after it.
+    Path(Vec<u8>, bool),
+    Rules,
 }
 
 /// Decodes a request's path into the path of a tree. Returns `None` if the path must not be served.
@@ -66,6 +82,7 @@ impl FileRoute {
             settings: settings.clone(),
             fallback,
             disk: DiskQueue::default(),
+            rules: RulesCache::default(),
             root_id: AtomicU64::new(0),
             is_root_unavailable: AtomicBool::new(false),
         }
@@ -91,38 +108,77 @@ impl FileRoute {
         Ok((tree, id))
     }
 
-    /// Looks up a decoded path. `previous` is the result of an earlier lookup of the same path.
     pub(super) fn look_up(
         &self,
         tree: &dyn FileTree,
-        path: &[u8],
-        previous: &Resource,
+        target: &Target,
+        loader: &Loader<'_>,
     ) -> io::Result<Resource> {
+        match target {
+            Target::Rules => {
+                Ok(Resource { rules: Some(self.rules.load(tree, loader.hashes)?), ..Resource::default() })
+            }
+            Target::Path(path, _) if self.is_hidden(path) => Ok(Resource::default()),
+            Target::Path(path, has_slash) if self.settings.pages && !path.is_empty() => {
+                self.look_up_page(tree, path, *has_slash, loader)
+            }
+            Target::Path(path, _) => self.load_entry(tree, path, loader),
+        }
+    }
+
+    /// The comparison ignores case, because the file system of a directory may do so.
+    fn is_hidden(&self, path: &[u8]) -> bool {
+        self.settings.pages && RULE_FILES.iter().any(|file| path.eq_ignore_ascii_case(file.as_bytes()))
+    }
+
+    /// Looks up a path that may stand for an HTML file. `/a` prefers `a.html` to `a/index.html`, and `/a/` the reverse.
+    fn look_up_page(
+        &self,
+        tree: &dyn FileTree,
+        path: &[u8],
+        has_slash: bool,
+        loader: &Loader<'_>,
+    ) -> io::Result<Resource> {
+        let resource = self.load_entry(tree, path, loader)?;
+        if !resource.representations.is_empty()
+            && !resource.is_from_other_version
+            && resource.is_directory == has_slash
+        {
+            return Ok(resource);
+        }
+        let page = [path, b".html"].concat();
+        match tree.open(&page)? {
+            Some(TreeEntry::File(file @ TreeFile { other_version: None, .. })) => {
+                Ok(Resource { is_clean_url: true, ..self.load_file(tree, &page, file, loader)? })
+            }
+            _ => Ok(resource),
+        }
+    }
+
+    fn load_entry(&self, tree: &dyn FileTree, path: &[u8], loader: &Loader<'_>) -> io::Result<Resource> {
         match tree.open(path)? {
             None => Ok(Resource::default()),
-            Some(TreeEntry::File(file)) => self.load_file(tree, path, file, previous),
+            Some(TreeEntry::File(file)) => self.load_file(tree, path, file, loader),
             Some(TreeEntry::Directory) => {
-                Ok(Resource { is_directory: true, ..self.load_directory(tree, path, previous)? })
+                Ok(Resource { is_directory: true, ..self.load_directory(tree, path, loader)? })
             }
         }
     }
 
-    fn load_directory(&self, tree: &dyn FileTree, path: &[u8], previous: &Resource) -> io::Result<Resource> {
+    fn load_directory(&self, tree: &dyn FileTree, path: &[u8], loader: &Loader<'_>) -> io::Result<Resource> {
         for name in &self.settings.index {
             let path = join(path, name.as_bytes());
             if let Some(TreeEntry::File(file @ TreeFile { other_version: None, .. })) = tree.open(&path)? {
-                return self.load_file(tree, &path, file, previous);
+                return self.load_file(tree, &path, file, loader);
             }
         }
         let mut resource = Resource::default();
         if self.settings.browse {
-            let page = listing::render(path, &tree.list(path)?);
-            resource.representations.push(Representation::from_bytes(
-                page.into(),
-                media_type::HTML,
-                None,
-                None,
-            ));
+            let mut names = tree.list(path)?;
+            names.retain(|name| !self.is_hidden(&join(path, name)));
+            resource
+                .representations
+                .push(Representation::generated(listing::render(path, &names).into(), media_type::HTML));
         }
         Ok(resource)
     }
@@ -132,12 +188,11 @@ impl FileRoute {
         tree: &dyn FileTree,
         path: &[u8],
         file: TreeFile,
-        previous: &Resource,
+        loader: &Loader<'_>,
     ) -> io::Result<Resource> {
-        let (media_type, version) = (media_type::for_path(path), file.other_version);
-        let load = |file, coding| {
-            Representation::load(file, media_type, coding, &previous.representations, &self.disk)
-        };
+        let (media_type, version) =
+            (media_type::for_path(path, &self.settings.media_types), file.other_version);
+        let load = |file, coding| Representation::load(file, media_type.clone(), coding, loader);
         let mut representations = vec![load(file, None)?];
         for (coding, extension) in PRECOMPRESSED {
             if let Some(TreeEntry::File(variant)) = tree.open(&[path, extension.as_bytes()].concat())?
@@ -151,7 +206,7 @@ impl FileRoute {
                 representation.headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
             }
         }
-        Ok(Resource { representations, is_directory: false, is_from_other_version: version.is_some() })
+        Ok(Resource { representations, is_from_other_version: version.is_some(), ..Resource::default() })
     }
 }
 

@@ -5,14 +5,12 @@ use std::{
     fs::File,
     io,
     path::PathBuf,
+    sync::Arc,
 };
 
 use gogate_site::manifest::{ContentHash, FILES_MAX, Manifest};
 
-use super::tree::{FileTree, LISTED_NAMES_MAX, TreeEntry, TreeFile, join};
-
-/// Maximum number of paths that are served from versions other than the current one.
-const OTHER_PATHS_MAX: usize = 4 * FILES_MAX;
+use super::tree::{DamagedContent, FileTree, LISTED_NAMES_MAX, TreeEntry, TreeFile, join};
 
 /// The files of a site that this node serves.
 #[derive(Debug)]
@@ -20,23 +18,33 @@ pub struct ServedSite {
     /// Distinguishes this value from earlier ones in the workers' caches.
     pub(super) id: u64,
     directory: PathBuf,
-    current: BTreeMap<Vec<u8>, ContentHash>,
+    current: Arc<BTreeMap<Vec<u8>, ContentHash>>,
     /// The paths that only other versions have, each with its version.
     others: BTreeMap<Vec<u8>, (ContentHash, u64)>,
 }
 
 impl ServedSite {
+    /// Maximum number of paths that are served from versions other than the current one.
+    pub const OTHER_PATHS_MAX: usize = 4 * FILES_MAX;
+
     /// Creates a site whose contents are in `directory`.
     pub fn new(directory: PathBuf, current: &Manifest) -> Self {
-        let current = current.files().map(|(path, content)| (path.into(), content.hash)).collect();
+        let current = Arc::new(current.files().map(|(path, content)| (path.into(), content.hash)).collect());
+        Self { id: rand::random(), directory, current, others: BTreeMap::new() }
+    }
+
+    /// Returns a site with the same current version, and without other versions.
+    #[must_use]
+    pub fn without_other_versions(&self) -> Self {
+        let (directory, current) = (self.directory.clone(), Arc::clone(&self.current));
         Self { id: rand::random(), directory, current, others: BTreeMap::new() }
     }
 
     /// Adds the paths that the site lacks so far, for browsers that have loaded a page of `version`.
-    pub fn add_other_version(&mut self, version: u64, manifest: &Manifest) {
-        for (path, content) in manifest.files() {
-            if self.others.len() < OTHER_PATHS_MAX && !self.current.contains_key(path.as_bytes()) {
-                self.others.entry(path.into()).or_insert((content.hash, version));
+    pub fn add_other_version(&mut self, version: u64, files: &[(Box<str>, ContentHash)]) {
+        for (path, hash) in files {
+            if self.others.len() < Self::OTHER_PATHS_MAX && !self.current.contains_key(path.as_bytes()) {
+                self.others.entry(path.as_bytes().into()).or_insert((*hash, version));
             }
         }
     }
@@ -56,7 +64,10 @@ impl FileTree for ServedSite {
             (None, Some((hash, version))) => (*hash, Some(*version)),
             (None, None) => return Ok(None),
         };
-        let file = File::open(hash.path_in(&self.directory))?;
+        let file = File::open(hash.path_in(&self.directory)).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => io::Error::other(DamagedContent(hash)),
+            _ => error,
+        })?;
         Ok(Some(TreeEntry::File(TreeFile { file, hash: Some(hash), other_version })))
     }
 

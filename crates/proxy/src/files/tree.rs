@@ -24,10 +24,29 @@ pub(super) enum TreeEntry {
 
 pub(super) struct TreeFile {
     pub(super) file: File,
-    /// The hash of the content, if it is known without reading the file.
+    /// The hash that the content must have, if the file belongs to a published site.
     pub(super) hash: Option<ContentHash>,
     /// The version of the site that contains the file, or `None` if the file is current.
     pub(super) other_version: Option<u64>,
+}
+
+/// The error for a file of a published site that is missing on this node, or does not match its hash.
+#[derive(Debug, thiserror::Error)]
+#[error("the file {0} of a published site is missing or damaged")]
+pub(super) struct DamagedContent(pub(super) ContentHash);
+
+impl DamagedContent {
+    /// Fails if a file has an `expected` hash that differs from the hash of its bytes.
+    pub(super) fn check(expected: Option<ContentHash>, found: ContentHash) -> io::Result<()> {
+        expected
+            .filter(|expected| *expected != found)
+            .map_or(Ok(()), |expected| Err(io::Error::other(Self(expected))))
+    }
+
+    /// Returns the hash of the damaged file, if `error` reports one.
+    pub(super) fn in_error(error: &io::Error) -> Option<ContentHash> {
+        error.get_ref()?.downcast_ref::<Self>().map(|damaged| damaged.0)
+    }
 }
 
 pub(super) fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {

@@ -1,0 +1,107 @@
+#!/usr/bin/env python3
+"""Compares publishing a site on three nodes with copying it three times.
+
+    benches/publish_site.py [--files 30000] [--bytes 4000] [--rounds 3]
+
+The nodes and the copies share one disk. It exits with 1 if a requirement is not met.
+"""
+
+import argparse
+import contextlib
+import json
+import os
+import socket
+import statistics
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import harness
+
+BINARY = os.environ.get("GOGATE_BIN", str(Path(__file__).resolve().parent.parent / "target/dist/gogate"))
+# gogate would interpret the other variables as settings.
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("GOGATE_")}
+NODES = 3
+FILES_PER_DIRECTORY = 100
+
+
+def free_ports(count: int) -> list[int]:
+    with contextlib.ExitStack() as listeners:
+        return [listeners.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
+
+
+@contextlib.contextmanager
+def run_cluster(directory: Path) -> Iterator[str]:
+    """Starts the nodes, and yields the admin address of the first."""
+    ports = free_ports(2 * NODES)
+    peers = [f"127.0.0.1:{port}" for port in ports[NODES:]]
+    with contextlib.ExitStack() as nodes:
+        for index in range(NODES):
+            settings = {
+                "node": {"name": f"n{index}", "data_dir": str(directory / f"n{index}"), "workers": 1},
+                "drain": {"wait": "0s"},
+                "admin": {"listen": f"127.0.0.1:{ports[index]}"},
+                "peer": {"listen": peers[index]},
+                "cluster": {"name": "bench", "peers": peers},
+            }
+            command = [BINARY, "serve", "--config", harness.write(directory / f"n{index}.yaml", json.dumps(settings))]
+            nodes.enter_context(harness.server(command, ports[index], directory / f"n{index}.log", ENVIRONMENT))
+        yield f"127.0.0.1:{ports[0]}"
+
+
+def build_site(directory: Path, files: int, size: int) -> Path:
+    for number in range(files):
+        section = directory / str(number // FILES_PER_DIRECTORY)
+        section.mkdir(parents=True, exist_ok=True)
+        (section / f"{number}.html").write_bytes(os.urandom(size))
+    os.sync()
+    return directory
+
+
+def seconds_of(*commands: Sequence[str | Path]) -> float:
+    began = time.perf_counter()
+    for command in commands:
+        result = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=False)
+        if result.returncode != 0:
+            raise SystemExit(result.stderr)
+    return time.perf_counter() - began
+
+
+def measure(files: int, size: int) -> tuple[float, float, float, float]:
+    """Returns the seconds for the copies, a first publication, a changed file, and a site with a tenth of the files."""
+    with tempfile.TemporaryDirectory(prefix="gogate-publish-") as temporary, run_cluster(Path(temporary)) as admin:
+        directory = Path(temporary)
+
+        def publish(site: Path) -> float:
+            return seconds_of([BINARY, "--admin", admin, "site", "publish", site, "--name", site.name])
+
+        publish(build_site(directory / "warm-up", 1, size))
+        tenth = publish(build_site(directory / "small", files // 10, size))
+        site = build_site(directory / "large", files, size)
+        copies = seconds_of(*(["cp", "-r", site, directory / f"copy{index}"] for index in range(NODES)), ["sync"])
+        first = publish(site)
+        (site / "0/0.html").write_text("changed")
+        return copies, first, publish(site), tenth
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    for option, default in {"--files": 30_000, "--bytes": 4000, "--rounds": 3}.items():
+        parser.add_argument(option, type=int, default=default)
+    options = parser.parse_args()
+    rounds = [measure(options.files, options.bytes) for _ in range(options.rounds)]
+    copies, first, changed, tenth = map(statistics.median, zip(*rounds, strict=True))
+    results = [
+        (first <= 3 * copies, f"publishing {options.files:,} files takes {first:.1f} s, and three copies take {copies:.1f} s"),
+        (changed <= 2, f"a release that changes one file takes {changed:.2f} s"),
+        (first <= 12 * tenth, f"a tenth of the files takes {tenth:.2f} s"),
+    ]
+    for is_met, result in results:
+        print(f"{'ok' if is_met else 'not ok'} - {result}")
+    raise SystemExit(int(not all(is_met for is_met, _ in results)))
+
+
+if __name__ == "__main__":
+    main()
