@@ -10,6 +10,7 @@ pub mod cookie;
 pub mod grpc;
 pub mod headers;
 pub mod location;
+pub mod loops;
 pub mod networks;
 pub mod origin;
 pub mod path;

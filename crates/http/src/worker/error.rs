@@ -20,6 +20,8 @@ pub enum ProxyError {
     NoRoute,
     /// The requested file does not exist or must not be served.
     NoFile,
+    /// The request has passed through gogate so often that a route must lead back to the gateway.
+    LoopDetected,
     /// The files of a route cannot be read, for the given reason.
     FilesUnavailable(&'static str),
     /// The request has no valid credentials.
@@ -266,6 +268,13 @@ impl ProxyError {
                 row(404, "no_route", "destination_not_found", Client, "no route matches this request")
             }
             Self::NoFile => row(404, "no_file", "destination_not_found", Client, "there is no such file"),
+            Self::LoopDetected => row(
+                508,
+                "loop_detected",
+                "proxy_loop_detected",
+                Gateway,
+                "the route leads back to the gateway",
+            ),
             Self::FilesUnavailable(why) => {
                 row(503, "files_unavailable", "destination_unavailable", Gateway, why)
             }

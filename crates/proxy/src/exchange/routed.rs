@@ -7,7 +7,7 @@ use gogate_http::{
     head::{
         grpc,
         headers::{self, ClientFields, RequestId},
-        origin,
+        loops, origin,
         path::PathInterpretations,
     },
     worker::error::ProxyError,
@@ -122,6 +122,7 @@ impl<'a> RoutedRequest<'a> {
         parts: &mut Parts,
         context: &mut RequestContext,
     ) -> Result<(), ProxyError> {
+        loops::record_hop(&mut parts.headers)?;
         let (trusted, host) = (view.table.is_trusted_proxy(client.address), self.host.as_ref());
         if let Some(policies) = self.policies {
             let new = || RequestId::with_trace(&HeaderMap::new(), || client.worker.random(), |_| false).id;

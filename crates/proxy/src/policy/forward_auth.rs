@@ -46,9 +46,10 @@ static OMITTED_HEADERS: [HeaderName; 13] = [
 ];
 
 /// Headers that are always sent to the authorization service, even if `request_headers` does not list them.
-static REQUIRED_HEADERS: [HeaderName; 9] = [
+static REQUIRED_HEADERS: [HeaderName; 10] = [
     header::HOST,
     header::VIA,
+    gogate_http::head::loops::CDN_LOOP,
     HeaderName::from_static("x-forwarded-for"),
     HeaderName::from_static("x-forwarded-proto"),
     HeaderName::from_static("x-forwarded-host"),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use gogate_http::head::{headers::X_REQUEST_ID, loops::CDN_LOOP};
 use gogate_http::{
     head::cache_control::overrides_cache_control,
     worker::{deadline::TimeLimit, error::ProxyError},
@@ -35,8 +36,13 @@ static PRESERVED_HEADERS: [HeaderName; 9] = [
     header::WWW_AUTHENTICATE,
 ];
 
-/// The headers that select the format and language of a page. They include no credentials.
-static PAGE_REQUEST_HEADERS: [HeaderName; 3] = [header::HOST, header::ACCEPT, header::ACCEPT_LANGUAGE];
+/// The headers that select the format and language of a page, and the request id. They include no credentials.
+static PAGE_REQUEST_HEADERS: [HeaderName; 4] =
+    [header::HOST, header::ACCEPT, header::ACCEPT_LANGUAGE, X_REQUEST_ID];
+
+/// The headers from which the error page servers of ingress-nginx read the status and the media type.
+const X_CODE: HeaderName = HeaderName::from_static("x-code");
+const X_FORMAT: HeaderName = HeaderName::from_static("x-format");
 
 pub(in crate::exchange) struct ErrorService<'a>(&'a ErrorServicePolicy);
 
@@ -51,6 +57,10 @@ impl<'a> Stage<'a> for ErrorService<'a> {
         let status = reply::status_of(&result);
         // The gateway's own 4xx errors concern a broken or cancelled request, after which it may close the connection.
         if !status.is_server_error() && (result.is_err() || !status.is_client_error()) {
+            return result;
+        }
+        // Each hop of a loop would otherwise begin another loop for its page.
+        if status == StatusCode::LOOP_DETECTED && exchange.parts.headers.contains_key(CDN_LOOP) {
             return result;
         }
         let headers =
@@ -74,10 +84,18 @@ impl ErrorService<'_> {
     async fn fetch_page(
         &self,
         status: StatusCode,
-        headers: HeaderMap,
+        mut headers: HeaderMap,
         exchange: &Exchange<'_>,
     ) -> Option<Reply> {
         let (client, target) = (exchange.client, self.0.target(status)?);
+        // The service that has the pages could lead back to this route too.
+        for hop in exchange.parts.headers.get_all(CDN_LOOP) {
+            headers.append(CDN_LOOP, hop.clone());
+        }
+        headers.insert(X_CODE, status.as_u16().into());
+        if let Some(accept) = headers.get(header::ACCEPT).cloned() {
+            headers.insert(X_FORMAT, accept);
+        }
         let upstream = &exchange.view.upstreams[self.0.upstream];
         let method = if exchange.parts.method == Method::HEAD { Method::HEAD } else { Method::GET };
         let (scratch, transport) = (&client.worker.buffers.scratch, &upstream.plan.transport);
