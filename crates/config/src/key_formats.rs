@@ -12,6 +12,7 @@ use super::{
     docker::{DERIVED_ROUTES_SINCE, UNASSIGNED_SERVICE},
     document::{Document, generated::undeclared_reference},
     merge::yaml_to_json,
+    reference_syntax::SECRET_OPENER,
     yaml::{self, Node, Value},
 };
 use crate::collect::CollectBTree;
@@ -19,6 +20,9 @@ use crate::collect::CollectBTree;
 /// The storage format version of release 0.1.0. Only a newly formed cluster has a lower version, until its
 /// leader raises the version.
 const FIRST_RELEASED_FORMAT: u8 = 4;
+
+/// Nodes of release 0.4.0 refuse a document with more references to secrets.
+const REFERENCES_BEFORE_FORMAT_8_MAX: usize = 4000;
 
 /// The configuration keys that each storage format version introduced. `*` matches any name or list item, and
 /// a key includes its nested keys. A test compares this table with the JSON Schemas of past releases, so that
@@ -174,6 +178,15 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 4] = [
 pub fn check_key_formats(document: &str, current: &str, format: u8) -> Result<(), String> {
     if format < FIRST_RELEASED_FORMAT {
         return Ok(());
+    }
+    if format < 8
+        && document.matches(SECRET_OPENER).count()
+            > current.matches(SECRET_OPENER).count().max(REFERENCES_BEFORE_FORMAT_8_MAX)
+    {
+        return Err(format!(
+            "more than {REFERENCES_BEFORE_FORMAT_8_MAX} references to secrets require the storage format 8: upgrade every node and run \
+             `gogate cluster upgrade --finish`"
+        ));
     }
     let used = keys_newer_than_format(document, format);
     let accepted = if used.is_empty() { BTreeSet::new() } else { keys_newer_than_format(current, format) };

@@ -9,19 +9,25 @@ mod document;
 mod instances;
 mod lease;
 mod metrics;
+mod referenced;
 mod store;
 mod watches;
 mod writer;
 
-use std::{net::SocketAddr, rc::Rc};
+use std::{
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    rc::Rc,
+};
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
     sync::watch,
     task::{JoinSet, LocalSet},
 };
-use tracing::info;
+use tracing::{info, warn};
 
 use self::{
     admin::{AdminApi, AdminOptions},
@@ -29,8 +35,9 @@ use self::{
     instances::InstanceSync,
     lease::Election,
     metrics::Metrics,
+    referenced::ReferencedObjects,
     store::Store,
-    watches::{NamedWatches, WatchContext},
+    watches::{READ_TIMEOUT, WatchContext},
     writer::FeedbackWriter,
 };
 use crate::settings::Settings;
@@ -48,7 +55,7 @@ pub struct ControllerOptions {
     /// This replica's unique name in the Lease
     #[arg(long, value_name = "NAME", env = "POD_NAME")]
     identity: Option<String>,
-    /// Serve /healthz and /metrics at this address
+    /// Serve /healthz, /readyz and /metrics at this address
     #[arg(long, value_name = "ADDRESS")]
     status_listen: Option<SocketAddr>,
 }
@@ -64,7 +71,8 @@ pub async fn run(options: ControllerOptions) -> Result<(), String> {
 async fn run_locally(options: ControllerOptions) -> Result<(), String> {
     let ControllerOptions { admin, settings, watch_namespaces, identity, status_listen } = options;
     let admin = AdminApi::new(admin)?;
-    let client = kube::Client::try_default().await.map_err(|error| {
+    raise_open_file_limit();
+    let client = connect().await.map_err(|error| {
         format!("cannot configure the Kubernetes client; set KUBECONFIG or run in a pod: {error}")
     })?;
     let metrics = Rc::new(Metrics::new().map_err(|error| format!("cannot register metrics: {error}"))?);
@@ -73,9 +81,7 @@ async fn run_locally(options: ControllerOptions) -> Result<(), String> {
 
     let mut tasks = JoinSet::new();
     if let Some(address) = status_listen {
-        let listener = TcpListener::bind(address)
-            .await
-            .map_err(|error| format!("cannot listen on {address}: {error}"))?;
+        let listener = bind(address).await.map_err(|error| format!("cannot listen on {address}: {error}"))?;
         tasks.spawn_local(Rc::clone(&metrics).serve(listener));
     }
     let context = Rc::new(WatchContext {
@@ -83,12 +89,14 @@ async fn run_locally(options: ControllerOptions) -> Result<(), String> {
         store: Store::default(),
         metrics,
         namespaces: watch_namespaces,
+        own_namespace: settings.namespace.clone(),
     });
-    context.watch_all_kinds(&settings.namespace, &mut tasks);
+    context.watch_all_kinds(&mut tasks);
 
     let election = Election::new(client, &settings, identity);
     let participate = async {
         context.store.wait_for_lists().await;
+        context.metrics.is_ready.set(true);
         loop {
             info!("waiting for the Lease");
             let acquired_at = election.acquire().await;
@@ -112,6 +120,30 @@ async fn run_locally(options: ControllerOptions) -> Result<(), String> {
     result
 }
 
+/// Each watch holds a connection, and container runtimes start processes with a soft limit of 1,024 open files.
+fn raise_open_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+        warn!(%error, "cannot raise the limit of open files");
+    }
+}
+
+/// Listens on IPv4 instead of `[::]` if the kernel has no IPv6.
+async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    match TcpListener::bind(address).await {
+        Err(_) if address.ip() == Ipv6Addr::UNSPECIFIED => {
+            TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await
+        }
+        result => result,
+    }
+}
+
+async fn connect() -> Result<kube::Client, Box<dyn std::error::Error>> {
+    let mut config = kube::Config::infer().await?;
+    config.read_timeout = Some(READ_TIMEOUT);
+    Ok(config.try_into()?)
+}
+
 /// Keeps both systems up to date. Nothing is remembered from an earlier term, because another replica may have
 /// been the leader in between.
 async fn lead(context: &Rc<WatchContext>, admin: &AdminApi, settings: &Settings) {
@@ -119,7 +151,7 @@ async fn lead(context: &Rc<WatchContext>, admin: &AdminApi, settings: &Settings)
     let (sender, receiver) = watch::channel(Rc::default());
     tokio::join!(
         instances.run(),
-        DocumentSync::new(context, admin, settings, &instances, NamedWatches::new(context)).run(sender),
+        DocumentSync::new(context, admin, settings, &instances, ReferencedObjects::new(context)).run(sender),
         FeedbackWriter::new(context, settings).run(receiver),
     );
 }

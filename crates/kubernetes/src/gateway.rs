@@ -18,9 +18,10 @@ mod references;
 mod route_report;
 mod rules;
 mod service;
+mod sessions;
 mod streams;
 
-pub(crate) use service::{MANIFEST_HASH_ANNOTATION, owned_services};
+pub(crate) use service::{GATEWAY_NAMESPACE_LABEL, MANIFEST_HASH_ANNOTATION, owned_services};
 
 use std::{collections::BTreeMap, hash::Hash};
 
@@ -29,7 +30,7 @@ use self::{
     instance::GatewayInstance, route_report::RouteReport,
 };
 use crate::{
-    part::PartBuilder,
+    part::{PartBuilder, limits::RouteQuota},
     resources::{
         Kind,
         object::{Object, oldest_first},
@@ -38,13 +39,16 @@ use crate::{
     status::{Feedback, ParentStatus, StatusDetails},
 };
 
-pub(crate) fn translate<'a>(builder: &mut PartBuilder<'a>, feedback: &mut Feedback) {
+pub(crate) fn translate<'a>(
+    builder: &mut PartBuilder<'a>,
+    feedback: &mut Feedback,
+    quota: &mut RouteQuota<'a>,
+) {
     let snapshot = builder.snapshot;
-    let classes = classes::accept_classes(snapshot, feedback);
+    let served = classes::served_gateways(snapshot, builder.settings, feedback);
     let mut allocator = service::PortAllocator::new(snapshot, builder.settings);
-    let mut gateways: Vec<GatewayInstance<'_>> = oldest_first(snapshot.gateways.values())
+    let mut gateways: Vec<GatewayInstance<'_>> = oldest_first(served)
         .into_iter()
-        .filter(|gateway| classes.contains(gateway.spec.gateway_class_name.as_str()))
         .map(|gateway| GatewayInstance::new(builder, &mut allocator, gateway))
         .collect();
 
@@ -53,7 +57,7 @@ pub(crate) fn translate<'a>(builder: &mut PartBuilder<'a>, feedback: &mut Feedba
     let parents = attachment::ParentIndex::new(&gateways);
     let routes = oldest_first(snapshot.routes.values().flat_map(BTreeMap::values));
     let attachments: Vec<_> =
-        routes.iter().map(|route| parents.attach(snapshot, &mut gateways, route)).collect();
+        routes.iter().map(|route| parents.attach(builder, &mut gateways, quota, route)).collect();
 
     let mut tls_policies = BackendTlsPolicies::new(snapshot);
     feedback.statuses.reserve(routes.len() + gateways.len());
@@ -63,6 +67,7 @@ pub(crate) fn translate<'a>(builder: &mut PartBuilder<'a>, feedback: &mut Feedba
             attachments.iter().map(|own| attachment_inputs(own, &gateways)).collect::<Vec<_>>(),
         );
         let parents = builder.add_unit(inputs, |builder| {
+            builder.set_owner(route);
             let policy_uses = tls_policies.uses;
             let translate = |attachment: &Attachment<'a>| {
                 translate_for_parent(
@@ -81,6 +86,7 @@ pub(crate) fn translate<'a>(builder: &mut PartBuilder<'a>, feedback: &mut Feedba
     }
 
     tls_policies.report(feedback);
+    builder.clear_owner();
     for gateway in gateways {
         gateway.finish(builder, feedback);
     }

@@ -7,6 +7,8 @@ mod access;
 mod annotations;
 mod backends;
 mod canary;
+mod failures;
+mod fallbacks;
 mod headers;
 mod hosts;
 mod listeners;
@@ -15,6 +17,7 @@ mod paths;
 mod policies;
 mod rewrite;
 mod routes;
+mod snippets;
 mod tls;
 
 use std::collections::BTreeSet;
@@ -26,7 +29,7 @@ use self::{
     model::Ingress,
 };
 use crate::{
-    part::PartBuilder,
+    part::{PartBuilder, limits::RouteQuota},
     resources::{QualifiedName, object::oldest_first},
     status::{Feedback, StatusDetails},
 };
@@ -34,12 +37,17 @@ use crate::{
 /// The `controller` of the IngressClasses that this controller implements.
 pub(crate) const INGRESS_CONTROLLER: &str = "gogate.dev/ingress-controller";
 
-pub(crate) fn translate(builder: &mut PartBuilder<'_>, feedback: &mut Feedback) {
+pub(crate) fn translate<'a>(
+    builder: &mut PartBuilder<'a>,
+    feedback: &mut Feedback,
+    quota: &mut RouteQuota<'a>,
+) {
     let (snapshot, settings) = (builder.snapshot, builder.settings);
     let classes = snapshot
         .ingress_classes
         .values()
-        .filter(|class| class.spec.controller.as_deref() == Some(INGRESS_CONTROLLER));
+        .filter(|class| class.spec.controller.as_deref() == Some(INGRESS_CONTROLLER))
+        .filter(|class| settings.serves_class(class));
     let has_default = classes.clone().any(is_default_class);
     let classes: BTreeSet<&str> = classes.map(|class| class.id.name.name.as_str()).collect();
     if classes.is_empty() {
@@ -49,7 +57,16 @@ pub(crate) fn translate(builder: &mut PartBuilder<'_>, feedback: &mut Feedback) 
         .ingresses
         .values()
         .filter(|object| class_name(object).map_or(has_default, |name| classes.contains(name)));
-    let ingresses: Vec<_> = oldest_first(objects).into_iter().map(Ingress::new).collect();
+    let mut ingresses: Vec<_> =
+        oldest_first(objects).into_iter().map(|object| Ingress::new(object, settings)).collect();
+    for ingress in &mut ingresses {
+        let admission = hosts::count_routes(ingress)
+            .and_then(|routes| quota.admit(ingress.object, routes, builder.rejections));
+        if let Err(problem) = admission {
+            ingress.is_oversized = true;
+            ingress.warn(Reason::Denied, format!("the Ingress is not served: {problem}"));
+        }
+    }
 
     let mut listeners = Listeners::new(builder, &ingresses);
     let hosts = hosts::group(&ingresses);
@@ -70,6 +87,7 @@ pub(crate) fn translate(builder: &mut PartBuilder<'_>, feedback: &mut Feedback) 
         });
         listeners.add_server_name(&host.name, entry);
     }
+    builder.clear_owner();
     listeners.finish(builder);
 
     let service = settings.ingress_service.as_ref().map(|name| QualifiedName::new(&settings.namespace, name));

@@ -4,6 +4,7 @@
 //! To prevent that, refused entries are recorded in [`Rejections`] and the objects are translated again. Adding
 //! such an entry then fails, and the translation reports the gateway's message on the responsible object.
 
+pub(crate) mod limits;
 pub(crate) mod names;
 pub(crate) mod values;
 

@@ -5,9 +5,9 @@ use std::{
     ops::RangeInclusive,
 };
 
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 
-use crate::resources::QualifiedName;
+use crate::resources::{QualifiedName, object::Object};
 
 /// Describes the gogate installation that the controller configures.
 #[derive(Debug, Clone, Parser)]
@@ -21,7 +21,7 @@ pub struct Settings {
     /// The labels of the gateway's pods
     #[arg(long, value_name = "KEY=VALUE", value_delimiter = ',', value_parser = parse_label, default_value = "app.kubernetes.io/name=gogate")]
     pub node_selector: Vec<(String, String)>,
-    /// The address on which the nodes listen. Use :: in an IPv6 cluster
+    /// The address on which the nodes listen. With `node.dual_stack`, which the chart sets, 0.0.0.0 includes IPv6
     #[arg(long, value_name = "IP", default_value = "0.0.0.0")]
     pub listen_ip: IpAddr,
     /// The ports of the nodes to which the ports of Gateways are mapped
@@ -48,9 +48,34 @@ pub struct Settings {
     /// The TLS Secret for Ingress hosts that have no certificate of their own
     #[arg(long, value_name = "NAMESPACE/NAME")]
     pub default_certificate: Option<QualifiedName>,
+    /// The ExternalName Services that an Ingress may use as backends
+    #[arg(long, value_name = "WHICH", default_value = "allow")]
+    pub external_names: ExternalNames,
+    /// Let the regular expressions, TLS and client authentication of an Ingress also apply to older Ingresses of other
+    /// namespaces on the same host, as in ingress-nginx
+    #[arg(long)]
+    pub merge_namespaces: bool,
+}
+
+/// Restricts where ExternalName Services may lead.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum ExternalNames {
+    /// All of them
+    Allow,
+    /// Those that do not name a Service or Pod of another namespace
+    OutsideCluster,
+    /// None
+    Deny,
 }
 
 impl Settings {
+    /// Returns whether a class that names gogate's controller belongs to this installation. A class without the annotation
+    /// `gogate.dev/installation` belongs to every installation.
+    pub(crate) fn serves_class<S>(&self, class: &Object<S>) -> bool {
+        let installation = class.annotations.get("gogate.dev/installation");
+        installation.is_none_or(|value| value.split_once('/') == Some((&self.namespace, &self.name)))
+    }
+
     pub(crate) fn listen_address(&self, port: u16) -> String {
         SocketAddr::new(self.listen_ip, port).to_string()
     }

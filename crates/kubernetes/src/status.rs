@@ -1,10 +1,12 @@
 //! The statuses, events and Services that the controller writes to Kubernetes.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     net::IpAddr,
+    sync::Arc,
 };
 
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::resources::{GATEWAY_GROUP, Kind, ObjectId, gateway_api::Reference, object::Object};
@@ -21,13 +23,21 @@ pub struct Feedback {
     pub warnings: Vec<Warning>,
     /// The manifest of each Gateway's Service, by Gateway.
     pub services: BTreeMap<ObjectId, Value>,
+    /// Whether a Gateway uses each of this installation's GatewayClasses, so that the class needs a finalizer.
+    pub class_is_used: BTreeMap<ObjectId, bool>,
+    /// The Gateways and ListenerSets of other gogate installations, whose status entries have the same `controllerName`.
+    pub(crate) other_parents: Arc<BTreeSet<ObjectId>>,
 }
 
 impl Feedback {
     pub(crate) fn set_status<S>(&mut self, object: &Object<S>, details: StatusDetails) {
+        let other_parents = (!self.other_parents.is_empty()).then(|| OtherParents {
+            ids: Arc::clone(&self.other_parents),
+            default_namespace: object.namespace().to_owned(),
+        });
         self.statuses.insert(
             object.id.clone(),
-            Status { uid: object.uid.clone(), generation: object.generation, details },
+            Status { uid: object.uid.clone(), generation: object.generation, details, other_parents },
         );
     }
 }
@@ -128,14 +138,45 @@ pub struct Status {
     pub(crate) uid: String,
     generation: i64,
     details: StatusDetails,
+    other_parents: Option<OtherParents>,
+}
+
+/// The parents whose entries in a status belong to another gogate installation.
+#[derive(Clone, PartialEq)]
+struct OtherParents {
+    ids: Arc<BTreeSet<ObjectId>>,
+    default_namespace: String,
+}
+
+impl OtherParents {
+    fn contains(&self, reference: &Value) -> bool {
+        let target = Reference::deserialize(reference)
+            .ok()
+            .and_then(|own| own.target(Kind::Gateway, &self.default_namespace));
+        target.is_some_and(|id| self.ids.contains(&id))
+    }
 }
 
 impl Status {
+    /// Returns the status of a Gateway whose Service the API server has refused with this message.
+    pub(crate) fn with_refused_service(&self, message: &str) -> Self {
+        let mut status = self.clone();
+        if let StatusDetails::Gateway { conditions, .. } = &mut status.details {
+            let failure =
+                Failure::new("NoResources", format!("the Gateway's Service cannot be written: {message}"));
+            for condition in conditions.iter_mut().filter(|condition| condition.r#type == "Programmed") {
+                *condition = Condition::unless("Programmed", Some(&failure));
+            }
+        }
+        status
+    }
+
     /// Returns the JSON merge patch for an object's `current` status, or `None` if that status is up to date.
     /// The entries of other controllers are preserved. Conditions that change get the time `now`.
     #[must_use]
     pub fn patch(&self, current: &Value, now: &str) -> Option<Value> {
-        let writer = ConditionWriter { generation: self.generation, now };
+        let writer =
+            ConditionWriter { generation: self.generation, now, other_parents: self.other_parents.as_ref() };
         let patch = match &self.details {
             StatusDetails::GatewayClass { conditions, features } => json!({
                 "conditions": writer.conditions(conditions, current),
@@ -191,11 +232,13 @@ fn items(list: &Value) -> &[Value] {
 struct ConditionWriter<'a> {
     generation: i64,
     now: &'a str,
+    other_parents: Option<&'a OtherParents>,
 }
 
 impl ConditionWriter<'_> {
     /// The conditions that this controller sets only while they are true, and must therefore also remove.
-    const TRANSIENT_TYPES: [&'static str; 2] = ["PartiallyInvalid", "InsecureFrontendValidationMode"];
+    const TRANSIENT_TYPES: [&'static str; 3] =
+        ["PartiallyInvalid", "OverlappingTLSConfig", "InsecureFrontendValidationMode"];
 
     fn conditions(&self, conditions: &[Condition], current: &Value) -> Value {
         let mut list = items(&current["conditions"]).to_vec();
@@ -243,7 +286,10 @@ impl ConditionWriter<'_> {
 
     fn parents(&self, key: &str, parents: &[ParentStatus], current: &Value) -> Value {
         let references: Vec<Value> = parents.iter().map(|status| json!(status.parent)).collect();
-        let is_ours = |entry: &Value| entry["controllerName"] == GATEWAY_CONTROLLER;
+        let is_ours = |entry: &Value| {
+            entry["controllerName"] == GATEWAY_CONTROLLER
+                && !self.other_parents.is_some_and(|others| others.contains(&entry[key]))
+        };
         let mut list = items(current).to_vec();
         list.retain(|old| !is_ours(old) || references.contains(&old[key]));
         for (status, reference) in parents.iter().zip(&references) {

@@ -6,7 +6,10 @@ use gogate_config::spec::{HeaderEditSpec, PolicySpec};
 
 use crate::{
     gateway, ingress,
-    part::{Part, PartBuilder, Rejections, TranslationCache},
+    part::{
+        Part, PartBuilder, Rejections, TranslationCache,
+        limits::{RouteQuota, SECRETS_MAX},
+    },
     resources::Snapshot,
     settings::Settings,
     status::Feedback,
@@ -54,8 +57,9 @@ impl Translator<'_> {
         let mut builder =
             PartBuilder::new(self.snapshot, self.settings, self.shared_policies, rejections, cache);
         let mut feedback = Feedback::default();
-        gateway::translate(&mut builder, &mut feedback);
-        ingress::translate(&mut builder, &mut feedback);
+        let mut quota = RouteQuota::default();
+        gateway::translate(&mut builder, &mut feedback, &mut quota);
+        ingress::translate(&mut builder, &mut feedback, &mut quota);
         Translation { part: builder.finish(), feedback }
     }
 
@@ -69,6 +73,11 @@ impl Translator<'_> {
         let mut rejections = Rejections::default();
         for _ in 0..ATTEMPTS_MAX {
             let translation = self.translate(&rejections);
+            if rejections.record_excess_secrets(&translation.part, SECRETS_MAX)
+                || rejections.record_excess_bytes(&translation.part)
+            {
+                continue;
+            }
             let mut document = translation.part.document.clone();
             document
                 .policies

@@ -28,7 +28,7 @@ use crate::{
 pub(crate) const BODY_BYTES_MAX: usize = 2 * SECRET_BYTES_MAX;
 
 /// Leaves most of the encrypted store to certificates.
-const SECRETS_MAX: usize = 4000;
+const SECRETS_MAX: usize = 16_000;
 
 /// `GET /v1/secrets`
 pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::StoredSecret>, ApiError> {

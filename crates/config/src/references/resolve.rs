@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Maximum number of references in a document, which bounds the memory for the copies of their values.
-const REFERENCES_MAX: usize = 4000;
+const REFERENCES_MAX: usize = 16_000;
 
 /// Returns the value of a stored secret, or the reason why it is unavailable.
 pub type SecretLookup<'a> = &'a dyn Fn(&str) -> Result<Secret, String>;

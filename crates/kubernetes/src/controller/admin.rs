@@ -30,9 +30,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 const ZONE_KEY: &str = "zone";
 
-/// The first storage format with `prefer_zone`.
-const ZONES_SINCE: u64 = 8;
-
 const PAGE_SIZE: usize = 1000;
 
 #[derive(clap::Args)]
@@ -70,6 +67,14 @@ pub(super) struct DocumentRefusal {
 pub(super) struct KeyProblem {
     pub path: String,
     pub problem: String,
+}
+
+impl DocumentRefusal {
+    /// Returns whether the document exceeds a size limit once the gateway has rendered it.
+    pub fn is_too_large(&self) -> bool {
+        let mut messages = self.problems.iter().map(|problem| &problem.problem).chain([&self.detail]);
+        messages.any(|message| message.contains("bytes as it is stored"))
+    }
 }
 
 pub(super) type InstanceSets = HashMap<String, ZonedAddresses>;
@@ -115,10 +120,10 @@ impl AdminApi {
         reply.status.is_success().then(|| parse(&reply.body)).transpose()
     }
 
-    /// Returns whether all nodes support `prefer_zone`.
-    pub async fn supports_zones(&self) -> Result<bool, Error> {
+    /// Returns whether all nodes support `prefer_zone` and more than 4,000 secrets.
+    pub async fn has_format_8(&self) -> Result<bool, Error> {
         let cluster: serde_json::Value = self.get("/v1/cluster".into()).await?;
-        Ok(cluster["format"].as_u64().is_some_and(|format| format >= ZONES_SINCE))
+        Ok(cluster["format"].as_u64().is_some_and(|format| format >= 8))
     }
 
     pub async fn document_version(&self) -> Result<u64, Error> {

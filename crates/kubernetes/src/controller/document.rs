@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, rc::Rc, time::Duration};
 
+use futures_util::{StreamExt, stream};
 use gogate_client::Error;
 use gogate_config::spec::DocumentSpec;
 use tokio::{
@@ -13,10 +14,15 @@ use tracing::{debug, info, warn};
 use super::{
     admin::{AdminApi, DocumentRefusal, is_permanent},
     instances::InstanceSync,
-    watches::{NamedWatches, RETRY_DELAY, WatchContext},
+    referenced::ReferencedObjects,
+    watches::{RETRY_DELAY, WatchContext},
 };
 use crate::{
-    part::{Part, Rejections, TranslationCache, patch_between},
+    part::{
+        Part, Rejections, TranslationCache,
+        limits::{SECRETS_BEFORE_FORMAT_8_MAX, SECRETS_MAX},
+        patch_between,
+    },
     settings::Settings,
     status::Feedback,
     translate::{ATTEMPTS_MAX, Translation, Translator},
@@ -28,6 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval at which the controller reloads the gateway's secrets, instances and shared policies, and submits refused
 /// entries again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(300);
+
+const CONCURRENT_SECRET_WRITES: usize = 16;
 
 type SyncResult<T> = Result<T, Box<dyn std::error::Error>>;
 
@@ -48,12 +56,12 @@ pub(super) struct DocumentSync<'a> {
     admin: &'a AdminApi,
     settings: &'a Settings,
     instances: &'a InstanceSync<'a>,
-    watches: NamedWatches,
+    referenced: ReferencedObjects,
     gateway: GatewayState,
     /// The part that was last applied and the version at that time, unless a later call may have changed it.
     applied: Option<(DocumentSpec, u64)>,
     cache: TranslationCache,
-    supports_zones: bool,
+    has_format_8: bool,
     next_poll: Instant,
     next_reload: Instant,
 }
@@ -64,7 +72,7 @@ impl<'a> DocumentSync<'a> {
         admin: &'a AdminApi,
         settings: &'a Settings,
         instances: &'a InstanceSync<'a>,
-        watches: NamedWatches,
+        referenced: ReferencedObjects,
     ) -> Self {
         let now = Instant::now();
         Self {
@@ -72,11 +80,11 @@ impl<'a> DocumentSync<'a> {
             admin,
             settings,
             instances,
-            watches,
+            referenced,
             gateway: GatewayState::default(),
             applied: None,
             cache: TranslationCache::default(),
-            supports_zones: false,
+            has_format_8: false,
             next_poll: now,
             next_reload: now,
         }
@@ -110,13 +118,16 @@ impl<'a> DocumentSync<'a> {
         }
         for _ in 0..ATTEMPTS_MAX {
             let (Translation { part, feedback }, translation_time) = self.translate().await;
-            if !self.store_secrets(&part).await? {
+            let limit = if self.has_format_8 { SECRETS_MAX } else { SECRETS_BEFORE_FORMAT_8_MAX };
+            if self.gateway.rejections.record_excess_secrets(&part, limit)
+                || !self.store_secrets(&part).await?
+            {
                 continue;
             }
             self.instances.extend(&part.endpoint_sources).await?;
-            let Some(version) = self.apply(&part.document).await? else { continue };
+            let Some(version) = self.apply(&part).await? else { continue };
             sender.send_replace(Rc::new(feedback));
-            self.watches.retain(&part.referenced);
+            self.referenced.retain(&part.referenced);
             self.instances.retain(&part.endpoint_sources).await?;
             self.delete_unused_secrets(&part).await?;
             self.applied = Some((part.document, version));
@@ -134,8 +145,8 @@ impl<'a> DocumentSync<'a> {
             return Ok(false);
         }
         let version = self.admin.document_version().await?;
-        let has_upgraded = !self.supports_zones && self.admin.supports_zones().await?;
-        self.supports_zones |= has_upgraded;
+        let has_upgraded = !self.has_format_8 && self.admin.has_format_8().await?;
+        self.has_format_8 |= has_upgraded;
         let is_stale = has_upgraded || version != self.gateway.version || now >= self.next_reload;
         if is_stale {
             let (secrets, shared_policies, ()) = tokio::try_join!(
@@ -160,7 +171,7 @@ impl<'a> DocumentSync<'a> {
             let mut translation =
                 Translator { snapshot: &store.snapshot.borrow(), settings: self.settings, shared_policies }
                     .translate_changes(rejections, &mut self.cache);
-            if !self.supports_zones {
+            if !self.has_format_8 {
                 translation
                     .part
                     .document
@@ -169,7 +180,8 @@ impl<'a> DocumentSync<'a> {
                     .for_each(|service| service.prefer_zone = None);
             }
             debug!(elapsed = ?started_at.elapsed(), units = self.cache.translated_units(), "translated the changed objects");
-            if !self.watches.extend(&translation.part.referenced) {
+            store.assumed_outages.replace(translation.part.assumed_outages.clone());
+            if !self.referenced.extend(&translation.part.referenced) {
                 return (translation, started_at.elapsed());
             }
         }
@@ -177,12 +189,14 @@ impl<'a> DocumentSync<'a> {
 
     /// Returns `false` if a secret was refused, in which case the objects must be translated again.
     async fn store_secrets(&mut self, part: &Part) -> Result<bool, Error> {
-        let mut is_complete = true;
-        for (name, value) in &part.secrets {
-            if self.gateway.secrets.contains(name) {
-                continue;
-            }
-            match self.admin.store_secret(name, value).await {
+        let (admin, mut is_complete) = (self.admin, true);
+        let missing: Vec<_> =
+            part.secrets.iter().filter(|(name, _)| !self.gateway.secrets.contains(*name)).collect();
+        let mut writes = stream::iter(missing)
+            .map(|(name, value)| async move { (name, admin.store_secret(name, value).await) })
+            .buffer_unordered(CONCURRENT_SECRET_WRITES);
+        while let Some((name, result)) = writes.next().await {
+            match result {
                 Ok(()) => _ = self.gateway.secrets.insert(name.clone()),
                 Err(error) if is_permanent(&error) => {
                     self.gateway.rejections.record_entry(name, error.to_string());
@@ -209,7 +223,8 @@ impl<'a> DocumentSync<'a> {
     }
 
     /// Returns the active version, or `None` if entries were refused, in which case the objects must be translated again.
-    async fn apply(&mut self, document: &DocumentSpec) -> SyncResult<Option<u64>> {
+    async fn apply(&mut self, part: &Part) -> SyncResult<Option<u64>> {
+        let document = &part.document;
         // The active part is unknown from here on, because a failed call may still take effect.
         let (applied, started_at) = (self.applied.take(), Instant::now());
         let mut patched = None;
@@ -227,12 +242,18 @@ impl<'a> DocumentSync<'a> {
         // Replacing the whole part repairs an operator's changes, and locates the problems of a refused patch.
         let activation = match patched {
             Some(activation) => Ok(activation),
+            None if self.gateway.rejections.record_excess_bytes(part) => {
+                self.applied = applied;
+                return Ok(None);
+            }
             None => self.admin.apply(document).await?,
         };
         let activation = match activation {
             Ok(activation) => activation,
             Err(refusal) => {
-                self.record_refusal(document, &refusal)?;
+                if !(refusal.is_too_large() && self.gateway.rejections.shrink(part)) {
+                    self.record_refusal(document, &refusal)?;
+                }
                 self.applied = applied;
                 return Ok(None);
             }

@@ -1,6 +1,6 @@
 //! The controller's Prometheus metrics and health endpoint.
 
-use std::{convert::Infallible, future::ready, rc::Rc, time::Duration};
+use std::{cell::Cell, convert::Infallible, future::ready, rc::Rc, time::Duration};
 
 use futures_util::{StreamExt, stream};
 use http::{HeaderValue, Request, Response, StatusCode, header::CONTENT_TYPE};
@@ -24,6 +24,8 @@ pub(super) struct Metrics {
     pub routes: IntGauge,
     pub gateway_errors: IntCounter,
     pub kubernetes_errors: IntCounter,
+    /// Whether this replica has read the Kubernetes objects, so that it could take over.
+    pub is_ready: Cell<bool>,
     registry: Registry,
 }
 
@@ -41,6 +43,7 @@ impl Metrics {
                 "api_errors_total",
                 "Failed watches and writes at the Kubernetes API.",
             )?,
+            is_ready: Cell::new(false),
             registry,
         })
     }
@@ -68,11 +71,16 @@ impl Metrics {
         let (status, body) = match path {
             // A restart would not help while either API is unreachable, so health does not depend on them.
             "/healthz" => (StatusCode::OK, "ok\n".to_owned()),
+            "/readyz" if self.is_ready.get() => (StatusCode::OK, "ok\n".to_owned()),
+            "/readyz" => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the Kubernetes objects have not been read yet; see the log\n".to_owned(),
+            ),
             "/metrics" => (
                 StatusCode::OK,
                 TextEncoder::new().encode_to_string(&self.registry.gather()).unwrap_or_default(),
             ),
-            _ => (StatusCode::NOT_FOUND, "the paths are /healthz and /metrics\n".to_owned()),
+            _ => (StatusCode::NOT_FOUND, "the paths are /healthz, /readyz and /metrics\n".to_owned()),
         };
         let mut response = Response::new(body);
         *response.status_mut() = status;

@@ -1,12 +1,15 @@
 //! Holds the watched objects, and wakes the loops that a change affects.
 
-use std::{cell::RefCell, collections::HashSet};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, HashSet},
+};
 
 use kube::core::DynamicObject;
 use tokio::sync::{Notify, watch};
 use tracing::warn;
 
-use crate::resources::{Change, Kind, ObjectId, QualifiedName, Snapshot};
+use crate::resources::{Change, Kind, ObjectId, QualifiedName, Snapshot, endpoints::EndpointSource};
 
 /// Beyond this number of changed Services, all services are compared. A standby replica never drains the set.
 const CHANGED_SERVICES_MAX: usize = 1000;
@@ -24,7 +27,7 @@ impl Scope {
         Self { kind: id.kind, namespace: Some(id.name.namespace.clone()), name: Some(id.name.name.clone()) }
     }
 
-    fn contains(&self, id: &ObjectId) -> bool {
+    pub fn contains(&self, id: &ObjectId) -> bool {
         self.kind == id.kind
             && self.namespace.as_ref().is_none_or(|namespace| *namespace == id.name.namespace)
             && self.name.as_ref().is_none_or(|name| *name == id.name.name)
@@ -52,20 +55,26 @@ pub(super) struct Store {
     pub configuration_changed: Notify,
     pub endpoints_changed: Notify,
     pub status_changed: Notify,
+    /// The backends on whose readiness the latest translation depends, and whether each lacked endpoints.
+    pub assumed_outages: RefCell<BTreeMap<EndpointSource, bool>>,
+    /// The watches of namespaces that the controller may not read.
+    forbidden: RefCell<HashSet<Scope>>,
     incomplete_lists: watch::Sender<HashSet<Scope>>,
 }
 
 impl Store {
     pub fn insert(&self, kind: Kind, object: DynamicObject) {
         let id = ObjectId::of(kind, &object);
-        match self.snapshot.borrow_mut().insert(kind, object) {
+        let result = self.snapshot.borrow_mut().insert(kind, object);
+        match result {
             Ok(change) => self.announce(change),
             Err(error) => warn!(object = %id, %error, "cannot parse the object; ignoring this version"),
         }
     }
 
     pub fn remove(&self, id: &ObjectId) {
-        self.announce(self.snapshot.borrow_mut().remove(id));
+        let change = self.snapshot.borrow_mut().remove(id);
+        self.announce(change);
     }
 
     /// Replaces all objects of a scope in one step, so that no loop sees a partial list.
@@ -82,6 +91,30 @@ impl Store {
             self.insert(scope.kind, object);
         }
         self.complete_list(scope);
+        if self.forbidden.borrow_mut().remove(scope) {
+            self.status_changed.notify_one();
+        }
+    }
+
+    /// Continues without the updates of a namespace. Its known objects are retained unless the namespace was deleted.
+    pub fn skip_forbidden(&self, scope: &Scope) {
+        let namespaces_are_listed =
+            !self.incomplete_lists.borrow().iter().any(|scope| scope.kind == Kind::Namespace);
+        if namespaces_are_listed && !scope.namespace.as_ref().is_some_and(|name| self.has_namespace(name)) {
+            self.replace(scope, Vec::new());
+        }
+        self.forbidden.borrow_mut().insert(scope.clone());
+        self.complete_list(scope);
+    }
+
+    /// Returns whether a namespace exists, but may have Gateways that the controller cannot see.
+    pub fn may_hide_gateways(&self, namespace: &str) -> bool {
+        let scope = Scope { kind: Kind::Gateway, namespace: Some(namespace.to_owned()), name: None };
+        self.forbidden.borrow().contains(&scope) && self.has_namespace(namespace)
+    }
+
+    fn has_namespace(&self, name: &str) -> bool {
+        self.snapshot.borrow().namespaces.contains_key(&QualifiedName::new("", name))
     }
 
     pub fn begin_list(&self, scope: &Scope) {
@@ -103,6 +136,13 @@ impl Store {
             Change::Configuration => self.configuration_changed.notify_one(),
             Change::Status => self.status_changed.notify_one(),
             Change::Endpoints(services) => {
+                let has_flipped = |(source, was_down): (&EndpointSource, &bool)| {
+                    services.contains(&source.service)
+                        && self.snapshot.borrow().lacks_endpoints(source) != *was_down
+                };
+                if self.assumed_outages.borrow().iter().any(has_flipped) {
+                    self.configuration_changed.notify_one();
+                }
                 let mut changed = self.changed_services.borrow_mut();
                 if !changed.has_overflowed() {
                     changed.0.extend(services);

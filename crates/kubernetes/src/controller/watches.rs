@@ -1,11 +1,6 @@
 //! Watches the API server, and copies the objects into the store.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    pin::pin,
-    rc::Rc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, pin::pin, rc::Rc, time::Duration};
 
 use futures_util::StreamExt;
 use kube::{
@@ -13,7 +8,7 @@ use kube::{
     core::DynamicObject,
     runtime::watcher::{Config, Error, Event, watcher},
 };
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use super::{
@@ -26,10 +21,28 @@ use crate::resources::{GATEWAY_GROUP, Kind, ObjectId};
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The pause before a kind that is not installed, or an object that is forbidden, is requested again.
-const UNAVAILABLE_DELAY: Duration = Duration::from_secs(10);
+pub(super) const UNAVAILABLE_DELAY: Duration = Duration::from_secs(10);
 
-/// The server ends each watch after this time, which also bounds how long a dead connection goes unnoticed.
-const WATCH_SECONDS: u32 = 60;
+/// The server ends each watch after this time. The watcher reconnects if a watch is silent for five seconds longer, which bounds
+/// how long a dead connection goes unnoticed.
+const WATCH_SECONDS: u32 = 10;
+
+/// Ends a request that was sent on a dead connection from the pool.
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(super) fn watch_config() -> Config {
+    Config { timeout: Some(WATCH_SECONDS), ..Config::default() }
+}
+
+/// Returns the status with which the API server has refused to start a list or a watch.
+pub(super) fn refusal_status(error: &Error) -> Option<u16> {
+    match error {
+        Error::InitialListFailed(kube::Error::Api(status))
+        | Error::WatchStartFailed(kube::Error::Api(status))
+        | Error::WatchError(status) => Some(status.code),
+        _ => None,
+    }
+}
 
 /// The connection to Kubernetes, and the state that all of the controller's tasks share.
 pub(super) struct WatchContext {
@@ -38,6 +51,8 @@ pub(super) struct WatchContext {
     pub metrics: Rc<Metrics>,
     /// The namespaces to read. An empty list means all namespaces.
     pub namespaces: Vec<String>,
+    /// The namespace of the Gateways' Services.
+    pub own_namespace: String,
 }
 
 impl WatchContext {
@@ -50,28 +65,23 @@ impl WatchContext {
     }
 
     /// Starts the watches of all kinds except Secrets and ConfigMaps.
-    pub fn watch_all_kinds(self: &Rc<Self>, own_namespace: &str, tasks: &mut JoinSet<()>) {
+    pub fn watch_all_kinds(self: &Rc<Self>, tasks: &mut JoinSet<()>) {
         for &kind in Kind::ALL.iter().filter(|kind| !kind.is_read_by_name()) {
             let mut namespaces = BTreeSet::from([None]);
             if kind.is_namespaced() && !self.namespaces.is_empty() {
-                let own = (kind == Kind::Service).then(|| own_namespace.to_owned());
+                let own = (kind == Kind::Service).then(|| self.own_namespace.clone());
                 namespaces = self.namespaces.iter().cloned().chain(own).map(Some).collect();
             }
             for namespace in namespaces {
-                self.spawn_watch(Scope { kind, namespace, name: None }, tasks);
+                let scope = Scope { kind, namespace, name: None };
+                self.store.begin_list(&scope);
+                tasks.spawn_local(Rc::clone(self).watch(scope));
             }
         }
     }
 
-    fn spawn_watch(self: &Rc<Self>, scope: Scope, tasks: &mut JoinSet<()>) -> AbortHandle {
-        self.store.begin_list(&scope);
-        tasks.spawn_local(Rc::clone(self).watch(scope))
-    }
-
     async fn watch(self: Rc<Self>, scope: Scope) {
-        let field_selector = scope.name.as_ref().map(|name| format!("metadata.name={name}"));
-        let config = Config { field_selector, timeout: Some(WATCH_SECONDS), ..Config::default() };
-        let mut events = pin!(watcher(self.api(scope.kind, scope.namespace.as_deref()), config));
+        let mut events = pin!(watcher(self.api(scope.kind, scope.namespace.as_deref()), watch_config()));
         let (mut list, mut last_error) = (Vec::new(), None);
         while let Some(event) = events.next().await {
             if !matches!(event, Err(_) | Ok(Event::Init)) {
@@ -98,10 +108,7 @@ impl WatchContext {
 
     /// Reports an error, and returns the pause before the next attempt. Known objects are always retained.
     fn handle_error(&self, scope: &Scope, error: &Error, is_new: bool) -> Duration {
-        let status = match error {
-            Error::InitialListFailed(kube::Error::Api(status)) => Some(status.code),
-            _ => None,
-        };
+        let status = refusal_status(error);
         let kind = scope.kind.name();
         let is_missing_crd = status == Some(404) && scope.kind.group() == GATEWAY_GROUP;
         if !is_missing_crd {
@@ -114,60 +121,19 @@ impl WatchContext {
                 "the CRD is not installed; continuing without this kind"
             );
         } else if is_new {
-            warn!(kind, namespace = scope.namespace, name = scope.name, %error, "cannot watch; retrying");
+            warn!(kind, namespace = scope.namespace, %error, "cannot watch; retrying");
         }
-        if is_missing_crd || (status == Some(403) && scope.kind.is_read_by_name()) {
+        // A team can delete its namespace and the controller's Role in it, which must not keep the other teams waiting.
+        let is_own_services =
+            scope.kind == Kind::Service && scope.namespace.as_ref() == Some(&self.own_namespace);
+        if status == Some(403) && scope.namespace.is_some() && !is_own_services {
+            self.store.skip_forbidden(scope);
+            return UNAVAILABLE_DELAY;
+        }
+        if is_missing_crd {
             self.store.complete_list(scope);
             return UNAVAILABLE_DELAY;
         }
         RETRY_DELAY
-    }
-}
-
-/// One watch for each referenced Secret and ConfigMap, so that the controller never receives any others.
-pub(super) struct NamedWatches {
-    context: Rc<WatchContext>,
-    tasks: JoinSet<()>,
-    handles: BTreeMap<ObjectId, AbortHandle>,
-}
-
-impl NamedWatches {
-    /// Each watch holds a connection. Objects beyond this limit are treated as missing.
-    const WATCHES_MAX: usize = 4000;
-
-    pub fn new(context: &Rc<WatchContext>) -> Self {
-        Self { context: Rc::clone(context), tasks: JoinSet::new(), handles: BTreeMap::new() }
-    }
-
-    /// Starts the missing watches, and returns whether any was missing.
-    pub fn extend(&mut self, referenced: &BTreeSet<ObjectId>) -> bool {
-        let before = self.handles.len();
-        for id in referenced {
-            if !self.handles.contains_key(id) && self.handles.len() < Self::WATCHES_MAX {
-                self.handles
-                    .insert(id.clone(), self.context.spawn_watch(Scope::of_object(id), &mut self.tasks));
-            }
-        }
-        self.handles.len() > before
-    }
-
-    /// Stops the watches of all other objects, and drops those objects from the store.
-    pub fn retain(&mut self, referenced: &BTreeSet<ObjectId>) {
-        self.handles.retain(|id, handle| {
-            let is_referenced = referenced.contains(id);
-            if !is_referenced {
-                handle.abort();
-                self.context.store.remove(id);
-                self.context.store.complete_list(&Scope::of_object(id));
-            }
-            is_referenced
-        });
-        while self.tasks.try_join_next().is_some() {}
-    }
-}
-
-impl Drop for NamedWatches {
-    fn drop(&mut self) {
-        self.retain(&BTreeSet::new());
     }
 }

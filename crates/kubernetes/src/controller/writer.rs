@@ -22,13 +22,14 @@ use tracing::warn;
 
 use super::watches::{RETRY_DELAY, WatchContext};
 use crate::{
-    gateway::{MANIFEST_HASH_ANNOTATION, owned_services},
+    gateway::{GATEWAY_NAMESPACE_LABEL, MANIFEST_HASH_ANNOTATION, owned_services},
     resources::{Kind, ObjectId, QualifiedName},
     settings::Settings,
     status::{Feedback, Status, Warning},
 };
 
 const COMPONENT: &str = "gogate-kubernetes";
+const CLASS_FINALIZER: &str = "gateway-exists-finalizer.gateway.networking.k8s.io";
 const CONCURRENT_WRITES: usize = 8;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -41,6 +42,8 @@ const EVENT_INTERVAL: Duration = Duration::from_secs(45 * 60);
 enum WriteError {
     /// The API server refuses this content, so the write is not repeated until the content changes.
     Invalid(String),
+    /// A quota, an admission policy or a missing permission prevents the write for now.
+    Forbidden(String),
     Temporary,
 }
 
@@ -50,13 +53,22 @@ pub(super) struct FeedbackWriter<'a> {
     /// The resource version and desired status with which each object was last handled. This avoids comparing
     /// every status in every pass, and avoids repeating a write that the API server has ignored.
     handled: HashMap<ObjectId, (String, Status)>,
+    /// The resource version of each GatewayClass at which its finalizer was last written, and whether it was added.
+    finalized: HashMap<ObjectId, (String, bool)>,
     published_at: HashMap<Warning, Instant>,
     needs_retry: bool,
 }
 
 impl<'a> FeedbackWriter<'a> {
     pub fn new(context: &'a WatchContext, settings: &'a Settings) -> Self {
-        Self { context, settings, handled: HashMap::new(), published_at: HashMap::new(), needs_retry: false }
+        Self {
+            context,
+            settings,
+            handled: HashMap::new(),
+            finalized: HashMap::new(),
+            published_at: HashMap::new(),
+            needs_retry: false,
+        }
     }
 
     pub async fn run(mut self, mut receiver: watch::Receiver<Rc<Feedback>>) {
@@ -65,7 +77,8 @@ impl<'a> FeedbackWriter<'a> {
         loop {
             let feedback = Rc::clone(&receiver.borrow_and_update());
             let service_warnings = self.write_services(&feedback).await;
-            self.write_statuses(&feedback).await;
+            self.write_statuses(&feedback, &service_warnings).await;
+            self.write_finalizers(&feedback).await;
             self.publish_events(feedback.warnings.iter().chain(&service_warnings).collect()).await;
             if std::mem::take(&mut self.needs_retry) {
                 sleep(RETRY_DELAY).await;
@@ -84,6 +97,10 @@ impl<'a> FeedbackWriter<'a> {
         let api = self.context.api(Kind::Service, Some(&self.settings.namespace));
         let mut hashes: HashMap<String, Option<String>> =
             owned_services(&self.context.store.snapshot.borrow(), self.settings)
+                .filter(|service| {
+                    let namespace = service.labels.get(GATEWAY_NAMESPACE_LABEL);
+                    !namespace.is_some_and(|namespace| self.context.store.may_hide_gateways(namespace))
+                })
                 .map(|service| {
                     (service.id.name.name.clone(), service.annotations.get(MANIFEST_HASH_ANNOTATION).cloned())
                 })
@@ -103,6 +120,10 @@ impl<'a> FeedbackWriter<'a> {
                 Err(WriteError::Invalid(message)) => {
                     warnings.push(Warning { object: gateway.clone(), reason: "ServiceRefused", message });
                 }
+                Err(WriteError::Forbidden(message)) => {
+                    warnings.push(Warning { object: gateway.clone(), reason: "ServiceRefused", message });
+                    self.needs_retry = true;
+                }
                 Err(WriteError::Temporary) => self.needs_retry = true,
             }
         }
@@ -117,7 +138,38 @@ impl<'a> FeedbackWriter<'a> {
         warnings
     }
 
-    async fn write_statuses(&mut self, feedback: &Feedback) {
+    /// Delays the deletion of each GatewayClass for as long as a Gateway uses it. A missing permission is not retried.
+    async fn write_finalizers(&mut self, feedback: &Feedback) {
+        self.finalized.retain(|id, _| feedback.class_is_used.contains_key(id));
+        for (id, &is_used) in &feedback.class_is_used {
+            let snapshot = &self.context.store.snapshot;
+            let stored = snapshot
+                .borrow()
+                .statuses
+                .get(id)
+                .map(|own| (own.resource_version.clone(), own.finalizers.clone()));
+            let Some((version, mut finalizers)) = stored else { continue };
+            let attempt = (version.clone(), is_used);
+            if finalizers.iter().any(|name| name == CLASS_FINALIZER) == is_used
+                || self.finalized.get(id) == Some(&attempt)
+            {
+                continue;
+            }
+            finalizers.retain(|name| name != CLASS_FINALIZER);
+            finalizers.extend(is_used.then(|| CLASS_FINALIZER.to_owned()));
+            let patch =
+                Patch::Merge(json!({ "metadata": { "resourceVersion": version, "finalizers": finalizers } }));
+            let (api, parameters) = (self.context.api(id.kind, None), PatchParams::default());
+            match send(self.context, "write the finalizer", id, api.patch(&id.name.name, &parameters, &patch))
+                .await
+            {
+                Err(WriteError::Temporary) => self.needs_retry = true,
+                _ => _ = self.finalized.insert(id.clone(), attempt),
+            }
+        }
+    }
+
+    async fn write_statuses(&mut self, feedback: &Feedback, refused_services: &[Warning]) {
         let context = self.context;
         let write = |(id, patch): (ObjectId, Value)| async move {
             let (api, parameters) = (context.api(id.kind, Some(&id.name.namespace)), PatchParams::default());
@@ -130,21 +182,29 @@ impl<'a> FeedbackWriter<'a> {
             .await;
             (id, result)
         };
-        let mut writes =
-            stream::iter(self.status_patches(feedback)).map(write).buffer_unordered(CONCURRENT_WRITES);
+        let mut writes = stream::iter(self.status_patches(feedback, refused_services))
+            .map(write)
+            .buffer_unordered(CONCURRENT_WRITES);
         while let Some((id, result)) = writes.next().await {
-            if matches!(result, Err(WriteError::Temporary)) {
+            if matches!(result, Err(WriteError::Temporary | WriteError::Forbidden(_))) {
                 self.handled.remove(&id);
                 self.needs_retry = true;
             }
         }
     }
 
-    fn status_patches(&mut self, feedback: &Feedback) -> Vec<(ObjectId, Value)> {
+    fn status_patches(
+        &mut self,
+        feedback: &Feedback,
+        refused_services: &[Warning],
+    ) -> Vec<(ObjectId, Value)> {
         let (snapshot, now) = (self.context.store.snapshot.borrow(), now());
         self.handled.retain(|id, _| snapshot.statuses.contains_key(id));
         let mut patches = Vec::new();
         for (id, desired) in &feedback.statuses {
+            let refusal = refused_services.iter().find(|warning| warning.object == *id);
+            let amended = refusal.map(|warning| desired.with_refused_service(&warning.message));
+            let desired = amended.as_ref().unwrap_or(desired);
             let Some(stored) = snapshot.statuses.get(id).filter(|stored| stored.uid == desired.uid) else {
                 continue;
             };
@@ -189,7 +249,7 @@ impl<'a> FeedbackWriter<'a> {
                     .data(event_fields(warning, &uid));
             if matches!(
                 send(self.context, "create an event", id, api.create(&PostParams::default(), &event)).await,
-                Err(WriteError::Temporary)
+                Err(WriteError::Temporary | WriteError::Forbidden(_))
             ) {
                 self.needs_retry = true;
                 continue;
@@ -229,15 +289,19 @@ async fn send<T>(
     object: &ObjectId,
     request: impl Future<Output = kube::Result<T>>,
 ) -> Result<(), WriteError> {
-    let (is_invalid, error) = match timeout(REQUEST_TIMEOUT, request).await {
+    let (code, error) = match timeout(REQUEST_TIMEOUT, request).await {
         Ok(Ok(_)) => return Ok(()),
         // The object was deleted or changed in the meantime. Its watch will report that, and start another pass.
         Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => return Ok(()),
-        Ok(Err(kube::Error::Api(status))) => (matches!(status.code, 400 | 422), status.message),
-        Ok(Err(error)) => (false, error.to_string()),
-        Err(_) => (false, "the request timed out".to_owned()),
+        Ok(Err(kube::Error::Api(status))) => (Some(status.code), status.message),
+        Ok(Err(error)) => (None, error.to_string()),
+        Err(_) => (None, "the request timed out".to_owned()),
     };
     context.metrics.kubernetes_errors.inc();
     warn!(%object, error, "cannot {action}");
-    Err(if is_invalid { WriteError::Invalid(error) } else { WriteError::Temporary })
+    Err(match code {
+        Some(400 | 422) => WriteError::Invalid(error),
+        Some(403) => WriteError::Forbidden(error),
+        _ => WriteError::Temporary,
+    })
 }

@@ -7,6 +7,7 @@ use super::{
     references::admits_namespace,
 };
 use crate::{
+    part::{PartBuilder, limits::RouteQuota},
     resources::{Kind, ObjectId, Snapshot, gateway_api::Reference, object::Object, routes::Route},
     status::Failure,
 };
@@ -40,8 +41,9 @@ impl<'a> ParentIndex<'a> {
     /// Attaches a route to its parents. Parents that belong to other controllers are left out.
     pub fn attach(
         &self,
-        snapshot: &Snapshot,
+        builder: &PartBuilder<'_>,
         gateways: &mut [GatewayInstance<'a>],
+        quota: &mut RouteQuota<'a>,
         route: &'a Object<Route>,
     ) -> Vec<Attachment<'a>> {
         let mut attachments = Vec::new();
@@ -50,7 +52,8 @@ impl<'a> ParentIndex<'a> {
         for parent in &route.spec.parent_refs {
             let Some(owner) = parent.target(Kind::Gateway, route.namespace()) else { continue };
             let Some(&gateway) = self.0.get(&owner) else { continue };
-            let listeners = select_listeners(snapshot, &gateways[gateway].listeners, &owner, parent, route);
+            let listeners =
+                select_listeners(builder.snapshot, &gateways[gateway].listeners, &owner, parent, route);
             selected.extend(listeners.iter().flatten().map(|listener| (gateway, *listener)));
             attachments.push(Attachment { parent, gateway, listeners });
         }
@@ -59,10 +62,16 @@ impl<'a> ParentIndex<'a> {
         });
         let per_host =
             route.spec.rules.iter().map(|rule| rule.matches.len().max(1) * rule.backend_refs.len().max(1));
-        if hosts.sum::<usize>() * per_host.sum::<usize>() > COMBINATIONS_MAX {
-            let message = format!(
+        let hosts: usize = hosts.sum();
+        let admission = if hosts * per_host.sum::<usize>() > COMBINATIONS_MAX {
+            Err(format!(
                 "the route has more than {COMBINATIONS_MAX} combinations of listener, host, match and backend; use wildcards or fewer matches"
-            );
+            ))
+        } else {
+            let matches: usize = route.spec.rules.iter().map(|rule| rule.matches.len().max(1)).sum();
+            quota.admit(route, hosts * matches, builder.rejections)
+        };
+        if let Err(message) = admission {
             for attachment in &mut attachments {
                 attachment.listeners = Err(Failure::new("UnsupportedValue", &message));
             }

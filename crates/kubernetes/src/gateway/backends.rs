@@ -4,7 +4,7 @@ use gogate_config::spec::{ServiceSpec, TimeoutsSpec};
 
 use super::{
     backend_tls::BackendTlsPolicies, instance::ClientCertificate, references::resolve,
-    route_report::RouteReport,
+    route_report::RouteReport, sessions::Session,
 };
 use crate::{
     part::{Backend, PartBuilder, PortSelector, values::scale_weights},
@@ -41,15 +41,22 @@ impl<'a> BackendResolver<'a, '_> {
     }
 
     /// Returns the service for HTTP or gRPC requests, or `None` if the backend is invalid.
-    pub fn http_service(&mut self, reference: &Reference, timeouts: Option<TimeoutsSpec>) -> Option<String> {
+    pub fn http_service(
+        &mut self,
+        reference: &Reference,
+        timeouts: Option<TimeoutsSpec>,
+        session: Option<&Session>,
+    ) -> Option<String> {
         let backend = self.find(reference).ok()?;
         let mut options = ServiceSpec { timeouts, ..self.tls_options(backend)? };
+        options.tls = options.tls.or_else(|| backend.implied_tls());
+        options.sticky = session.map(|session| session.sticky.clone());
         if self.route.id.kind == Kind::GrpcRoute
             || matches!(backend.port.app_protocol.as_deref(), Some("kubernetes.io/h2c" | "grpc"))
         {
             options.protocol = Some(if options.tls.is_some() { "h2" } else { "h2c" }.into());
         }
-        self.add(backend, options)
+        self.add(backend, options, session)
     }
 
     /// Returns the service for a TCP stream, or `None` if the backend is invalid. A BackendTLSPolicy applies only
@@ -57,7 +64,7 @@ impl<'a> BackendResolver<'a, '_> {
     pub fn stream_service(&mut self, reference: &Reference, is_decrypted: bool) -> Option<String> {
         let backend = self.find(reference).ok()?;
         let options = if is_decrypted { self.tls_options(backend)? } else { ServiceSpec::default() };
-        self.add(backend, options)
+        self.add(backend, options, None)
     }
 
     fn find(&self, reference: &Reference) -> Result<Backend<'a>, Failure> {
@@ -80,8 +87,14 @@ impl<'a> BackendResolver<'a, '_> {
         Some(ServiceSpec { tls, ..ServiceSpec::default() })
     }
 
-    fn add(&mut self, backend: Backend<'a>, options: ServiceSpec) -> Option<String> {
-        let service = self.builder.add_backend(backend, options);
+    fn add(
+        &mut self,
+        backend: Backend<'a>,
+        options: ServiceSpec,
+        session: Option<&Session>,
+    ) -> Option<String> {
+        let key = session.map(|session| format!("{} {}", self.gateway, session.key));
+        let service = self.builder.add_backend_for_session(backend, options, key.as_deref());
         if let Err(problem) = &service {
             self.report.invalid_reference.get_or_insert(Failure::new(
                 "UnsupportedValue",

@@ -72,6 +72,8 @@ fn translate_cors(cors: &Cors) -> CorsSpec {
     let or_safelisted = |list: &[String], safelisted: &[&str]| {
         if list.is_empty() {
             safelisted.iter().map(|value| (*value).to_owned()).collect()
+        } else if list.iter().any(|value| value == "*") {
+            Vec::new()
         } else {
             list.to_vec()
         }

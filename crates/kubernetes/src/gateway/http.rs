@@ -28,7 +28,7 @@ pub(super) fn add_routes<'a>(
     let match_all = [Match::default()];
     for (rule_index, rule) in route.spec.rules.iter().enumerate() {
         // An invalid rule keeps its matches, because its requests must not reach a rule with less protection.
-        let action = translate_rule(resolver, rule, listener.spec).unwrap_or_else(|problem| {
+        let action = translate_rule(resolver, rule, rule_index, listener.spec).unwrap_or_else(|problem| {
             resolver.report.reject_rule(rule_index, problem);
             fixed_response(500)
         });

@@ -70,6 +70,7 @@ impl<'a> GatewayInstance<'a> {
                 .filter(|(_, refusal)| refusal.is_none())
                 .map(|&(set, _)| (&set.id, &set.spec.listeners)),
         );
+        builder.set_owner(object);
         let client_certificate = resolve_client_certificate(builder, object);
         let mut gateway = Self {
             object,
@@ -80,11 +81,15 @@ impl<'a> GatewayInstance<'a> {
             refusal,
         };
         for (owner, specs) in declarations {
+            if let Some((set, _)) = gateway.listener_sets.iter().find(|(set, _)| set.id == *owner) {
+                builder.set_owner(*set);
+            }
             for spec in specs {
-                let mut listener = ResolvedListener::new(builder, object, owner, spec, &gateway.listeners);
+                let mut listener =
+                    ResolvedListener::new(builder, object, owner, spec, specs, &gateway.listeners);
+                let hostname = listener.conflict.is_none().then_some(spec.hostname.as_str());
                 if listener.protocol.is_some()
-                    && listener.conflict.is_none()
-                    && let Err(message) = gateway.reserve_port(builder, allocator, spec.port, &spec.hostname)
+                    && let Err(message) = gateway.reserve_port(builder, allocator, spec.port, hostname)
                 {
                     listener.refusal.get_or_insert(Failure::new("PortUnavailable", message));
                 }
@@ -95,14 +100,14 @@ impl<'a> GatewayInstance<'a> {
         gateway
     }
 
-    /// Reserves a port and a host name. Listeners with invalid references do that too, so that a missing Secret
+    /// Reserves a port and a host name. Unusable listeners do that too, so that a missing Secret or a conflict
     /// neither releases the Gateway's address nor hands the host to another listener.
     fn reserve_port(
         &mut self,
         builder: &PartBuilder<'_>,
         allocator: &mut PortAllocator<'_>,
         number: u16,
-        hostname: &'a str,
+        hostname: Option<&'a str>,
     ) -> Result<(), String> {
         let name = &self.object.id.name;
         let port = match self.ports.entry(number) {
@@ -114,9 +119,7 @@ impl<'a> GatewayInstance<'a> {
                 entry.insert(Port::new(name, number, node_port))
             }
         };
-        if hostname.is_empty() || check_server_name(hostname).is_ok() {
-            port.hostnames.push(hostname);
-        }
+        port.hostnames.extend(hostname.filter(|name| name.is_empty() || check_server_name(name).is_ok()));
         builder.check_listener(&port.listener_name)
     }
 
@@ -147,7 +150,8 @@ impl<'a> GatewayInstance<'a> {
             } else {
                 Condition { r#type: "Programmed", ..accepted.clone() }
             };
-            let listeners = self.listeners_of(&set.id).map(ResolvedListener::status).collect();
+            let listeners =
+                self.listeners_of(&set.id).map(|listener| listener.status(&self.listeners)).collect();
             feedback.set_status(
                 set,
                 StatusDetails::ListenerSet { conditions: vec![accepted, programmed], listeners },
@@ -193,7 +197,7 @@ impl<'a> GatewayInstance<'a> {
             );
             conditions.push(Condition::because("InsecureFrontendValidationMode", &cause));
         }
-        let listeners = self.listeners_of(id).map(ResolvedListener::status).collect();
+        let listeners = self.listeners_of(id).map(|listener| listener.status(&self.listeners)).collect();
         feedback.set_status(
             self.object,
             StatusDetails::Gateway { conditions, listeners, addresses, listener_sets },

@@ -2,7 +2,10 @@
 
 use gogate_config::spec::Credential;
 
-use super::references::{resolve, resolve_ca_bundle};
+use super::{
+    hostnames::covers,
+    references::{resolve, resolve_ca_bundle},
+};
 use crate::{
     part::{PartBuilder, values::check_server_name},
     resources::{
@@ -64,12 +67,14 @@ pub(super) struct ResolvedListener<'a> {
 }
 
 impl<'a> ResolvedListener<'a> {
-    /// Resolves a listener's references. The `earlier` listeners of the Gateway win any conflict.
+    /// Resolves a listener's references. Listeners of the same object that conflict are all unusable, whereas the `earlier`
+    /// listeners of other objects win a conflict.
     pub fn new(
         builder: &mut PartBuilder<'_>,
         gateway: &Object<Gateway>,
         owner: &'a ObjectId,
         spec: &'a Listener,
+        siblings: &[Listener],
         earlier: &[Self],
     ) -> Self {
         let mut listener = Self {
@@ -97,7 +102,10 @@ impl<'a> ResolvedListener<'a> {
                 .map(|message| Failure::new("UnsupportedValue", message));
         }
         listener.select_route_kinds(protocol);
-        listener.conflict = earlier.iter().find_map(|other| other.conflict_with(spec, protocol));
+        let siblings = siblings.iter().filter(|other| other.name != spec.name).map(|other| (owner, other));
+        let winners = earlier.iter().filter(|other| other.owner != owner && other.conflict.is_none());
+        let mut rivals = winners.map(|other| (other.owner, other.spec)).chain(siblings);
+        listener.conflict = rivals.find_map(|(owner, other)| find_conflict(spec, protocol, owner, other));
         if matches!(protocol, Protocol::Https | Protocol::TlsTerminate) {
             listener.invalid_reference = listener.resolve_tls(builder, gateway).err();
         }
@@ -106,14 +114,16 @@ impl<'a> ResolvedListener<'a> {
 
     /// Returns the reason why the listener serves no traffic.
     pub fn failure(&self) -> Option<&Failure> {
-        self.conflict.as_ref().or(self.refusal.as_ref()).or(self.invalid_reference.as_ref())
+        let unusable = self.invalid_reference.as_ref().filter(|_| self.certificates.is_empty());
+        self.conflict.as_ref().or(self.refusal.as_ref()).or(unusable)
     }
 
     pub fn unresolved_reference(&self) -> Option<&Failure> {
         self.invalid_reference.as_ref().or(self.invalid_route_kind.as_ref())
     }
 
-    pub fn status(&self) -> ListenerStatus {
+    /// Returns the status of this listener, which is one of `all` listeners of a Gateway.
+    pub fn status(&self, all: &[Self]) -> ListenerStatus {
         let invalid = self.failure().map(|failure| Failure::new("Invalid", &failure.message));
         let conflicted = match &self.conflict {
             Some(conflict) => Condition::because("Conflicted", conflict),
@@ -128,13 +138,33 @@ impl<'a> ResolvedListener<'a> {
             name: self.spec.name.clone(),
             supported_kinds: self.route_kinds.clone(),
             attached_routes: self.attached_routes,
-            conditions: vec![
+            conditions: [
                 Condition::unless("Accepted", self.conflict.as_ref().or(self.refusal.as_ref())),
                 Condition::unless("ResolvedRefs", self.unresolved_reference()),
                 Condition::unless("Programmed", self.conflict.as_ref().or(invalid.as_ref())),
                 conflicted,
-            ],
+            ]
+            .into_iter()
+            .chain(all.iter().find_map(|other| self.tls_overlap(other)))
+            .collect(),
         }
+    }
+
+    /// Returns a condition if browsers could reuse a connection to one of two listeners for a host of the other.
+    fn tls_overlap(&self, other: &Self) -> Option<Condition> {
+        let (own, theirs) = (&self.spec.hostname, &other.spec.hostname);
+        let is_usable =
+            |listener: &Self| listener.protocol == Some(Protocol::Https) && listener.conflict.is_none();
+        let overlaps = self.spec.port == other.spec.port
+            && own != theirs
+            && (covers(own, theirs) || covers(theirs, own));
+        (overlaps && is_usable(self) && is_usable(other)).then(|| {
+            let message = format!(
+                "the host name overlaps with that of the listener `{}` of {}",
+                other.spec.name, other.owner
+            );
+            Condition::because("OverlappingTLSConfig", &Failure::new("OverlappingHostnames", message))
+        })
     }
 
     fn select_route_kinds(&mut self, protocol: Protocol) {
@@ -156,24 +186,7 @@ impl<'a> ResolvedListener<'a> {
         }
     }
 
-    fn conflict_with(&self, later: &Listener, protocol: Protocol) -> Option<Failure> {
-        let own = self.protocol.filter(|_| self.spec.port == later.port && self.conflict.is_none())?;
-        let (reason, detail) = if own != protocol && !(own.uses_tls() && protocol.uses_tls()) {
-            ("ProtocolConflict", "another protocol")
-        } else if self.spec.hostname == later.hostname {
-            ("HostnameConflict", "the same host name")
-        } else {
-            return None;
-        };
-        Some(Failure::new(
-            reason,
-            format!(
-                "the listener `{}` of {} uses port {} with {detail}",
-                self.spec.name, self.owner, later.port
-            ),
-        ))
-    }
-
+    /// Adds all usable certificates, because a listener can have the Secrets of several teams, and returns the first problem.
     fn resolve_tls(
         &mut self,
         builder: &mut PartBuilder<'_>,
@@ -192,18 +205,39 @@ impl<'a> ResolvedListener<'a> {
             })?;
             self.client_ca = (!validation.is_insecure()).then_some(bundle);
         }
-        for reference in &self.spec.tls.certificate_refs {
-            let secret = resolve(builder.snapshot, self.owner, reference, &[Kind::Secret], REASON)?;
-            self.certificates.push(
-                builder.add_certificate(&secret.name).map_err(|message| Failure::new(REASON, message))?,
-            );
-        }
-        if self.certificates.is_empty() {
+        if self.spec.tls.certificate_refs.is_empty() {
             return Err(Failure::new(
                 REASON,
                 "the listener terminates TLS, but has no `tls.certificateRefs`",
             ));
         }
-        Ok(())
+        let mut result = Ok(());
+        for reference in &self.spec.tls.certificate_refs {
+            let added = resolve(builder.snapshot, self.owner, reference, &[Kind::Secret], REASON).and_then(
+                |secret| {
+                    let failure = |message: String| Failure::new(REASON, message);
+                    self.certificates.push(builder.add_certificate(&secret.name).map_err(failure)?);
+                    builder.ignored_update(&secret.name).map_or(Ok(()), |message| Err(failure(message)))
+                },
+            );
+            result = result.and(added);
+        }
+        result
     }
+}
+
+/// Returns why `own` cannot share its port with the listener `other` of `owner`.
+fn find_conflict(own: &Listener, protocol: Protocol, owner: &ObjectId, other: &Listener) -> Option<Failure> {
+    let theirs = Protocol::of(other).filter(|_| own.port == other.port)?;
+    let (reason, detail) = if theirs != protocol && !(theirs.uses_tls() && protocol.uses_tls()) {
+        ("ProtocolConflict", "another protocol")
+    } else if own.hostname == other.hostname {
+        ("HostnameConflict", "the same host name")
+    } else {
+        return None;
+    };
+    Some(Failure::new(
+        reason,
+        format!("the listener `{}` of {owner} uses port {} with {detail}", other.name, own.port),
+    ))
 }

@@ -11,10 +11,12 @@ use super::{
     backends::{BackendResolver, weighted_backends},
     filters::{extend_policy, mirror_percent, translate_redirect},
     references::gogate_annotations,
+    sessions::{Session, translate_session},
 };
 use crate::{
     part::values::{fixed_response, timeout},
     resources::{
+        Kind,
         gateway_api::{Listener, Reference},
         routes::{Filter, Rule},
     },
@@ -27,11 +29,10 @@ const RETRIES_MAX: i64 = 10;
 pub(super) fn translate_rule(
     resolver: &mut BackendResolver<'_, '_>,
     rule: &Rule,
+    index: usize,
     listener: &Listener,
 ) -> Result<RouteSpec, String> {
-    if rule.session_persistence.is_some() {
-        return Err("`sessionPersistence` is not supported".into());
-    }
+    let session = translate_session(&resolver.route.id, rule, index)?;
     // A filter may replace the prefix only if the rule has exactly one match.
     let prefix = rule.matches.first().map_or("", |first| &first.path.value);
     let mut route = match rule.filters.iter().find(|filter| filter.r#type == "RequestRedirect") {
@@ -39,7 +40,7 @@ pub(super) fn translate_rule(
             redirect: Some(translate_redirect(&filter.request_redirect, listener, prefix)?),
             ..RouteSpec::default()
         },
-        None => forward_to_backends(resolver, rule, prefix)?,
+        None => forward_to_backends(resolver, rule, session.as_ref(), prefix)?,
     };
     let filters = rule
         .filters
@@ -66,28 +67,31 @@ pub(super) fn translate_rule(
 fn forward_to_backends(
     resolver: &mut BackendResolver<'_, '_>,
     rule: &Rule,
+    session: Option<&Session>,
     prefix: &str,
 ) -> Result<RouteSpec, String> {
     let (mut route, timeouts) = translate_timing(rule)?;
+    // The Gateway API requires UNAVAILABLE for an invalid backend of a GRPCRoute, because clients retry that status.
+    let invalid_status = if resolver.route.id.kind == Kind::GrpcRoute { 503 } else { 500 };
     for (backend, weight) in weighted_backends(rule) {
-        let share = match resolver.http_service(&backend.reference, timeouts.clone()) {
+        let share = match resolver.http_service(&backend.reference, timeouts.clone(), session) {
             Some(service) => ShareSpec {
                 service: Some(service),
                 policies: add_policies(resolver, backend.filters.iter(), prefix)?,
                 ..ShareSpec::default()
             },
-            None => ShareSpec { status: Some(500), ..ShareSpec::default() },
+            None => ShareSpec { status: Some(invalid_status), ..ShareSpec::default() },
         };
         route.split.push(ShareSpec { weight: Some(weight), ..share });
     }
     if route.split.iter().all(|share| share.service.is_none()) {
-        return Ok(fixed_response(500));
+        return Ok(fixed_response(invalid_status));
     }
     if matches!(&route.split[..], [only] if only.policies.is_empty()) {
         route.service = route.split.pop().and_then(|only| only.service);
     }
     for filter in rule.filters.iter().filter(|filter| filter.r#type == "RequestMirror") {
-        if let Some(service) = resolver.http_service(&filter.request_mirror.backend_ref, None) {
+        if let Some(service) = resolver.http_service(&filter.request_mirror.backend_ref, None, None) {
             route.mirrors.push(MirrorSpec {
                 service: Some(service),
                 percent: mirror_percent(&filter.request_mirror),

@@ -21,6 +21,8 @@ use crate::{
 /// Holds a hash of the manifest from which a Service was last written.
 pub(crate) const MANIFEST_HASH_ANNOTATION: &str = "gogate.dev/manifest-hash";
 
+pub(crate) const GATEWAY_NAMESPACE_LABEL: &str = "gogate.dev/gateway-namespace";
+
 const OWNER_LABEL: &str = "gogate.dev/controller";
 
 /// Kubernetes' limit for the name of a Service and for the value of a label.
@@ -63,7 +65,7 @@ pub(super) fn manifest(
         "gateway.networking.k8s.io/gateway-name".into(),
         shorten(&gateway.id.name.name, LABEL_BYTES_MAX).into(),
     );
-    labels.insert("gogate.dev/gateway-namespace".into(), gateway.namespace().into());
+    labels.insert(GATEWAY_NAMESPACE_LABEL.into(), gateway.namespace().into());
     let ports = ports.map(|(port, target)| json!({ "name": format!("tcp-{port}"), "protocol": "TCP", "port": port, "targetPort": target }));
     let mut manifest = json!({
         "apiVersion": "v1",

@@ -53,7 +53,18 @@ const FOREIGN_ACCESS_WORDS: &[&str] = &[
 const FOREIGN_DOMAINS: &[&str] =
     &["ingress.kubernetes.io", "nginx.org", "nginx.com", "haproxy.org", "konghq.com"];
 
+pub(super) const SNIPPET_ADVICE: &str = "gogate cannot run nginx configuration, which may restrict access; replace the snippet with other annotations or `gogate.dev/policies`";
+
+/// The block of nginx's configuration into which ingress-nginx inserts a snippet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SnippetContext {
+    Server,
+    Location,
+}
+
 pub(super) enum Support {
+    /// The annotation is translated if all of its directives are supported.
+    Snippet(SnippetContext),
     /// The annotation is translated, or needs no translation.
     Accepted,
     /// The annotation is translated, and restricts access.
@@ -106,6 +117,9 @@ fn classify_nginx(name: &str, value: &str) -> Support {
         "session-cookie-samesite" | "session-cookie-secure" => Accepted,
         "canary" | "canary-weight" | "canary-weight-total" | "canary-by-cookie" => Accepted,
         "canary-by-header" | "canary-by-header-value" | "canary-by-header-pattern" => Accepted,
+        "custom-http-errors" | "default-backend" | "proxy-next-upstream" | "proxy-next-upstream-tries" => {
+            Accepted
+        }
         "enable-cors" | "cors-allow-origin" | "cors-allow-methods" | "cors-allow-headers" => Accepted,
         "cors-allow-credentials" | "cors-expose-headers" | "cors-max-age" => Accepted,
 
@@ -125,9 +139,9 @@ fn classify_nginx(name: &str, value: &str) -> Support {
             Accepted
         }
 
-        _ if name.ends_with("-snippet") => Unsupported(
-            "gogate cannot run nginx configuration, which may restrict access; replace the snippet with other annotations or `gogate.dev/policies`",
-        ),
+        "server-snippet" => Support::Snippet(SnippetContext::Server),
+        "configuration-snippet" => Support::Snippet(SnippetContext::Location),
+        _ if name.ends_with("-snippet") => Unsupported(SNIPPET_ADVICE),
         "enable-modsecurity" | "enable-owasp-core-rules" => Unsupported(
             "gogate has no web application firewall; run one separately, and remove the annotation",
         ),
@@ -162,9 +176,7 @@ fn classify_nginx(name: &str, value: &str) -> Support {
         "service-upstream" => Ignored("requests are sent directly to the endpoints"),
         "enable-access-log" => Ignored("the node file configures the access log"),
         _ if name.contains("buffer") => Ignored("gogate streams bodies and sizes its own buffers"),
-        _ if name.starts_with("proxy-next-upstream") => {
-            Ignored("another endpoint is tried only if the connection fails")
-        }
+        "proxy-next-upstream-timeout" => Ignored("all attempts together are limited by `proxy-read-timeout`"),
 
         _ if contains_any(name, ACCESS_WORDS) => Unsupported(
             "it is not supported and may restrict access; check its spelling, or replace it with `gogate.dev/policies`",

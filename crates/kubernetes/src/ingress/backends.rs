@@ -13,21 +13,22 @@ use super::{
     model::{Denial, Ingress, Reason},
 };
 use crate::{
-    part::{PartBuilder, PortSelector, values::timeout},
+    part::{
+        PartBuilder, PortSelector,
+        values::{COOKIE_SECONDS_MAX, timeout},
+    },
     resources::{Kind, QualifiedName},
+    settings::ExternalNames,
 };
 
 const DEFAULT_TIMEOUT_SECONDS: u64 = 60;
-
-/// Browsers and the gateway limit the lifetime of a cookie to 400 days.
-const COOKIE_SECONDS_MAX: u64 = 400 * 24 * 3600;
 
 /// Adds the service for a backend of `ingress`, and returns the service's name.
 pub(super) fn add(
     builder: &mut PartBuilder<'_>,
     ingress: &Ingress<'_>,
     backend: &IngressBackend,
-    options: ServiceSpec,
+    mut options: ServiceSpec,
 ) -> Result<String, Denial> {
     let reference = backend.service.as_ref().ok_or_else(|| "the backend must be a Service".to_owned())?;
     let name = QualifiedName::new(ingress.namespace(), &reference.name);
@@ -52,7 +53,11 @@ pub(super) fn add(
             let port = ports.find(|port| port.target_port.as_ref() == Some(&target)).ok_or(problem)?;
             builder.find_backend(&name, PortSelector::Number(port.port))
         })?;
-        return Ok(builder.add_backend(backend, options)?);
+        if options.tls.is_none() && !ingress.is_enabled("ssl-passthrough") {
+            options.tls = backend.implied_tls();
+        }
+        let session = options.sticky.is_some().then(|| ingress.object.id.to_string());
+        return Ok(builder.add_backend_for_session(backend, options, session.as_deref())?);
     }
     let declared = ports.find(|port| match selector {
         PortSelector::Number(number) => port.port == number,
@@ -67,8 +72,29 @@ pub(super) fn add(
         (None, PortSelector::Name(_)) => return Err(format!("Service {name} has no port {selector}").into()),
     };
     let host = service.spec.external_name.as_deref().unwrap_or_default();
-    Ok(add_by_dns_name(builder, host, port, options)
+    Ok(check_external_name(builder, ingress.namespace(), host)
+        .and_then(|()| add_by_dns_name(builder, host, port, options))
         .map_err(|problem| format!("Service {name}: {problem}"))?)
+}
+
+/// Fails if `--external-names` forbids a backend in `namespace` to lead to `host`.
+fn check_external_name(builder: &PartBuilder<'_>, namespace: &str, host: &str) -> Result<(), String> {
+    match builder.settings.external_names {
+        ExternalNames::Allow => return Ok(()),
+        ExternalNames::Deny => return Err("this installation does not allow the type ExternalName".into()),
+        ExternalNames::OutsideCluster => {}
+    }
+    let host = host.trim_end_matches('.').to_ascii_lowercase();
+    let labels: Vec<&str> = host.split('.').collect();
+    let exists = |name: &&str| builder.snapshot.namespaces.contains_key(&QualifiedName::new("", name));
+    // The search domains of the gateway's pods complete `SERVICE.NAMESPACE`, and the cluster's domain can have any name.
+    let qualified = labels.windows(2).find(|pair| matches!(pair[1], "svc" | "pod")).map(|pair| pair[0]);
+    match qualified.or(labels.last().copied().filter(exists)) {
+        Some(target) if target != namespace => {
+            Err(format!("`{host}` leads to the namespace `{target}`, which this installation does not allow"))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Adds a service for a DNS name. The name of a known Kubernetes Service leads directly to its endpoints.

@@ -72,6 +72,11 @@ impl Canary<'_> {
         if let Some(denial) = ingress.unsupported.first() {
             return Err(denial.clone());
         }
+        if ingress.snippets.restricts_access() {
+            return Err("a canary has no snippets of its own; add them to the main Ingress"
+                .to_owned()
+                .into());
+        }
         if shared_policies(builder, ingress)?.iter().any(|name| !main.policies.contains(name)) {
             return Err(Denial::annotation(
                 "gogate.dev/policies",
@@ -84,6 +89,10 @@ impl Canary<'_> {
             self.backend,
             backends::with_balancing(ingress, options.clone()),
         )?;
+        // As in ingress-nginx, the main backend also receives the requests that select the canary by a header or cookie.
+        if builder.lacks_endpoints(&canary) {
+            return Ok(Vec::new());
+        }
         let routes = self.selecting_routes(main, &stable, &canary);
 
         let total = ingress.number("canary-weight-total").unwrap_or(0).max(100);

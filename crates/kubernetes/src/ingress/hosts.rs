@@ -1,11 +1,11 @@
 //! Groups the rules of all Ingresses by host.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     hash::{Hash, Hasher},
 };
 
-use k8s_openapi::api::networking::v1::HTTPIngressPath;
+use k8s_openapi::api::networking::v1::{HTTPIngressPath, IngressRule};
 
 use super::{
     annotations::split_list,
@@ -14,6 +14,9 @@ use super::{
 
 /// Each alias repeats all routes of its host, so their number is limited.
 const ALIASES_MAX: usize = 64;
+
+/// Limits the combinations of host and path of one Ingress, so that one object cannot fill the gateway document.
+const ROUTES_MAX: usize = 20_000;
 
 pub(super) type Hosts<'a> = BTreeMap<String, Host<'a>>;
 
@@ -47,6 +50,15 @@ impl<'a> Host<'a> {
         self.ingresses().next().filter(|_| !self.name.is_empty()).map(Ingress::namespace)
     }
 
+    /// Returns whether the settings of `ingress` may apply to all paths of the host.
+    pub fn accepts_settings_of(&self, ingress: &Ingress<'_>) -> bool {
+        self.ingresses().all(|other| ingress.may_affect(other))
+    }
+
+    pub fn is_shared_by_namespaces(&self) -> bool {
+        self.ingresses().zip(self.ingresses().skip(1)).any(|(one, next)| one.namespace() != next.namespace())
+    }
+
     pub fn is_wildcard(&self) -> bool {
         self.name.starts_with("*.")
     }
@@ -64,7 +76,7 @@ impl Hash for Host<'_> {
         self.members
             .iter()
             .chain(&self.canaries)
-            .for_each(|member| member.ingress.object.revision.hash(hasher));
+            .for_each(|member| (member.ingress.object.revision, member.ingress.is_oversized).hash(hasher));
     }
 }
 
@@ -79,9 +91,32 @@ pub(super) fn wildcards_above<'h, 'a>(
     parents.filter_map(|(dot, _)| hosts.get(&format!("*{}", &host.name[dot..])))
 }
 
+/// Returns the number of combinations of host and path to which an Ingress expands, or an error if there are too many.
+pub(super) fn count_routes(ingress: &Ingress<'_>) -> Result<usize, String> {
+    let rules = ingress.object.spec.rules.as_deref().unwrap_or_default();
+    let aliases =
+        ingress.text("server-alias").map_or(0, |list| split_aliases(list).take(ALIASES_MAX).count());
+    let count = |rule: &IngressRule| {
+        let paths =
+            rule.http.as_ref().map_or(0, |http| http.paths.len()).max(1) + ingress.snippets.locations.len();
+        if rules.first().is_some_and(|first| first.host == rule.host) { paths * (1 + aliases) } else { paths }
+    };
+    match rules.iter().map(count).sum() {
+        routes @ 0..=ROUTES_MAX => Ok(routes),
+        routes => Err(format!(
+            "it has {routes} combinations of host and path, including aliases, and the limit is {ROUTES_MAX}; use prefixes or wildcards"
+        )),
+    }
+}
+
+fn split_aliases(list: &str) -> impl Iterator<Item = &str> {
+    split_list(list).flat_map(str::split_whitespace)
+}
+
 pub(super) fn group<'a>(ingresses: &'a [Ingress<'a>]) -> Hosts<'a> {
     let mut hosts = Hosts::new();
-    for ingress in ingresses {
+    let admitted = ingresses.iter().filter(|ingress| !ingress.is_oversized);
+    for ingress in admitted.clone() {
         let spec = &ingress.object.spec;
         let mut paths_by_host = BTreeMap::<&str, Vec<_>>::new();
         for rule in spec.rules.iter().flatten() {
@@ -115,13 +150,23 @@ pub(super) fn group<'a>(ingresses: &'a [Ingress<'a>]) -> Hosts<'a> {
             if is_canary { &mut host.canaries } else { &mut host.members }.push(Member { ingress, paths });
         }
     }
-    for ingress in ingresses {
+    // The requests of an Ingress that restricts access must not reach the namespace's other paths when that Ingress is left out.
+    for ingress in ingresses.iter().filter(|ingress| ingress.is_oversized && ingress.is_protected) {
+        let rules = ingress.object.spec.rules.iter().flatten();
+        for name in rules.map(|rule| rule.host.as_deref().unwrap_or_default()).collect::<BTreeSet<_>>() {
+            if let Some(host) = hosts.get_mut(name) {
+                host.members.push(Member { ingress, paths: Vec::new() });
+            }
+        }
+    }
+    for ingress in admitted {
         add_derived_hosts(&mut hosts, ingress);
     }
     hosts
 }
 
-/// Adds the hosts of `server-alias` and `from-to-www-redirect`. They never replace a host that a rule names.
+/// Adds the hosts of `server-alias` and `from-to-www-redirect`. They replace a host that a rule names only if
+/// that rule is in a newer Ingress of another namespace.
 fn add_derived_hosts<'a>(hosts: &mut Hosts<'a>, ingress: &'a Ingress<'a>) {
     if ingress.strict_flag("canary").map_or(true, |flag| flag == Some(true)) {
         return;
@@ -137,8 +182,17 @@ fn add_derived_hosts<'a>(hosts: &mut Hosts<'a>, ingress: &'a Ingress<'a>) {
             );
         } else if origin.owner() != Some(ingress.namespace()) {
             ingress.ignore(annotation, &format!("the oldest Ingress of `{from}` is in another namespace"));
-        } else if !hosts.contains_key(&name) {
-            hosts.insert(name.clone(), Host { name, is_redirect, ..origin.clone() });
+        } else if hosts.get(&name).is_none_or(|host| host.ingresses().all(|rival| !rival.may_affect(ingress)))
+        {
+            let replaced =
+                hosts.insert(name.clone(), Host { name: name.clone(), is_redirect, ..origin.clone() });
+            for rival in replaced.iter().flat_map(|host| host.members.iter().chain(&host.canaries)) {
+                let problem = format!(
+                    "the host `{name}` is not served: the older Ingress {} has it from `{annotation}`",
+                    ingress.name()
+                );
+                rival.ingress.warn(Reason::Denied, problem);
+            }
         }
     };
     if ingress.is_enabled("from-to-www-redirect") {
@@ -151,7 +205,7 @@ fn add_derived_hosts<'a>(hosts: &mut Hosts<'a>, ingress: &'a Ingress<'a>) {
         }
     }
     if let (Some(aliases), Some(name)) = (ingress.text("server-alias"), names.next()) {
-        let mut aliases = split_list(aliases).flat_map(str::split_whitespace);
+        let mut aliases = split_aliases(aliases);
         aliases.by_ref().take(ALIASES_MAX).for_each(|alias| derive(alias.to_ascii_lowercase(), name, false));
         if aliases.next().is_some() {
             ingress.warn(

@@ -8,10 +8,14 @@ use std::{
 
 use k8s_openapi::api::networking::v1::{IngressClassSpec, IngressSpec};
 
-use super::annotations::{self, NGINX_PREFIX, Support, parse_bool};
+use super::{
+    annotations::{self, NGINX_PREFIX, SNIPPET_ADVICE, Support, parse_bool},
+    snippets::Snippets,
+};
 use crate::{
     part::PartBuilder,
     resources::{Kind, ObjectId, QualifiedName, object::Object, secret::Contents},
+    settings::Settings,
     status::Warning,
 };
 
@@ -82,6 +86,11 @@ pub(super) struct Ingress<'a> {
     pub unsupported: Vec<Denial>,
     /// Whether any annotation restricts access, regardless of whether that annotation can be translated.
     pub is_protected: bool,
+    /// Whether the Ingress exceeds a size limit, so that none of its paths is served.
+    pub is_oversized: bool,
+    /// The effect of the snippets that can be translated.
+    pub snippets: Snippets,
+    merges_namespaces: bool,
     /// The annotations of ingress-nginx, without their prefix.
     values: BTreeMap<&'a str, &'a str>,
     problems: RefCell<BTreeSet<(Reason, String)>>,
@@ -90,7 +99,7 @@ pub(super) struct Ingress<'a> {
 }
 
 impl<'a> Ingress<'a> {
-    pub fn new(object: &'a Object<IngressSpec>) -> Self {
+    pub fn new(object: &'a Object<IngressSpec>, settings: &Settings) -> Self {
         let values = object
             .annotations
             .iter()
@@ -101,6 +110,9 @@ impl<'a> Ingress<'a> {
             values,
             unsupported: Vec::new(),
             is_protected: false,
+            is_oversized: false,
+            snippets: Snippets::default(),
+            merges_namespaces: settings.merge_namespaces,
             problems: RefCell::default(),
             reports: Cell::new(0),
         };
@@ -109,6 +121,15 @@ impl<'a> Ingress<'a> {
             match annotations::classify(key, value.trim()) {
                 Support::Accepted => {}
                 Support::Protection => ingress.is_protected = true,
+                Support::Snippet(context) => match ingress.snippets.extend(value, context) {
+                    Ok(()) => ingress.is_protected |= ingress.snippets.restricts_access(),
+                    Err(problem) => {
+                        ingress.is_protected = true;
+                        ingress
+                            .unsupported
+                            .push(Denial::annotation(name, format!("{problem}; {SNIPPET_ADVICE}")));
+                    }
+                },
                 Support::Ignored(effect) => ingress.ignore(name, effect),
                 Support::Unsupported(advice) => {
                     ingress.is_protected = true;
@@ -125,6 +146,14 @@ impl<'a> Ingress<'a> {
 
     pub fn namespace(&self) -> &'a str {
         self.object.namespace()
+    }
+
+    /// Returns whether the settings of this Ingress that concern a whole host may apply to the paths of `other`. They never apply
+    /// to an older Ingress of another namespace, so that no team can change what another team already serves.
+    pub fn may_affect(&self, other: &Ingress<'_>) -> bool {
+        self.merges_namespaces
+            || self.namespace() == other.namespace()
+            || self.object.seniority() < other.object.seniority()
     }
 
     /// Returns an annotation even if its value is empty. An empty protection is a mistake that must not open a route.

@@ -6,7 +6,10 @@ use gogate_config::{path_regex, spec::MatchSpec};
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, IngressBackend};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
-use super::{hosts::Host, model::Ingress};
+use super::{
+    hosts::{Host, Member},
+    model::Ingress,
+};
 use crate::part::values::{exact_path, literal_start, normalize_path, path_prefix};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,6 +55,11 @@ impl<'a> Path<'a> {
         ingress.is_enabled("use-regex") || self.rewrite_target(ingress).is_some()
     }
 
+    /// Returns the text with which every path that this path could match begins, in lower case.
+    pub fn start(self) -> String {
+        literal_start(self.text).to_ascii_lowercase()
+    }
+
     /// Matches at least every request that this path could match, by using only its literal beginning.
     pub fn widened(self) -> MatchSpec {
         regex_match(prefix_regex(&literal_start(self.text)))
@@ -86,6 +94,9 @@ pub(super) fn locations<'a>(host: &Host<'a>) -> Vec<Location<'a>> {
     }
     if locations.iter().any(|location| location.path.is_regex(host.members[location.member].ingress)) {
         locations = into_regex_locations(host, locations);
+        if host.is_shared_by_namespaces() {
+            locations = prefer_older_namespaces(host, locations);
+        }
     } else {
         order_literal_locations(&mut locations);
     }
@@ -118,11 +129,7 @@ fn literal_match(path: Path<'_>) -> Result<MatchSpec, String> {
 }
 
 fn order_literal_locations(locations: &mut [Location<'_>]) {
-    locations.sort_by_key(|Location { path, .. }| match path.r#type {
-        PathType::Exact => Reverse(usize::MAX),
-        PathType::Prefix => Reverse(path.text.trim_end_matches('/').len() + 1),
-        PathType::ImplementationSpecific => Reverse(path.text.len()),
-    });
+    locations.sort_by_key(|location| Reverse(literal_rank(location.path)));
     // The gateway tries all prefixes before any expression, so a prefix that must come after an expression has
     // to become an expression too.
     let is_indexed = |location: &&mut Location<'_>| {
@@ -131,18 +138,64 @@ fn order_literal_locations(locations: &mut [Location<'_>]) {
     for conditions in
         locations.iter_mut().skip_while(is_indexed).flat_map(|location| &mut location.conditions)
     {
-        if let Some(prefix) = conditions.path_prefix.take() {
-            conditions.path_regex = Some(format!("{}(?:/.*)?", regex::escape(&prefix)));
-        }
+        convert_prefix_to_regex(conditions);
     }
 }
 
-/// If one path of a host is a regular expression, ingress-nginx treats all its paths as expressions, whatever
-/// their type. The longest expression is tried first.
-fn into_regex_locations<'a>(host: &Host<'a>, locations: Vec<Location<'a>>) -> Vec<Location<'a>> {
-    let mut ranked = Vec::new();
+fn literal_rank(path: Path<'_>) -> usize {
+    match path.r#type {
+        PathType::Exact => usize::MAX,
+        PathType::Prefix => path.text.trim_end_matches('/').len() + 1,
+        PathType::ImplementationSpecific => path.text.len(),
+    }
+}
+
+fn convert_prefix_to_regex(conditions: &mut MatchSpec) {
+    if let Some(prefix) = conditions.path_prefix.take() {
+        conditions.path_regex = Some(format!("{}(?:/.*)?", regex::escape(&prefix)));
+    }
+}
+
+/// Moves each path before the newer expressions of other namespaces that begin less specifically. Otherwise `/(.*)` would take the
+/// requests of `/api`, only because its text is longer.
+fn prefer_older_namespaces<'a>(host: &Host<'a>, locations: Vec<Location<'a>>) -> Vec<Location<'a>> {
+    let mut ordered: Vec<(Location<'a>, String)> = Vec::new();
     for location in locations {
+        let (ingress, start) = (host.members[location.member].ingress, location.path.start());
+        let mut position = ordered.len();
+        // A path that begins with `/` alone is meant to receive only what no other path matches.
+        for (index, (earlier, earlier_start)) in ordered.iter().enumerate().rev().take_while(|_| start != "/")
+        {
+            let rival = host.members[earlier.member].ingress;
+            if rival.may_affect(ingress) {
+                if rival.namespace() == ingress.namespace() {
+                    break;
+                }
+            } else if start.starts_with(earlier_start) {
+                position = index;
+            }
+        }
+        ordered.insert(position, (location, start));
+    }
+    ordered.into_iter().map(|(location, _)| location).collect()
+}
+
+/// If one path of a host is a regular expression, ingress-nginx treats all its paths as expressions, whatever
+/// their type. The longest expression is tried first. The older Ingresses of other namespaces keep their literal paths.
+fn into_regex_locations<'a>(host: &Host<'a>, locations: Vec<Location<'a>>) -> Vec<Location<'a>> {
+    let has_regex =
+        |member: &&Member<'a>| member.paths.iter().any(|path| Path::of(path).is_regex(member.ingress));
+    let causes: Vec<_> = host.members.iter().filter(has_regex).map(|member| member.ingress).collect();
+    let is_affected: Vec<_> =
+        host.ingresses().map(|ingress| causes.iter().any(|cause| cause.may_affect(ingress))).collect();
+    let mut ranked = Vec::new();
+    for mut location in locations {
         let Location { path, member, .. } = location;
+        if !is_affected[member] {
+            location.conditions.iter_mut().for_each(convert_prefix_to_regex);
+            ranked.push(((Reverse((literal_rank(path), "/".to_owned())), false), location));
+            continue;
+        }
         let mut add = |text: String, loses_ties: bool| {
             let conditions =
                 Ok(if text == "/" { MatchSpec::default() } else { regex_match(prefix_regex(&text)) });

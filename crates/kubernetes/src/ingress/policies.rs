@@ -1,9 +1,9 @@
 //! Combines the annotations of an Ingress into the settings of its routes on one host.
 
-use gogate_config::spec::{PolicySpec, ServiceSpec};
+use gogate_config::spec::{PolicySpec, RetriesSpec, ServiceSpec};
 
 use super::{
-    access, backends, headers,
+    access, backends, fallbacks, headers,
     hosts::Host,
     model::{Denial, Ingress},
     tls::{ClientAuth, HostTls},
@@ -18,6 +18,9 @@ pub(super) struct RouteSettings {
     /// The policies of paths that serve ACME challenges, which are exempt from authentication.
     pub challenge_policies: Vec<String>,
     pub service: ServiceSpec,
+    pub retries: Option<RetriesSpec>,
+    /// The service that receives the requests of a backend without endpoints.
+    pub default_backend: Option<String>,
     /// All causes for denying the routes, so that the owner can correct them together.
     pub denials: Vec<Denial>,
 }
@@ -29,9 +32,12 @@ impl RouteSettings {
         host: &Host<'_>,
         tls: &HostTls<'_>,
     ) -> Self {
+        builder.set_owner(ingress.object);
         let mut settings = Self { denials: ingress.unsupported.clone(), ..Self::default() };
         settings.denials.extend(tls.conflicts.get(ingress.name()).cloned());
         settings.service = settings.record(backends::options(builder, ingress));
+        settings.retries = fallbacks::retries(ingress);
+        settings.default_backend = fallbacks::default_backend(builder, ingress);
         settings.https_redirect = settings.add(builder, "ssl-redirect", https_redirect(ingress, tls));
 
         let mut common = Vec::new();
@@ -43,6 +49,8 @@ impl RouteSettings {
             ("enable-cors", headers::cors(ingress)),
             ("upstream-vhost", headers::upstream_host(ingress)),
             ("custom-headers", headers::custom_headers(builder, ingress)),
+            ("configuration-snippet", Ok(ingress.snippets.header_policy())),
+            ("custom-http-errors", Ok(fallbacks::error_pages(ingress, settings.default_backend.as_deref()))),
         ] {
             common.extend(settings.add(builder, annotation, policy));
         }
@@ -113,6 +121,6 @@ pub(super) fn shared_policies(
 fn https_redirect(ingress: &Ingress<'_>, tls: &HostTls<'_>) -> Result<Option<PolicySpec>, Denial> {
     let is_forced = ingress.strict_flag("force-ssl-redirect")?.unwrap_or(false);
     let is_enabled = ingress.strict_flag("ssl-redirect")?.unwrap_or(true);
-    Ok((is_forced || (is_enabled && tls.is_requested))
+    Ok((is_forced || (is_enabled && tls.requested_by.iter().any(|other| other.may_affect(ingress))))
         .then(|| PolicySpec { https_only: Some(true), ..PolicySpec::default() }))
 }

@@ -1,12 +1,13 @@
 //! Adds the routes of one host.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
 use gogate_config::spec::{MatchSpec, RouteSpec};
 
 use super::{
     backends,
     canary::{self, Canary},
+    failures::{DENIED, DENIED_STATUS, HostFailures},
     hosts::Host,
     listeners::{HTTP, HTTPS, Listeners},
     model::{Denial, Ingress, Reason},
@@ -17,15 +18,19 @@ use super::{
 };
 use crate::part::{PartBuilder, RouteOutcome, names::entry_name, values::fixed_response};
 
-/// ingress-nginx responds with the same status if it cannot configure a location.
-const DENIED_STATUS: u16 = 503;
-const DENIED: &str = "requests receive 503";
-
 struct HostRoutes<'a, 's> {
     builder: &'a mut PartBuilder<'s>,
     host: &'a Host<'a>,
     listeners: &'a Listeners,
     requires_certificate: bool,
+    /// The protected paths that cannot be matched, and whose requests are not denied yet.
+    unserved: Vec<UnservedPath<'a>>,
+}
+
+struct UnservedPath<'a> {
+    ingress: &'a Ingress<'a>,
+    start: String,
+    widened: MatchSpec,
 }
 
 pub(super) fn add_host<'a>(
@@ -42,6 +47,7 @@ pub(super) fn add_host<'a>(
         host,
         listeners,
         requires_certificate: tls.client_auth == Some(ClientAuth::Required),
+        unserved: Vec::new(),
     };
     if host.is_redirect {
         routes.add(
@@ -54,7 +60,9 @@ pub(super) fn add_host<'a>(
     if routes.requires_certificate {
         routes.add(oldest, &[HTTP], rewrite::redirect("https://{host}{uri}".into(), 308));
     }
-    let mut owned = host.ingresses().filter(|ingress| ingress.namespace() == oldest.namespace());
+    let mut owned = host
+        .ingresses()
+        .filter(|ingress| ingress.namespace() == oldest.namespace() && host.accepts_settings_of(ingress));
     if let Some((ingress, route)) = owned.find_map(|ingress| Some((ingress, rewrite::app_root(ingress)?))) {
         let root = MatchSpec { path: Some("/".into()), ..MatchSpec::default() };
         routes.add(ingress, routes.listener_names(false), RouteSpec { r#match: Some(root), ..route });
@@ -65,7 +73,20 @@ pub(super) fn add_host<'a>(
     for (ingress, settings) in host.ingresses().zip(&settings) {
         settings.denials.iter().for_each(|denial| ingress.report(DENIED, denial));
     }
-    let failures = HostFailures::new(host, tls);
+    let mut failures = HostFailures::new(host);
+    for (ingress, denial) in &tls.failures {
+        ingress.report(DENIED, denial);
+        failures.record(ingress, "`auth-tls-*`", denial.reason);
+    }
+    for ingress in host.ingresses().filter(|ingress| !ingress.is_oversized) {
+        if let Err(problem) = routes.add_snippet_locations(ingress) {
+            ingress.warn(
+                Reason::Denied,
+                format!("{DENIED}: a `location` of a snippet cannot be applied: {problem}"),
+            );
+            failures.record_for_namespace(ingress, "a snippet");
+        }
+    }
     let mut winners = HashMap::new();
     for location in &locations {
         let (ingress, settings) = (host.members[location.member].ingress, &settings[location.member]);
@@ -84,53 +105,49 @@ pub(super) fn add_host<'a>(
         }
         let is_denied =
             (!location.path.is_acme_challenge() && failures.denies(ingress)) || !settings.denials.is_empty();
-        routes.add_location(location, settings, canaries.get(&location.path), is_denied);
+        let is_covered = routes.deny_unserved_paths(ingress, location);
+        routes.add_location(location, settings, canaries.get(&location.path), is_denied || is_covered);
     }
 }
 
-/// The protections for a whole host that cannot be enforced, by the namespace that specifies them.
-///
-/// A failure in the namespace that owns the host denies all of the host's routes. A failure in another namespace
-/// denies only the routes of that namespace, so that a tenant cannot disable the host of another tenant.
-struct HostFailures<'a> {
-    owner: Option<&'a str>,
-    by_namespace: BTreeMap<&'a str, (&'a Ingress<'a>, &'static str, Reason)>,
-}
-
-impl<'a> HostFailures<'a> {
-    fn new(host: &Host<'a>, tls: &HostTls<'a>) -> Self {
-        let mut by_namespace = BTreeMap::new();
-        for ingress in host.ingresses().filter(|ingress| ingress.text("server-snippet").is_some()) {
-            by_namespace.entry(ingress.namespace()).or_insert((ingress, "server-snippet", Reason::Denied));
-        }
-        for (ingress, denial) in &tls.failures {
-            ingress.report(DENIED, denial);
-            by_namespace.entry(ingress.namespace()).or_insert((*ingress, "auth-tls-*", denial.reason));
-        }
-        Self { owner: host.owner(), by_namespace }
-    }
-
-    /// Returns whether the routes of `ingress` are denied, and warns it about a failure of another Ingress.
-    fn denies(&self, ingress: &Ingress<'_>) -> bool {
-        let denying =
-            self.by_namespace.get(ingress.namespace()).or_else(|| self.by_namespace.get(self.owner?));
-        if let Some((cause, annotation, reason)) = denying.or(self.by_namespace.values().next())
-            && cause.name() != ingress.name()
-        {
-            let problem = format!(
-                "`{annotation}` of Ingress {} concerns the whole host, and cannot be applied; correct that Ingress",
-                cause.name()
-            );
-            match denying {
-                Some(_) => ingress.warn(*reason, format!("{DENIED}: {problem}")),
-                None => ingress.warn(Reason::Differs, format!("requests are still served, but {problem}")),
+impl<'a> HostRoutes<'a, '_> {
+    fn add_snippet_locations(&mut self, ingress: &Ingress<'_>) -> Result<(), String> {
+        for route in &ingress.snippets.locations {
+            // A route with a priority also takes the requests of more specific hosts.
+            if self.host.exact_name().is_none() {
+                return Err("every rule needs a host without a wildcard".into());
+            } else if !self.host.accepts_settings_of(ingress) {
+                return Err(format!("another namespace has an older Ingress for `{}`", self.host.name));
             }
+            self.try_add(ingress, self.listener_names(false), route.clone())?;
         }
-        denying.is_some()
+        Ok(())
     }
-}
 
-impl HostRoutes<'_, '_> {
+    /// Keeps the requests of unserved paths away from `location` if it is in the same namespace. Returns whether all requests of
+    /// `location` must be denied. The paths of other namespaces lead to other Services, and so need no such protection.
+    fn deny_unserved_paths(&mut self, ingress: &Ingress<'_>, location: &Location<'_>) -> bool {
+        if self.unserved.is_empty() || location.conditions.is_err() {
+            return false;
+        }
+        let start = location.path.start();
+        let is_own = |path: &UnservedPath<'_>| path.ingress.namespace() == ingress.namespace();
+        let below: Vec<_> =
+            self.unserved.extract_if(.., |path| is_own(path) && path.start.starts_with(&start)).collect();
+        for path in below {
+            self.deny(path.ingress, path.widened);
+        }
+        self.unserved.iter().any(|path| is_own(path) && start.starts_with(&path.start))
+    }
+
+    fn deny(&mut self, ingress: &Ingress<'_>, conditions: MatchSpec) {
+        self.add(
+            ingress,
+            self.listener_names(false),
+            RouteSpec { r#match: Some(conditions), ..fixed_response(DENIED_STATUS) },
+        );
+    }
+
     fn add_location(
         &mut self,
         location: &Location<'_>,
@@ -183,12 +200,18 @@ impl HostRoutes<'_, '_> {
         let is_catch_all = location.is_default && self.host.name.is_empty();
         let mut route = if is_challenge || is_catch_all {
             RouteSpec::default()
+        } else if let Some(response) = &ingress.snippets.response {
+            RouteSpec::clone(response)
         } else {
             rewrite::translate(self.builder, ingress, location.path)?
         };
-        if route.redirect.is_none() {
+        if route.redirect.is_none() && route.respond.is_none() {
             let Some(backend) = location.backend else { return Ok(fixed_response(404)) };
-            route.service = Some(backends::add(self.builder, ingress, backend, settings.service.clone())?);
+            let service = backends::add(self.builder, ingress, backend, settings.service.clone())?;
+            let fallback =
+                settings.default_backend.clone().filter(|_| self.builder.lacks_endpoints(&service));
+            route.service = Some(fallback.unwrap_or(service));
+            route.retries.clone_from(&settings.retries);
         }
         route.policies.extend_from_slice(if is_challenge {
             &settings.challenge_policies
@@ -200,16 +223,19 @@ impl HostRoutes<'_, '_> {
 
     /// Handles a path that the gateway cannot match. If the Ingress restricts access, everything that the path
     /// might match is denied, because those requests would otherwise reach a shorter, unprotected path.
-    fn reject_path(&mut self, ingress: &Ingress<'_>, location: &Location<'_>, problem: &str) {
+    fn reject_path(&mut self, ingress: &'a Ingress<'a>, location: &Location<'_>, problem: &str) {
         let mut message = format!(
             "the path `{}` is not served: {problem}; rewrite it, or split it into several paths",
             location.path.text
         );
         if ingress.is_protected {
-            let route = RouteSpec { r#match: Some(location.path.widened()), ..fixed_response(DENIED_STATUS) };
-            self.add(ingress, self.listener_names(false), route);
-            message +=
-                ". Because this Ingress restricts access, all requests that begin like this path receive 503";
+            let widened = location.path.widened();
+            if self.host.is_shared_by_namespaces() {
+                self.unserved.push(UnservedPath { ingress, start: location.path.start(), widened });
+            } else {
+                self.deny(ingress, widened);
+            }
+            message += ". Because this Ingress restricts access, all requests for this namespace that begin like this path receive 503";
         }
         ingress.warn(Reason::Denied, message);
     }
@@ -240,10 +266,13 @@ impl HostRoutes<'_, '_> {
         let conditions = route.r#match.get_or_insert_default();
         conditions.host = Some(self.host.name.clone()).filter(|name| !name.is_empty());
         conditions.one_level = self.host.is_wildcard().then_some(true);
-        let MatchSpec { host, path, path_prefix, path_regex, headers, headers_regex, cookies, .. } =
-            conditions;
+        let MatchSpec {
+            host, path, path_prefix, path_regex, headers, headers_regex, cookies, priority, ..
+        } = conditions;
         let identity = (listeners, host, path, path_prefix, path_regex, headers, headers_regex, cookies);
-        route.name = Some(entry_name(&format!("ingress/{}", ingress.name()), &identity));
+        let kind = if priority.is_some() { "snippet" } else { "ingress" };
+        route.name = Some(entry_name(&format!("{kind}/{}", ingress.name()), &identity));
+        self.builder.set_owner(ingress.object);
         self.builder.add_route(route)
     }
 

@@ -25,8 +25,8 @@ pub(super) enum ClientAuth {
 pub(super) struct HostTls<'a> {
     /// The host's entry in the `server_names` of the HTTPS listener, if the host needs one.
     pub entry: Option<ServerNameSpec>,
-    /// Whether an Ingress requests TLS for the host, even if its certificate is unusable.
-    pub is_requested: bool,
+    /// The Ingresses that request TLS for the host, even if their certificate is unusable.
+    pub requested_by: Vec<&'a Ingress<'a>>,
     pub client_auth: Option<ClientAuth>,
     /// The Ingresses whose client authentication cannot be enforced.
     pub failures: Vec<(&'a Ingress<'a>, Denial)>,
@@ -48,7 +48,10 @@ pub(super) fn translate<'a>(
     let wildcard_above = |(dot, _): (usize, &str)| hosts.get(&format!("*{}", &host.name[dot..]));
     let parent = host.name.match_indices('.').next().and_then(wildcard_above);
     let source = [Some(host), parent].into_iter().flatten().find(|host| host.ingresses().any(has_tls));
-    let mut tls = HostTls { is_requested: source.is_some() && !host.name.is_empty(), ..HostTls::default() };
+    let source = source.filter(|_| !host.name.is_empty());
+    let requested_by =
+        [source, parent].into_iter().flatten().flat_map(Host::ingresses).filter(|ingress| has_tls(ingress));
+    let mut tls = HostTls { requested_by: requested_by.collect(), ..HostTls::default() };
     let mut entry = ServerNameSpec::default();
     if !host.is_redirect {
         add_client_auth(builder, host, &mut tls, &mut entry);
@@ -56,7 +59,7 @@ pub(super) fn translate<'a>(
     if let Some(service) = passthrough_service(builder, host) {
         entry =
             ServerNameSpec { passthrough: Some(true), service: Some(service), ..ServerNameSpec::default() };
-    } else if let Some(source) = source.filter(|_| tls.is_requested) {
+    } else if let Some(source) = source {
         entry.certificates.extend(certificate(builder, host, source));
     }
     // An empty entry prevents a wildcard's settings from applying to this host.
@@ -87,6 +90,7 @@ fn certificate(builder: &mut PartBuilder<'_>, host: &Host<'_>, source: &Host<'_>
     }
     let mut failures = Vec::new();
     for ingress in if own.is_empty() { foreign } else { own } {
+        builder.set_owner(ingress.object);
         let entries = ingress.object.spec.tls.iter().flatten();
         let (listed, unlisted): (Vec<_>, Vec<_>) =
             entries.partition(|entry| entry.hosts.iter().flatten().any(|name| *name == source.name));
@@ -95,13 +99,13 @@ fn certificate(builder: &mut PartBuilder<'_>, host: &Host<'_>, source: &Host<'_>
             .into_iter()
             .filter_map(|entry| entry.secret_name.as_deref());
         for name in secrets.filter(|name| !name.is_empty()) {
-            match add_certificate(
-                builder,
-                QualifiedName::new(ingress.namespace(), name),
-                &host.name,
-                is_listed,
-            ) {
-                Ok(certificate) => return Some(certificate),
+            let name = QualifiedName::new(ingress.namespace(), name);
+            let ignored_update = builder.ignored_update(&name);
+            match add_certificate(builder, name, &host.name, is_listed) {
+                Ok(certificate) => {
+                    ignored_update.into_iter().for_each(|message| ingress.warn(Reason::Differs, message));
+                    return Some(certificate);
+                }
                 Err(failure) => failures.push((ingress, failure)),
             }
         }
@@ -139,7 +143,15 @@ fn add_client_auth<'a>(
 ) {
     let mut oldest: Option<ClientVerification<'_>> = None;
     for ingress in host.ingresses() {
+        builder.set_owner(ingress.object);
         match (client_verification(builder, host, ingress), &oldest) {
+            (Ok(Some(_)), None) if !host.accepts_settings_of(ingress) => {
+                let problem = format!(
+                    "it would also apply to an older Ingress of another namespace on `{}`; add it there first, or use another host",
+                    host.name
+                );
+                tls.failures.push((ingress, Denial::annotation("auth-tls-secret", problem)));
+            }
             (Err(denial), _) => tls.failures.push((ingress, denial)),
             (Ok(verification), None) => oldest = verification,
             (Ok(Some(own)), Some(oldest)) if (own.mode, own.ca_text) != (oldest.mode, oldest.ca_text) => {
@@ -211,11 +223,11 @@ fn passthrough_service(builder: &mut PartBuilder<'_>, host: &Host<'_>) -> Option
         !member.paths.is_empty() && member.paths.iter().all(|path| Path::of(path).is_acme_challenge())
     };
     let root = paths.iter().find(|path| Path::of(path).text == "/").map(|path| &path.backend);
-    let problem = if host.owner() != Some(ingress.namespace()) {
-        "the rule needs a host whose oldest Ingress is in this namespace".to_owned()
-    } else if let Some(member) =
-        host.members.iter().find(|member| member.ingress.is_protected && !is_solver(member))
-    {
+    let problem = if host.owner() != Some(ingress.namespace()) || !host.accepts_settings_of(ingress) {
+        "the rule needs a host whose oldest Ingress is in this namespace, and that no other namespace used earlier".to_owned()
+    } else if let Some(member) = host.members.iter().find(|member| {
+        member.ingress.is_protected && member.ingress.may_affect(ingress) && !is_solver(member)
+    }) {
         format!("passthrough would bypass the access restrictions of Ingress {}", member.ingress.name())
     } else if let Some(backend) = root.or(ingress.object.spec.default_backend.as_ref()) {
         // The route for the same backend reports a failure.

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use gogate_config::spec::ServiceSpec;
+use gogate_config::spec::{ServiceSpec, ServiceTlsSpec};
 use k8s_openapi::api::core::v1::{self as core, ServicePort};
 
 use super::builder::PartBuilder;
@@ -30,6 +30,14 @@ pub(crate) struct Backend<'a> {
     pub port: &'a ServicePort,
     /// Whether the Service's `trafficDistribution` prefers nearby endpoints.
     prefers_zone: bool,
+}
+
+impl Backend<'_> {
+    /// Returns the TLS settings that the port's `appProtocol` requires. That field names no CA, so the certificate is not verified.
+    pub fn implied_tls(self) -> Option<ServiceTlsSpec> {
+        (self.port.app_protocol.as_deref() == Some("kubernetes.io/wss"))
+            .then(|| ServiceTlsSpec { verify: Some(false), ..ServiceTlsSpec::default() })
+    }
 }
 
 impl<'a> PartBuilder<'a> {
@@ -69,11 +77,25 @@ impl<'a> PartBuilder<'a> {
     /// Adds a service whose instances are the endpoints of `backend`, and returns its name. Routes that need
     /// different `options` for the same backend get separate services.
     pub fn add_backend(&mut self, backend: Backend<'a>, options: ServiceSpec) -> Result<String, String> {
+        self.add_backend_for_session(backend, options, None)
+    }
+
+    /// Like [`Self::add_backend`]. Sticky sessions survive a change of `options` for as long as `session` stays the same.
+    pub fn add_backend_for_session(
+        &mut self,
+        backend: Backend<'a>,
+        options: ServiceSpec,
+        session: Option<&str>,
+    ) -> Result<String, String> {
         let key = (options == ServiceSpec::default()).then_some((backend.service, backend.port.port));
         if let Some(name) = key.and_then(|key| self.default_services.get(&key)) {
             return Ok(name.clone());
         }
-        let name = self.add_service(&format!("{}/{}", backend.service, backend.port.port), options)?;
+        let label = format!("{}/{}", backend.service, backend.port.port);
+        let name = match session {
+            Some(session) => self.add_sticky_service(&label, session, options)?,
+            None => self.add_service(&label, options)?,
+        };
         // The key is set after the service has been named, so that changing it does not replace the service.
         if let Some(service) = self.part.document.services.get_mut(&name) {
             service.prefer_zone = backend.prefers_zone.then_some(true);
@@ -85,5 +107,13 @@ impl<'a> PartBuilder<'a> {
         self.part.endpoint_sources.insert(name.clone(), source);
         self.default_services.extend(key.map(|key| (key, name.clone())));
         Ok(name)
+    }
+
+    /// Returns whether a service that was added has no usable endpoint. The current unit is translated again when that changes.
+    pub fn lacks_endpoints(&mut self, service: &str) -> bool {
+        let Some(source) = self.part.endpoint_sources.get(service) else { return false };
+        let is_down = self.snapshot.lacks_endpoints(source);
+        self.part.assumed_outages.insert(source.clone(), is_down);
+        is_down
     }
 }

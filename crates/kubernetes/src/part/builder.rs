@@ -3,6 +3,7 @@
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet, HashMap, hash_map::Entry},
+    sync::Arc,
 };
 
 use gogate_config::spec::{BudgetSpec, ListenerSpec, MatchSpec, PolicySpec, RouteSpec, ServiceSpec};
@@ -15,7 +16,10 @@ use super::{
     values::fixed_response,
 };
 use crate::{
-    resources::{QualifiedName, Snapshot},
+    resources::{
+        QualifiedName, Snapshot,
+        object::{Object, Owner},
+    },
     settings::Settings,
 };
 
@@ -29,7 +33,7 @@ pub(crate) enum RouteOutcome {
 pub(crate) struct PartBuilder<'a> {
     pub snapshot: &'a Snapshot,
     pub settings: &'a Settings,
-    pub(super) rejections: &'a Rejections,
+    pub rejections: &'a Rejections,
     pub(super) part: Part,
     /// The names of the services with default options, by Service and port. Most routes share such a service.
     pub(super) default_services: HashMap<(&'a QualifiedName, i32), String>,
@@ -39,6 +43,8 @@ pub(crate) struct PartBuilder<'a> {
     pub(super) cache: Option<&'a mut TranslationCache>,
     /// The Services that were looked up, including those that were missing.
     pub(super) service_lookups: RefCell<BTreeSet<QualifiedName>>,
+    /// The object for which routes and secrets are currently added.
+    pub(super) owner: Option<Arc<Owner>>,
 }
 
 impl<'a> PartBuilder<'a> {
@@ -66,6 +72,7 @@ impl<'a> PartBuilder<'a> {
             routes_by_url: HashMap::with_capacity(objects),
             cache,
             service_lookups: RefCell::default(),
+            owner: None,
         }
     }
 
@@ -82,7 +89,20 @@ impl<'a> PartBuilder<'a> {
             routes_by_url: HashMap::new(),
             cache: None,
             service_lookups: RefCell::default(),
+            owner: None,
         }
+    }
+
+    /// Attributes the routes and secrets that are added next to `object`.
+    pub fn set_owner<S>(&mut self, object: &Object<S>) {
+        if self.owner.as_ref().is_none_or(|owner| owner.revision != object.revision) {
+            self.owner = Some(Owner::of(object));
+        }
+    }
+
+    /// Marks the routes and secrets that are added next as shared, so that no limit removes them.
+    pub fn clear_owner(&mut self) {
+        self.owner = None;
     }
 
     pub fn finish(self) -> Part {
@@ -116,8 +136,28 @@ impl<'a> PartBuilder<'a> {
     pub fn add_service(&mut self, label: &str, service: ServiceSpec) -> Result<String, String> {
         // Leaving the defaults out of the hash keeps the name stable when a release adds a key.
         let content = format!("{:?}", (service != ServiceSpec::default()).then_some(&service));
-        let name =
-            self.accepted_name(label, &format_args!("{}", content.replace(" prefer_zone: None,", "")))?;
+        let name = self.accepted_name(
+            label,
+            &format_args!("{}", content.replace(" prefer_zone: None,", "").replace(", hold: None", "")),
+        )?;
+        self.part.document.services.insert(name.clone(), service);
+        Ok(name)
+    }
+
+    /// Adds a service whose name depends on `session` instead of its content, because a sticky cookie is valid only for one
+    /// name. Different services with the same `session` are named as usual.
+    pub(super) fn add_sticky_service(
+        &mut self,
+        label: &str,
+        session: &str,
+        service: ServiceSpec,
+    ) -> Result<String, String> {
+        let name = entry_name(label, &session);
+        let differs = |other: &ServiceSpec| service != ServiceSpec { prefer_zone: None, ..other.clone() };
+        if self.part.document.services.get(&name).is_some_and(differs) {
+            return self.add_service(label, service);
+        }
+        self.rejections.check_service(&name, &service)?;
         self.part.document.services.insert(name.clone(), service);
         Ok(name)
     }
@@ -161,6 +201,7 @@ impl<'a> PartBuilder<'a> {
             entry => entry.or_default().push(routes.len()),
         }
         routes.push(route);
+        self.part.route_owners.push(self.owner.clone());
         RouteOutcome::Added
     }
 

@@ -7,8 +7,10 @@ use std::{
 
 use gogate_config::{
     path_regex::{self, Automaton},
-    spec::{DocumentSpec, RouteSpec},
+    spec::{DocumentSpec, RouteSpec, ServiceSpec},
 };
+
+use crate::resources::object::{Object, Owner};
 
 /// The entries that the gateway has refused, with the reasons.
 ///
@@ -17,6 +19,10 @@ use gogate_config::{
 #[derive(Default)]
 pub struct Rejections {
     entries: HashMap<String, String>,
+    /// The refused content of services. The name of a service with sticky sessions does not depend on its content.
+    services: HashMap<String, ServiceSpec>,
+    /// The revisions of the objects that do not fit into the part.
+    oversized: HashSet<u64>,
     /// Routes are not indexed by name, so that one refusal covers all copies of a mistake.
     routes: HashMap<HostAndPath, Vec<RejectedRoute>>,
     /// A random number that changes with every change of the rejections. It is 0 before the first rejection.
@@ -91,7 +97,7 @@ impl Rejections {
         else {
             return false;
         };
-        self.record_entry(name, describe(&rest[name.len()..]));
+        self.record_refused_entry(document, name, describe(&rest[name.len()..]));
         true
     }
 
@@ -99,7 +105,33 @@ impl Rejections {
     /// names no entry.
     pub(crate) fn record_node_error(&mut self, document: &DocumentSpec, message: &str) -> bool {
         let name = entry_names(document).filter(|name| message.contains(*name)).max_by_key(|name| name.len());
-        name.inspect(|name| self.record_entry(name, message.to_owned())).is_some()
+        name.inspect(|name| self.record_refused_entry(document, name, message.to_owned())).is_some()
+    }
+
+    fn record_refused_entry(&mut self, document: &DocumentSpec, name: &str, reason: String) {
+        if let Some(service) = document.services.get(name)
+            && self.services.insert(name.to_owned(), service.clone()).as_ref() != Some(service)
+        {
+            self.entries.remove(name);
+        }
+        self.record_entry(name, reason);
+    }
+
+    /// Returns `false` if the object was already recorded.
+    pub(super) fn record_oversized(&mut self, owner: &Owner) -> bool {
+        self.revision = new_revision();
+        self.oversized.insert(owner.revision)
+    }
+
+    pub(super) fn is_oversized<S>(&self, object: &Object<S>) -> bool {
+        self.oversized.contains(&object.revision)
+    }
+
+    /// Fails if the gateway has refused a service with this name and content.
+    pub(super) fn check_service(&self, name: &str, service: &ServiceSpec) -> Result<(), String> {
+        let is_same =
+            |refused: &ServiceSpec| *service == ServiceSpec { prefer_zone: None, ..refused.clone() };
+        if self.services.get(name).is_some_and(is_same) { self.check_entry(name) } else { Ok(()) }
     }
 
     fn record_route(&mut self, route: &RouteSpec, reason: String, cause: Cause) {

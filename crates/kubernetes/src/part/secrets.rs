@@ -3,6 +3,8 @@
 //! The name of a stored secret depends on its value. A restarted controller can therefore determine which values are
 //! already stored, although the admin API never returns them.
 
+use std::sync::Arc;
+
 use gogate_config::{
     pem,
     references::parse_secret_value,
@@ -11,10 +13,11 @@ use gogate_config::{
 };
 
 use super::builder::PartBuilder;
-use crate::resources::{Kind, ObjectId, QualifiedName, object::Object, secret::Contents};
-
-/// A document may have 4,000 references to secrets, and a certificate needs two.
-pub(super) const SECRETS_MAX: usize = 1800;
+use crate::resources::{
+    Kind, ObjectId, QualifiedName,
+    object::{Object, Owner},
+    secret::Contents,
+};
 
 impl<'a> PartBuilder<'a> {
     /// Looks up a Secret or ConfigMap, and makes the controller watch that object.
@@ -33,13 +36,26 @@ impl<'a> PartBuilder<'a> {
         parse_secret_value(value.as_bytes()).map_err(|problem| format!("{id}: {}", problem.problem))?;
         // The UID salts the hash, so that the name does not help to guess a password.
         let name = self.accepted_name(&id.name.to_string(), &(&source.uid, sha256_hex(value.as_bytes())))?;
-        if self.part.secrets.len() >= SECRETS_MAX && !self.part.secrets.contains_key(&name) {
-            return Err(format!(
-                "{id} cannot be stored, because the limit of {SECRETS_MAX} secrets is reached"
-            ));
-        }
+        self.record_secret_owner(&name, self.owner.clone());
         self.part.secrets.insert(name.clone(), value);
         Ok(Credential::Stored(name))
+    }
+
+    pub(super) fn record_secret_owner(&mut self, name: &str, owner: Option<Arc<Owner>>) {
+        match self.part.secret_owners.get_mut(name) {
+            Some(oldest) => *oldest = owner.min(oldest.take()),
+            None => _ = self.part.secret_owners.insert(name.to_owned(), owner),
+        }
+    }
+
+    /// Returns a warning if the certificate of a TLS Secret is that of an earlier version of the Secret.
+    pub fn ignored_update(&self, name: &QualifiedName) -> Option<String> {
+        let secret = self.snapshot.contents(&ObjectId { kind: Kind::Secret, name: name.clone() })?;
+        let problem = secret.spec.ignored_update.as_ref()?;
+        Some(format!(
+            "{}: {problem}; the previous certificate is served until the controller restarts",
+            secret.id
+        ))
     }
 
     /// Stores the certificate chain and the private key of a TLS Secret together.

@@ -2,7 +2,7 @@
 
 use std::{hash::Hash, rc::Rc};
 
-use super::{builder::PartBuilder, cache::TranslatedUnit, output::Part, secrets::SECRETS_MAX};
+use super::{builder::PartBuilder, cache::TranslatedUnit, output::Part};
 use crate::resources::{Kind, ObjectId};
 
 impl PartBuilder<'_> {
@@ -17,6 +17,11 @@ impl PartBuilder<'_> {
         let (key, snapshot) = (cache.key(inputs), self.snapshot);
         let is_current = |unit: &Rc<TranslatedUnit>| {
             unit.lookups.iter().all(|(id, revision)| snapshot.revision_of(id) == *revision)
+                && unit
+                    .part
+                    .assumed_outages
+                    .iter()
+                    .all(|(source, is_down)| snapshot.lacks_endpoints(source) == *is_down)
         };
         let (unit, is_reusable) = match cache.previous.remove(&key).filter(is_current) {
             Some(unit) => (unit, true),
@@ -25,10 +30,7 @@ impl PartBuilder<'_> {
                 self.translate_alone(&mut translate)
             }
         };
-        // Whether a secret can be stored depends on all earlier units.
-        let fits =
-            self.part.secrets.len() + unit.part.secrets.len() < SECRETS_MAX || unit.part.secrets.is_empty();
-        let Some(result) = unit.result.downcast_ref::<T>().filter(|_| fits).cloned() else {
+        let Some(result) = unit.result.downcast_ref::<T>().cloned() else {
             return translate(self).0;
         };
         self.append(&unit.part);
@@ -55,7 +57,16 @@ impl PartBuilder<'_> {
         (Rc::new(TranslatedUnit { part, lookups, result: Box::new(result) }), is_reusable)
     }
 
-    fn append(&mut self, Part { document, secrets, endpoint_sources, referenced }: &Part) {
+    fn append(&mut self, part: &Part) {
+        let Part {
+            document,
+            secrets,
+            endpoint_sources,
+            referenced,
+            assumed_outages,
+            route_owners,
+            secret_owners,
+        } = part;
         let own = &mut self.part;
         for (name, service) in &document.services {
             if !own.document.services.contains_key(name) {
@@ -69,6 +80,13 @@ impl PartBuilder<'_> {
         own.document.certificates.extend(document.certificates.clone());
         own.secrets.extend(secrets.clone());
         own.referenced.extend(referenced.iter().cloned());
-        document.routes.iter().for_each(|route| _ = self.push_route(route.clone()));
+        own.assumed_outages.extend(assumed_outages.clone());
+        for (name, owner) in secret_owners {
+            self.record_secret_owner(name, owner.clone());
+        }
+        for (route, owner) in document.routes.iter().zip(route_owners) {
+            self.owner.clone_from(owner);
+            self.push_route(route.clone());
+        }
     }
 }

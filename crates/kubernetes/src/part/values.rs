@@ -10,6 +10,9 @@ use gogate_config::{
 
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 
+/// Browsers and the gateway limit the lifetime of a cookie to 400 days.
+pub(crate) const COOKIE_SECONDS_MAX: u64 = 400 * 24 * 3600;
+
 /// The largest sum of the weights of a split.
 const WEIGHT_SUM_MAX: u64 = 10_000;
 

@@ -28,7 +28,7 @@ struct Endpoint {
 pub type ZonedAddresses = BTreeMap<SocketAddr, Option<String>>;
 
 /// One port of a Kubernetes Service, whose endpoints become the instances of a gogate service.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EndpointSource {
     pub(crate) service: QualifiedName,
     /// The name of the port, which may be empty if the Service has only one port.
@@ -56,6 +56,10 @@ impl EndpointIndex {
             self.by_service.remove(&service);
         }
         Some(service)
+    }
+
+    pub fn has_slices(&self, service: &QualifiedName) -> bool {
+        self.by_service.contains_key(service)
     }
 
     pub fn addresses(&self, source: &EndpointSource) -> ZonedAddresses {

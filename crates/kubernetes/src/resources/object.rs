@@ -1,6 +1,6 @@
 //! The identity and metadata that all Kubernetes objects have.
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::{collections::BTreeMap, fmt, str::FromStr, sync::Arc};
 
 use k8s_openapi::jiff::Timestamp;
 use kube::core::{DynamicObject, ObjectMeta};
@@ -111,12 +111,31 @@ impl<S> Object<S> {
     pub fn namespace(&self) -> &str {
         &self.id.name.namespace
     }
+
+    /// Returns the key by which objects are ordered in a conflict.
+    pub fn seniority(&self) -> (Option<Timestamp>, &QualifiedName) {
+        (self.created, &self.id.name)
+    }
+}
+
+/// The object for which an entry of the document was generated. Older objects sort first.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Owner {
+    created: Option<Timestamp>,
+    pub id: ObjectId,
+    pub revision: u64,
+}
+
+impl Owner {
+    pub fn of<S>(object: &Object<S>) -> Arc<Self> {
+        Arc::new(Self { created: object.created, id: object.id.clone(), revision: object.revision })
+    }
 }
 
 /// Sorts objects by age and then by name. In a conflict, the earlier object in this order wins.
 pub(crate) fn oldest_first<'a, S>(objects: impl IntoIterator<Item = &'a Object<S>>) -> Vec<&'a Object<S>> {
     let mut objects: Vec<_> = objects.into_iter().collect();
-    objects.sort_by_key(|object| (object.created, &object.id.name));
+    objects.sort_by_key(|object| object.seniority());
     objects
 }
 
@@ -125,4 +144,5 @@ pub(crate) struct StoredStatus {
     pub uid: String,
     pub resource_version: String,
     pub status: Value,
+    pub finalizers: Vec<String>,
 }

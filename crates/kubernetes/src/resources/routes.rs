@@ -2,7 +2,6 @@
 //! three have nearly a subset of the fields of an HTTPRoute.
 
 use serde::Deserialize;
-use serde_json::Value;
 
 use super::gateway_api::{Reference, specs};
 
@@ -22,7 +21,7 @@ specs! {
         backend_refs: Vec<BackendRef>,
         timeouts: Timeouts,
         retry: Option<Retry>,
-        session_persistence: Option<Value>,
+        session_persistence: Option<SessionPersistence>,
     }
     struct BackendRef {
         #[serde(flatten)]
@@ -31,6 +30,12 @@ specs! {
         filters: Vec<Filter>,
     }
     struct Timeouts { request: Option<String>, backend_request: Option<String> }
+    struct SessionPersistence {
+        r#type: Option<String>,
+        session_name: Option<String>,
+        absolute_timeout: Option<String>,
+        idle_timeout: Option<String>,
+    }
     struct Retry { codes: Vec<u16>, attempts: Option<i64>, backoff: Option<String> }
 
     struct Match {

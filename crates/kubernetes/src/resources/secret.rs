@@ -10,15 +10,18 @@ use serde_json::Value;
 use super::kind::Kind;
 
 /// The text values of a Secret or ConfigMap. Binary values are left out, because the gateway cannot use them.
+#[derive(Default)]
 pub(crate) struct Contents {
     pub data: BTreeMap<String, String>,
+    /// Why the latest `tls.crt` and `tls.key` are unusable, if `data` has the pair of an earlier version instead.
+    pub ignored_update: Option<String>,
     /// Checking a private key is too slow to repeat in every translation.
     certificate: OnceLock<Result<ValidatedCertificate, String>>,
 }
 
 impl PartialEq for Contents {
     fn eq(&self, other: &Self) -> bool {
-        self.data == other.data
+        self.data == other.data && self.ignored_update == other.ignored_update
     }
 }
 
@@ -34,7 +37,17 @@ impl Contents {
             text = &object["stringData"];
         }
         data.extend(Option::<BTreeMap<String, String>>::deserialize(text)?.unwrap_or_default());
-        Ok(Self { data, certificate: OnceLock::new() })
+        Ok(Self { data, ..Self::default() })
+    }
+
+    /// Replaces an unusable certificate and key with the usable pair of the `previous` version, because tools may update the
+    /// two keys one after the other.
+    pub fn with_last_valid_certificate(mut self, previous: Option<&Self>) -> Self {
+        let Some(previous) = previous.filter(|previous| previous.certificate().is_ok()) else { return self };
+        let Err(problem) = self.certificate() else { return self };
+        let pair = previous.data.iter().filter(|(key, _)| matches!(key.as_str(), "tls.crt" | "tls.key"));
+        self.data.extend(pair.map(|(key, value)| (key.clone(), value.clone())));
+        Self { data: self.data, ignored_update: Some(problem), certificate: OnceLock::new() }
     }
 
     pub fn value(&self, key: &str) -> Result<&str, String> {

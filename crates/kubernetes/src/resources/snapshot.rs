@@ -72,6 +72,7 @@ impl Snapshot {
             uid: object.metadata.uid.clone().unwrap_or_default(),
             resource_version: object.metadata.resource_version.take().unwrap_or_default(),
             status: object.data.get_mut("status").map(Value::take).unwrap_or_default(),
+            finalizers: object.metadata.finalizers.take().unwrap_or_default(),
         };
         let change = self.update(&id, Some((object.metadata, object.data)))?;
         // The address of a load balancer is copied into the status of Gateways and Ingresses.
@@ -98,6 +99,11 @@ impl Snapshot {
     #[must_use]
     pub fn zoned_endpoints(&self, source: &EndpointSource) -> ZonedAddresses {
         self.endpoints.addresses(source)
+    }
+
+    /// Returns whether the Service has EndpointSlices, none of which lists a usable endpoint for this port.
+    pub(crate) fn lacks_endpoints(&self, source: &EndpointSource) -> bool {
+        self.endpoints.has_slices(&source.service) && self.endpoints.addresses(source).is_empty()
     }
 
     /// Returns the revision of a Service, Secret or ConfigMap, or `None` if the object does not exist.
@@ -155,9 +161,12 @@ impl Snapshot {
                 update_table(self.routes.entry(id.kind).or_default(), id, new, parse_spec)
             }
             Kind::Secret | Kind::ConfigMap => {
-                update_table(self.contents.entry(id.kind).or_default(), id, new, |object| {
-                    Contents::parse(id.kind, object)
-                })
+                let table = self.contents.entry(id.kind).or_default();
+                let contents =
+                    new.as_ref().map(|(_, object, _)| Contents::parse(id.kind, object)).transpose()?;
+                let previous = table.get(&id.name).map(|old| &old.spec);
+                let contents = contents.unwrap_or_default().with_last_valid_certificate(previous);
+                update_table(table, id, new, |_| Ok(contents))
             }
             Kind::EndpointSlice => {
                 let mut services = Vec::from_iter(self.endpoints.remove(&id.name));

@@ -4,8 +4,10 @@
 mod annotations;
 #[path = "ingress_changes.rs"]
 mod changes;
+#[path = "ingress_fallbacks.rs"]
+mod fallbacks;
 #[path = "ingress_fixture.rs"]
-mod fixture;
+pub mod fixture;
 
 use gogate_kubernetes::resources::Kind;
 use serde_json::json;

@@ -9,3 +9,4 @@ mod harness;
 mod ingress;
 mod routes;
 mod statuses;
+mod tenants;

@@ -232,3 +232,24 @@ fn regexes_that_are_too_large_together_do_not_block_other_routes() {
     };
     assert_eq!(["shop/large-0", "shop/large-249", "shop/good"].map(is_served), [true, false, true]);
 }
+
+#[test]
+fn session_persistence_survives_an_edit_of_its_rule() {
+    let mut cluster = Cluster::new();
+    let [before, after] = ["5s", "9s"].map(|timeout| {
+        let session = "sessionPersistence: { sessionName: cart, absoluteTimeout: 1h }";
+        cluster.route("shop/web", &format!("[{{ {session}, timeouts: {{ request: {timeout} }}, backendRefs: [{{ name: old, port: 80 }}] }}]"));
+        let service = cluster.routes_of("shop/web")[0]["service"].as_str().unwrap().to_owned();
+        assert_eq!(cluster.document()["services"][&service]["sticky"], json!({ "cookie": "cart", "ttl": "1h" }));
+        service
+    });
+    assert_eq!(before, after);
+}
+
+#[test]
+fn secure_websocket_port_is_called_with_tls() {
+    let mut cluster = Cluster::new();
+    cluster.add(Kind::Service, "shop/old", "spec: { ports: [{ port: 80, appProtocol: kubernetes.io/wss }] }");
+    cluster.route("shop/web", "[{ backendRefs: [{ name: old, port: 80 }] }]");
+    assert_eq!(only_entry(&cluster.document()["services"])["tls"], json!({ "verify": false }));
+}
