@@ -121,7 +121,9 @@ containers:
     env:
       - { name: GOGATE_NODE_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
       {{- /* Kubernetes 1.35 copies this label from the node to the pod. An empty variable is ignored. */}}
+      {{- if semverCompare ">=1.35.0-0" .Capabilities.KubeVersion.Version }}
       - { name: GOGATE_NODE_ZONE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } } }
+      {{- end }}
       - { name: GOGATE_NODE_DATA_DIR, value: /data/node }
       - { name: GOGATE_ADMIN_LISTEN, value: "0.0.0.0:7070" }
       - { name: GOGATE_ADMIN_TOKENS_FILE, value: /etc/gogate/tokens.yaml }
