@@ -51,7 +51,10 @@ use self::{
     components::Components,
     control_plane::ControlPlane,
     credentials::Credentials,
-    listeners::{advertised_address, listen, listen_for_dns, listen_for_peers, own_address, write_admin_url},
+    listeners::{
+        advertised_address, bind_address, listen, listen_for_dns, listen_for_peers, own_address,
+        write_admin_url,
+    },
     signals::Signals,
     systemd::{notify_systemd, notify_when_ready},
 };
@@ -263,8 +266,11 @@ impl Node {
         let (data_dir, has_tls) = (config.data_dir.clone(), config.admin_tls.is_some());
         let Credentials { access, admin_tls, peer_secret, peer_tls, keys, files } =
             Credentials::read(&config)?;
-        let admin_listener = listen("admin.listen", config.admin_listen, &sockets)?;
-        let admin = admin_listener.local_addr()?;
+        let admin_listener = listen("admin.listen", bind_address(&config, config.admin_listen), &sockets)?;
+        // Use the configured IP address, because a machine can bind `[::]` without having the address `[::1]`,
+        // which `gogate ready` would then call.
+        let mut admin = config.admin_listen;
+        admin.set_port(admin_listener.local_addr()?.port());
         let listener = listen_for_peers(&config, &sockets)?;
         let consul =
             config.consul_listen.map(|at| listen("admin.consul_listen", at, &sockets)).transpose()?;
@@ -327,6 +333,9 @@ impl Node {
         let proxy = Arc::new(proxy.map_err(NodeError::Proxy)?);
         if let Some(bytes) = config.cache_memory {
             proxy.set_cache_memory(bytes);
+        }
+        if config.dual_stack {
+            proxy.enable_dual_stack();
         }
         if let Some(zone) = &config.zone {
             proxy.set_zone(zone);

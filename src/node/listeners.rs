@@ -9,7 +9,7 @@ use std::{
 
 use gogate_admin::consul::dns;
 use gogate_config::node::NodeConfig;
-use gogate_http::takeover::Sockets;
+use gogate_http::{net::dual_stack, takeover::Sockets};
 use tokio::{
     net::lookup_host,
     time::{sleep, timeout},
@@ -24,6 +24,11 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The file in the data directory that stores the admin API's URL. A container health check needs it, because
 /// the check sees the node's environment but not its flags.
 const ADMIN_URL_FILE: &str = "admin-url";
+
+/// Returns the address to bind for the admin API or the peer port, after applying `node.dual_stack`.
+pub(super) fn bind_address(config: &NodeConfig, configured: SocketAddr) -> SocketAddr {
+    if config.dual_stack { dual_stack::widen(configured) } else { configured }
+}
 
 /// Listens on `address`, reusing a socket inherited from the previous process if there is one.
 pub(super) fn listen(
@@ -64,7 +69,7 @@ pub(super) fn listen_for_peers(
             return Err(NodeError::Credentials { key: "peer.secret_file", problem: problem.into() });
         }
     }
-    listen("peer.listen", config.peer_listen, sockets).map(Some)
+    listen("peer.listen", bind_address(config, config.peer_listen), sockets).map(Some)
 }
 
 /// Adds the UDP socket of `dns.listen`. It is never inherited, because the previous process has already

@@ -124,6 +124,20 @@ fn only_the_exposed_listener_binds_all_addresses() {
 }
 
 #[test]
+fn a_dual_stack_listener_on_the_ipv4_wildcard_accepts_both_families() {
+    let mut document = document(&[]);
+    let gateway = Gateway::start(&document);
+    gateway.proxy.enable_dual_stack();
+    document.listeners.insert("any".to_owned(), Listener::http("0.0.0.0:0".parse().unwrap()));
+    gateway.publish(&document);
+    let port = gateway.proxy.addresses()["any"].port();
+    TcpStream::connect(("127.0.0.1", port)).unwrap();
+    if TcpListener::bind("[::1]:0").is_ok() {
+        TcpStream::connect(("::1", port)).unwrap();
+    }
+}
+
+#[test]
 fn client_and_upstream_connections_use_tcp_keepalive() {
     let upstream = Upstream::echo();
     let gateway = Gateway::start(&document(&[upstream.address]));

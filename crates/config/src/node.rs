@@ -24,6 +24,8 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
     /// The number of proxy worker threads, at least 1.
     pub workers: usize,
+    /// Whether listeners, the admin API and the peer port also accept IPv6 if their address is `0.0.0.0`.
+    pub dual_stack: bool,
     /// The size of the response cache in bytes, or `None` for the default.
     pub cache_memory: Option<u64>,
     /// Where the admin API listens.

@@ -213,6 +213,7 @@ fn resolve_node_config(
         zone: node.zone,
         host,
         workers: if node.workers == 0 { cores() } else { node.workers },
+        dual_stack: node.dual_stack,
         cache_memory: cache.memory,
         admin_listen: admin.listen,
         consul_listen: admin.consul_listen,

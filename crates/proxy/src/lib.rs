@@ -158,6 +158,8 @@ pub struct Proxy {
     taken_over: Mutex<Sockets>,
     ticket_keys: SharedTicketKeys,
     zone: OnceLock<Arc<str>>,
+    /// Whether listeners on `0.0.0.0` also accept IPv6.
+    dual_stack: AtomicBool,
 }
 
 /// A listener that the workers accept on.
@@ -210,6 +212,7 @@ impl Proxy {
             taken_over: Mutex::default(),
             ticket_keys: SharedTicketKeys::default(),
             zone: OnceLock::new(),
+            dual_stack: AtomicBool::new(false),
         })
     }
 

@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use gogate_http::takeover::Sockets;
+use gogate_http::{net::dual_stack, takeover::Sockets};
 
 use super::{
     OpenListener, Proxy, RoutingTable,
@@ -146,6 +146,12 @@ impl Proxy {
         Ok(())
     }
 
+    /// Makes listeners on `0.0.0.0` accept IPv6 too, if the machine supports it. Call it before the first
+    /// table is published.
+    pub fn enable_dual_stack(&self) {
+        self.dual_stack.store(true, Ordering::Relaxed);
+    }
+
     /// Returns whether the listener binds to all interfaces instead of a configured loopback address.
     #[must_use]
     pub fn exposes(&self, listener: &str) -> bool {
@@ -179,6 +185,9 @@ impl Proxy {
                     SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
                     SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
                 });
+            }
+            if self.dual_stack.load(Ordering::Relaxed) {
+                address = dual_stack::widen(address);
             }
             (name.as_str(), address)
         })

@@ -70,6 +70,8 @@ section! {
         data_dir: Option<PathBuf> = open(FILE),
         /// The number of threads that serve requests; 0 means one per core.
         workers: usize = open(integer_range(0, 1024)).or("0"),
+        /// Whether listeners, the admin API and the peer port also accept IPv6 if their address is 0.0.0.0.
+        dual_stack: bool = open(BOOLEAN).or("false"),
     }
 }
 

@@ -62,7 +62,7 @@ fn the_default_node_is_standalone_and_listens_on_loopback() {
 #[test]
 fn node_file_settings_are_parsed() {
     let node = load_valid_input(&NodeSettingsInput {
-        file: "node: { name: n1, data_dir: /var/lib/gogate, workers: 3 }
+        file: "node: { name: n1, data_dir: /var/lib/gogate, workers: 3, dual_stack: true }
 admin: { listen: 127.0.0.1:1, hosts: [Gate.example], change_rate: 7 }
 peer: { listen: '0.0.0.0:2', advertise: 'n1.internal:2', secret_file: /etc/gogate/secret }
 cluster: { name: demo, expect: 3, peers: ['n1.internal:2', 'n2.internal:2', 'n3.internal:2'], role: learner }
@@ -76,6 +76,7 @@ log: { level: 'gogate=debug,warn', format: json, access: /var/log/gogate/access.
     assert_eq!(node.name, "n1");
     assert_eq!(node.data_dir, Path::new("/var/lib/gogate"));
     assert_eq!(node.workers, 3);
+    assert!(node.dual_stack);
     assert_eq!((node.admin_listen.port(), node.admin_change_rate), (1, 7));
     assert_eq!(node.admin_hosts, ["gate.example"]);
     assert_eq!(node.peer_listen, "0.0.0.0:2".parse().unwrap());
