@@ -27,6 +27,9 @@ service:
   annotations: {}
   # `Local` keeps the addresses of clients from outside the cluster.
   externalTrafficPolicy: Cluster
+  # For the type LoadBalancer: the implementation to use, and the networks that may connect.
+  loadBalancerClass: ""
+  loadBalancerSourceRanges: []
   # For each listener: the port of the Service, and the port in the listener's address. With `http3: true`, the Service forwards UDP too.
   ports:
     web: { port: 80, listener: 8080 }
@@ -62,6 +65,10 @@ antiAffinity: preferred
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
+# Annotations of the gateway's pods, including learners.
+podAnnotations: {}
+# Runs the gateway's pods in their machines' network, where the NetworkPolicy does not protect them (docs/kubernetes.md#the-machines-network).
+hostNetwork: false
 
 # Gateways without a vote and without a volume: they serve like the others, and their number follows the load.
 learners:
@@ -86,6 +93,7 @@ controller:
   watchNamespaces: []
   resources:
     requests: { cpu: 100m, memory: 128Mi }
+  podAnnotations: {}
 
   gatewayClass:
     # Has no effect until the cluster has the Gateway API's CRDs. Run `helm upgrade` after you install them.
@@ -113,12 +121,13 @@ controller:
       # `Local` preserves client addresses, on which source ranges and rate limits depend.
       externalTrafficPolicy: Local
       loadBalancerIP: ""
+      loadBalancerClass: ""
       loadBalancerSourceRanges: []
     # The pod ports to which the Service forwards.
     listeners: { http: 10080, https: 10443 }
     # The TLS Secret for hosts that have no certificate, as NAMESPACE/NAME.
     defaultCertificate: ""
-    # Whether the load balancer sends the PROXY protocol.
+    # Whether the load balancer sends the PROXY protocol. List its addresses in `gateway.trusted_proxies`.
     proxyProtocol: false
 
 networkPolicy:

@@ -21,6 +21,13 @@ because they would otherwise be served on the address of every Gateway and Ingre
 */}}
 {{- define "gogate.gatewayYaml" -}}
 {{- $document := deepCopy .Values.gateway }}
+{{- /* Helm reads the unquoted key `on` of `retries` as `true`. */}}
+{{- range $route := $document.routes }}
+{{- if and (kindIs "map" $route.retries) (hasKey $route.retries "true") }}
+{{- $_ := set $route.retries "on" (get $route.retries "true") }}
+{{- $_ := unset $route.retries "true" }}
+{{- end }}
+{{- end }}
 {{- if include "gogate.controller.enabled" . }}
 {{- $listeners := list }}
 {{- range $name, $listener := $document.listeners }}
@@ -90,6 +97,11 @@ securityContext:
 {{- with .root }}
 {{- include "gogate.confined" . }}
 automountServiceAccountToken: false
+{{- if .Values.hostNetwork }}
+hostNetwork: true
+# The nodes find their peers through the cluster's DNS.
+dnsPolicy: ClusterFirstWithHostNet
+{{- end }}
 # The rest is for leaving the cluster, as learners do, and for closing the store.
 terminationGracePeriodSeconds: {{ add .Values.drain.wait .Values.drain.deadline 15 }}
 affinity:
@@ -116,6 +128,11 @@ containers:
     args:
       - serve
       {{- range $key, $value := .Values.settings }}
+      {{- /* Helm reads an unquoted `off` as `false`. These two keys take the word, and no boolean. */}}
+      {{- if and (has $key (list "log.access" "log.level")) (kindIs "bool" $value) }}
+      {{- if $value }}{{ fail (printf "settings: %s cannot be `on` or `true`; see docs/reference/node-file.md for its values" $key) }}{{ end }}
+      {{- $value = "off" }}
+      {{- end }}
       - {{ printf "--set=%s=%s" $key (kindIs "string" $value | ternary $value (toJson $value)) | quote }}
       {{- end }}
     env:
@@ -125,6 +142,7 @@ containers:
       - { name: GOGATE_NODE_ZONE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" } } }
       {{- end }}
       - { name: GOGATE_NODE_DATA_DIR, value: /data/node }
+      - { name: GOGATE_NODE_DUAL_STACK, value: "true" }
       - { name: GOGATE_ADMIN_LISTEN, value: "0.0.0.0:7070" }
       - { name: GOGATE_ADMIN_TOKENS_FILE, value: /etc/gogate/tokens.yaml }
       - { name: GOGATE_PEER_LISTEN, value: "0.0.0.0:7170" }
@@ -132,8 +150,7 @@ containers:
       {{- if eq $role "voter" }}
       - { name: GOGATE_PEER_ADVERTISE, value: "$(GOGATE_NODE_NAME).{{ $name }}-peers:7170" }
       {{- else }}
-      - { name: POD_IP, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
-      - { name: GOGATE_PEER_ADVERTISE, value: "$(POD_IP):7170" }
+      {{- /* A learner detects its own address. `$(POD_IP):7170` would lack the brackets of an IPv6 address. */}}
       - { name: GOGATE_CLUSTER_ROLE, value: learner }
       - { name: GOGATE_CLUSTER_TEMPORARY, value: "true" }
       {{- end }}
@@ -187,4 +204,17 @@ volumes:
 {{ include "gogate.selector" .root }}
 app.kubernetes.io/component: gateway
 gogate/role: {{ .role }}
+{{- end }}
+
+{{/* The fields of a Service that Kubernetes accepts only with the type LoadBalancer. Takes the Service's values. */}}
+{{- define "gogate.loadBalancer" -}}
+{{- if eq .type "LoadBalancer" }}
+{{- with .loadBalancerClass }}
+loadBalancerClass: {{ quote . }}
+{{- end }}
+{{- end }}
+{{- with .loadBalancerSourceRanges }}
+{{- if ne $.type "LoadBalancer" }}{{ fail (printf "loadBalancerSourceRanges cannot restrict a Service of the type %s; use the type LoadBalancer" $.type) }}{{ end }}
+loadBalancerSourceRanges: {{ toJson . }}
+{{- end }}
 {{- end }}

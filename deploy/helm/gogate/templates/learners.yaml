@@ -13,6 +13,9 @@ spec:
   template:
     metadata:
       labels: {{- $learners | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
     spec: {{- include "gogate.pod" (dict "root" . "role" "learner") | nindent 6 }}
         - { name: data, emptyDir: {} }
 ---

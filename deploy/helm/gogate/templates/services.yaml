@@ -13,6 +13,7 @@ spec:
   {{- if ne .Values.service.type "ClusterIP" }}
   externalTrafficPolicy: {{ .Values.service.externalTrafficPolicy }}
   {{- end }}
+  {{- include "gogate.loadBalancer" .Values.service | indent 2 }}
   selector: {{- include "gogate.selector" . | nindent 4 }}
     app.kubernetes.io/component: gateway
   ports:

@@ -25,6 +25,9 @@ spec:
   template:
     metadata:
       labels: {{- $voters | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
     spec: {{- include "gogate.pod" (dict "root" . "role" "voter") | nindent 6 }}
   volumeClaimTemplates:
     - metadata: { name: data }

@@ -1,5 +1,9 @@
 {{- if include "gogate.controller.enabled" . }}
 {{- include "gogate.controller.checkPorts" . }}
+{{- /* Without the chart's document, the trusted proxies are in a document that the chart cannot see. */}}
+{{- if and .Values.controller.ingress.proxyProtocol .Values.gateway (not (.Values.gateway).trusted_proxies) }}
+{{- fail "controller.ingress.proxyProtocol requires the load balancer's addresses in gateway.trusted_proxies; otherwise every request receives 400" }}
+{{- end }}
 {{- $name := include "gogate.name" . }}
 {{- $pods := include "gogate.controller.pods" . }}
 {{- $controller := .Values.controller }}
@@ -20,6 +24,9 @@ spec:
   template:
     metadata:
       labels: {{- $pods | nindent 8 }}
+      {{- with $controller.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
     spec: {{- include "gogate.confined" . | nindent 6 }}
       serviceAccountName: {{ include "gogate.controller.name" . }}
       automountServiceAccountToken: true
@@ -39,7 +46,7 @@ spec:
             - --token-file=/etc/gogate/token
             - --name={{ $name }}
             - --node-selector={{ range $key, $value := include "gogate.selector" . | fromYaml }}{{ $key }}={{ $value }},{{ end }}app.kubernetes.io/component=gateway
-            - --status-listen=0.0.0.0:7080
+            - --status-listen=[::]:7080
             {{- with $controller.watchNamespaces }}
             - --watch-namespaces={{ join "," . }}
             {{- end }}

@@ -17,9 +17,7 @@ spec:
   {{- with $ingress.service.loadBalancerIP }}
   loadBalancerIP: {{ quote . }}
   {{- end }}
-  {{- with $ingress.service.loadBalancerSourceRanges }}
-  loadBalancerSourceRanges: {{ toJson . }}
-  {{- end }}
+  {{- include "gogate.loadBalancer" $ingress.service | indent 2 }}
   selector: {{- include "gogate.selector" . | nindent 4 }}
     app.kubernetes.io/component: gateway
   ports:
