@@ -94,7 +94,13 @@ controller:
   resources:
     requests: { cpu: 100m, memory: 128Mi }
   podAnnotations: {}
+  # Whether Ingresses may use Services of the type ExternalName: `allow`, `outside-cluster` or `deny`.
+  # `outside-cluster` refuses names inside the cluster, localhost and IP addresses.
+  externalNames: allow
 
+  # The controller serves only the classes that `gatewayClass.name` and `ingressClass.name` specify, and the classes in this list.
+  # For example, `[legacy]` adds an IngressClass or GatewayClass of that name that you have created yourself.
+  extraClasses: null
   gatewayClass:
     # Has no effect until the cluster has the Gateway API's CRDs. Run `helm upgrade` after you install them.
     create: true

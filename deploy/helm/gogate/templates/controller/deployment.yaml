@@ -1,5 +1,6 @@
 {{- if include "gogate.controller.enabled" . }}
 {{- include "gogate.controller.checkPorts" . }}
+{{- include "gogate.controller.checkClasses" . }}
 {{- /* Without the chart's document, the trusted proxies are in a document that the chart cannot see. */}}
 {{- if and .Values.controller.ingress.proxyProtocol .Values.gateway (not (.Values.gateway).trusted_proxies) }}
 {{- fail "controller.ingress.proxyProtocol requires the load balancer's addresses in gateway.trusted_proxies; otherwise every request receives 400" }}
@@ -50,6 +51,12 @@ spec:
             {{- with $controller.watchNamespaces }}
             - --watch-namespaces={{ join "," . }}
             {{- end }}
+            {{- range include "gogate.controller.classes" . | fromJsonArray }}
+            - --only-class={{ . }}
+            {{- end }}
+            {{- if ne ($controller.externalNames | default "allow") "allow" }}
+            - --external-names={{ $controller.externalNames }}
+            {{- end }}
             {{- with $controller.gateways }}
             - --gateway-ports={{ .listeners.first }}-{{ .listeners.last }}
             - --service-type={{ .service.type }}
@@ -76,7 +83,7 @@ spec:
           ports:
             - { name: status, containerPort: 7080 }
           livenessProbe: { httpGet: { path: /healthz, port: status }, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 6 }
-          readinessProbe: { httpGet: { path: /healthz, port: status }, periodSeconds: 5, timeoutSeconds: 5 }
+          readinessProbe: { httpGet: { path: /readyz, port: status }, periodSeconds: 5, timeoutSeconds: 5 }
           {{- with $controller.resources }}
           resources: {{- toYaml . | nindent 12 }}
           {{- end }}

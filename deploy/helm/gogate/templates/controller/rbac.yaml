@@ -1,6 +1,6 @@
 {{/* The rules for each namespace that the controller watches. */}}
 {{- define "gogate.controller.watchRules" -}}
-# The controller requests only the Secrets and ConfigMaps that are referenced, but RBAC cannot express that limit.
+# The controller uses only the Secrets and ConfigMaps that are referenced, but RBAC cannot express that limit.
 - { apiGroups: [""], resources: [services, secrets, configmaps], verbs: [list, watch] }
 - { apiGroups: [""], resources: [events], verbs: [create] }
 - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
@@ -14,7 +14,8 @@
 {{- define "gogate.controller.clusterRules" -}}
 - { apiGroups: [""], resources: [namespaces], verbs: [list, watch] }
 - { apiGroups: [networking.k8s.io], resources: [ingressclasses], verbs: [list, watch] }
-- { apiGroups: [gateway.networking.k8s.io], resources: [gatewayclasses], verbs: [list, watch] }
+# `patch` sets the finalizer of a class that has Gateways.
+- { apiGroups: [gateway.networking.k8s.io], resources: [gatewayclasses], verbs: [list, watch, patch] }
 - { apiGroups: [gateway.networking.k8s.io], resources: [gatewayclasses/status], verbs: [patch] }
 {{- if not .Values.controller.watchNamespaces }}
 {{ include "gogate.controller.watchRules" . }}
