@@ -186,3 +186,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no lease of the budget {{ $labels.budget }}"
           runbook: docs/runbook.md#gogatebudgetonfloor
+
+  - name: gogate-kubernetes
+    rules:
+      # Only the leader's `in_sync` counts, because a standby retains its last value. The alert also fires if no replica leads or responds.
+      - alert: GogateControllerOutOfSync
+        expr: max by (job) (gogate_kubernetes_leader * gogate_kubernetes_in_sync) == 0 or max by (job) (up{job=~"controller-gogate.*"}) == 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "the Kubernetes controller {{ $labels.job }} is out of sync: changes of routes, certificates or endpoints do not reach the gateway"
+          runbook: docs/runbook.md#gogatecontrolleroutofsync
