@@ -75,6 +75,8 @@ def main() -> None:
         api.create(manifests.http_route("shop", "gateway.test", "shop"))
         sites.append(Site(gogate.create_gateway(manifests.gateway()), "gateway.test"))
     wait_for_rollout(api, sites, set())
+    for site in sites:
+        site.wait_for_status(200)
     version = gogate.document_version()
 
     # The delay keeps requests in flight whenever an endpoint is removed.

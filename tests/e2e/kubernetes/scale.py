@@ -39,7 +39,7 @@ class Benchmark:
         (cluster.directory / "nginx.conf").write_text(BACKEND.replace("PORT", str(manifests.ECHO_PORT)))
         cluster.start("nginx", "-p", str(cluster.directory), "-c", "nginx.conf", "-e", "stderr")
         self.api = cluster.api
-        self.gogate = Installation(cluster)
+        self.gogate = Installation(cluster, nodes=1)
         self.address = self.gogate.create_gateway(manifests.gateway()) if crds else self.gogate.ingress_address
         self.route = manifests.http_route if crds else manifests.ingress
         self.unused_addresses = map(str, ipaddress.ip_network(UNMANAGED_ENDPOINTS).hosts())
@@ -62,7 +62,7 @@ class Benchmark:
         began = time.monotonic()
         controller.start()
         for index in range(routes):
-            self.site(index).wait_for_status(200, seconds=SYNC_TIMEOUT)
+            wait_for(f"route {index}", lambda index=index: self.site(index).get().status == 200, SYNC_TIMEOUT)
         print(f"every route had responded {time.monotonic() - began:.1f} s after the controller started")
         wait_for("the status of all routes", lambda: self.all_have_status(collection_of(items[-1])), SYNC_TIMEOUT, 2)
         print(f"every route had a status after {time.monotonic() - began:.1f} s")
@@ -122,7 +122,8 @@ def main() -> None:
             endpoints.append(benchmark.replace_endpoints(sample % len(loaded), options.endpoints // options.services))
     report("new route", routes)
     report("changed endpoints", endpoints)
-    print(f"peak memory: node {peak_memory_mib(benchmark.gogate.node)} MiB, controller {peak_memory_mib(benchmark.gogate.leader())} MiB")
+    (node,) = benchmark.gogate.nodes
+    print(f"peak memory: node {peak_memory_mib(node)} MiB, controller {peak_memory_mib(benchmark.gogate.leader())} MiB")
     load.check()
 
 

@@ -9,7 +9,7 @@ from .installation import Installation, load_balancer_address
 from .manifests import NAMESPACE, ingress, pod, secret, service
 from .rig.cluster import Cluster
 from .rig.processes import run, wait_for
-from .traffic import Load, Site
+from .traffic import Load, Site, wait_until_consistent
 
 
 @pytest.fixture(scope="module")
@@ -45,10 +45,10 @@ def tls_secret(tmp_path):
 def test_requests_are_routed_by_host_and_path(api, site):
     shop, cart = site("shop.test"), ingress("cart", "shop.test", "other", "/cart")
     api.create(ingress("shop", shop.host, "shop"), cart)
-    wait_for("both routes", lambda: [shop.get(path).pod for path in ("/", "/cart/1", "/carts")] == ["shop", "other", "shop"])
+    wait_until_consistent("both routes", lambda: [shop.get(path).pod for path in ("/", "/cart/1", "/carts")] == ["shop", "other", "shop"])
     assert site("unknown.test").get().status == 404
     api.delete(cart)
-    wait_for("the route's removal", lambda: shop.get("/cart/1").pod == "shop")
+    wait_until_consistent("the route's removal", lambda: shop.get("/cart/1").pod == "shop")
 
 
 def test_only_ingresses_of_the_class_get_routes_and_an_address(gogate, api, site):
@@ -79,7 +79,7 @@ def test_endpoints_change_without_a_document_version(gogate, api, site):
     api.create(pod("second", "app"))
     wait_for("the new Pod", lambda: app.get().pod == "second")
     api.patch(first, {"metadata": {"annotations": {"rig/ready": "false"}}})
-    wait_for("the unready Pod's removal", lambda: all(app.get().pod == "second" for _ in range(30)))
+    wait_until_consistent("the unready Pod's removal", lambda: app.get().pod == "second")
     assert gogate.document_version() == version
 
 
@@ -103,7 +103,7 @@ def test_an_http01_solver_is_exempt_from_redirect_and_authentication(api, site, 
     solver = ingress(f"solver.{host}", host, "other", challenge, path_type, nginx={"whitelist-source-range": "0.0.0.0/0,::/0"})
     # The TLS Secret does not exist before the first issuance.
     api.create(users, protected, solver)
-    wait_for("the solver", lambda: site(host).get(challenge).pod == "other")
+    wait_until_consistent("the solver", lambda: site(host).get(challenge).pod == "other")
     assert site(host).get().status != 200
 
     issued = tls_secret(host)

@@ -7,6 +7,7 @@ import json
 import ssl
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Self
 
@@ -14,6 +15,13 @@ from .rig.processes import wait_for
 
 TIMEOUT = 10
 REQUESTS_PER_CONNECTION = 50
+# The load balancer picks one of three nodes at random. This many connections miss a node once in 190,000 times.
+CONSISTENT_RESULTS = 30
+
+
+def wait_until_consistent(what: str, condition: Callable[[], object], seconds: float = 60) -> None:
+    """Waits until a condition that sends a request is true many times in a row, so that it is true for every node."""
+    wait_for(what, lambda: all(condition() for _ in range(CONSISTENT_RESULTS)), seconds)
 
 
 @dataclass
@@ -55,7 +63,7 @@ class Site:
                 raise OSError(f"{response.status} {response.body[:200]!r}")
             return True
 
-        wait_for(f"status {status} from {self.host}{path}", has_status, seconds)
+        wait_until_consistent(f"status {status} from {self.host}{path}", has_status, seconds)
 
 
 class Load:
