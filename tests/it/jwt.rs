@@ -404,6 +404,21 @@ impl JwksServer {
 }
 
 #[test]
+fn an_unknown_key_id_triggers_no_fetch_during_the_retry_after_of_the_issuer() {
+    let issuer = JwksServer::with_keys(&["one"]);
+    let (gateway, _upstream) = gateway_with_policy(&issuer.jwt_policy_yaml());
+    let mut client = gateway.client();
+    let mut status = |key_id: &str| {
+        get_with_headers(&mut client, "/", &bearer_header(&eddsa_token(key_id, &good_claims()))).status()
+    };
+    assert_eq!(status("one"), 200);
+    issuer.set_response("HTTP/1.1 429 Too Many Requests\r\nRetry-After: 300\r\nContent-Length: 0\r\n\r\n");
+    assert_ne!(status("two"), 200);
+    assert_ne!(status("three"), 200);
+    assert_eq!((status("one"), issuer.fetch_count()), (200, 2));
+}
+
+#[test]
 fn jwks_is_cached_and_refetched_for_an_unknown_key_id() {
     let issuer = JwksServer::with_keys(&["one"]);
     let (gateway, _upstream) = gateway_with_policy(&issuer.jwt_policy_yaml());

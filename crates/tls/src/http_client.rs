@@ -2,6 +2,7 @@
 //! caller is responsible for the timeout.
 
 mod forward_proxy;
+pub mod throttling;
 
 use std::{
     error::Error,

@@ -4,6 +4,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use gogate_tls::http_client::throttling::retry_after_seconds;
 use http::{HeaderMap, HeaderName, Request, Uri, header, request::Builder};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -207,8 +208,7 @@ impl Reply {
 
     /// Returns `Retry-After` in seconds.
     pub(crate) fn retry_after(&self) -> Option<i64> {
-        let text = self.header(header::RETRY_AFTER)?.trim();
-        text.parse().ok().or_else(|| Some(parse_date(text)? - self.date))
+        retry_after_seconds(&self.headers, self.date)
     }
 
     /// Returns the URLs of a certificate's other chains (RFC 8555, section 7.4.2).

@@ -25,7 +25,7 @@ use bytes::Bytes;
 use gogate_config::{document::HttpUrl, jose::Algorithm, sha256};
 use gogate_tls::{
     connector,
-    http_client::{read_body, root_cause, url_client},
+    http_client::{read_body, root_cause, throttling::Pause, url_client},
     jose::KeySet,
 };
 use http::{HeaderMap, Request, header};
@@ -73,6 +73,8 @@ pub(super) struct Jwks {
     stale_key: Notify,
     unknown: Mutex<UnknownKeys>,
     status: ReloadStatus,
+    /// The pause that the issuer has requested with `Retry-After`. It also applies to fetches for new key ids.
+    throttling: Pause,
 }
 
 #[derive(Debug)]
@@ -105,6 +107,7 @@ impl Jwks {
             stale_key: Notify::new(),
             unknown: Mutex::new(UnknownKeys { ids: VecDeque::new(), requested_at: Instant::now() }),
             status: ReloadStatus::default(),
+            throttling: Pause::default(),
         }))
     }
 
@@ -188,12 +191,14 @@ impl Jwks {
                 self.status.record_failure(&format!("cannot fetch the JWKS of {host}: {reason}"));
                 let pause = RETRY_BACKOFF_MIN.saturating_mul(1 << failures.min(10)).min(RETRY_BACKOFF_MAX);
                 // Jitter keeps the nodes from retrying at the same moment.
-                Err(pause.mul_f64(rand::random_range(0.5..1.0)))
+                Err(self.throttling.remaining().unwrap_or_default()
+                    + pause.mul_f64(rand::random_range(0.5..1.0)))
             }
         }
     }
 
     async fn fetch(&self) -> Result<(Duration, Bytes), String> {
+        self.throttling.check()?;
         let HttpUrl { is_secure, address, host, target } = self.url.clone();
         // Create a new HTTP client for each fetch, so that changes to the CA file take effect.
         let client = url_client(is_secure, self.ca_file.clone()).await?;
@@ -205,6 +210,7 @@ impl Jwks {
             .body(Empty::<Bytes>::new())
             .map_err(|error| error.to_string())?;
         let response = client.request(request).await.map_err(|error| root_cause(&error))?;
+        self.throttling.observe(&response);
         if response.status() != 200 {
             return Err(format!("the response status is {}", response.status()));
         }

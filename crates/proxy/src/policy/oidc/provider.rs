@@ -17,10 +17,14 @@ use gogate_config::{
 };
 use gogate_tls::{
     connector,
-    http_client::{UrlClient, read_body, root_cause, url_client},
+    http_client::{
+        UrlClient, read_body, root_cause,
+        throttling::{Pause, requested_delay},
+        url_client,
+    },
     jose::KeySet,
 };
-use http::{Request, StatusCode, header, request::Builder};
+use http::{Request, Response, StatusCode, header, request::Builder};
 use http_body_util::Full;
 use serde::Deserialize;
 use serde_json::Value;
@@ -34,6 +38,8 @@ pub(super) const RESPONSE_BYTES_MAX: usize = 512 << 10;
 pub(super) const CACHE_LIFETIME: Duration = Duration::from_secs(300);
 /// The minimum time between a failed fetch and the next one.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The longest `Retry-After` that a login or a refresh waits for.
+const THROTTLING_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// Stands for the tenant in the issuer of Entra ID's discovery documents for several tenants.
 const TENANT_PLACEHOLDER: &str = "{tenantid}";
@@ -60,6 +66,7 @@ pub struct Provider {
     pub(super) accepted_method: AtomicUsize,
     discovery: FetchCache<Discovery>,
     keys: FetchCache<KeySet>,
+    throttling: Arc<Pause>,
 }
 
 /// A provider's validated metadata, with the HTTP client for its endpoints.
@@ -88,7 +95,12 @@ pub(super) struct Metadata {
     code_challenge_methods_supported: Option<Vec<String>>,
 }
 
-pub(super) struct ProviderClient(UrlClient<Full<Bytes>>);
+pub(super) struct ProviderClient {
+    client: UrlClient<Full<Bytes>>,
+    /// The pause for the discovery document and the keys. The token and userinfo endpoints are never paused,
+    /// because their limits may apply to a single user, who could then block the logins of all others.
+    throttling: Arc<Pause>,
+}
 
 /// A request that did not succeed.
 pub(super) struct RequestError {
@@ -135,7 +147,13 @@ impl Provider {
     pub fn new(settings: ProviderSettings) -> Result<Arc<Self>, String> {
         connector(settings.uses_tls(), settings.ca_file.as_deref(), false)?;
         let (discovery, keys) = (FetchCache(Mutex::default()), FetchCache(Mutex::default()));
-        Ok(Arc::new(Self { settings, accepted_method: AtomicUsize::new(0), discovery, keys }))
+        Ok(Arc::new(Self {
+            settings,
+            accepted_method: AtomicUsize::new(0),
+            discovery,
+            keys,
+            throttling: Arc::default(),
+        }))
     }
 
     pub(super) async fn discovery(&self) -> Result<Arc<Discovery>, LoginError> {
@@ -159,7 +177,10 @@ impl Provider {
 
     async fn discover(&self) -> Result<Discovery, LoginError> {
         let client = url_client(self.settings.uses_tls(), self.settings.ca_file.clone()).await;
-        let client = ProviderClient(client.map_err(LoginError::failed)?);
+        let client = ProviderClient {
+            client: client.map_err(LoginError::failed)?,
+            throttling: Arc::clone(&self.throttling),
+        };
         let (url, hint) = match &self.settings.discovery_url {
             Some(url) => (url.text.clone(), "check `discovery_url`"),
             None => (
@@ -242,19 +263,31 @@ impl ProviderClient {
     /// Sends a request without a body, and returns the body of its response if the status is 200.
     pub(super) async fn fetch(&self, request: Builder) -> Result<Bytes, LoginError> {
         let url = request.uri_ref().cloned().unwrap_or_default();
-        match self.send(request, String::new()).await.map_err(|failure| failure.error)? {
-            (StatusCode::OK, body) => Ok(body),
-            (status, _) => Err(LoginError::failed(format!("{url} responded with status {status}"))),
+        self.throttling
+            .check()
+            .map_err(|cause| LoginError::unavailable(format!("cannot fetch {url}: {cause}")))?;
+        let response = self.exchange(request, String::new()).await.map_err(|failure| failure.error)?;
+        self.throttling.observe(&response);
+        match response.status() {
+            StatusCode::OK => Ok(response.into_body()),
+            status => Err(LoginError::failed(format!("{url} responded with status {status}"))),
         }
     }
 
-    /// Sends a request on a new connection. If a reused connection were closed by the provider, it would be
-    /// unknown whether the provider had received a refresh token.
+    /// Sends a request, and returns the status and the body of its response.
     pub(super) async fn send(
         &self,
         request: Builder,
         body: String,
     ) -> Result<(StatusCode, Bytes), RequestError> {
+        let response = self.exchange(request, body).await?;
+        Ok((response.status(), response.into_body()))
+    }
+
+    /// Sends a request on a new connection. If a reused connection were closed by the provider, it would be
+    /// unknown whether the provider had received a refresh token. A throttled request is repeated once if its
+    /// `Retry-After` is short.
+    async fn exchange(&self, request: Builder, body: String) -> Result<Response<Bytes>, RequestError> {
         let url = request.uri_ref().cloned().unwrap_or_default();
         let failure = |cause: String, had_no_effect| RequestError {
             error: LoginError::unavailable(format!("the request to {url} failed: {cause}")),
@@ -264,17 +297,19 @@ impl ProviderClient {
             .header(header::ACCEPT, "application/json")
             .header(header::CONNECTION, "close")
             .header(header::USER_AGENT, "gogate")
-            .body(Full::from(body))
+            .body(Full::<Bytes>::from(body))
             .map_err(|error| failure(error.to_string(), true))?;
         let exchange = async {
-            let response = self
-                .0
-                .request(request)
-                .await
-                .map_err(|error| failure(root_cause(&error), error.is_connect()))?;
-            let status = response.status();
-            let body = read_body(response.into_body(), RESPONSE_BYTES_MAX).await;
-            body.map(|body| (status, body)).map_err(|cause| failure(cause, false))
+            let mut response = self.client.request(request.clone()).await;
+            let delay = response.as_ref().ok().and_then(requested_delay);
+            if let Some(delay) = delay.filter(|delay| *delay <= THROTTLING_WAIT_MAX) {
+                tokio::time::sleep(delay).await;
+                response = self.client.request(request).await;
+            }
+            let (head, body) =
+                response.map_err(|error| failure(root_cause(&error), error.is_connect()))?.into_parts();
+            let body = read_body(body, RESPONSE_BYTES_MAX).await;
+            body.map(|body| Response::from_parts(head, body)).map_err(|cause| failure(cause, false))
         };
         let result = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await;
         result.unwrap_or_else(|_| {
