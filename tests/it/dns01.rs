@@ -1,6 +1,9 @@
 //! Tests the DNS updates and hook commands of dns-01. `.ci/acme` checks that a real name server accepts the
 //! signatures.
 
+mod providers;
+mod route53_server;
+
 use std::{
     fs,
     io::{Read, Write},

@@ -145,6 +145,8 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 4] = [
     (
         8,
         &[
+            "certificates.*.acme.dns.zone",
+            "listeners.*.tls.acme.dns.zone",
             "plans.*.count_server_errors",
             "plans.*.soft_quota",
             "policies.*.cache.ignore_query",

@@ -30,6 +30,8 @@ section! {
         secret_access_key: Option<Secret> as Option<Credential> = secret(fn_parser(parse_credential, text_schema)),
         /// The base URL of the provider's API; by default its public API.
         endpoint: Option<String> = open(fn_parser(parse_endpoint, text_schema)),
+        /// The name or the id of the provider's zone for the records; by default the zone that DNS delegates to.
+        zone: Option<String> = open(fn_parser(parse_zone, text_schema)),
         /// The zone's primary name server, which takes updates (RFC 2136); port 53 by default.
         server: Option<String> = open(fn_parser(parse_name_server, text_schema)),
         /// The name of the TSIG key.
@@ -55,6 +57,8 @@ pub struct DnsSolver {
     pub wait: Duration,
     /// Whether to query the zone's name servers for the record. `wait` then applies only if they cannot be reached.
     pub checks_propagation: bool,
+    /// The name or the id of the provider's zone that receives the records, if the operator has chosen one.
+    pub zone: Option<String>,
 }
 
 /// A mechanism for updating DNS records.
@@ -92,11 +96,12 @@ const PROVIDERS: [(&str, ProviderName); 2] =
     [("cloudflare", ProviderName::Cloudflare), ("route53", ProviderName::Route53)];
 
 /// The keys that apply to only some mechanisms for updating records.
-const MECHANISM_KEYS: [&str; 9] = [
+const MECHANISM_KEYS: [&str; 10] = [
     "token",
     "access_key_id",
     "secret_access_key",
     "endpoint",
+    "zone",
     "server",
     "key_name",
     "key",
@@ -159,7 +164,7 @@ pub(super) fn build_dns_solver(keys: DnsKeys, section: &Section<'_>) -> Option<D
     let endpoint = |default: &str| keys.endpoint.unwrap_or_else(|| default.to_owned());
     let provider = match keys.provider {
         Some(ProviderName::Cloudflare) => {
-            reject_other_keys(section, "provider: cloudflare", &["token", "endpoint"]);
+            reject_other_keys(section, "provider: cloudflare", &["token", "endpoint", "zone"]);
             require_keys(section, &["token"], "add token: \"${secret:cloudflare}\"");
             DnsProvider::Cloudflare {
                 endpoint: endpoint("https://api.cloudflare.com/client/v4"),
@@ -170,7 +175,7 @@ pub(super) fn build_dns_solver(keys: DnsKeys, section: &Section<'_>) -> Option<D
             reject_other_keys(
                 section,
                 "provider: route53",
-                &["access_key_id", "secret_access_key", "endpoint"],
+                &["access_key_id", "secret_access_key", "endpoint", "zone"],
             );
             require_keys(
                 section,
@@ -201,6 +206,7 @@ pub(super) fn build_dns_solver(keys: DnsKeys, section: &Section<'_>) -> Option<D
         provider,
         wait: keys.wait.unwrap_or(PROPAGATION_WAIT_DEFAULT),
         checks_propagation: keys.wait.is_none(),
+        zone: keys.zone,
     })
 }
 
@@ -250,6 +256,23 @@ fn parse_endpoint(field: &Field<'_>) -> Option<String> {
         return None;
     }
     Some(text.trim_end_matches('/').to_owned())
+}
+
+fn parse_zone(field: &Field<'_>) -> Option<String> {
+    let text = field.scalar_as("the name or the id of a zone")?;
+    let zone = text.trim_start_matches("/hostedzone/").trim_end_matches('.');
+    if !(1..=253).contains(&zone.len())
+        || !zone.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b))
+    {
+        let suggestion =
+            "write a name such as example.com, in Punycode if it is international, or the zone's id";
+        field.problem(
+            format!("`{}` is not the name or the id of a zone", shown(text)),
+            Some(suggestion.into()),
+        );
+        return None;
+    }
+    Some(zone.to_owned())
 }
 
 fn parse_name_server(field: &Field<'_>) -> Option<String> {

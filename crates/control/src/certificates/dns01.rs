@@ -8,12 +8,15 @@ mod cloudflare;
 mod command;
 mod lookup;
 mod provider_api;
+mod punycode;
 mod route53;
 mod update;
+mod zones;
 
 use std::{
     net::SocketAddr,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use gogate_config::{
@@ -22,7 +25,12 @@ use gogate_config::{
 };
 use serde::{Deserialize, Serialize};
 
-use self::{cloudflare::Cloudflare, route53::Route53};
+use self::{
+    cloudflare::Cloudflare,
+    provider_api::{ProviderAccounts, ProviderApi},
+    route53::Route53,
+    zones::Zone,
+};
 use super::protocol::account_key::base64url;
 use crate::resolver::Resolver;
 
@@ -40,6 +48,8 @@ pub(super) struct Dns01 {
     /// Recently used providers, newest first. They can remove the records of a certificate whose settings
     /// have left the document.
     recent_providers: Vec<DnsProvider>,
+    /// The request pacing and the cached zones, which all clones share.
+    accounts: Arc<ProviderAccounts>,
 }
 
 /// The TXT record that proves control of a domain.
@@ -75,10 +85,11 @@ impl Dns01 {
     /// the operator.
     pub(super) async fn locate(
         &self,
-        provider: &DnsProvider,
+        solver: &DnsSolver,
         domain: &str,
         key_authorization: &str,
     ) -> Result<TxtRecord, String> {
+        let provider = &solver.provider;
         let primary = if let DnsProvider::Server(server) = provider { Some(server) } else { None };
         let names = lookup::challenge_names(
             &Resolver::new(&self.resolvers),
@@ -88,7 +99,7 @@ impl Dns01 {
         .await?;
         let location = provider_location(provider);
         for name in &names {
-            if let Some(zone) = self.find_zone(provider, name).await? {
+            if let Some(zone) = self.find_zone(solver, name).await? {
                 return Ok(TxtRecord {
                     name: name.clone(),
                     text: base64url(sha256(key_authorization)),
@@ -96,6 +107,15 @@ impl Dns01 {
                     provider: location,
                 });
             }
+        }
+        // The operator may create the zone before the next attempt.
+        let account = self.accounts.get(provider);
+        account.zones.clear().await;
+        if let Some(zone) = &solver.zone {
+            return Err(format!(
+                "{location} has no public zone `{zone}` that contains {}: correct or remove `dns.zone`",
+                names.join(" or ")
+            ));
         }
         Err(format!(
             "{location} has no zone for {}: set `dns` to the primary server or the provider account of that zone",
@@ -111,10 +131,7 @@ impl Dns01 {
         records: &[TxtRecord],
         refusals: u32,
     ) -> Result<(), String> {
-        for (index, record) in records.iter().enumerate() {
-            let waits = solver.checks_propagation && index + 1 == records.len();
-            self.change(&solver.provider, record, Change::Add { waits }).await?;
-        }
+        self.change(&solver.provider, records, Change::Add { waits: solver.checks_propagation }).await?;
         if solver.checks_propagation {
             let expected: Vec<_> =
                 records.iter().map(|record| (record.name.as_str(), record.text.as_str())).collect();
@@ -128,10 +145,11 @@ impl Dns01 {
 
     /// Removes the records from DNS, and leaves those in `records` that could not be removed.
     pub(super) async fn clean_up(&self, records: &mut Vec<TxtRecord>) {
-        for _ in 0..records.len() {
-            if let Err(reason) = self.remove(&records[0]).await {
+        while let Some(first) = records.first() {
+            let batch = self.removal_batch(first, records);
+            if let Err(reason) = self.remove(&first.provider, &batch).await {
                 tracing::warn!(
-                    record = records[0].name,
+                    record = first.name,
                     reason,
                     "cannot remove the TXT record of a dns-01 challenge"
                 );
@@ -139,59 +157,111 @@ impl Dns01 {
                 // record.
                 return records.rotate_left(1);
             }
-            records.remove(0);
+            records.retain(|record| !batch.contains(record));
         }
     }
 
-    async fn remove(&self, record: &TxtRecord) -> Result<(), String> {
+    /// Returns `first` and the other records that one request can remove with it.
+    fn removal_batch(&self, first: &TxtRecord, records: &[TxtRecord]) -> Vec<TxtRecord> {
+        let has_batches = self.recent_providers.iter().any(
+            |provider| matches!(provider, DnsProvider::Route53 { endpoint, .. } if *endpoint == first.provider),
+        );
+        if !has_batches {
+            return vec![first.clone()];
+        }
+        let is_in_zone = |record: &&TxtRecord| record.provider == first.provider && record.zone == first.zone;
+        records.iter().filter(is_in_zone).cloned().collect()
+    }
+
+    async fn remove(&self, location: &str, records: &[TxtRecord]) -> Result<(), String> {
         let mut first_error = None;
         for provider in &self.recent_providers {
-            if provider_location(provider) == record.provider {
-                let Err(error) = self.change(provider, record, Change::Remove).await else { return Ok(()) };
+            if provider_location(provider) == location {
+                let Err(error) = self.change(provider, records, Change::Remove).await else { return Ok(()) };
                 first_error = first_error.or(Some(error));
             }
         }
-        Err(first_error.unwrap_or_else(|| {
-            format!("the gateway document no longer has `dns` settings for {}", record.provider)
-        }))
+        Err(first_error
+            .unwrap_or_else(|| format!("the gateway document no longer has `dns` settings for {location}")))
     }
 
     /// Returns the provider's identifier of the zone that contains `name`, or `None` if it has no such zone.
-    async fn find_zone(&self, provider: &DnsProvider, name: &str) -> Result<Option<String>, String> {
-        match provider {
-            DnsProvider::Server(server) => update::find_zone(server, name).await,
-            DnsProvider::Command(program) => self.check_allowed(program).map(|()| Some(String::new())),
+    async fn find_zone(&self, solver: &DnsSolver, name: &str) -> Result<Option<String>, String> {
+        let provider = &solver.provider;
+        let is_allowed =
+            |zone: &Zone| solver.zone.as_ref().is_none_or(|configured| zone.is_named(configured));
+        let candidates = match provider {
+            DnsProvider::Server(server) => return update::find_zone(server, name).await,
+            DnsProvider::Command(program) => {
+                return self.check_allowed(program).map(|()| Some(String::new()));
+            }
             DnsProvider::Cloudflare { endpoint, token } => {
-                Cloudflare::new(endpoint, &token.0).await?.find_zone(name).await
+                let cloudflare = Cloudflare::new(self.api(provider, endpoint).await?, &token.0);
+                let mut candidates = cloudflare.zones_containing(name).await?;
+                candidates.retain(is_allowed);
+                candidates
             }
             DnsProvider::Route53 { endpoint, access_key_id, secret_access_key } => {
-                Route53::new(endpoint, &access_key_id.0, &secret_access_key.0).await?.find_zone(name).await
+                let api = self.api(provider, endpoint).await?;
+                let route53 = Route53::new(api, &access_key_id.0, &secret_access_key.0);
+                let mut candidates = route53.zones_containing(name).await?;
+                candidates.retain(is_allowed);
+                if candidates.len() > 1 {
+                    route53.add_name_servers(&mut candidates).await;
+                }
+                candidates
             }
-        }
+        };
+        let delegation = if candidates.len() > 1 {
+            lookup::delegation(&Resolver::new(&self.resolvers), name).await
+        } else {
+            None
+        };
+        Ok(zones::choose(name, &candidates, delegation.as_ref()))
     }
 
-    async fn change(&self, provider: &DnsProvider, record: &TxtRecord, change: Change) -> Result<(), String> {
-        let (TxtRecord { name, text, zone, .. }, adds) = (record, change != Change::Remove);
+    async fn change(
+        &self,
+        provider: &DnsProvider,
+        records: &[TxtRecord],
+        change: Change,
+    ) -> Result<(), String> {
+        let adds = change != Change::Remove;
         match provider {
-            DnsProvider::Server(server) => update::update_txt_record(server, zone, name, text, adds).await,
+            DnsProvider::Server(server) => {
+                for TxtRecord { name, text, zone, .. } in records {
+                    update::update_txt_record(server, zone, name, text, adds).await?;
+                }
+            }
             DnsProvider::Command(program) => {
                 self.check_allowed(program)?;
-                command::run(program, [if adds { "present" } else { "cleanup" }, &format!("{name}."), text])
-                    .await
+                let action = if adds { "present" } else { "cleanup" };
+                for TxtRecord { name, text, .. } in records {
+                    command::run(program, [action, &format!("{name}."), text]).await?;
+                }
             }
             DnsProvider::Cloudflare { endpoint, token } => {
-                Cloudflare::new(endpoint, &token.0).await?.update_txt_record(zone, name, text, adds).await
+                let cloudflare = Cloudflare::new(self.api(provider, endpoint).await?, &token.0);
+                for TxtRecord { name, text, zone, .. } in records {
+                    cloudflare.update_txt_record(zone, name, text, adds).await?;
+                }
             }
             DnsProvider::Route53 { endpoint, access_key_id, secret_access_key } => {
-                let route53 = Route53::new(endpoint, &access_key_id.0, &secret_access_key.0).await?;
-                if let Some(id) = route53.update_txt_record(zone, name, text, adds).await?
-                    && change == (Change::Add { waits: true })
-                {
-                    route53.wait_until_in_sync(&id).await;
+                let api = self.api(provider, endpoint).await?;
+                let route53 = Route53::new(api, &access_key_id.0, &secret_access_key.0);
+                let ids = route53.update_txt_records(records, adds).await?;
+                if change == (Change::Add { waits: true }) {
+                    for id in &ids {
+                        route53.wait_until_in_sync(id).await;
+                    }
                 }
-                Ok(())
             }
         }
+        Ok(())
+    }
+
+    async fn api<'a>(&self, provider: &DnsProvider, endpoint: &'a str) -> Result<ProviderApi<'a>, String> {
+        ProviderApi::new(endpoint, self.accounts.get(provider)).await
     }
 
     fn check_allowed(&self, program: &Path) -> Result<(), String> {
@@ -222,12 +292,12 @@ mod tests {
     #[tokio::test]
     async fn a_command_runs_only_if_the_node_allows_it() {
         let provider = DnsProvider::Command("/bin/true".into());
-        let record =
-            TxtRecord { name: "a".into(), text: "b".into(), zone: String::new(), provider: String::new() };
+        let records =
+            [TxtRecord { name: "a".into(), text: "b".into(), zone: String::new(), provider: String::new() }];
         let allowing = |program: &str| Dns01 { allowed_commands: vec![program.into()], ..Dns01::default() };
         let add = Change::Add { waits: false };
-        let refused = allowing("/bin/false").change(&provider, &record, add).await.unwrap_err();
+        let refused = allowing("/bin/false").change(&provider, &records, add).await.unwrap_err();
         assert!(refused.contains("acme.dns_commands"), "{refused}");
-        assert_eq!(allowing("/bin/true").change(&provider, &record, add).await, Ok(()));
+        assert_eq!(allowing("/bin/true").change(&provider, &records, add).await, Ok(()));
     }
 }

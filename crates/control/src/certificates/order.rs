@@ -303,10 +303,7 @@ impl OrderContext<'_> {
         let mut records = Vec::new();
         for answer in self.order().answers.clone() {
             records.push(
-                self.dns01
-                    .locate(&solver.provider, &answer.domain, &answer.key_authorization)
-                    .await
-                    .map_err(failed)?,
+                self.dns01.locate(solver, &answer.domain, &answer.key_authorization).await.map_err(failed)?,
             );
         }
         let tracked = &mut self.stored.record.txt_records;

@@ -169,6 +169,8 @@ pub(super) fn fingerprint(acme: &Acme) -> String {
         }
         DnsProvider::Command(_) => None,
     });
+    let zone =
+        dns.as_ref().and_then(|dns| dns.zone.as_ref()).map_or(String::new(), |zone| format!(" zone: {zone}"));
     let dns = dns.as_ref().map_or("None".to_owned(), |dns| {
         format!("Some(DnsSolver {{ provider: {:?}, wait: {:?} }})", dns.provider, dns.wait)
     });
@@ -178,7 +180,7 @@ pub(super) fn fingerprint(acme: &Acme) -> String {
     };
     sha256_hex(format!(
         "Acme {{ domains: {domains:?}, email: {email:?}, directory: {directory:?}, fallback: {fallback:?}, \
-         challenge: {challenge:?}, dns: {dns}, ca_file: {ca_file:?}, account: {account:?} }} {dns_key:?} {:?}{newer}",
+         challenge: {challenge:?}, dns: {dns}, ca_file: {ca_file:?}, account: {account:?} }} {dns_key:?} {:?}{newer}{zone}",
         account.as_ref().map(ExternalAccount::key)
     ))
 }

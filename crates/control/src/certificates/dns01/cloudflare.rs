@@ -1,10 +1,16 @@
 //! Changes TXT records through version 4 of Cloudflare's API.
 
+use bytes::Bytes;
+use gogate_tls::http_client::throttling::is_throttled;
 use http::{Method, Request, header};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::provider_api::{ProviderApi, name_and_parents};
+use super::{
+    provider_api::{PAGES_MAX, ProviderApi, name_and_parents},
+    punycode::to_unicode,
+    zones::Zone,
+};
 
 const TXT_RECORD_TTL_SECONDS: u32 = 60;
 
@@ -20,22 +26,44 @@ struct ListItem {
     name: String,
     #[serde(default)]
     content: String,
+    status: Option<String>,
+    name_servers: Option<Vec<String>>,
 }
 
 impl<'a> Cloudflare<'a> {
-    pub(super) async fn new(endpoint: &'a str, token: &'a str) -> Result<Self, String> {
-        Ok(Self { api: ProviderApi::new(endpoint).await?, token })
+    pub(super) fn new(api: ProviderApi<'a>, token: &'a str) -> Self {
+        Self { api, token }
     }
 
-    /// Returns the id of the zone that contains `name`.
-    pub(super) async fn find_zone(&self, name: &str) -> Result<Option<String>, String> {
+    /// Returns the zones that could contain `name`.
+    pub(super) async fn zones_containing(&self, name: &str) -> Result<Vec<Zone>, String> {
+        let mut zones = Vec::new();
         for candidate in name_and_parents(name) {
-            let zones = self.list(&format!("/zones?name={candidate}")).await?;
-            if let Some(zone) = zones.into_iter().find(|zone| zone.name == candidate) {
-                return Ok(Some(zone.id));
+            // Cloudflare has no zones for top-level domains.
+            if candidate.contains('.') {
+                zones.extend(
+                    self.api.account.zones.get(candidate, Box::pin(self.zones_named(candidate))).await?,
+                );
             }
         }
-        Ok(None)
+        Ok(zones)
+    }
+
+    /// Cloudflare lists an international zone in Unicode, although it lists the zone's records in Punycode.
+    async fn zones_named(&self, name: &str) -> Result<Vec<Zone>, String> {
+        let unicode = to_unicode(name);
+        let mut listed = self.list(&format!("/zones?name={}&per_page=50", percent_encode(&unicode))).await?;
+        if listed.is_empty() && unicode != name {
+            listed = self.list(&format!("/zones?name={name}&per_page=50")).await?;
+        }
+        listed.retain(|zone| zone.name == name || zone.name == unicode);
+        let zones = listed.into_iter().map(|zone| Zone {
+            id: zone.id,
+            name: name.to_owned(),
+            is_active: zone.status.is_none_or(|status| status == "active"),
+            name_servers: zone.name_servers.unwrap_or_default(),
+        });
+        Ok(zones.collect())
     }
 
     /// Adds the TXT record if `adds` is true, and deletes it otherwise.
@@ -60,27 +88,56 @@ impl<'a> Cloudflare<'a> {
         }
     }
 
+    /// Reads all pages of a list. `path` must have a query.
     async fn list(&self, path: &str) -> Result<Vec<ListItem>, String> {
-        let result = self.call(Method::GET, path, String::new()).await?;
-        serde_json::from_value(result)
-            .map_err(|_| format!("Cloudflare's response to GET {path} is not a list: check `dns.endpoint`"))
+        let mut items = Vec::new();
+        for page in 1..=PAGES_MAX {
+            let envelope = self.call(Method::GET, &format!("{path}&page={page}"), String::new()).await?;
+            let listed: Vec<ListItem> = serde_json::from_value(envelope["result"].clone()).map_err(|_| {
+                format!("Cloudflare's response to GET {path} is not a list: check `dns.endpoint`")
+            })?;
+            items.extend(listed);
+            if envelope["result_info"]["total_pages"].as_u64().is_none_or(|total| total <= page as u64) {
+                return Ok(items);
+            }
+        }
+        Err(format!("Cloudflare's response to GET {path} has more than {PAGES_MAX} pages"))
     }
 
+    /// Returns the whole JSON body of a successful response.
     async fn call(&self, method: Method, path: &str, body: String) -> Result<Value, String> {
-        let request = Request::builder()
-            .method(&method)
-            .uri(format!("{}{path}", self.api.endpoint))
-            .header(header::AUTHORIZATION, format!("Bearer {}", self.token))
-            .header(header::CONTENT_TYPE, "application/json");
-        let response = self.api.send(request, body).await?;
+        let body = Bytes::from(body);
+        let build = || {
+            Request::builder()
+                .method(&method)
+                .uri(format!("{}{path}", self.api.endpoint))
+                .header(header::AUTHORIZATION, format!("Bearer {}", self.token))
+                .header(header::CONTENT_TYPE, "application/json")
+                .body(body.clone())
+        };
+        let response = self.api.send(build, is_throttled).await?;
         let envelope: Value = serde_json::from_slice(response.body()).unwrap_or_default();
         if response.status().is_success() && envelope["success"] != false {
-            return Ok(envelope["result"].clone());
+            return Ok(envelope);
         }
         let errors = envelope["errors"].to_string().replace(self.token, "[token]");
-        Err(format!(
-            "Cloudflare responds to {method} {path} with {}: {errors}; `dns.token` needs the permissions Zone:Read and DNS:Edit",
-            response.status()
-        ))
+        let status = response.status();
+        let advice = if status.is_server_error() {
+            ""
+        } else {
+            "; `dns.token` needs the permissions Zone:Read and DNS:Edit"
+        };
+        Err(format!("Cloudflare responds to {method} {path} with {status}: {errors}{advice}"))
     }
+}
+
+fn percent_encode(name: &str) -> String {
+    let encode = |byte: u8| {
+        if byte.is_ascii_alphanumeric() || b"-_.".contains(&byte) {
+            char::from(byte).to_string()
+        } else {
+            format!("%{byte:02X}")
+        }
+    };
+    name.bytes().map(encode).collect()
 }

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{
     provider_api::name_and_parents,
     update::{self, NameInfo},
+    zones::Delegation,
 };
 use crate::resolver::{Resolver, query_name_server};
 
@@ -128,19 +129,25 @@ pub(super) async fn wait_for_propagation(
     sleep(POLL_INTERVAL).await;
 }
 
-async fn authoritative_servers(resolver: &Resolver, name: &str) -> Vec<SocketAddr> {
-    let (mut hosts, mut servers) = (Vec::new(), Vec::new());
+/// Returns the closest zone that contains `name`, or `None` if the resolver cannot find it.
+pub(super) async fn delegation(resolver: &Resolver, name: &str) -> Option<Delegation> {
     for zone in name_and_parents(name) {
-        match resolver.query_servers(zone, TYPE::NS).await {
-            Ok(response) => hosts = record_values(&response, zone, TYPE::NS),
-            Err(error) if error.is_gone => {}
+        let name_servers = match resolver.query_servers(zone, TYPE::NS).await {
+            Ok(response) => record_values(&response, zone, TYPE::NS),
+            Err(error) if error.is_gone => continue,
             // Do not go on to the parent zone, whose servers would never have the record.
-            Err(_) => break,
-        }
-        if !hosts.is_empty() {
-            break;
+            Err(_) => return None,
+        };
+        if !name_servers.is_empty() {
+            return Some(Delegation { zone: zone.to_owned(), name_servers });
         }
     }
+    None
+}
+
+async fn authoritative_servers(resolver: &Resolver, name: &str) -> Vec<SocketAddr> {
+    let hosts = delegation(resolver, name).await.map(|found| found.name_servers).unwrap_or_default();
+    let mut servers = Vec::new();
     for host in hosts.iter().take(NAME_SERVERS_MAX) {
         if let Ok(found) = resolver.addresses(&format!("{host}.")).await {
             servers.extend(found.records.into_iter().map(|address| SocketAddr::new(address, 53)));
