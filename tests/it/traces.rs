@@ -1,5 +1,6 @@
 //! Tests the spans that a collector receives and the trace context that endpoints receive.
 
+mod collectors;
 mod transport;
 
 use std::{

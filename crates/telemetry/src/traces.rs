@@ -3,7 +3,9 @@
 //! Each worker collects spans ([`Spans`]) and sends whole batches to one exporter thread ([`Traces`]).
 //! Requests never wait for the collector. If the queue is full or an export fails, spans are dropped and
 //! counted, and export failures are logged once a minute. The exporter reads headers, timeout and resource
-//! attributes from the standard `OTEL_` variables.
+//! attributes from the standard `OTEL_` variables. It repeats an export that the collector throttles.
+
+mod rejections;
 
 use std::{
     cell::RefCell,
@@ -24,12 +26,15 @@ use opentelemetry_http::hyper::HyperClient;
 use opentelemetry_otlp::{SpanExporter, WithExportConfig, WithHttpConfig, WithTonicConfig};
 use opentelemetry_sdk::{
     Resource,
+    resource::{EnvResourceDetector, ResourceDetector},
     trace::{SpanData, SpanExporter as _},
 };
+use percent_encoding::percent_decode_str;
 use tokio::sync::{mpsc, oneshot};
 use tonic::transport::Endpoint;
-use tracing::{info, warn};
+use tracing::{info, instrument::WithSubscriber, warn};
 
+use self::rejections::{Rejection, RejectionRecorder};
 use super::loss_reports::LossWarningLimiter;
 
 /// A batch is sent to the exporter when it has this many spans, or after `BATCH_AGE_MAX`.
@@ -76,6 +81,7 @@ struct Sender {
     collector: Uri,
     dropped: Arc<AtomicU64>,
     losses: LossWarningLimiter,
+    rejections: RejectionRecorder,
 }
 
 impl Traces {
@@ -98,7 +104,7 @@ impl Traces {
                 return Err(io::Error::other(error));
             }
         };
-        exporter.set_resource(&node_resource_attributes(node, build));
+        exporter.set_resource(&decode_environment_attributes(&node_resource_attributes(node, build)));
         let (queue, batches) = mpsc::channel(QUEUED_BATCHES_MAX);
         let (close, closing) = oneshot::channel();
         let (end, ended) = oneshot::channel();
@@ -109,6 +115,7 @@ impl Traces {
             collector,
             dropped: Arc::clone(&dropped),
             losses: LossWarningLimiter::default(),
+            rejections: RejectionRecorder::new(),
         };
         thread::Builder::new().name("traces".to_owned()).spawn(move || {
             runtime.block_on(sender.run(batches, closing));
@@ -188,6 +195,20 @@ fn node_resource_attributes(node: &str, build: &str) -> Resource {
     described().with_service_name("gogate").build()
 }
 
+/// Percent-decodes the attributes that come from `OTEL_RESOURCE_ATTRIBUTES`, because the SDK does not.
+fn decode_environment_attributes(resource: &Resource) -> Resource {
+    let from_environment = EnvResourceDetector::new().detect();
+    let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
+    let attributes = resource.iter().map(|(key, value)| {
+        if from_environment.get_ref(key) == Some(value) {
+            KeyValue::new(decode(key.as_str()), decode(&value.as_str()))
+        } else {
+            KeyValue::new(key.clone(), value.clone())
+        }
+    });
+    Resource::builder_empty().with_attributes(attributes).build()
+}
+
 impl Handle {
     /// Creates a span buffer for one worker.
     #[must_use]
@@ -195,7 +216,7 @@ impl Handle {
         Spans { handle: self.clone(), batch: RefCell::default(), last_sent: RefCell::new(Instant::now()) }
     }
 
-    /// Returns the number of spans that were not delivered to the collector.
+    /// Returns the number of spans that were not delivered to the collector, or that it rejected.
     #[must_use]
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
@@ -267,7 +288,11 @@ impl Sender {
                 spans.extend(more);
             }
             let count = spans.len() as u64;
-            match tokio::time::timeout(EXPORT_TIMEOUT, self.exporter.export(spans)).await {
+            let export = self.exporter.export(spans).with_subscriber(self.rejections.subscriber());
+            let result = tokio::time::timeout(EXPORT_TIMEOUT, export).await;
+            let Rejection { spans: rejected, reason } = self.rejections.take();
+            match result {
+                Ok(Ok(())) if rejected > 0 => self.report_rejected_spans(rejected.min(count), &reason),
                 Ok(Ok(())) => self.report_recovery(),
                 Ok(Err(error)) => self.report_dropped_spans(count, &error.to_string()),
                 Err(_) => self.report_dropped_spans(count, "the export timed out"),
@@ -280,6 +305,13 @@ impl Sender {
         if let Some(lost) = self.losses.record_loss(spans) {
             let error = with_tls_advice(error, &self.collector);
             warn!(collector = %self.collector, lost, %error, "traces cannot be sent: dropping spans; requests are not affected");
+        }
+    }
+
+    fn report_rejected_spans(&mut self, spans: u64, reason: &str) {
+        self.dropped.fetch_add(spans, Ordering::Relaxed);
+        if let Some(lost) = self.losses.record_loss(spans) {
+            warn!(collector = %self.collector, lost, reason, "the trace collector rejects spans; requests are not affected");
         }
     }
 

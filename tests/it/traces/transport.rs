@@ -18,7 +18,7 @@ const OWN_ENDPOINT: &str = "GOGATE_TELEMETRY_OTLP_ENDPOINT";
 const TLS_HANDSHAKE: [u8; 2] = [0x16, 3];
 
 /// Starts a node with these variables, and sends one request through it.
-fn start_traced_node(variables: &[(&str, &str)]) -> TestCluster {
+pub(super) fn start_traced_node(variables: &[(&str, &str)]) -> TestCluster {
     let (mut cluster, mut command) = (TestCluster::prepare(1), gogate());
     command.envs(variables.iter().copied());
     cluster.start_node_with_command(0, command);
