@@ -18,7 +18,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     profile::NodeProfile,
-    state::{Checks, ConsulDetailsList, Instance, RecordWrite, SealedBackup, State, Version},
+    state::{
+        Checks, ConsulDetailsList, Instance, RecordWrite, SealedBackup, State, TaggedAddresses,
+        TaggedAddressesList, Version,
+    },
     storage::codec,
 };
 
@@ -31,7 +34,8 @@ const VERSION_WITH_SECRETS: u8 = 2;
 const VERSION_WITH_HEALTH_CHECKS: u8 = 3;
 /// The file version of a backup with state of storage format 7, which is stored after the health checks.
 const VERSION_WITH_RECORDS: u8 = 4;
-/// The file version of a backup with the ledger of consumers, which is stored after the consumers.
+/// The file version of a backup with the ledger of consumers or with tagged addresses, which are stored in this
+/// order after the consumers.
 const VERSION_WITH_LEDGER: u8 = 5;
 pub(super) const HEADER_BYTES: usize = 8 + 1 + 8;
 pub(super) const CHECKSUM_BYTES: usize = 4;
@@ -104,7 +108,9 @@ impl Backup {
     /// Returns the oldest file version that can hold the backup.
     pub(super) fn file_version(&self) -> u8 {
         let has_consumer_state = self.consumers.restore_items().next().is_some();
-        if self.consumers.ledger != Ledger::default() {
+        if self.consumers.ledger != Ledger::default()
+            || self.consul.iter().any(|(_, details)| !details.tagged_addresses.is_empty())
+        {
             VERSION_WITH_LEDGER
         } else if has_consumer_state || !self.records.is_empty() || !self.consul.is_empty() {
             VERSION_WITH_RECORDS
@@ -129,7 +135,11 @@ impl Backup {
                 let with_records = (self, sealed, &self.checks, &self.consul, &self.records, &self.consumers);
                 match version {
                     VERSION_WITH_RECORDS => codec::encode(&with_records),
-                    _ => codec::encode(&(with_records, &self.consumers.ledger)),
+                    _ => codec::encode(&(
+                        with_records,
+                        &self.consumers.ledger,
+                        TaggedAddresses::extract(&self.consul),
+                    )),
                 }
             }
         };
@@ -174,9 +184,10 @@ impl Backup {
             consumers,
             ..rest
         };
-        let with_ledger = |(rest, ledger)| {
+        let with_ledger = |(rest, ledger, addresses): (_, _, TaggedAddressesList)| {
             let mut backup = with_records(rest);
             backup.consumers.ledger = ledger;
+            TaggedAddresses::attach(addresses, &mut backup.consul);
             backup
         };
         let decoded =
@@ -222,6 +233,14 @@ pub(super) mod tests {
             records: Vec::new(),
             consumers: Catalog::default(),
         }
+    }
+
+    #[test]
+    fn a_backup_keeps_tagged_addresses() {
+        let mut details = crate::state::ConsulDetails::default();
+        details.tagged_addresses.service.insert("wan".into(), ("192.0.2.1".into(), 80));
+        let backup = Backup { consul: vec![("a".into(), Arc::new(details))], ..sample_backup() };
+        assert_eq!(Backup::decode(&backup.encode()), Ok(backup));
     }
 
     #[test]

@@ -15,7 +15,8 @@ use crate::{
     platform,
     state::{
         Command, LEDGER_SINCE, Outcome, RecordWrite, Refusal, RestoreStep, RestoreTerms,
-        STORED_SECRET_PREFIX, SealedBackup, State, Version, WITHDRAWALS_SINCE,
+        STORED_SECRET_PREFIX, SealedBackup, State, TAGGED_ADDRESSES_SINCE, TaggedAddresses, Version,
+        WITHDRAWALS_SINCE,
         command_size::{health_checks_size, instance_size},
     },
 };
@@ -108,8 +109,11 @@ impl Backup {
         steps.extend(split_into_chunks(owned_instances, instance_size).map(RestoreStep::Instances));
         let checks = split_into_chunks(self.checks, |(id, checks)| health_checks_size(id, checks));
         steps.extend(checks.map(RestoreStep::Checks));
+        let addresses = TaggedAddresses::extract(&self.consul);
         let consul = split_into_chunks(self.consul, |(id, details)| id.len() + details.size());
         steps.extend(consul.map(RestoreStep::ConsulDetails));
+        let addresses = split_into_chunks(addresses, |(id, addresses)| id.len() + addresses.size());
+        steps.extend(addresses.map(RestoreStep::TaggedAddresses));
         steps.extend(split_into_chunks(self.records, RecordWrite::size).map(RestoreStep::Records));
         steps.extend(
             split_into_chunks(self.consumers.restore_items(), RestoreItem::bytes).map(RestoreStep::Consumers),
@@ -204,6 +208,10 @@ pub(crate) async fn restore(
         )));
     }
     let mut steps = backup.into_restore_steps(force);
+    if node.replica.read(State::format) < TAGGED_ADDRESSES_SINCE {
+        // Registrations lose their tagged addresses in these formats too.
+        steps.retain(|step| !matches!(step, RestoreStep::TaggedAddresses(_)));
+    }
     if node.replica.read(State::format) >= WITHDRAWALS_SINCE {
         steps.insert(1, RestoreStep::Terms(terms));
     }

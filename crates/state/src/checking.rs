@@ -8,7 +8,7 @@ use super::{
     Change, ChangeKind, State,
     check::{CheckStatus, NewCheck},
     command::{CheckChange, Heartbeat, Outcome, Refusal, Registrar, Registration},
-    consul::ConsulDetails,
+    consul::{ConsulDetails, TaggedAddresses},
     registry::{CheckEffect, InstanceHealth, PlannedRegistration},
     types::Instance,
 };
@@ -49,13 +49,28 @@ impl State {
                 let planned = self.registry.plan_registration(registration, checks, keeps_others, now_ms)?;
                 self.apply_planned_registration(planned, registrar, now_ms, changes)
             }
-            CheckChange::RegisterAtAgent {
+            CheckChange::RegisterAtAgent { registration, registrar, checks, keeps_others, details } => {
+                // The log entry does not encode the addresses in `details`, so only the proposer could have any.
+                let addresses = Box::<TaggedAddresses>::default();
+                let register = CheckChange::RegisterWithAddresses {
+                    registration,
+                    registrar,
+                    checks,
+                    keeps_others,
+                    details,
+                    addresses,
+                };
+                self.try_apply_check_change(register, now_ms, changes)
+            }
+            CheckChange::RegisterWithAddresses {
                 mut registration,
                 registrar,
                 mut checks,
                 keeps_others,
                 mut details,
+                addresses,
             } => {
+                details.tagged_addresses = *addresses;
                 if let Some(agent) = &details.agent {
                     details.id_suffix = self.registry.id_suffix_for(&registration, agent);
                 }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     budget::Grant,
     check::{CheckStatus, Checks, NewCheck},
-    consul::{ConsulDetails, ConsulDetailsList, ProbeOptions},
+    consul::{ConsulDetails, ConsulDetailsList, ProbeOptions, TaggedAddresses, TaggedAddressesList},
     decision::Decision,
     delta::DocumentDelta,
     edit::DocumentEdit,
@@ -289,6 +289,15 @@ pub enum CheckChange {
     },
     /// Like `Add`, but stores the probe's `options`.
     AddWithOptions { id: Arc<str>, registrar: Option<Registrar>, check: NewCheck, options: ProbeOptions },
+    /// Like `RegisterAtAgent`, but also stores `addresses`.
+    RegisterWithAddresses {
+        registration: Registration,
+        registrar: Option<Registrar>,
+        checks: Vec<NewCheck>,
+        keeps_others: bool,
+        details: Box<ConsulDetails>,
+        addresses: Box<TaggedAddresses>,
+    },
 }
 
 /// The meaning of the command that [`Command::Rollout`] wraps.
@@ -345,6 +354,8 @@ pub enum RestoreStep {
     Consumers(Vec<RestoreItem>),
     /// Sets the terms of the restore. A restore without this step has the default terms.
     Terms(RestoreTerms),
+    /// A batch of tagged addresses, for instances whose Consul attributes have been received.
+    TaggedAddresses(TaggedAddressesList),
 }
 
 /// Determines how a restore treats the access that the cluster has withdrawn.

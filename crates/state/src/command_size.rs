@@ -63,6 +63,9 @@ pub fn estimated_size(command: &Command) -> usize {
                 RestoreStep::ConsulDetails(all) => {
                     all.iter().map(|(id, details)| id.len() + details.size()).sum()
                 }
+                RestoreStep::TaggedAddresses(all) => {
+                    all.iter().map(|(id, addresses)| id.len() + addresses.size()).sum()
+                }
                 RestoreStep::Sealed { values, .. } => {
                     values.iter().map(|(name, bytes)| name.len() + bytes.len()).sum()
                 }
@@ -97,6 +100,15 @@ fn health_check_change_size(change: &CheckChange) -> usize {
                 + of_registrar(registrar)
                 + checks.iter().map(of_check).sum::<usize>()
                 + details.size()
+        }
+        CheckChange::RegisterWithAddresses {
+            registration, registrar, checks, details, addresses, ..
+        } => {
+            registration_size(registration)
+                + of_registrar(registrar)
+                + checks.iter().map(of_check).sum::<usize>()
+                + details.size()
+                + addresses.size()
         }
         CheckChange::Add { id, registrar, check }
         | CheckChange::AddWithOptions { id, registrar, check, .. } => {

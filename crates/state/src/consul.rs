@@ -12,6 +12,12 @@ use serde::{Deserialize, Serialize};
 /// The first storage format that has [`ConsulDetails`].
 pub const CONSUL_DETAILS_SINCE: u8 = 7;
 
+/// The first storage format that has [`TaggedAddresses`].
+pub const TAGGED_ADDRESSES_SINCE: u8 = 8;
+
+/// The tagged addresses of the instances that have any, by instance id.
+pub type TaggedAddressesList = Vec<(Arc<str>, TaggedAddresses)>;
+
 /// The details of several instances, by instance id.
 pub type ConsulDetailsList = Vec<(Arc<str>, Arc<ConsulDetails>)>;
 
@@ -47,6 +53,18 @@ pub struct ConsulDetails {
     pub warning_weight: Option<u16>,
     /// The options of the probes, by check id without the suffix.
     pub probes: BTreeMap<Arc<str>, ProbeOptions>,
+    /// The further addresses. They are encoded separately, because storage format 7 lacks them.
+    #[serde(skip)]
+    pub tagged_addresses: TaggedAddresses,
+}
+
+/// Further addresses by tag, such as `wan`. They are returned to Consul clients, and gogate never connects to them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaggedAddresses {
+    /// The hosts and ports of the instance.
+    pub service: BTreeMap<String, (String, u16)>,
+    /// The hosts of the node that `catalog/register` has named.
+    pub node: BTreeMap<String, String>,
 }
 
 /// The settings of a probe beyond those of [`Probe`](super::Probe).
@@ -110,6 +128,38 @@ impl Agent {
     }
 }
 
+impl TaggedAddresses {
+    /// Returns whether there are no addresses.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.service.is_empty() && self.node.is_empty()
+    }
+
+    /// Estimates the encoded size in bytes.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let service = self.service.iter().map(|(tag, (host, _))| tag.len() + host.len());
+        service.chain(self.node.iter().map(|(tag, host)| tag.len() + host.len())).sum()
+    }
+
+    /// Copies the addresses out of `details`, so that they can be encoded.
+    #[must_use]
+    pub fn extract(details: &[(Arc<str>, Arc<ConsulDetails>)]) -> TaggedAddressesList {
+        let all = details.iter().filter(|(_, details)| !details.tagged_addresses.is_empty());
+        all.map(|(id, details)| (id.clone(), details.tagged_addresses.clone())).collect()
+    }
+
+    /// Puts decoded addresses back into `details`.
+    pub fn attach(addresses: TaggedAddressesList, details: &mut [(Arc<str>, Arc<ConsulDetails>)]) {
+        let mut addresses: BTreeMap<_, _> = addresses.into_iter().collect();
+        for (id, details) in details {
+            if let Some(own) = addresses.remove(&*id) {
+                Arc::make_mut(details).tagged_addresses = own;
+            }
+        }
+    }
+}
+
 impl ConsulDetails {
     /// Estimates the encoded size in bytes.
     #[must_use]
@@ -125,6 +175,6 @@ impl ConsulDetails {
         };
         let probes =
             self.probes.iter().map(|(id, options)| id.len() + options.host.as_ref().map_or(0, String::len));
-        agent + self.id_suffix.len() + probes.sum::<usize>()
+        agent + self.id_suffix.len() + probes.sum::<usize>() + self.tagged_addresses.size()
     }
 }

@@ -18,7 +18,7 @@
 //! | 5 | [`Command::RegisterLimited`] and the registrar of each instance |
 //! | 6 | [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`] and holds; hashes of past documents; the rolling log hash and its checkpoints; loopback instances from before the upgrade; [`Command::Seal`] and secrets; [`Command::Check`] and checks; leases of [`ANY_BUDGET`] |
 //! | 7 | [`Command::Rollout`], [`Command::EndTrial`] and trials; [`Command::WriteRecords`] and the record tables; [`Command::Consumers`], consumers, usage and bans; [`Command::ReplaceInstances`]; [`Command::PutDelta`]; the Consul attributes of instances; a restore keeps the registrations that send heartbeats; an instance can take its address back |
-//! | 8 | [`RestoreStep::Terms`]; compressed uploads; the ledger of consumers; releases and deadlines of canaries, and watches of secrets; [`Command::EditDocument`], and a history that shares text and retains versions for each part; deleted consumers and stored secrets are remembered, and a restore keeps withdrawn access withdrawn; [`Command::RaiseFormat`] escapes `${secret:` and `${var:` in documents of formats 4 to 6. Everything that the next release adds shares this number |
+//! | 8 | [`RestoreStep::Terms`]; compressed uploads; the tagged addresses of instances; the ledger of consumers; releases and deadlines of canaries, and watches of secrets; [`Command::EditDocument`], and a history that shares text and retains versions for each part; deleted consumers and stored secrets are remembered, and a restore keeps withdrawn access withdrawn; [`Command::RaiseFormat`] escapes `${secret:` and `${var:` in documents of formats 4 to 6. Everything that the next release adds shares this number |
 //! | 9 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
 
 use gogate_consumers::RestoreItem;
@@ -26,7 +26,7 @@ use gogate_consumers::RestoreItem;
 use super::{
     budget::{ANY_BUDGET, Grant, WILDCARD_LEASE_SINCE_FORMAT},
     command::{CheckChange, Command, RestoreStep},
-    consul::CONSUL_DETAILS_SINCE,
+    consul::{CONSUL_DETAILS_SINCE, TAGGED_ADDRESSES_SINCE},
     delta::DELTAS_SINCE,
     edit::EDITS_SINCE,
     instance_set::INSTANCE_SETS_SINCE,
@@ -83,6 +83,8 @@ impl Command {
             Self::DeregisterEpoch { .. } | Self::HoldBack { .. } | Self::Release { .. } => 6,
             Self::Check(CheckChange::RegisterAtAgent { .. } | CheckChange::AddWithOptions { .. })
             | Self::Restore { step: RestoreStep::ConsulDetails(_), .. } => CONSUL_DETAILS_SINCE,
+            Self::Check(CheckChange::RegisterWithAddresses { .. })
+            | Self::Restore { step: RestoreStep::TaggedAddresses(_), .. } => TAGGED_ADDRESSES_SINCE,
             Self::Check(_) | Self::Restore { step: RestoreStep::Checks(_), .. } => 6,
             Self::Seal(_) | Self::Restore { step: RestoreStep::Sealed { .. }, .. } => SEALED_SINCE,
             Self::Consumers(change) if change.needs_ledger() => LEDGER_SINCE,

@@ -69,6 +69,7 @@ pub use command::{
 pub use config::{ActivationStatus, Documents};
 pub use consul::{
     Agent, CONSUL_DETAILS_SINCE, ConsulDetails, ConsulDetailsList, Ownership, ProbeOptions, RedirectScope,
+    TAGGED_ADDRESSES_SINCE, TaggedAddresses, TaggedAddressesList,
 };
 pub use decision::{Cause, Decision, Verdict};
 pub use delta::{DELTAS_SINCE, DocumentDelta};

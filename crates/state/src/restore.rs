@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     check::Checks,
     command::{RestoreStep, RestoreTerms},
-    consul::ConsulDetailsList,
+    consul::{ConsulDetailsList, TaggedAddresses},
     records::RecordWrite,
     registry::{INSTANCES_MAX, Registry},
     types::{Instance, Version},
@@ -139,7 +139,14 @@ impl RestoreTracker {
                 let capacity = gathered.instances.len().saturating_sub(gathered.checks.len());
                 gathered.checks.extend(checks.into_iter().take(capacity));
             }
-            RestoreStep::ConsulDetails(details) => {
+            RestoreStep::TaggedAddresses(addresses) => {
+                TaggedAddresses::attach(addresses, &mut gathered.consul)
+            }
+            RestoreStep::ConsulDetails(mut details) => {
+                // The log entry does not encode these addresses, so only the proposer has them.
+                for (_, own) in details.iter_mut().filter(|(_, own)| !own.tagged_addresses.is_empty()) {
+                    Arc::make_mut(own).tagged_addresses = TaggedAddresses::default();
+                }
                 let capacity = gathered.instances.len().saturating_sub(gathered.consul.len());
                 gathered.consul.extend(details.into_iter().take(capacity));
             }

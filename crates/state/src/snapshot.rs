@@ -16,7 +16,7 @@ use super::{
         CodecError, append_encoded, check_no_trailing_bytes, decode_prefix, format_of, strip_format_byte,
     },
     config::{Documents, SharedVersions},
-    consul::ConsulDetailsList,
+    consul::{ConsulDetailsList, TaggedAddresses},
     format::Format,
     held::InstanceHolds,
     lineage::HashCheckpoints,
@@ -168,6 +168,8 @@ pub fn encode_state(state: &StateSnapshot) -> Bytes {
         bytes = append_encoded(bytes, &state.withdrawals);
         bytes = append_encoded(bytes, &state.versions.differences());
         bytes = append_encoded(bytes, &state.consumers.ledgers());
+        bytes = append_encoded(bytes, &TaggedAddresses::extract(&state.registry.consul_details()));
+        bytes = append_encoded(bytes, &TaggedAddresses::extract(&state.restores.consul_details()));
     }
     #[cfg(feature = "next-format")]
     if format >= 9 {
@@ -197,9 +199,10 @@ pub fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
         state.registry.load_checks(take_section(bytes)?);
         state.restores.set_checks(take_section(bytes)?);
     }
+    let (mut consul, mut restored_consul) = (ConsulDetailsList::new(), ConsulDetailsList::new());
     if format >= 7 {
-        state.registry.set_consul_details(take_section::<ConsulDetailsList>(bytes)?);
-        state.restores.set_consul_details(take_section(bytes)?);
+        consul = take_section(bytes)?;
+        restored_consul = take_section(bytes)?;
         state.records = take_section(bytes)?;
         state.consumers = take_section(bytes)?;
         state.rollouts = take_section(bytes)?;
@@ -214,7 +217,11 @@ pub fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
             problem: "the document versions do not fit together".to_owned(),
         })?;
         state.consumers.load_ledgers(take_section(bytes)?);
+        TaggedAddresses::attach(take_section(bytes)?, &mut consul);
+        TaggedAddresses::attach(take_section(bytes)?, &mut restored_consul);
     }
+    state.registry.set_consul_details(consul);
+    state.restores.set_consul_details(restored_consul);
     #[cfg(feature = "next-format")]
     if format >= 9 {
         state.counted = take_section(bytes)?;

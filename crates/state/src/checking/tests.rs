@@ -7,6 +7,7 @@ use CheckStatus::{Critical, Passing, Warning};
 use super::super::{
     ChangeKind, CheckChange, CheckDefinition, CheckKind, CheckStatus, Command, Heartbeat, HoldReason,
     Instance, NewCheck, Outcome, Probe, ProbeProtocol, Refusal, Registrar, Registration, RestoreStep, State,
+    TAGGED_ADDRESSES_SINCE, TaggedAddresses,
 };
 
 fn new_state() -> State {
@@ -244,4 +245,38 @@ fn a_restored_instance_has_its_checks() {
     }
     assert_eq!(status_and_is_routable(&state), (Some(Critical), false));
     assert_eq!(apply_and_list_changes(&mut state, status_report_command("c", Passing)), ["serves"]);
+}
+
+#[test]
+fn tagged_addresses_survive_snapshots_and_a_restore() {
+    let (mut old, mut state) = (new_state(), new_state());
+    for one in [&mut old, &mut state] {
+        one.apply(Command::RaiseFormat { to: TAGGED_ADDRESSES_SINCE }, 0, &mut Vec::new());
+    }
+    let mut addresses = TaggedAddresses::default();
+    addresses.service.insert("wan".into(), ("192.0.2.1".into(), 80));
+    let Command::Check(CheckChange::Register { registration, .. }) = register_command(Vec::new()) else {
+        panic!("the command is not a registration")
+    };
+    let register = CheckChange::RegisterWithAddresses {
+        registration,
+        registrar: None,
+        checks: Vec::new(),
+        keeps_others: false,
+        details: Box::default(),
+        addresses: Box::new(addresses.clone()),
+    };
+    apply_and_list_changes(&mut old, Command::Check(register));
+    let details = old.registry().consul_details();
+    let steps = [
+        RestoreStep::Begin { force: false },
+        RestoreStep::Instances(old.registry().iter().map(|instance| (**instance).clone()).collect()),
+        RestoreStep::ConsulDetails(details.clone()),
+        RestoreStep::TaggedAddresses(TaggedAddresses::extract(&details)),
+        RestoreStep::Finish { instances: 1, versions: 0, index: 9 },
+    ];
+    for (part, step) in (0..).zip(steps) {
+        apply_and_list_changes(&mut state, Command::Restore { restore: 1, part, step });
+    }
+    assert_eq!(state.registry().consul_details()[0].1.tagged_addresses, addresses);
 }
