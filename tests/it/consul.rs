@@ -481,3 +481,46 @@ fn external_services_with_one_id_are_registered_and_removed_by_node() {
         );
     }
 }
+
+#[test]
+fn service_names_are_compared_without_regard_to_case_in_reads_and_blocking_queries() {
+    let cluster = TestCluster::start(1);
+    let client = Client(cluster.admin(0), &[]);
+    client.put("service/register", r#"{"ID":"a","Name":"api","Address":"127.0.0.1","Port":1}"#);
+    let index = client.read("catalog/service/api")[0]["ModifyIndex"].clone();
+    std::thread::scope(|scope| {
+        // This query outlasts the test's timeouts unless the second registration ends it.
+        let query = scope.spawn(|| client.read(&format!("catalog/service/Api?index={index}&wait=10m")));
+        client.put("service/register", r#"{"ID":"b","Name":"API","Address":"127.0.0.1","Port":2}"#);
+        assert!(!query.join().unwrap().as_array().unwrap().is_empty());
+    });
+    for name in ["api", "API", "Api"] {
+        assert_eq!(
+            client.get_field_of_each_entry(&format!("health/service/{name}"), "/Service/ID"),
+            json!(["b", "a"])
+        );
+    }
+}
+
+#[test]
+fn a_node_is_listed_with_its_services_checks_and_tagged_addresses() {
+    let cluster = TestCluster::start(1);
+    let client = Client(cluster.admin(0), &[]);
+    let wan = json!({ "wan": { "Address": "192.0.2.1", "Port": 80 } });
+    let entry = json!({
+        "Node": "db1", "Address": "127.0.0.1", "TaggedAddresses": { "wan": "192.0.2.2" },
+        "Service": { "ID": "a", "Service": "db", "Port": 1, "TaggedAddresses": wan },
+        "Check": { "Name": "up", "Status": "passing" },
+    });
+    assert_eq!(client.call("PUT", "/v1/catalog/register", &entry.to_string()).status, 200);
+    let node = client.read("catalog/node/DB1");
+    assert_eq!(node["Node"]["TaggedAddresses"], json!({ "wan": "192.0.2.2" }));
+    assert_eq!(node["Services"]["a"]["TaggedAddresses"], wan);
+    assert_eq!(client.read("catalog/service/db")[0]["ServiceTaggedAddresses"], wan);
+    assert_eq!(
+        client.get_field_of_each_entry("health/node/db1", "/CheckID"),
+        json!(["serfHealth", "service:a"])
+    );
+    assert_eq!(client.read("catalog/node/n1")["Services"], json!({}));
+    assert_eq!((client.read("catalog/node/none"), client.read("health/node/none")), (Value::Null, json!([])));
+}

@@ -131,6 +131,7 @@ pub struct Watcher {
     snapshots: SnapshotCacheByFormat,
     heartbeat: Instant,
     is_stale: bool,
+    ignores_case: bool,
 }
 
 /// The next item that a watcher receives.
@@ -271,10 +272,22 @@ impl Watches {
             snapshots,
             heartbeat,
             is_stale: false,
+            ignores_case: false,
         };
         // Check for shutdown only after registering the watcher, so that a concurrent `close` is either seen
         // here or wakes this watcher.
         if self.is_closed() { Err(Refused::Stopping) } else { Ok(watcher) }
+    }
+
+    /// Like [`Self::join`], but the watcher receives the events of all services whose names equal `service`
+    /// apart from case. It is not meant for [`Watcher::snapshot`].
+    ///
+    /// # Errors
+    /// Returns an error if the limit on watchers is reached or the hub is closed.
+    pub fn join_ignoring_case(self: &Arc<Self>, service: Option<&str>) -> Result<Watcher, Refused> {
+        let mut watcher = self.join(service.map(str::to_ascii_lowercase).as_deref())?;
+        watcher.ignores_case = true;
+        Ok(watcher)
     }
 
     /// Ends all watches, and refuses new ones.
@@ -378,6 +391,12 @@ impl WatchersByService {
         self.everything_dirty = true;
         for service in services {
             if let Some((service, _)) = self.services.get_key_value(service) {
+                self.dirty.insert(service.clone());
+            }
+            // Watchers that ignore case are grouped under the lower-case name.
+            if service.bytes().any(|byte| byte.is_ascii_uppercase())
+                && let Some((service, _)) = self.services.get_key_value(service.to_ascii_lowercase().as_str())
+            {
                 self.dirty.insert(service.clone());
             }
         }
@@ -511,6 +530,7 @@ impl Watcher {
                 return Notification::Leaderless;
             }
             let Some(cursor) = &mut self.cursor else { return Notification::Reset };
+            cursor.ignores_case = self.ignores_case;
             let service = self.service.as_deref();
             let last = match self.watches.read_ring(|ring| ring.read(cursor, service)) {
                 ReadOutcome::Events(events) => {

@@ -47,6 +47,8 @@ pub(super) struct Cursor {
     pub(super) after: u64,
     /// Whether the watcher also receives updates of health checks.
     pub(super) reads_checks: bool,
+    /// Whether service names are compared without regard to case.
+    pub(super) ignores_case: bool,
 }
 
 /// The result of reading the ring at a cursor.
@@ -118,7 +120,12 @@ impl Ring {
             return None;
         }
         let known = self.events.partition_point(|event| event.index <= index);
-        Some(Cursor { position: self.first + known as u64, after: index, reads_checks: false })
+        Some(Cursor {
+            position: self.first + known as u64,
+            after: index,
+            reads_checks: false,
+            ignores_case: false,
+        })
     }
 
     /// Reads the next batch of events for `service`, or for all services, and advances the cursor.
@@ -136,7 +143,15 @@ impl Ring {
                 break;
             }
             cursor.position += 1;
-            if event.index > cursor.after && event.is_visible_to_watcher(service, cursor.reads_checks) {
+            let watched = match (service, event.instance()) {
+                (Some(name), Some(instance))
+                    if cursor.ignores_case && instance.name.eq_ignore_ascii_case(name) =>
+                {
+                    Some(&*instance.name)
+                }
+                _ => service,
+            };
+            if event.index > cursor.after && event.is_visible_to_watcher(watched, cursor.reads_checks) {
                 cursor.after = event.index;
                 bytes += event.size();
                 found.push(event.clone());

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use gogate_cluster::state::{
     Agent, CONSUL_DETAILS_SINCE, CheckChange, CheckStatus, Command, InstanceHealth, Outcome, Ownership,
-    ProbeOptions, Refusal, State,
+    ProbeOptions, Refusal, State, TAGGED_ADDRESSES_SINCE,
 };
 use gogate_config::problem::shown;
 use gogate_control::heartbeats::Renewal;
@@ -251,7 +251,21 @@ impl<'a> WriteRequest<'a> {
             Command::RegisterLimited { registrar, .. } => Some(registrar),
             _ => None,
         };
-        let change = if stores_details || matches!(agent, Agent::External { .. }) {
+        // During a rolling upgrade, the tagged addresses are left out.
+        let addresses = std::mem::take(&mut details.tagged_addresses);
+        let change = if !addresses.is_empty() && context.cluster.read(State::format) >= TAGGED_ADDRESSES_SINCE
+        {
+            details.agent = Some(agent);
+            let (details, addresses) = (Box::new(details), Box::new(addresses));
+            CheckChange::RegisterWithAddresses {
+                registration,
+                registrar,
+                checks,
+                keeps_others,
+                details,
+                addresses,
+            }
+        } else if stores_details || matches!(agent, Agent::External { .. }) {
             details.agent = Some(agent);
             CheckChange::RegisterAtAgent {
                 registration,

@@ -4,6 +4,8 @@
 //! query, which waits up to `wait` for a change. Long responses are streamed in chunks, and yield to other
 //! calls in between.
 
+pub(super) mod nodes;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
@@ -289,7 +291,7 @@ impl<'a> ReadRequest<'a> {
             .min(BLOCKING_QUERY_WAIT_MAX);
         let is_stale = parameters.flag("stale")?;
         // Subscribe before reading the state, so that no change is missed.
-        let watcher = client_index.map(|_| self.context.watches.join(service)).transpose()?;
+        let watcher = client_index.map(|_| self.context.watches.join_ignoring_case(service)).transpose()?;
         let is_ahead =
             || client_index.is_some_and(|client_index| client_index > cluster.read(State::index).max(1));
         let is_up_to_date = match is_stale {
@@ -337,14 +339,11 @@ impl<'a> ReadRequest<'a> {
         let select = |state: &State| -> Vec<InstanceHealth> {
             let registry = state.registry();
             match service {
-                Some(name) => registry.listed_of(registry.canonical_service_name(name)).collect(),
+                Some(name) => registry.listed_ignoring_case(name).collect(),
                 None => registry.all_listed().collect(),
             }
         };
-        let cluster = &self.context.cluster;
-        let watched = service
-            .map(|name| cluster.read(|state| state.registry().canonical_service_name(name).to_owned()));
-        let mut all = self.run_blocking_query(watched.as_deref(), select).await?;
+        let mut all = self.run_blocking_query(service, select).await?;
         let tags: BTreeSet<String> = self.parameters.all("tag").filter(|tag| !tag.is_empty()).collect();
         let node_metadata: BTreeSet<String> =
             self.parameters.all("node-meta").filter(|pair| !pair.is_empty()).collect();

@@ -36,7 +36,7 @@ pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError>
     let service = entry.object_field("Service")?;
     let service = service
         .ok_or_else(|| invalid_field("Service", "is missing: gogate stores no nodes without services"))?;
-    let (registration, details) = registration::parse_instance(service, "Service", address)?;
+    let (registration, mut details) = registration::parse_instance(service, "Service", address)?;
     let bodies = entry.check_bodies()?.into_iter().enumerate();
     let checks = bodies
         .map(|(index, check)| static_check(check, &registration.id, index))
@@ -44,6 +44,10 @@ pub(super) async fn register(request: Request<'_>) -> Result<Response, ApiError>
     let metadata = entry.string_map("NodeMeta")?;
     if write.caller.is_limited() && !metadata.is_empty() {
         return Err(invalid_field("NodeMeta", "requires a token with the role write"));
+    }
+    // A limited token may not describe a node, which the services of others can share.
+    if !write.caller.is_limited() {
+        details.tagged_addresses.node = entry.string_map("TaggedAddresses")?;
     }
     let agent = Agent::External { name: name.to_owned(), address: address.to_owned(), metadata };
     let subject = format!("{} of {} at {name}", registration.id, registration.name);

@@ -157,7 +157,8 @@ pub(super) fn parse_instance(
     }
     let weights = body.object_field("Weights")?;
     let weight = |key| weights.map_or(Ok(None), |weights| weights.number_field::<u16>(key));
-    let details = ConsulDetails { warning_weight: weight("Warning")?, ..ConsulDetails::default() };
+    let mut details = ConsulDetails { warning_weight: weight("Warning")?, ..ConsulDetails::default() };
+    details.tagged_addresses.service = body.address_map("TaggedAddresses")?;
     let weight = weight("Passing")?.unwrap_or(1).max(1).into();
     let (tags, metadata) = (body.string_list("Tags")?, body.string_map("Meta")?);
     Ok((
@@ -422,6 +423,23 @@ impl<'a> Object<'a> {
         for (name, value) in self.object_field(key)?.into_iter().flat_map(|object| object.0) {
             validate_text(key, name, TEXT_BYTES_MAX)?;
             map.insert(name.clone(), entry_text(key, value)?);
+        }
+        check_entry_count(key, map.len()).map(|()| map)
+    }
+
+    /// Reads an object whose values have an `Address` and a `Port`.
+    fn address_map(self, key: &str) -> Result<BTreeMap<String, (String, u16)>, ApiError> {
+        let mut map = BTreeMap::new();
+        for (tag, value) in self.object_field(key)?.into_iter().flat_map(|object| object.0) {
+            validate_text(key, tag, TEXT_BYTES_MAX)?;
+            if value.is_null() {
+                continue;
+            }
+            let entry = value.as_object().map(Self);
+            let entry =
+                entry.ok_or_else(|| invalid_field(key, "must have objects with `Address` and `Port`"))?;
+            let host = entry.text("Address", TEXT_BYTES_MAX)?.unwrap_or_default();
+            map.insert(tag.clone(), (host.to_owned(), entry.number_field::<u16>("Port")?.unwrap_or(0)));
         }
         check_entry_count(key, map.len()).map(|()| map)
     }

@@ -69,7 +69,27 @@ pub(super) fn instance_node_json(listed: &InstanceHealth) -> Value {
     };
     let mut node = node_json(name, address);
     node["Meta"] = json!(metadata);
+    if let Some(details) = listed.consul().filter(|details| !details.tagged_addresses.node.is_empty()) {
+        node["TaggedAddresses"] = json!(details.tagged_addresses.node);
+    }
     node
+}
+
+fn service_addresses_json(listed: &InstanceHealth) -> Value {
+    let addresses = listed.consul().into_iter().flat_map(|details| &details.tagged_addresses.service);
+    Value::Object(
+        addresses
+            .map(|(tag, (host, port))| (tag.clone(), json!({ "Address": host, "Port": port })))
+            .collect(),
+    )
+}
+
+/// Renders the check `serfHealth` of a node, which always passes.
+pub(super) fn node_check_json(node: &str) -> Value {
+    json!({
+        "Node": node, "CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "passing", "Notes": "", "Output": "",
+        "ServiceID": "", "ServiceName": "", "ServiceTags": [], "Type": "", "Definition": {}, "CreateIndex": 1, "ModifyIndex": 1,
+    })
 }
 
 /// Renders an instance for `agent/health`.
@@ -98,8 +118,8 @@ pub(super) fn service_json(listed: &InstanceHealth) -> Value {
     let (host, port) = host_and_port(address);
     json!({
         "ID": listed.plain_id(id), "Service": name, "Tags": tags, "Meta": metadata, "Address": host, "Port": port,
-        "Weights": { "Passing": weight, "Warning": listed.warning_weight() }, "EnableTagOverride": false, "Kind": "", "TaggedAddresses": {},
-        "Datacenter": DATACENTER, "CreateIndex": epoch, "ModifyIndex": epoch,
+        "Weights": { "Passing": weight, "Warning": listed.warning_weight() }, "EnableTagOverride": false, "Kind": "",
+        "TaggedAddresses": service_addresses_json(listed), "Datacenter": DATACENTER, "CreateIndex": epoch, "ModifyIndex": epoch,
     })
 }
 
@@ -110,7 +130,7 @@ pub(super) fn catalog_service_json(listed: &InstanceHealth) -> Value {
     let node = instance_node_json(listed);
     json!({
         "ID": "", "Node": node["Node"], "Address": node["Address"], "Datacenter": DATACENTER,
-        "TaggedAddresses": { "lan": host, "wan": host }, "NodeMeta": node["Meta"],
+        "TaggedAddresses": node["TaggedAddresses"], "NodeMeta": node["Meta"], "ServiceTaggedAddresses": service_addresses_json(listed),
         "ServiceKind": "", "ServiceID": listed.plain_id(id), "ServiceName": name, "ServiceTags": tags, "ServiceMeta": metadata,
         "ServiceAddress": host, "ServicePort": port, "ServiceWeights": { "Passing": weight, "Warning": listed.warning_weight() },
         "ServiceEnableTagOverride": false, "CreateIndex": epoch, "ModifyIndex": epoch,
@@ -119,10 +139,9 @@ pub(super) fn catalog_service_json(listed: &InstanceHealth) -> Value {
 
 /// Renders an instance with its node and checks. The first check is always the node's `serfHealth`.
 pub(super) fn health_json(listed: &InstanceHealth) -> Value {
-    let mut of_node =
-        CheckView::new("serfHealth", "Serf Health Status", "", CheckStatus::Passing).render(listed);
-    (of_node["ServiceID"], of_node["ServiceName"], of_node["ServiceTags"]) =
-        (json!(""), json!(""), json!([]));
+    let mut of_node = node_check_json(node_name(listed));
+    (of_node["CreateIndex"], of_node["ModifyIndex"]) =
+        (json!(listed.instance.epoch), json!(listed.instance.epoch));
     let checks: Vec<Value> = [of_node].into_iter().chain(checks_json(listed)).collect();
     json!({ "Node": instance_node_json(listed), "Service": service_json(listed), "Checks": checks })
 }
