@@ -62,6 +62,7 @@ mod jwt;
 mod listener_policies;
 mod literal_references;
 mod logins;
+mod loops;
 mod match_conditions;
 mod membership;
 mod metrics;

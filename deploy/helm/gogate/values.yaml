@@ -95,12 +95,12 @@ controller:
     requests: { cpu: 100m, memory: 128Mi }
   podAnnotations: {}
   # Whether Ingresses may use Services of the type ExternalName: `allow`, `outside-cluster` or `deny`.
-  # `outside-cluster` refuses names inside the cluster, localhost and IP addresses.
+  # `outside-cluster` refuses the names of other namespaces' Services and Pods.
   externalNames: allow
+  # Lets the regular expressions, TLS and client authentication of an Ingress also apply to older Ingresses of other namespaces on the
+  # same host, as in ingress-nginx.
+  mergeNamespaces: false
 
-  # The controller serves only the classes that `gatewayClass.name` and `ingressClass.name` specify, and the classes in this list.
-  # For example, `[legacy]` adds an IngressClass or GatewayClass of that name that you have created yourself.
-  extraClasses: null
   gatewayClass:
     # Has no effect until the cluster has the Gateway API's CRDs. Run `helm upgrade` after you install them.
     create: true

@@ -53,7 +53,7 @@ fn add_random_ingress(
     );
     let mut ingress = manifest(&rule, &annotations);
     if random.random_bool(0.4) {
-        ingress["spec"]["tls"] = json!([{ "hosts": [host], "secretName": ["tls", "typo"].choose(random) }]);
+        ingress["spec"]["tls"] = json!([{ "hosts": [host], "secretName": (["tls", "typo"].choose(random)) }]);
     }
     cluster.add(Kind::Ingress, name, &ingress.to_string());
     format!("{host}{path}")
@@ -80,10 +80,9 @@ fn treatment(document: &Value, listener: &str, url: &str) -> Value {
     let routes = document["routes"].as_array().unwrap().iter().rev().filter(|route| rank(route).is_some());
     let route = routes.max_by_key(|route| rank(route)).unwrap_or(&Value::Null);
     let handshake = &document["listeners"][listener]["server_names"][host];
-    json!([
-        ["service", "split", "respond", "redirect", "policies"].map(|key| &route[key]),
-        ["passthrough", "service", "client_auth", "client_ca_file"].map(|key| &handshake[key]),
-    ])
+    let action = ["service", "split", "respond", "redirect", "policies"].map(|key| &route[key]);
+    let tls = ["passthrough", "service", "client_auth", "client_ca_file"].map(|key| &handshake[key]);
+    json!([action, tls])
 }
 
 #[test]
@@ -108,7 +107,7 @@ fn no_ingress_changes_how_the_older_paths_of_another_namespace_are_served() {
         urls.extend(urls.clone().iter().map(|url| format!("www.{}", url.trim_start_matches("www."))));
         let before = cluster.document();
         let is_served = |url: &&String| {
-            let [action, _] = [0, 1].map(|index| treatment(&before, "k8s.ingress-https", url)[index].clone());
+            let action = &treatment(&before, "k8s.ingress-https", url)[0];
             action[0].is_string() || action[3].is_object()
         };
         let urls: Vec<_> = urls.iter().filter(is_served).collect();

@@ -1,6 +1,5 @@
 {{- if include "gogate.controller.enabled" . }}
 {{- include "gogate.controller.checkPorts" . }}
-{{- include "gogate.controller.checkClasses" . }}
 {{- /* Without the chart's document, the trusted proxies are in a document that the chart cannot see. */}}
 {{- if and .Values.controller.ingress.proxyProtocol .Values.gateway (not (.Values.gateway).trusted_proxies) }}
 {{- fail "controller.ingress.proxyProtocol requires the load balancer's addresses in gateway.trusted_proxies; otherwise every request receives 400" }}
@@ -51,8 +50,8 @@ spec:
             {{- with $controller.watchNamespaces }}
             - --watch-namespaces={{ join "," . }}
             {{- end }}
-            {{- range include "gogate.controller.classes" . | fromJsonArray }}
-            - --only-class={{ . }}
+            {{- if $controller.mergeNamespaces }}
+            - --merge-namespaces
             {{- end }}
             {{- if ne ($controller.externalNames | default "allow") "allow" }}
             - --external-names={{ $controller.externalNames }}
