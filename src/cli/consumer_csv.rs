@@ -110,7 +110,8 @@ fn parse_column(cell: &str) -> Column {
     if let Some((start, name)) = cell.split_at_checked(prefix.len())
         && start.eq_ignore_ascii_case(prefix)
     {
-        return Column::Metadata(name.to_owned());
+        // A tool that has capitalized the prefix has also changed the name.
+        return Column::Metadata(if start == prefix { name.to_owned() } else { name.to_ascii_lowercase() });
     }
     let letters = |text: &str| {
         text.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase).collect::<String>()
@@ -149,6 +150,13 @@ fn parse_header(row: &StringRecord) -> Result<Vec<Column>, RowProblem> {
             _ => {}
         }
         columns.push(column);
+    }
+    if row.iter().any(|cell| cell.eq_ignore_ascii_case("period_start")) && columns.contains(&Column::Quota) {
+        return Err((
+            "this is an export of usage, in which `quota` is usually the plan's quota".into(),
+            "remove the column `quota`, or remove `period_start` to give each consumer a quota of its own"
+                .into(),
+        ));
     }
     // Spreadsheets pad the header with empty cells.
     columns.truncate(row.len() - row.iter().rev().take_while(|cell| cell.is_empty()).count());
@@ -206,6 +214,13 @@ fn parse_row(
     }
     if consumer.name.is_empty() {
         return Err(("the row has no name".into(), "give every row a name, also below a merged cell".into()));
+    }
+    let is_total = ["total", "totals", "sum", "grand total"].contains(&consumer.name.to_lowercase().as_str());
+    if is_total && consumer.plan.is_empty() && key.sha256.is_none() {
+        return Err((
+            "the row looks like a total".into(),
+            "remove it, or give it a plan if it is a consumer".into(),
+        ));
     }
     if key.sha256.is_none() && (key.label.is_some() || key.expires_in.is_some()) {
         return Err((

@@ -49,6 +49,8 @@ pub(super) async fn run(
     {
         return Err(CliError::Usage(format!("the file gives `{}` no plan; add --plan", printable(name))));
     }
+    let has_expiries =
+        consumers.values().flat_map(|consumer| &consumer.keys).any(|key| key.expires_in.is_some());
     let consumers = consumers.into_iter().map(|(name, consumer)| api::ImportedConsumer {
         name,
         plan: plan.filter(|_| consumer.plan.is_empty()).map_or(consumer.plan, str::to_owned),
@@ -63,6 +65,11 @@ pub(super) async fn run(
         })?;
         total.created += summary.created;
         total.updated += summary.updated;
+    }
+    if has_expiries && total.updated > 0 {
+        eprintln!(
+            "warning: keys that already existed keep their expiry; change it with `gogate consumer key set`"
+        );
     }
     show(output, &json!(total), || {
         let mut table = Table::new(&["CREATED", "UPDATED"]);

@@ -192,6 +192,8 @@ fn an_ambiguous_table_names_its_cause_and_changes_nothing() {
         ("name,plan\na,pro\na,free\n".into(), "another value for `plan`"),
         ("name,plan\na,pro\nb,fre\n".into(), "did you mean `free`"),
         ("name,plna,sha256\na,pro,\n".into(), "rename it to `plan`"),
+        ("name,plan,quota\na,pro,5\nTotal,,5\n".into(), "list:3: the row looks like a total"),
+        ("consumer,plan,used,quota,period_start\na,pro,1,5,x\n".into(), "export of usage"),
         ("name,quota\na,1.000\n".into(), "write only digits"),
         (format!("name,sha256\na,{hash}\nb,{hash}\n"), "this key to another consumer"),
     ] {

@@ -67,10 +67,9 @@ pub(super) fn end_of(fields: &mut Fields, path: &str, duration: Option<&str>, no
             now_ms.saturating_add(duration.as_millis() as u64)
         }
         parsed => {
-            let suggestion = parsed
-                .err()
-                .flatten()
-                .unwrap_or_else(|| "write a value such as 24h, or omit it for no end".into());
+            let suggestion = parsed.err().flatten().unwrap_or_else(|| {
+                "write a value such as 24h; without a duration, a new key or ban does not end".into()
+            });
             let problem = format!("`{}` is not a duration from 1ms to {LIFETIME_HOURS_MAX}h", shown(text));
             fields.add_problem(path, problem, &suggestion);
             now_ms

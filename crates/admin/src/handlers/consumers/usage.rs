@@ -113,6 +113,8 @@ impl ConsumerSnapshot {
                 period_start: rfc3339(period.start_ms()),
                 period_end: rfc3339(period.end_ms()),
             });
+        // After a downgrade, the requests under earlier plans can exceed a quota that did not apply to them.
+        let used_under_last_plan = statement.by_plan.last().map_or(0, |(_, used)| used.requests);
         let plans = statement
             .by_plan
             .iter()
@@ -129,7 +131,7 @@ impl ConsumerSnapshot {
             previous: previous.collect(),
             plans: plans.collect(),
             credited: statement.credited.requests,
-            overage: quota.map_or(0, |quota| used.saturating_sub(quota)),
+            overage: quota.map_or(0, |quota| used.saturating_sub(quota).min(used_under_last_plan)),
             r#final: self.catalog.ledger.calendar().is_final(period),
             deleted: statement.is_deleted,
             metadata: metadata.filter(|(name, _)| query.metadata.contains(name)).collect(),
