@@ -82,7 +82,7 @@ pub(super) fn served_gateways<'a>(
                 served.extend((class.spec.parameters_ref.is_none() || has_service()).then_some(gateway));
             }
             Some(class) if class.spec.controller_name == GATEWAY_CONTROLLER => {
-                _ = others.insert(gateway.id.clone())
+                _ = others.insert(gateway.id.clone());
             }
             Some(_) => {}
             None if has_service() => {

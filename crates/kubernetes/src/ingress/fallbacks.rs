@@ -27,7 +27,7 @@ pub(super) fn retries(ingress: &Ingress<'_>) -> Option<RetriesSpec> {
             ("error" | "invalid_header", _) => on.extend(["connect", "reset"]),
             ("timeout", _) => _ = on.insert("connect"),
             (_, Some(status @ ("403" | "404" | "429" | "500" | "502" | "503" | "504"))) => {
-                _ = on.insert(status)
+                _ = on.insert(status);
             }
             _ => ingress.warn(Reason::Differs, format!("annotation `{NAME}`: `{word}` is not supported")),
         }

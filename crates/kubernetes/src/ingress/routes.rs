@@ -132,12 +132,19 @@ impl<'a> HostRoutes<'a, '_> {
         }
         let start = location.path.start();
         let is_own = |path: &UnservedPath<'_>| path.ingress.namespace() == ingress.namespace();
-        let below: Vec<_> =
-            self.unserved.extract_if(.., |path| is_own(path) && path.start.starts_with(&start)).collect();
-        for path in below {
+        // A denial placed before an expression could also precede the paths of an older namespace.
+        let (host, is_plain) = (self.host, start.eq_ignore_ascii_case(location.path.text));
+        let is_below = |path: &mut UnservedPath<'_>| {
+            is_own(path)
+                && path.start.starts_with(&start)
+                && (is_plain || host.accepts_settings_of(path.ingress))
+        };
+        for path in self.unserved.extract_if(.., is_below).collect::<Vec<_>>() {
             self.deny(path.ingress, path.widened);
         }
-        self.unserved.iter().any(|path| is_own(path) && start.starts_with(&path.start))
+        self.unserved
+            .iter()
+            .any(|path| is_own(path) && (start.starts_with(&path.start) || path.start.starts_with(&start)))
     }
 
     fn deny(&mut self, ingress: &Ingress<'_>, conditions: MatchSpec) {

@@ -41,7 +41,7 @@ fn each_ingress_of_ingress_nginx_gets_a_verdict() {
     let items = [
         ingress("a", "nginx", &[]),
         ingress("b", "nginx", &[("proxy-buffer-size", "8k")]),
-        ingress("c", "nginx", &[("configuration-snippet", "deny all;")]),
+        ingress("c", "nginx", &[("configuration-snippet", "allow 10.0.0.0/8; deny all;")]),
         ingress("d", "other", &[]),
     ];
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": items }).to_string();

@@ -144,8 +144,8 @@ fn a_certificate_does_not_capture_the_host_of_another_namespace() {
 }
 
 #[test]
-fn a_failed_host_protection_denies_other_namespaces_only_if_the_owner_specifies_it() {
-    for annotation in [("server-snippet", "deny all;"), ("auth-tls-secret", "missing")] {
+fn a_failed_host_protection_denies_other_namespaces_only_if_the_owner_specified_it_earlier() {
+    for annotation in [("server-snippet", "allow 10.0.0.0/8; deny all;"), ("auth-tls-secret", "missing")] {
         let mut cluster = cluster();
         cluster.ingress("shop/a", "Prefix shop.test/ old", &[]);
         cluster.ingress("rival/a", "Prefix shop.test/x old", &[annotation]);
@@ -153,7 +153,8 @@ fn a_failed_host_protection_denies_other_namespaces_only_if_the_owner_specifies_
         cluster.assert_warning("shop/a", "Differs", "rival/a");
         cluster.ingress("rival/a", "Prefix shop.test/x old", &[]);
         cluster.ingress("shop/b", "Prefix shop.test/y old", &[annotation]);
-        assert_eq!(cluster.targets(["shop.test/", "shop.test/x"]), ["503", "503"]);
+        cluster.ingress("rival/b", "Prefix shop.test/z old", &[]);
+        assert_eq!(cluster.targets(["shop.test/", "shop.test/x", "shop.test/z"]), ["503", "old", "503"]);
     }
 }
 

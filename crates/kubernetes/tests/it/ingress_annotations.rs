@@ -17,7 +17,7 @@ fn annotated(annotations: &[(&str, &str)]) -> Cluster {
 #[test]
 fn an_untranslatable_protection_denies_only_its_routes() {
     for (name, value) in [
-        ("configuration-snippet", "deny all;"),
+        ("configuration-snippet", "allow 10.0.0.0/8; deny all;"),
         ("whitelist-source-range", "192.0.2.0/33"),
         ("allowlist-source-range", ""),
         ("whitelst-source-range", "192.0.2.1"),

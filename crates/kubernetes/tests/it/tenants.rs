@@ -1,5 +1,7 @@
 //! One namespace's objects and mistakes must not affect another namespace.
 
+use std::{cell::RefCell, collections::HashMap};
+
 use gogate_kubernetes::{resources::Kind, settings::ExternalNames};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use regex::Regex;
@@ -59,6 +61,17 @@ fn add_random_ingress(
     format!("{host}{path}")
 }
 
+/// Compiles each expression only once, because compiling is slow without optimisation.
+fn is_match(regex: &str, path: &str) -> bool {
+    thread_local!(static COMPILED: RefCell<HashMap<String, Regex>> = RefCell::default());
+    COMPILED.with_borrow_mut(|compiled| {
+        compiled
+            .entry(regex.to_owned())
+            .or_insert_with(|| Regex::new(&format!("^(?:{regex})$")).unwrap())
+            .is_match(path)
+    })
+}
+
 /// Returns the route that the gateway would select, without the fields that only select it.
 fn treatment(document: &Value, listener: &str, url: &str) -> Value {
     let (host, path) = url.split_at(url.find('/').unwrap());
@@ -72,7 +85,7 @@ fn treatment(document: &Value, listener: &str, url: &str) -> Value {
             [_, Some(prefix), _] => {
                 format!("{path}/").starts_with(&format!("{prefix}/")).then_some(prefix.len())
             }
-            [.., Some(regex)] => Regex::new(&format!("^(?:{regex})$")).unwrap().is_match(path).then_some(1),
+            [.., Some(regex)] => is_match(regex, path).then_some(1),
             _ => Some(0),
         };
         Some((conditions["priority"].as_u64(), specificity?))
@@ -88,7 +101,8 @@ fn treatment(document: &Value, listener: &str, url: &str) -> Value {
 #[test]
 fn no_ingress_changes_how_the_older_paths_of_another_namespace_are_served() {
     let mut compared = 0;
-    for seed in 0..300 {
+    let seeds = std::env::var("SEEDS").map_or(300, |count| count.parse().unwrap());
+    for seed in 0..seeds {
         let (mut cluster, mut random) = (cluster(), StdRng::seed_from_u64(seed));
         cluster.tls_secret("shop/tls");
         cluster.tls_secret("rival/tls");
