@@ -140,7 +140,7 @@ impl RestoreTracker {
                 gathered.checks.extend(checks.into_iter().take(capacity));
             }
             RestoreStep::TaggedAddresses(addresses) => {
-                TaggedAddresses::attach(addresses, &mut gathered.consul)
+                TaggedAddresses::attach(addresses, &mut gathered.consul);
             }
             RestoreStep::ConsulDetails(mut details) => {
                 // The log entry does not encode these addresses, so only the proposer has them.

@@ -142,7 +142,7 @@ fn run_fault_round(
     match site_version {
         Some(version) if serves => sites::check(&context, version),
         None if nemesis.cuts_power() => {
-            context.record_violation(all[0], "a healthy cluster did not publish the site")
+            context.record_violation(all[0], "a healthy cluster did not publish the site");
         }
         _ => {}
     }

@@ -67,7 +67,7 @@ impl PackWriter {
                 PackEvent::Begin => self.file = Some(NamedTempFile::new_in(&self.store.directory)?),
                 PackEvent::Data(data) => self.file.as_mut().map_or(Ok(()), |file| file.write_all(data))?,
                 PackEvent::End(hash) => {
-                    self.batch.extend(self.file.take().map(|file| (file.into_temp_path(), hash)))
+                    self.batch.extend(self.file.take().map(|file| (file.into_temp_path(), hash)));
                 }
             }
         }

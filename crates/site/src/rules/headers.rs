@@ -113,14 +113,16 @@ impl HeaderRules {
 }
 
 fn merge_header(name: &HeaderName, own: &HeaderMap, response: &mut HeaderMap) {
-    let values = own.get_all(name).iter();
+    let mut values = own.get_all(name).iter();
     match *name {
         header::SET_COOKIE | header::VARY => {
-            values.for_each(|value| _ = response.append(name, value.clone()))
+            values.for_each(|value| _ = response.append(name, value.clone()));
         }
         // A precompressed variant keeps its own coding.
         header::CONTENT_ENCODING if response.contains_key(name) => {}
-        header::CONTENT_TYPE => response.extend(values.last().map(|value| (name.clone(), value.clone()))),
+        header::CONTENT_TYPE => {
+            response.extend(values.next_back().map(|value| (name.clone(), value.clone())))
+        }
         _ => {
             let mut distinct: Vec<&[u8]> = Vec::new();
             for value in values.map(HeaderValue::as_bytes) {

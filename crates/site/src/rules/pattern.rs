@@ -75,7 +75,7 @@ impl Pattern {
                     return Err("a placeholder must be a whole segment, such as /:year/".into());
                 }
                 Some(Ok(name)) => {
-                    tokens.extend([Token::Placeholder(name.into()), Token::Literal("/".into())])
+                    tokens.extend([Token::Placeholder(name.into()), Token::Literal("/".into())]);
                 }
                 Some(Err(name)) => tokens.push(Token::Placeholder(name.into())),
             }

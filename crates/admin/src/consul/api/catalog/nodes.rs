@@ -42,12 +42,11 @@ pub(in crate::consul::api) async fn list_node_checks(request: Request<'_>) -> Re
     .await
 }
 
+type RenderNode = fn(Option<&Value>, &[InstanceHealth], Option<&Filter>) -> Result<Value, ApiError>;
+
 /// Finds the node in the path, without regard to case, and responds with the JSON that `render` makes of the
 /// node and its instances.
-async fn respond_with_node(
-    request: Request<'_>,
-    render: fn(Option<&Value>, &[InstanceHealth], Option<&Filter>) -> Result<Value, ApiError>,
-) -> Result<Response, ApiError> {
+async fn respond_with_node(request: Request<'_>, render: RenderNode) -> Result<Response, ApiError> {
     let (name, mut read) =
         (rest_of_path(request.head, PATH_SEGMENTS_BEFORE_NAME)?, ReadRequest::new(&request)?);
     let select = |state: &State| -> Vec<InstanceHealth> {
