@@ -47,6 +47,8 @@ class Cluster:
         self.start(
             "etcd",
             f"--data-dir={self.directory}/etcd",
+            # The API server cannot request progress from Debian's etcd, so a watch without a version would time out.
+            "--experimental-watch-progress-notify-interval=1s",
             "--listen-client-urls=http://127.0.0.1:2379",
             "--advertise-client-urls=http://127.0.0.1:2379",
             "--listen-peer-urls=http://127.0.0.1:2380",
