@@ -98,3 +98,19 @@ https://preview.example.com/*
         assert_eq!(lines.join(" "), expected);
     }
 }
+
+#[test]
+fn redirects_that_can_never_apply_are_named() {
+    let file = "/a /b\n/a /c\n/loop /loop\n/u/:a /x/:b\n/* /index.html 200\n/late /b\n/forced /b 301!\n";
+    let (_, ignored) = RedirectRules::parse(file.as_bytes());
+    assert_eq!(ignored.iter().map(|own| own.line).collect::<Vec<_>>(), [2, 3, 4, 6]);
+}
+
+#[test]
+fn header_rules_replace_the_default_type() {
+    let (rules, _) = HeaderRules::parse(b"/feed\n  Content-Type: application/rss+xml\n");
+    let mut response = HeaderMap::new();
+    response.insert("content-type", "application/octet-stream".parse().unwrap());
+    rules.apply(&CanonicalPath::new("/feed"), false, &mut response);
+    assert_eq!(Vec::from_iter(response.get_all("content-type")), ["application/rss+xml"]);
+}

@@ -21,7 +21,17 @@ impl FileRequest<'_> {
     ) -> Result<LocalResponse, ProxyError> {
         let rules = self.look_up(site, RULES_KEY, true).await?.rules.clone().unwrap_or_default();
         let (path, file) = (CanonicalPath::new(self.path), self.respond_with_file(site).await?);
-        let mut response = match rules.redirects.find(&path, file.is_some()) {
+        let mut rule = rules.redirects.find(&path, file.is_some());
+        if rule.is_none()
+            && file.is_some()
+            && self.look_up(site, self.path, true).await?.is_from_other_version
+        {
+            // A removed file gives way to the rule that replaces it, but not to a rule for all missing paths, because open pages
+            // still load their old scripts.
+            let replaces = |rule: &Redirect| !matches!(rule.status, StatusCode::OK | StatusCode::NOT_FOUND);
+            rule = rules.redirects.find(&path, false).filter(replaces);
+        }
+        let mut response = match rule {
             Some(Redirect { destination, status }) if status.is_redirection() => {
                 self.redirect(status, &self.with_stripped_prefix(destination))
             }

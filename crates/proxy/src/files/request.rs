@@ -142,10 +142,14 @@ impl FileRequest<'_> {
         path: &str,
     ) -> Result<Arc<Resource>, ProxyError> {
         let mut found = self.look_up_on_disk(site, path).await?;
-        if let Some(hash) = found.as_ref().err().and_then(DamagedContent::in_error) {
+        let deadline = tokio::time::Instant::now() + REPAIR_TIMEOUT;
+        // One lookup can read several damaged files, such as both files of rules.
+        while let Some(hash) = found.as_ref().err().and_then(DamagedContent::in_error)
+            && tokio::time::Instant::now() < deadline
+        {
             let mut repairs = self.sources.repairs.subscribe();
             self.sources.suspects.send_if_modified(|suspects| suspects.insert(hash));
-            drop(tokio::time::timeout(REPAIR_TIMEOUT, repairs.changed()).await);
+            drop(tokio::time::timeout_at(deadline, repairs.changed()).await);
             found = self.look_up_on_disk(site, path).await?;
         }
         let (resource, tree_id) = found.map_err(|error| describe_disk_error(&error))?;

@@ -121,16 +121,18 @@ fn merge_header(name: &HeaderName, own: &HeaderMap, response: &mut HeaderMap) {
         // A precompressed variant keeps its own coding.
         header::CONTENT_ENCODING if response.contains_key(name) => {}
         header::CONTENT_TYPE => {
-            response.extend(values.next_back().map(|value| (name.clone(), value.clone())))
+            if let Some(value) = values.next_back() {
+                response.insert(name, value.clone());
+            }
         }
         _ => {
             let mut distinct: Vec<&[u8]> = Vec::new();
             for value in values.map(HeaderValue::as_bytes) {
                 distinct.extend((!distinct.contains(&value)).then_some(value));
             }
-            response.extend(
-                HeaderValue::from_bytes(&distinct.join(&b", "[..])).map(|value| (name.clone(), value)),
-            );
+            if let Ok(value) = HeaderValue::from_bytes(&distinct.join(&b", "[..])) {
+                response.insert(name, value);
+            }
         }
     }
 }

@@ -92,6 +92,11 @@ impl Pattern {
             .collect()
     }
 
+    /// Returns whether the pattern is `/*`.
+    pub(super) fn matches_all(&self) -> bool {
+        matches!(&self.0[..], [Token::Literal(root), Token::Splat(suffix)] if root == "/" && suffix.is_empty())
+    }
+
     pub(super) fn has_name(&self, name: &str) -> bool {
         self.0.iter().any(|token| match token {
             Token::Literal(_) => false,

@@ -78,6 +78,7 @@ impl RedirectRules {
         check_destination(destination, status, &pattern)?;
         let destination = utf8_percent_encode(destination, CONTROLS).to_string();
         let rule = Rule { position: self.count, destination, status, is_forced };
+        self.check_reachable(&pattern, source, &rule)?;
         match pattern.exact_path() {
             Some(path) => self.exact.entry(path).or_default().push(rule),
             None if self.patterns.len() < PATTERNS_MAX => self.patterns.push((pattern, rule)),
@@ -88,6 +89,29 @@ impl RedirectRules {
             }
         }
         self.count += 1;
+        Ok(())
+    }
+
+    /// Fails if a rule leads to its own path, or if an earlier rule takes all of its requests.
+    fn check_reachable(&self, pattern: &Pattern, source: &str, rule: &Rule) -> Result<(), String> {
+        let path = CanonicalPath::new(source);
+        let (is_exact, is_redirect) = (pattern.exact_path().is_some(), rule.status.is_redirection());
+        if is_exact && is_redirect && !source.ends_with('/') && rule.destination == source {
+            return Err("the rule redirects a path to itself".into());
+        }
+        // A redirect is skipped where it would lead to itself, so a later rule can still apply to that path.
+        let precedes = |earlier: &Rule| {
+            (earlier.is_forced || !rule.is_forced)
+                && (!earlier.status.is_redirection() || !earlier.destination.starts_with(source))
+        };
+        let mut patterns = self
+            .patterns
+            .iter()
+            .filter(|(earlier, own)| earlier.matches_all() && !own.status.is_redirection());
+        let mut same = self.exact.get(path.trimmed()).into_iter().flatten().filter(|_| is_exact);
+        if patterns.any(|(_, earlier)| precedes(earlier)) || same.any(precedes) {
+            return Err("an earlier rule matches the same paths; move this rule above it".into());
+        }
         Ok(())
     }
 
@@ -137,6 +161,14 @@ fn check_destination(destination: &str, status: StatusCode, pattern: &Pattern) -
         }
         Some(_) if !status.is_redirection() => {
             Err("a rule cannot proxy to another host; use a route with a service".into())
+        }
+        None if destination.split('/').any(|segment| {
+            segment.strip_prefix(':').is_some_and(|name| {
+                !name.is_empty() && name.chars().all(is_name_character) && !pattern.has_name(name)
+            })
+        }) =>
+        {
+            Err("the destination has a placeholder that the path lacks".into())
         }
         Some(authority) if names(authority).next().is_some() => {
             Err("a placeholder cannot be part of the destination's host".into())
