@@ -233,3 +233,25 @@ fn replacing_a_secret_does_not_reveal_a_comment_that_quotes_it() {
         assert!(!changed.contains("hunter22"), "{changed}");
     }
 }
+
+#[test]
+fn escaped_surrogate_pairs_are_decoded_only_in_double_quotes() {
+    let text = r#"# \é \ud83d\udea7
+a: "é \ud83d\udea7\uD83D\uDEA7 \\ud83d"
+b: ['\ud83d\udea7', "\ud83d\udea7", \ud83d\udea7]
+c: |-
+  "\ud83d\udea7"
+d: [
+  "\ud83d\udea7"
+]
+"#;
+    let (sign, literal) = ("\u{1f6a7}", r"\ud83d\udea7");
+    let expected = json!({
+        "a": format!("é {sign}{sign} \\ud83d"),
+        "b": [literal, sign, literal],
+        "c": format!("\"{literal}\""),
+        "d": [sign],
+    });
+    assert_eq!(to_json(text), expected);
+    assert!(config::yaml::parse(r#"a: "\ud83d""#).is_err());
+}

@@ -213,13 +213,13 @@ fn parse_with_library(text: &str) -> Result<Option<Node>, Problem> {
     Ok(builder.root)
 }
 
-/// Preprocesses a text by decoding JSON surrogate pairs or indenting closing brackets. Source positions in a
+/// Preprocesses a text by decoding surrogate pairs and indenting closing brackets. Source positions in a
 /// parsed tree refer to the result.
 #[must_use]
 pub fn joined(text: &str) -> Cow<'_, str> {
     match surrogates::decode_surrogate_pairs(text) {
         Cow::Borrowed(text) => closers::indent_closing_brackets(text),
-        Cow::Owned(text) => Cow::Owned(text),
+        Cow::Owned(text) => Cow::Owned(closers::indent_closing_brackets(&text).into_owned()),
     }
 }
 
