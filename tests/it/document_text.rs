@@ -255,3 +255,15 @@ d: [
     assert_eq!(to_json(text), expected);
     assert!(config::yaml::parse(r#"a: "\ud83d""#).is_err());
 }
+
+#[test]
+fn a_null_in_a_variables_file_leaves_the_variable_unset() {
+    for text in ["HOST: null\nA: 'null'", "HOST: ~\nA: \"null\"", r#"{"HOST": null, "A": "null"}"#, "A=null"]
+    {
+        let variables = parse_file(text).unwrap();
+        assert_eq!(substitute("a: ${var:A}", &variables).unwrap(), "a: \"null\"");
+        assert_eq!(substitute("a: ${var:HOST:-b}", &variables).unwrap(), "a: \"b\"");
+        let problems = substitute("a: ${var:HOST}", &variables).unwrap_err();
+        assert!(problems[0].problem.contains("`HOST` is not set"), "{problems:?}");
+    }
+}

@@ -7,8 +7,8 @@ mod file;
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-pub(crate) use self::file::check_variable_name;
 pub use self::file::{Variables, parse_assignment, parse_file};
+pub(crate) use self::file::{check_variable_name, is_explicit_null};
 use crate::{
     merge::plain_scalar_to_json,
     problem::{Place, Problem, Refusal, Report, shown},

@@ -19,7 +19,7 @@ use super::super::{
     node::{AccessField, AccessFormat, AccessTarget, OtlpProtocol, Role, SampleRatio, TlsFiles},
     problem::{nearest, shown},
     table::{Table, open, section},
-    variables::{Variables, check_variable_name},
+    variables::{Variables, check_variable_name, is_explicit_null},
 };
 use crate::collect::CollectBTree;
 
@@ -356,6 +356,7 @@ fn parse_variables(field: &Field<'_>) -> Option<Variables> {
         field
             .string_keyed_entries("a mapping from names to values")?
             .into_iter()
+            .filter(|(_, field)| !is_explicit_null(field.node))
             .filter_map(parse)
             .collect_btree(),
     )

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::{
     problem::{Place, Problem, Refusal, shown},
     saved_text,
-    yaml::{self, Value},
+    yaml::{self, Node, Style, Value},
 };
 
 /// The values of variables, by name.
@@ -32,7 +32,8 @@ pub fn parse_assignment(text: &str) -> Result<(String, String), String> {
     Ok((name.to_owned(), value.to_owned()))
 }
 
-/// Parses a variables file. Its first line with content determines the format.
+/// Parses a variables file. Its first line with content determines the format. A variable whose value is
+/// `null` is left out.
 ///
 /// # Errors
 /// Returns the first malformed or repeated variable with its line.
@@ -59,7 +60,7 @@ pub fn parse_file(text: &str) -> Result<Variables, Problem> {
         let Value::Map(pairs) = &root.value else {
             return Err(Problem::at(root.place, "", "expected variables", Some(LINE_FORMAT_HINT.into())));
         };
-        for (key, value) in pairs {
+        for (key, value) in pairs.iter().filter(|(_, value)| !is_explicit_null(value)) {
             let assignment = key.scalar_text().zip(value.scalar_text().map(str::to_owned));
             let nested =
                 || ("a variable cannot be a list or a mapping".to_owned(), Some("put it in quotes".into()));
@@ -67,6 +68,11 @@ pub fn parse_file(text: &str) -> Result<Variables, Problem> {
         }
     }
     Ok(variables)
+}
+
+/// Returns whether a value is written as `null` or `~`. An omitted value is the empty text, as in `NAME=`.
+pub(crate) fn is_explicit_null(node: &Node) -> bool {
+    matches!(&node.value, Value::Scalar { text, style: Style::Plain } if matches!(text.as_str(), "~" | "null" | "Null" | "NULL"))
 }
 
 fn parse_env_line(line: &str) -> Result<(&str, String), Refusal> {
