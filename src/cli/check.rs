@@ -16,13 +16,12 @@ use gogate_config::{
     named_parts::{Rights, refuse_empty, replace_part, truncation},
     permissions,
     problem::FileKey,
-    variables::Variables,
 };
 use gogate_proxy::find_auth_bypasses;
 
 use super::{
     CliError, certificate_files,
-    document_file::{self, VariableOptions, parse_part_name},
+    document_file::{self, DocumentReader, VariableOptions, parse_part_name},
 };
 
 /// The one-line summary of a valid file, and its warnings.
@@ -44,10 +43,11 @@ pub(super) struct Check {
 
 impl Check {
     pub(super) fn run(self) -> Result<ExitCode, CliError> {
-        let variables = self.variables.load()?;
-        let rest = self.rest_of_document(&variables)?;
+        let mut reader = self.variables.load()?;
+        let rest = self.rest_of_document(&mut reader)?;
         let part = self.part.as_deref().or(rest.as_ref().map(|_| "checked"));
-        let checked = document_file::read(&self.file, &variables).and_then(|text| match part {
+        let text = reader.read(&self.file).inspect(|_| reader.warn_about_unused_variables());
+        let checked = text.and_then(|text| match part {
             Some(part) => check_part(&text, part, rest.as_deref()),
             None => check_file(&self.file, &text),
         });
@@ -56,10 +56,10 @@ impl Check {
     }
 
     /// Combines the files of `--with`. Each file after the first is a part of its own.
-    fn rest_of_document(&self, variables: &Variables) -> Result<Option<String>, CliError> {
+    fn rest_of_document(&self, reader: &mut DocumentReader) -> Result<Option<String>, CliError> {
         let mut rest: Option<String> = None;
         for (number, file) in (1..).zip(&self.with) {
-            let combined = document_file::read(file, variables).and_then(|text| {
+            let combined = reader.read(file).and_then(|text| {
                 let text = gogate_config::with_stand_ins(&text);
                 let Some(rest) = rest.take() else {
                     return gogate_config::check::lone_part(&text).map(|_| text);
@@ -97,7 +97,7 @@ fn check_part(text: &str, part: &str, rest: Option<&str>) -> Result<CheckReport,
 /// # Errors
 /// When `output` cannot be written.
 pub fn run(file: &Path, output: &mut impl Write) -> io::Result<ExitCode> {
-    let checked = document_file::read(file, &Variables::new()).and_then(|text| check_file(file, &text));
+    let checked = DocumentReader::default().read(file).and_then(|text| check_file(file, &text));
     print_report(file, checked, output)
 }
 

@@ -341,8 +341,9 @@ async fn apply(
     dry_run: bool,
     if_version: Option<u64>,
 ) -> Result<(), CliError> {
-    let content = document_file::read(&file, &options.variables.load()?);
-    let content = content.map_err(|problems| document_file::failure(&file, &problems))?;
+    let mut reader = options.variables.load()?;
+    let content = reader.read(&file).map_err(|problems| document_file::failure(&file, &problems))?;
+    reader.warn_about_unused_variables();
     let part = match scope {
         ApplyScope::Part(part) => Some(part),
         ApplyScope::ByFile if !has_named_parts(&content) => Some(DEFAULT_PART),

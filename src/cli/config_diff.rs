@@ -2,15 +2,12 @@
 
 use clap::Args;
 use gogate_api as api;
-use gogate_config::{
-    named_parts::{DEFAULT_PART, Entries, has_named_parts, keep_parts},
-    variables::Variables,
-};
+use gogate_config::named_parts::{DEFAULT_PART, Entries, has_named_parts, keep_parts};
 
 use super::{
     CliError,
     client::{self, Call, Client},
-    document_file::{self, VariableOptions, parse_part_name},
+    document_file::{self, DocumentReader, VariableOptions, parse_part_name},
     fetch, impact,
     output::print,
 };
@@ -60,9 +57,10 @@ impl Diff {
         }
         // A single file argument is the new side of the diff, and the current version is the old side.
         let (old, new) = if b.is_none() && !is_version(a) { (None, a) } else { (a, b) };
-        let variables = self.variables.load()?;
+        let mut reader = self.variables.load()?;
         let mut sides =
-            [self.load(client, old, &variables).await?, self.load(client, new, &variables).await?];
+            [self.load(client, old, &mut reader).await?, self.load(client, new, &mut reader).await?];
+        reader.warn_about_unused_variables();
         let impact = match old {
             None if !stale => impact::describe_file(client, self.part.as_deref(), &sides[1].text).await,
             _ => String::new(),
@@ -81,11 +79,11 @@ impl Diff {
         &self,
         client: &Client,
         argument: Option<&str>,
-        variables: &Variables,
+        reader: &mut DocumentReader,
     ) -> Result<Side, CliError> {
         if let Some(file) = argument.filter(|_| !is_version(argument)) {
             let failed = |problems: &[_]| document_file::failure(file.as_ref(), problems);
-            let text = document_file::read(file.as_ref(), variables).map_err(|problems| failed(&problems))?;
+            let text = reader.read(file.as_ref()).map_err(|problems| failed(&problems))?;
             gogate_config::yaml::parse(&text).map_err(|problem| failed(&[problem]))?;
             return Ok(Side { label: file.to_owned(), text, is_version: false });
         }

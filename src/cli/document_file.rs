@@ -1,6 +1,9 @@
 //! Reads a gateway document for `check`, `config apply` and `config diff`, and fills in its variables.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
 use clap::Args;
 use gogate_config::{
@@ -23,22 +26,43 @@ pub(super) struct VariableOptions {
     variable_files: Vec<PathBuf>,
 }
 
+/// Reads the documents of one command, and tracks which variables they use.
+#[derive(Default)]
+pub(super) struct DocumentReader {
+    values: Variables,
+    /// The names that were passed with `--var`.
+    assigned_names: BTreeSet<String>,
+    used_names: BTreeSet<String>,
+}
+
 impl VariableOptions {
-    pub(super) fn load(&self) -> Result<Variables, CliError> {
+    pub(super) fn load(&self) -> Result<DocumentReader, CliError> {
         let mut values = Variables::new();
         for file in &self.variable_files {
             let read = gogate_config::read(file).and_then(|text| variables::parse_file(&text));
             values.extend(read.map_err(|problem| failure(file, &[problem]))?);
         }
         values.extend(self.assignments.iter().cloned());
-        Ok(values)
+        let mut reader = DocumentReader { values, ..DocumentReader::default() };
+        reader.assigned_names.extend(self.assignments.iter().map(|(name, _)| name.clone()));
+        Ok(reader)
     }
 }
 
-/// Reads `file`, or standard input for `-`, and fills in its variables.
-pub(super) fn read(file: &Path, values: &Variables) -> Result<String, Vec<Problem>> {
-    let text = gogate_config::read_argument(file).map_err(|problem| vec![problem])?;
-    Ok(variables::substitute(&text, values)?.into_owned())
+impl DocumentReader {
+    /// Reads `file`, or standard input for `-`, and fills in its variables.
+    pub(super) fn read(&mut self, file: &Path) -> Result<String, Vec<Problem>> {
+        let text = gogate_config::read_argument(file).map_err(|problem| vec![problem])?;
+        Ok(variables::substitute_and_record(&text, &self.values, &mut self.used_names)?.into_owned())
+    }
+
+    /// Warns about each `--var` that no document has used, because a misspelt name would silently select the default.
+    /// The variables of `--vars` get no warning, because one file often serves several documents.
+    pub(super) fn warn_about_unused_variables(&self) {
+        for name in self.assigned_names.difference(&self.used_names) {
+            eprintln!("warning: --var {name} has no effect: the document does not use ${{var:{name}}}");
+        }
+    }
 }
 
 pub(super) fn failure(file: &Path, problems: &[Problem]) -> CliError {

@@ -267,3 +267,19 @@ fn a_null_in_a_variables_file_leaves_the_variable_unset() {
         assert!(problems[0].problem.contains("`HOST` is not set"), "{problems:?}");
     }
 }
+
+#[test]
+fn check_warns_only_about_a_var_that_the_document_does_not_use() {
+    let directory = tempfile::tempdir().unwrap();
+    let text = "# ${var:HOTS}\nroutes: [{ name: '${var:NAME}', match: { host: '${var:HOST:-a}' }, respond: { status: 200 } }]\n";
+    std::fs::write(directory.path().join("gateway.yaml"), text).unwrap();
+    std::fs::write(directory.path().join("shared.env"), "OTHER=1\n").unwrap();
+    let output = std::process::Command::new(env!("CARGO_BIN_EXE_gogate"))
+        .args(["check", "gateway.yaml", "--vars", "shared.env", "--var", "NAME=a", "--var", "HOTS=b"])
+        .current_dir(directory.path())
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let expected = "warning: --var HOTS has no effect: the document does not use ${var:HOTS}\n";
+    assert_eq!(String::from_utf8_lossy(&output.stderr), expected);
+}

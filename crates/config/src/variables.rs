@@ -5,7 +5,10 @@
 
 mod file;
 
-use std::{borrow::Cow, collections::BTreeMap};
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+};
 
 pub use self::file::{Variables, parse_assignment, parse_file};
 pub(crate) use self::file::{check_variable_name, is_explicit_null};
@@ -31,6 +34,7 @@ struct Substitution<'a> {
     /// The new source text of each scalar that contains a variable.
     replacements: BTreeMap<Place, String>,
     inserted_bytes: usize,
+    used_names: &'a mut BTreeSet<String>,
 }
 
 /// Returns `text` with its variables filled in.
@@ -38,6 +42,18 @@ struct Substitution<'a> {
 /// # Errors
 /// Returns every missing or malformed variable with its line.
 pub fn substitute<'a>(text: &'a str, variables: &Variables) -> Result<Cow<'a, str>, Vec<Problem>> {
+    substitute_and_record(text, variables, &mut BTreeSet::new())
+}
+
+/// Like [`substitute`], and adds the name of each variable in `text` to `used_names`.
+///
+/// # Errors
+/// Returns every missing or malformed variable with its line.
+pub fn substitute_and_record<'a>(
+    text: &'a str,
+    variables: &Variables,
+    used_names: &mut BTreeSet<String>,
+) -> Result<Cow<'a, str>, Vec<Problem>> {
     if find_unescaped(text, VARIABLE_OPENER).is_none() {
         return Ok(Cow::Borrowed(text));
     }
@@ -48,6 +64,7 @@ pub fn substitute<'a>(text: &'a str, variables: &Variables) -> Result<Cow<'a, st
         report: Report::default(),
         replacements: BTreeMap::new(),
         inserted_bytes: 0,
+        used_names,
     };
     if let Some(root) = yaml::parse(&hidden).map_err(|problem| vec![problem])? {
         substitution.visit(&root, Slot::root());
@@ -173,6 +190,7 @@ impl Substitution<'_> {
             let (name, default) =
                 inside.split_once(":-").map_or((inside, None), |(name, text)| (name, Some(text)));
             check_variable_name(name)?;
+            self.used_names.insert(name.to_owned());
             // As in a shell, the default also replaces an empty value.
             let given = self.variables.get(name).filter(|value| !value.is_empty() || default.is_none());
             let value = given.map(String::as_str).or(default).unwrap_or_else(|| {
