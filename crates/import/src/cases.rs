@@ -191,6 +191,11 @@ pub(super) fn fail_closed(note: Note) -> CandidateRoutes {
     for_all_requests(RouteOutcome::fail_closed(note))
 }
 
+/// Returns whether every route responds with 503 because of an untranslated setting.
+pub(super) fn all_fail_closed(cases: &[CandidateRoute]) -> bool {
+    cases.iter().all(|case| case.then.note.is_some())
+}
+
 pub(super) fn for_all_requests(then: RouteOutcome) -> CandidateRoutes {
     vec![CandidateRoute { when: Match::default(), then }]
 }
@@ -211,7 +216,7 @@ impl Condition {
         Self::All(all)
     }
 
-    fn may_fail_closed(&self) -> bool {
+    pub(super) fn may_fail_closed(&self) -> bool {
         match self {
             Self::Is(_) => false,
             Self::Not(inner) => inner.may_fail_closed(),

@@ -14,6 +14,9 @@
 //! The translation fails closed. If an unsupported setting could deny a request, or select its service or response, the affected routes
 //! respond with 503 and carry a [`Note`]. Settings that only tune performance are dropped. Other unsupported settings only get a note.
 //!
+//! A translator marks each setting that it translates or deliberately drops. Every setting without a mark gets a note at the end, so a
+//! setting that a translator overlooks is still reported.
+//!
 //! Each source format has a directory that turns its configuration into ordered lists of `cases`. `routes` converts those lists to routes.
 
 #![forbid(unsafe_code)]
@@ -32,6 +35,7 @@ mod scripts;
 mod services;
 mod syntax;
 mod traefik;
+mod untranslated;
 mod values;
 mod variables;
 

@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 
 use gogate_config::{
     Problem,
-    spec::{DocumentSpec, Map, Shorthand, one_line},
+    spec::{DocumentSpec, Map, PolicySpec, Shorthand, one_line},
 };
 
 /// The maximum number of characters of the original configuration that a note quotes.
 const QUOTED_CHARS_MAX: usize = 160;
+
+const UNUSED_ACCESS_RULE_HINT: &str = "no route has this access rule: add it when you complete its routes";
 
 /// A gateway document together with the work that is left for the operator.
 #[derive(Debug, Default)]
@@ -24,6 +26,8 @@ pub struct Translation {
     /// Set if gogate may determine client addresses differently from the imported proxy. Routes that filter
     /// by IP address then respond with 503.
     pub(super) client_ip_note: Option<Note>,
+    /// The translated access rules, each with the note that it gets if no route of the document has its policy.
+    access_rules: Vec<(PolicySpec, Note)>,
 }
 
 /// Information about a translated route that the gateway document cannot express.
@@ -109,6 +113,36 @@ impl Translation {
         if !self.notes.contains(&note) {
             self.notes.push(note);
         }
+    }
+
+    /// Like [`Self::add_note`], without taking quadratic time for many notes.
+    pub(super) fn add_notes(&mut self, notes: Vec<Note>) {
+        let key = |note: &Note| (note.position.clone(), note.original.clone());
+        let mut known = BTreeSet::new();
+        known.extend(self.visible_notes().map(key));
+        self.notes.extend(notes.into_iter().filter(|note| known.insert(key(note))));
+    }
+
+    /// Returns the general notes and those of the routes.
+    pub(super) fn visible_notes(&self) -> impl Iterator<Item = &Note> {
+        self.notes.iter().chain(self.origins.iter().filter_map(|origin| origin.note.as_ref()))
+    }
+
+    /// Records the source of `policy` if the policy restricts access. Its routes may still be replaced with a 503
+    /// because of another setting, and [`Self::note_unused_access_rules`] then names the source.
+    pub(super) fn track_access_rule(&mut self, policy: &PolicySpec, position: &str, name: &str) {
+        let authenticates = policy.basic_auth.is_some() || policy.forward_auth.is_some();
+        if authenticates || policy.ip_allow.is_some() || policy.ip_deny.is_some() {
+            self.access_rules.push((policy.clone(), Note::new(position, name, UNUSED_ACCESS_RULE_HINT)));
+        }
+    }
+
+    /// Adds a note for each tracked access rule whose policy is not in the document.
+    pub(super) fn note_unused_access_rules(&mut self) {
+        let rules = std::mem::take(&mut self.access_rules).into_iter();
+        let unused = rules.filter(|(policy, _)| !self.document.policies.values().any(|used| used == policy));
+        let notes = unused.map(|(_, note)| note).collect();
+        self.add_notes(notes);
     }
 
     /// Writes the document as YAML, with the advice and the notes as comments.

@@ -11,6 +11,10 @@ use gogate_config::spec::{
 pub(super) const MANAGED_HEADERS: &str =
     "connection content-length expect keep-alive te transfer-encoding upgrade";
 
+/// Headers that gogate sets on upstream requests by itself.
+pub(super) const GATEWAY_HEADERS: &str =
+    "host x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto x-real-ip x-request-id";
+
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Policy {
     /// A policy that the translation declares, under a name derived from `hint`.
@@ -89,6 +93,16 @@ impl HeaderChanges {
         let is_new = !self.add.keys().any(|existing| existing.eq_ignore_ascii_case(name));
         self.add.extend(is_new.then(|| (name.to_owned(), value.to_owned())));
         is_new
+    }
+
+    /// Handles a request header whose value cannot be translated, and returns the hint for its note. The header is
+    /// removed, so that clients cannot supply it, unless gogate sets it.
+    pub(super) fn discard_request_header(&mut self, name: &str) -> &'static str {
+        if list_contains(GATEWAY_HEADERS, name) {
+            return "services get gogate's usual value of this header instead";
+        }
+        self.remove.push(name.to_owned());
+        "services do not get it, from clients neither"
     }
 
     /// Drops changes to headers that gogate manages, and returns `None` if no change remains.

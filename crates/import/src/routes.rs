@@ -151,6 +151,7 @@ pub(super) fn add_listeners(output: &mut Translation, listeners: Listeners, igno
         |(address, mut listener): (_, Listener)| (listener.add_to_document(output, address), listener.sites);
     let sites = listeners.into_iter().map(declare).collect();
     add_routes(output, sites, names_all, ignore_case);
+    output.note_unused_access_rules();
 }
 
 /// Adds routes for the virtual hosts of each listener. A route that applies on every listener omits its

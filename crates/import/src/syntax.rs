@@ -3,7 +3,7 @@
 //! The lexer emits a `;` at the end of each Caddy line, so that one parser handles both formats. Nesting
 //! depth and total size are bounded.
 
-use std::collections::BTreeMap;
+use std::{cell::Cell, collections::BTreeMap};
 
 use super::{
     Reader, Source,
@@ -22,7 +22,7 @@ const EXPANDED_BYTES_MAX: usize = 20_000_000;
 /// missing `;`, so that the rule is not silently lost.
 const ACCESS_DIRECTIVES: &str = "allow auth_basic_ auth_request deny if include internal limit_except return rewrite satisfy ssl_verify_client";
 /// nginx blocks that contain keys and values, in which a word such as `deny` is not a directive.
-const KEY_VALUE_BLOCK_NAMES: &str = "charset_map geo map split_clients types";
+pub(super) const KEY_VALUE_BLOCK_NAMES: &str = "charset_map geo map split_clients types";
 const UNCLOSED_BLOCK_MESSAGE: &str = "a block that begins here has no `}`";
 
 #[derive(Debug, Clone)]
@@ -32,6 +32,8 @@ pub(super) struct Directive {
     pub(super) block: Option<Vec<Self>>,
     /// The source position, such as `line 3`. The file name comes first if there are several files.
     pub(super) position: String,
+    /// Whether the directive was translated or deliberately dropped. Every other directive gets a note.
+    pub(super) is_marked: Cell<bool>,
 }
 
 type ParseResult = Result<Vec<Directive>, String>;
@@ -86,6 +88,22 @@ impl Directive {
 
     pub(super) fn children_named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Self> + Clone {
         self.children().iter().filter(move |inner| inner.name == name)
+    }
+
+    /// Records that the directive needs no note. The directives in its block need marks of their own.
+    pub(super) fn mark(&self) {
+        self.is_marked.set(true);
+    }
+
+    /// Marks the directive and everything in its block, for a block that contains data instead of directives.
+    pub(super) fn mark_with_block(&self) {
+        self.mark();
+        self.children().iter().for_each(Self::mark_with_block);
+    }
+
+    /// Like [`Self::children_named`], for a caller that translates the children. Marks each child as it is returned.
+    pub(super) fn consume_children<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Self> + Clone {
+        self.children_named(name).inspect(|inner| inner.mark())
     }
 
     pub(super) fn named_argument(&self, name: &str) -> Option<&str> {
@@ -144,7 +162,8 @@ impl Parser<'_> {
             let name = words.next().unwrap_or_default();
             let end = rest.get(count).map_or("", |end| &end.text);
             let (arguments, position) = (words.collect(), format!("{file}line {}", first.line));
-            let mut directive = Directive { name, arguments, block: None, position };
+            let mut directive =
+                Directive { name, arguments, block: None, position, is_marked: Cell::new(false) };
             let is_guard = |pair: &[Token]| {
                 pair[0].line < pair[1].line && list_contains(ACCESS_DIRECTIVES, &pair[1].text)
             };

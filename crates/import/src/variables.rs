@@ -8,6 +8,8 @@ use std::{
 use super::{Reader, values::substitute_variables};
 
 pub(super) const UNSET_VARIABLE_HINT: &str = "it has no value in .env: replace it below";
+pub(super) const UNSET_DIRECTIVE_HINT: &str =
+    "it may restrict access: set it in .env, even if it is empty, and import again";
 
 #[derive(Default)]
 pub(super) struct Variables {

@@ -20,6 +20,7 @@ pub(super) fn translate_file_server(directive: &Directive) -> RouteOutcome {
             "hide" if option.arguments.iter().all(|name| name.starts_with('.') && !name.contains('/')) => {}
             _ => return option.fail_closed("`files` has root, index, fallback and browse"),
         }
+        option.mark();
     }
     RouteOutcome::new(Action::Files(Box::new(files)))
 }

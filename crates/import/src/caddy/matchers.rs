@@ -76,6 +76,7 @@ fn translate_matcher_set(words: &[String], definition: &Directive) -> Condition 
     if let Some((name, arguments)) = words.split_first() {
         return translate_single_matcher(name, arguments, definition);
     }
+    definition.mark();
     // Group the matchers by type, and header matchers by header name, because Caddy ORs the matchers within
     // such a group and ANDs the groups.
     let mut groups: Vec<(String, Vec<Condition>)> = Vec::new();
@@ -85,7 +86,10 @@ fn translate_matcher_set(words: &[String], definition: &Directive) -> Condition 
         let key = match line.name.as_str() {
             // Skip the `Connection` matcher, because `Upgrade` implies it and an exact match would fail when
             // the header has several values.
-            _ if is_upgrade && is(line, "connection") => continue,
+            _ if is_upgrade && is(line, "connection") => {
+                line.mark();
+                continue;
+            }
             "header" => line.argument(0).to_ascii_lowercase(),
             "not" | "expression" => index.to_string(),
             name => name.to_owned(),
@@ -101,7 +105,7 @@ fn translate_matcher_set(words: &[String], definition: &Directive) -> Condition 
 
 fn translate_single_matcher(name: &str, arguments: &[String], line: &Directive) -> Condition {
     let unknown = || Condition::Unknown(line.note(""));
-    match (name, arguments) {
+    let condition = match (name, arguments) {
         ("not", _) => translate_matcher_set(arguments, line).not(),
         ("vars", [placeholder, values @ ..]) if header_name_in_placeholder(placeholder).is_some() => {
             Condition::matches_any_value(values, |value| {
@@ -136,7 +140,11 @@ fn translate_single_matcher(name: &str, arguments: &[String], line: &Directive) 
         ("remote_ip" | "client_ip", ranges) => parse_ip_ranges(ranges)
             .map_or_else(unknown, |all| Condition::Client(all, line.note("see `ip_allow`"))),
         _ => unknown(),
+    };
+    if !condition.may_fail_closed() || matches!(condition, Condition::Client(..)) {
+        line.mark();
     }
+    condition
 }
 
 /// Returns the header name in a `{header.NAME}` placeholder.

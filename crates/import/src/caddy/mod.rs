@@ -4,6 +4,7 @@
 //! creates services, and `tls` configures certificates. An unknown directive makes the requests that it
 //! matches fail closed.
 
+mod dropped;
 mod files;
 mod matchers;
 mod proxy;
@@ -18,6 +19,7 @@ use super::{
     output::{Note, Translation},
     routes::{self, MatchPriority, listener_at},
     syntax::{Directive, parse},
+    untranslated::note_unmarked_directives,
     values::list_contains,
     variables::UNSET_VARIABLE_HINT,
 };
@@ -39,26 +41,47 @@ struct SiteAddress<'a> {
 
 pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translation, String> {
     let mut all = parse(sources, true, files)?;
-    // Without braces, the whole file is one site.
-    let first = all.iter().position(|site| !site.name.is_empty());
-    if let Some(first) = first.filter(|first| all[*first].block.is_none()) {
-        all[first].block = Some(all.split_off(first + 1));
-    }
-    let (options, sites): (Vec<_>, Vec<_>) = all.iter().partition(|site| site.name.is_empty());
+    wrap_site_without_braces(&mut all);
+    all.iter().for_each(dropped::mark_dropped_directives);
+    let (options, sites): (Vec<&Directive>, Vec<_>) = all.iter().partition(|site| site.name.is_empty());
+    options.iter().copied().for_each(Directive::mark);
     let mut caddy = CaddyTranslator { output: Translation::default(), options, steps: 0 };
     caddy.translate_trusted_proxies();
     caddy.add_sites(&sites);
+    note_unmarked_directives(&mut caddy.output, &all);
     Ok(caddy.output)
 }
 
+/// If the first site has no braces, moves the rest of the file into its block.
+fn wrap_site_without_braces(all: &mut Vec<Directive>) {
+    let Some(mut first) = all.iter().position(|site| !site.name.is_empty() && !is_lone_variable(site)) else {
+        return;
+    };
+    // An unset variable that is followed by a directive is the address of the site.
+    if first > 0 && is_lone_variable(&all[first - 1]) && steps::is_directive_name(&all[first].name) {
+        first -= 1;
+    }
+    if all[first].block.is_none() {
+        all[first].block = Some(all.split_off(first + 1));
+    }
+}
+
+/// Returns whether a line consists only of unset variables.
+fn is_lone_variable(line: &Directive) -> bool {
+    let is_variable = |word: &String| word.starts_with("{$") && word.find('}') == Some(word.len() - 1);
+    line.block.is_none() && is_variable(&line.name) && line.arguments.iter().all(is_variable)
+}
+
 impl<'a> CaddyTranslator<'a> {
+    /// Returns the global options called `name`, and marks each as it is returned.
     fn global_options_named(&self, name: &'static str) -> impl Iterator<Item = &'a Directive> + use<'a> {
-        self.options.clone().into_iter().flat_map(move |options| options.children_named(name))
+        self.options.clone().into_iter().flat_map(move |options| options.consume_children(name))
     }
 
     fn translate_trusted_proxies(&mut self) {
-        for proxies in
-            self.global_options_named("servers").flat_map(|servers| servers.children_named("trusted_proxies"))
+        for proxies in self
+            .global_options_named("servers")
+            .flat_map(|servers| servers.consume_children("trusted_proxies"))
         {
             let ranges = proxies.arguments.split_first().filter(|(kind, _)| *kind == "static");
             let networks = ranges.and_then(|(_, ranges)| matchers::parse_ip_ranges(ranges));
@@ -77,10 +100,14 @@ impl<'a> CaddyTranslator<'a> {
         let is_off = automatic.any(|option| list_contains("off disable_redirects", option.argument(0)));
         let has_http3 = self
             .global_options_named("servers")
-            .flat_map(|servers| servers.children_named("protocols"))
+            .flat_map(|servers| servers.consume_children("protocols"))
             .all(|protocols| protocols.has_argument("h3"));
         let mut listeners = Vec::new();
         for site in sites {
+            if is_lone_variable(site) {
+                self.output.add_note(site.note("it has no value in .env, and is taken as empty"));
+                continue;
+            }
             let words = std::iter::once(&site.name).chain(&site.arguments).flat_map(|word| word.split(','));
             for text in words.filter(|text| !text.is_empty()) {
                 let named = text.replace("{$", "").replace('}', "");
@@ -92,8 +119,9 @@ impl<'a> CaddyTranslator<'a> {
                     self.output.add_note(site.note("gogate listens at IP:PORT"));
                     continue;
                 };
+                site.mark();
                 let cases = self.translate_site(site);
-                let files = site.children_named("tls").find(|tls| tls.arguments.len() == 2);
+                let files = site.consume_children("tls").find(|tls| tls.arguments.len() == 2);
                 let files = files.map(|tls| (tls.argument(0), tls.argument(1)));
                 let listener = listener_at(&mut listeners, SocketAddr::new(ip, address.port));
                 listener.is_tls |= address.tls;
@@ -135,7 +163,7 @@ impl<'a> CaddyTranslator<'a> {
 
     /// Returns the IP address that a site binds to, or `None` if `bind` is not a single IP address.
     fn bind_ip(&self, site: &'a Directive) -> Option<IpAddr> {
-        let bind = site.children_named("bind").chain(self.global_options_named("default_bind")).next();
+        let bind = site.consume_children("bind").chain(self.global_options_named("default_bind")).next();
         let ip = bind.map_or("0.0.0.0", |bind| bind.argument(0)).trim_matches(['[', ']']);
         ip.parse().ok().filter(|_| bind.is_none_or(|bind| bind.arguments.len() == 1))
     }

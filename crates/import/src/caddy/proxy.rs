@@ -2,6 +2,7 @@
 
 use super::{
     CaddyTranslator,
+    dropped::DROPPED_PROXY_OPTIONS,
     matchers::header_name_in_placeholder,
     steps::{change_header, parse_rewrite},
 };
@@ -15,10 +16,11 @@ use crate::{
 };
 use gogate_config::spec::{Credential, ForwardAuthSpec, PolicySpec, ServiceTlsSpec};
 
-/// `reverse_proxy` options that are skipped, because they only tune performance or are handled elsewhere.
-const IGNORED_OPTIONS: &str = "to buffer_requests compression dial_timeout expect_continue_timeout fail_duration flush_interval \
-    health_ keepalive keepalive_ lb_ max_conns_per_host max_fails read_buffer read_timeout \
-    request_buffers response_buffers response_header_timeout stream_ tls trusted_proxies unhealthy_ versions write_timeout";
+/// `reverse_proxy` options that are not translated, but do not restrict access.
+const NOTE_ONLY_OPTIONS: &str = "fail_duration health_ lb_ max_conns_per_host max_fails read_timeout response_header_timeout \
+    trusted_proxies unhealthy_ versions write_timeout";
+const HOLD_ADVICE: &str =
+    "`lb_try_duration` became `timeouts.hold`: a request waits that long for an endpoint that accepts it.";
 /// Placeholders for values that gogate already sends to services in `Host` and the forwarding headers.
 const FORWARDED_PLACEHOLDERS: &str = "{host} {http.request.host} {hostport} {http.request.hostport} {remote_host} {remote} {remote_ip} \
     {client_ip} {http.request.remote.host} {scheme} {http.request.scheme}";
@@ -46,9 +48,14 @@ impl CaddyTranslator<'_> {
                 "header_down" | "handle_response" => self.output.add_note(option.note("")),
                 "lb_policy" if text.ends_with("ip_hash") => service.balance = Some("consistent_hash".into()),
                 "lb_policy" if text == "cookie" => service.sticky = Some(sticky_cookie_spec("lb")),
-                "lb_try_duration" => {
-                    service.timeouts.get_or_insert_default().hold =
-                        convert_duration(text).filter(|_| !text.starts_with('0'));
+                "lb_policy" if matches!(text, "random" | "round_robin") => {}
+                "lb_try_duration" if matches!(text, "0" | "0s") => {}
+                "lb_try_duration" if convert_duration(text).is_some() => {
+                    service.timeouts.get_or_insert_default().hold = convert_duration(text);
+                    self.output.advice.insert(HOLD_ADVICE);
+                }
+                "health_uri" | "health_path" => {
+                    self.output.add_note(option.note("write the service's `health_check`"))
                 }
                 "tls_insecure_skip_verify" => service.tls.get_or_insert_default().verify = Some(false),
                 "tls_server_name" => service.tls.get_or_insert_default().server_name = Some(text.into()),
@@ -58,9 +65,12 @@ impl CaddyTranslator<'_> {
                 "tls" if service.tls.is_none() => service.tls = Some(ServiceTlsSpec::default()),
                 "transport" if text == "http" => {}
                 "rewrite" if parse_rewrite(text).is_some() => change = parse_rewrite(text),
-                name if list_contains(IGNORED_OPTIONS, name) => {}
+                "to" | "tls" => {}
+                name if list_contains(DROPPED_PROXY_OPTIONS, name) => {}
+                name if list_contains(NOTE_ONLY_OPTIONS, name) => continue,
                 _ => return option.fail_closed(""),
             }
+            option.mark();
         }
         let hint = upstreams.first().map_or("", |upstream| split_url(upstream).1);
         let Some(name) = service_for_urls(&mut self.output, hint, &upstreams, service) else {
@@ -82,8 +92,8 @@ impl CaddyTranslator<'_> {
         if is_redundant || name.is_empty() || change_header(edit, &option.arguments) {
             return;
         }
-        self.output.add_note(option.note("services do not get it, from clients neither"));
-        edit.remove.extend((!is_set_by_gateway).then(|| name.trim_start_matches(['+', '>', '?']).to_owned()));
+        self.output
+            .add_note(option.note(edit.discard_request_header(name.trim_start_matches(['+', '>', '?']))));
     }
 
     /// Translates `forward_auth`. Returns `None` if an option or the upstream address is unsupported.
@@ -99,6 +109,9 @@ impl CaddyTranslator<'_> {
         let path = directive.children_named("uri").next().map_or("/", |uri| uri.argument(0));
         let auth = ForwardAuthSpec { response_headers: copied, ..Default::default() };
         let auth = directive.children().iter().all(is_known).then_some(auth)?;
-        forward_auth_policy(&mut self.output, &format!("{upstream}{path}"), auth)
+        let policy = forward_auth_policy(&mut self.output, &format!("{upstream}{path}"), auth)?;
+        directive.children_named("uri").take(1).for_each(Directive::mark);
+        directive.children_named("copy_headers").for_each(Directive::mark_with_block);
+        Some(policy)
     }
 }

@@ -10,8 +10,8 @@ use super::{
 };
 use crate::{
     cases::{
-        CandidateRoutes, Condition, RouteOutcome, branch_on_condition, fail_closed, for_all_requests,
-        prepend_header_policy, prepend_policy,
+        CandidateRoutes, Condition, RouteOutcome, all_fail_closed, branch_on_condition, fail_closed,
+        for_all_requests, prepend_header_policy, prepend_policy,
     },
     changes::{PathRewrite, prepend_rewrite_to_routes, replace_path},
     files::{FASTCGI_HINT, FILES_ADVICE},
@@ -19,6 +19,7 @@ use crate::{
     policies::{HeaderChanges, Policy, basic_auth_for_realm, body_limit_policy, compression_policy},
     syntax::Directive,
     values::{convert_size, list_contains},
+    variables::UNSET_DIRECTIVE_HINT,
 };
 use gogate_config::spec::{PolicySpec, Size};
 
@@ -31,6 +32,14 @@ pub(super) const DIRECTIVE_ORDER: &str = "root header copy_response_headers requ
 const IGNORED_DIRECTIVES: &str = "bind fs log log_ map push skip_log timeouts tls tracing vars";
 /// The maximum number of directives evaluated per import, because nested conditions multiply the work.
 const EVALUATED_DIRECTIVES_MAX: usize = 20_000;
+
+/// Returns whether `name` is a built-in directive or a matcher definition, and therefore no site address.
+pub(super) fn is_directive_name(name: &str) -> bool {
+    name.starts_with('@')
+        || [DIRECTIVE_ORDER, IGNORED_DIRECTIVES, "handle_ import"]
+            .iter()
+            .any(|list| list_contains(list, name))
+}
 
 /// Returns the name by which a directive is sorted; `handle_path` counts as `handle`.
 fn directive_sort_name<'a>(step: &MatchedDirective<'a>) -> &'a str {
@@ -81,6 +90,10 @@ impl<'a> CaddyTranslator<'a> {
             let after = cases.clone();
             for step in steps.split_off(begin).iter().rev() {
                 let inside = self.evaluate_directive(step, blocks, after.clone());
+                // The directives in a `handle` or `route` block have notes of their own.
+                if matches!(kind, "handle" | "route") || !all_fail_closed(&inside) || inside == after {
+                    step.directive.mark();
+                }
                 cases = branch_on_condition(&step.condition, inside, cases);
             }
         }
@@ -158,17 +171,21 @@ impl<'a> CaddyTranslator<'a> {
             "encode" => Some(compression_policy()),
             "request_body" => {
                 let limit =
-                    directive.children_named("max_size").find_map(|limit| convert_size(limit.argument(0)));
+                    directive.consume_children("max_size").find_map(|limit| convert_size(limit.argument(0)));
                 limit.map(Size::Text).map(body_limit_policy)
             }
             "handle_errors" | "intercept" | "templates" => {
                 self.output.add_note(directive.note("`error_pages` is for gogate's own errors"));
                 return after;
             }
+            name if name.starts_with("{$") => return fail_closed(directive.note(UNSET_DIRECTIVE_HINT)),
             _ => None,
         };
         match policy {
-            Some(policy) => prepend_policy(&Policy::new(&directive.name.replace('_', "-"), policy), after),
+            Some(policy) => {
+                self.output.track_access_rule(&policy, &directive.position, &directive.name);
+                prepend_policy(&Policy::new(&directive.name.replace('_', "-"), policy), after)
+            }
             None => fail_closed(directive.note("")),
         }
     }
@@ -180,16 +197,23 @@ impl<'a> CaddyTranslator<'a> {
     ) -> CandidateRoutes {
         let is_request = step.directive.name == "request_header";
         let words = |line: &Directive| std::iter::once(&line.name).chain(&line.arguments).cloned().collect();
-        let mut lines: Vec<Vec<String>> = step.directive.children().iter().map(words).collect();
-        lines.extend((!step.arguments.is_empty()).then(|| step.arguments.to_vec()));
+        let mut lines: Vec<(&Directive, Vec<String>)> =
+            step.directive.children().iter().map(|line| (line, words(line))).collect();
+        lines.extend((!step.arguments.is_empty()).then(|| (step.directive, step.arguments.to_vec())));
         let mut edit = HeaderChanges::default();
-        for line in lines.iter().filter(|line| line[0] != "defer") {
+        for (source, line) in &lines {
+            if line[0] == "defer" {
+                source.mark();
+                continue;
+            }
             let name = line[0].trim_start_matches(['+', '-', '>', '?']);
             let mut matched = after.iter().flat_map(|case| &case.when.fields);
             if is_request && matched.any(|(_, matched, _)| matched.eq_ignore_ascii_case(name)) {
                 return fail_closed(step.directive.note("a later condition is on this header"));
             }
-            if !change_header(&mut edit, line) {
+            if change_header(&mut edit, line) {
+                source.mark();
+            } else {
                 let hint = "headers have no placeholders, defaults or replacements";
                 self.output.add_note(step.directive.note(hint));
                 edit.remove.extend(is_request.then(|| name.to_owned()));
@@ -240,7 +264,7 @@ fn translate_respond(directive: &Directive, arguments: &[String]) -> RouteOutcom
         [body, rest @ ..] => (body.as_str(), rest.first().and_then(status)),
         [] => ("", None),
     };
-    let body = directive.children_named("body").next().map_or(body, |inner| inner.argument(0));
+    let body = directive.consume_children("body").next().map_or(body, |inner| inner.argument(0));
     let is_letter = |b: u8| b.is_ascii_alphanumeric() || b"_.-$".contains(&b);
     let is_name = |(name, _): (&str, &str)| !name.is_empty() && name.bytes().all(is_letter);
     if body.split('{').skip(1).filter_map(|after| after.split_once('}')).any(is_name) {
@@ -255,6 +279,7 @@ fn translate_respond(directive: &Directive, arguments: &[String]) -> RouteOutcom
 fn basic_auth_policy(directive: &Directive, arguments: &[String]) -> PolicySpec {
     let mut auth = basic_auth_for_realm(arguments.get(1).map_or("restricted", String::as_str));
     for user in directive.children() {
+        user.mark();
         // Older Caddy versions encode the hash in base64. A plain hash contains `$`, so it never decodes.
         let hash =
             BASE64_STANDARD.decode(user.argument(0)).ok().and_then(|text| String::from_utf8(text).ok());

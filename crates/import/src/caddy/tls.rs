@@ -12,7 +12,7 @@ impl<'a> CaddyTranslator<'a> {
     pub(super) fn acme_settings_for_host(&mut self, site: &'a Directive, host: &str) -> Option<AcmeSpec> {
         let common =
             AcmeSpec { on_demand: self.on_demand(site), key_type: self.key_type(site), ..Default::default() };
-        let own = |name| site.children_named("tls").flat_map(move |tls| tls.children_named(name)).next();
+        let own = |name| site.children_named("tls").flat_map(move |tls| tls.consume_children(name)).next();
         let setting = |name, global| own(name).or_else(|| self.global_options_named(global).next());
         let word = site.children_named("tls").map(|tls| tls.argument(0)).find(|word| !word.is_empty());
         let issuer = setting("issuer", "cert_issuer").map(|issuer| issuer.argument(0));
@@ -21,7 +21,10 @@ impl<'a> CaddyTranslator<'a> {
             .any(|option| list_contains("off disable_certs", option.argument(0)));
         let is_name = (!host.is_empty() || common.on_demand.is_some())
             && host.trim_matches(['[', ']']).parse::<IpAddr>().is_err();
-        if is_off || !is_name || own("load").or(own("get_certificate")).is_some() {
+        let mut options = site.children_named("tls").flat_map(Directive::children);
+        let has_other_source =
+            options.any(|option| matches!(option.name.as_str(), "load" | "get_certificate"));
+        if is_off || !is_name || has_other_source {
             return None;
         }
         if [word, issuer].contains(&Some("internal"))
@@ -37,7 +40,7 @@ impl<'a> CaddyTranslator<'a> {
         let text = |name, global| setting(name, global).map(|found| found.argument(0).to_owned());
         let account = setting("eab", "acme_eab").map(|eab| {
             let part = |name, position| {
-                eab.children_named(name).next().map_or(eab.argument(position), |part| part.argument(0))
+                eab.consume_children(name).next().map_or(eab.argument(position), |part| part.argument(0))
             };
             ExternalAccountSpec {
                 key_id: Some(part("key_id", 0).into()),
@@ -61,14 +64,14 @@ impl<'a> CaddyTranslator<'a> {
     }
 
     fn key_type(&mut self, site: &'a Directive) -> Option<String> {
-        let own = site.children_named("tls").find_map(|tls| tls.children_named("key_type").next());
+        let own = site.children_named("tls").find_map(|tls| tls.consume_children("key_type").next());
         let setting = own.or_else(|| self.global_options_named("key_type").next())?;
         acme::key_type(&mut self.output, &setting.position, setting.argument(0))
     }
 
     fn preferred_chain(&mut self) -> Option<String> {
         let setting = self.global_options_named("preferred_chains").next()?;
-        let root = setting.children_named("root_common_name").next();
+        let root = setting.consume_children("root_common_name").next();
         if root.is_none_or(|root| root.arguments.len() != 1) {
             self.output.add_note(setting.note("set `preferred_chain` to the common name of one root"));
         }
@@ -76,9 +79,9 @@ impl<'a> CaddyTranslator<'a> {
     }
 
     fn on_demand(&mut self, site: &'a Directive) -> Option<OnDemandSpec> {
-        let setting = site.children_named("tls").find_map(|tls| tls.children_named("on_demand").next())?;
+        let setting = site.children_named("tls").find_map(|tls| tls.consume_children("on_demand").next())?;
         let options = self.global_options_named("on_demand_tls").next();
-        let option = |name| Some(options?.children_named(name).next()?.argument(0).to_owned());
+        let option = |name| Some(options?.consume_children(name).next()?.argument(0).to_owned());
         let Some(ask) = option("ask").filter(|url| url.starts_with("http")) else {
             self.output.add_note(setting.note("add `on_demand: { ask: URL }` to the listener's `acme`"));
             return None;

@@ -1,13 +1,17 @@
 //! Translates `proxy_pass`, together with the access rules, limits and header changes that apply to it.
 
-use super::{NginxTranslator, locations::location_path, scope::Scope};
+use super::{
+    NginxTranslator,
+    headers::{active_auth_request, find_copied_header, is_redundant_header},
+    locations::location_path,
+    scope::Scope,
+};
 use crate::{
     cases::{Action, RouteOutcome},
     changes::{PathRewrite, prepend_rewrite_to_outcome, replace_path},
     output::{find_or_insert, unique_name},
     policies::{
-        HeaderChanges, MANAGED_HEADERS, Policy, basic_auth_for_realm, body_limit_policy, compression_policy,
-        rate_limit_policy,
+        HeaderChanges, Policy, basic_auth_for_realm, body_limit_policy, compression_policy, rate_limit_policy,
     },
     services::{service_for_urls, with_scheme},
     syntax::Directive,
@@ -22,13 +26,6 @@ use gogate_config::{
         Shorthand, Size, TimeoutsSpec,
     },
 };
-
-/// Headers that gogate sets on upstream requests by itself.
-const GATEWAY_HEADERS: &str = "host x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto x-real-ip \
-                     x-request-id";
-/// nginx variables whose values match those that gogate already sends in `Host` and the forwarding headers.
-const FORWARDED_VARIABLES: &str = "$host $http_host $host:$server_port $remote_addr $proxy_add_x_forwarded_for $scheme $server_port \
-                     $request_id $http_x_forwarded_for $http_x_forwarded_proto $http_x_real_ip $http_x_forwarded_host";
 
 /// The access policies of a location, or the response if the location rejects every request.
 type AccessPolicies = Result<Vec<Policy>, Box<RouteOutcome>>;
@@ -85,7 +82,12 @@ impl<'a> NginxTranslator<'a> {
 
     /// Declares the service for a `proxy_pass` target and returns its name, or `None` if gogate cannot
     /// connect to the target.
-    fn declare_service(&mut self, scope: &Scope<'a>, scheme: &str, authority: &str) -> Option<String> {
+    pub(super) fn declare_service(
+        &mut self,
+        scope: &Scope<'a>,
+        scheme: &str,
+        authority: &str,
+    ) -> Option<String> {
         let upstream = self.find_named_block("upstream", authority);
         let mut service = upstream.map_or(Some(ServiceSpec::default()), upstream_service)?;
         if scheme == "https" {
@@ -118,24 +120,45 @@ impl<'a> NginxTranslator<'a> {
     pub(super) fn access_policies(&mut self, scope: &Scope<'a>) -> AccessPolicies {
         let fail_closed = |directive: &Directive, hint: &str| Err(Box::new(directive.fail_closed(hint)));
         let mut policies = translate_ip_rules(scope)?;
+        if let Some(rule) = ip_rules(scope).next() {
+            self.track_last_policy(&policies, rule);
+        }
+        for name in ["auth_basic", "auth_request"] {
+            scope
+                .last_directive_named(name)
+                .filter(|rule| rule.argument(0) == "off")
+                .into_iter()
+                .for_each(Directive::mark);
+        }
         if let Some(basic) =
             scope.last_directive_named("auth_basic").filter(|basic| basic.argument(0) != "off")
         {
-            let Some(file) = scope.directive_value("auth_basic_user_file") else {
+            let Some(file) = scope.last_directive_named("auth_basic_user_file") else {
                 return fail_closed(basic, "it has no file");
             };
             let auth = BasicAuthSpec {
-                users_file: Some(Credential::Text(file.into())),
+                users_file: Some(Credential::Text(file.argument(0).into())),
                 ..basic_auth_for_realm(basic.argument(0))
             };
             policies.push(Policy::new("login", PolicySpec { basic_auth: Some(auth), ..Default::default() }));
+            basic.mark();
+            file.mark();
+            self.track_last_policy(&policies, basic);
             self.output.advice.insert("Passwords: lines of their files with hashes of `crypt` or plain passwords are skipped; `htpasswd -B` makes the best ones.");
+        }
+        if let Some(request) = active_auth_request(scope) {
+            policies.push(
+                self.translate_auth_request(request, scope)
+                    .map_err(|note| Box::new(RouteOutcome::fail_closed(note)))?,
+            );
+            self.track_last_policy(&policies, request);
         }
         for limit in scope.directives_named("limit_req") {
             let Some(budget) = self.declare_rate_limit(limit) else {
                 return fail_closed(limit, "see `budgets`");
             };
             policies.push(Policy::new(&format!("limit-{budget}"), rate_limit_policy(budget)));
+            limit.mark();
         }
         // A `client_max_body_size` of 0 means unlimited.
         let limit = convert_size(scope.directive_value("client_max_body_size").unwrap_or("1m"));
@@ -144,6 +167,13 @@ impl<'a> NginxTranslator<'a> {
             policies.push(Policy::new("body-limit", body_limit_policy(Size::Text(limit))));
         }
         Ok(policies)
+    }
+
+    /// Records that the last of `policies` is the translation of the access rule `rule`.
+    fn track_last_policy(&mut self, policies: &[Policy], rule: &Directive) {
+        if let Some(Policy::Inline { spec, .. }) = policies.last() {
+            self.output.track_access_rule(spec, &rule.position, &rule.name);
+        }
     }
 
     /// Declares a rate limit for an nginx `limit_req` zone and returns its name. All locations that use the
@@ -174,32 +204,29 @@ impl<'a> NginxTranslator<'a> {
         let headers = scope.directives_named("proxy_set_header");
         for header in &headers {
             let (name, value) = (header.argument(0), header.argument(1));
-            let own = value.strip_prefix("$http_").map(|own| own.replace('_', "-")).unwrap_or_default();
-            let is_set_by_gateway = list_contains(GATEWAY_HEADERS, name);
-            if own.eq_ignore_ascii_case(name)
-                || list_contains(MANAGED_HEADERS, name)
-                || is_set_by_gateway && list_contains(FORWARDED_VARIABLES, value)
-            {
+            if is_redundant_header(name, value) || find_copied_header(scope, header).is_some() {
                 continue;
             }
             match scope.expand_variables(value) {
                 Some(value) if value.is_empty() => edit.remove.push(name.to_owned()),
                 Some(value) => edit.set(name, &value),
-                None => {
-                    self.output.add_note(header.note("services do not get it, from clients neither"));
-                    edit.remove.extend((!is_set_by_gateway).then(|| name.to_owned()));
-                }
+                None => self.output.add_note(header.note(edit.discard_request_header(name))),
             }
         }
-        // By default nginx sends the upstream's name as `Host`. Imitate that only for domain names, which are
-        // likely to be virtual hosts.
-        let host = authority.split(':').next().unwrap_or(authority);
-        let is_domain = host.contains('.') && host.parse::<std::net::IpAddr>().is_err();
-        let has_host = headers.iter().any(|header| header.argument(0).eq_ignore_ascii_case("host"));
-        if !has_host && is_domain && self.find_named_block("upstream", authority).is_none() {
+        if self.sends_upstream_name_as_host(scope, authority) {
             edit.set("Host", authority);
         }
         edit.request_policy()
+    }
+
+    /// By default nginx sends the upstream's name as `Host`. The import imitates that only for domain names, which
+    /// are likely to be virtual hosts.
+    pub(super) fn sends_upstream_name_as_host(&self, scope: &Scope<'a>, authority: &str) -> bool {
+        let host = authority.split(':').next().unwrap_or(authority);
+        let is_domain = host.contains('.') && host.parse::<std::net::IpAddr>().is_err();
+        let headers = scope.directives_named("proxy_set_header");
+        let has_host = headers.iter().any(|header| header.argument(0).eq_ignore_ascii_case("host"));
+        !has_host && is_domain && self.find_named_block("upstream", authority).is_none()
     }
 
     pub(super) fn response_header_policy(&mut self, scope: &Scope<'a>) -> Option<Policy> {
@@ -220,12 +247,18 @@ impl<'a> NginxTranslator<'a> {
     }
 }
 
+/// Returns the `allow` and `deny` rules of the innermost block that has any.
+fn ip_rules<'a>(scope: &Scope<'a>) -> impl Iterator<Item = &'a Directive> {
+    let is_rule = |rule: &Directive| matches!(rule.name.as_str(), "allow" | "deny");
+    let block = scope.blocks.iter().rev().find(|block| block.iter().any(is_rule));
+    block.copied().unwrap_or_default().iter().filter(move |rule| is_rule(rule))
+}
+
 /// Translates `allow` and `deny` rules, of which nginx applies the first match.
 fn translate_ip_rules(scope: &Scope<'_>) -> AccessPolicies {
-    let is_rule = |rule: &&Directive| matches!(rule.name.as_str(), "allow" | "deny");
-    let block = scope.blocks.iter().rev().find(|block| block.iter().any(|rule| is_rule(&rule)));
     let (mut allowed, mut denied) = (Vec::new(), None::<Vec<String>>);
-    for rule in block.copied().unwrap_or_default().iter().filter(is_rule) {
+    for rule in ip_rules(scope) {
+        rule.mark();
         match (rule.name.as_str(), rule.argument(0), masked_network(rule.argument(0))) {
             ("allow", "all", _) => break,
             (_, "all", _) if allowed.is_empty() => return Err(Box::new(RouteOutcome::status(403))),
@@ -234,7 +267,10 @@ fn translate_ip_rules(scope: &Scope<'_>) -> AccessPolicies {
             // gogate checks `ip_deny` before `ip_allow`, so a `deny` is translatable only before the first
             // `allow`.
             (_, _, Some(network)) if allowed.is_empty() => denied.get_or_insert_default().push(network),
-            _ => return Err(Box::new(rule.fail_closed("`ip_deny` comes before `ip_allow`"))),
+            _ => {
+                ip_rules(scope).for_each(|rule| rule.is_marked.set(false));
+                return Err(Box::new(rule.fail_closed("`ip_deny` comes before `ip_allow`")));
+            }
         }
     }
     Ok(if denied.is_none() { Vec::new() } else { vec![Policy::ip_filter(None, denied)] })

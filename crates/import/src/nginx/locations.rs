@@ -4,15 +4,16 @@
 use super::{
     NginxTranslator,
     conditions::{self, regex_to_path, translate_comparison},
-    directives::{NOTE_ONLY_DIRECTIVES, is_harmless, is_ignorable},
+    directives::{ACCESS_RULES, NOTE_ONLY_DIRECTIVES, is_harmless, is_ignorable},
     files::NAMED_FALLBACK_ADVICE,
     scope::Scope,
 };
 use crate::{
     cases::{
-        CandidateRoutes, Condition, RouteOutcome, branch_on_condition, fail_closed, for_all_requests,
-        prepend_policy,
+        CandidateRoutes, Condition, RouteOutcome, all_fail_closed, branch_on_condition, fail_closed,
+        for_all_requests, prepend_policy,
     },
+    output::Note,
     paths::Path,
     policies::Policy,
     syntax::Directive,
@@ -106,7 +107,9 @@ impl<'a> NginxTranslator<'a> {
         self.steps += 1;
         if self.steps > EVALUATED_DIRECTIVES_MAX {
             return fail_closed(location.note(TOO_COMPLEX_HINT));
-        } else if location.children_named("internal").next().is_some() {
+        }
+        location.mark();
+        if location.consume_children("internal").next().is_some() {
             return for_all_requests(RouteOutcome::status(404));
         }
         let scope = Scope { outer: scope.blocks.len(), ..scope.enter(location.children()) };
@@ -136,6 +139,7 @@ impl<'a> NginxTranslator<'a> {
         match step.name.as_str() {
             _ if branch_on_map.is_some() => branch_on_map.unwrap_or_default(),
             "set" => {
+                step.mark();
                 let mut scope = scope.clone();
                 scope.set_variable(step.argument(0), step.argument(1));
                 self.evaluate_rewrites(rest.to_vec(), &scope, then)
@@ -147,7 +151,10 @@ impl<'a> NginxTranslator<'a> {
                 }
                 None => fail_closed(step.note(LOOK_AROUND_HINT)),
             },
-            "break" => then(self, scope),
+            "break" => {
+                step.mark();
+                then(self, scope)
+            }
             _ => fail_closed(step.note("")),
         }
     }
@@ -165,9 +172,16 @@ impl<'a> NginxTranslator<'a> {
     ) -> Option<(Condition, CandidateRoutes)> {
         if step.name == "rewrite" {
             let path = regex_to_path(step.argument(0), false)?;
-            return Some((Condition::path(path), self.translate_rewrite(step, scope, then)));
+            let cases = self.translate_rewrite(step, scope, then);
+            if !all_fail_closed(&cases) {
+                step.mark();
+            }
+            return Some((Condition::path(path), cases));
         }
         let mut condition = conditions::translate_if_condition(step, scope);
+        if !condition.may_fail_closed() {
+            step.mark();
+        }
         // Skip an `if` with an unsupported condition if it only sets response headers, and report it to the
         // operator. It needs no 503, because it does not restrict access.
         let has_headers = step.children().iter().all(|one| list_contains("add_header expires", &one.name));
@@ -241,6 +255,8 @@ impl<'a> NginxTranslator<'a> {
             _ => RouteOutcome::status(if (200..=599).contains(&code) && code != 444 { code } else { 404 }),
         };
         outcome.policies.extend(self.response_header_policy(scope));
+        directive.mark();
+        scope.mark_settings();
         outcome
     }
 
@@ -272,6 +288,17 @@ impl<'a> NginxTranslator<'a> {
     /// Evaluates the access and content phases of a location, for requests that no rewrite directive has
     /// answered.
     fn evaluate_access_and_content(&mut self, location: &'a Directive, scope: &Scope<'a>) -> CandidateRoutes {
+        let mut cases = self.translate_content(location, scope);
+        if !all_fail_closed(&cases) {
+            scope.mark_settings();
+        }
+        for note in cases.iter_mut().filter_map(|case| case.then.note.as_mut()) {
+            name_access_rules(note, scope);
+        }
+        cases
+    }
+
+    fn translate_content(&mut self, location: &'a Directive, scope: &Scope<'a>) -> CandidateRoutes {
         for directive in scope.blocks.iter().copied().flatten() {
             if is_harmless(&directive.name) || is_ignorable(directive) {
             } else if list_contains(NOTE_ONLY_DIRECTIVES, &directive.name) {
@@ -304,6 +331,19 @@ impl<'a> NginxTranslator<'a> {
             return policies.iter().rev().fold(cases, |cases, policy| prepend_policy(policy, cases));
         }
         self.translate_files(location, scope, files, policies).map_or_else(fail_closed, for_all_requests)
+    }
+}
+
+/// Adds the access rules of a location to the note of its 503 route. An inherited rule may be marked because of
+/// another location, but the operator who completes this route must add the rule too.
+fn name_access_rules(note: &mut Note, scope: &Scope<'_>) {
+    let is_active = |name: &&str| scope.directive_value(name).is_some_and(|value| value != "off");
+    let quoted = note.original.split(' ').next();
+    let names: Vec<&str> =
+        ACCESS_RULES.split(' ').filter(is_active).filter(|name| Some(*name) != quoted).collect();
+    if !names.is_empty() {
+        let separator = if note.hint.is_empty() { "" } else { "; " };
+        note.hint = format!("{}{separator}the route also needs its {}", note.hint, names.join(", "));
     }
 }
 

@@ -3,11 +3,13 @@
 //! The `locations` module follows a request through a server as nginx does, and the `content` module
 //! translates `proxy_pass`. Locations that are affected by an unknown directive respond with 503.
 
+mod auth_request;
 mod cache;
 mod conditions;
 mod content;
 mod directives;
 mod files;
+mod headers;
 mod locations;
 mod scope;
 
@@ -18,6 +20,7 @@ use super::{
     output::Translation,
     routes::{self, Listener, listener_at},
     syntax::{Directive, parse},
+    untranslated::note_unmarked_directives,
     values::{self, convert_size, hosts_from_regex, list_contains, normalize_networks},
 };
 use gogate_config::spec::{LimitsSpec, Size};
@@ -31,12 +34,14 @@ struct NginxTranslator<'a> {
 }
 
 pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translation, String> {
-    let (mut http, mut streams) = (Vec::new(), Vec::new());
-    for directive in parse(sources, false, files)? {
+    let (mut http, mut streams, mut process) = (Vec::new(), Vec::new(), Vec::new());
+    let all = parse(sources, false, files)?;
+    directives::mark_dropped_directives(&all, "");
+    for directive in all {
         match directive.name.as_str() {
             "http" => http.extend(directive.block.unwrap_or_default()),
             "stream" | "mail" => streams.push(directive),
-            name if list_contains(directives::PROCESS_DIRECTIVES, name) => {}
+            name if list_contains(directives::PROCESS_DIRECTIVES, name) => process.push(directive),
             // Treat any other top-level directive as part of the `http` block, because files from
             // `sites-enabled` are written to be included there.
             _ => http.push(directive),
@@ -52,6 +57,9 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
     nginx.add_servers();
     let hint = "use a listener with `protocol: tcp`";
     streams.iter().for_each(|stream| nginx.output.add_note(stream.note(hint)));
+    for directives in [&process, &http, &streams] {
+        note_unmarked_directives(&mut nginx.output, directives);
+    }
     Ok(nginx.output)
 }
 
@@ -72,6 +80,7 @@ impl<'a> NginxTranslator<'a> {
         let is_known = ["x-forwarded-for", "cf-connecting-ip", "proxy_protocol"].contains(&header.as_str());
         let networks = normalize_networks(&all.iter().map(|from| from.argument(0)).collect::<Vec<_>>());
         let networks = networks.filter(|_| is_known && all.iter().any(|from| std::ptr::eq(*from, first)));
+        all.iter().filter(|_| networks.is_some()).for_each(|from| from.mark());
         self.output.set_trusted_proxies(
             networks,
             first.note("list the networks in `trusted_proxies`, for all servers"),
@@ -98,16 +107,18 @@ impl<'a> NginxTranslator<'a> {
 
     /// Adds a server to a listener, under each server name and as a candidate for the default server.
     fn add_server(&mut self, server: &'a Directive, listen: &Directive, port: u16, listener: &mut Listener) {
-        let listens_for_quic = server.children_named("listen").any(|other| {
+        let quic = server.children_named("listen").filter(|other| {
             other.has_argument("quic")
                 && values::parse_listen_address(other.argument(0)).is_some_and(|at| at.port() == port)
         });
+        let listens_for_quic = quic.clone().next().is_some();
+        quic.chain([server, listen]).for_each(Directive::mark);
         listener.proxy_protocol =
             listen.has_argument("proxy_protocol").then_some(true).or(listener.proxy_protocol);
         let mut scope = Scope { outer: 1, ..Scope::new(&[self.http, server.children()]) };
         listener.has_http3 |= listens_for_quic && scope.directive_value("http3") != Some("off");
         let names: Vec<&String> =
-            server.children_named("server_name").flat_map(|names| &names.arguments).collect();
+            server.consume_children("server_name").flat_map(|names| &names.arguments).collect();
         let is_tls = listen.has_argument("ssl");
         listener.is_tls |= is_tls;
         let file = |name: &str| scope.directive_value(name).filter(|file| is_tls && !file.contains('$'));

@@ -2,7 +2,11 @@
 
 use gogate_config::spec::ReplacePathSpec;
 
-use crate::{syntax::Directive, values::substitute_variables};
+use super::directives::LOCATION_SETTINGS;
+use crate::{
+    syntax::Directive,
+    values::{list_contains, substitute_variables},
+};
 
 const VARIABLE_BYTES_MAX: usize = 10_000;
 
@@ -47,6 +51,13 @@ impl<'a> Scope<'a> {
     /// Finds a directive in the current location or its `if` blocks, without inheritance.
     pub(super) fn find_in_location(&self, name: &str) -> Option<&'a Directive> {
         Self::new(self.blocks.get(self.outer..).unwrap_or_default()).last_directive_named(name)
+    }
+
+    /// Marks the settings of a location that has been translated. Each of them, including the inherited ones, is now
+    /// part of the location's route or has no effect on it.
+    pub(super) fn mark_settings(&self) {
+        let all = self.blocks.iter().copied().flatten().filter(|one| !one.is_marked.get());
+        all.filter(|one| list_contains(LOCATION_SETTINGS, &one.name)).for_each(Directive::mark);
     }
 
     pub(super) fn set_variable(&mut self, name: &str, text: &str) {

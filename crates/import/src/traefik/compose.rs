@@ -3,7 +3,12 @@
 //! Each Compose service becomes a [`Container`], whose labels [`translate`] merges with Traefik's own
 //! settings.
 
-use super::tree::Tree;
+use gogate_config::spec::Shorthand;
+
+use super::{
+    tree::Tree,
+    untranslated::{collect_unmarked, mark_paths},
+};
 use crate::{
     Reader, Source,
     output::{Note, Translation},
@@ -12,6 +17,13 @@ use crate::{
 };
 
 const KEY_DEPTH_MAX: usize = 16;
+/// The sections of a container's labels that are merged into Traefik's settings.
+const MERGED_SECTIONS: [&str; 5] =
+    ["http.routers", "http.middlewares", "http.services", "tcp.routers", "udp.routers"];
+/// The settings of the Docker provider that are dropped without a note, because they only describe how Traefik reaches Docker.
+const DROPPED_PROVIDER_SETTINGS: &str =
+    "providers.docker.endpoint providers.docker.network providers.docker.watch";
+const GUESSED_PORT_HINT: &str = "port 80 is a guess: Traefik uses the port that the image exposes";
 
 #[derive(Debug)]
 pub(super) struct Container {
@@ -31,9 +43,11 @@ type Label = (String, String, String);
 /// `services` is read as Traefik's own configuration.
 pub(crate) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translation, String> {
     let (mut settings, mut containers, mut notes) = (Tree::empty("the file"), Vec::new(), Vec::new());
+    let mut has_traefik_files = false;
     for source in sources {
         let file = Tree::parse(source, sources.len() == 1)?;
         if file.get("services").is_none() {
+            has_traefik_files = true;
             settings.merge(file);
             continue;
         }
@@ -42,6 +56,7 @@ pub(crate) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
             let image = service.text_at("image").and_then(|image| image.rsplit('/').next());
             if image.is_some_and(|image| image.split([':', '@']).next() == Some("traefik")) {
                 read_flags(service, &variables, &mut settings);
+                notes.extend(environment_notes(service));
             }
             let labels = [service.get("labels"), service.get("deploy.labels")].into_iter().flatten();
             let labels: Vec<_> = labels.flat_map(|labels| read_labels(labels, &variables)).collect();
@@ -61,6 +76,11 @@ pub(crate) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
             missing.iter().map(|name| Note::new(&file.position, &format!("${name}"), UNSET_VARIABLE_HINT)),
         );
     }
+    // The files of the file provider are not read automatically, but the operator may have passed them.
+    if has_traefik_files {
+        mark_paths(&settings, "providers.file.directory providers.file.filename");
+    }
+    mark_paths(&settings, DROPPED_PROVIDER_SETTINGS);
     Ok(translate(settings, &containers, notes))
 }
 
@@ -72,6 +92,7 @@ fn translate(mut root: Tree, containers: &[Container], mut notes: Vec<Note>) -> 
     let default_rule = docker.and_then(|docker| docker.text_at("defaultRule")).map(str::to_owned);
     let labels = || containers.iter().flat_map(|container| &container.labels);
     let is_used = |name: &String| labels().any(|(_, key, value)| key.ends_with(".service") && value == name);
+    let mut without_port = Vec::new();
     for container in containers {
         let mut own = Tree::empty(&container.position);
         for (position, key, value) in &container.labels {
@@ -91,21 +112,56 @@ fn translate(mut root: Tree, containers: &[Container], mut notes: Vec<Note>) -> 
         } else if own.get("http.routers").is_none() && has_spare {
             note("it has no router: write a route with `match.host`");
         }
+        without_port.extend(lacks_port(container, &own).then_some(container));
         apply_defaults(container, default_rule.as_deref(), &mut own);
-        for section in ["http.routers", "http.middlewares", "http.services", "tcp.routers", "udp.routers"] {
-            for (name, mut value) in own.fields_at(section).to_vec() {
+        for section in MERGED_SECTIONS {
+            for (name, mut value) in own.take_fields_at(section) {
                 let name = format!("{name}@docker");
-                let known = root.get(section).and_then(|all| all.child(&name)?.text_at("rule"));
-                if known.zip(value.text_at("rule")).is_some_and(|(known, own)| known != own) {
+                let known = root.get(section).and_then(|all| all.peek(&name)?.peek("rule"));
+                let rules = known.zip(value.peek("rule")).map(|(known, own)| [&known.text, &own.text]);
+                if rules.is_some_and(|[known, own]| known != own && !known.is_empty() && !own.is_empty()) {
                     value.insert(&["rule"], Tree::scalar(&container.position, "?"));
                 }
                 root.insert(&section.split('.').chain([name.as_str()]).collect::<Vec<_>>(), value);
             }
         }
+        mark_paths(&own, "docker.network");
+        collect_unmarked(&own, "traefik", &mut notes);
     }
     let mut output = super::translate(&mut root);
+    for container in without_port {
+        let guess = Shorthand::Short(format!("{}:80", container.host.to_ascii_lowercase()));
+        if output.document.services.values().any(|service| service.endpoints.contains(&guess)) {
+            notes.push(Note::new(
+                &container.position,
+                &format!("the port of service {}", container.host),
+                GUESSED_PORT_HINT,
+            ));
+        }
+    }
     notes.into_iter().for_each(|note| output.add_note(note));
     output
+}
+
+/// Returns whether a container has a Traefik service for which neither its labels nor the Compose file specify a port.
+fn lacks_port(container: &Container, own: &Tree) -> bool {
+    let has_port = |service: &Tree| {
+        ["port", "url"].iter().any(|key| service.text_at(&format!("loadBalancer.server.{key}")).is_some())
+    };
+    let services = own.fields_at("http.services");
+    container.port.is_none()
+        && (services.is_empty() || !services.iter().all(|(_, service)| has_port(service)))
+}
+
+/// Names the environment variables that configure Traefik's container, because the import does not read them.
+fn environment_notes(service: &Tree) -> Vec<Note> {
+    let Some(environment) = service.get("environment") else { return Vec::new() };
+    let listed = environment.list.iter().map(|item| (item.text.split('=').next().unwrap_or_default(), item));
+    let all = listed.chain(environment.fields.iter().map(|(name, value)| (name.as_str(), value)));
+    let settings = all.filter(|(name, _)| name.starts_with("TRAEFIK_"));
+    settings
+        .map(|(name, value)| Note::new(&value.position, name, "write it as a flag, and import again"))
+        .collect()
 }
 
 /// Reads labels from a list of `KEY=VALUE` strings or from a mapping.
@@ -136,7 +192,7 @@ fn read_flags(service: &Tree, variables: &Variables, settings: &mut Tree) {
 /// Adds the defaults that Traefik derives from a container: the server URL, and each router's service and
 /// rule.
 fn apply_defaults(container: &Container, default_rule: Option<&str>, own: &mut Tree) {
-    let text = |text: &str| Tree::scalar(&container.position, text);
+    let text = |text: &str| Tree::implied(&container.position, text);
     let services = own.fields_at("http.services").iter();
     let mut services: Vec<String> = services.map(|(name, _)| name.clone()).collect();
     services.extend(services.is_empty().then(|| container.host.clone()));

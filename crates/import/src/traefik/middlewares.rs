@@ -114,6 +114,7 @@ pub(super) fn apply_middleware(
         "redirectregex" => return translate_redirect_regex(options, router, &note("use `redirect`"), cases),
         "circuitbreaker" | "contenttype" | "errors" | "passtlsclientcert" | "retry" => {
             output.add_note(note(""));
+            options.mark();
             return cases;
         }
         // With `hostsProxyHeaders`, Traefik compares `allowedHosts` with a header instead of the host.
@@ -142,6 +143,7 @@ pub(super) fn apply_middleware(
                 .iter()
                 .all(|(key, _)| key.eq_ignore_ascii_case("requestHost")) =>
         {
+            options.fields_at("sourceCriterion").iter().for_each(|(_, criterion)| criterion.mark());
             let limit = options.number_at("amount").map(Shorthand::Short);
             limit.map(|limit| PolicySpec { max_in_flight: Some(limit), ..Default::default() })
         }
@@ -153,6 +155,10 @@ pub(super) fn apply_middleware(
         }
         _ => None,
     };
+    if let Some(policy) = &policy {
+        options.mark();
+        output.track_access_rule(policy, &options.position, &note("").original);
+    }
     match policy {
         Some(policy) if policy == PolicySpec::default() => cases,
         Some(policy) if policy.request_headers.is_some() => {
@@ -361,6 +367,7 @@ fn headers_policy(options: &Tree) -> PolicySpec {
     }
     for (key, edit) in [("customRequestHeaders", &mut request), ("customResponseHeaders", &mut response)] {
         for (name, value) in options.fields_at(key) {
+            value.mark();
             match value.text.as_str() {
                 "" => edit.remove.push(name.clone()),
                 text => edit.set(name, text),

@@ -12,6 +12,7 @@ pub mod routers;
 mod rule;
 mod tls;
 mod tree;
+mod untranslated;
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -73,6 +74,10 @@ fn translate(root: &mut Tree) -> Translation {
         let text = format!("router {name}");
         output.add_note(Note::new(&router.position, &text, "use a listener with `protocol: tcp`"));
     }
+    let mut notes = Vec::new();
+    untranslated::mark_dropped_settings(root);
+    untranslated::collect_unmarked(root, "", &mut notes);
+    output.add_notes(notes);
     output
 }
 
@@ -97,9 +102,9 @@ fn guess_entry_points(root: &mut Tree, output: &mut Translation) {
         let is_tls = list_contains("websecure https", &name);
         let plain = if list_contains("web http", &name) { 80 } else { 8080 + number };
         let port = if is_tls { 443 } else { plain };
-        root.insert(&["entryPoints", &name, "address"], Tree::scalar(position, format!(":{port}")));
+        root.insert(&["entryPoints", &name, "address"], Tree::implied(position, format!(":{port}")));
         if is_tls {
-            root.insert(&["entryPoints", &name, "http", "tls"], Tree::scalar(position, "true"));
+            root.insert(&["entryPoints", &name, "http", "tls"], Tree::implied(position, "true"));
         }
     }
 }

@@ -1,6 +1,8 @@
 //! A tree with source positions that holds Traefik settings from YAML, labels and flags.
+//!
+//! Looking up a key marks it as translated. Every setting that has no mark after the translation gets a note.
 
-use std::collections::BTreeMap;
+use std::{cell::Cell, collections::BTreeMap};
 
 use gogate_config::yaml;
 
@@ -15,11 +17,21 @@ pub(super) struct Tree {
     pub(super) list: Vec<Tree>,
     /// The entries of a mapping. Keys are case-insensitive, as they are in labels.
     pub(super) fields: Vec<(String, Tree)>,
+    pub(super) is_marked: Cell<bool>,
 }
 
 impl Tree {
     pub(super) fn scalar(position: &str, text: impl AsRef<str>) -> Self {
         Self { position: position.to_owned(), text: text.as_ref().trim().to_owned(), ..Self::default() }
+    }
+
+    /// Returns a value that the import adds by itself, and that therefore never gets a note.
+    pub(super) fn implied(position: &str, text: impl AsRef<str>) -> Self {
+        Self { is_marked: Cell::new(true), ..Self::scalar(position, text) }
+    }
+
+    pub(super) fn mark(&self) {
+        self.is_marked.set(true);
     }
 
     pub(super) fn empty(position: &str) -> Self {
@@ -57,7 +69,7 @@ impl Tree {
         let merged: Vec<_> = tree.fields.extract_if(.., |(key, _)| key == "<<").collect();
         let others = merged.iter().flat_map(|(_, other)| other.list.iter().chain([other]));
         for field in others.flat_map(|other| &other.fields) {
-            tree.fields.extend(tree.child(&field.0).is_none().then(|| field.clone()));
+            tree.fields.extend(tree.peek(&field.0).is_none().then(|| field.clone()));
         }
         tree
     }
@@ -67,13 +79,28 @@ impl Tree {
         path.split('.').try_fold(self, |tree, key| tree.child(key))
     }
 
-    /// Returns the value of a single key, which may contain dots.
+    /// Returns the value of a single key, which may contain dots, and marks it.
     pub(super) fn child(&self, key: &str) -> Option<&Self> {
+        self.peek(key).inspect(|value| value.mark())
+    }
+
+    /// Like [`Self::child`], for a caller that does not translate the value.
+    pub(super) fn peek(&self, key: &str) -> Option<&Self> {
         self.fields.iter().find(|(known, _)| known.eq_ignore_ascii_case(key)).map(|(_, value)| value)
     }
 
     pub(super) fn fields_at(&self, path: &str) -> &[(String, Self)] {
         self.get(path).map_or(&[], |tree| &tree.fields)
+    }
+
+    /// Removes and returns the entries of the mapping at a dotted path, and marks that mapping.
+    pub(super) fn take_fields_at(&mut self, path: &str) -> Vec<(String, Self)> {
+        let found = path.split('.').try_fold(self, |tree, key| {
+            tree.fields.iter_mut().find(|(known, _)| known.eq_ignore_ascii_case(key)).map(|(_, value)| value)
+        });
+        let Some(mapping) = found else { return Vec::new() };
+        mapping.mark();
+        std::mem::take(&mut mapping.fields)
     }
 
     /// Returns the string at a dotted path, or `None` if it is missing or empty.
@@ -116,6 +143,7 @@ impl Tree {
 
     pub(super) fn merge(&mut self, other: Self) {
         self.text = other.text;
+        self.is_marked.set(self.is_marked.get() || other.is_marked.get());
         self.list.extend(other.list);
         for (key, value) in other.fields {
             match self.fields.iter_mut().find(|(known, _)| known.eq_ignore_ascii_case(&key)) {

@@ -8,6 +8,7 @@ mod caddy;
 mod certificates;
 mod fail_closed;
 mod nginx;
+mod notes;
 mod robustness;
 mod traefik;
 

@@ -77,3 +77,37 @@ fn common_prefix_stripping_rewrites_translate_without_notes() {
         assert_translation(Format::Nginx, &nginx_config(&inner), &["!by hand", "replace_path"]);
     }
 }
+
+#[test]
+fn auth_request_becomes_forward_auth() {
+    let config = |check: &str, more: &str| {
+        nginx_config(&format!(
+            "location = /check {{ internal; auth_request off; {check} }} auth_request /check; {more}"
+        ))
+    };
+    let check = "set $sso http://auth:9091/verify; proxy_pass $sso; proxy_pass_request_body off; \
+        proxy_set_header Content-Length ''; proxy_set_header X-Original-URL $scheme://$http_host$request_uri;";
+    let user = "auth_request_set $user $upstream_http_remote_user; proxy_set_header Remote-User $user;";
+    let expected =
+        ["service: auth-9091", "path: /verify", "original_headers: true", "response_headers: [Remote-User]"];
+    assert_translation(
+        Format::Nginx,
+        &config(check, user),
+        &[&expected[..], &["!by hand", "!remove:"]].concat(),
+    );
+    // `forward_auth` cannot rename a header, and clients must not be able to supply it.
+    let renamed = user.replace("Remote-User", "X-User");
+    assert_translation(Format::Nginx, &config(check, &renamed), &["remove: [X-User]", "auth_request_set"]);
+    assert_translation(
+        Format::Nginx,
+        &config("proxy_pass http://auth.a;", ""),
+        &["path: /check", "host: auth.a"],
+    );
+    assert_translation(Format::Nginx, &nginx_config("auth_request off;"), &["!forward_auth", "!by hand"]);
+    for check in
+        ["return 204;", "proxy_pass http://$a;", "proxy_pass http://a; proxy_set_header X-Role admin;"]
+    {
+        let expected = ["not translated: auth_request /check", "status: 503", "!service: 10.0.0.1"];
+        assert_translation(Format::Nginx, &config(check, ""), &expected);
+    }
+}

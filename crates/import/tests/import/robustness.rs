@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use gogate_import::{Format, translate};
+use gogate_import::{Format, Source, translate};
 use proptest::{collection::vec, prelude::*, sample::select};
 use rustix::time::{ClockId, clock_gettime};
 
@@ -39,7 +39,14 @@ fn syntax_errors_report_file_and_line() {
     );
 }
 
-fn sample_configs() -> Vec<(Format, String, String)> {
+/// Reads a file that a sample includes.
+pub(super) fn read_included(from: &str, pattern: &str) -> Result<Vec<Source>, String> {
+    let file = Path::new(from).parent().unwrap().join(pattern);
+    let text = fs::read_to_string(&file).map_err(|error| error.to_string())?;
+    Ok(vec![source(&file.display().to_string(), &text)])
+}
+
+pub(super) fn sample_configs() -> Vec<(Format, String, String)> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/imports");
     let files =
         fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
@@ -62,18 +69,13 @@ fn sample_configs() -> Vec<(Format, String, String)> {
 /// not yield an invalid document.
 #[test]
 fn every_sample_becomes_a_valid_document_with_and_without_each_line() {
-    let read = |from: &str, pattern: &str| {
-        let file = Path::new(from).parent().unwrap().join(pattern);
-        let text = fs::read_to_string(&file).map_err(|error| error.to_string())?;
-        Ok(vec![source(&file.display().to_string(), &text)])
-    };
     for (format, name, text) in sample_configs() {
         let is_read =
             |line: &usize| !text.lines().nth(line.wrapping_sub(1)).is_some_and(|line| line.starts_with('#'));
         for without in (0..=text.lines().count()).filter(is_read) {
             let lines = text.lines().enumerate().filter(|(line, _)| line + 1 != without);
             let text: String = lines.flat_map(|(_, line)| [line, "\n"]).collect();
-            let document = translate(format, &[source(&name, &text)], &read);
+            let document = translate(format, &[source(&name, &text)], &read_included);
             assert!(document.is_ok() || without > 0, "{name}: {document:?}");
             let Ok(document) = document else { continue };
             let problems = validation_problems(&document);

@@ -61,7 +61,7 @@ fn compose_variables_are_expanded_from_the_env_file() {
 fn traefik_files_are_merged_with_compose_labels() {
     let labels =
         "labels: [traefik.http.routers.a.middlewares=office@file, traefik.http.routers.a.entrypoints=in]";
-    let compose = format!("services: {{ a: {{ image: a, container_name: shop, {labels} }} }}");
+    let compose = format!("services: {{ a: {{ image: a, container_name: shop, expose: [80], {labels} }} }}");
     let own = "entryPoints: { in: { address: ':81' } }
 providers: { docker: { defaultRule: 'Host(`{{ normalize .ContainerName }}.a.b`)' } }
 http: { middlewares: { office: { ipAllowList: { sourceRange: [10.0.0.0/8] } } } }";
@@ -75,7 +75,7 @@ http: { middlewares: { office: { ipAllowList: { sourceRange: [10.0.0.0/8] } } } 
     let both =
         compose.replace("entrypoints=in", "entrypoints=in, traefik.http.middlewares.office.compress=true");
     for (compose, expected, absent) in [
-        (both.clone(), "ip_allow", "compress"),
+        (both.clone(), "ip_allow", "compress: "),
         (both.replace("@file", ""), "compress", "ip_allow"),
         (compose.replace("@file", ""), "by hand", "service: a"),
     ] {
