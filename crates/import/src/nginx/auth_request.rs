@@ -106,7 +106,10 @@ fn find_location<'a>(server: &'a [Directive], uri: &str) -> Option<&'a Directive
     }
     let longest = locations()
         .filter(|one| !one.argument(0).starts_with(['=', '~']) && uri.starts_with(matched_path(one)))
-        .max_by_key(|one| matched_path(one).len())?;
+        .max_by_key(|one| matched_path(one).len())
+        // If only `location /` matches, the intended location is probably in a file that was not imported. An application
+        // that responds to every path with 200 would then let everybody in.
+        .filter(|one| matched_path(one) != "/")?;
     let may_match = |location: &Directive| {
         let regex = regex::RegexBuilder::new(matched_path(location))
             .case_insensitive(true)

@@ -113,6 +113,12 @@ fn translate(mut root: Tree, containers: &[Container], mut notes: Vec<Note>) -> 
             note("it has no router: write a route with `match.host`");
         }
         without_port.extend(lacks_port(container, &own).then_some(container));
+        // A router or service without settings is named now, because the defaults would hide its label.
+        for section in ["http.routers", "http.services"] {
+            for (name, value) in own.fields_at(section).iter().filter(|(_, value)| value.fields.is_empty()) {
+                collect_unmarked(value, &format!("traefik.{section}.{name}"), &mut notes);
+            }
+        }
         apply_defaults(container, default_rule.as_deref(), &mut own);
         for section in MERGED_SECTIONS {
             for (name, mut value) in own.take_fields_at(section) {

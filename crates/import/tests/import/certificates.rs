@@ -67,7 +67,7 @@ fn a_resolver_of_traefik_becomes_acme() {
     let compose = |labels: &str| {
         format!(
             "services:\n  traefik:\n    image: traefik\n    command: ['--entrypoints.secure.address=:443', '--certificatesresolvers.le.acme.email=o@a.b']\n  \
-             shop:\n    labels:\n      traefik.http.routers.shop.rule: Host(`a.b`)\n      traefik.http.routers.shop.tls.certresolver: le\n{labels}"
+             shop:\n    expose: [80]\n    labels:\n      traefik.http.routers.shop.rule: Host(`a.b`)\n      traefik.http.routers.shop.tls.certresolver: le\n{labels}"
         )
     };
     assert_translation(

@@ -148,7 +148,7 @@ fn access_rules_are_named_if_another_setting_makes_their_route_fail_closed() {
     assert_translation(
         Format::Traefik,
         &traefik_config(rest),
-        &["middleware a (jwt)", "middleware b (basicauth)"],
+        &["middleware a (jwt)", "middleware b (basicAuth)"],
     );
 }
 
