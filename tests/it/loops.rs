@@ -2,13 +2,16 @@
 
 use serde_json::json;
 
-use crate::harness::{TestCluster, TestService, call, free_address, get};
+use crate::harness::{TestCluster, TestService, call, get};
 
 #[test]
 fn request_that_returns_to_the_gateway_ends_with_508() {
-    let (cluster, address, app) = (TestCluster::start(1), free_address(), TestService::start("app"));
+    let (cluster, app) = (TestCluster::start(1), TestService::start("app"));
+    let listeners = json!({ "web": { "address": "127.0.0.1:0" } });
+    cluster.apply(0, &json!({ "listeners": listeners }).to_string());
+    let address = cluster.web(0);
     let document = json!({
-        "listeners": { "web": { "address": address } },
+        "listeners": listeners,
         "services": { "itself": { "endpoints": [address] }, "app": { "endpoints": [app.address] } },
         "policies": {
             "auth": { "forward_auth": { "service": "itself", "path": "/auth" } },

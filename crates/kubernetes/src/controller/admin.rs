@@ -97,12 +97,14 @@ impl AdminApi {
         let is_empty = *document == DocumentSpec::default();
         // Freeing a large JSON tree takes milliseconds, so the tree lives until the gateway has responded.
         let body = document.to_json();
+        // A node needs time to check each route, which it must not mistake for a cluster that does not respond.
+        let timeout = Duration::from_secs((10 + document.routes.len() as u64 / 250).min(60));
         let call = if is_empty {
             Call::new(Method::DELETE, PART_PATH)
         } else {
-            Call::new(Method::PUT, PART_PATH).json(&body)
+            Call::new(Method::PUT, format!("{PART_PATH}?timeout={}s", timeout.as_secs())).json(&body)
         };
-        let reply = self.0.send(&call.repeatable()).await?;
+        let reply = self.0.with_timeout(timeout + RESPONSE_TIMEOUT).send(&call.repeatable()).await?;
         match reply.status {
             status if status.is_success() => parse(&reply.body).map(Ok),
             StatusCode::NOT_FOUND if is_empty => {

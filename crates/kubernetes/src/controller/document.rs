@@ -35,6 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// entries again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(300);
 
+const SLOW_TRANSLATION: Duration = Duration::from_millis(500);
+
 const CONCURRENT_SECRET_WRITES: usize = 16;
 
 type SyncResult<T> = Result<T, Box<dyn std::error::Error>>;
@@ -116,8 +118,12 @@ impl<'a> DocumentSync<'a> {
         if !self.reload_if_stale().await? && !has_changes {
             return Ok(());
         }
-        for _ in 0..ATTEMPTS_MAX {
+        for attempt in 0..ATTEMPTS_MAX {
             let (Translation { part, feedback }, translation_time) = self.translate().await;
+            if attempt > 0 || translation_time > SLOW_TRANSLATION {
+                // Long stretches of work without a pause would keep this thread from renewing the Lease.
+                sleep(translation_time.min(SLOW_TRANSLATION)).await;
+            }
             let limit = if self.has_format_8 { SECRETS_MAX } else { SECRETS_BEFORE_FORMAT_8_MAX };
             if self.gateway.rejections.record_excess_secrets(&part, limit)
                 || !self.store_secrets(&part).await?

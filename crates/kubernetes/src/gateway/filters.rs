@@ -26,6 +26,8 @@ pub(super) fn extend_policy(policy: &mut PolicySpec, filter: &Filter, prefix: &s
             }
             policy.replace_path = rewrite_path(&filter.url_rewrite.path, prefix)?;
         }
+        // Without an origin, the filter allows nothing, which is also what browsers assume without a policy.
+        "CORS" if filter.cors.allow_origins.is_empty() => {}
         "CORS" => policy.cors = Some(translate_cors(&filter.cors)),
         other => return Err(format!("the filter {other} is not supported in this position")),
     }
@@ -78,8 +80,15 @@ fn translate_cors(cors: &Cors) -> CorsSpec {
             list.to_vec()
         }
     };
+    // Browsers leave the default port out of an origin.
+    let origins = cors.allow_origins.iter().map(|origin| {
+        origin
+            .strip_suffix(if origin.starts_with("https:") { ":443" } else { ":80" })
+            .unwrap_or(origin)
+            .to_owned()
+    });
     CorsSpec {
-        allowed_origins: cors.allow_origins.clone(),
+        allowed_origins: origins.collect(),
         allowed_methods: or_safelisted(&cors.allow_methods, &["GET", "HEAD", "POST"]),
         allowed_headers: or_safelisted(&cors.allow_headers, &["Accept"]),
         exposed_headers: cors.expose_headers.clone(),

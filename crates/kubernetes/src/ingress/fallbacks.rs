@@ -55,7 +55,12 @@ pub(super) fn default_backend(builder: &mut PartBuilder<'_>, ingress: &Ingress<'
         .map_or(0, |port| port.port);
     let backend = builder.find_backend(&name, PortSelector::Number(port));
     let service = backend.and_then(|backend| builder.add_backend(backend, ServiceSpec::default()));
-    service.map_err(|problem| ingress.ignore("default-backend", &problem)).ok()
+    let reason = if builder.service(&name).is_some() { Reason::Differs } else { Reason::MissingReference };
+    service
+        .map_err(|problem| {
+            ingress.warn(reason, format!("annotation `default-backend` is ignored: {problem}"));
+        })
+        .ok()
 }
 
 pub(super) fn error_pages(ingress: &Ingress<'_>, default_backend: Option<&str>) -> Option<PolicySpec> {
@@ -66,12 +71,11 @@ pub(super) fn error_pages(ingress: &Ingress<'_>, default_backend: Option<&str>) 
         statuses.collect::<Option<BTreeSet<_>>>().filter(|statuses| !statuses.is_empty())
     };
     let statuses = ingress.lenient(NAME, "a comma-separated list of statuses from 400 to 599", parse)?;
-    let Some(service) = default_backend else {
+    if ingress.text("default-backend").is_none() {
         ingress.ignore(NAME, "name the Service that has the pages in `default-backend`");
-        return None;
-    };
+    }
     let pages = ErrorServiceSpec {
-        service: Some(service.to_owned()),
+        service: Some(default_backend?.to_owned()),
         statuses: statuses.iter().map(u16::to_string).collect(),
         ..ErrorServiceSpec::default()
     };

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use gogate_config::{path_regex, spec::MatchSpec};
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, IngressBackend};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use regex::Regex;
 
 use super::{
     hosts::{Host, Member},
@@ -74,6 +75,15 @@ pub(super) struct Location<'a> {
     /// Whether this location only receives the requests that match no path of the host.
     pub is_default: bool,
     pub conditions: Result<MatchSpec, String>,
+}
+
+impl Location<'_> {
+    /// Returns whether this is an expression such as `/(.*)`, which means the same as the prefix `/`.
+    pub fn matches_all_paths(&self) -> bool {
+        let Ok(MatchSpec { path_regex: Some(regex), .. }) = &self.conditions else { return false };
+        let matches = |regex: Regex| ["/", "/any/other-path"].into_iter().any(|path| regex.is_match(path));
+        self.path.start() == "/" && Regex::new(&format!("^(?:{regex})$")).is_ok_and(matches)
+    }
 }
 
 /// Returns the locations of a host in the order in which they must be tried. The last location matches every

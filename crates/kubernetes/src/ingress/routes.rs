@@ -11,7 +11,7 @@ use super::{
     hosts::Host,
     listeners::{HTTP, HTTPS, Listeners},
     model::{Denial, Ingress, Reason},
-    paths::{self, Location},
+    paths::{self, Location, Path},
     policies::RouteSettings,
     rewrite,
     tls::{ClientAuth, HostTls},
@@ -88,10 +88,16 @@ pub(super) fn add_host<'a>(
         }
     }
     let mut winners = HashMap::new();
+    let root = locations.iter().find(|location| location.path == Path::ROOT && !location.is_default);
+    let root = root.map(|location| host.members[location.member].ingress);
     for location in &locations {
         let (ingress, settings) = (host.members[location.member].ingress, &settings[location.member]);
         if let Ok(MatchSpec { path, path_prefix, path_regex, .. }) = &location.conditions {
-            let winner = *winners.entry([path, path_prefix, path_regex]).or_insert(ingress.name());
+            let older_root = root.filter(|root| !ingress.may_affect(root) && location.matches_all_paths());
+            let winner = match older_root {
+                Some(root) => root.name(),
+                None => *winners.entry([path, path_prefix, path_regex]).or_insert(ingress.name()),
+            };
             if winner != ingress.name() {
                 let url = format!("{}{}", host.name, location.path.text);
                 ingress.warn(

@@ -253,3 +253,15 @@ fn secure_websocket_port_is_called_with_tls() {
     cluster.route("shop/web", "[{ backendRefs: [{ name: old, port: 80 }] }]");
     assert_eq!(only_entry(&cluster.document()["services"])["tls"], json!({ "verify": false }));
 }
+
+#[test]
+fn cors_filter_accepts_default_ports_and_wildcard_methods() {
+    let mut cluster = Cluster::new();
+    let filter = "{ type: CORS, cors: { allowOrigins: ['https://app.test:443'], allowMethods: ['*'] } }";
+    cluster.route("shop/web", &format!("[{{ filters: [{filter}], {TO_OLD} }}]"));
+    let cors = only_entry(&cluster.document()["policies"])["cors"].clone();
+    assert_eq!(
+        (&cors["allowed_origins"], &cors["allowed_methods"]),
+        (&json!(["https://app.test"]), &json!(null))
+    );
+}

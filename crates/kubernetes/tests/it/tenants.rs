@@ -101,8 +101,7 @@ fn treatment(document: &Value, listener: &str, url: &str) -> Value {
 #[test]
 fn no_ingress_changes_how_the_older_paths_of_another_namespace_are_served() {
     let mut compared = 0;
-    let seeds = std::env::var("SEEDS").map_or(300, |count| count.parse().unwrap());
-    for seed in 0..seeds {
+    for seed in 0..300 {
         let (mut cluster, mut random) = (cluster(), StdRng::seed_from_u64(seed));
         cluster.tls_secret("shop/tls");
         cluster.tls_secret("rival/tls");
@@ -162,6 +161,16 @@ fn unusable_protected_path_denies_only_its_own_namespace() {
     cluster.ingress("rival/open", "Prefix shop.test/open old", &[]);
     cluster.ingress("shop/web", "Prefix shop.test/ new", &[]);
     assert_eq!(cluster.targets(["shop.test/", "shop.test/open"]), ["new", "503"]);
+}
+
+#[test]
+fn expression_for_all_paths_does_not_take_the_root_of_an_older_namespace() {
+    let mut cluster = cluster();
+    cluster.ingress("shop/web", "Prefix shop.test/ new", &[]);
+    cluster.ingress("rival/all", "Prefix shop.test/(.*) typo", &[("rewrite-target", "/$1")]);
+    cluster.ingress("rival/api", "Prefix shop.test/(api|auth)/.* old", &[]);
+    assert_eq!(cluster.targets(["shop.test/", "shop.test/cart", "shop.test/api/x"]), ["new", "new", "old"]);
+    cluster.assert_warning("rival/all", "Differs", "shop/web");
 }
 
 #[test]
