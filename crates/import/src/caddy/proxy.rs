@@ -55,7 +55,7 @@ impl CaddyTranslator<'_> {
                     self.output.advice.insert(HOLD_ADVICE);
                 }
                 "health_uri" | "health_path" => {
-                    self.output.add_note(option.note("write the service's `health_check`"))
+                    self.output.add_note(option.note("write the service's `health_check`"));
                 }
                 "tls_insecure_skip_verify" => service.tls.get_or_insert_default().verify = Some(false),
                 "tls_server_name" => service.tls.get_or_insert_default().server_name = Some(text.into()),

@@ -15,6 +15,9 @@ use crate::{
 
 const ROOT_HINT: &str = "write `files` with an absolute `root`";
 
+const PROTECTED_INDEX_HINT: &str =
+    "nginx applies these access rules to the index file of a directory too; also match the directory's path";
+
 const EXPIRES_ADVICE: &str =
     "Files: `expires` is not translated. Set `Cache-Control` with `response_headers`.";
 pub(super) const NAMED_FALLBACK_ADVICE: &str =
@@ -57,13 +60,11 @@ impl<'a> NginxTranslator<'a> {
         }
         self.output.advice.extend(scope.directive_value("expires").map(|_| EXPIRES_ADVICE));
         let browse = (scope.directive_value("autoindex") == Some("on")).then_some(true);
-        let files = FilesSpec {
-            root: Some(root),
-            index: index_names(scope)?,
-            fallback,
-            browse,
-            ..FilesSpec::default()
-        };
+        let index = index_names(scope)?;
+        if let Some(other) = find_protected_index(index.as_deref(), location, scope) {
+            return Err(other.note(PROTECTED_INDEX_HINT));
+        }
+        let files = FilesSpec { root: Some(root), index, fallback, browse, ..FilesSpec::default() };
         policies.extend(self.response_header_policy(scope));
         let gzip = scope.directive_value("gzip").filter(|gzip| *gzip == "on");
         policies.extend(gzip.map(|_| Policy::new("gzip", compression_policy())));
@@ -111,6 +112,33 @@ fn index_names(scope: &Scope<'_>) -> Result<Option<Vec<String>>, Note> {
         names.extend(directive.arguments.iter().cloned());
     }
     Ok(Some(names).filter(|names| !names.is_empty() && *names != ["index.html"]))
+}
+
+/// Returns a location with access rules that nginx may select for the index file of a directory in `location`.
+fn find_protected_index<'a>(
+    index: Option<&[String]>,
+    location: &Directive,
+    scope: &Scope<'a>,
+) -> Option<&'a Directive> {
+    let own = matched_path(location);
+    if location.argument(0).starts_with('~') || (location.argument(0) == "=" && !own.ends_with('/')) {
+        return None;
+    }
+    let is_index = |path: &str| {
+        index.map_or(path.ends_with("/index.html"), |names| names.iter().any(|name| path.ends_with(name)))
+    };
+    let restricts = |rule: &Directive| {
+        list_contains("auth_request auth_basic deny", &rule.name) && rule.argument(0) != "off"
+    };
+    let locations = scope.blocks.iter().copied().flatten().filter(|other| other.name == "location");
+    locations.filter(|other| other.children().iter().any(restricts)).find(|other| {
+        let path = matched_path(other);
+        match other.argument(0) {
+            // `phtml` is common in the lists of denied extensions, and matches no index file.
+            "~" | "~*" => location.argument(0) != "^~" && path.replace("phtml", "").contains("htm"),
+            _ => path.len() > own.len() && path.starts_with(own) && is_index(path),
+        }
+    })
 }
 
 /// Returns the fallback of `try_files` as a path below the root. nginx selects a location for the fallback

@@ -31,7 +31,7 @@ pub(super) struct Container {
     pub(super) host: String,
     pub(super) name: Option<String>,
     pub(super) position: String,
-    /// The first port that the container exposes.
+    /// The lowest port that the container exposes.
     pub(super) port: Option<String>,
     pub(super) labels: Vec<Label>,
 }
@@ -61,11 +61,11 @@ pub(crate) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
             let labels = [service.get("labels"), service.get("deploy.labels")].into_iter().flatten();
             let labels: Vec<_> = labels.flat_map(|labels| read_labels(labels, &variables)).collect();
             let is_ours = |label: &Label| label.1.to_ascii_lowercase().starts_with("traefik.");
-            if service.get("extends").is_some() {
-                let hint = "`extends` may add labels: import what `docker compose config` prints";
-                notes.push(Note::new(&service.position, &format!("service {name}"), hint));
+            if let Some(key) = ["extends", "label_file"].into_iter().find(|key| service.get(key).is_some()) {
+                let hint = format!("`{key}` may add labels: import what `docker compose config` prints");
+                notes.push(Note::new(&service.position, &format!("service {name}"), &hint));
             } else if labels.iter().any(is_ours) {
-                let port = first_port(service).map(|port| variables.expand(&port));
+                let port = lowest_port(service).map(|port| variables.expand(&port));
                 let (host, position) = (name.clone(), service.position.clone());
                 let name = service.text_at("container_name").map(|name| variables.expand(name));
                 containers.push(Container { host, name, position, port, labels });
@@ -226,9 +226,11 @@ fn apply_defaults(container: &Container, default_rule: Option<&str>, own: &mut T
     }
 }
 
-/// Returns the first container port in `expose`, or else in `ports`.
-fn first_port(service: &Tree) -> Option<String> {
-    let first = service.list_at("expose").first().or(service.list_at("ports").first())?;
-    let port = first.text_at("target").unwrap_or(&first.text).rsplit(':').next()?;
-    Some(port.split(['/', '-']).next()?.to_owned())
+/// Returns the lowest container port in `expose` and `ports`, which is the port that Traefik uses.
+fn lowest_port(service: &Tree) -> Option<String> {
+    let ports = service.list_at("expose").iter().chain(service.list_at("ports"));
+    let ports = ports.filter_map(|entry| {
+        entry.text_at("target").unwrap_or(&entry.text).rsplit(':').next()?.split(['/', '-']).next()
+    });
+    ports.min_by_key(|port| port.parse::<u32>().unwrap_or(u32::MAX)).map(str::to_owned)
 }

@@ -32,7 +32,7 @@ fn directive_offsets(format: Format, text: &str) -> Vec<usize> {
             '#' if is_after_space => is_comment = true,
             '"' | '\'' | '`' if is_after_space => quote = Some(c),
             _ if is_brace('{') => {
-                blocks.push(text[start..offset].split_whitespace().next().unwrap_or_default())
+                blocks.push(text[start..offset].split_whitespace().next().unwrap_or_default());
             }
             _ if is_brace('}') => drop(blocks.pop()),
             _ => {}
@@ -213,4 +213,28 @@ fn an_unset_variable_on_its_own_line_is_no_site() {
     // In a file without braces, the variable is the site's address, and the directives are not.
     assert_translation(Format::Caddy, "{$SITE}\nreverse_proxy a:1", &["service: a-1", "replace it below"]);
     assert_translation(Format::Caddy, &caddy_config("{$RULES}"), &["status: 503", "set it in .env"]);
+}
+
+#[test]
+fn access_rules_of_an_index_file_are_not_bypassed_through_its_directory() {
+    for location in ["= /docs/index.html", r"~ \.html$"] {
+        let text = format!(
+            "server {{ listen 80; root /srv; location / {{ }} location {location} {{ deny all; }} }}"
+        );
+        assert_translation(Format::Nginx, &text, &["index file of a directory", "503"]);
+    }
+}
+
+#[test]
+fn a_label_file_gets_a_note_and_the_lowest_port_is_used() {
+    let compose = |more: &str| {
+        format!("services: {{ a: {{ {more}, labels: ['traefik.http.routers.a.rule=Host(`a.b`)'] }} }}")
+    };
+    assert_translation(Format::Compose, &compose("expose: [9000, 8000]"), &["a:8000"]);
+    let text = compose("label_file: a.labels").replacen(
+        "{ a:",
+        "{ b: { expose: [80], labels: ['traefik.http.routers.b.rule=Host(`b.b`)'] }, a:",
+        1,
+    );
+    assert_translation(Format::Compose, &text, &["`label_file` may add labels", "!host: a.b"]);
 }
