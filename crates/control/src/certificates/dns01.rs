@@ -10,6 +10,7 @@ mod lookup;
 mod provider_api;
 mod punycode;
 mod route53;
+mod txt_record;
 mod update;
 mod zones;
 
@@ -23,8 +24,8 @@ use gogate_config::{
     document::{DnsProvider, DnsSolver},
     sha256,
 };
-use serde::{Deserialize, Serialize};
 
+pub(super) use self::txt_record::TxtRecord;
 use self::{
     cloudflare::Cloudflare,
     provider_api::{ProviderAccounts, ProviderApi},
@@ -50,18 +51,6 @@ pub(super) struct Dns01 {
     recent_providers: Vec<DnsProvider>,
     /// The request pacing and the cached zones, which all clones share.
     accounts: Arc<ProviderAccounts>,
-}
-
-/// The TXT record that proves control of a domain.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct TxtRecord {
-    /// The record's name after following CNAMEs, without a trailing dot.
-    name: String,
-    text: String,
-    /// The provider's identifier of the zone. It is empty for a command.
-    zone: String,
-    /// The address or path of the provider. Credentials are not stored.
-    provider: String,
 }
 
 fn provider_location(provider: &DnsProvider) -> String {

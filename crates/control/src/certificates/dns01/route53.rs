@@ -11,8 +11,8 @@ use time::OffsetDateTime;
 use tokio::sync::Mutex;
 
 use super::{
-    TxtRecord,
     provider_api::{PAGES_MAX, ProviderApi, name_and_parents},
+    txt_record::TxtRecord,
     zones::Zone,
 };
 
