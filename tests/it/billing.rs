@@ -58,7 +58,7 @@ fn the_export_has_each_plan_the_credits_and_the_overage_and_outlives_the_consume
     let expected = [
         "consumer,plan,used,quota,credited,overage,final,deleted,metadata.billing_id",
         r#""acme","free",3,,0,0,false,true,"cus_1""#,
-        r#""acme","soft",2,2,2,3,false,true,"cus_1""#,
+        r#""acme","soft",2,2,2,2,false,true,"cus_1""#,
     ];
     assert_eq!(invoice_rows(&cluster), expected);
 

@@ -44,8 +44,8 @@ fn sites_and_directories_are_served_as_their_generators_expect() {
     let (root, web) = (cluster.dir.path().join("www"), cluster.web(0));
     write_files(&root, SITE);
     publish(&cluster, SITE);
-    for mut files in [json!({ "site": "shop" }), json!({ "root": root })] {
-        (files["pages"], files["media_types"]) = (json!(true), json!({ "gcode": "text/x.gcode" }));
+    for (source, name) in [("site", json!("shop")), ("root", json!(root))] {
+        let files = json!({ source: name, "pages": true, "media_types": { "gcode": "text/x.gcode" } });
         cluster.apply(0, &document(&files));
         for (path, expected) in [
             ("/", "200 home"),
@@ -95,6 +95,11 @@ routes: [{ name: shop, files: { site: shop, pages: true }, policies: [frames] }]
     publish(&cluster, &[("index.html", "2"), ("_headers", "/*\n  ! X-Frame-Options")]);
     assert_eq!(fetch(cluster.web(0), "/", &[]).header("x-frame-options"), Some("DENY"));
     assert_eq!(["/old/first", "/about"].map(|path| fetch(cluster.web(0), path, &[PAGE]).status), [404; 2]);
+
+    publish(&cluster, &[("index.html", "3"), ("feed.xml", "feed"), ("old.js", "script")]);
+    publish(&cluster, &[("index.html", "4"), ("_redirects", "/feed.xml /rss\n/* /index.html 200")]);
+    assert_eq!(fetch(cluster.web(0), "/feed.xml", &[]).header("location"), Some("/rss"));
+    assert_eq!(fetch(cluster.web(0), "/old.js", &[]).text(), "script");
 }
 
 #[test]

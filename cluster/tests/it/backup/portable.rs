@@ -94,7 +94,10 @@ async fn a_node_that_sees_only_a_part_of_a_portable_file_refuses_it() {
 
 #[test]
 fn a_file_of_a_later_release_can_be_verified_but_not_restored() {
-    let backup = backup_with_records(1);
+    // A later release appends to the newest layout, which this release writes only for state such as tagged addresses.
+    let mut details = gogate_cluster::state::ConsulDetails::default();
+    details.tagged_addresses.service.insert("wan".into(), ("192.0.2.1".into(), 80));
+    let backup = Backup { consul: vec![("a".into(), details.into())], ..backup_with_records(1) };
     let file = file_with_version(200, &[body_of(&backup.encode()), b"new state"].concat());
     assert_eq!(Backup::decode_known_state(&file), Ok(backup));
     assert!(Backup::decode(&file).unwrap_err().contains("its version is 200"));
