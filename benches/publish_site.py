@@ -80,7 +80,8 @@ def measure(files: int, size: int) -> tuple[float, float, float, float]:
         publish(build_site(directory / "warm-up", 1, size))
         tenth = publish(build_site(directory / "small", files // 10, size))
         site = build_site(directory / "large", files, size)
-        copies = seconds_of(*(["cp", "-r", site, directory / f"copy{index}"] for index in range(NODES)), ["sync"])
+        copy_commands = [["cp", "-r", str(site), str(directory / f"copy{index}")] for index in range(NODES)]
+        copies = seconds_of(*copy_commands, ["sync"])
         first = publish(site)
         (site / "0/0.html").write_text("changed")
         return copies, first, publish(site), tenth

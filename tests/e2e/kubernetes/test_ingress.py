@@ -86,7 +86,8 @@ def test_endpoints_change_without_a_document_version(gogate, api, site):
 def test_a_snippet_denies_only_its_route_and_causes_an_event(api, site):
     wiki = site("wiki.test")
     api.create(
-        ingress("snippet", wiki.host, "shop", "/admin", nginx={"configuration-snippet": "allow 10.0.0.0/8; deny all;"}), ingress("wiki", wiki.host, "shop")
+        ingress("snippet", wiki.host, "shop", "/admin", nginx={"configuration-snippet": "allow 10.0.0.0/8; deny all;"}),
+        ingress("wiki", wiki.host, "shop"),
     )
     wiki.wait_for_status(200)
     assert wiki.get("/admin").status in (403, 503)
