@@ -1,6 +1,7 @@
 //! The manifest of a site's version, which maps paths to contents, and the limits of a version.
 
 use std::{
+    cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
     fmt,
     io::{self, Read},
@@ -19,7 +20,7 @@ pub const FILES_MAX: usize = 50_000;
 const PATH_BYTES_MAX: usize = 1024;
 
 /// A SHA-256 hash.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ContentHash(pub(super) [u8; 32]);
 
@@ -43,17 +44,35 @@ impl ContentHash {
         Self(hasher.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
     }
 
+    fn halves(self) -> (u128, u128) {
+        let half = |start: usize| u128::from_be_bytes(std::array::from_fn(|index| self.0[start + index]));
+        (half(0), half(16))
+    }
+
     /// Returns the path of the content in a node's store.
     pub fn path_in(self, directory: &Path) -> PathBuf {
         directory.join(self.to_string())
     }
 }
 
+/// The order of the bytes. It is not derived, because a derived comparison would be compiled into crates with little optimisation,
+/// which sort the hashes of tens of thousands of files.
+impl Ord for ContentHash {
+    #[inline(never)]
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.halves().cmp(&other.halves())
+    }
+}
+
+impl PartialOrd for ContentHash {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
 impl fmt::Display for ContentHash {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (high, low) = self.0.split_at(16);
-        let [high, low] =
-            [high, low].map(|half| half.iter().fold(0, |number, byte| number << 8 | u128::from(*byte)));
+        let (high, low) = self.halves();
         write!(formatter, "{high:032x}{low:032x}")
     }
 }
