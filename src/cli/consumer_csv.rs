@@ -48,7 +48,7 @@ const COLUMN_NAMES: [(&str, Column); 8] = [
     ("quota", Column::Quota),
 ];
 
-/// What is wrong with a row, and how to correct it.
+/// The error of one CSV row: a description of the problem, and a suggestion for correcting the row.
 type RowProblem = (String, String);
 
 /// Returns the consumers by name, or `None` if no row is a header. `plans` are the plans of the gateway document.

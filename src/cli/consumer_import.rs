@@ -1,6 +1,6 @@
 //! `gogate consumer import`: reads consumers from a CSV file, Kong's declarative file or a `keys_file`, and stores them in batches.
 //!
-//! Error messages never quote a value, because it may be a key.
+//! Error messages never quote a value from the file, because that value may be an API key.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

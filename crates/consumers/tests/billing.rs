@@ -1,4 +1,4 @@
-//! Tests the ledger on its own: plans within a period, final periods, credits, refunds and the details of keys.
+//! Tests the stored billing state without a cluster: plans within a period, final periods, credits, refunds and the details of keys.
 
 // Test support functions may unwrap, like the tests themselves.
 #![allow(clippy::unwrap_used)]

@@ -101,7 +101,8 @@ impl Snippets {
             Err(_) => Err(format!("the expression of `location {}` is not supported", pattern.join(" "))),
         };
         let prefix = |path: &str| regex(format!("{}.*", regex::escape(&normalize_path(path)?)));
-        // The priorities follow nginx: exact paths, prefixes with `^~`, expressions in their order, and other prefixes.
+        // The route with the highest priority wins. These priorities reproduce the order in which nginx selects a location:
+        // exact paths first, then prefixes with `^~`, then expressions as they are written, and then the longest prefix.
         let (conditions, priority) = match *pattern {
             ["=", path] => (exact_path(path)?, 3999),
             ["^~", path] => (prefix(path)?, 2000 + path.len().min(999)),
@@ -168,7 +169,7 @@ fn fixed_value(text: &str) -> Result<String, String> {
     }
 }
 
-/// Applies arguments of the form `Name: value`.
+/// Sets a header for each argument of `more_set_headers` or `more_set_input_headers`, such as `X-Team: shop`.
 fn set_lines(edit: &mut HeaderEditSpec, lines: &[&str]) -> Result<(), String> {
     lines.iter().try_for_each(|line| {
         let (name, value) = line.split_once(':').unwrap_or((line, ""));
