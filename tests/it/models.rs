@@ -8,11 +8,13 @@ use std::{
 };
 
 use flate2::{Compression, write::GzEncoder};
-use gogate::config::check;
+use gogate::config::{check, problem::Problem};
+use gogate_proto::extensions::ext_proc::CommonResponse;
 use serde_json::{Value, json};
 
 use crate::{
     consumers::new_key,
+    extensions::server::{header_of, immediately, proceed, start_processor},
     harness::{self, Response, TestCluster, call, eventually, free_address, has_metric},
     upstream::{Gateway, Message, Peer, Upstream, yaml},
 };
@@ -174,6 +176,48 @@ fn events_pass_one_by_one_and_a_client_that_leaves_cancels_the_request_and_is_ch
 }
 
 #[test]
+fn a_client_that_leaves_after_the_output_has_finished_is_charged_the_output_limit() {
+    let finish = "data: {\"choices\":[{\"delta\":{},\"finish_reason\":\"stop\"}]}\n\n";
+    let lines = ("application/x-ndjson", "{\"response\":\"12345678\"}\n");
+    for ((media_type, first_chunk), output) in [(("text/event-stream", finish), 500), (lines, 2)] {
+        let provider = Upstream::start(move |mut peer| {
+            peer.request().unwrap();
+            peer.send(&format!(
+                "HTTP/1.1 200 OK\r\ncontent-type: {media_type}\r\nconnection: close\r\n\r\n{first_chunk}"
+            ));
+            peer.is_closed();
+        });
+        let gateway = start(&[("cloud", provider.address)], "models: { fast: [{ service: cloud }] }", "");
+        let (mut client, body) = (gateway.client(), r#"{"model":"fast","max_tokens":500}"#);
+        client.send(&format!(
+            "POST {CHAT} HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        ));
+        client.head();
+        assert_eq!(client.chunk(), first_chunk.as_bytes());
+        drop(client);
+        gateway.await_metric(&tokens_metric("cloud", "output", output));
+    }
+}
+
+#[test]
+fn a_response_that_a_processor_refuses_at_its_headers_is_charged_the_output_limit() {
+    let provider = Provider::start(200, "", COMPLETION);
+    let processor = start_processor(|request| match header_of(&request, ":status") {
+        Some(_) => vec![immediately(403, "refused")],
+        None => vec![proceed(&request, CommonResponse::default())],
+    });
+    let text = document(
+        &[("cloud", provider.address), ("ext", processor)],
+        "models: { fast: [{ service: cloud }] }, policies: [guard]",
+        "policies: { guard: { ext_proc: { service: ext } } }",
+    );
+    let gateway = Gateway::start(&yaml(&text.replace("ext: { endpoints", "ext: { protocol: h2c, endpoints")));
+    assert_eq!(chat(gateway.address(), "fast", &[]).text(), "refused");
+    gateway.await_metric(&tokens_metric("cloud", "output", 1024));
+}
+
+#[test]
 fn a_compressed_response_is_counted_and_a_quoted_key_is_masked() {
     let gzip = |text: &str| {
         let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
@@ -304,6 +348,21 @@ fn invalid_models_and_providers_are_rejected_without_quoting_the_key() {
         let problems = format!("{:?}", check::document(&document).unwrap_err());
         assert!(problems.contains(problem) && !problems.contains(KEY), "{problems}");
     }
+}
+
+#[test]
+fn a_plan_with_a_model_that_no_route_has_causes_a_warning() {
+    let text =
+        |route| document(&[("cloud", free_address())], route, "plans: { team: { models: [fast, smrt] } }");
+    let warnings = |route| check::document_and_warnings(&text(route)).unwrap().1;
+    let route = "models: { fast: [{ service: cloud }], smart: [{ service: cloud }] }";
+    let found: Vec<_> = warnings(route).iter().map(Problem::message).collect();
+    assert_eq!(
+        found,
+        ["plans.team.models: no route in this document has the model `smrt` (did you mean `smart`?)"]
+    );
+    assert!(warnings("service: cloud").is_empty());
+    assert!(check::lone_part(&text(route)).unwrap().is_empty());
 }
 
 #[test]

@@ -8,12 +8,15 @@ use std::{
 
 use bytes::Bytes;
 use gogate_consumers::TokenEstimate;
-use gogate_http::worker::{
-    deadline::TimeLimit,
-    error::{ProxyError, TokenExcess},
+use gogate_http::{
+    head::headers::is_event_stream,
+    worker::{
+        deadline::TimeLimit,
+        error::{ProxyError, TokenExcess},
+    },
 };
 use gogate_telemetry::outcomes::ErrorClass;
-use http::{HeaderName, HeaderValue, Method, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 
 use crate::{
     exchange::{
@@ -273,6 +276,9 @@ impl AdmittedRequest<'_> {
             result.inspect_err(|_| context.record.record_service_failure(status))?;
         context.record.record_service_response(&connection.selected, status);
         exchange.free_head();
+        if !self.request.is_stream && !is_streamed(&head.headers) {
+            self.call.tally().mark_generated();
+        }
         let service = &upstream.plan.service;
         let filter =
             ModelResponse::new(Rc::clone(&self.call), &self.request, service.provider.as_ref(), &mut head);
@@ -285,6 +291,12 @@ impl AdmittedRequest<'_> {
         reply.add_filter(filter);
         Ok(reply)
     }
+}
+
+/// Returns whether a response has the media type of a stream. Ollama sends lines of JSON even if the request has no `stream`.
+fn is_streamed(headers: &HeaderMap) -> bool {
+    let media_type = headers.get(header::CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+    is_event_stream(media_type) || media_type.starts_with(b"application/x-ndjson")
 }
 
 /// Encodes the request with the provider's key. The key does not stay in the headers, which the next target would receive.

@@ -19,12 +19,13 @@ pub(super) enum Key {
     BestOf,
     Background,
     Prompt,
-    /// A key whose value may be an image, a sound or a file in base64.
+    /// A key whose value may be an image, a sound or a file in base64, or a list of these.
     Media,
 
     Id,
     Error,
     Choices,
+    FinishReason,
     Message,
     Response,
     /// A key whose value is generated text, or contains it.
@@ -64,10 +65,11 @@ impl Key {
             b"best_of" => Self::BestOf,
             b"background" => Self::Background,
             b"prompt" => Self::Prompt,
-            b"url" | b"image_url" | b"data" | b"file_data" => Self::Media,
+            b"url" | b"image_url" | b"images" | b"data" | b"file_data" => Self::Media,
             b"id" => Self::Id,
             b"error" => Self::Error,
             b"choices" => Self::Choices,
+            b"finish_reason" => Self::FinishReason,
             b"message" => Self::Message,
             b"response" => Self::Response,
             b"content" | b"text" | b"delta" | b"output" | b"arguments" | b"partial_json" | b"refusal"

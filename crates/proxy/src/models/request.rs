@@ -69,6 +69,8 @@ struct Settings {
     prompts: u64,
     /// The bytes of embedded media beyond `MEDIA_BYTES` each.
     media_excess: usize,
+    /// The depth of the items of the current list of media, such as Ollama's `images`.
+    media_list_depth: Option<usize>,
 }
 
 /// The state of `stream_options.include_usage`.
@@ -124,12 +126,16 @@ impl RequestScanner {
 impl Settings {
     fn read(&mut self, item: &Item<'_>, body: &[u8]) {
         let text = &body[item.range.clone()];
+        self.media_list_depth = match (item.key, item.value) {
+            (Key::Media, Value::Array) => Some(item.depth + 1),
+            _ => self.media_list_depth.filter(|depth| *depth == item.depth),
+        };
         match (item.depth, item.path[0], item.value) {
             (1, ..) => self.read_setting(item, text),
             (2, Key::StreamOptions, _) => self.read_stream_option(item),
             (2, Key::Prompt, Value::Text(_) | Value::Array) => self.prompts += 1,
             (_, _, Value::Text(_))
-                if item.key == Key::Media
+                if (item.key == Key::Media || self.media_list_depth.is_some())
                     && text.len() > MEDIA_BYTES
                     && is_base64(&text[DATA_URL_PREFIX_BYTES_MAX..]) =>
             {

@@ -337,6 +337,33 @@ fn streams_report_cumulative_usage_and_are_estimated_until_then() {
 }
 
 #[test]
+fn a_stream_that_is_left_between_its_finish_reason_and_its_usage_costs_the_output_limit() {
+    let choice = |reason: Value| json!({ "choices": [{ "delta": { "content": "12345678" }, "finish_reason": reason }] });
+    let mut stream = events(&[json!(null), json!(""), json!("stop")].map(choice));
+    let until = |stream: &[Bytes], count: usize| read_response(EVENTS, stream[..count].to_vec(), false).1;
+    assert_eq!([2, 3].map(|count| until(&stream, count)), [estimated(500, 4), estimated(500, 200)]);
+    assert_eq!(read_response(EVENTS, stream.clone(), true).1, estimated(500, 6));
+    stream.push("data: [DONE]\n\n".into());
+    assert!(until(&stream, 4).output < 10, "a provider without usage costs only the text");
+    stream[3] = events(&[json!({ "usage": { "prompt_tokens": 7, "completion_tokens": 90 } })]).remove(0);
+    assert_eq!(until(&stream, 4), reported(7, 90));
+}
+
+#[test]
+fn ollamas_images_are_estimated_as_media_and_the_text_after_them_is_not() {
+    let long = "AAAA".repeat(20_000);
+    for (members, hundreds) in [
+        (format!(r#""images":["{long}","{long}"]"#), 32),
+        (format!(r#""messages":[{{"images":["{long}"]}}]"#), 16),
+        (format!(r#""messages":[{{"images":[],"content":"{long}"}}]"#), 200),
+        (format!(r#""images":[],"input":["{long}"]"#), 200),
+    ] {
+        let request = parse_request(format!(r#"{{"model":"a",{members}}}"#), Api::Other).unwrap();
+        assert_eq!(request.estimate.input / 100, hundreds);
+    }
+}
+
+#[test]
 fn a_large_event_is_not_withheld() {
     let (mut reader, mut tally) =
         (ResponseReader::new(BodyFormat::Events { hides_usage: true }), UsageTally::default());

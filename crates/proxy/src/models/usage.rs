@@ -47,6 +47,8 @@ pub(crate) struct UsageTally {
     is_output_reported: bool,
     /// Whether the provider has reported an error, although its status was a success.
     has_failed: bool,
+    /// Whether the model has finished its output, and the rest of the response may still report the usage.
+    awaits_usage: bool,
     /// The size of the objects that could not be parsed.
     unreadable_bytes: u64,
     object: ObjectSummary,
@@ -122,6 +124,10 @@ impl UsageTally {
                 self.object.add_iteration_count(item.key, count);
             }
             (2, _) if top == Key::Choices => self.object.has_content = true,
+            (3, Value::Text(_)) if top == Key::Choices && item.key == Key::FinishReason => {
+                // Some servers send an empty string instead of `null` until they have finished.
+                self.awaits_usage |= item.range.len() > 2;
+            }
             (depth, Value::Number(Some(count))) => {
                 let is_usage = match depth {
                     1 => matches!(top, Key::PromptEvalCount | Key::EvalCount),
@@ -186,9 +192,16 @@ impl UsageTally {
         object.has_usage && !object.has_content
     }
 
+    /// Records that the model has generated its whole output, although the response has not been read yet.
+    pub(crate) fn mark_generated(&mut self) {
+        self.awaits_usage = true;
+    }
+
     /// Records bytes of the response that cannot be parsed, and that may therefore be generated output.
     pub(crate) fn add_unreadable(&mut self, bytes: usize) {
         self.unreadable_bytes += bytes as u64;
+        // No usage follows a stream's `[DONE]`, at which the SDKs close the connection.
+        self.awaits_usage = false;
     }
 
     /// Returns the reported usage, with estimates for what is missing. `is_complete` is whether the response has ended.
@@ -202,10 +215,12 @@ impl UsageTally {
             return Usage { input, output: reported, is_estimated: false };
         }
         let seen = reported + self.unreported_output;
+        // A complete response without text has other output, such as an image. A finished output may include hidden
+        // reasoning, which only the unread usage would have shown.
+        let has_unseen_output = if is_complete { seen == 0 } else { self.awaits_usage };
         let output = if is_final {
             seen
-        } else if estimate.is_background || (is_complete && seen == 0 && !self.has_failed) {
-            // The output is not text, as with an image, or is generated later.
+        } else if estimate.is_background || (has_unseen_output && !self.has_failed) {
             seen.max(estimate.output)
         } else {
             seen + self.unreadable_bytes.div_ceil(BYTES_PER_TOKEN).min(estimate.output)
