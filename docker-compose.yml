@@ -4,7 +4,7 @@
 #     curl http://127.0.0.1:8081/hello     through n1; n2 is at 8082, n3 at 8083
 #     curl http://127.0.0.1:7071/v1/cluster
 #
-# The default build compiles quickly, but needs up to 45 % more CPU per request on routes with policies. For the fully optimised one:
+# The default build compiles quickly, but uses more CPU per request (docs/benchmarks.md#build-profiles). For the fully optimised one:
 #
 #     BUILD_PROFILE=dist docker-compose up --build
 #

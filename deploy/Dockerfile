@@ -3,8 +3,10 @@
 #     docker build -f deploy/Dockerfile -t gogate .
 #     docker run --rm gogate version
 
-FROM rust:1-slim-bookworm AS build
-# `dist` is fully optimised. `quick` compiles much faster, but needs up to 45 % more CPU per request on routes with policies.
+# The Rust version must be that of deploy/profile/compiler, because the PGO profile applies to no other compiler.
+FROM rust:1.95.0-slim-bookworm AS build
+ENV REQUIRE_PGO=true
+# `dist` is fully optimised. `quick` compiles much faster, but uses more CPU per request; see docs/benchmarks.md#build-profiles.
 ARG PROFILE=dist
 WORKDIR /build
 COPY deploy/build deploy/
@@ -36,6 +38,10 @@ RUN for package in . client cluster crates/*; do mkdir -p $package/src && touch 
     && echo 'fn main() {}' | tee src/main.rs > jepsen-lite/src/main.rs \
     && deploy/build "--$PROFILE"
 
+COPY LICENSE ./
+COPY deploy/notices deploy/notices.awk deploy/system-libraries deploy/
+RUN mkdir -p /image/doc && cp LICENSE /image/doc/ && deploy/notices gogate >/image/doc/THIRD-PARTY-NOTICES
+
 COPY client client
 COPY cluster cluster
 COPY crates crates
@@ -48,8 +54,10 @@ RUN find src client cluster crates -name '*.rs' -exec touch {} + \
 
 FROM scratch
 COPY --from=build /image/gogate /gogate
+COPY --from=build /image/doc /usr/share/doc/gogate
 # Whom gogate trusts where a document names `https://` and no `ca_file`; SSL_CERT_FILE names another file.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
+COPY --from=build /usr/share/doc/ca-certificates/copyright /usr/share/doc/ca-certificates/
 # A new volume that is mounted here takes over the owner.
 COPY --from=build --chown=65532:65532 /image/data /data
 USER 65532:65532

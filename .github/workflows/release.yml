@@ -9,56 +9,46 @@ permissions:
   contents: read
 
 jobs:
+  # One job builds both programs, so that they contain the same glibc, whose source code the release must include.
   packages:
     strategy:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
         with:
+          fetch-depth: 0
           persist-credentials: false
       - name: Install the compiler of the PGO profile
         run: |
           rustup default "$(sed -n 's/^release: //p' deploy/profile/compiler)"
+      - name: Install the current glibc, because the mirrors drop the sources of older versions
+        run: sudo apt-get update -qq && sudo apt-get install -qq -y libc6 libc6-dev
       - run: cargo fetch --locked
-      - run: deploy/build
+      - name: Check that the PGO profile fits the code
+        if: runner.arch == 'X64'
+        run: benches/train --check
+      - run: REQUIRE_PGO=true deploy/build
+      - run: deploy/build --controller
       - name: Check that the tag matches the version
         run: test "v$(target/dist/gogate version | awk '{ print $2 }')" = "$GITHUB_REF_NAME"
       - run: deploy/packages
-      - name: Build the image
+      - run: deploy/controller-archive
+      - run: deploy/sources
+      - name: Build the images
         shell: bash
         run: |
           .ci/image target/dist/gogate
-          docker save gogate | gzip -n >"target/packages/gogate-${GITHUB_REF_NAME#v}-image-$(uname -m).tar.gz"
+          .ci/image --controller target/controller/gogate-kubernetes
+          for image in gogate gogate-kubernetes; do
+            docker save "$image" | gzip -n >"target/packages/$image-${GITHUB_REF_NAME#v}-image-$(uname -m).tar.gz"
+          done
       - uses: actions/upload-artifact@v4
         with:
           name: packages-${{ matrix.runner }}
           path: target/packages/gogate*
-
-  controller:
-    strategy:
-      matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
-    runs-on: ${{ matrix.runner }}
-    timeout-minutes: 60
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          persist-credentials: false
-      - run: docker build --file deploy/kubernetes.Dockerfile --tag gogate-kubernetes .
-      - name: Pack the image, and the binary for `gogate-kubernetes check`
-        shell: bash
-        run: |
-          name=gogate-kubernetes-${GITHUB_REF_NAME#v}
-          docker save gogate-kubernetes | gzip -n >"$name-image-$(uname -m).tar.gz"
-          docker cp "$(docker create gogate-kubernetes):/gogate-kubernetes" .
-          tar -czf "$name-linux-$(uname -m).tar.gz" gogate-kubernetes LICENSE
-      - uses: actions/upload-artifact@v4
-        with:
-          name: controller-${{ matrix.runner }}
-          path: gogate-kubernetes-*.tar.gz
 
   chart-and-manual:
     runs-on: ubuntu-24.04
@@ -77,7 +67,7 @@ jobs:
           path: target/packages/gogate*
 
   draft:
-    needs: [packages, controller, chart-and-manual]
+    needs: [packages, chart-and-manual]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
