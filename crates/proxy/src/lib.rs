@@ -76,8 +76,8 @@ use tokio::sync::oneshot;
 use self::{
     cache::store::ResponseCache,
     downstream::{
-        http3::ports::UdpPorts,
         permit::NodeListener,
+        ports::UdpPorts,
         thread::{Command, WorkerHandle},
     },
     exchange::server::NodeState,

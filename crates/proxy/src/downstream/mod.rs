@@ -9,6 +9,7 @@ mod large;
 mod linger;
 pub(super) mod listener;
 pub(super) mod permit;
+pub(super) mod ports;
 mod rapid_reset;
 mod request_stream;
 mod sendfile;

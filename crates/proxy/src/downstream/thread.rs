@@ -32,7 +32,7 @@ use tokio::{
 
 use crate::{
     downstream::{
-        http3::{accept::Http3Handle, ports::WorkerSockets},
+        http3::{accept::Http3Handle, sockets::WorkerSockets},
         listener,
         permit::{Listener, NodeListener, evict_for_memory},
         udp::{self, listener::BoundSocket, socket::ReceiveBuffers},

@@ -22,8 +22,8 @@ use tokio_rustls::rustls;
 use super::{
     connection::Http3Connection,
     endpoint::Endpoint,
-    ports::WorkerSockets,
     server_names,
+    sockets::WorkerSockets,
     steering::{self, Datagram, Forwarder},
 };
 use crate::{

@@ -31,7 +31,7 @@ const BATCH_BYTES: usize = 60 << 10;
 
 /// Identifies one worker's endpoint among all that share a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Owner {
+pub(crate) struct Owner {
     generation: u8,
     worker: u16,
 }
@@ -55,7 +55,7 @@ pub(super) struct Forwarder {
 }
 
 /// Binds the Unix sockets of `workers` workers in the first free generation.
-pub(super) fn bind(address: SocketAddr, workers: usize) -> io::Result<Vec<(Owner, UnixDatagram)>> {
+pub(crate) fn bind(address: SocketAddr, workers: usize) -> io::Result<Vec<(Owner, UnixDatagram)>> {
     let bind_one = |owner: Owner| {
         let socket = UnixDatagram::bind_addr(&owner.unix_address(address)?)?;
         socket.set_nonblocking(true).map(|()| (owner, socket))

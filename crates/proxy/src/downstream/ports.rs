@@ -4,27 +4,18 @@ use std::{
     collections::HashMap,
     io,
     net::{SocketAddr, UdpSocket},
-    os::unix::net::UnixDatagram,
     sync::{Arc, Weak},
 };
 
 use socket2::{Domain, Socket, Type};
 
-use super::steering::{self, Owner};
-use crate::downstream::udp::listener::BoundSocket;
+use crate::downstream::{
+    http3::{sockets::WorkerSockets, steering},
+    udp::listener::BoundSocket,
+};
 
 /// The requested size of a socket's kernel buffers. Linux caps it at `net.core.rmem_max` and `wmem_max`.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
-
-/// The sockets of one worker for one listener.
-#[derive(Debug)]
-pub(crate) struct WorkerSockets {
-    pub(super) udp: UdpSocket,
-    pub(super) unix: UnixDatagram,
-    pub(super) owner: Owner,
-    /// Shows [`UdpPorts`] that the port is still bound.
-    pub(super) port_guard: Arc<()>,
-}
 
 /// The UDP ports that this process has bound. A port stays bound until its last connection has ended.
 #[derive(Debug, Default)]
