@@ -12,6 +12,7 @@
 pub mod client_hello;
 pub mod proxy_protocol;
 
+pub mod bodiless;
 pub(crate) mod body;
 pub mod fastcgi;
 pub mod field_lines;

@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header, reque
 use crate::{
     framing::local_body::{LocalBody, LocalResponse},
     head::protocol::Capabilities,
-    worker::error::{GRPC_MESSAGE, GRPC_STATUS},
+    worker::error_response::{GRPC_MESSAGE, GRPC_STATUS},
 };
 
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");

@@ -10,6 +10,7 @@ pub mod deadline;
 pub mod descriptors;
 pub mod disk;
 pub mod error;
+pub(super) mod error_response;
 pub(super) mod failures;
 pub mod gone;
 pub(super) mod handshakes;
@@ -19,6 +20,7 @@ pub mod metrics;
 pub(super) mod refused;
 pub mod reuse;
 pub mod samples;
+pub mod warnings;
 
 use std::{cell::Cell, rc::Rc};
 

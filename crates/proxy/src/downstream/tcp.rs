@@ -223,10 +223,10 @@ impl UnroutedConnection {
             };
             let last_error_ms = selected.endpoint().state.last_error_ms().unwrap_or(0);
             if wall_clock_ms().saturating_sub(last_error_ms) > ERROR_LOG_PAUSE_MS {
-                tracing::warn!(service = %plan.name, endpoint = %pool.target.address, error = error.report_info().detail, "a TCP listener cannot connect to an endpoint");
+                tracing::warn!(service = %plan.name, endpoint = %pool.target.address, error = error.operator_detail(), "a TCP listener cannot connect to an endpoint");
             }
             last_address = Some(Arc::clone(&pool.target.address));
-            selected.record_connect_failure(error.report_info().detail);
+            selected.record_connect_failure(error.operator_detail());
             failure = Some(error);
         }
         let error = failure.unwrap_or(ProxyError::NoEndpoint);

@@ -4,7 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use gogate_http::{
-    head::{content, headers::RequestId},
+    framing::bodiless,
+    head::headers::RequestId,
     net::sending::write_field,
     worker::{Worker, error::ProxyError, listener_state::ListenerState},
 };
@@ -56,7 +57,7 @@ pub(crate) fn reject_stream(
 ) -> Response<Bytes> {
     let id = new_request_id(&client.worker);
     let mut response = refusal.response(&id);
-    if !content::has_body(is_head, response.status()) {
+    if !bodiless::has_body(is_head, response.status()) {
         response.body_mut().clear();
     }
     report(&client.worker, &client.listener, client.peer.ip.as_bytes(), version, refusal, &id, &response);

@@ -265,6 +265,7 @@ pub(crate) async fn forward(
                     return Err(error);
                 }
                 record.record_failed_endpoint(address);
+                selected.log_cause(&error, outgoing.path());
                 let may_hold = service.timeouts.hold.is_some() && hold::is_temporary(&error);
                 if may_hold {
                     selected.record_outage(&error);
@@ -627,7 +628,7 @@ async fn send_attempt(
             }
             match error {
                 ResponseError::TooLarge => ProxyError::UpstreamHeadTooLarge,
-                ResponseError::Malformed => ProxyError::UpstreamMalformed,
+                ResponseError::Malformed(cause) => ProxyError::UpstreamUnparsable(cause),
                 _ if grpc::is_deadline_expired(options.grpc_deadline) => ProxyError::UpstreamTimeout,
                 // A gRPC call over HTTP/1.1 was closed without a response. Report a protocol mismatch,
                 // because the endpoint probably supports only HTTP/2.

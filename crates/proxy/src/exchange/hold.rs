@@ -49,7 +49,11 @@ pub(super) struct HeldRequest<'a> {
 pub(super) fn is_temporary(error: &ProxyError) -> bool {
     matches!(
         error,
-        ProxyError::DnsError | ProxyError::ConnectFailed | ProxyError::ConnectTimeout | ProxyError::TlsFailed
+        ProxyError::DnsError
+            | ProxyError::ConnectFailed
+            | ProxyError::SocketFailed(_)
+            | ProxyError::ConnectTimeout
+            | ProxyError::TlsFailed
     )
 }
 

@@ -161,7 +161,7 @@ impl MirroredRequest {
                 .await
         {
             if RetryReason::from_error(&error).is_some() {
-                selected.record_failed_attempt(error.report_info().detail);
+                selected.record_failed_attempt(error.operator_detail());
             }
             return Err(error);
         }

@@ -5,11 +5,11 @@
 use std::rc::Rc;
 
 use gogate_http::{
-    framing::{field_lines::FieldLines, local_body::LocalBody},
+    framing::{bodiless, field_lines::FieldLines, local_body::LocalBody},
     head::{
         alt_svc,
         cache_control::cancel_lifetime,
-        content, grpc,
+        grpc,
         headers::{self, X_REQUEST_ID},
     },
     worker::error::{ErrorOrigin, ProxyError},
@@ -100,7 +100,7 @@ impl RequestContext {
             ReplyBody::Transformed(body) => self.send_transformed_content(client, &mut head, body),
             ReplyBody::Stored(body) => self.send_stored_content(client, &mut head, body),
         };
-        body.is_omitted = !content::has_body(request.method == Method::HEAD, head.status);
+        body.is_omitted = !bodiless::has_body(request.method == Method::HEAD, head.status);
         if !filters.is_empty() {
             body.begin_filters(filters, &mut head);
         }
@@ -295,7 +295,7 @@ impl RequestContext {
 
 /// Removes the headers that a response without a body must not have. A service's own 304 is passed on as it is.
 fn remove_content_headers(head: &mut response::Parts, is_stored: bool) {
-    if !content::may_declare_length(head.status) {
+    if !bodiless::may_declare_length(head.status) {
         head.headers.remove(header::CONTENT_LENGTH);
     } else if is_stored && head.status == StatusCode::NOT_MODIFIED {
         for name in

@@ -11,9 +11,11 @@ use std::{
     io::{self, ErrorKind},
     os::unix::{ffi::OsStrExt, fs::MetadataExt},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use gogate_config::document::{Files, is_servable_path};
+use gogate_http::worker::warnings::WarningLimiter;
 use rustix::{
     fs::{Mode, OFlags, open, openat},
     io::Errno,
@@ -24,8 +26,11 @@ use super::{
     tree::{FileTree, LISTED_NAMES_MAX, TreeEntry, TreeFile, join},
 };
 
+/// How often at most a route logs a link that it refuses.
+const LINK_WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
 /// A root directory at one moment. If the root is a link, all calls see the same target.
-pub(super) struct DirectoryTree {
+pub(super) struct DirectoryTree<'a> {
     root: PathBuf,
     /// The resolved `link_targets` that exist.
     link_targets: Vec<PathBuf>,
@@ -33,19 +38,31 @@ pub(super) struct DirectoryTree {
     protected: Vec<(u64, u64)>,
     /// Whether the route has `php`, so that source code is hidden.
     has_scripts: bool,
+    link_warnings: &'a WarningLimiter,
 }
 
 fn identity(metadata: &Metadata) -> (u64, u64) {
     (metadata.dev(), metadata.ino())
 }
 
-impl DirectoryTree {
-    pub(super) fn new(root: &Path, protected: &[PathBuf], settings: &Files) -> io::Result<Self> {
+impl<'a> DirectoryTree<'a> {
+    pub(super) fn new(
+        root: &Path,
+        protected: &[PathBuf],
+        settings: &Files,
+        link_warnings: &'a WarningLimiter,
+    ) -> io::Result<Self> {
         let protected =
             protected.iter().filter_map(|path| Some(identity(&fs::metadata(path).ok()?))).collect();
         let link_targets =
             settings.link_targets.iter().filter_map(|target| target.canonicalize().ok()).collect();
-        Ok(Self { root: root.canonicalize()?, link_targets, protected, has_scripts: settings.php.is_some() })
+        Ok(Self {
+            root: root.canonicalize()?,
+            link_targets,
+            protected,
+            has_scripts: settings.php.is_some(),
+            link_warnings,
+        })
     }
 
     /// Returns a number that changes when the root is switched to another directory.
@@ -61,7 +78,14 @@ impl DirectoryTree {
             rest.is_ok_and(|path| path.is_empty() || is_servable_path(path))
         };
         if !is_servable_below(&self.root) && !self.link_targets.iter().any(is_servable_below) {
-            return Err(ErrorKind::NotFound.into());
+            let is_inside =
+                self.link_targets.iter().chain([&self.root]).any(|directory| resolved.starts_with(directory));
+            let cause = if is_inside {
+                "the target has a name that begins with a dot: rename it, or add its directory to `files.link_targets`"
+            } else {
+                "the target is outside of the root: add its directory to `files.link_targets`"
+            };
+            return Err(self.refuse_link(path, &resolved, cause));
         }
         let mut directory = File::from(open("/", OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?);
         let mut names = resolved.iter().skip(1);
@@ -72,11 +96,15 @@ impl DirectoryTree {
                 // Both names count, because a link can give a script the name of a picture, or the reverse.
                 let both = [path, resolved.as_os_str().as_bytes()];
                 if self.has_scripts && both.into_iter().any(php::is_source) {
-                    return both
-                        .into_iter()
-                        .all(php::is_script)
-                        .then_some(TreeEntry::Script)
-                        .ok_or(ErrorKind::NotFound.into());
+                    return match both.map(php::is_script) {
+                        [true, true] => Ok(TreeEntry::Script),
+                        [false, false] => Err(ErrorKind::NotFound.into()),
+                        _ => Err(self.refuse_link(
+                            path,
+                            &resolved,
+                            "only one of the link and its target ends in `.php`: rename one of them",
+                        )),
+                    };
                 }
                 let (file, _) =
                     self.open_child(&directory, name, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY)?;
@@ -87,6 +115,16 @@ impl DirectoryTree {
             directory = child;
         }
         Ok(TreeEntry::Directory)
+    }
+
+    /// Logs why a link is not followed, because a 404 does not reveal that. Returns the error for a missing file.
+    fn refuse_link(&self, path: &[u8], target: &Path, cause: &'static str) -> io::Error {
+        // A listing also opens hidden names, which are refused whether or not they are links.
+        if is_servable_path(path) && self.link_warnings.admit(LINK_WARNING_INTERVAL) {
+            let path = self.root.join(OsStr::from_bytes(path));
+            tracing::warn!(?path, resolved = ?target, cause, "a `files` route does not follow a symbolic link");
+        }
+        ErrorKind::NotFound.into()
     }
 
     /// Opens a regular file or a directory that is not protected.
@@ -110,7 +148,7 @@ fn is_caused_by_path(error: &io::Error) -> bool {
         )
 }
 
-impl FileTree for DirectoryTree {
+impl FileTree for DirectoryTree<'_> {
     fn directory(&self) -> &[u8] {
         self.root.as_os_str().as_bytes()
     }

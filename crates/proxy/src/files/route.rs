@@ -10,7 +10,7 @@ use std::{
 };
 
 use gogate_config::document::{Coding, Files, is_servable_path};
-use gogate_http::worker::disk::DiskQueue;
+use gogate_http::worker::{disk::DiskQueue, warnings::WarningLimiter};
 use http::{HeaderMap, HeaderValue, header};
 use percent_encoding::percent_decode_str;
 
@@ -42,6 +42,7 @@ pub(crate) struct FileRoute {
     root_id: AtomicU64,
     /// Whether the last attempt to open the root failed. Only the first of several failures is logged.
     is_root_unavailable: AtomicBool,
+    link_warnings: WarningLimiter,
 }
 
 /// The result of looking up a path.
@@ -89,6 +90,7 @@ impl FileRoute {
             rules: RulesCache::default(),
             root_id: AtomicU64::new(0),
             is_root_unavailable: AtomicBool::new(false),
+            link_warnings: WarningLimiter::new(),
         }
     }
 
@@ -97,9 +99,13 @@ impl FileRoute {
     }
 
     /// Resolves the root, and returns its directory and that directory's id.
-    pub(super) fn open_root(&self, root: &Path, protected: &[PathBuf]) -> io::Result<(DirectoryTree, u64)> {
+    pub(super) fn open_root(
+        &self,
+        root: &Path,
+        protected: &[PathBuf],
+    ) -> io::Result<(DirectoryTree<'_>, u64)> {
         let previous_id = self.root_id();
-        let tree = DirectoryTree::new(root, protected, &self.settings);
+        let tree = DirectoryTree::new(root, protected, &self.settings, &self.link_warnings);
         if !self.is_root_unavailable.swap(tree.is_err(), Ordering::Relaxed)
             && let Err(error) = &tree
         {

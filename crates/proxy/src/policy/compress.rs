@@ -17,7 +17,7 @@ use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use gogate_config::document::{Coding, Compress};
 use gogate_http::{
-    head::content,
+    framing::bodiless,
     memory::{Kind, Reservation, pressure, reserve_chunk},
 };
 use http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -188,7 +188,7 @@ pub(crate) fn weaken_etag(headers: &mut HeaderMap) {
 }
 
 fn is_compressible(policy: &Compress, status: StatusCode, headers: &HeaderMap, length: Option<u64>) -> bool {
-    content::has_body(false, status)
+    bodiless::has_body(false, status)
         && !matches!(status, StatusCode::RESET_CONTENT | StatusCode::PARTIAL_CONTENT)
         && !headers.contains_key(header::CONTENT_RANGE)
         && has_compressible_content(policy, headers, length)

@@ -149,7 +149,7 @@ impl Connection {
                     continue;
                 }
                 Ok(Some(ResponsePart::Head(head))) => Ok(head),
-                Ok(_) => Err(ResponseError::Malformed),
+                Ok(_) => Err(ResponseError::Malformed("the response has no head")),
                 Err(failure) => Err(failure),
             });
         }

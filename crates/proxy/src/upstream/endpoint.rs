@@ -14,6 +14,7 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use gogate_config::document::{Outlier as OutlierSettings, Service};
+use gogate_http::worker::warnings::WarningLimiter;
 use gogate_telemetry::clock::wall_clock_ms;
 use tokio::sync::Notify;
 
@@ -47,6 +48,8 @@ pub(crate) struct EndpointState {
     last_error: ArcSwapOption<String>,
     /// The Unix time in milliseconds of `last_error`.
     last_error_ms: AtomicU64,
+    /// Limits the log lines about the causes of failed requests.
+    pub(crate) cause_warnings: WarningLimiter,
     pub(crate) outlier: OutlierState,
     pub(crate) breaker: Breaker,
     /// Whether the endpoint must pass a health check before it receives requests.
@@ -131,6 +134,7 @@ impl EndpointState {
             out_since: AtomicU64::new(0),
             last_error: ArcSwapOption::empty(),
             last_error_ms: AtomicU64::new(0),
+            cause_warnings: WarningLimiter::new(),
             outlier: OutlierState::default(),
             breaker: Breaker::default(),
             require_health_check: AtomicBool::new(false),

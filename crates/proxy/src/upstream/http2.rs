@@ -373,7 +373,7 @@ impl Http2Stream {
                 || (error.is_go_away() && error.reason() == Some(Reason::NO_ERROR)));
         match self.closed_connection_error() {
             ResponseError::Closed if error.reason() == Some(Reason::PROTOCOL_ERROR) && !error.is_remote() => {
-                ResponseError::Malformed
+                ResponseError::Malformed("the response violates HTTP/2")
             }
             closed => closed,
         }

@@ -38,7 +38,7 @@ use std::{
     cell::{Cell, RefCell},
     rc::{Rc, Weak},
     sync::Arc,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use gogate_config::document::Balance;
@@ -58,6 +58,9 @@ use crate::upstream::{
     retry::{Budget, RetryReason},
     selector::EndpointSelector,
 };
+
+/// How often at most a node logs the cause of failed requests to one endpoint.
+const CAUSE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One worker's state for a service.
 #[derive(Debug)]
@@ -209,7 +212,7 @@ impl SelectedEndpoint {
 
     /// Records a failure before the response head, counted under the status that the client would receive.
     pub(crate) fn failed_before_response(&self, error: &ProxyError) {
-        let detail = error.report_info().detail;
+        let detail = error.operator_detail();
         match RetryReason::from_error(error) {
             Some(RetryReason::Connect) => self.record_connect_failure(detail),
             _ => self.record_failed_attempt(detail),
@@ -217,10 +220,22 @@ impl SelectedEndpoint {
         self.count(error.report_info().status);
     }
 
+    /// Logs why the request for `path` has failed, if the error has a cause that its response does not reveal.
+    #[cold]
+    pub(crate) fn log_cause(&self, error: &ProxyError, path: &str) {
+        if let Some(cause) = error.cause()
+            && let Some(selector) = self.selector.upgrade()
+            && self.endpoint.state.cause_warnings.admit(CAUSE_WARNING_INTERVAL)
+        {
+            let (service, endpoint) = (&selector.borrow().plan.name, &*self.endpoint.address);
+            tracing::warn!(%service, endpoint, path, cause, "a request to an endpoint failed");
+        }
+    }
+
     /// Records a connect failure of a service with `timeouts.hold`. It does not count towards ejections and circuit breakers,
     /// because these would outlast a restart.
     pub(crate) fn record_outage(&self, error: &ProxyError) {
-        self.endpoint.state.record_last_error(error.report_info().detail);
+        self.endpoint.state.record_last_error(error.operator_detail());
         self.endpoint.state.record_connect_failure(instant_to_ms(Instant::now()));
     }
 

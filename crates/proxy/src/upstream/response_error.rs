@@ -7,8 +7,8 @@ use gogate_http::framing::line::ParseError;
 pub(crate) enum ResponseError {
     /// The connection ended.
     Closed,
-    /// The endpoint sent an invalid response.
-    Malformed,
+    /// The endpoint sent an invalid response, for the given reason.
+    Malformed(&'static str),
     /// The response head or trailers exceed their size limit.
     TooLarge,
     /// The endpoint does not use the configured protocol. The string is a hint on how to fix the
@@ -22,7 +22,7 @@ impl From<ParseError> for ResponseError {
     fn from(wrong: ParseError) -> Self {
         tracing::debug!(?wrong, "invalid response from an endpoint");
         match wrong {
-            ParseError::Malformed(_) => Self::Malformed,
+            ParseError::Malformed(cause) => Self::Malformed(cause),
             ParseError::TooLarge => Self::TooLarge,
             ParseError::OtherProtocol(hint) => Self::OtherProtocol(hint),
         }

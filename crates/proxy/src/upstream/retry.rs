@@ -56,11 +56,13 @@ impl RetryReason {
         match error {
             ProxyError::DnsError
             | ProxyError::ConnectFailed
+            | ProxyError::SocketFailed(_)
             | ProxyError::ConnectTimeout
             | ProxyError::TlsCertificate
             | ProxyError::TlsFailed => Some(Self::Connect),
             ProxyError::UpstreamReset
             | ProxyError::UpstreamMalformed
+            | ProxyError::UpstreamUnparsable(_)
             | ProxyError::UpstreamHeadTooLarge
             | ProxyError::UpstreamProtocol(_) => Some(Self::Reset),
             ProxyError::UpstreamTimeout => Some(Self::Timeout),

@@ -49,6 +49,9 @@ pub(crate) enum ConnectError {
     /// No address of the endpoint accepted the connection.
     #[error("no connection: {0}")]
     Connection(#[from] io::Error),
+    /// The endpoint's Unix socket did not accept the connection. The string has the cause and the remedy.
+    #[error("no connection: {0}")]
+    Socket(&'static str),
     /// This node has run out of ephemeral ports.
     #[error("this node has no free local port")]
     NoLocalPort,
@@ -141,7 +144,7 @@ impl Target {
         let tcp = match self.location {
             TargetResolution::Address(address) if !self.is_checked => dial(address).await?,
             TargetResolution::Unknown => return Err(ConnectError::Name(io::ErrorKind::NotFound.into())),
-            TargetResolution::Socket(ref path) => return Ok(Box::pin(dial_unix_socket(path)).await?),
+            TargetResolution::Socket(ref path) => return Box::pin(dial_unix_socket(path)).await,
             // Box this rare path to keep the future small.
             _ => Box::pin(self.resolve_and_connect(forbidden, dial)).await?,
         };
@@ -195,17 +198,17 @@ fn dial_udp(address: SocketAddr) -> Result<UdpSocket, ConnectError> {
 
 /// Connects to a Unix socket. The stream has the type of a TCP stream, so that all protocols use it without another branch for
 /// each read and write. Both kinds take the same system calls, and errors of the TCP options are ignored everywhere.
-async fn dial_unix_socket(path: &str) -> io::Result<TcpStream> {
+async fn dial_unix_socket(path: &str) -> Result<TcpStream, ConnectError> {
     let (address, socket) =
         (SockAddr::unix(path)?, Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?);
     while let Err(error) = socket.connect(&address) {
         // A Unix socket reports a full queue at once, whereas TCP repeats its attempt until the connect timeout.
         if error.kind() != io::ErrorKind::WouldBlock {
-            return Err(error);
+            return Err(ConnectError::from_socket_error(error));
         }
         tokio::time::sleep(FULL_QUEUE_PAUSE).await;
     }
-    TcpStream::from_std(OwnedFd::from(socket).into())
+    Ok(TcpStream::from_std(OwnedFd::from(socket).into())?)
 }
 
 /// Returns whether this node has a route and a source address for `address`. No packet is sent.
@@ -216,12 +219,28 @@ fn has_route_to(address: SocketAddr) -> bool {
 }
 
 impl ConnectError {
+    fn from_socket_error(error: io::Error) -> Self {
+        Self::Socket(match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => {
+                "the socket does not exist on this node: correct the endpoint's path, or start the application"
+            }
+            io::ErrorKind::PermissionDenied => {
+                "gogate's user may not open the socket: give that user write access to it (`listen.owner` and `listen.group` in php-fpm)"
+            }
+            io::ErrorKind::ConnectionRefused => {
+                "no process listens on the socket: start the application, or correct the endpoint's path"
+            }
+            _ => return Self::Connection(error),
+        })
+    }
+
     fn into_proxy_error(self) -> ProxyError {
         match self {
             Self::NoLocalPort => ProxyError::NoLocalPort,
             error if error.is_local_resource_exhaustion() => ProxyError::TooManyConnections,
             Self::Name(_) => ProxyError::DnsError,
             Self::Connection(_) => ProxyError::ConnectFailed,
+            Self::Socket(cause) => ProxyError::SocketFailed(cause),
         }
     }
 
@@ -229,6 +248,7 @@ impl ConnectError {
     pub(crate) fn is_local_resource_exhaustion(&self) -> bool {
         match self {
             Self::Name(error) | Self::Connection(error) => Descriptors::is_exhaustion_error(error),
+            Self::Socket(_) => false,
             Self::NoLocalPort => true,
         }
     }

@@ -5,12 +5,25 @@ use http::{HeaderName, HeaderValue, Response, StatusCode, header, response};
 
 use super::records::{RecordPart, RecordSplitter};
 use crate::{
-    framing::{line::ParseError, response::HEAD_BYTES_MAX},
+    framing::{bodiless, line::ParseError, response::HEAD_BYTES_MAX},
     memory::{Kind, ReservedVec},
 };
 
 /// Maximum number of header lines in a response.
 const HEADERS_MAX: usize = 1024;
+
+const MISSING_COLON: ParseError = ParseError::Malformed(
+    "the application sent a header line without a colon: it must send `Name: value` lines and an empty line before its body",
+);
+const INVALID_NAME: ParseError = ParseError::Malformed(
+    "the application sent a header name with a space or another invalid character: correct the name in the application",
+);
+const INVALID_VALUE: ParseError = ParseError::Malformed(
+    "the application sent a header value with a control character: encode the value in the application",
+);
+const INVALID_LENGTH: ParseError = ParseError::Malformed(
+    "the application sent a Content-Length that is not a single number: correct or remove that header",
+);
 
 /// The next part of a response.
 #[derive(Debug)]
@@ -83,8 +96,7 @@ impl ResponseParser {
                 (Some(RecordPart::Stdout(mut data)), State::Head(lines)) => {
                     if collect_head(lines, &mut data)? {
                         let (head, length) = parse_head(lines)?;
-                        let has_body =
-                            !self.is_head_request && !matches!(head.status.as_u16(), 100..=199 | 204 | 304);
+                        let has_body = bodiless::has_body(self.is_head_request, head.status);
                         (self.state, self.unparsed) =
                             (State::Body(if has_body { length } else { Some(0) }), data);
                         return Ok(Some(ResponseEvent::Head(head)));
@@ -112,14 +124,13 @@ fn collect_head(lines: &mut ReservedVec, data: &mut Bytes) -> Result<bool, Parse
 
 /// Returns the head, and the length of the body if the application has announced it.
 fn parse_head(lines: &[u8]) -> Result<(response::Parts, Option<u64>), ParseError> {
-    const INVALID_HEADER: ParseError = ParseError::Malformed("the application sent an invalid header");
     let (mut head, ()) = Response::new(()).into_parts();
     let (mut status, mut length) = (None, None);
     let lines = lines.split(|byte| *byte == b'\n').map(|line| line.strip_suffix(b"\r").unwrap_or(line));
     for line in lines.filter(|line| !line.is_empty()) {
-        let colon = memchr::memchr(b':', line).ok_or(INVALID_HEADER)?;
-        let name = HeaderName::from_bytes(&line[..colon]).map_err(|_| INVALID_HEADER)?;
-        let value = HeaderValue::from_bytes(line[colon + 1..].trim_ascii()).map_err(|_| INVALID_HEADER)?;
+        let colon = memchr::memchr(b':', line).ok_or(MISSING_COLON)?;
+        let name = HeaderName::from_bytes(&line[..colon]).map_err(|_| INVALID_NAME)?;
+        let value = HeaderValue::from_bytes(line[colon + 1..].trim_ascii()).map_err(|_| INVALID_VALUE)?;
         if name == "status" {
             // PHP sends the line twice if a script sets both a status and this header.
             status = status.or(Some(parse_status(value.as_bytes())?));
@@ -127,7 +138,7 @@ fn parse_head(lines: &[u8]) -> Result<(response::Parts, Option<u64>), ParseError
             let own =
                 value.to_str().ok().filter(|text| !text.starts_with('+')).and_then(|text| text.parse().ok());
             length =
-                Some(own.filter(|own| length.is_none_or(|earlier| earlier == *own)).ok_or(INVALID_HEADER)?);
+                Some(own.filter(|own| length.is_none_or(|earlier| earlier == *own)).ok_or(INVALID_LENGTH)?);
             head.headers.insert(name, value);
         } else if head.headers.len() < HEADERS_MAX {
             head.headers.append(name, value);
@@ -143,6 +154,7 @@ fn parse_head(lines: &[u8]) -> Result<(response::Parts, Option<u64>), ParseError
 /// Parses a value such as `404 Not Found`. CGI has no interim responses.
 fn parse_status(value: &[u8]) -> Result<StatusCode, ParseError> {
     let code = value.split(|byte| *byte == b' ').next().and_then(|code| StatusCode::from_bytes(code).ok());
-    code.filter(|code| !code.is_informational())
-        .ok_or(ParseError::Malformed("the application sent an invalid status"))
+    code.filter(|code| !code.is_informational()).ok_or(ParseError::Malformed(
+        "the application sent an invalid Status header: it must begin with a number from 200 to 999",
+    ))
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use gogate_config::document::{Coding, Compress};
-use gogate_http::{head::content, worker::error::ProxyError};
+use gogate_http::{framing::bodiless, head::content, worker::error::ProxyError};
 use http::{HeaderMap, HeaderValue, StatusCode, header, response};
 
 use crate::{
@@ -65,7 +65,7 @@ impl BodyFilter for CompressionFilter {
                 return false;
             }
             (StatusCode::PARTIAL_CONTENT, _) => content::content_range(headers).map(|(_, length)| length),
-            (_, BodySize::Omitted) if content::may_declare_length(*status) => {
+            (_, BodySize::Omitted) if bodiless::may_declare_length(*status) => {
                 content::declared_length(headers)
             }
             (_, BodySize::Omitted | BodySize::Exact(0)) => return false,

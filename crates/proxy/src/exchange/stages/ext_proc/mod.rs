@@ -12,7 +12,7 @@ mod session;
 use std::{future::poll_fn, mem, pin::pin, rc::Rc, sync::Arc, task::Poll, time::Duration};
 
 use gogate_config::document::BodyMode;
-use gogate_http::{head::content, worker::error::ProxyError};
+use gogate_http::{framing::bodiless, worker::error::ProxyError};
 use http::{HeaderMap, Method, Version, header};
 
 use self::{
@@ -229,7 +229,7 @@ impl Processor<'_> {
         let Reply { mut head, body, filters } = reply;
         let is_tunnel = matches!(body, ReplyBody::Tunnel(_));
         let may_have_body =
-            !is_tunnel && content::has_body(exchange.parts.method == Method::HEAD, head.status);
+            !is_tunnel && bodiless::has_body(exchange.parts.method == Method::HEAD, head.status);
         let has_body = may_have_body && body.length() != Some(0);
         // The gateway's own responses to gRPC calls are converted to a status later.
         let is_converted = exchange.context.is_grpc && matches!(body, ReplyBody::Generated(_));
