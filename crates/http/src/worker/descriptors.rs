@@ -11,6 +11,7 @@ use std::{
         OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
 use rustix::{
@@ -18,7 +19,10 @@ use rustix::{
     process::{Resource, Rlimit, getrlimit, setrlimit},
 };
 
-use crate::memory::{Kind, add_to_ledger, memory_max};
+use crate::{
+    memory::{Kind, add_to_ledger, memory_max},
+    worker::warnings::WarningLimiter,
+};
 
 /// Maximum number of descriptors reserved for the admin API.
 const ADMIN_DESCRIPTORS_MAX: usize = 12_288;
@@ -30,6 +34,10 @@ const RESERVED_DESCRIPTORS_MAX: usize = 1_024;
 /// The open-file limit below which a warning is logged, because clients could easily use up all file
 /// descriptors.
 const RECOMMENDED_OPEN_FILE_LIMIT: usize = 4_096;
+/// The number of descriptors that UDP sessions leave to the rest of the proxy. The reserve is larger if this is less than a
+/// fifth of the proxy's descriptors, and smaller if this is more than half of them.
+const DESCRIPTORS_RESERVED_FROM_UDP: usize = 2_048;
+const UDP_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The kernel's memory for a socket without queued data: its TCP state, inode, file and entry in epoll.
 const KERNEL_BYTES_PER_DESCRIPTOR: usize = 4 << 10;
@@ -37,12 +45,17 @@ const KERNEL_BYTES_PER_DESCRIPTOR: usize = 4 << 10;
 static DESCRIPTOR_LIMITS: OnceLock<Descriptors> = OnceLock::new();
 /// The number of descriptors that the proxy uses, across all workers.
 static USED_DESCRIPTORS: AtomicUsize = AtomicUsize::new(0);
+/// The number of [`UdpSessionSlot`]s, across all workers.
+static UDP_SESSIONS: AtomicUsize = AtomicUsize::new(0);
+static UDP_WARNINGS: WarningLimiter = WarningLimiter::new();
 
 /// The connection limits derived from the process's open-file limit.
 #[derive(Debug, Clone, Copy)]
 pub struct Descriptors {
-    /// Maximum number of client connections to the proxy.
-    pub clients: usize,
+    /// Maximum number of client connections to the proxy, without UDP sessions.
+    clients: usize,
+    /// Maximum number of UDP sessions, each of which has one socket.
+    udp_sessions: usize,
     /// Maximum number of admin API connections. Long-lived watch requests may exceed it, up to
     /// [`Self::watchers_max`].
     pub admin: usize,
@@ -61,6 +74,10 @@ pub struct Descriptors {
 #[derive(Debug, Default)]
 pub struct UsedDescriptors(Cell<usize>);
 
+/// Counts a UDP session against the sessions' share of the descriptors until it is dropped.
+#[derive(Debug)]
+pub struct UdpSessionSlot(());
+
 impl Descriptors {
     /// Raises the open-file limit to its hard limit, and logs the resulting connection limits.
     pub fn take_all() {
@@ -73,12 +90,13 @@ impl Descriptors {
             .current
             .and_then(|open_file_limit| usize::try_from(open_file_limit).ok());
         let open_file_limit = open_file_limit.unwrap_or(usize::MAX);
-        let Self { clients, admin, .. } =
+        let Self { clients, udp_sessions, admin, .. } =
             *DESCRIPTOR_LIMITS.get_or_init(|| Self::from_limits(open_file_limit, memory_max()));
         tracing::info!(
             open_files = open_file_limit,
             client_connections = clients,
             admin_connections = admin,
+            udp_sessions,
             "connection limits derived from the open-file and memory limits"
         );
         if open_file_limit < RECOMMENDED_OPEN_FILE_LIMIT {
@@ -107,6 +125,7 @@ impl Descriptors {
         let watched_max = (open_file_limit / 10 * 9).min(memory_max);
         Self {
             clients,
+            udp_sessions: proxy_max - DESCRIPTORS_RESERVED_FROM_UDP.clamp(proxy_max / 5, proxy_max / 2),
             admin,
             watched_max,
             strangers: own / 2,
@@ -123,6 +142,11 @@ impl Descriptors {
         unused.max(self.admin / 8 * 7)
     }
 
+    /// Returns whether there are no descriptors for another client, given the node's `connections` including UDP sessions.
+    pub fn is_client_limit_reached(connections: usize) -> bool {
+        connections.saturating_sub(UDP_SESSIONS.load(Ordering::Relaxed)) >= Self::get().clients
+    }
+
     /// Returns whether descriptors are so scarce that idle connections should be closed.
     pub fn are_scarce() -> bool {
         USED_DESCRIPTORS.load(Ordering::Relaxed) > Self::get().idle_max
@@ -136,6 +160,27 @@ impl Descriptors {
     /// Returns whether `error` means that the process or system has run out of descriptors.
     pub fn is_exhaustion_error(error: &io::Error) -> bool {
         matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+    }
+}
+
+impl UdpSessionSlot {
+    /// Returns `None` if UDP sessions have used up their share.
+    pub fn acquire() -> Option<Self> {
+        let (sessions, slot) = (UDP_SESSIONS.fetch_add(1, Ordering::Relaxed), Self(()));
+        let has_capacity = sessions < Descriptors::get().udp_sessions;
+        if !has_capacity && UDP_WARNINGS.admit(UDP_WARNING_INTERVAL) {
+            tracing::warn!(
+                sessions,
+                "UDP sessions have used up their share of the open files, so datagrams of new clients are dropped: raise the limit (ulimit -n, LimitNOFILE), or lower the listener's `idle_timeout`"
+            );
+        }
+        has_capacity.then_some(slot)
+    }
+}
+
+impl Drop for UdpSessionSlot {
+    fn drop(&mut self) {
+        UDP_SESSIONS.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -180,9 +225,13 @@ mod tests {
     #[test]
     fn every_subsystem_gets_descriptors_at_any_limit() {
         for open_file_limit in [256, 1_024, 4_096, 20_000, 1 << 20, usize::MAX] {
-            let Descriptors { clients, admin, strangers, idle_max, proxy_max, .. } =
+            let Descriptors { clients, udp_sessions, admin, strangers, idle_max, proxy_max, .. } =
                 Descriptors::from_limits(open_file_limit, usize::MAX);
             assert!(clients < idle_max && idle_max < proxy_max, "{open_file_limit}: endpoints");
+            assert!(
+                proxy_max / 2 <= udp_sessions && udp_sessions < idle_max,
+                "{open_file_limit}: UDP sessions"
+            );
             assert!(
                 admin >= open_file_limit.min(ADMIN_DESCRIPTORS_MAX) / 4,
                 "{open_file_limit}: the admin API"

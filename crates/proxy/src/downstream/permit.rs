@@ -128,7 +128,7 @@ impl Permit {
         if is_short {
             worker.is_short.set(true);
         }
-        if is_short || of_node >= node_max.min(Descriptors::get().clients) {
+        if is_short || of_node >= node_max || Descriptors::is_client_limit_reached(of_node) {
             if !worker.deadlines.evict_longest_idle() {
                 return Err(ProxyError::TooManyConnections);
             }

@@ -2,7 +2,7 @@
 
 use std::{io, net::UdpSocket, pin::pin, rc::Rc, sync::Arc, time::Instant};
 
-use gogate_http::worker::error::ProxyError;
+use gogate_http::worker::{descriptors::UdpSessionSlot, error::ProxyError};
 use tokio::{io::Interest, sync::oneshot};
 
 use super::{
@@ -79,9 +79,11 @@ fn dispatch(
         None => {
             let (server, listener) = (&sessions.server, &sessions.listener);
             listener.node.check_connection_rate(rules.listener, path.client.ip(), &server.worker)?;
+            // The slot comes first, because acquiring a permit may evict an idle HTTP connection.
+            let slot = UdpSessionSlot::acquire().ok_or(ProxyError::TooManyConnections)?;
             let node_max = view.table.routing.limits.connections;
             let permit = Permit::new(server, listener, node_max, rules.listener.connections_max)?;
-            Session::spawn(sessions, path, permit.without_descriptor(), now)
+            Session::spawn(sessions, path, permit.without_descriptor(), slot, now)
         }
     };
     session.forward(datagram, &rules, now);

@@ -13,7 +13,7 @@ use std::{
 use gogate_config::document::{Balance, HashOn};
 use gogate_http::{
     memory::{CLOSED_FOR_MEMORY_REASON, is_closing_connection, spawn_connection},
-    worker::{deadline::Deadline, error::ProxyError},
+    worker::{deadline::Deadline, descriptors::UdpSessionSlot, error::ProxyError},
 };
 use tokio::{io::Interest, sync::Notify};
 
@@ -90,6 +90,7 @@ struct Registration {
     /// The reason under which the rest of the backlog is counted.
     drop_reason: &'static str,
     _permit: Permit,
+    _slot: UdpSessionSlot,
 }
 
 impl Sessions {
@@ -145,7 +146,13 @@ impl Sessions {
 
 impl Session {
     /// Registers the session of a new client, and starts its task.
-    pub(super) fn spawn(sessions: &Rc<Sessions>, path: ClientPath, permit: Permit, now: Instant) -> Rc<Self> {
+    pub(super) fn spawn(
+        sessions: &Rc<Sessions>,
+        path: ClientPath,
+        permit: Permit,
+        slot: UdpSessionSlot,
+        now: Instant,
+    ) -> Rc<Self> {
         let (worker, address) = (&sessions.server.worker, path.client.ip().to_canonical());
         let session = Rc::new(Self {
             sessions: Rc::clone(sessions),
@@ -159,7 +166,9 @@ impl Session {
         });
         sessions.by_path.borrow_mut().insert(path, Rc::clone(&session));
         let drop_reason = drop_reason::LISTENER_CLOSED;
-        spawn_connection(Registration { session: Rc::clone(&session), drop_reason, _permit: permit }.run());
+        spawn_connection(
+            Registration { session: Rc::clone(&session), drop_reason, _permit: permit, _slot: slot }.run(),
+        );
         session
     }
 
