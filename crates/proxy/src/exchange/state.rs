@@ -163,6 +163,7 @@ impl<'a> Exchange<'a> {
             client: Some(SocketAddr::new(address, port)),
             server: Some(client.ends.destination.ip().to_canonical()),
             protocol: Some(http_version_name(self.parts.version)),
+            user: self.caller.basic_user.clone(),
             script: self.script.clone(),
         }
     }

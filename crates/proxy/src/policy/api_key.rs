@@ -98,6 +98,7 @@ impl ApiKey {
             field: self.policy.header.clone(),
             is_in_authorization,
             is_forwarded: self.policy.forward_credential,
+            basic_user: None,
         }));
         match owner {
             KeyOwner::Name(name) => {

@@ -105,6 +105,7 @@ impl BasicAuth {
                 field: header::AUTHORIZATION,
                 is_in_authorization: true,
                 is_forwarded: self.policy.forward_credential,
+                basic_user: Some(user_header.clone()),
             }),
             user: Some(user.into_bytes()),
             fields: vec![(self.policy.forward_user.clone(), user_header)],

@@ -50,6 +50,8 @@ pub(super) struct VerifiedCredential {
     pub(super) is_in_authorization: bool,
     /// Whether the credential is forwarded to the endpoint.
     pub(super) is_forwarded: bool,
+    /// The user whose password the credential contains, if the policy is `basic_auth`.
+    pub(super) basic_user: Option<HeaderValue>,
 }
 
 /// The rejection of a request by one authentication method.

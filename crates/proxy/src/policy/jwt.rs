@@ -139,6 +139,7 @@ impl Jwt {
             field: header::AUTHORIZATION,
             is_in_authorization: source == TokenSource::Authorization,
             is_forwarded: self.policy.forward_credential,
+            basic_user: None,
         });
         let user = claims.text("sub").map(|subject| subject.as_bytes().to_vec());
         Ok((AuthGrant { basis, user, fields }, Some(Box::new(claims))))

@@ -238,8 +238,9 @@ impl RoutePolicies {
                 grant.basis,
                 AuthGrantReason::Credential(_) | AuthGrantReason::Service | AuthGrantReason::Session
             );
-            if let AuthGrantReason::Credential(credential) = grant.basis
-                && self.has_rate_limit_keyed_by_header(&credential.field)
+            let AuthGrantReason::Credential(credential) = grant.basis else { continue };
+            caller.basic_user = caller.basic_user.take().or(credential.basic_user);
+            if self.has_rate_limit_keyed_by_header(&credential.field)
                 && let Ok(text) = HeaderValue::try_from(credential.text)
             {
                 caller.credentials.get_or_insert_default().insert(credential.field, text);

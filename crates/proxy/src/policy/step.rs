@@ -70,6 +70,8 @@ pub(crate) struct Caller {
     pub(crate) is_anonymous: bool,
     /// The name of the verified API key or user.
     pub(crate) name: Option<Vec<u8>>,
+    /// The user whose password `basic_auth` has verified. Unlike `name`, this is never the name of an API key.
+    pub(crate) basic_user: Option<HeaderValue>,
     /// The consumer whose plan applies to the request.
     pub(crate) consumer: Option<Arc<Consumer>>,
 }

@@ -37,6 +37,8 @@ pub(crate) struct CgiContext {
     pub(crate) client: Option<SocketAddr>,
     pub(crate) server: Option<IpAddr>,
     pub(crate) protocol: Option<&'static str>,
+    /// The user whose password `basic_auth` has verified.
+    pub(crate) user: Option<HeaderValue>,
     /// The script that a `files` route has found. It takes precedence over the service's `script`.
     pub(crate) script: Option<Arc<Script>>,
 }
@@ -131,6 +133,9 @@ impl CgiRequest {
         writer.add("CONTENT_TYPE", &[self.header("content-type").unwrap_or_default()]);
         if is_secure {
             writer.add("HTTPS", &[b"on"]);
+        }
+        if let Some(user) = &self.context.user {
+            writer.add("REMOTE_USER", &[user.as_bytes()]);
         }
     }
 
