@@ -101,7 +101,7 @@ impl ListenerTls {
             return Ok(Arc::clone(same));
         }
         let files = options.clients.iter().map(|clients| clients.ca_file.clone()).collect();
-        let protocols: &[&str] = if options.is_http { &["h2", "http/1.1"] } else { &[] };
+        let protocols: &[&str] = if options.is_http { &["h2", "http/1.1", "http/1.0"] } else { &[] };
         let is_required = options.clients.as_ref().is_some_and(|clients| clients.is_required);
         let is_1_3_only = options.is_1_3_only;
         let shared_resolver = Arc::clone(&resolver);
