@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::{
     document::{self, Document},
     field::{self, Field},
+    php_source,
     problem::{FileKey, Problem, Report},
     redact,
     references::resolve::{Resolver, SecretLookup},
@@ -35,7 +36,7 @@ const EMPTY_DOCUMENT_MESSAGE: &str = "the document is empty";
 /// # Errors
 /// Every problem, in the order of the text.
 pub fn document(text: &str) -> Result<Document, Vec<Problem>> {
-    document_and_warnings(text).map(|(document, _)| document)
+    parse_and_validate(text, Report::default()).map(|(document, _)| document)
 }
 
 /// Like [`document()`], but also returns warnings about valid but risky settings.
@@ -43,7 +44,9 @@ pub fn document(text: &str) -> Result<Document, Vec<Problem>> {
 /// # Errors
 /// Returns all problems, in source order.
 pub fn document_and_warnings(text: &str) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
-    parse_and_validate(text, Report::default())
+    let (document, mut warnings) = parse_and_validate(text, Report::default())?;
+    warnings.extend(php_source::find_exposed_sources(&document));
+    Ok((document, warnings))
 }
 
 /// Validates a document that a cluster has already stored. Settings that only an older release accepted

@@ -49,6 +49,7 @@ mod layout;
 mod merge;
 mod patch;
 pub mod path_regex;
+mod php_source;
 mod redact;
 mod reference_syntax;
 pub mod saved_text;

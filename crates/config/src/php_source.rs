@@ -1,0 +1,145 @@
+//! Warns about routes that serve the scripts of a route with `files.php` as files, which reveals their source code.
+//!
+//! The check compares the roots as they are written, because the directories are on the nodes.
+
+use std::{cell::OnceCell, collections::HashMap, path::Path};
+
+use regex::Regex;
+
+use crate::{
+    document::{Action, Document, FileSource, HostPattern, Match, PathPattern, Route},
+    problem::Problem,
+};
+
+/// Maximum number of routes of one host that are checked for taking the requests for scripts.
+const SHIELDS_PER_HOST_MAX: usize = 64;
+
+/// A route that may keep the requests for scripts from a route with a lower priority.
+struct Shield<'a> {
+    route: &'a Route,
+    paths: PathMatcher<'a>,
+}
+
+/// A path pattern whose regular expression is compiled on first use.
+struct PathMatcher<'a> {
+    pattern: &'a PathPattern,
+    regex: OnceCell<Option<Regex>>,
+}
+
+/// Returns a warning for each route without `php` whose root is, or contains, the root of a route with `php`.
+pub(crate) fn find_exposed_sources(document: &Document) -> Vec<Problem> {
+    let mut php_routes: HashMap<&Path, &Route> = HashMap::new();
+    for route in &document.routes {
+        if let Some((root, true)) = root_and_php(route) {
+            php_routes.extend(root.ancestors().map(|directory| (directory, route)));
+        }
+    }
+    let shields = OnceCell::new();
+    let warning = |(position, route): (usize, &Route)| {
+        let (root, false) = root_and_php(route)? else { return None };
+        let php_route = php_routes.get(root)?;
+        let script = script_path(&route.matches)?;
+        let shields = shields.get_or_init(|| shields_by_host(document));
+        let hosts = [&route.matches.host, &HostPattern::Any];
+        let mut shields = hosts.into_iter().filter_map(|host| shields.get(host)).flatten();
+        if shields.any(|shield| shield.takes_from(route, &script)) {
+            return None;
+        }
+        let problem = format!(
+            "route `{}` has no `php`, so it returns the source code of the scripts that route `{}` runs",
+            route.name, php_route.name
+        );
+        let suggestion =
+            r"add `php`, or exclude the scripts in `match`: not: [{ path_regex: '(?i).*\.ph(p|t|ar).*' }]";
+        Some(Problem {
+            path: format!("routes[{position}]"),
+            ..Problem::general(problem, Some(suggestion.into()))
+        })
+    };
+    document.routes.iter().enumerate().filter_map(warning).collect()
+}
+
+/// Returns the directory that a route serves, and whether the route runs scripts.
+fn root_and_php(route: &Route) -> Option<(&Path, bool)> {
+    let Action::Files(files) = &route.action else { return None };
+    let FileSource::Root(root) = &files.source else { return None };
+    Some((root, files.php.is_some()))
+}
+
+/// Returns a typical path of a script that `matches` accepts, or `None` if it does not accept such a path.
+fn script_path(matches: &Match) -> Option<String> {
+    let path = match &matches.path {
+        PathPattern::Any => "/index.php".to_owned(),
+        PathPattern::Exact(path) => path.clone(),
+        PathPattern::Prefix(prefix) => format!("{}/index.php", prefix.trim_end_matches('/')),
+        PathPattern::Regex(regex) => {
+            let regex = regex.trim_start_matches("(?i)").trim_start_matches('^');
+            let literal = regex.split(|c: char| !c.is_alphanumeric() && !"/-_".contains(c)).next()?;
+            format!("{}/index.php", literal.trim_end_matches('/'))
+        }
+    };
+    let is_excluded = |exclusion: &Match| {
+        exclusion.host == HostPattern::Any
+            && has_only_host_and_path(exclusion)
+            && PathMatcher::new(&exclusion.path).matches(&path)
+    };
+    let is_accepted = path.ends_with(".php")
+        && PathMatcher::new(&matches.path).matches(&path)
+        && !matches.not.iter().any(is_excluded);
+    is_accepted.then_some(path)
+}
+
+fn shields_by_host(document: &Document) -> HashMap<&HostPattern, Vec<Shield<'_>>> {
+    let mut hosts: HashMap<_, Vec<_>> = HashMap::new();
+    for route in &document.routes {
+        let serves_source = matches!(root_and_php(route), Some((_, false)));
+        if route.matches.priority > 0 && has_only_host_and_path(&route.matches) && !serves_source {
+            let shields = hosts.entry(&route.matches.host).or_default();
+            if shields.len() < SHIELDS_PER_HOST_MAX {
+                shields.push(Shield { route, paths: PathMatcher::new(&route.matches.path) });
+            }
+        }
+    }
+    hosts
+}
+
+fn has_only_host_and_path(matches: &Match) -> bool {
+    let Match { methods, headers, query, host_regex, cookies, not, .. } = matches;
+    methods.is_empty()
+        && headers.is_empty()
+        && query.is_empty()
+        && host_regex.is_none()
+        && cookies.is_empty()
+        && not.is_empty()
+}
+
+impl Shield<'_> {
+    /// Returns whether this route receives the requests for `path` on all listeners of `other`.
+    fn takes_from(&self, other: &Route, path: &str) -> bool {
+        let has_listeners = self.route.listeners.is_empty()
+            || !other.listeners.is_empty()
+                && other.listeners.iter().all(|listener| self.route.is_on(listener));
+        has_listeners
+            && self.route.matches.priority > other.matches.priority
+            && (!self.route.matches.one_level || other.matches.one_level)
+            && self.paths.matches(path)
+    }
+}
+
+impl<'a> PathMatcher<'a> {
+    fn new(pattern: &'a PathPattern) -> Self {
+        Self { pattern, regex: OnceCell::new() }
+    }
+
+    fn matches(&self, path: &str) -> bool {
+        match self.pattern {
+            PathPattern::Any => true,
+            PathPattern::Exact(own) => own == path,
+            PathPattern::Prefix(prefix) => Path::new(path).starts_with(prefix),
+            PathPattern::Regex(text) => {
+                let regex = self.regex.get_or_init(|| Regex::new(&format!("^(?:{text})$")).ok());
+                regex.as_ref().is_some_and(|regex| regex.is_match(path))
+            }
+        }
+    }
+}
