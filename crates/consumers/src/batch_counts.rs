@@ -11,7 +11,7 @@ use crate::{
     request_counts::RequestCounts,
     shared_map::SharedMap,
     state::{amounts::Amounts, consumer::ConsumerId, token_report::TokenReport, usage::BatchDetails},
-    token_bucket::{REFILL_MAX_US, time_until_full_us},
+    token_bucket::{REFILL_MAX_US, RateCost, time_until_full_us},
 };
 
 /// Usage of this age is still charged to the cluster's token bucket in full. A node that was partitioned reports older usage,
@@ -34,6 +34,8 @@ pub(crate) enum Column {
     ModelOutputTokens,
     /// The microseconds in which the token rate provides the used tokens.
     RateCosts,
+    /// The highest token rate of the requests that have ended. `RateCosts` and `ShareFullAt` are computed for this rate.
+    Rates,
     /// The Unix time in microseconds at which this node's share of the token rate has provided the used tokens.
     ShareFullAt,
     /// The input and output tokens of all models. Only the node's own decisions need this sum.
@@ -41,7 +43,7 @@ pub(crate) enum Column {
     ReleasedTokens,
 }
 
-const COLUMNS: [Column; 12] = [
+const COLUMNS: [Column; 13] = [
     Column::Requests,
     Column::Refunds,
     Column::LateRefunds,
@@ -51,6 +53,7 @@ const COLUMNS: [Column; 12] = [
     Column::ModelInputTokens,
     Column::ModelOutputTokens,
     Column::RateCosts,
+    Column::Rates,
     Column::ShareFullAt,
     Column::UsedTokens,
     Column::ReleasedTokens,
@@ -88,7 +91,7 @@ impl BatchCounts {
         for (column, id, value) in entries {
             let counter = counts.column(*column).counter(*id);
             match column {
-                Column::KeyUses | Column::ShareFullAt => counter.fetch_max(*value, Relaxed),
+                Column::KeyUses | Column::Rates | Column::ShareFullAt => counter.fetch_max(*value, Relaxed),
                 _ => counter.fetch_add(*value, Relaxed),
             };
         }
@@ -153,12 +156,11 @@ impl BatchCounts {
             let unpaid_us = time_until_full_us(full_at_us, at_ms.saturating_mul(1000));
             // The share's bucket holds less than the cost if it has reached its maximum, or is in another part of a split batch.
             let is_share_exact = full_at_us > 0 && unpaid_us + RATE_COST_AGE_MAX_US < REFILL_MAX_US;
-            (
-                consumer,
-                if is_share_exact { cost_us.min(unpaid_us / nodes + RATE_COST_AGE_MAX_US) } else { cost_us },
-            )
+            let refill_us =
+                if is_share_exact { cost_us.min(unpaid_us / nodes + RATE_COST_AGE_MAX_US) } else { cost_us };
+            (consumer, RateCost { refill_us, rate: self.column(Column::Rates).get(consumer) })
         });
-        report.rate_costs_us = costs.collect();
+        report.rate_costs = costs.collect();
         report
     }
 }

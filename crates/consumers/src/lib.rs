@@ -45,6 +45,7 @@ pub use self::{
     },
     target::{BanTarget, Identity, Network},
     token_admission::{ShortageCause, TokenEstimate, TokenLimitKind, TokenLimits, TokenShortage},
+    token_bucket::RateCost,
     token_reservation::{TokenReservation, TokenUsage},
     view::{Clock, Contact, EnforcerView, PartitionRule, Quota, QuotaDecision},
 };

@@ -36,7 +36,7 @@ impl RequestCounts {
         self.overflow.get().is_some()
     }
 
-    /// Returns the slots that may hold a consumer. Fibonacci hashing spreads the consecutive ids evenly.
+    /// Returns the slots that may hold a consumer. Fibonacci hashing spreads the ids over the table.
     fn probe(&self, consumer: ConsumerId) -> impl Iterator<Item = &Slot> {
         let first =
             (consumer.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - self.slots.len().ilog2())) as usize;

@@ -15,7 +15,7 @@ use crate::{
     batch_counts::{BatchCounts, Column},
     period::PeriodUnit,
     state::consumer::ConsumerId,
-    token_bucket::{MINUTE_US, refill_time_us, time_until_full_us, tokens_in},
+    token_bucket::{MINUTE_US, RateCost, refill_time_us, time_until_full_us, tokens_in},
     view::{Contact, EnforcerView, PartitionRule},
 };
 
@@ -212,9 +212,11 @@ impl EnforcerView {
     ) -> Result<(), TokenShortage> {
         let Some(rate) = limits.rate else { return Ok(()) };
         let now_us = now_ms.saturating_mul(1000);
-        let recorded_us = time_until_full_us(self.catalog.ledger.token_bucket_full_at_us(consumer), now_us);
+        let recorded_us = self.catalog.ledger.token_bucket(consumer).time_until_full_us(rate, now_us);
         let unreported_us = self.unreported_batches().map(|batch| {
-            time_until_full_us(batch.column(Column::ShareFullAt).get(consumer), now_us) / self.nodes
+            let refill_us = time_until_full_us(batch.column(Column::ShareFullAt).get(consumer), now_us);
+            RateCost { refill_us, rate: batch.column(Column::Rates).get(consumer) }.refill_us_at(rate)
+                / self.nodes
         });
         let used = Tokens {
             recorded: tokens_in(recorded_us, rate).into(),

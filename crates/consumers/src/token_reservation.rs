@@ -14,7 +14,7 @@ use crate::{
     enforcer::Enforcer,
     state::consumer::ConsumerId,
     token_admission::{Admission, TOKENS_PER_REQUEST_MAX, TokenEstimate, TokenLimits, TokenShortage},
-    token_bucket::{REFILL_MAX_US, refill_time_us, time_until_full_us},
+    token_bucket::{REFILL_MAX_US, RateCost, refill_time_us, time_until_full_us},
     view::{Contact, EnforcerView, PartitionRule},
 };
 
@@ -91,17 +91,22 @@ impl TokenReservation {
         // Tokens that no rate has limited are not charged to it, or the consumer would be refused for minutes after the partition.
         let is_unlimited = (view.contact, self.on_partition) == (Contact::Partitioned, PartitionRule::Allow);
         if let Some(rate) = self.rate.filter(|_| !is_unlimited) {
-            self.charge_rate(view, refill_time_us(input + output, rate));
+            self.charge_rate(view, input + output, rate);
         }
     }
 
     /// Takes tokens from the cluster's bucket, and from this node's share of it, which refills more slowly.
-    fn charge_rate(&self, view: &EnforcerView, cost_us: u64) {
+    fn charge_rate(&self, view: &EnforcerView, tokens: u64, rate: u64) {
         let now_us = self.enforcer.time_ms().saturating_mul(1000);
-        view.open.column(Column::RateCosts).counter(self.consumer).fetch_add(cost_us, Relaxed);
-        let full_at = view.open.column(Column::ShareFullAt).counter(self.consumer);
-        let _ = full_at.fetch_update(Relaxed, Relaxed, |full_at_us| {
-            let refill_us = time_until_full_us(full_at_us, now_us) + cost_us * view.nodes;
+        let counter = |column| view.open.column(column).counter(self.consumer);
+        // After a change of the plan, one batch can have requests of two rates. Its times are then converted to the higher rate.
+        let earlier_rate = counter(Column::Rates).fetch_max(rate, Relaxed);
+        let converted = |refill_us| RateCost { refill_us, rate: earlier_rate }.refill_us_at(rate);
+        let cost_us = refill_time_us(tokens, rate.max(earlier_rate));
+        let _ = counter(Column::RateCosts)
+            .fetch_update(Relaxed, Relaxed, |sum_us| Some(converted(sum_us).saturating_add(cost_us)));
+        let _ = counter(Column::ShareFullAt).fetch_update(Relaxed, Relaxed, |full_at_us| {
+            let refill_us = converted(time_until_full_us(full_at_us, now_us)) + cost_us * view.nodes;
             Some(now_us.saturating_add(refill_us.min(REFILL_MAX_US)))
         });
     }

@@ -283,6 +283,57 @@ fn the_rate_refills_once_for_all_nodes() {
 }
 
 #[test]
+fn a_higher_rate_shortens_a_debt_and_a_lower_rate_does_not_lengthen_it() {
+    let mut nodes = Nodes::new(RATE);
+    let running = nodes.reserve(0, 1).unwrap();
+    nodes.reserve(0, 1).unwrap().settle(output(1800));
+    nodes.limits.rate = Some(6000);
+    let admits_only = |nodes: &Nodes, node, tokens: u64| {
+        [tokens, tokens + 2].map(|tokens| nodes.refusal(node, tokens).is_none()) == [true, false]
+    };
+    assert!(admits_only(&nodes, 0, 4199), "before the report");
+    nodes.report(0);
+    assert!(admits_only(&nodes, 1, 4199), "after the report");
+    nodes.advance(6);
+    assert!(admits_only(&nodes, 1, 4799), "the bucket refills at the new rate");
+
+    running.settle(output(300));
+    nodes.reserve(0, 1).unwrap().settle(output(100));
+    nodes.report(0);
+    assert!(admits_only(&nodes, 1, 4400), "one batch has requests of both rates");
+    nodes.limits.rate = Some(60);
+    assert_eq!(nodes.refusal(1, 60), Some((ShortageCause::Used, 16)));
+}
+
+#[test]
+fn usage_from_a_discarded_history_is_not_charged_to_another_consumer() {
+    let put = |name: &str| {
+        let update = ConsumerUpdate { name: name.into(), plan: "team".into(), ..Default::default() };
+        ConsumerChange::Put { updates: vec![update], document_version: 1 }
+    };
+    for (name, is_restored, expected) in
+        [("acme", false, 1), ("acme", true, 1), ("other", false, 0), ("other", true, 0)]
+    {
+        let mut nodes = Nodes::new(QUOTA);
+        nodes.enforcers[0].view().count(nodes.acme());
+        nodes.use_model("fast");
+        let mut empty = ConsumerState::default();
+        empty.enable_ledger();
+        nodes.state = empty.clone();
+        nodes.apply(put(name));
+        if is_restored {
+            let backup = std::mem::replace(&mut nodes.state, empty);
+            nodes.state.buffer_restored(backup.catalog().restore_items().collect()).unwrap();
+            nodes.state.finish_restore();
+        }
+        nodes.report(0);
+        let catalog = nodes.state.catalog();
+        let used = catalog.amounts_used(catalog.directory.get(name).unwrap().id, nodes.month());
+        assert_eq!((used.requests, used.tokens()), (expected, 10 * expected), "{name}");
+    }
+}
+
+#[test]
 fn a_partitioned_node_gets_its_share_of_the_rate_and_returns_without_a_debt() {
     let mut nodes = Nodes::new(RATE);
     nodes.enforcers[0].set_contact(Contact::Partitioned, NODES);

@@ -14,10 +14,7 @@ use super::{
     token_report::TokenReport,
     usage::{BatchDetails, PAST_PERIODS_MAX, UsageReport},
 };
-use crate::{
-    period::{Hour, Period, PeriodUnit},
-    token_bucket::{REFILL_MAX_US, time_until_full_us},
-};
+use crate::period::{Hour, Period, PeriodUnit};
 
 /// Maximum number of deleted consumers that one calendar step erases, so that applying it takes little time.
 const ERASURES_PER_STEP_MAX: usize = 10_000;
@@ -116,12 +113,9 @@ impl Catalog {
         }
         self.assign_to_former_plans(hour, revision, totals.into_iter());
         let now_us = report.at_ms.saturating_mul(1000);
-        for (id, cost_us) in
-            report.rate_costs_us.iter().filter(|(id, _)| self.directory.with_id(*id).is_some())
-        {
-            let refill_us = time_until_full_us(self.ledger.token_bucket_full_at_us(*id), now_us);
-            let refill_us = refill_us.saturating_add(*cost_us).min(REFILL_MAX_US);
-            self.ledger.token_buckets.insert(*id, now_us.saturating_add(refill_us));
+        for (id, cost) in report.rate_costs.iter().filter(|(id, _)| self.directory.with_id(*id).is_some()) {
+            let bucket = self.ledger.token_bucket(*id).charged(*cost, now_us);
+            self.ledger.token_buckets.insert(*id, bucket);
         }
     }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     bans::{Ban, Bans},
     calendar::Calendar,
-    consumer::Consumer,
+    consumer::{Consumer, new_consumer_id},
     directory::Directory,
     ledger::{Ledger, LedgerEntries, Lifetime},
     recent_map::RecentMap,
@@ -123,19 +123,26 @@ impl Catalog {
         consumer: Arc<Consumer>,
         usage: Option<ConsumerUsage>,
         last_id: &mut u64,
+        has_ledger: bool,
     ) -> Consumer {
         *last_id = last_id.saturating_add(1);
+        let id = new_consumer_id(*last_id, &consumer.name, has_ledger);
         if let Some(usage) = usage {
-            self.usage.restore(*last_id, usage);
+            self.usage.restore(id, usage);
         }
-        Consumer { id: *last_id, ..Arc::unwrap_or_clone(consumer) }
+        Consumer { id, ..Arc::unwrap_or_clone(consumer) }
     }
 
     /// Adds an item of a backup, and raises `last_id` to the item's id.
-    pub(super) fn restore(&mut self, item: RestoreItem, last_id: &mut u64) -> Result<(), ConsumerRefusal> {
+    pub(super) fn restore(
+        &mut self,
+        item: RestoreItem,
+        last_id: &mut u64,
+        has_ledger: bool,
+    ) -> Result<(), ConsumerRefusal> {
         match item.0 {
             Item::Consumer(consumer, usage) => {
-                let consumer = self.restore_usage(consumer, usage, last_id);
+                let consumer = self.restore_usage(consumer, usage, last_id, has_ledger);
                 self.directory.insert(consumer)
             }
             Item::LedgerEntries(name, entries) => {
@@ -145,7 +152,7 @@ impl Catalog {
                 Ok(())
             }
             Item::DeletedConsumer(consumer, usage, entries) => {
-                let consumer = self.restore_usage(consumer, usage, last_id);
+                let consumer = self.restore_usage(consumer, usage, last_id, has_ledger);
                 self.ledger.deleted.insert(&consumer, entries.lifetime.unwrap_or(Lifetime::UNLIMITED).last);
                 self.ledger.restore(consumer.id, *entries);
                 Ok(())

@@ -19,6 +19,10 @@ const METADATA_ENTRY_BYTES: usize = 48;
 /// receive the late counts of a deleted consumer with the same name.
 pub type ConsumerId = u64;
 
+/// The number of low bits of a [`ConsumerId`] that hold a hash of the consumer's name. More bits would not leave enough serial
+/// numbers, because an id is multiplied by the number of model names.
+const NAME_HASH_BITS: u32 = 16;
+
 /// Pairs of a name and a value.
 pub type Metadata = Box<[(Box<str>, Box<str>)]>;
 
@@ -65,6 +69,22 @@ pub struct ConsumerUpdate {
     pub is_disabled: Option<bool>,
     /// The keys to add. A key that the consumer already has stays unchanged, and a revoked key is skipped.
     pub keys: Vec<Key>,
+}
+
+/// Returns the id of a new consumer, from a serial number that this state has never assigned.
+///
+/// A restored disk can fork the cluster's history, and both branches then assign the same serial numbers. The hash of the name
+/// keeps the usage that a node has counted in the discarded branch from being charged to another consumer. Storage format 7,
+/// which has no ledger, uses the bare number. The result is stored, so this function must not change.
+pub(super) fn new_consumer_id(serial: u64, name: &str, has_ledger: bool) -> ConsumerId {
+    const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
+    if !has_ledger {
+        return serial;
+    }
+    let hash = name
+        .bytes()
+        .fold(0, |sum: u64, byte| (sum.rotate_left(29) ^ u64::from(byte)).wrapping_mul(MULTIPLIER));
+    serial << NAME_HASH_BITS | hash >> (u64::BITS - NAME_HASH_BITS)
 }
 
 fn estimate_bytes(name: &str, keys: &[Key], metadata: &[(Box<str>, Box<str>)]) -> usize {

@@ -20,6 +20,7 @@ use super::{
 use crate::{
     period::{Hour, Period},
     shared_map::SharedMap,
+    token_bucket::TokenBucket,
 };
 
 /// The history of consumers and plans, and the details of keys. Cloning takes constant time.
@@ -33,8 +34,8 @@ pub struct Ledger {
     pub(super) input_tokens: Usage,
     pub(super) output_tokens: Usage,
     pub(super) models: ModelUsage,
-    /// The Unix time in microseconds at which each consumer's token bucket is full again. A restore does not transfer it.
-    pub(super) token_buckets: SharedMap<ConsumerId, u64>,
+    /// The bucket of each consumer's token rate. A restore does not transfer it.
+    pub(super) token_buckets: SharedMap<ConsumerId, TokenBucket>,
     /// A restore does not transfer the reservations, because their requests have ended.
     pub(crate) reservations: Reservations,
     pub(super) deleted: DeletedConsumers,
@@ -99,8 +100,8 @@ impl Ledger {
         self.input_tokens.used(consumer, period).saturating_add(self.output_tokens.used(consumer, period))
     }
 
-    pub(crate) fn token_bucket_full_at_us(&self, consumer: ConsumerId) -> u64 {
-        self.token_buckets.get(&consumer).copied().unwrap_or(0)
+    pub(crate) fn token_bucket(&self, consumer: ConsumerId) -> TokenBucket {
+        self.token_buckets.get(&consumer).copied().unwrap_or_default()
     }
 
     /// Returns the label of a key.

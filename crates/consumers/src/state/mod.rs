@@ -31,7 +31,7 @@ use self::{
     bans::Ban,
     catalog::{Catalog, RestoreItem},
     change::{ConsumerChange, Receipt},
-    consumer::{Consumer, ConsumerUpdate, Key},
+    consumer::{Consumer, ConsumerUpdate, Key, new_consumer_id},
     directory::index_key,
     ledger::Ledger,
     refusal::ConsumerRefusal,
@@ -48,7 +48,7 @@ pub struct ConsumerState {
     catalog: Catalog,
     /// The part of a backup that an unfinished restore has received.
     restored: Option<Catalog>,
-    /// The last id that was assigned to a consumer or a ban.
+    /// The last serial number that was assigned, either as the id of a ban or as a part of the id of a consumer.
     last_id: u64,
     revision: u64,
     restriction_revision: u64,
@@ -225,8 +225,10 @@ impl ConsumerState {
         }
         let previous = self.copy_of(&name).ok();
         let is_new = previous.is_none();
-        let previous =
-            previous.unwrap_or_else(|| Consumer { id: self.next_id(), name, ..Consumer::default() });
+        let previous = previous.unwrap_or_else(|| {
+            let id = new_consumer_id(self.next_id(), &name, self.has_ledger);
+            Consumer { id, name, ..Consumer::default() }
+        });
         if !is_new {
             self.restriction_revision = self.revision;
         }
@@ -360,7 +362,7 @@ impl ConsumerState {
     /// Buffers a chunk of a backup until [`Self::finish_restore`].
     pub fn buffer_restored(&mut self, items: Vec<RestoreItem>) -> Result<(), ConsumerRefusal> {
         let restored = self.restored.get_or_insert_default();
-        items.into_iter().try_for_each(|item| restored.restore(item, &mut self.last_id))
+        items.into_iter().try_for_each(|item| restored.restore(item, &mut self.last_id, self.has_ledger))
     }
 
     /// Discards the chunks of an unfinished restore.

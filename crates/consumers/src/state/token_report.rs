@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use serde::{Deserialize, Serialize};
 
 use super::{amounts::Amounts, consumer::ConsumerId};
+use crate::token_bucket::RateCost;
 
 /// The tokens that a process has settled in one batch, and those that it has reserved. This type is stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,8 +14,8 @@ pub struct TokenReport {
     pub at_ms: u64,
     /// The usage of the requests that have ended, by model.
     pub models: BTreeMap<Arc<str>, Vec<(ConsumerId, Amounts)>>,
-    /// The microseconds in which each consumer's token rate provides the tokens of these requests.
-    pub rate_costs_us: Vec<(ConsumerId, u64)>,
+    /// The amount that these requests take from each consumer's token rate.
+    pub rate_costs: Vec<(ConsumerId, RateCost)>,
     /// The reservations of all running requests of the process, sorted by consumer. They replace those of its earlier reports.
     pub reserved: Vec<(ConsumerId, u64)>,
 }
@@ -33,6 +34,6 @@ impl TokenReport {
     /// Returns an estimate of the encoded size.
     pub(super) fn bytes(&self) -> usize {
         let models = self.models.iter().map(|(name, usage)| name.len() + size_of_val(&usage[..]));
-        models.sum::<usize>() + size_of_val(&self.rate_costs_us[..]) + size_of_val(&self.reserved[..])
+        models.sum::<usize>() + size_of_val(&self.rate_costs[..]) + size_of_val(&self.reserved[..])
     }
 }
