@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::{
-    plan::{Fault, Operation, SimulationPlan},
+    plan::{Fault, Feature, Operation, SimulationPlan},
     run::simulate,
 };
 
@@ -99,4 +99,16 @@ fn two_voters_of_three_recover_when_the_leader_dies_during_a_move() {
             ..short_plan(seed, &[], &[Operation::Move])
         });
     }
+}
+
+/// The first node is restored to when it was the only voter, and gives the consumers other serial numbers than the majority has.
+#[test]
+fn usage_from_a_discarded_history_is_not_charged_to_another_consumer() {
+    assert_no_violation(SimulationPlan {
+        features: vec![Feature::Consumers],
+        step: Duration::from_millis(10),
+        document_bytes: 100,
+        duration: Duration::from_secs(12),
+        ..SimulationPlan::from_seed(102)
+    });
 }

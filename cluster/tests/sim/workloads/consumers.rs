@@ -297,7 +297,7 @@ impl Workload for ConsumerWorkload {
         self.tokens.check_all_recorded(state.consumers().catalog());
         for (round, admitted) in self.admitted.borrow().iter().enumerate() {
             let recorded = recorded_usage(state.consumers().catalog(), round);
-            if recorded > *admitted && !self.tokens.has_inherited_id(state.consumers().catalog(), round) {
+            if recorded > *admitted {
                 violation(
                     "no request is counted twice",
                     format_args!("c{round}: {recorded} recorded, {admitted} admitted"),

@@ -5,7 +5,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     rc::Rc,
     sync::Arc,
     time::Duration,
@@ -57,8 +57,6 @@ struct Round {
     /// The highest sum of the used and the reserved tokens of all processes, less the tokens that a rate had refilled by then.
     peak: u64,
     admitted_requests: u64,
-    /// The ids that the round's consumer had when its requests arrived.
-    consumer_ids: BTreeSet<u64>,
     /// Whether a request was refused although the estimates of all admitted requests left room for it.
     has_early_refusal: bool,
     /// The differences between the nodes' clocks and the simulation's time.
@@ -208,16 +206,6 @@ impl TokenWorkload {
         }
     }
 
-    /// Returns whether the id of a round's consumer has belonged to the consumer of another round. This happens if a restored
-    /// disk forks the history before the consumers are created. Late reports then go to the wrong consumer.
-    pub fn has_inherited_id(&self, catalog: &Catalog, round: usize) -> bool {
-        let Some(consumer) = catalog.directory.get(&self.consumers[round]) else { return false };
-        self.rounds
-            .borrow()
-            .iter()
-            .any(|(number, other)| *number != round && other.consumer_ids.contains(&consumer.id))
-    }
-
     /// Returns the recorded tokens of a round, and checks that they were really used.
     fn check_recorded(&self, catalog: &Catalog, round: usize) -> u64 {
         let Some(consumer) = catalog.directory.get(&self.consumers[round]) else { return 0 };
@@ -226,7 +214,7 @@ impl TokenWorkload {
         let by_model: u64 =
             catalog.usage_by_model(consumer.id, month).iter().map(|(_, used)| used.tokens()).sum();
         let used = self.rounds.borrow().get(&round).map_or(0, Round::used);
-        if (recorded > used && !self.has_inherited_id(catalog, round)) || by_model != recorded {
+        if recorded > used || by_model != recorded {
             violation(
                 "no token is counted twice",
                 format_args!("c{round}: {recorded} recorded, {by_model} by model, {used} used"),
@@ -275,7 +263,6 @@ impl Process {
             TokenReservation::new(&self.enforcer, consumer, &model.into(), &limits(number), estimate, at);
         let mut rounds = self.workload.rounds.borrow_mut();
         let round = rounds.entry(number).or_default();
-        round.consumer_ids.insert(consumer);
         round.observe_clock(view.clock.unix_ms_at(at));
         round.has_early_refusal |= result.is_err() && (round.admitted_requests + 1) * ESTIMATE <= LIMIT;
         result.ok()
