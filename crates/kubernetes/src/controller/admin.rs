@@ -14,14 +14,17 @@ use gogate_client::{
 };
 use gogate_config::{
     pem,
-    spec::DocumentSpec,
+    spec::{DocumentSpec, StreamShareSpec},
     yaml::{self, Node, Value},
 };
 use http::{Method, StatusCode};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::json;
 
-use crate::{part::names::PREFIX, resources::endpoints::ZonedAddresses};
+use crate::{
+    part::{InheritedUdpSplits, names::PREFIX},
+    resources::endpoints::ZonedAddresses,
+};
 
 const PART_PATH: &str = "/v1/config/parts/kubernetes";
 
@@ -136,18 +139,8 @@ impl AdminApi {
 
     /// Returns the names of the policies that have `shared: true`.
     pub async fn shared_policies(&self) -> Result<BTreeSet<String>, Error> {
-        let reply = match self.0.call(&Call::get("/v1/config")).await {
-            Err(Error::Refused { status: 404, .. }) => return Ok(BTreeSet::new()),
-            reply => reply?,
-        };
-        let root = yaml::text(&reply.body)
-            .and_then(yaml::parse)
-            .map_err(|problem| Error::InvalidResponse(problem.message()))?;
-        let policies = root
-            .iter()
-            .flat_map(entries)
-            .filter(|(key, _)| *key == "policies")
-            .flat_map(|(_, section)| entries(section));
+        let root = self.get_yaml("/v1/config").await?;
+        let policies = root.iter().filter_map(|root| child(root, "policies")).flat_map(entries);
         let is_shared_flag = |(key, value): (&str, &Node)| {
             key == "shared" && value.scalar_text().is_some_and(|text| text.eq_ignore_ascii_case("true"))
         };
@@ -155,6 +148,24 @@ impl AdminApi {
             .filter(|(_, policy)| entries(policy).any(is_shared_flag))
             .map(|(name, _)| name.to_owned())
             .collect())
+    }
+
+    /// Returns the splits of the UDP listeners in the controller's active part.
+    pub async fn udp_splits(&self) -> Result<InheritedUdpSplits, Error> {
+        let root = self.get_yaml(PART_PATH).await?;
+        let text = |node, key| child(node, key).and_then(Node::scalar_text);
+        let share = |share| StreamShareSpec {
+            service: text(share, "service").map(str::to_owned),
+            weight: text(share, "weight").and_then(|weight| weight.parse().ok()),
+        };
+        let listeners = root.iter().filter_map(|root| child(root, "listeners")).flat_map(entries);
+        let splits = listeners.filter(|(_, listener)| text(listener, "protocol") == Some("udp")).filter_map(
+            |(name, listener)| {
+                let Value::List(shares) = &child(listener, "split")?.value else { return None };
+                Some((name.to_owned(), shares.iter().map(share).collect()))
+            },
+        );
+        Ok(InheritedUdpSplits(splits.collect()))
     }
 
     /// Returns the names of the secrets that the controller has stored.
@@ -215,6 +226,17 @@ impl AdminApi {
         self.0.call(&call.repeatable()).await.map(drop)
     }
 
+    /// Reads the document or one of its parts. Returns `None` if it does not exist.
+    async fn get_yaml(&self, path: &str) -> Result<Option<Node>, Error> {
+        let reply = match self.0.call(&Call::get(path)).await {
+            Err(Error::Refused { status: 404, .. }) => return Ok(None),
+            reply => reply?,
+        };
+        yaml::text(&reply.body)
+            .and_then(yaml::parse)
+            .map_err(|problem| Error::InvalidResponse(problem.message()))
+    }
+
     async fn get<T: DeserializeOwned>(&self, path: String) -> Result<T, Error> {
         parse(&self.0.call(&Call::get(path)).await?.body)
     }
@@ -232,6 +254,10 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
 fn entries(node: &Node) -> impl Iterator<Item = (&str, &Node)> {
     let pairs = if let Value::Map(pairs) = &node.value { &pairs[..] } else { &[] };
     pairs.iter().filter_map(|(key, value)| Some((key.scalar_text()?, value)))
+}
+
+fn child<'a>(node: &'a Node, key: &str) -> Option<&'a Node> {
+    entries(node).find_map(|(own, value)| (own == key).then_some(value))
 }
 
 fn read_file(file: &Path) -> Result<String, String> {

@@ -19,10 +19,11 @@ use super::{
 };
 use crate::{
     part::{
-        Part, Rejections, TranslationCache,
+        InheritedUdpSplits, Part, PartBuilder, Rejections, TranslationCache,
         limits::{SECRETS_BEFORE_FORMAT_8_MAX, SECRETS_MAX},
         patch_between,
     },
+    resources::Kind,
     settings::Settings,
     status::Feedback,
     translate::{ATTEMPTS_MAX, Translation, Translator},
@@ -63,6 +64,8 @@ pub(super) struct DocumentSync<'a> {
     /// The part that was last applied and the version at that time, unless a later call may have changed it.
     applied: Option<(DocumentSpec, u64)>,
     cache: TranslationCache,
+    /// Read once per term, and only if some UDPRoutes may not be read.
+    inherited: Option<InheritedUdpSplits>,
     has_format_8: bool,
     next_poll: Instant,
     next_reload: Instant,
@@ -86,6 +89,7 @@ impl<'a> DocumentSync<'a> {
             gateway: GatewayState::default(),
             applied: None,
             cache: TranslationCache::default(),
+            inherited: None,
             has_format_8: false,
             next_poll: now,
             next_reload: now,
@@ -117,6 +121,11 @@ impl<'a> DocumentSync<'a> {
     ) -> SyncResult<()> {
         if !self.reload_if_stale().await? && !has_changes {
             return Ok(());
+        }
+        if !self.context.store.may_lack_objects(Kind::UdpRoute) {
+            self.inherited = None;
+        } else if self.inherited.is_none() {
+            self.inherited = Some(self.admin.udp_splits().await?);
         }
         for attempt in 0..ATTEMPTS_MAX {
             let (Translation { part, feedback }, translation_time) = self.translate().await;
@@ -178,6 +187,11 @@ impl<'a> DocumentSync<'a> {
             let mut translation =
                 Translator { snapshot: &store.snapshot.borrow(), settings: self.settings, shared_policies }
                     .translate_changes(rejections, &mut self.cache);
+            if let Some(inherited) = &mut self.inherited {
+                let snapshot = store.snapshot.borrow();
+                let builder = PartBuilder::new(&snapshot, self.settings, shared_policies, rejections, None);
+                inherited.restore(&mut translation.part, builder);
+            }
             if !self.has_format_8 {
                 translation
                     .part

@@ -57,8 +57,10 @@ pub(super) struct Store {
     pub status_changed: Notify,
     /// The backends on whose readiness the latest translation depends, and whether each lacked endpoints.
     pub assumed_outages: RefCell<BTreeMap<EndpointSource, bool>>,
-    /// The watches of namespaces that the controller may not read.
+    /// The watches that the API server refuses.
     forbidden: RefCell<HashSet<Scope>>,
+    /// The forbidden watches that have never received a list, so that their objects are unknown.
+    unread: RefCell<HashSet<Scope>>,
     incomplete_lists: watch::Sender<HashSet<Scope>>,
 }
 
@@ -90,17 +92,33 @@ impl Store {
         for object in objects {
             self.insert(scope.kind, object);
         }
-        self.complete_list(scope);
+        self.mark_read(scope);
         if self.forbidden.borrow_mut().remove(scope) {
             self.status_changed.notify_one();
         }
     }
 
-    /// Continues without the updates of a namespace. Its known objects are retained unless the namespace was deleted.
+    /// Records that the store has all objects of a scope.
+    pub fn mark_read(&self, scope: &Scope) {
+        self.complete_list(scope);
+        if self.unread.borrow_mut().remove(scope) {
+            self.configuration_changed.notify_one();
+        }
+    }
+
+    /// Returns whether objects of this kind may exist that the controller was never allowed to read.
+    pub fn may_lack_objects(&self, kind: Kind) -> bool {
+        self.unread.borrow().iter().any(|scope| scope.kind == kind)
+    }
+
+    /// Continues without the updates of a scope. Its known objects are retained unless their namespace was deleted.
     pub fn skip_forbidden(&self, scope: &Scope) {
+        if self.incomplete_lists.borrow().contains(scope) {
+            self.unread.borrow_mut().insert(scope.clone());
+        }
         let namespaces_are_listed =
             !self.incomplete_lists.borrow().iter().any(|scope| scope.kind == Kind::Namespace);
-        if namespaces_are_listed && !scope.namespace.as_ref().is_some_and(|name| self.has_namespace(name)) {
+        if namespaces_are_listed && scope.namespace.as_ref().is_some_and(|name| !self.has_namespace(name)) {
             self.replace(scope, Vec::new());
         }
         self.forbidden.borrow_mut().insert(scope.clone());

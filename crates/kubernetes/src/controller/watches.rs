@@ -114,7 +114,16 @@ impl WatchContext {
         if !is_missing_crd {
             self.metrics.kubernetes_errors.inc();
         }
-        if is_new && is_missing_crd {
+        let lacks_optional_permission = status == Some(403) && scope.kind.is_optional();
+        if is_new && lacks_optional_permission {
+            let (resource, group) = (scope.kind.api_resource().plural, scope.kind.group());
+            warn!(
+                kind,
+                namespace = scope.namespace,
+                "a permission is missing, so changes to this kind are ignored; grant the controller `list` and `watch` on \
+                 `{resource}`, and `patch` on `{resource}/status`, in the API group {group}"
+            );
+        } else if is_new && is_missing_crd {
             info!(
                 kind,
                 version = scope.kind.api_resource().version,
@@ -126,12 +135,12 @@ impl WatchContext {
         // A team can delete its namespace and the controller's Role in it, which must not keep the other teams waiting.
         let is_own_services =
             scope.kind == Kind::Service && scope.namespace.as_ref() == Some(&self.own_namespace);
-        if status == Some(403) && scope.namespace.is_some() && !is_own_services {
+        if lacks_optional_permission || status == Some(403) && scope.namespace.is_some() && !is_own_services {
             self.store.skip_forbidden(scope);
             return UNAVAILABLE_DELAY;
         }
         if is_missing_crd {
-            self.store.complete_list(scope);
+            self.store.mark_read(scope);
             return UNAVAILABLE_DELAY;
         }
         RETRY_DELAY

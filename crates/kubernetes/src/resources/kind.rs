@@ -65,6 +65,12 @@ impl Kind {
         !matches!(self, Self::Namespace | Self::IngressClass | Self::GatewayClass)
     }
 
+    /// Returns whether the controller must work without the permission for this kind, because the role of an earlier release
+    /// lacks that permission.
+    pub(crate) fn is_optional(self) -> bool {
+        matches!(self, Self::UdpRoute)
+    }
+
     /// Returns whether objects of this kind are read only when another object refers to them.
     pub(crate) fn is_read_by_name(self) -> bool {
         matches!(self, Self::Secret | Self::ConfigMap)

@@ -1,4 +1,4 @@
-//! Tests of the translation, which need no Kubernetes cluster. tests/e2e/kubernetes runs the controller itself.
+//! Tests that need no Kubernetes cluster. tests/e2e/kubernetes runs the controller in a real cluster.
 
 #![allow(clippy::unwrap_used, reason = "a test helper should panic on failure")]
 
@@ -8,6 +8,8 @@ mod external_auth;
 mod gateways;
 mod harness;
 mod ingress;
+mod mock_servers;
+mod permissions;
 mod routes;
 mod statuses;
 mod tenants;

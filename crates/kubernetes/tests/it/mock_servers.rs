@@ -1,0 +1,178 @@
+//! Runs the controller against one HTTP server that imitates both the Kubernetes API and gogate's admin API.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, BufRead, BufReader, Read, Write},
+    net::{SocketAddr, TcpListener, TcpStream},
+    process::{Child, Command, Stdio},
+    sync::{Arc, Condvar, Mutex},
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+use tempfile::NamedTempFile;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub struct MockState {
+    /// The Kubernetes objects, by the plural name of their kind.
+    pub objects: BTreeMap<&'static str, Vec<Value>>,
+    /// The plural names of the kinds for which requests receive 403.
+    pub forbidden: BTreeSet<&'static str>,
+    /// The version of the gateway document.
+    pub version: u64,
+    /// Every part that a controller has applied, in order.
+    pub parts: Vec<Value>,
+    /// The latest instances of each service.
+    pub instances: BTreeMap<String, Value>,
+    /// The lines that the controllers have logged.
+    pub log: Vec<String>,
+}
+
+#[derive(Clone)]
+pub struct MockServers {
+    address: SocketAddr,
+    state: Arc<(Mutex<MockState>, Condvar)>,
+}
+
+/// A process of the controller, which is killed when it is dropped.
+pub struct Controller {
+    process: Child,
+    _kubeconfig: NamedTempFile,
+}
+
+impl MockServers {
+    pub fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let servers = Self { address: listener.local_addr().unwrap(), state: Arc::default() };
+        let shared = servers.clone();
+        std::thread::spawn(move || {
+            for stream in listener.incoming().flatten() {
+                let servers = shared.clone();
+                std::thread::spawn(move || servers.serve(&stream));
+            }
+        });
+        servers
+    }
+
+    pub fn update<T>(&self, change: impl FnOnce(&mut MockState) -> T) -> T {
+        let result = change(&mut self.state.0.lock().unwrap());
+        self.state.1.notify_all();
+        result
+    }
+
+    #[track_caller]
+    pub fn wait_until(&self, condition: impl Fn(&MockState) -> bool) {
+        let (state, changed) = &*self.state;
+        let (state, _) =
+            changed.wait_timeout_while(state.lock().unwrap(), TIMEOUT, |state| !condition(state)).unwrap();
+        assert!(condition(&state), "{state:#?}");
+    }
+
+    pub fn start_controller(&self) -> Controller {
+        let (url, mut kubeconfig) = (format!("http://{}", self.address), NamedTempFile::new().unwrap());
+        let content = json!({
+            "clusters": [{ "name": "mock", "cluster": { "server": url } }],
+            "users": [{ "name": "mock", "user": {} }],
+            "contexts": [{ "name": "mock", "context": { "cluster": "mock", "user": "mock" } }],
+            "current-context": "mock",
+        });
+        write!(kubeconfig, "{content}").unwrap();
+        let mut process = Command::new(env!("CARGO_BIN_EXE_gogate-kubernetes"))
+            .args(["--admin", &url])
+            .env_clear()
+            .env("KUBECONFIG", kubeconfig.path())
+            .stderr(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let (servers, log) = (self.clone(), BufReader::new(process.stderr.take().unwrap()));
+        std::thread::spawn(move || {
+            for line in log.lines().map_while(Result::ok) {
+                servers.update(|state| state.log.push(line));
+            }
+        });
+        Controller { process, _kubeconfig: kubeconfig }
+    }
+
+    fn serve(&self, mut stream: &TcpStream) -> io::Result<()> {
+        let mut reader = BufReader::new(stream);
+        let head: Vec<String> =
+            (&mut reader).lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+        let length =
+            head.iter().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok());
+        let mut body = vec![0; length.unwrap_or(0)];
+        reader.read_exact(&mut body)?;
+        let mut words = head.iter().flat_map(|line| line.split(' '));
+        let (Some(method), Some(target)) = (words.next(), words.next()) else { return Ok(()) };
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        let kind = path.rsplit('/').next().unwrap();
+        let (state, changed) = &*self.state;
+        if query.contains("watch=true") && !self.update(|state| state.forbidden.contains(kind)) {
+            // A watch reports no events. It ends when its kind becomes forbidden, so that the controller must start another.
+            stream.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n")?;
+            drop(changed.wait_while(state.lock().unwrap(), |state| !state.forbidden.contains(kind)));
+            return Ok(());
+        }
+        let body = serde_json::from_slice(&body).unwrap_or_default();
+        let (status, body) = self.update(|state| {
+            if path.starts_with("/v1/") {
+                state.respond_as_gateway(method, path, body)
+            } else {
+                state.respond_as_kubernetes(method, path, body)
+            }
+        });
+        write!(
+            stream,
+            "HTTP/1.1 {status} Mock\r\nContent-Type: application/json\r\nConnection: close\r\n\r\n{body}"
+        )
+    }
+}
+
+impl MockState {
+    fn respond_as_kubernetes(&self, method: &str, path: &str, body: Value) -> (u16, Value) {
+        let failure = |code: u16, reason: &str| {
+            (
+                code,
+                json!({ "kind": "Status", "status": "Failure", "code": code, "reason": reason, "message": reason }),
+            )
+        };
+        let kind = path.rsplit('/').next().unwrap();
+        match method {
+            _ if self.forbidden.contains(kind) => failure(403, "Forbidden"),
+            "GET" if path.contains("/leases/") => failure(404, "NotFound"),
+            "GET" => {
+                let items = self.objects.get(kind).cloned().unwrap_or_default();
+                (200, json!({ "metadata": { "resourceVersion": "1" }, "items": items }))
+            }
+            _ => (200, body),
+        }
+    }
+
+    fn respond_as_gateway(&mut self, method: &str, path: &str, body: Value) -> (u16, Value) {
+        match (method, path) {
+            ("GET", "/v1/config/status") => (200, json!({ "version": self.version })),
+            ("GET", "/v1/cluster") => (200, json!({ "format": 8 })),
+            ("GET", "/v1/secrets" | "/v1/services") => (200, json!([])),
+            ("GET", _) => self.parts.last().map_or((404, json!({})), |part| (200, part.clone())),
+            ("PUT", "/v1/config/parts/kubernetes") => {
+                self.parts.push(body);
+                self.version += 1;
+                (200, json!({ "version": self.version, "changed": true }))
+            }
+            ("PUT", _) => {
+                self.instances.insert(path.split('/').nth(3).unwrap().to_owned(), body["instances"].clone());
+                (200, json!({}))
+            }
+            // After a refused patch, the controller sends the whole part.
+            _ => (412, json!({})),
+        }
+    }
+}
+
+impl Drop for Controller {
+    fn drop(&mut self) {
+        drop(self.process.kill());
+        drop(self.process.wait());
+    }
+}

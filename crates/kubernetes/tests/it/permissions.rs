@@ -1,0 +1,88 @@
+//! The controller's behaviour while its role lacks the permission for UDPRoutes.
+
+use serde_json::{Value, json};
+
+use crate::mock_servers::{MockServers, MockState};
+
+fn set_object(state: &mut MockState, kind: &'static str, yaml: &str) {
+    let mut object: Value = serde_saphyr::from_str(yaml).unwrap();
+    object["metadata"]["creationTimestamp"] = json!("2026-01-01T00:00:00Z");
+    state.objects.insert(kind, vec![object]);
+}
+
+fn set_endpoint(state: &mut MockState, address: &str) {
+    let slice = format!(
+        "metadata: {{ name: dns, namespace: shop, labels: {{ kubernetes.io/service-name: dns }} }}
+ports: [{{ name: udp, port: 53, protocol: UDP }}]
+endpoints: [{{ addresses: [{address}] }}]"
+    );
+    set_object(state, "endpointslices", &slice);
+}
+
+fn servers_with_udp_route() -> MockServers {
+    let servers = MockServers::start();
+    let metadata = "metadata: { name: dns, namespace: shop }";
+    servers.update(|state| {
+        set_object(state, "namespaces", "metadata: { name: shop }");
+        set_object(
+            state,
+            "gatewayclasses",
+            "metadata: { name: gogate }\nspec: { controllerName: gogate.dev/gateway-controller }",
+        );
+        for (kind, spec) in [
+            ("gateways", "gatewayClassName: gogate, listeners: [{ name: udp, protocol: UDP, port: 53 }]"),
+            ("services", "ports: [{ name: udp, port: 53, protocol: UDP }]"),
+            ("udproutes", "parentRefs: [{ name: dns }], rules: [{ backendRefs: [{ name: dns, port: 53 }] }]"),
+        ] {
+            set_object(state, kind, &format!("{metadata}\nspec: {{ {spec} }}"));
+        }
+        set_endpoint(state, "192.0.2.1");
+    });
+    servers
+}
+
+/// Returns the service to which the only listener of a part forwards.
+fn udp_service(part: &Value) -> Option<&str> {
+    part["listeners"].as_object()?.values().next()?["split"][0]["service"].as_str()
+}
+
+fn has_warned(state: &MockState) -> bool {
+    state.log.iter().any(|line| line.contains("WARN") && line.contains("`list` and `watch` on `udproutes`"))
+}
+
+#[test]
+fn the_controller_starts_without_the_permission_and_serves_udp_routes_once_it_is_granted() {
+    let servers = servers_with_udp_route();
+    servers.update(|state| state.forbidden.insert("udproutes"));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| has_warned(state) && !state.parts.is_empty());
+    assert!(servers.update(|state| udp_service(&state.parts[0]).is_none()));
+    servers.update(|state| state.forbidden.clear());
+    servers.wait_until(|state| state.parts.last().and_then(udp_service).is_some());
+}
+
+#[test]
+fn a_revoked_permission_removes_no_udp_route_even_after_a_restart() {
+    let servers = servers_with_udp_route();
+    let controller = servers.start_controller();
+    servers.wait_until(|state| !state.parts.is_empty());
+    let part = servers.update(|state| state.parts[0].clone());
+    let service = udp_service(&part).unwrap();
+    servers.update(|state| state.forbidden.insert("udproutes"));
+    servers.wait_until(has_warned);
+    // The controller applies its part again when an operator has changed the document.
+    servers.update(|state| state.version += 1);
+    servers.wait_until(|state| state.parts.len() == 2);
+
+    drop(controller);
+    servers.update(|state| set_endpoint(state, "192.0.2.2"));
+    let _controller = servers.start_controller();
+    servers.wait_until(|state| state.parts.len() == 3);
+    servers.update(|state| {
+        assert_eq!(state.parts, [part.clone(), part.clone(), part.clone()]);
+        assert_eq!(state.instances[service], json!([{ "address": "192.0.2.2:53" }]));
+        state.objects.remove("udproutes");
+        state.forbidden.clear();
+    });
+    servers.wait_until(|state| state.parts.last().is_some_and(|part| udp_service(part).is_none()));
+}
