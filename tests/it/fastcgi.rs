@@ -15,8 +15,10 @@ use serde_json::{Value, json};
 
 use self::application::{CgiRequest, STDERR, STDOUT, output, records};
 use crate::{
+    auth::{BCRYPT_HASH, basic_auth_header},
     guarded::SecuredNode,
-    upstream::{Gateway, Message, Upstream, yaml},
+    harness::TestCluster,
+    upstream::{Gateway, Message, Peer, Upstream, eventually, yaml},
 };
 
 const SOURCE: &str = "<?php $password = 'made-up';";
@@ -272,4 +274,94 @@ fn only_the_role_admin_may_name_a_socket_or_change_what_runs_behind_it() {
     assert_eq!(node.json("write", "PATCH", "/v1/config", &patch.to_string()).0, 403);
     let instance = json!({ "id": "one", "name": "app", "address": socket, "ttl": "30s" });
     assert_eq!(node.json("admin", "POST", "/v1/services", &instance.to_string()).0, 422);
+}
+
+#[test]
+fn remote_user_is_set_only_after_a_password_was_verified() {
+    let gateway = Gateway::start(&yaml(&format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ app: {{ endpoints: ['{}'], protocol: fastcgi }} }}
+policies: {{ staff: {{ basic_auth: {{ users: {{ ada: '{BCRYPT_HASH}' }} }} }} }}
+routes: [{{ name: open, service: app }}, {{ name: staff, match: {{ path: /staff }}, service: app, policies: [staff] }}]",
+        application::start(report)
+    )));
+    let mut client = gateway.client();
+    for (path, password, user) in [("/staff", "secret", Some("ada")), ("/", "unchecked", None)] {
+        let credentials = basic_auth_header("ada", password);
+        let forged = "Remote-User: root\r\nRemote_User: root\r\nX-Forwarded-User: root";
+        client.send(&format!("GET {path} HTTP/1.1\r\nHost: a\r\n{credentials}{forged}\r\n\r\n"));
+        assert_eq!(seen(&client.response())["REMOTE_USER"].as_str(), user, "{path}");
+    }
+}
+
+#[test]
+fn the_log_has_the_cause_and_the_remedy_of_a_failed_php_request() {
+    let cluster = TestCluster::start(1);
+    let directory = cluster.dir.path().canonicalize().unwrap();
+    write_files(&directory, &["www/index.php", "storage/photo.jpg"]);
+    symlink("../storage", directory.join("www/storage")).unwrap();
+    let (directory, invalid) = (directory.display(), application::start(|_| output("My Header: 1\r\n\r\n")));
+    cluster.apply(
+        0,
+        &format!(
+            "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services:
+  absent: {{ endpoints: ['unix:{directory}/fpm.sock'], protocol: fastcgi }}
+  invalid: {{ endpoints: ['{invalid}'], protocol: fastcgi }}
+routes:
+  - {{ name: absent, match: {{ path: /absent }}, service: absent }}
+  - {{ name: invalid, match: {{ path: /invalid }}, service: invalid }}
+  - {{ name: files, files: {{ root: '{directory}/www', php: invalid, fallback: /missing.php }} }}"
+        ),
+    );
+    for (path, status, texts) in [
+        ("/absent", 502, ["fpm.sock", "the socket does not exist", "correct the endpoint's path"]),
+        ("/invalid", 502, ["/invalid", "a header name with a space", "correct the name"]),
+        ("/storage/photo.jpg", 404, ["www/storage/photo.jpg", "outside of the root", "files.link_targets"]),
+    ] {
+        for _ in 0..3 {
+            let response = Peer::connect(cluster.web(0)).get(path);
+            assert_eq!(response.status(), status, "{path}");
+            assert!(!response.text().contains(texts[1]), "{}", response.text());
+        }
+        cluster.await_log(0, &texts, 1);
+    }
+    let log = cluster.log(0);
+    assert_eq!(log.matches("a request to an endpoint failed").count(), 2, "{log}");
+    eventually("`gogate backends` shows the causes", || {
+        let (_, backends, _) = cluster.cli(Some(0), &["backends"]);
+        let causes = ["the socket does not exist", "a header name with a space"];
+        if causes.iter().all(|cause| backends.contains(cause)) { Ok(()) } else { Err(backends) }
+    });
+}
+
+#[test]
+fn a_route_that_would_return_php_source_causes_a_warning() {
+    let shield = |directory: &str| {
+        format!(
+            "match: {{ path_prefix: /uploads }}, files: {{ root: /srv/blog }} }}, \
+             {{ name: scripts, match: {{ priority: 1, path_regex: '/{directory}/.*[.]php' }}, respond: {{ status: 403 }}"
+        )
+    };
+    for (route, is_exposed) in [
+        ("files: { root: /srv/blog/ }", true),
+        ("files: { root: /srv }", true),
+        ("files: { root: /srv/blog, fallback_service: app }", true),
+        ("match: { path_regex: '/uploads/.*' }, files: { root: /srv/blog }", true),
+        (&shield("other"), true),
+        (&shield("uploads"), false),
+        ("files: { root: /srv/bl }", false),
+        ("files: { root: /srv, php: app }", false),
+        ("match: { path: /robots.txt }, files: { root: /srv/blog }", false),
+        ("match: { path_regex: '.*[.]css' }, files: { root: /srv/blog }", false),
+        (r"match: { not: [{ path_regex: '(?i).*\.ph(p|t|ar).*' }] }, files: { root: /srv/blog }", false),
+    ] {
+        let document = format!(
+            "services: {{ app: {{ protocol: fastcgi }} }}
+routes: [{{ name: blog, match: {{ host: blog.test }}, files: {{ root: /srv/blog, php: app }} }}, {{ name: static, {route} }}]"
+        );
+        let (_, warnings) = check::document_and_warnings(&document).unwrap();
+        let is_about_source = |message: String| message.contains("route `static` has no `php`");
+        assert_eq!(warnings.iter().any(|warning| is_about_source(warning.message())), is_exposed, "{route}");
+    }
 }

@@ -450,3 +450,17 @@ services: {{ s: {{ endpoints: ['{}'] }} }}\nroutes: [{{ name: all, service: s }}
         assert_eq!(front_gateway(&site, behind.address(), &keys).client().get("/").status(), status, "{own}");
     }
 }
+
+#[test]
+fn a_client_that_offers_only_http_1_0_is_served() {
+    let site = TlsFixture::new();
+    let gateway = Gateway::start(&site.document(""));
+    for (offered, selected) in [(&["http/1.0"][..], "http/1.0"), (&["http/1.0", "http/1.1"], "http/1.1")] {
+        let mut config = Arc::unwrap_or_clone(site.client_config(None));
+        config.alpn_protocols = offered.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
+        let mut client = connect(gateway.address(), &Arc::new(config), "a.example");
+        client.send("GET / HTTP/1.0\r\nHost: a.example\r\n\r\n");
+        assert_eq!(client.response().status(), 200);
+        assert_eq!(client.0.get_ref().conn.alpn_protocol(), Some(selected.as_bytes()));
+    }
+}

@@ -8,7 +8,10 @@ use std::{
 
 use gogate::config::document::Document;
 
-use crate::upstream::{Gateway, TIMEOUT, eventually, yaml};
+use crate::{
+    harness::{TestCluster, call, free_address, has_metric},
+    upstream::{Gateway, Peer, TIMEOUT, eventually, yaml},
+};
 
 fn bind(address: &str) -> UdpSocket {
     let socket = UdpSocket::bind(address).unwrap();
@@ -229,4 +232,43 @@ fn a_missing_response_opens_the_breaker_and_an_endpoint_that_need_not_respond_cl
         received.update(|count| count + usize::from(server.recv(&mut []).is_ok()));
         received.get() > 5
     });
+}
+
+#[test]
+fn sessions_leave_open_files_for_http() {
+    // The proxy gets 288 of 512 files, and sessions get half of those.
+    const SESSIONS_MAX: usize = 144;
+    let mut cluster = TestCluster::prepare(1);
+    cluster.start_node_with_descriptors(0, 512);
+    cluster.wait_until_ready();
+    let ((server, address), listener) = (endpoint(), free_address());
+    cluster.apply(
+        0,
+        &format!(
+            "listeners:
+  web: {{ address: '127.0.0.1:0' }}
+  dns: {{ address: '{listener}', protocol: udp, service: s, idle_timeout: 10m }}
+services: {{ s: {{ endpoints: ['{address}'] }} }}
+routes: [{{ name: all, respond: {{ status: 200 }} }}]"
+        ),
+    );
+    let clients: Vec<_> = (0..SESSIONS_MAX + 100).map(|_| client_of(listener)).collect();
+    for client in &clients[..SESSIONS_MAX] {
+        round_trip(client, &server, b"admitted");
+    }
+    for client in &clients[SESSIONS_MAX..] {
+        client.send(b"dropped").unwrap();
+    }
+    eventually("the datagrams of the other clients are dropped", || {
+        let metrics = call(cluster.admin(0), "GET", "/metrics", &[], "").unwrap().text();
+        let dropped =
+            r#"gogate_udp_dropped_datagrams_total{listener="dns",reason="too_many_connections"} 100"#;
+        if has_metric(&metrics, dropped) { Ok(()) } else { Err(metrics) }
+    });
+    cluster.await_log(0, &["UDP sessions have used up their share"], 1);
+    let mut browsers: Vec<_> = (0..100).map(|_| Peer::connect(cluster.web(0))).collect();
+    for browser in &mut browsers {
+        assert_eq!(browser.get("/").status(), 200);
+    }
+    round_trip(&clients[0], &server, b"still open");
 }
