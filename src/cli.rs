@@ -1,8 +1,9 @@
 //! The `gogate` command line: argument parsing, dispatch and exit codes.
 //!
 //! Results go to stdout and diagnostics to stderr. The exit code is 0 on success, 1 on failure, 2 for a usage
-//! error, and 3 if the outcome is unknown. Each group of commands has a submodule. Commands reach a cluster
-//! only through `gogate_client`, and use the environment variables that `main` passes in.
+//! error, and 3 if the outcome is unknown; only `config diff --exit-code` follows diff(1) instead. Each group of
+//! commands has a submodule. Commands reach a cluster only
+//! through `gogate_client`, and use the environment variables that `main` passes in.
 
 mod backends;
 mod backup_file;
@@ -21,12 +22,17 @@ pub mod check;
 mod cluster;
 mod config;
 mod config_diff;
+mod connection;
 mod consumer;
 mod consumer_csv;
 mod consumer_import;
 mod consumer_usage;
+mod context;
+mod context_file;
 mod dev;
+mod document_entry;
 mod document_file;
+mod examples;
 mod explain;
 mod failures;
 mod fetch;
@@ -44,21 +50,19 @@ mod serve;
 mod service;
 mod site;
 mod stop;
+mod suggestions;
+#[cfg(test)]
+mod tests;
 mod token;
 mod top;
 mod trial;
 
-use std::{collections::BTreeMap, ffi::OsString, path::PathBuf, process::ExitCode};
+use std::{collections::BTreeMap, ffi::OsString, process::ExitCode};
 
-use clap::{
-    Args, CommandFactory, Parser, Subcommand, ValueEnum,
-    error::{ContextKind, ContextValue},
-};
-use gogate_client::{self as client, Client};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
+use gogate_client as client;
+use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
-
-/// The admin API address used if neither `--admin` nor `GOGATE_ADMIN` is set.
-const DEFAULT_ADMIN_URL: &str = "http://127.0.0.1:7070";
 
 /// The environment variables relevant to gogate, captured at startup.
 pub type Environment = BTreeMap<String, String>;
@@ -81,22 +85,8 @@ struct Cli {
 #[derive(Args)]
 #[command(next_help_heading = "Global options")]
 struct GlobalOptions {
-    /// Admin API addresses of the nodes; if a node does not respond, the next is tried [env: GOGATE_ADMIN]
-    /// [default: http://127.0.0.1:7070]
-    #[arg(long, global = true, value_name = "URL[,URL...]")]
-    admin: Option<String>,
-    /// Token for the admin API [env: GOGATE_TOKEN]
-    #[arg(long, global = true, value_name = "TOKEN")]
-    token: Option<String>,
-    /// CA certificate (PEM) that verifies the nodes, for https:// addresses [env: GOGATE_CA]
-    #[arg(long, global = true, value_name = "FILE")]
-    ca: Option<PathBuf>,
-    /// Client certificate (PEM); requires --key [env: GOGATE_CERT]
-    #[arg(long, global = true, value_name = "FILE")]
-    cert: Option<PathBuf>,
-    /// Private key of the client certificate [env: GOGATE_KEY]
-    #[arg(long, global = true, value_name = "FILE")]
-    key: Option<PathBuf>,
+    #[command(flatten)]
+    connection: connection::ConnectionOptions,
     /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table)]
     output: Format,
@@ -107,9 +97,9 @@ struct GlobalOptions {
 enum Format {
     /// Human-readable tables
     Table,
-    /// JSON, as the API returns it
+    /// JSON; usually the response of the API
     Json,
-    /// The API response converted to YAML
+    /// The same data as YAML
     Yaml,
 }
 
@@ -131,7 +121,7 @@ enum Command {
     /// Store the secrets that the gateway document refers to
     #[command(subcommand)]
     Secret(secret::Secret),
-    /// Show the routes of the gateway document
+    /// Show, create and delete the routes of the gateway document
     #[command(subcommand)]
     Route(route::Route),
     /// Register and look up service instances
@@ -146,7 +136,7 @@ enum Command {
     /// Show, await, promote, abort and retry canaries
     #[command(subcommand)]
     Canary(canary::Canary),
-    /// Show the cluster-wide rate limits
+    /// Show, create and delete the cluster-wide rate limits
     #[command(subcommand)]
     Budget(budget::Budget),
     /// Show which route and service would handle a request, and why other routes would not
@@ -163,7 +153,7 @@ enum Command {
     /// Purge the response cache
     #[command(subcommand)]
     Cache(cache::Cache),
-    /// List, renew and import TLS certificates
+    /// Manage TLS certificates
     #[command(subcommand)]
     Certificate(certificate::Certificate),
     /// Publish static sites to all nodes
@@ -175,6 +165,9 @@ enum Command {
     /// Create, list and revoke tokens for the admin API
     #[command(subcommand)]
     Token(token::Token),
+    /// Name your clusters, and select the cluster that commands call
+    #[command(subcommand)]
+    Context(context::ContextCommand),
     /// Print a manual page: `gogate man config apply | man -l -`
     Man {
         /// Command to print the manual page for [default: gogate itself]
@@ -208,18 +201,17 @@ pub enum CliError {
     /// The change is committed, but not yet active on every node (exit code 3).
     #[error("{0}")]
     NotYet(String),
+    /// `config diff --exit-code` has found a difference (exit code 1).
+    #[error("the documents differ")]
+    Differs,
 }
 
 /// Parses `args`, runs the selected command and returns its exit code.
 #[must_use]
 pub fn run(args: impl IntoIterator<Item = OsString>, environment: Environment) -> ExitCode {
-    let cli = match Cli::try_parse_from(args) {
+    let cli = match parse(args) {
         Ok(cli) => cli,
-        Err(mut error) => {
-            let found = suggested_commands(&error);
-            if !found.is_empty() {
-                error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(found));
-            }
+        Err(error) => {
             // clap also reports `--help` and `--version` as errors. It prints them to stdout, with exit code
             // 0.
             let _ = error.print();
@@ -227,32 +219,28 @@ pub fn run(args: impl IntoIterator<Item = OsString>, environment: Environment) -
         }
     };
     gogate_tls::http_client::use_forward_proxy(&environment);
+    let reports_difference =
+        matches!(&cli.command, Command::Config(config::Config::Diff(diff)) if diff.exit_code);
     match cli.run(environment) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("gogate: {error}");
-            error.exit_code()
+            error.exit_code(reports_difference)
         }
     }
 }
 
-/// Suggests replacements for an unknown subcommand, such as `config apply` for `gogate apply`.
-fn suggested_commands(error: &clap::Error) -> Vec<String> {
-    let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else {
-        return Vec::new();
-    };
-    let meant: &[&str] = match word.as_str() {
-        "check" | "validate" => &["check"],
-        "reload" => &["config apply"],
-        "drain" => &["service disable", "cluster drain"],
-        _ => &[],
-    };
-    if !meant.is_empty() {
-        return meant.iter().map(ToString::to_string).collect();
-    }
-    let gogate = Cli::command();
-    let groups = gogate.get_subcommands().filter(|group| group.find_subcommand(word).is_some());
-    groups.map(|group| format!("{} {word}", group.get_name())).collect()
+/// Returns the tree of commands, with the examples in their help.
+fn definition() -> clap::Command {
+    examples::add_to(Cli::command(), "")
+}
+
+fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Cli, clap::Error> {
+    let matches = definition().try_get_matches_from(args).map_err(|mut error| {
+        suggestions::add_to(&mut error, &definition());
+        error
+    })?;
+    Cli::from_arg_matches(&matches)
 }
 
 /// Runs `work` to completion on a new single-threaded runtime.
@@ -271,15 +259,18 @@ fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, Cli
 
 impl Cli {
     fn run(self, environment: Environment) -> Result<ExitCode, CliError> {
-        let Self { options, command } = self;
-        let client = || options.client(&environment);
-        let output = options.output;
+        let Self { options: GlobalOptions { connection: options, output }, command } = self;
+        let access = command.access();
+        let client = || options.client(&environment, access);
+        if output != Format::Table && !command.has_result() {
+            eprintln!("warning: --output is ignored, because this command has no result in JSON or YAML");
+        }
         match command {
             Command::Serve(serve) => serve.run(environment)?,
             Command::Dev(dev) => block_on(dev.run(environment))?,
             Command::Proxy(proxy) => proxy.run(environment)?,
-            Command::Check(check) => return check.run(),
-            Command::Import(import) => import.run()?,
+            Command::Check(check) => return check.run(output),
+            Command::Import(import) => import.run(output)?,
             Command::Config(config) => block_on(config.run(&client()?, output, &environment))?,
             Command::Secret(secret) => block_on(secret.run(&client()?, output))?,
             Command::Route(route) => block_on(route.run(&client()?, output))?,
@@ -299,28 +290,79 @@ impl Cli {
             Command::Site(site) => block_on(site.run(&client()?, output))?,
             Command::Cluster(cluster) => block_on(cluster.run(&client()?, output))?,
             Command::Token(token) => token.run(output, &environment)?,
+            Command::Context(context) => context.run(&options, output, &environment)?,
             Command::Completions { shell } => {
                 let mut script = Vec::new();
-                clap_complete::generate(shell, &mut Self::command(), "gogate", &mut script);
+                clap_complete::generate(shell, &mut definition(), "gogate", &mut script);
                 output::print(&String::from_utf8_lossy(&script))?;
             }
             Command::Man { command } => output::print(&man_page(&command)?)?,
-            Command::Version => println!("gogate {}", crate::node::BUILD),
+            Command::Version => {
+                let version = crate::node::BUILD;
+                output::report(output, &json!({ "version": version }), &format!("gogate {version}\n"))?;
+            }
             Command::Sample(sample) => block_on(sample.run(client()?))?,
             Command::Ready => {
-                let is_named = options.admin.is_some()
-                    || environment.get("GOGATE_ADMIN").is_some_and(|admin| !admin.is_empty());
+                let is_named = options.names_nodes(&environment);
                 let client = if is_named { client()? } else { probe::local_node_client(&environment)? };
                 block_on(probe::ready(&client))?;
+                output::report(output, &json!({ "ready": true }), "")?;
             }
         }
         Ok(ExitCode::SUCCESS)
     }
 }
 
+impl Command {
+    fn access(&self) -> connection::Access {
+        match self {
+            Self::Config(command) => command.access(),
+            Self::Secret(command) => command.access(),
+            Self::Route(command) => command.access(),
+            Self::Service(command) => command.access(),
+            Self::Consumer(command) => command.access(),
+            Self::Ban(command) => command.access(),
+            Self::Canary(command) => command.access(),
+            Self::Budget(command) => command.access(),
+            Self::Certificate(command) => command.access(),
+            Self::Site(command) => command.access(),
+            Self::Cluster(command) => command.access(),
+            Self::Cache(_) => connection::Access::Change,
+            Self::Explain(_) | Self::Backends { .. } | Self::Failures(_) | Self::Top => {
+                connection::Access::Read
+            }
+            Self::Serve(_)
+            | Self::Dev(_)
+            | Self::Proxy(_)
+            | Self::Check(_)
+            | Self::Import(_)
+            | Self::Token(_)
+            | Self::Context(_)
+            | Self::Man { .. }
+            | Self::Completions { .. }
+            | Self::Version
+            | Self::Sample(_)
+            | Self::Ready => connection::Access::Local,
+        }
+    }
+
+    /// Returns `false` for the commands that run a server or print a script or a manual page.
+    fn has_result(&self) -> bool {
+        !matches!(
+            self,
+            Self::Serve(_)
+                | Self::Dev(_)
+                | Self::Proxy(_)
+                | Self::Sample(_)
+                | Self::Man { .. }
+                | Self::Completions { .. }
+        )
+    }
+}
+
 /// Renders the manual page of a command in roff format.
 fn man_page(path: &[String]) -> Result<String, CliError> {
-    let mut gogate = Cli::command();
+    let mut gogate = definition();
     gogate.build();
     let mut command = &gogate;
     for name in path {
@@ -335,42 +377,16 @@ fn man_page(path: &[String]) -> Result<String, CliError> {
     Ok(String::from_utf8_lossy(&man_page).into_owned())
 }
 
-impl GlobalOptions {
-    fn client(&self, environment: &Environment) -> Result<Client, CliError> {
-        // An empty variable counts as missing.
-        let variable = |name: &str| environment.get(name).filter(|value| !value.is_empty());
-        let admin = self.admin.as_ref().or_else(|| variable("GOGATE_ADMIN"));
-        let token = self.token.as_ref().or_else(|| variable("GOGATE_TOKEN"));
-        let token = token.map(|token| token.trim_end().to_owned());
-        let addresses = admin.map_or(DEFAULT_ADMIN_URL, String::as_str).split(',');
-        let file =
-            |own: &Option<PathBuf>, name: &str| own.clone().or_else(|| variable(name).map(PathBuf::from));
-        let (cert, key) = (file(&self.cert, "GOGATE_CERT"), file(&self.key, "GOGATE_KEY"));
-        let own = match (&cert, &key) {
-            (Some(cert), Some(key)) => Some((cert.as_path(), key.as_path())),
-            (None, None) => None,
-            _ => return Err(CliError::Usage("--cert and --key must be used together".into())),
-        };
-        let Some(ca) = file(&self.ca, "GOGATE_CA") else {
-            // Without a CA there is no TLS, and the token would be sent in clear text.
-            if own.is_some() && !addresses.clone().all(|address| address.trim().starts_with("http://")) {
-                return Err(CliError::Usage("--cert and --key require --ca, which enables TLS".into()));
-            }
-            return Ok(Client::new(addresses, token)?.on_unreached_nodes(output::warn_of_unreached_nodes));
-        };
-        let tls = gogate_tls::client(&ca, own, &["http/1.1"]);
-        Ok(Client::with_tls(addresses, token, tls.map_err(CliError::Failed)?)?
-            .on_unreached_nodes(output::warn_of_unreached_nodes))
-    }
-}
-
 impl CliError {
-    fn exit_code(&self) -> ExitCode {
-        match self {
-            Self::Failed(_) => ExitCode::from(1),
-            Self::Usage(_) => ExitCode::from(2),
-            Self::Unknown(_) | Self::NotYet(_) => ExitCode::from(3),
-        }
+    /// If the command `reports_difference` with exit code 1, every failure has exit code 2, as in diff(1).
+    fn exit_code(&self, reports_difference: bool) -> ExitCode {
+        ExitCode::from(match self {
+            Self::Differs => 1,
+            _ if reports_difference => 2,
+            Self::Failed(_) => 1,
+            Self::Usage(_) => 2,
+            Self::Unknown(_) | Self::NotYet(_) => 3,
+        })
     }
 }
 
@@ -382,38 +398,9 @@ impl From<client::Error> for CliError {
             client::Error::Refused { detail, .. } => Self::Failed(detail),
             client::Error::Unknown(message) => Self::Unknown(message),
             client::Error::Unreachable(message) => Self::Failed(format!(
-                "{message}\nstart one with `gogate dev` or `gogate serve`, or name the nodes with --admin or GOGATE_ADMIN"
+                "{message}\nstart one with `gogate dev` or `gogate serve`, or name the nodes with --admin, GOGATE_ADMIN or --context"
             )),
             client::Error::InvalidResponse(_) => Self::Failed(error.to_string()),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_clap_definition_is_valid() {
-        Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn an_unknown_subcommand_suggests_the_full_command() {
-        let found = |line: &str| suggested_commands(&Cli::try_parse_from(line.split(' ')).err().unwrap());
-        assert_eq!(found("gogate apply f"), ["config apply"]);
-        assert_eq!(found("gogate status"), ["config status", "cluster status"]);
-        assert_eq!(found("gogate config check f"), ["check"]);
-        assert_eq!(found("gogate service drain a"), ["service disable", "cluster drain"]);
-        assert!(found("gogate nothing").is_empty());
-    }
-
-    #[test]
-    fn man_renders_known_commands_and_rejects_unknown_commands() {
-        let man_page =
-            |path: &[&str]| man_page(&path.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>());
-        assert!(man_page(&[]).unwrap().contains("config"));
-        assert!(man_page(&["config", "apply"]).unwrap().contains("if\\-version"));
-        assert!(matches!(man_page(&["config", "nothing"]), Err(CliError::Usage(_))));
     }
 }

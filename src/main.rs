@@ -17,7 +17,8 @@ fn main() -> ExitCode {
                 ["HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy"].contains(&name.as_str());
             is_ours
                 || is_about_proxy
-                || ["NO_COLOR", "VISUAL", "EDITOR", "NOTIFY_SOCKET"].contains(&name.as_str())
+                || ["NO_COLOR", "VISUAL", "EDITOR", "NOTIFY_SOCKET", "XDG_CONFIG_HOME", "HOME"]
+                    .contains(&name.as_str())
         })
         // Values that come from secret files or env files often end in a newline.
         .map(|(name, value)| (name, value.trim_end_matches(['\r', '\n']).to_owned()))

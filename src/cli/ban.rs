@@ -15,8 +15,9 @@ use serde_json::json;
 use super::{
     CliError, Format,
     client::{Call, Client, encode},
-    fetch::{fetch, fetch_pages},
-    output::{Table, or_dash, show, text_or_dash},
+    connection::Access,
+    fetch::{fetch, fetch_pages, find},
+    output::{Table, not_found, or_dash, report, show, text_or_dash},
 };
 
 /// A change of bans or consumers can wait ten seconds for an unresponsive node, and an export can have a million rows.
@@ -26,6 +27,7 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) enum Ban {
     /// Refuse a client on all nodes, and end its open streams
     #[command(group(ArgGroup::new("target").required(true)))]
+    #[command(visible_alias = "create")]
     Add {
         /// An IP address, or a network such as 203.0.113.0/24
         #[arg(long, group = "target")]
@@ -55,8 +57,14 @@ pub(super) enum Ban {
         #[arg(long, value_name = "TEXT")]
         search: Option<String>,
     },
+    /// Show one ban
+    Get {
+        /// Id of the ban
+        id: String,
+    },
     /// Lift a ban on all nodes
     #[command(group(ArgGroup::new("ban").required(true)))]
+    #[command(visible_alias = "delete")]
     Remove {
         /// Id of the ban
         #[arg(group = "ban")]
@@ -93,6 +101,13 @@ impl Terms {
 }
 
 impl Ban {
+    pub(super) fn access(&self) -> Access {
+        match self {
+            Self::List { .. } | Self::Get { .. } => Access::Read,
+            _ => Access::Change,
+        }
+    }
+
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         let client = &client.with_timeout(RESPONSE_TIMEOUT);
         match self {
@@ -111,6 +126,12 @@ impl Ban {
                     fetch_pages(client, &search_path(&search.unwrap_or_default()), "id").await?;
                 show(output, &value, || bans_table(bans))
             }
+            Self::Get { id } => {
+                let (_, all) = fetch_pages::<api::Ban>(client, &search_path(""), "id").await?;
+                let (ban, value) =
+                    find(&all, &["id"], &id)?.ok_or_else(|| not_found("ban", &id, "ban list"))?;
+                show(output, value, || bans_table(vec![ban]))
+            }
             Self::Remove { id, network, consumer, subject, jwt_id } => {
                 let network = network.as_deref().map(canonical_network).transpose();
                 let network = network.map_err(|problem| CliError::Usage(problem.message()))?;
@@ -128,12 +149,12 @@ impl Ban {
                 if ids.is_empty() {
                     eprintln!("warning: there is no ban of exactly {}", target_text(&target));
                 }
-                for id in ids {
+                for id in &ids {
                     client
-                        .call(&Call::new(Method::DELETE, format!("/v1/bans/{}", encode(&id))).once())
+                        .call(&Call::new(Method::DELETE, format!("/v1/bans/{}", encode(id))).once())
                         .await?;
                 }
-                Ok(())
+                report(output, &json!({ "ids": ids, "deleted": !ids.is_empty() }), "")
             }
         }
     }

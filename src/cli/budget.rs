@@ -1,4 +1,4 @@
-//! `gogate budget`: shows the cluster-wide rate limits (budgets), with each node's share and usage.
+//! `gogate budget`: manages the cluster-wide rate limits (budgets), and shows each node's share and usage.
 
 use clap::Subcommand;
 use gogate_api as api;
@@ -6,22 +6,35 @@ use gogate_api as api;
 use super::{
     CliError, Format,
     client::{Call, Client, encode},
+    connection::Access,
+    document_entry::{Entry, NewEntry, Section},
     fetch::fetch,
     output::{Table, or_dash, show, text_or_dash},
 };
 
 #[derive(Subcommand)]
 pub(super) enum Budget {
-    /// List all budgets, with totals over all nodes
+    /// List the budgets that routes use, with totals over all nodes
     List,
     /// Show one budget, node by node
     Get {
         /// Budget name in the gateway document; NAME@ROUTE for a per-route budget
         name: String,
     },
+    /// Add a budget to the gateway document, or replace the budget of this name
+    Create(NewEntry),
+    /// Remove a budget from the gateway document
+    Delete(Entry),
 }
 
 impl Budget {
+    pub(super) fn access(&self) -> Access {
+        match self {
+            Self::List | Self::Get { .. } => Access::Read,
+            _ => Access::Change,
+        }
+    }
+
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
             Self::List => {
@@ -33,6 +46,8 @@ impl Budget {
                 let (budget, value) = fetch::<api::Budget>(client, &Call::get(path)).await?;
                 show(output, &value, || node_shares_table(&budget))
             }
+            Self::Create(entry) => entry.create(client, output, Section::Budgets).await,
+            Self::Delete(entry) => entry.delete(client, output, Section::Budgets).await,
         }
     }
 }

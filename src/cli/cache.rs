@@ -11,7 +11,7 @@ use super::{
     CliError, Format,
     client::{Call, Client},
     fetch::fetch,
-    output::{Table, print, show},
+    output::report,
 };
 
 /// Client timeout for a purge. It exceeds the time for which a node waits for the commit and for other nodes.
@@ -20,6 +20,7 @@ const PURGE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Subcommand)]
 pub(super) enum Cache {
     /// Remove cached responses on all nodes
+    #[command(visible_alias = "delete")]
     Purge(Selection),
 }
 
@@ -48,10 +49,8 @@ impl Cache {
         let call = Call { repeatable: true, ..call };
         let (api::CachePurgeResult { unreached }, value) =
             fetch(&client.with_timeout(PURGE_TIMEOUT), &call).await?;
-        match output {
-            Format::Table if unreached.is_empty() => print("purged on all nodes\n"),
-            Format::Table => print("purged on all reachable nodes\n"),
-            Format::Json | Format::Yaml => show(output, &value, || Table::new(&[])),
-        }
+        let text =
+            if unreached.is_empty() { "purged on all nodes\n" } else { "purged on all reachable nodes\n" };
+        report(output, &value, text)
     }
 }

@@ -14,8 +14,9 @@ use serde_json::json;
 use super::{
     CliError, Format,
     client::{Call, Client, encode},
-    fetch::{fetch, get},
-    output::{Table, printable, show},
+    connection::Access,
+    fetch::{fetch, find, get},
+    output::{Table, not_found, printable, show},
     trial::OUTAGE_MAX,
 };
 
@@ -25,6 +26,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) enum Canary {
     /// List the canaries with their progress
     List,
+    /// Show the canary of one route
+    Get {
+        /// Name of the route
+        route: String,
+    },
     /// Wait for the results of canaries; exit with 0 if all are promoted, 1 if one is given up, and 3 after the timeout
     Wait {
         /// Names of the routes
@@ -56,11 +62,24 @@ fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
 }
 
 impl Canary {
+    pub(super) fn access(&self) -> Access {
+        match self {
+            Self::List | Self::Get { .. } | Self::Wait { .. } => Access::Read,
+            _ => Access::Change,
+        }
+    }
+
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         let (Selection { route, all_routes }, action) = match self {
             Self::List => {
                 let (canaries, json) = fetch(client, &Call::get("/v1/canaries")).await?;
                 return show(output, &json, || table(canaries));
+            }
+            Self::Get { route } => {
+                let all = client.call(&Call::get("/v1/canaries")).await?.json()?;
+                let (canary, json) = find(&all, &["route"], &route)?
+                    .ok_or_else(|| not_found("canary on the route", &route, "canary list"))?;
+                return show(output, json, || table(vec![canary]));
             }
             Self::Wait { routes, timeout } => return wait(client, output, &routes, timeout).await,
             Self::Promote(selection) => (selection, "promote"),

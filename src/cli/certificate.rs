@@ -5,15 +5,17 @@ use std::{path::PathBuf, time::Duration};
 use clap::Subcommand;
 use gogate_api as api;
 use http::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{
     CliError, Format,
     certificate_account::Account,
     certificate_export, certificate_import,
     client::{Call, Client, encode},
-    fetch::{fetch, parse},
-    output::{Table, or_dash, print, show, text_or_dash},
+    connection::Access,
+    document_entry::{Entry, NewEntry, Section},
+    fetch::{fetch, parse, text},
+    output::{Table, or_dash, print, report, show, text_or_dash},
 };
 
 /// Client timeout for a renewal. It exceeds the node's own timeout, so that the node's error is received.
@@ -28,6 +30,10 @@ pub(super) enum Certificate {
         /// Certificate name in the gateway document
         name: String,
     },
+    /// Add a certificate to the gateway document, or replace the certificate of this name
+    Create(NewEntry),
+    /// Remove a certificate from the gateway document
+    Delete(Entry),
     /// Renew a certificate now, and wait until every node serves the new certificate
     Renew {
         /// Certificate name in the gateway document
@@ -56,6 +62,17 @@ pub(super) enum Certificate {
 }
 
 impl Certificate {
+    pub(super) fn access(&self) -> Access {
+        match self {
+            Self::List
+            | Self::Get { .. }
+            | Self::Export { .. }
+            | Self::Root
+            | Self::Account { command: None | Some(Account::List | Account::Get { .. }) } => Access::Read,
+            _ => Access::Change,
+        }
+    }
+
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
             Self::List => {
@@ -78,6 +95,8 @@ impl Certificate {
                 })?;
                 show_certificate(output, &value[found])
             }
+            Self::Create(entry) => entry.create(client, output, Section::Certificates).await,
+            Self::Delete(entry) => entry.delete(client, output, Section::Certificates).await,
             Self::Renew { name } => {
                 eprintln!("waiting for the CA");
                 let call = Call::new(Method::POST, format!("/v1/certificates/{}/renew", encode(&name)));
@@ -87,7 +106,8 @@ impl Certificate {
             Self::Export { name, dir } => certificate_export::run(client, output, &name, &dir).await,
             Self::Account { command } => command.unwrap_or(Account::List).run(client, output).await,
             Self::Root => {
-                print(&String::from_utf8_lossy(&client.call(&Call::get("/v1/internal-ca")).await?.body))
+                let pem = text(client, &Call::get("/v1/internal-ca")).await?;
+                report(output, &json!({ "certificate": pem }), &pem)
             }
         }
     }

@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 use super::{
     CliError, Format,
     client::{Call, Client},
-    fetch::fetch,
-    output::{Table, or_dash, show, text_or_dash},
+    fetch::{fetch, find},
+    output::{Table, not_found, or_dash, show, text_or_dash},
 };
 
 const ACCOUNTS_PATH: &str = "/v1/acme-accounts";
@@ -26,7 +26,13 @@ const IMPORT_TIMEOUT: Duration = Duration::from_secs(70);
 pub(super) enum Account {
     /// List the accounts with their URLs
     List,
+    /// Show one account
+    Get {
+        /// URL or thumbprint of the account
+        account: String,
+    },
     /// Use an existing account for a certificate and all others with the same CA and email address
+    #[command(visible_alias = "create")]
     Import {
         /// The account's key: a PEM file, certbot's private_key.json, or Traefik's acme.json
         file: PathBuf,
@@ -43,6 +49,12 @@ impl Account {
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         let (accounts, value): (Vec<api::AcmeAccount>, Value) = match self {
             Self::List => fetch(client, &Call::get(ACCOUNTS_PATH)).await?,
+            Self::Get { account } => {
+                let all = client.call(&Call::get(ACCOUNTS_PATH)).await?.json()?;
+                let (account, value) = find(&all, &["url", "thumbprint"], &account)?
+                    .ok_or_else(|| not_found("account", &account, "certificate account list"))?;
+                (vec![account], value.clone())
+            }
             Self::Import { file, certificate, resolver } => {
                 let key = read_key(&file, resolver.as_deref()).map_err(CliError::Failed)?;
                 let call = Call::new(Method::POST, ACCOUNTS_PATH)

@@ -211,7 +211,7 @@ fn describe_routes(names: &[&str]) -> String {
     format!("requests for {} {}", if names.len() == 1 { "route" } else { "routes" }, join_names(names))
 }
 
-fn join_names(names: &[&str]) -> String {
+pub(super) fn join_names(names: &[&str]) -> String {
     let mut list = names.iter().take(PRINTED_NAMES_MAX).copied().collect::<Vec<_>>().join(", ");
     if names.len() > PRINTED_NAMES_MAX {
         list.push_str(&format!(" and {} more", names.len() - PRINTED_NAMES_MAX));

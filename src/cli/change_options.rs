@@ -11,24 +11,32 @@ use super::{
 };
 
 #[derive(Args, Default)]
-pub(super) struct ChangeOptions {
+pub(super) struct MessageOption {
     /// Reason for the change, shown in `config log` and the console
     #[arg(short, long, value_name = "TEXT", allow_hyphen_values = true)]
     message: Option<String>,
+}
+
+#[derive(Args, Default)]
+pub(super) struct ChangeOptions {
+    #[command(flatten)]
+    pub(super) message: MessageOption,
     /// On a terminal, do not ask before removing all listeners, most routes or a team's part
     #[arg(short, long)]
     yes: bool,
 }
 
-impl ChangeOptions {
-    pub(super) fn add_message(&self, mut call: Call) -> Call {
+impl MessageOption {
+    pub(super) fn add_to(&self, mut call: Call) -> Call {
         if let Some(message) = &self.message {
             let separator = if call.path.contains('?') { '&' } else { '?' };
             call.path = format!("{}{separator}message={}", call.path, encode(message));
         }
         call
     }
+}
 
+impl ChangeOptions {
     /// Warns if the change from `before` to `after` removes suspiciously much. It asks for consent only on a
     /// terminal, so that scripts never block.
     pub(super) fn confirm_removals(

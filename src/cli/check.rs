@@ -18,10 +18,12 @@ use gogate_config::{
     problem::FileKey,
 };
 use gogate_proxy::find_auth_bypasses;
+use serde_json::json;
 
 use super::{
-    CliError, certificate_files,
+    CliError, Format, certificate_files,
     document_file::{self, DocumentReader, VariableOptions, parse_part_name},
+    output::report,
 };
 
 /// The one-line summary of a valid file, and its warnings.
@@ -42,7 +44,7 @@ pub(super) struct Check {
 }
 
 impl Check {
-    pub(super) fn run(self) -> Result<ExitCode, CliError> {
+    pub(super) fn run(self, output: Format) -> Result<ExitCode, CliError> {
         let mut reader = self.variables.load()?;
         let rest = self.rest_of_document(&mut reader)?;
         let part = self.part.as_deref().or(rest.as_ref().map(|_| "checked"));
@@ -51,6 +53,9 @@ impl Check {
             Some(part) => check_part(&text, part, rest.as_deref()),
             None => check_file(&self.file, &text),
         });
+        if output != Format::Table {
+            return print_structured_report(&self.file, checked, output);
+        }
         print_report(&self.file, checked, &mut io::stdout())
             .map_err(|error| CliError::Failed(format!("cannot write the output: {error}")))
     }
@@ -127,6 +132,27 @@ fn print_report(
             Ok(ExitCode::FAILURE)
         }
     }
+}
+
+fn print_structured_report(
+    file: &Path,
+    checked: Result<CheckReport, Vec<Problem>>,
+    output: Format,
+) -> Result<ExitCode, CliError> {
+    let is_valid = checked.is_ok();
+    let (summary, problems, warnings) = match checked {
+        Ok((summary, warnings)) => (summary, Vec::new(), warnings),
+        Err(problems) => (pluralize(problems.len(), "problem"), problems, Vec::new()),
+    };
+    let value = json!({
+        "file": file.display().to_string(),
+        "valid": is_valid,
+        "summary": summary,
+        "problems": problems,
+        "warnings": warnings,
+    });
+    report(output, &value, "")?;
+    Ok(if is_valid { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn check_file(file: &Path, text: &str) -> Result<CheckReport, Vec<Problem>> {

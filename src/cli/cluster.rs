@@ -15,8 +15,9 @@ use super::{
     CliError, Format,
     backup_file::{self, BackupStart},
     client::{Call, Client},
+    connection::Access,
     fetch::{fetch, get, parse},
-    output::{Table, cell, or_dash, print, printable, show},
+    output::{Table, cell, not_found, or_dash, printable, report, show},
     restore_progress,
 };
 use crate::node::offline;
@@ -31,8 +32,15 @@ const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Subcommand)]
 pub(super) enum ClusterCommand {
     /// Show each node's role, state, replication lag, configuration version and build
+    #[command(visible_alias = "list")]
     Status,
+    /// Show one node
+    Get {
+        /// Node name or numeric id, as shown by `status`
+        node: String,
+    },
     /// Add a running node that waits to join; it becomes a voter once it has caught up
+    #[command(visible_alias = "create")]
     Add {
         /// Peer address of the new node, such as 10.0.0.4:7170
         address: String,
@@ -46,6 +54,7 @@ pub(super) enum ClusterCommand {
         node: String,
     },
     /// Remove a node permanently, whether or not it is running
+    #[command(visible_alias = "delete")]
     Remove {
         /// Node name or numeric id, as shown by `status`
         node: String,
@@ -68,7 +77,7 @@ pub(super) enum ClusterCommand {
     /// Save all instances and documents to a file
     Backup {
         /// Output file, or `-` for standard output. The file is replaced atomically once the backup is
-        /// verified, and only its owner can read it because it contains secrets
+        /// verified, and only its owner can read it because it contains secrets. With `-`, --output is ignored
         file: PathBuf,
         /// Save the last known state of one node; works without a quorum
         #[arg(long)]
@@ -114,6 +123,14 @@ pub(super) enum ClusterCommand {
 }
 
 impl ClusterCommand {
+    pub(super) fn access(&self) -> Access {
+        match self {
+            Self::Recover { .. } => Access::Local,
+            Self::Status | Self::Get { .. } | Self::Backup { .. } => Access::Read,
+            _ => Access::Change,
+        }
+    }
+
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
             Self::Status => {
@@ -135,6 +152,14 @@ impl ClusterCommand {
                 }
                 Ok(())
             }
+            Self::Get { node } => {
+                let id = resolve_node_id(client, &node).await?;
+                let (mut cluster, value) = fetch::<api::Cluster>(client, &Call::get("/v1/cluster")).await?;
+                let index = cluster.nodes.iter().position(|own| own.id == id);
+                let index = index.ok_or_else(|| not_found("node", &node, "cluster status"))?;
+                cluster.nodes.retain(|own| own.id == id);
+                show(output, &value["nodes"][index], || nodes_table(&cluster))
+            }
             Self::Add { address, learner } => add_member(client, output, &address, learner).await,
             Self::Promote { node } => {
                 let id = resolve_node_id(client, &node).await?;
@@ -148,9 +173,9 @@ impl ClusterCommand {
                 remove_member(client, id).await?;
                 let name = if node.parse::<u64>().is_ok() { format!("node {id}") } else { node };
                 eprintln!("{name} is no longer a member; if it still runs, it can be stopped");
-                Ok(())
+                report(output, &json!({ "id": id, "deleted": true }), "")
             }
-            Self::ScaleDown { name, replicas } => scale_down(client, &name, replicas).await,
+            Self::ScaleDown { name, replicas } => scale_down(client, output, &name, replicas).await,
             Self::TransferLeader { node } => {
                 let path = format!("/v1/cluster/transfer-leader?timeout={CHANGE_SERVER_TIMEOUT}");
                 let to = match node {
@@ -189,7 +214,7 @@ impl ClusterCommand {
                     flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)).collect();
                 restore(client, output, &file, &query).await
             }
-            Self::Recover { data_dir, confirm } => recover(&data_dir, confirm.as_deref()),
+            Self::Recover { data_dir, confirm } => recover(output, &data_dir, confirm.as_deref()),
             Self::Upgrade { hold, finish } => {
                 let method = if hold && !finish { Method::PUT } else { Method::DELETE };
                 let call = Call::new(method, format!("/v1/cluster/hold?timeout={CHANGE_SERVER_TIMEOUT}"))
@@ -203,7 +228,7 @@ impl ClusterCommand {
                     table
                 })
             }
-            Self::Drain => drain(client).await,
+            Self::Drain => drain(client, output).await,
         }
     }
 }
@@ -306,7 +331,7 @@ async fn remove_member(client: &Client, id: u64) -> Result<(), CliError> {
 }
 
 /// Removes the surplus members, highest ordinal first, in the order in which Kubernetes terminates pods.
-async fn scale_down(client: &Client, name: &str, replicas: u64) -> Result<(), CliError> {
+async fn scale_down(client: &Client, output: Format, name: &str, replicas: u64) -> Result<(), CliError> {
     let api::Cluster { nodes, .. } = get(client, "/v1/cluster").await?;
     let ordinal = |node: &str| node.strip_prefix(name)?.strip_prefix('-')?.parse::<u64>().ok();
     let mut beyond: Vec<_> = nodes.iter().filter_map(|node| Some((ordinal(&node.name)?, node.id))).collect();
@@ -319,18 +344,21 @@ async fn scale_down(client: &Client, name: &str, replicas: u64) -> Result<(), Cl
     if beyond.is_empty() {
         eprintln!("no member is beyond {name}-{}", replicas - 1);
     }
-    Ok(())
+    let ids: Vec<u64> = beyond.iter().map(|(_, id)| *id).collect();
+    report(output, &json!({ "ids": ids, "deleted": !ids.is_empty() }), "")
 }
 
-async fn drain(client: &Client) -> Result<(), CliError> {
+async fn drain(client: &Client, output: Format) -> Result<(), CliError> {
     let [node] = client.nodes() else {
-        return Err(CliError::Usage("--admin names several nodes: name only the one to drain".into()));
+        return Err(CliError::Usage(
+            "--admin or the context names several nodes: name only the one to drain".into(),
+        ));
     };
     let call = Call::new(Method::POST, "/v1/node/drain?timeout=5s").repeatable();
     loop {
-        let (drain, _) = fetch::<api::Drain>(client, &call).await?;
+        let (drain, value) = fetch::<api::Drain>(client, &call).await?;
         if drain.state == "drained" {
-            return print(&format!("{} is drained and can be stopped\n", drain.node));
+            return report(output, &value, &format!("{} is drained and can be stopped\n", drain.node));
         }
         eprintln!("{} at {node} is draining", drain.node);
     }
@@ -431,20 +459,24 @@ fn backup_table(summary: &Value) -> Table {
     table
 }
 
-fn recover(data_dir: &Path, confirm: Option<&str>) -> Result<(), CliError> {
+fn recover(output: Format, data_dir: &Path, confirm: Option<&str>) -> Result<(), CliError> {
     let (cluster, described) = offline::survivor(data_dir).map_err(CliError::Failed)?;
     let warning = "What this disk does not hold is lost: acknowledged writes that had not reached this node yet.\n\
         If one of the others can still be started, start it instead. If not, delete their data folders before you start them again.\n";
+    let print_result = |is_recovered: bool, text: &str| {
+        report(output, &json!({ "cluster": cluster, "recovered": is_recovered, "message": text }), text)
+    };
     match confirm {
         Some(name) if name == cluster => {
             eprint!("{described}{warning}");
-            print(&offline::recover(data_dir).map_err(CliError::Failed)?)
+            print_result(true, &offline::recover(data_dir).map_err(CliError::Failed)?)
         }
         Some(name) => Err(CliError::Usage(format!(
             "the cluster is named `{cluster}`, not `{name}`; nothing was changed"
         ))),
-        None => {
-            print(&format!("{described}{warning}Nothing was changed. To recover, add --confirm {cluster}.\n"))
-        }
+        None => print_result(
+            false,
+            &format!("{described}{warning}Nothing was changed. To recover, add --confirm {cluster}.\n"),
+        ),
     }
 }

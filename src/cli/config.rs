@@ -21,10 +21,11 @@ use super::{
     change_options::ChangeOptions,
     client::{self, Call, Client},
     config_diff::Diff,
+    connection::Access,
     document_file::{self, VariableOptions, parse_part_name},
     fetch::{self, fetch, parse},
     impact,
-    output::{Table, or_dash, print, printable, show, text_or_dash},
+    output::{Table, or_dash, print, printable, report, show, text_or_dash},
     previous_version,
     trial::{self, Confirm, TrialOptions},
 };
@@ -54,6 +55,7 @@ pub(super) enum Config {
         stale: bool,
     },
     /// Apply a file as the current document, or as one part of it, on all nodes
+    #[command(visible_alias = "create")]
     Apply {
         /// YAML or JSON; `-` reads the standard input
         file: PathBuf,
@@ -91,8 +93,10 @@ pub(super) enum Config {
     /// Show the versions on trial, and recent decisions about versions and canaries
     Trials,
     /// List the parts of the document
+    #[command(visible_alias = "list")]
     Parts,
     /// Remove a part of the document, with all its entries
+    #[command(visible_alias = "delete")]
     Remove {
         /// Name of the part to remove
         #[arg(long, value_name = "NAME", value_parser = parse_part_name)]
@@ -151,6 +155,22 @@ enum ApplyScope<'a> {
 }
 
 impl Config {
+    pub(super) fn access(&self) -> Access {
+        match self {
+            Self::Schema => Access::Local,
+            Self::Diff(diff) => diff.access(),
+            Self::Get { .. }
+            | Self::Apply { dry_run: true, .. }
+            | Self::Patch { dry_run: true, .. }
+            | Self::Trials
+            | Self::Parts
+            | Self::Log { .. }
+            | Self::Status
+            | Self::Rollback { version: None, previous: false, .. } => Access::Read,
+            _ => Access::Change,
+        }
+    }
+
     pub(super) async fn run(
         self,
         client: &Client,
@@ -160,20 +180,14 @@ impl Config {
         match self {
             Self::Get { version, part, secrets, stale } => {
                 let reply = client.call(&get_document_call(part.as_deref(), version, secrets, stale)).await?;
-                let text = String::from_utf8_lossy(&reply.body);
-                if output != Format::Json {
-                    return print(&text);
-                }
-                // Merging an empty patch converts the YAML to JSON.
-                let json = gogate_config::merge(&text, &json!({}));
-                print(&json.map_err(|problem| CliError::Failed(problem.message()))?)
+                document_file::print_as(output, &String::from_utf8_lossy(&reply.body))
             }
             Self::Apply { file, dry_run, if_version, part, options } => {
                 let scope = part.as_deref().map_or(ApplyScope::ByFile, ApplyScope::Part);
                 apply(client, output, (file, options), scope, dry_run, if_version).await
             }
             Self::Patch { file, part, dry_run, if_version, change } => {
-                let call = change.add_message(patch_part_call(&file, &part, dry_run)?);
+                let call = change.message.add_to(patch_part_call(&file, &part, dry_run)?);
                 print_apply_result(output, &submit_change(client, &call, if_version).await?)
             }
             Self::Confirm(confirm) => confirm.run(client, output).await,
@@ -194,9 +208,12 @@ impl Config {
                 &submit_change(client, &Call::new(Method::DELETE, document_api_path(Some(&part))), None)
                     .await?,
             ),
-            Self::Diff(diff) => diff.run(client).await,
+            Self::Diff(diff) => diff.run(client, output).await,
             Self::Edit => edit(client, output, environment).await,
-            Self::Schema => print(&format!("{:#}\n", gogate_config::check::schema())),
+            Self::Schema => {
+                let schema = gogate_config::check::schema();
+                report(output, &schema, &format!("{schema:#}\n"))
+            }
             Self::Log { part, stale } => print_version_history(client, output, part.as_deref(), stale).await,
             Self::Status => {
                 let (status, value) =
@@ -245,7 +262,7 @@ async fn roll_back(
         change.confirm_removals(&current, &old, false)?;
     }
     let call = Call::new(Method::POST, "/v1/config/rollback").json(&json!(api::Rollback { version, part }));
-    Ok(submit_change(client, &change.add_message(call), if_version).await?)
+    Ok(submit_change(client, &change.message.add_to(call), if_version).await?)
 }
 
 /// Prints the files and JWKS URLs that nodes could not reload, as another table of `config status`. JSON and
@@ -321,11 +338,15 @@ fn document_api_path(part: Option<&str>) -> String {
 fn patch_part_call(file: &Path, part: &str, dry_run: bool) -> Result<Call, CliError> {
     let json = gogate_config::read_argument(file).and_then(|text| gogate_config::to_json(&text));
     let json = json.map_err(|problem| document_file::failure(file, &[problem]))?;
+    Ok(patch_call(part, json, dry_run))
+}
+
+pub(super) fn patch_call(part: &str, json: String, dry_run: bool) -> Call {
     let query = if dry_run { "?dry_run" } else { "" };
     let mut call = Call::new(Method::PATCH, format!("{}{query}", document_api_path(Some(part))));
     call.headers.push((header::CONTENT_TYPE, "application/json".into()));
     call.body = json.into();
-    Ok(call)
+    call
 }
 
 fn get_document_call(part: Option<&str>, version: Option<u64>, secrets: bool, stale: bool) -> Call {
@@ -414,7 +435,7 @@ async fn put_document(
     if !dry_run {
         options.trial.add_to(&mut call);
         impact::request_with(&mut call);
-        return submit_change(client, &options.change.add_message(call), if_version).await;
+        return submit_change(client, &options.change.message.add_to(call), if_version).await;
     }
     let call = if_version.into_iter().fold(call.repeatable(), Call::if_version);
     client.call(&call).await?.json()
@@ -437,7 +458,7 @@ async fn warn_about_certificate_problems(client: &Client) {
 ///
 /// A paused node might process the request much later. The request is therefore conditional on `if_version`,
 /// or by default on the version that is current when it is sent.
-async fn submit_change(
+pub(super) async fn submit_change(
     client: &Client,
     call: &Call,
     if_version: Option<u64>,
@@ -499,7 +520,11 @@ async fn edit(client: &Client, output: Format, environment: &Environment) -> Res
     }
     let edited = std::fs::read(&path).map_err(|error| failed("cannot read the edited file", error))?;
     if edited == reply.body {
-        return print("no edits: nothing was changed\n");
+        return report(
+            output,
+            &json!({ "version": version, "changed": false }),
+            "no edits: nothing was changed\n",
+        );
     }
     let result = apply(
         client,
@@ -519,7 +544,7 @@ async fn edit(client: &Client, output: Format, environment: &Environment) -> Res
     result
 }
 
-fn print_apply_result(output: Format, value: &Value) -> Result<(), CliError> {
+pub(super) fn print_apply_result(output: Format, value: &Value) -> Result<(), CliError> {
     if output != Format::Table {
         return show(output, value, || Table::new(&[]));
     }

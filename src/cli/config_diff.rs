@@ -3,13 +3,15 @@
 use clap::Args;
 use gogate_api as api;
 use gogate_config::named_parts::{DEFAULT_PART, Entries, has_named_parts, keep_parts};
+use serde_json::json;
 
 use super::{
-    CliError,
+    CliError, Format,
     client::{self, Call, Client},
+    connection::Access,
     document_file::{self, DocumentReader, VariableOptions, parse_part_name},
     fetch, impact,
-    output::print,
+    output::report,
 };
 
 #[derive(Args)]
@@ -24,6 +26,9 @@ pub(super) struct Diff {
     /// Read the node's local, possibly stale state without contacting the leader
     #[arg(long)]
     stale: bool,
+    /// Exit with 0 if the documents mean the same, with 1 if they differ, and with 2 if the comparison fails
+    #[arg(long)]
+    pub(super) exit_code: bool,
     #[command(flatten)]
     variables: VariableOptions,
 }
@@ -40,8 +45,25 @@ fn is_version(argument: Option<&str>) -> bool {
 }
 
 impl Diff {
-    /// The node compares two complete stored versions, and this command compares everything else.
-    pub(super) async fn run(self, client: &Client) -> Result<(), CliError> {
+    pub(super) fn access(&self) -> Access {
+        if is_version(self.a.as_deref()) || is_version(self.b.as_deref()) {
+            Access::Read
+        } else {
+            Access::Local
+        }
+    }
+
+    pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
+        let (difference, impact) = self.compare(client).await?;
+        let differs = !difference.is_empty();
+        let value = json!({ "changed": differs, "diff": difference, "impact": impact });
+        report(output, &value, &(difference + &impact::describe(impact)))?;
+        if self.exit_code && differs { Err(CliError::Differs) } else { Ok(()) }
+    }
+
+    /// Returns the unified diff, and for a file its impact on requests. The node compares two complete stored
+    /// versions, and this command compares everything else.
+    async fn compare(&self, client: &Client) -> Result<(String, Option<api::Impact>), CliError> {
         let (a, b, stale) = (self.a.as_deref(), self.b.as_deref(), self.stale);
         if self.part.is_some() && a.is_none() {
             return Err(CliError::Usage(
@@ -53,7 +75,7 @@ impl Diff {
             let query: String =
                 sides.filter_map(|(name, version)| Some(format!("&{name}={}", version?))).collect();
             let reply = client.call(&Call::get(format!("/v1/config/diff?stale={stale}{query}"))).await?;
-            return print(&String::from_utf8_lossy(&reply.body));
+            return Ok((String::from_utf8_lossy(&reply.body).into_owned(), None));
         }
         // A single file argument is the new side of the diff, and the current version is the old side.
         let (old, new) = if b.is_none() && !is_version(a) { (None, a) } else { (a, b) };
@@ -62,8 +84,8 @@ impl Diff {
             [self.load(client, old, &mut reader).await?, self.load(client, new, &mut reader).await?];
         reader.warn_about_unused_variables();
         let impact = match old {
-            None if !stale => impact::describe_file(client, self.part.as_deref(), &sides[1].text).await,
-            _ => String::new(),
+            None if !stale => impact::of_file(client, self.part.as_deref(), &sides[1].text).await,
+            _ => None,
         };
         self.narrow_to_part(&mut sides)?;
         if sides.iter().any(|side| side.is_version && has_redacted_secrets(&side.text)) {
@@ -71,8 +93,7 @@ impl Diff {
         }
         let [old, new] = &sides;
         let difference = gogate_config::diff_documents((&old.label, &old.text), (&new.label, &new.text));
-        print(&difference.map_err(|problem| CliError::Failed(problem.to_string()))?)?;
-        print(&impact)
+        Ok((difference.map_err(|problem| CliError::Failed(problem.to_string()))?, impact))
     }
 
     async fn load(

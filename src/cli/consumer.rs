@@ -12,10 +12,11 @@ use super::{
     CliError, Format,
     ban::{RESPONSE_TIMEOUT, bans_of, bans_table},
     client::{Call, Client, encode},
+    connection::Access,
     consumer_import,
     consumer_usage::{CreditOptions, UsageOptions},
-    fetch::{fetch, fetch_pages, get},
-    output::{self, Table, or_dash, show, text_or_dash},
+    fetch::{fetch, fetch_pages, find, get},
+    output::{self, Table, or_dash, report, show, text_or_dash},
 };
 
 #[derive(Subcommand)]
@@ -35,6 +36,7 @@ pub(super) enum Consumer {
         name: String,
     },
     /// Create a consumer, or change its plan, metadata or state
+    #[command(visible_alias = "create")]
     Set(Settings),
     /// Delete a consumer with its keys; its usage stays in the exports
     Delete {
@@ -44,7 +46,7 @@ pub(super) enum Consumer {
         #[arg(long)]
         erase: bool,
     },
-    /// Create, change and revoke API keys
+    /// Create, list, change and revoke API keys
     #[command(subcommand)]
     Key(KeyCommand),
     /// Show the usage of all consumers, or the history of one
@@ -90,6 +92,7 @@ pub(super) struct Settings {
 #[derive(Subcommand)]
 pub(super) enum KeyCommand {
     /// Create a key: it is printed once, only its hash is stored
+    #[command(visible_alias = "create")]
     New {
         /// Name of the consumer
         name: String,
@@ -102,6 +105,18 @@ pub(super) enum KeyCommand {
         /// A text that identifies the key, such as the name of its client
         #[arg(long, value_name = "TEXT")]
         label: Option<String>,
+    },
+    /// List the keys of a consumer, without the keys themselves
+    List {
+        /// Name of the consumer
+        name: String,
+    },
+    /// Show the label, expiry and last use of one key
+    Get {
+        /// Name of the consumer
+        name: String,
+        /// Id of the key, as `gogate consumer get` shows it
+        id: String,
     },
     /// Change the label or the expiry of a key
     Set {
@@ -117,6 +132,7 @@ pub(super) enum KeyCommand {
         label: Option<String>,
     },
     /// Revoke a key on all nodes
+    #[command(visible_alias = "delete")]
     Revoke {
         /// Name of the consumer
         name: String,
@@ -138,6 +154,17 @@ fn consumer_path(name: &str) -> String {
 }
 
 impl Consumer {
+    pub(super) fn access(&self) -> Access {
+        match self {
+            Self::List { .. }
+            | Self::Get { .. }
+            | Self::Usage(_)
+            | Self::Plans
+            | Self::Key(KeyCommand::List { .. } | KeyCommand::Get { .. }) => Access::Read,
+            _ => Access::Change,
+        }
+    }
+
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         let client = &client.with_timeout(RESPONSE_TIMEOUT);
         match self {
@@ -175,7 +202,7 @@ impl Consumer {
             Self::Delete { name, erase } => {
                 let path = format!("{}{}", consumer_path(&name), if erase { "?erase" } else { "" });
                 client.call(&Call::new(Method::DELETE, path).once()).await?;
-                Ok(())
+                report(output, &json!({ "name": name, "deleted": true }), "")
             }
             Self::Key(command) => command.run(client, output).await,
             Self::Usage(options) => options.run(client, output).await,
@@ -233,6 +260,21 @@ impl KeyCommand {
                 eprintln!("created the key {}; it is shown only now", created.id);
                 output::print(&format!("{key}\n"))
             }
+            Self::List { name } => {
+                let (consumer, value) =
+                    fetch::<api::Consumer>(client, &Call::get(consumer_path(&name))).await?;
+                show(output, &value["keys"], || keys_table(&consumer.keys))
+            }
+            Self::Get { name, id } => {
+                let consumer = client.call(&Call::get(consumer_path(&name))).await?.json()?;
+                // The error does not repeat the argument, because that may be the key itself.
+                let (key, value) = find(&consumer["keys"], &["id"], &id)?.ok_or_else(|| {
+                    CliError::Failed(
+                        "the consumer has no key with this id: see `gogate consumer key list`".into(),
+                    )
+                })?;
+                show(output, value, || keys_table(&[key]))
+            }
             Self::Set { name, id, expires_in, label } => {
                 // A key must not reach the path of a call, because the audit log records the path.
                 if u32::from_str_radix(&id, 16).is_err() {
@@ -254,7 +296,7 @@ impl KeyCommand {
                 client
                     .call(&Call::new(Method::DELETE, format!("{}/keys/{id}", consumer_path(&name))).once())
                     .await?;
-                Ok(())
+                report(output, &json!({ "consumer": name, "id": id, "deleted": true }), "")
             }
         }
     }

@@ -28,7 +28,7 @@ pub(super) struct UsageOptions {
     /// Show an earlier period; 1 is the last complete period
     #[arg(long, value_name = "PERIODS", default_value_t = 0)]
     ago: u32,
-    /// Print all consumers as CSV
+    /// Print all consumers as CSV; this overrides --output
     #[arg(long, conflicts_with = "name")]
     csv: bool,
     /// Print a row for each plan that a consumer had, with credits, overage and whether the period is final
@@ -219,14 +219,13 @@ impl<'a> Crossing<'a> {
 
     fn line(&self, output: Format) -> String {
         let Self { usage, unit, used, quota } = self;
-        if output != Format::Table {
-            return format!("{}\n", json!(usage));
-        }
-        format!(
-            "{} has used {used} of {quota} {unit} until {}\n",
-            printable(&usage.consumer),
-            usage.period_end
-        )
+        output::stream_item(output, &json!(usage), || {
+            format!(
+                "{} has used {used} of {quota} {unit} until {}\n",
+                printable(&usage.consumer),
+                usage.period_end
+            )
+        })
     }
 }
 

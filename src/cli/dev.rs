@@ -25,6 +25,8 @@ use tokio::{process::Command, sync::mpsc, time::Instant};
 use super::{
     CliError, Environment,
     client::{Call, Client},
+    connection::CONTEXT_VARIABLE,
+    context_file::DIRECTORY_VARIABLES,
     fetch,
     stop::StopSignal,
 };
@@ -171,7 +173,14 @@ impl Dev {
         let secure = wait_for_https_port(&admin).await;
         print_line(&format!(
             "\n{}",
-            startup_guide(&nodes, processes, &admin, ports.allocate(EXTRA_SAMPLE_PORT)?, secure)?
+            startup_guide(
+                &nodes,
+                processes,
+                &admin,
+                ports.allocate(EXTRA_SAMPLE_PORT)?,
+                secure,
+                environment
+            )?
         ));
         loop {
             let (running, status) = processes.next_exit().await;
@@ -318,6 +327,7 @@ fn startup_guide(
     admin: &str,
     sample: u16,
     secure: Option<u16>,
+    environment: &Environment,
 ) -> Result<String, CliError> {
     let (Some(first), Some(last)) = (nodes.first(), nodes.last()) else {
         return Err(CliError::Usage("--nodes is at least 1".into()));
@@ -344,10 +354,16 @@ fn startup_guide(
             "HTTPS, by the cluster's own CA:\n  {gogate} certificate root > gogate.crt; curl -s --cacert gogate.crt https://localhost:{port}/hello\n\n"
         )
     });
+    // GOGATE_ADMIN overrides the current context, but commands refuse it together with GOGATE_CONTEXT.
+    let unset = if environment.contains_key(CONTEXT_VARIABLE) {
+        format!("  unset {CONTEXT_VARIABLE}\n")
+    } else {
+        String::new()
+    };
     let requests: Vec<String> =
         nodes.iter().map(|node| format!("curl -s http://{}/hello", node.web)).collect();
     text.push_str(&format!(
-        "\nTry this in another terminal:\n\n  export GOGATE_ADMIN={admin}\n\n\
+        "\nTry this in another terminal:\n\n{unset}  export GOGATE_ADMIN={admin}\n\n\
          \x20 # 1. a request through each node\n  {}\n\
          \x20 # 2. one more instance, registered at {}; {} routes to it at once\n  {gogate} sample --name hello --listen 127.0.0.1:{sample} --admin http://{} &\n  until curl -s http://{}/hello | grep 127.0.0.1:{sample}; do sleep 0.1; done\n\
          \x20 # 3. change the routes once, at {}, for all nodes\n  {gogate} config get | sed 's#/hello#/greetings#' > gateway.yaml; {gogate} --admin http://{} config apply gateway.yaml; curl -s http://{}/greetings\n\
@@ -412,7 +428,8 @@ impl Processes {
         command.args(args).arg("--die-with").arg(std::process::id().to_string());
         // The children must not inherit this command's settings from the environment. They also get their own
         // process group, so that Ctrl-C reaches only this process, which then stops them in order.
-        for variable in environment.keys() {
+        let is_setting = |name: &&String| DIRECTORY_VARIABLES.iter().all(|(directory, _)| directory != name);
+        for variable in environment.keys().filter(is_setting) {
             command.env_remove(variable);
         }
         command.process_group(0).stdin(Stdio::null()).stdout(log.try_clone().map_err(failed)?).stderr(log);

@@ -13,7 +13,7 @@ use gogate_config::{
     variables::{self, Variables},
 };
 
-use super::CliError;
+use super::{CliError, Format, output::print};
 
 /// The options that supply values for `${var:NAME}`.
 #[derive(Args, Default)]
@@ -63,6 +63,16 @@ impl DocumentReader {
             eprintln!("warning: --var {name} has no effect: the document does not use ${{var:{name}}}");
         }
     }
+}
+
+/// Prints a gateway document as it is written, or converted to JSON.
+pub(super) fn print_as(output: Format, document: &str) -> Result<(), CliError> {
+    if output != Format::Json {
+        return print(document);
+    }
+    // Merging an empty patch converts the YAML to JSON.
+    let json = gogate_config::merge(document, &serde_json::json!({}));
+    print(&json.map_err(|problem| CliError::Failed(problem.message()))?)
 }
 
 pub(super) fn failure(file: &Path, problems: &[Problem]) -> CliError {

@@ -39,6 +39,17 @@ pub(super) async fn fetch_pages<T: DeserializeOwned>(
     }
 }
 
+/// Returns the first item of the JSON array `list` that has `wanted` in one of `keys`, both typed and as JSON.
+pub(super) fn find<'a, T: DeserializeOwned>(
+    list: &'a Value,
+    keys: &[&str],
+    wanted: &str,
+) -> Result<Option<(T, &'a Value)>, Error> {
+    let mut items = list.as_array().into_iter().flatten();
+    let found = items.find(|item| keys.iter().any(|key| item[key] == wanted));
+    found.map(|item| Ok((parse(item)?, item))).transpose()
+}
+
 pub(super) fn parse<T: DeserializeOwned>(json: &Value) -> Result<T, Error> {
     gogate_api::from_json(json)
         .map_err(|error| Error::InvalidResponse(format!("the response is not understood: {error}")))

@@ -44,14 +44,14 @@ pub(super) fn describe(impact: Option<api::Impact>) -> String {
     lines.iter().map(|line| format!("impact: {}\n", printable(line))).collect()
 }
 
-/// Returns the impact of applying the file `content`. The text is empty if the dry run fails, because a diff
-/// is also useful for an invalid file or without a quorum.
-pub(super) async fn describe_file(client: &Client, part: Option<&str>, content: &str) -> String {
+/// Returns the impact of applying the file `content`. Returns `None` if no request is affected or the dry run
+/// fails, because a diff is also useful for an invalid file or without a quorum.
+pub(super) async fn of_file(client: &Client, part: Option<&str>, content: &str) -> Option<api::Impact> {
     let part = part.or((!has_named_parts(content)).then_some(DEFAULT_PART));
     let scope = part.map(|part| format!("/parts/{part}")).unwrap_or_default();
     let mut call = Call::new(Method::PUT, format!("/v1/config{scope}?dry_run&timeout=3s"));
     call.headers.push((header::CONTENT_TYPE, "application/yaml".into()));
     call.body = content.to_owned().into();
     let applied = fetch::<api::Applied>(client, &call).await;
-    describe(applied.ok().and_then(|(applied, _)| applied.impact).filter(|impact| !impact.changed.is_empty()))
+    applied.ok().and_then(|(applied, _)| applied.impact).filter(|impact| !impact.changed.is_empty())
 }

@@ -9,7 +9,7 @@ use std::{
 use clap::Args;
 use gogate_import::{Format, Source, translate};
 
-use super::{CliError, output};
+use super::{CliError, document_file, output};
 
 /// The maximum number of files that one glob pattern expands to.
 const GLOB_MATCHES_MAX: usize = 1000;
@@ -25,7 +25,7 @@ pub(super) struct Import {
 }
 
 impl Import {
-    pub(super) fn run(&self) -> Result<(), CliError> {
+    pub(super) fn run(&self, output_format: super::Format) -> Result<(), CliError> {
         let source = |file: &PathBuf| {
             let name = file.display().to_string();
             let text = gogate_config::read_argument(file)
@@ -39,7 +39,12 @@ impl Import {
         };
         let sources = self.files.iter().map(source).collect::<Result<Vec<Source>, CliError>>()?;
         let document = translate(self.format, &sources, &read_included_files).map_err(CliError::Failed)?;
-        output::print(&document)?;
+        document_file::print_as(output_format, &document)?;
+        if output_format == super::Format::Json {
+            // JSON has no comments, but the comments name the settings that were not translated.
+            let comments = document.lines().map(str::trim_start).filter(|line| line.starts_with('#'));
+            comments.for_each(|comment| eprintln!("{}", output::printable(comment)));
+        }
         if let Err(problems) = gogate_config::check::document(&document) {
             // The exit code stays 0, because an imported document may need manual completion.
             let problems = problems.iter().map(|problem| problem.in_file("the document"));

@@ -20,6 +20,23 @@ pub(super) fn show(format: Format, value: &Value, table: impl FnOnce() -> Table)
     print(&text)
 }
 
+/// Prints `value` as JSON or YAML, or else `text`, for a command whose default output is not a table.
+pub(super) fn report(format: Format, value: &Value, text: &str) -> Result<(), CliError> {
+    match format {
+        Format::Table => print(text),
+        Format::Json | Format::Yaml => show(format, value, || Table::new(&[])),
+    }
+}
+
+/// Formats one item of a stream as a line of JSON, as a YAML document, or as `text`.
+pub(super) fn stream_item(format: Format, value: &Value, text: impl FnOnce() -> String) -> String {
+    match format {
+        Format::Json => format!("{value}\n"),
+        Format::Yaml => format!("---\n{}", yaml(value)),
+        Format::Table => text(),
+    }
+}
+
 /// Writes to stdout. A broken pipe, as with `| head`, is not an error.
 pub(super) fn print(text: &str) -> Result<(), CliError> {
     print_chunk(text).map(drop)
@@ -38,6 +55,11 @@ pub(super) fn write(bytes: &[u8]) -> Result<bool, CliError> {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
         Err(error) => Err(CliError::Failed(format!("cannot write the output: {error}"))),
     }
+}
+
+/// Returns the error of a `get` that has found nothing. `list_command` shows what exists.
+pub(super) fn not_found(kind: &str, name: &str, list_command: &str) -> CliError {
+    CliError::Failed(printable(&format!("there is no {kind} `{name}`: see `gogate {list_command}`")))
 }
 
 pub(super) fn warn_of_unreached_nodes(names: &str) {

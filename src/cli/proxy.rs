@@ -99,7 +99,11 @@ impl Proxy {
         if check::document(&document)
             .is_ok_and(|document| document.certificates.values().any(uses_internal_ca))
         {
-            eprintln!("clients trust gogate's own CA by this file: gogate certificate root > gogate.crt");
+            // Without --admin, the suggested command would call the cluster of the current context.
+            eprintln!(
+                "clients trust gogate's own CA by this file: gogate certificate root --admin {} > gogate.crt",
+                config.admin_listen
+            );
         }
         (config.gateway_file, config.gateway_watch) = (Some(file), true);
         serve::run(config, false, None)

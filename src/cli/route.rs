@@ -1,4 +1,4 @@
-//! `gogate route`: shows the routes of the current document.
+//! `gogate route`: shows, creates and deletes the routes of the current document.
 
 use clap::Subcommand;
 use gogate_api as api;
@@ -8,6 +8,8 @@ use serde_json::Value;
 use super::{
     CliError, Format,
     client::{Call, Client},
+    connection::Access,
+    document_entry::{Entry, NewEntry, Section},
     fetch::fetch,
     output::{Table, cell, printable, show, text_or_dash},
 };
@@ -21,22 +23,43 @@ pub(super) enum Route {
         /// Name of the route
         name: String,
     },
+    /// Add a route to the gateway document, or replace the route of this name
+    Create(NewEntry),
+    /// Remove a route from the gateway document
+    Delete(Entry),
 }
 
 impl Route {
-    pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
-        let (api::Routes { routes, .. }, json) = fetch(client, &Call::get("/v1/routes")).await?;
-        let Self::Get { name } = self else { return show(output, &json, || overview(routes)) };
-        let Some(index) = routes.iter().position(|route| route.name == name) else {
-            let hint = match nearest(&name, routes.iter().map(|route| route.name.as_str())) {
-                Some(near) => format!("did you mean `{near}`?"),
-                None => "see `gogate route list`".to_owned(),
-            };
-            return Err(CliError::Failed(printable(&format!("there is no route `{name}`: {hint}"))));
-        };
-        let route = &json["routes"][index];
-        show(output, route, || details(route))
+    pub(super) fn access(&self) -> Access {
+        match self {
+            Self::List | Self::Get { .. } => Access::Read,
+            _ => Access::Change,
+        }
     }
+
+    pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
+        match self {
+            Self::List => print_routes(client, output, None).await,
+            Self::Get { name } => print_routes(client, output, Some(name)).await,
+            Self::Create(entry) => entry.create(client, output, Section::Routes).await,
+            Self::Delete(entry) => entry.delete(client, output, Section::Routes).await,
+        }
+    }
+}
+
+/// Prints the route `name`, or all routes.
+async fn print_routes(client: &Client, output: Format, name: Option<String>) -> Result<(), CliError> {
+    let (api::Routes { routes, .. }, json) = fetch(client, &Call::get("/v1/routes")).await?;
+    let Some(name) = name else { return show(output, &json, || overview(routes)) };
+    let Some(index) = routes.iter().position(|route| route.name == name) else {
+        let hint = match nearest(&name, routes.iter().map(|route| route.name.as_str())) {
+            Some(near) => format!("did you mean `{near}`?"),
+            None => "see `gogate route list`".to_owned(),
+        };
+        return Err(CliError::Failed(printable(&format!("there is no route `{name}`: {hint}"))));
+    };
+    let route = &json["routes"][index];
+    show(output, route, || details(route))
 }
 
 fn overview(routes: Vec<api::Route>) -> Table {

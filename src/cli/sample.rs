@@ -33,7 +33,7 @@ use super::{
     CliError,
     client::{Client, Instance},
     serve::die_with,
-    service::{report, until_registered},
+    service::{report_changes, until_registered},
     stop::StopSignal,
 };
 use crate::node::own_ip;
@@ -139,7 +139,7 @@ impl Sample {
         let mut connections = JoinSet::new();
         let until_deregistered = async {
             tokio::select! {
-                () = report(&mut registration) => {}
+                () = report_changes(&mut registration) => {}
                 () = stop.received() => {}
             }
             // If deregistration fails, the instance expires after its TTL.

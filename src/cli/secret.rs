@@ -9,12 +9,14 @@ use std::{
 use clap::Subcommand;
 use gogate_api as api;
 use http::Method;
+use serde_json::json;
 
 use super::{
     CliError, Format,
     client::{Call, Client, encode},
-    fetch::fetch,
-    output::{Table, or_dash, print, printable, show, text_or_dash},
+    connection::Access,
+    fetch::{fetch, find},
+    output::{Table, not_found, or_dash, printable, report, show, text_or_dash},
     trial::{follow_secret_watch, parse_trial_duration},
 };
 
@@ -24,6 +26,7 @@ const SET_TIMEOUT: Duration = Duration::from_secs(25);
 #[derive(Subcommand)]
 pub(super) enum Secret {
     /// Store or rotate a secret, read from standard input; returns when every live node uses the value
+    #[command(visible_alias = "create")]
     Set {
         /// Name by which the document refers to it, as in `${secret:NAME}`
         name: String,
@@ -44,6 +47,11 @@ pub(super) enum Secret {
     },
     /// List the secrets and where they are used, without their values
     List,
+    /// Show one secret and where it is used, without its value
+    Get {
+        /// Name of the secret
+        name: String,
+    },
     /// Delete a secret that the document no longer uses
     Delete {
         /// Name of the secret
@@ -52,6 +60,13 @@ pub(super) enum Secret {
 }
 
 impl Secret {
+    pub(super) fn access(&self) -> Access {
+        match self {
+            Self::List | Self::Get { .. } => Access::Read,
+            _ => Access::Change,
+        }
+    }
+
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
             Self::Set { name, file, part, watch } => {
@@ -82,13 +97,19 @@ impl Secret {
                 let (secrets, json) = fetch(client, &Call::get("/v1/secrets")).await?;
                 show(output, &json, || table(secrets))
             }
+            Self::Get { name } => {
+                let all = client.call(&Call::get("/v1/secrets")).await?.json()?;
+                let (secret, json) =
+                    find(&all, &["name"], &name)?.ok_or_else(|| not_found("secret", &name, "secret list"))?;
+                show(output, json, || table(vec![secret]))
+            }
             Self::Delete { name } => {
                 client.call(&Call::new(Method::DELETE, format!("/v1/secrets/{}", encode(&name)))).await?;
-                if output == Format::Table {
-                    print(&format!("deleted {}\n", printable(&name)))
-                } else {
-                    Ok(())
-                }
+                report(
+                    output,
+                    &json!({ "name": name, "deleted": true }),
+                    &format!("deleted {}\n", printable(&name)),
+                )
             }
         }
     }

@@ -2,7 +2,10 @@
 
 mod wait;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use clap::{Args, Subcommand};
 use gogate_api as api;
@@ -11,15 +14,17 @@ use serde_json::json;
 
 use super::{
     CliError, Format,
+    change::join_names,
     client::{Call, Client, Error, Event, Instance, Registration, encode, instance_path},
+    connection::Access,
     fetch::fetch,
-    output::{Table, or_dash, print, print_chunk, printable, show, time_of_day, yaml},
+    output::{Table, or_dash, print_chunk, printable, report, show, stream_item, time_of_day},
     stop::StopSignal,
 };
 
 #[derive(Subcommand)]
 pub(super) enum Service {
-    /// List registered instances
+    /// List registered instances; `gogate backends` also shows fixed and discovered endpoints
     List {
         /// Only instances of this service
         name: Option<String>,
@@ -48,6 +53,7 @@ pub(super) enum Service {
         stale: bool,
     },
     /// Register an instance, or replace the one with the same id
+    #[command(visible_alias = "create")]
     Register(Register),
     /// Replace a service's instance set in one step; individually registered instances stay
     Replace {
@@ -61,6 +67,7 @@ pub(super) enum Service {
         empty: bool,
     },
     /// Remove an instance
+    #[command(visible_alias = "delete")]
     Deregister {
         /// Instance id
         id: String,
@@ -136,11 +143,19 @@ pub(super) struct Register {
 type FailingEndpoints = BTreeMap<(String, String), String>;
 
 impl Service {
+    pub(super) fn access(&self) -> Access {
+        match self {
+            Self::List { .. } | Self::Get { .. } | Self::Wait(_) | Self::Watch { .. } => Access::Read,
+            _ => Access::Change,
+        }
+    }
+
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         match self {
             Self::List { name, tag, search, limit, after, stale } => {
                 let mut path = String::from("/v1/services?");
                 let is_page = limit.is_some() || after.is_some();
+                let (service, is_complete) = (name.clone(), !is_page && tag.is_none() && search.is_none());
                 let count = limit.map(|limit| limit.to_string());
                 for (key, value) in
                     [("name", name), ("tag", tag), ("search", search), ("limit", count), ("after", after)]
@@ -156,8 +171,11 @@ impl Service {
                 if !is_page {
                     rows.sort_by_key(|instance| instance.expires_in_ms.unwrap_or(u64::MAX));
                 }
-                let failures = failing_endpoints(client, output).await;
-                show(output, &value, || instances_table(rows, &failures))?;
+                let backends = backends_for_table(client, output).await;
+                show(output, &value, || instances_table(rows, &failing_endpoints(&backends)))?;
+                if is_complete {
+                    point_to_other_endpoints(&backends, &instances, service.as_deref());
+                }
                 if let Some(last) = instances.last().filter(|_| limit == Some(instances.len())) {
                     eprintln!("more may follow: add --after {}", last.id);
                 }
@@ -166,7 +184,7 @@ impl Service {
             Self::Get { id, stale } => {
                 let path = format!("{}?stale={stale}", instance_path(&id));
                 let (instance, value) = fetch::<api::Instance<'_>>(client, &Call::get(path)).await?;
-                let failures = failing_endpoints(client, output).await;
+                let failures = failing_endpoints(&backends_for_table(client, output).await);
                 print_warning(&instance);
                 show(output, &value, || instances_table([&instance], &failures))
             }
@@ -175,15 +193,19 @@ impl Service {
                 let call = Call::new(Method::PUT, disabled_instance_api_path(&id)).json(&body).once();
                 client.call(&call).await?;
                 let until = lasts.map_or("until it is enabled".to_owned(), |lasts| format!("for {lasts}"));
-                print(&format!("{id} gets no new requests {until}\n"))
+                report(
+                    output,
+                    &json!({ "id": id, "disabled": true }),
+                    &format!("{id} gets no new requests {until}\n"),
+                )
             }
             Self::Enable { id } => {
                 client.call(&Call::new(Method::DELETE, disabled_instance_api_path(&id)).once()).await?;
-                print(&format!("{id} is enabled\n"))
+                report(output, &json!({ "id": id, "disabled": false }), &format!("{id} is enabled\n"))
             }
             Self::Watch { name } => print_watch_events(client, output, name.as_deref()).await,
             Self::Register(register) if register.keep => {
-                keep_registered(client, register.into_instance()?).await
+                keep_registered(client, output, register.into_instance()?).await
             }
             Self::Register(register) => {
                 let (instance, value) =
@@ -194,15 +216,15 @@ impl Service {
             Self::Replace { name, addresses, empty: _ } => {
                 replace_set(client, output, &name, addresses).await
             }
-            Self::Wait(wait) => wait.run(client).await,
+            Self::Wait(wait) => wait.run(client, output).await,
             Self::Deregister { id, epoch, wait: Some(timeout) } => {
                 let (instance, _) = fetch(client, &Call::get(instance_path(&id))).await?;
                 client.call(&call_with_epoch(Method::DELETE, instance_path(&id), epoch).once()).await?;
-                wait::until_drained(client, &instance, timeout).await
+                wait::until_drained(client, output, &instance, timeout).await
             }
             Self::Deregister { id, epoch, wait: None } => {
                 client.call(&call_with_epoch(Method::DELETE, instance_path(&id), epoch).once()).await?;
-                print(&format!("{id} is deregistered\n"))
+                report(output, &json!({ "id": id, "deleted": true }), &format!("{id} is deregistered\n"))
             }
             Self::Heartbeat { id, epoch } => {
                 let call = call_with_epoch(Method::PUT, format!("{}/heartbeat", instance_path(&id)), epoch);
@@ -277,7 +299,7 @@ fn disabled_instance_api_path(id: &str) -> String {
 }
 
 /// Keeps `instance` registered until a stop signal arrives. The nodes need not be running yet.
-async fn keep_registered(client: &Client, instance: Instance) -> Result<(), CliError> {
+async fn keep_registered(client: &Client, output: Format, instance: Instance) -> Result<(), CliError> {
     let mut stop = StopSignal::listen()?;
     let mut registration = client.keep_registered(instance);
     let id = registration.instance().id.clone();
@@ -286,13 +308,14 @@ async fn keep_registered(client: &Client, instance: Instance) -> Result<(), CliE
         () = stop.received() => return Ok(registration.close().await?),
     }
     eprintln!("{id} is registered; it is deregistered when this command ends");
+    report(output, &json!({ "id": id, "registered": true }), "")?;
     let warn = async {
         if let Ok((instance, _)) = fetch(client, &Call::get(instance_path(&id))).await {
             print_warning(&instance);
         }
     };
     tokio::select! {
-        ((), ()) = async { tokio::join!(warn, report(&mut registration)) } => {}
+        ((), ()) = async { tokio::join!(warn, report_changes(&mut registration)) } => {}
         () = stop.received() => {}
     }
     Ok(registration.close().await?)
@@ -312,7 +335,7 @@ async fn wait_for_first_registration(registration: &mut Registration) -> Result<
 }
 
 /// Prints a message whenever the registration is lost or restored. Never returns.
-pub(super) async fn report(registration: &mut Registration) {
+pub(super) async fn report_changes(registration: &mut Registration) {
     loop {
         until_registered(registration).await;
     }
@@ -332,12 +355,7 @@ async fn print_watch_events(client: &Client, output: Format, name: Option<&str>)
     let mut watch = client.watch(name).await?;
     loop {
         let event = watch.next().await?;
-        let value = || serde_json::to_value(&event).expect("an event always serializes to JSON");
-        let text = match output {
-            Format::Json => format!("{}\n", value()),
-            Format::Yaml => format!("---\n{}", yaml(&value())),
-            Format::Table => format_event(&event, &time_of_day()),
-        };
+        let text = stream_item(output, &json!(event), || format_event(&event, &time_of_day()));
         if !print_chunk(&text)? {
             return Ok(());
         }
@@ -372,17 +390,41 @@ fn print_warning(instance: &api::Instance<'_>) {
     }
 }
 
-/// Queries the nodes' health checks for a table. The registry does not know their results.
-async fn failing_endpoints(client: &Client, output: Format) -> FailingEndpoints {
-    let mut failing = FailingEndpoints::new();
-    if !matches!(output, Format::Table) {
-        return failing;
+/// Returns the endpoints of all services with their health, which the registry does not know. Only a table needs them.
+async fn backends_for_table(client: &Client, output: Format) -> Vec<api::Service> {
+    if output != Format::Table {
+        return Vec::new();
     }
     let Ok((backends, _)) = fetch::<api::Backends>(client, &Call::get("/v1/backends")).await else {
         eprintln!("warning: the results of health checks are not available");
-        return failing;
+        return Vec::new();
     };
-    for service in &backends.services {
+    backends.services
+}
+
+/// Names the services that have endpoints other than `instances`, because the list would suggest that they have none.
+fn point_to_other_endpoints(backends: &[api::Service], instances: &[api::Instance<'_>], only: Option<&str>) {
+    let registered: BTreeSet<(&str, &str)> =
+        instances.iter().map(|own| (&*own.name, &*own.address)).collect();
+    let has_others = |service: &&api::Service| {
+        service
+            .endpoints
+            .iter()
+            .any(|endpoint| !registered.contains(&(service.name.as_str(), endpoint.address.as_str())))
+    };
+    let services = backends.iter().filter(|service| only.is_none_or(|name| name == service.name));
+    let names: Vec<&str> = services.filter(has_others).map(|service| service.name.as_str()).collect();
+    if !names.is_empty() {
+        eprintln!(
+            "note: only registered instances are listed; `gogate backends` shows the fixed or discovered endpoints of {}",
+            printable(&join_names(&names))
+        );
+    }
+}
+
+fn failing_endpoints(backends: &[api::Service]) -> FailingEndpoints {
+    let mut failing = FailingEndpoints::new();
+    for service in backends {
         for endpoint in service.endpoints.iter().filter(|endpoint| endpoint.is_failing()) {
             let nodes = endpoint.nodes.iter().filter(|(_, state)| state.is_failing());
             let nodes: Vec<&str> = nodes.map(|(node, _)| node.as_str()).collect();

@@ -10,6 +10,7 @@ use std::time::Duration;
 use clap::Subcommand;
 use gogate_api as api;
 use http::Method;
+use serde_json::json;
 
 use self::{
     progress::format_size,
@@ -18,8 +19,9 @@ use self::{
 use super::{
     CliError, Format,
     client::{Call, Client},
+    connection::Access,
     fetch::fetch,
-    output::{Table, show},
+    output::{Table, report, show},
 };
 
 /// The client waits longer than the node, so that it receives the node's error.
@@ -28,11 +30,17 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(75);
 #[derive(Subcommand)]
 pub(super) enum Site {
     /// Upload a directory, and switch all nodes to it
+    #[command(visible_alias = "create")]
     Publish(Publish),
     /// List the sites, or the versions of one site
     List {
         /// The site whose versions are listed
         name: Option<String>,
+    },
+    /// Show one site with its versions
+    Get {
+        /// The name of the site
+        name: String,
     },
     /// Return to an earlier version of a site
     Rollback {
@@ -50,11 +58,19 @@ pub(super) enum Site {
 }
 
 impl Site {
+    pub(super) fn access(&self) -> Access {
+        match self {
+            Self::List { .. } | Self::Get { .. } => Access::Read,
+            _ => Access::Change,
+        }
+    }
+
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         let patient_client = client.with_timeout(CLIENT_TIMEOUT);
         let (site, value) = match self {
             Self::Publish(publish) => publish.run(&patient_client).await?,
             Self::List { name } => return list(client, output, name.as_deref()).await,
+            Self::Get { name } => return list(client, output, Some(&name)).await,
             Self::Rollback { name, to } => {
                 let version = to.map(|to| format!("&version={to}")).unwrap_or_default();
                 fetch(
@@ -66,7 +82,7 @@ impl Site {
             Self::Delete { name } => {
                 patient_client.call(&Call::new(Method::DELETE, site_path(&name, ""))).await?;
                 eprintln!("the site {name} was deleted");
-                return Ok(());
+                return report(output, &json!({ "name": name, "deleted": true }), "");
             }
         };
         show(output, &value, || versions_table(&[site], false))

@@ -12,12 +12,12 @@ use gogate_config::{
     check_name, sha256_hex,
     tokens::{self, Credential, Proof, ServicePattern},
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     CliError, Environment, Format,
     document_file::failure,
-    output::{Table, cell, print, replace, show, text_or_dash},
+    output::{Table, cell, not_found, replace, report, show, text_or_dash},
 };
 
 /// Prefix that lets users and secret scanners recognize a gogate token.
@@ -26,10 +26,19 @@ const TOKEN_PREFIX: &str = "ggt_";
 #[derive(Subcommand)]
 pub(super) enum Token {
     /// Create a token: it is printed once, only its hash is stored
+    #[command(visible_alias = "create")]
     New(NewToken),
     /// List the entries of a tokens file
     List(TokensFile),
+    /// Show the entries with this name in a tokens file
+    Get {
+        /// Name of the token's owner
+        name: String,
+        #[command(flatten)]
+        tokens: TokensFile,
+    },
     /// Remove the tokens with this name from a tokens file
+    #[command(visible_alias = "delete")]
     Revoke {
         /// Name of the token's owner
         name: String,
@@ -78,7 +87,8 @@ impl Token {
         match self {
             Self::New(new) => new.run(output),
             Self::List(tokens) => list(&tokens.path(environment), output),
-            Self::Revoke { name, tokens } => revoke(&tokens.path(environment), &name),
+            Self::Get { name, tokens } => get(&tokens.path(environment), &name, output),
+            Self::Revoke { name, tokens } => revoke(&tokens.path(environment), &name, output),
         }
     }
 }
@@ -101,7 +111,8 @@ fn read_tokens(file: &Path) -> Result<(String, Vec<Credential>), CliError> {
     Ok((text, credentials))
 }
 
-fn list(file: &Path, output: Format) -> Result<(), CliError> {
+/// Describes the entries of a tokens file, without their hashes.
+fn describe_entries(file: &Path) -> Result<Vec<Value>, CliError> {
     let describe = |credential: Credential| {
         let Credential { name, role, proof, services, part, .. } = credential;
         let kind = if matches!(proof, Proof::Token(_)) { "token" } else { "certificate" };
@@ -110,19 +121,33 @@ fn list(file: &Path, output: Format) -> Result<(), CliError> {
         let part = part.map(|part| part.name);
         json!({ "name": name, "role": role.word(), "kind": kind, "part": part, "services": services })
     };
-    let entries: Vec<_> = read_tokens(file)?.1.into_iter().map(describe).collect();
-    show(output, &json!(entries), || {
-        let mut table = Table::new(&["NAME", "ROLE", "KIND", "PART", "SERVICES"]);
-        for entry in &entries {
-            table.row(
-                ["name", "role", "kind", "part", "services"].map(|key| text_or_dash(&cell(&entry[key]))),
-            );
-        }
-        table
-    })
+    Ok(read_tokens(file)?.1.into_iter().map(describe).collect())
 }
 
-fn revoke(file: &Path, name: &str) -> Result<(), CliError> {
+fn list(file: &Path, output: Format) -> Result<(), CliError> {
+    let entries = describe_entries(file)?;
+    show(output, &json!(entries), || table(&entries))
+}
+
+/// Prints a list, because an owner has several tokens while one replaces another.
+fn get(file: &Path, name: &str, output: Format) -> Result<(), CliError> {
+    let mut entries = describe_entries(file)?;
+    entries.retain(|entry| entry["name"] == name);
+    if entries.is_empty() {
+        return Err(not_found("token", name, "token list"));
+    }
+    show(output, &json!(entries), || table(&entries))
+}
+
+fn table(entries: &[Value]) -> Table {
+    let mut table = Table::new(&["NAME", "ROLE", "KIND", "PART", "SERVICES"]);
+    for entry in entries {
+        table.row(["name", "role", "kind", "part", "services"].map(|key| text_or_dash(&cell(&entry[key]))));
+    }
+    table
+}
+
+fn revoke(file: &Path, name: &str, output: Format) -> Result<(), CliError> {
     let failed =
         |problem: String| CliError::Failed(format!("{}: {problem}; nothing was changed", file.display()));
     let (text, credentials) = read_tokens(file)?;
@@ -134,7 +159,9 @@ fn revoke(file: &Path, name: &str) -> Result<(), CliError> {
     if credentials.len() == 1 {
         eprintln!("warning: no token is left; `gogate token new --file {}` adds one", file.display());
     }
-    print(&format!("revoked {name}: copy {} to every node; each reloads it within seconds\n", file.display()))
+    let text =
+        format!("revoked {name}: copy {} to every node; each reloads it within seconds\n", file.display());
+    report(output, &json!({ "name": name, "deleted": true }), &text)
 }
 
 /// Replaces the file that `path` leads to, and keeps its owner and mode. A node that cannot read the new file would
@@ -181,20 +208,20 @@ impl NewToken {
                 problems.first().map(|first| first.problem.clone()).unwrap_or_default(),
             ));
         }
-        if let Some(file) = file {
-            append_entry(&file, &entry)?;
-            return print(&format!("{token}\n"));
-        }
-        if output != Format::Table {
-            let mut fields = json!({ "name": name, "sha256": sha256, "role": role });
-            for (key, value) in limits {
-                fields[key] = value;
+        let text = match file {
+            Some(file) => {
+                append_entry(&file, &entry)?;
+                format!("{token}\n")
             }
-            return show(output, &json!({ "token": token, "entry": fields }), || Table::new(&[]));
+            None => format!(
+                "{token}\n\nIt is not shown again. Clients send it, for example as GOGATE_TOKEN.\nAdd this entry to the file in `admin.tokens_file`, below `tokens:`\n  {entry}\n"
+            ),
+        };
+        let mut fields = json!({ "name": name, "sha256": sha256, "role": role });
+        for (key, value) in limits {
+            fields[key] = value;
         }
-        print(&format!(
-            "{token}\n\nIt is not shown again. Clients send it, for example as GOGATE_TOKEN.\nAdd this entry to the file in `admin.tokens_file`, below `tokens:`\n  {entry}\n"
-        ))
+        report(output, &json!({ "token": token, "entry": fields }), &text)
     }
 }
 

@@ -1,5 +1,10 @@
 //! Tests the CLI's output and exit codes, and the `gogate dev` cluster.
 
+mod contexts;
+mod formats;
+mod resources;
+mod shell;
+
 use std::{
     io::{BufRead, BufReader},
     net::SocketAddr,
@@ -153,6 +158,7 @@ fn sample_service_registers_and_deregisters_itself() {
 
 #[test]
 fn dev_cluster_starts_serves_and_stops() {
+    let _ports = shell::DEV_PORTS.lock();
     let dir = tempfile::tempdir().unwrap();
     let mut dev = Program::start(gogate().args(["dev", "--dir"]).arg(dir.path()).stdout(Stdio::piped()));
     let mut banner = Vec::new();

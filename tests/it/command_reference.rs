@@ -36,10 +36,7 @@ fn command_reference_matches_the_help_texts() {
 /// Returns the Markdown sections for `gogate COMMAND` and all of its subcommands.
 fn markdown_sections(command: &[&str]) -> String {
     let name = format!("gogate {}", command.join(" "));
-    let (code, help, errors) = run(gogate().args(command).arg("--help").env("NO_COLOR", "1"));
-    assert_eq!(code, Some(0), "{name} --help: {errors}");
-
-    let mut help = help.lines().map(str::trim_end).collect::<Vec<_>>().join("\n") + "\n";
+    let mut help = help_of(command);
     if !command.is_empty() {
         // The global options are listed only once, for the top-level command.
         help = help.replace(help_block(&help, "Global options"), "");
@@ -47,16 +44,27 @@ fn markdown_sections(command: &[&str]) -> String {
     let level = if command.len() < 2 { "##" } else { "###" };
     let mut text = format!("\n{level} `{}`\n\n```text\n{}\n```\n", name.trim_end(), help.trim_end());
 
-    let entry = Regex::new(r"(?m)^ {2}([a-z][a-z0-9-]*)").unwrap();
-    for found in entry.captures_iter(help_block(&help, "Commands")) {
-        let (_, [subcommand]) = found.extract::<1>();
-        if subcommand != "help" {
-            let mut words = command.to_vec();
-            words.push(subcommand);
-            text.push_str(&markdown_sections(&words));
-        }
+    for subcommand in subcommands_in(&help) {
+        text.push_str(&markdown_sections(&[command, &[subcommand.as_str()]].concat()));
     }
     text
+}
+
+fn help_of(command: &[&str]) -> String {
+    let (code, help, errors) = run(gogate().args(command).arg("--help").env("NO_COLOR", "1"));
+    assert_eq!(code, Some(0), "{command:?} --help: {errors}");
+    help.lines().map(str::trim_end).collect::<Vec<_>>().join("\n") + "\n"
+}
+
+/// Returns the subcommands of `gogate COMMAND` in clap's command tree, except `help`.
+pub(crate) fn subcommands(command: &[&str]) -> Vec<String> {
+    subcommands_in(&help_of(command))
+}
+
+fn subcommands_in(help: &str) -> Vec<String> {
+    let entry = Regex::new(r"(?m)^ {2}([a-z][a-z0-9-]*)").unwrap();
+    let names = entry.captures_iter(help_block(help, "Commands")).map(|found| found[1].to_owned());
+    names.filter(|name| name != "help").collect()
 }
 
 /// Returns a heading of a help text with the indented lines below it, or `""` if there is no such heading.

@@ -4,12 +4,13 @@ use std::{collections::BTreeMap, time::Duration};
 
 use clap::{Args, ValueEnum};
 use gogate_api as api;
+use serde_json::json;
 
 use crate::cli::{
-    CliError,
+    CliError, Format,
     client::{Call, Client, Error, encode, instance_path},
     fetch::fetch,
-    output::{print, printable},
+    output::{printable, report},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -39,15 +40,15 @@ pub(super) fn parse_timeout(text: &str) -> Result<Duration, String> {
 }
 
 impl Wait {
-    pub(super) async fn run(self, client: &Client) -> Result<(), CliError> {
+    pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
         let Self { id, until, timeout } = self;
         match until {
             Condition::Healthy => {
-                poll(&id, "healthy", timeout, async || health_obstacle(client, &id).await).await
+                poll(output, &id, "healthy", timeout, async || health_obstacle(client, &id).await).await
             }
             Condition::Drained => {
                 let (instance, _) = fetch(client, &Call::get(instance_path(&id))).await?;
-                until_drained(client, &instance, timeout).await
+                until_drained(client, output, &instance, timeout).await
             }
         }
     }
@@ -55,19 +56,22 @@ impl Wait {
 
 pub(super) async fn until_drained(
     client: &Client,
+    output: Format,
     instance: &api::Instance<'_>,
     timeout: Duration,
 ) -> Result<(), CliError> {
-    poll(&instance.id, "drained", timeout, async || drain_obstacle(client, instance).await).await
+    poll(output, &instance.id, "drained", timeout, async || drain_obstacle(client, instance).await).await
 }
 
 /// Calls `find_obstacle` until it returns `None`, and prints each new obstacle.
 async fn poll(
+    output: Format,
     id: &str,
     state: &str,
     timeout: Duration,
     find_obstacle: impl AsyncFn() -> Result<Option<String>, CliError>,
 ) -> Result<(), CliError> {
+    let result = json!({ "id": id, "state": state });
     let (id, begun, mut printed) = (printable(id), tokio::time::Instant::now(), String::new());
     while let Some(obstacle) = find_obstacle().await?.as_deref().map(printable) {
         if begun.elapsed() >= timeout {
@@ -79,7 +83,7 @@ async fn poll(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    print(&format!("{id} is {state}\n"))
+    report(output, &result, &format!("{id} is {state}\n"))
 }
 
 async fn health_obstacle(client: &Client, id: &str) -> Result<Option<String>, CliError> {
