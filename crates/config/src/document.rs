@@ -32,6 +32,7 @@ pub(crate) mod models;
 pub(crate) mod oidc;
 mod ownership;
 pub(crate) mod plan;
+mod plan_models;
 pub(crate) mod policy;
 mod policy_effects;
 pub(crate) mod provider;
@@ -188,7 +189,7 @@ pub(super) fn parse_sections(top: &Section<'_>) -> Option<Document> {
     let certificates = tls::parse_certificates(top);
     document.listeners = listener::parse_listeners(top, &certificates, &document.services, &document.budgets);
     parse_policies_and_routes(top, &mut document);
-    plan::warn_of_unknown_models(top, &document.plans, &document.routes);
+    plan_models::warn_of_unknown_models(top, &document.plans, &document.routes);
     document.certificates =
         certificates.into_iter().filter_map(|(name, certificate)| Some((name, certificate?))).collect_btree();
     hosts::add_certificates(top, &mut document.listeners, &document.routes, &mut document.certificates);
