@@ -82,12 +82,6 @@ fn connection_variables_in(environment: &Environment) -> impl Iterator<Item = &'
     CONNECTION_VARIABLES.into_iter().filter(|name| variable(environment, name).is_some())
 }
 
-/// Returns the variables for a node's settings. A node refuses unknown variables, and contexts do not concern it.
-pub(super) fn node_environment(mut environment: Environment) -> Environment {
-    environment.remove(CONTEXT_VARIABLE);
-    environment
-}
-
 impl ConnectionOptions {
     /// Returns whether an option or `GOGATE_ADMIN` names the nodes.
     pub(super) fn names_nodes(&self, environment: &Environment) -> bool {

@@ -7,7 +7,6 @@ use gogate_config::node_file;
 use super::{
     CliError, Environment,
     client::{Call, Client},
-    connection::node_environment,
 };
 use crate::node;
 
@@ -19,7 +18,7 @@ pub(super) fn local_node_client(environment: &Environment) -> Result<Client, Cli
         |problems: Vec<_>| CliError::Failed(format!("{} of the node's settings are invalid", problems.len()));
     // Load the node's settings without checking that authentication is configured, because the node may have
     // been started with `--insecure`.
-    let config = node_file::load(file, node_environment(environment.clone()), &[], true).map_err(failed)?;
+    let config = node_file::load(file, environment.clone(), &[], true).map_err(failed)?;
     let url = node::admin_url(&config);
     if !url.starts_with("https:") {
         return Ok(Client::new([url], None)?);

@@ -6,7 +6,7 @@ use clap::Args;
 use gogate_config::{node::NodeConfig, node_file};
 use gogate_http::takeover::Binary;
 
-use super::{CliError, Environment, connection::node_environment};
+use super::{CliError, Environment};
 use crate::node;
 
 #[derive(Args)]
@@ -52,7 +52,7 @@ pub(super) fn load(
     insecure: bool,
 ) -> Result<NodeConfig, CliError> {
     let shown = file.map_or_else(|| "gogate".to_owned(), |file| file.display().to_string());
-    node_file::load(file, node_environment(environment), set, insecure).map_err(|problems| {
+    node_file::load(file, environment, set, insecure).map_err(|problems| {
         let lines: Vec<String> = problems.iter().map(|problem| problem.in_file(&shown)).collect();
         CliError::Failed(format!("the node cannot start\n{}", lines.join("\n")))
     })

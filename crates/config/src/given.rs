@@ -16,8 +16,15 @@ use super::{
 };
 
 /// Environment variables that configure the CLI rather than a node, and therefore override no node setting.
-const COMMAND_LINE_VARIABLES: &[&str] =
-    &["GOGATE_ADMIN", "GOGATE_TOKEN", "GOGATE_CA", "GOGATE_CERT", "GOGATE_KEY", "GOGATE_CONFIG"];
+const COMMAND_LINE_VARIABLES: &[&str] = &[
+    "GOGATE_ADMIN",
+    "GOGATE_TOKEN",
+    "GOGATE_CA",
+    "GOGATE_CERT",
+    "GOGATE_KEY",
+    "GOGATE_CONTEXT",
+    "GOGATE_CONFIG",
+];
 
 /// Selects an injected bug in builds with the `bugs` feature. Other builds reject the variable.
 const BUG_INJECTION_VARIABLE: &str = "GOGATE_BUG";

@@ -53,7 +53,8 @@ fn schema_violation(document: &str) -> Option<String> {
 /// Returns a command for the `gogate` binary under test.
 pub fn gogate() -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_gogate"));
-    command.stdin(Stdio::null());
+    // A test must not reach the cluster of the developer's current context.
+    command.stdin(Stdio::null()).env("XDG_CONFIG_HOME", "/nonexistent").env_remove("GOGATE_CONTEXT");
     command
 }
 
