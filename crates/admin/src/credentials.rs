@@ -113,7 +113,7 @@ pub fn read_secret(file: &Path) -> Result<String, String> {
 pub fn read_admin_tls(files: &TlsFiles) -> Result<Arc<ServerConfig>, String> {
     warn_of_permissions(&files.key);
     let clients = files.ca.as_deref().map_or(Clients::Unasked, Clients::Asked);
-    gogate_tls::server(&files.cert, &files.key, clients, &["h2", "http/1.1"])
+    gogate_tls::server(&files.cert, &files.key, clients, &["h2", "http/1.1", "http/1.0"])
 }
 
 /// Builds the client and server TLS configurations for peer connections.
