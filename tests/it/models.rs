@@ -372,3 +372,24 @@ fn a_target_that_asked_for_a_pause_is_tried_when_the_others_fail() {
     let gateway = start(&[("busy", busy.address), ("down", down.address)], route, "");
     assert_eq!([(); 2].map(|()| chat(gateway.address(), "fast", &[]).status), [503, 429]);
 }
+
+#[test]
+fn a_requested_pause_ends_when_the_endpoint_or_the_key_changes() {
+    let [first, second] = [(); 2].map(|()| Provider::start(429, "retry-after: 600\r\n", "{}"));
+    let spare = Provider::start(200, "", COMPLETION);
+    let text = |busy: &Provider| {
+        let route = "models: { fast: [{ service: busy }, { service: spare }] }";
+        document(&[("busy", busy.address), ("spare", spare.address)], route, "")
+    };
+    let gateway = Gateway::start(&yaml(&text(&first)));
+    for (text, busy, attempts) in [
+        (text(&first), &first, 1),
+        (text(&first).replace("name: ai", "name: ai, timeout: 50s"), &first, 0),
+        (text(&second), &second, 1),
+        (text(&second).replace(KEY, "sk-the-key-of-another-account"), &second, 1),
+    ] {
+        gateway.publish(&yaml(&text));
+        assert_eq!([(); 2].map(|()| chat(gateway.address(), "fast", &[]).status), [200; 2]);
+        assert_eq!(busy.take_requests().len(), attempts, "{text}");
+    }
+}

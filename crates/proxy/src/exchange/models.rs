@@ -196,8 +196,9 @@ impl AdmittedRequest<'_> {
     async fn send(&self, exchange: &mut Exchange<'_>) -> Result<Reply, ProxyError> {
         let (view, now) = (exchange.view, Instant::now());
         // Avoided targets are tried last, because a request that may fail is better than one that certainly does.
-        let (avoided, preferred): (Vec<_>, Vec<_>) =
-            self.targets.iter().partition(|target| target.is_avoided(now));
+        let (avoided, preferred): (Vec<_>, Vec<_>) = self.targets.iter().partition(|target| {
+            target.is_avoided(&view.upstreams[target.service.upstream].plan.service, now)
+        });
         let mut remaining = preferred.into_iter().chain(avoided).peekable();
         let mut target = remaining.next().ok_or(ProxyError::PartUnavailable)?;
         loop {
@@ -215,7 +216,7 @@ impl AdmittedRequest<'_> {
             if let Ok(response) = &result
                 && let Some(delay) = retry_after::requested_delay(&response.head.headers, SystemTime::now())
             {
-                target.avoid_until(now + delay);
+                target.avoid_until(&upstream.plan.service, now + delay);
             }
             let has_time = exchange.request.until.is_none_or(|until| now < until);
             let Some(next) = remaining.next().filter(|_| has_time) else {
