@@ -5,7 +5,7 @@
 //! accepts it.
 
 use std::{
-    io::{IoSlice, Write},
+    io::IoSlice,
     pin::Pin,
     rc::Rc,
     task::{Context, Poll, ready},
@@ -77,6 +77,13 @@ pub fn write_field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
     out.extend_from_slice(name.as_bytes());
     out.extend_from_slice(b": ");
     out.extend_from_slice(value);
+    out.extend_from_slice(b"\r\n");
+}
+
+/// Appends the line that begins a chunk. It avoids `write!`, which is slow for a stream of many small events.
+fn write_chunk_size(out: &mut Vec<u8>, size: usize) {
+    let digits = (0..=(size | 1).ilog2() / 4).rev();
+    out.extend(digits.map(|position| b"0123456789abcdef"[size >> (4 * position) & 0xf]));
     out.extend_from_slice(b"\r\n");
 }
 
@@ -232,7 +239,7 @@ impl<B: Body<Data = Bytes> + Unpin> BodyEncoder<B> {
             };
             let trailers = match frame.map(|frame| frame.into_data()) {
                 Some(Ok(data)) if !data.is_empty() => {
-                    write!(self.prefix, "{:x}\r\n", data.len()).map_err(|_| SendError::Body)?;
+                    write_chunk_size(&mut self.prefix, data.len());
                     if data.len() <= COALESCIBLE_CHUNK_BYTES_MAX && !self.ended {
                         self.prefix.extend_from_slice(&data);
                         self.prefix.extend_from_slice(b"\r\n");

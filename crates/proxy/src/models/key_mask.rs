@@ -44,21 +44,23 @@ impl KeyMask {
     /// Replaces each byte of the key with an asterisk. Withholds the end of the chunk if the key may begin there.
     pub(crate) fn apply(&mut self, chunk: Bytes) -> Bytes {
         let key = self.key();
-        let mut masked = chunk;
-        if self.matched > 0 || memmem::find(&masked, key).is_some() {
-            let mut joined = [&key[..self.matched], &masked].concat();
-            let mut at = 0;
-            while let Some(found) = memmem::find(&joined[at..], key) {
-                at += found + key.len();
-                joined[at - key.len()..at].fill(b'*');
-            }
-            masked = ReservedVec::from_vec(Kind::Bodies, joined).freeze();
+        if self.matched == 0 && find_whole_or_start(key, &chunk).is_none() {
+            return chunk;
         }
-        let tail = &masked[masked.len().saturating_sub(key.len() - 1)..];
-        let start = memchr::memchr_iter(key[0], tail).find(|start| key.starts_with(&tail[*start..]));
-        self.matched = start.map_or(0, |start| tail.len() - start);
-        masked.truncate(masked.len() - self.matched);
-        masked
+        let mut masked = [&key[..self.matched], &chunk].concat();
+        let (mut at, mut matched) = (0, 0);
+        while let Some(found) = find_whole_or_start(key, &masked[at..]) {
+            at += found;
+            let Some(whole) = masked.get_mut(at..at + key.len()) else {
+                matched = masked.len() - at;
+                masked.truncate(at);
+                break;
+            };
+            whole.fill(b'*');
+            at += key.len();
+        }
+        self.matched = matched;
+        ReservedVec::from_vec(Kind::Bodies, masked).freeze()
     }
 
     /// Masks the last chunk of the body, and withholds nothing.
@@ -69,4 +71,11 @@ impl KeyMask {
             matched => [&masked, &self.key()[..matched]].concat().into(),
         }
     }
+}
+
+/// Returns the position of the first `key` in `bytes`, or of a start of `key` with which `bytes` end. It does not use `memmem`, whose
+/// preparation of a long key costs more than the search in an event of a stream.
+fn find_whole_or_start(key: &[u8], bytes: &[u8]) -> Option<usize> {
+    memchr::memchr_iter(key[0], bytes)
+        .find(|start| bytes[*start..].iter().zip(key).all(|(one, other)| one == other))
 }
