@@ -221,6 +221,34 @@ fn a_fastcgi_socket_passes_its_health_check_and_a_missing_one_gets_no_requests()
 }
 
 #[test]
+fn a_fastcgi_socket_receives_requests_of_every_size() {
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("app").display().to_string();
+    let listener = UnixListener::bind(&socket).unwrap();
+    application::serve(move || Ok(listener.accept()?.0), report);
+    // Twenty of these variables do not fit into the socket's buffer.
+    let value = "v".repeat(30_000);
+    for count in [1, 20] {
+        let params: Vec<_> = (1..=count).map(|number| format!("V{number}: {value}")).collect();
+        let settings = format!("fastcgi: {{ params: {{ {} }} }}", params.join(", "));
+        let gateway = start_gateway(
+            &format!("endpoints: ['unix:{socket}'], protocol: fastcgi, {settings}"),
+            "service: app",
+        );
+        let mut client = gateway.client();
+        for length in [0, 10, 400_000] {
+            client.send(&format!(
+                "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {length}\r\n\r\n{}",
+                "b".repeat(length)
+            ));
+            let seen = seen(&client.response());
+            assert_eq!(seen["body"], length);
+            assert!((1..=count).all(|number| seen[format!("V{number}")] == value));
+        }
+    }
+}
+
+#[test]
 fn a_unix_socket_carries_http_and_tcp() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("app.sock");

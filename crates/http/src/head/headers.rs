@@ -29,12 +29,14 @@ const X_FORWARDED: &str = "x-forwarded-";
 pub(crate) const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 /// The header with the host that the client requested.
 pub const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-const X_FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
+/// The port that the client requested.
+pub const X_FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 /// The header with the path prefix that a rewrite removed.
 pub const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 /// Describes the client certificate in Envoy's format.
 pub const X_FORWARDED_CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
-const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
+/// The address of the client.
+pub const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
@@ -146,19 +148,7 @@ impl ClientFields<'_> {
 impl Peer {
     /// Describes the peer of a new connection.
     pub fn new(address: IpAddr, tls: Option<ClientTls>) -> Self {
-        let ip = match address {
-            // Format an IPv4 address by hand, because `Display` is slow and this runs for every connection.
-            IpAddr::V4(address) => {
-                let mut text = Vec::with_capacity(16);
-                for number in address.octets() {
-                    text.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
-                    text.push(b'.');
-                }
-                HeaderValue::from_bytes(&text[..text.len() - 1])
-            }
-            IpAddr::V6(address) => HeaderValue::try_from(address.to_string()),
-        };
-        Self { ip: ip.unwrap_or(HeaderValue::from_static("unknown")), tls: tls.map(Rc::new) }
+        Self { ip: address_value(address), tls: tls.map(Rc::new) }
     }
 
     fn scheme(&self) -> HeaderValue {
@@ -269,6 +259,23 @@ pub fn remove_untrusted_forwarding_headers(headers: &mut HeaderMap, peer: IpAddr
 /// Returns the `Host` header without its port, or an empty string if the header is missing.
 pub fn host_name(headers: &HeaderMap) -> &str {
     headers.get(header::HOST).and_then(|host| host.to_str().ok()).map_or("", without_port)
+}
+
+/// Formats an IP address as a header value.
+pub fn address_value(address: IpAddr) -> HeaderValue {
+    let value = match address {
+        // Format an IPv4 address by hand, because `Display` is slow and this runs for every connection.
+        IpAddr::V4(address) => {
+            let mut text = Vec::with_capacity(16);
+            for number in address.octets() {
+                text.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
+                text.push(b'.');
+            }
+            HeaderValue::from_bytes(&text[..text.len() - 1])
+        }
+        IpAddr::V6(address) => HeaderValue::try_from(address.to_string()),
+    };
+    value.unwrap_or(HeaderValue::from_static("unknown"))
 }
 
 /// Returns a `Host` value without its port.

@@ -29,11 +29,11 @@ use tokio::io::AsyncWriteExt;
 
 use crate::upstream::{
     connection::Connection,
-    fastcgi::{connection::FastCgiConnection, stderr::StderrLog},
+    fastcgi::{connection::FastCgiConnection, socket::FastCgiSocket, stderr::StderrLog},
     forbidden::ForbiddenAddresses,
     http1::Http1Connection,
     http2::Http2Session,
-    target::Target,
+    target::{Target, TargetResolution, open_unix_socket},
     transport::{HandshakeError, Transport},
 };
 
@@ -363,11 +363,19 @@ impl PooledConnection {
         worker: &Worker,
         forbidden: &ForbiddenAddresses,
     ) -> Result<(), ProxyError> {
+        let Pool { target, transport, .. } = &*self.pool;
+        if let TargetResolution::Socket(path) = &target.location
+            && transport.fastcgi.is_some()
+            && transport.tls.is_none()
+            && header.is_none()
+        {
+            let socket = open_unix_socket(path).await?;
+            self.use_for_fastcgi(FastCgiSocket::Unregistered(socket), worker);
+            return Ok(());
+        }
         let io = self.pool.dial(header, worker, forbidden).await?;
         if self.pool.transport.fastcgi.is_some() {
-            let stderr = self.pool.stderr.get_or_init(Rc::default);
-            let connection = FastCgiConnection::new(io, &worker.buffers, &self.pool.target.address, stderr);
-            self.connection = Some(Box::new(Connection::FastCgi(connection)));
+            self.use_for_fastcgi(FastCgiSocket::ReadWrite(io), worker);
             return Ok(());
         }
         socket::enable_tcp_keepalive(io.tcp());
@@ -382,6 +390,12 @@ impl PooledConnection {
         self.slot_transferred = true;
         self.pool.sessions.borrow_mut().push(session);
         Ok(())
+    }
+
+    fn use_for_fastcgi(&mut self, socket: FastCgiSocket, worker: &Worker) {
+        let stderr = self.pool.stderr.get_or_init(Rc::default);
+        let connection = FastCgiConnection::new(socket, &worker.buffers, &self.pool.target.address, stderr);
+        self.connection = Some(Box::new(Connection::FastCgi(connection)));
     }
 
     /// Waits for another request's connection, after this node failed to connect for lack of descriptors or

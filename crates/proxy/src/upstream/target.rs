@@ -144,7 +144,11 @@ impl Target {
         let tcp = match self.location {
             TargetResolution::Address(address) if !self.is_checked => dial(address).await?,
             TargetResolution::Unknown => return Err(ConnectError::Name(io::ErrorKind::NotFound.into())),
-            TargetResolution::Socket(ref path) => return Box::pin(dial_unix_socket(path)).await,
+            // The stream has the type of a TCP stream, so that all protocols use it without another branch for each read and write.
+            // Both kinds take the same system calls, and errors of the TCP options are ignored everywhere.
+            TargetResolution::Socket(ref path) => {
+                return Ok(TcpStream::from_std(dial_unix_socket(path).await?.into())?);
+            }
             // Box this rare path to keep the future small.
             _ => Box::pin(self.resolve_and_connect(forbidden, dial)).await?,
         };
@@ -196,19 +200,26 @@ fn dial_udp(address: SocketAddr) -> Result<UdpSocket, ConnectError> {
     Ok(socket.into())
 }
 
-/// Connects to a Unix socket. The stream has the type of a TCP stream, so that all protocols use it without another branch for
-/// each read and write. Both kinds take the same system calls, and errors of the TCP options are ignored everywhere.
-async fn dial_unix_socket(path: &str) -> Result<TcpStream, ConnectError> {
-    let (address, socket) =
-        (SockAddr::unix(path)?, Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?);
-    while let Err(error) = socket.connect(&address) {
-        // A Unix socket reports a full queue at once, whereas TCP repeats its attempt until the connect timeout.
-        if error.kind() != io::ErrorKind::WouldBlock {
-            return Err(ConnectError::from_socket_error(error));
-        }
-        tokio::time::sleep(FULL_QUEUE_PAUSE).await;
+/// Like [`Target::open`] for a Unix socket, but leaves the registration with the runtime to the caller.
+pub(super) async fn open_unix_socket(path: &str) -> Result<OwnedFd, ProxyError> {
+    if Descriptors::are_exhausted() {
+        return Err(ProxyError::TooManyConnections);
     }
-    Ok(TcpStream::from_std(OwnedFd::from(socket).into())?)
+    dial_unix_socket(path).await.map_err(ConnectError::into_proxy_error)
+}
+
+async fn dial_unix_socket(path: &str) -> Result<OwnedFd, ConnectError> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+    loop {
+        match socket.connect(&SockAddr::unix(path)?) {
+            Ok(()) => return Ok(socket.into()),
+            // A Unix socket reports a full queue at once, whereas TCP repeats its attempt until the connect timeout.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+            Err(error) => return Err(ConnectError::from_socket_error(error)),
+        }
+        // The timer is boxed to keep the future of every connect small.
+        Box::pin(tokio::time::sleep(FULL_QUEUE_PAUSE)).await;
+    }
 }
 
 /// Returns whether this node has a route and a source address for `address`. No packet is sent.

@@ -31,7 +31,7 @@ pub(super) enum RecordPart {
     End,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct RecordSplitter {
     /// The bytes so far of a header, or of the content of `END_REQUEST`.
     fixed: [u8; HEADER_BYTES],
@@ -82,6 +82,16 @@ impl RecordSplitter {
             }
         }
         Ok(None)
+    }
+
+    /// Consumes the end of the response if it is the next part in `input`, and returns whether it was.
+    pub(super) fn skip_end(&mut self, input: &mut Bytes) -> bool {
+        let (mut ahead, mut rest) = (self.clone(), input.clone());
+        let is_end = matches!(ahead.next(&mut rest), Ok(Some(RecordPart::End)));
+        if is_end {
+            (*self, *input) = (ahead, rest);
+        }
+        is_end
     }
 
     fn read_fixed(&mut self, input: &mut Bytes) -> Option<[u8; HEADER_BYTES]> {

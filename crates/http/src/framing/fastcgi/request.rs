@@ -47,18 +47,24 @@ impl<'a> RequestEncoder<'a> {
     /// Adds a variable whose value consists of the concatenated `parts`.
     pub fn add(&mut self, name: &[u8], parts: &[&[u8]]) {
         let lengths = [name.len(), parts.iter().map(|part| part.len()).sum()];
+        let bytes_max = 2 * size_of::<u32>() + lengths[0] + lengths[1];
         // php-fpm parses each record alone, so a variable begins a new record unless it fits into the current one.
-        if self.content_bytes() + 2 * size_of::<u32>() + lengths[0] + lengths[1] > CONTENT_BYTES_MAX {
+        if self.content_bytes() + bytes_max > CONTENT_BYTES_MAX {
             self.end_record();
         }
         for length in lengths {
             match length {
-                ..LONG_LENGTH_MIN => self.write(&[length as u8]),
-                _ => self.write(&(length as u32 | 1 << 31).to_be_bytes()),
+                ..LONG_LENGTH_MIN => self.out.push(length as u8),
+                _ => self.out.extend_from_slice(&(length as u32 | 1 << 31).to_be_bytes()),
             }
         }
-        self.write(name);
-        parts.iter().for_each(|part| self.write(part));
+        if bytes_max <= CONTENT_BYTES_MAX {
+            self.out.extend_from_slice(name);
+            parts.iter().for_each(|part| self.out.extend_from_slice(part));
+        } else {
+            self.write_across_records(name);
+            parts.iter().for_each(|part| self.write_across_records(part));
+        }
     }
 
     /// Ends the variables, and also the body unless `has_body` is set.
@@ -73,7 +79,7 @@ impl<'a> RequestEncoder<'a> {
         self.out.len() - self.record - HEADER_BYTES
     }
 
-    fn write(&mut self, mut bytes: &[u8]) {
+    fn write_across_records(&mut self, mut bytes: &[u8]) {
         while let Some((fitting, rest @ [_, ..])) =
             bytes.split_at_checked(CONTENT_BYTES_MAX - self.content_bytes())
         {

@@ -90,6 +90,9 @@ impl ResponseParser {
                     if let Some(left) = left {
                         data.truncate(usize::try_from(*left).unwrap_or(usize::MAX));
                         *left -= data.len() as u64;
+                    } else if self.records.skip_end(input) {
+                        // The caller can then send the last chunk and the end of the body in one write.
+                        *left = Some(0);
                     }
                     return Ok(Some(ResponseEvent::Body(data)));
                 }

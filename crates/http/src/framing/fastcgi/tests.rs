@@ -108,6 +108,15 @@ fn an_invalid_or_incomplete_response_fails() {
 }
 
 #[test]
+fn the_last_chunk_ends_the_response_if_the_end_has_arrived_with_it() {
+    let (mut parser, mut input) = (ResponseParser::new(false), Bytes::from(response("\r\npage")));
+    while !matches!(parser.next(&mut input).unwrap().unwrap(), ResponseEvent::Body(_)) {
+        assert!(!parser.has_ended());
+    }
+    assert!(parser.has_ended());
+}
+
+#[test]
 fn a_variable_is_split_between_records_only_if_it_exceeds_one() {
     let (mut out, value) = (Vec::new(), [b'v'; 40_000]);
     let mut encoder = RequestEncoder::new(&mut out);

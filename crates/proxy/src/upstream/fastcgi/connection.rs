@@ -15,10 +15,7 @@ use gogate_http::{
         response::ResponsePart,
     },
     memory::{Kind, Reservation},
-    net::{
-        io::Io,
-        sending::{Framing, MessageWriter, SendError},
-    },
+    net::sending::{Framing, MessageWriter, SendError},
     worker::buffers::Buffers,
 };
 use http::Method;
@@ -26,7 +23,7 @@ use http_body::Frame;
 
 use crate::upstream::{
     body::RequestBody,
-    fastcgi::{stderr::StderrLog, variables::CgiRequest},
+    fastcgi::{socket::FastCgiSocket, stderr::StderrLog, variables::CgiRequest},
     response_error::ResponseError,
 };
 
@@ -34,11 +31,13 @@ use crate::upstream::{
 const STATE_BYTES: usize = 768;
 
 pub(crate) struct FastCgiConnection {
-    io: Io,
+    socket: FastCgiSocket,
     buffers: Rc<Buffers>,
     endpoint: Arc<str>,
     stderr: Rc<StderrLog>,
     request: MessageWriter<StdinRecords<RequestBody>>,
+    /// Whether the socket has accepted the start of the request before `request` took over.
+    was_sent_early: bool,
     response: ResponseParser,
     /// Received bytes that have not been parsed yet.
     read: Bytes,
@@ -49,13 +48,19 @@ pub(crate) struct FastCgiConnection {
 }
 
 impl FastCgiConnection {
-    pub(crate) fn new(io: Io, buffers: &Rc<Buffers>, endpoint: &Arc<str>, stderr: &Rc<StderrLog>) -> Self {
+    pub(crate) fn new(
+        socket: FastCgiSocket,
+        buffers: &Rc<Buffers>,
+        endpoint: &Arc<str>,
+        stderr: &Rc<StderrLog>,
+    ) -> Self {
         Self {
-            io,
+            socket,
             buffers: Rc::clone(buffers),
             endpoint: Arc::clone(endpoint),
             stderr: Rc::clone(stderr),
             request: MessageWriter::empty(),
+            was_sent_early: false,
             response: ResponseParser::new(false),
             read: Bytes::new(),
             has_received: false,
@@ -69,12 +74,16 @@ impl FastCgiConnection {
         let mut encoded = self.buffers.scratch.borrow_empty();
         head.encode(method, body_bytes, &mut encoded);
         let body = (body_bytes > 0).then(|| (StdinRecords::new(body.clone()), Framing::Plain));
-        self.request = MessageWriter::new(Rc::from(&encoded[..]), body);
+        let written = self.socket.begin(&encoded, body.is_some());
+        self.was_sent_early = written > 0;
+        if written < encoded.len() {
+            self.request = MessageWriter::new(Rc::from(&encoded[written..]), body);
+        }
         self.response = ResponseParser::new(method == Method::HEAD);
     }
 
     pub(crate) fn was_sent(&self) -> bool {
-        self.request.has_begun()
+        self.was_sent_early || self.request.has_begun()
     }
 
     pub(crate) fn data_left(&self) -> Option<u64> {
@@ -86,11 +95,13 @@ impl FastCgiConnection {
         &mut self,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<ResponsePart>, ResponseError>> {
-        match self.request.poll(&self.io, cx, &self.buffers.scratch) {
-            // A script may respond without reading the body.
-            Poll::Ready(Err(SendError::Closed)) => self.request.discard_unsent(),
-            Poll::Ready(Err(SendError::Body)) => return Poll::Ready(Err(ResponseError::Body)),
-            Poll::Ready(Ok(())) | Poll::Pending => {}
+        if let FastCgiSocket::ReadWrite(io) = &self.socket {
+            match self.request.poll(io, cx, &self.buffers.scratch) {
+                // A script may respond without reading the body.
+                Poll::Ready(Err(SendError::Closed)) => self.request.discard_unsent(),
+                Poll::Ready(Err(SendError::Body)) => return Poll::Ready(Err(ResponseError::Body)),
+                Poll::Ready(Ok(())) | Poll::Pending => {}
+            }
         }
         loop {
             let part = self.parse_buffered()?;
@@ -101,7 +112,7 @@ impl FastCgiConnection {
             if part.is_some() || self.response.has_ended() {
                 return Poll::Ready(Ok(part));
             }
-            match ready!(self.buffers.poll_read(&self.io, cx, &mut self.read, usize::MAX)) {
+            match ready!(self.buffers.poll_read(&self.socket, cx, &mut self.read, usize::MAX)) {
                 Ok(1..) => self.has_received = true,
                 ended => {
                     self.was_reset = ended.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset);
@@ -125,6 +136,6 @@ impl FastCgiConnection {
 
 impl fmt::Debug for FastCgiConnection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FastCgi").field("io", &self.io).finish_non_exhaustive()
+        f.debug_struct("FastCgi").field("socket", &self.socket).finish_non_exhaustive()
     }
 }

@@ -4,5 +4,6 @@
 
 pub(crate) mod connection;
 pub(crate) mod probe;
+pub(crate) mod socket;
 pub(crate) mod stderr;
 pub(crate) mod variables;

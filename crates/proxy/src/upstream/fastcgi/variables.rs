@@ -1,6 +1,7 @@
 //! Describes a request in the variables of CGI (RFC 3875, section 4.1), with the additions of nginx and Caddy.
 
 use std::{
+    borrow::Cow,
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
@@ -8,7 +9,7 @@ use std::{
 use gogate_config::document::FastCgi;
 use gogate_http::{
     framing::fastcgi::RequestEncoder,
-    head::headers::{host_name, is_https},
+    head::headers::{X_FORWARDED_PORT, X_REAL_IP, address_value, host_name, is_https},
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
 use percent_encoding::percent_decode_str;
@@ -80,7 +81,7 @@ impl CgiRequest {
     }
 
     fn write_script(&self, writer: &mut VariableWriter<'_>) {
-        let path: std::borrow::Cow<'_, [u8]> = percent_decode_str(self.target.path()).into();
+        let path: Cow<'_, [u8]> = percent_decode_str(self.target.path()).into();
         let configured = self
             .settings
             .script
@@ -130,7 +131,7 @@ impl CgiRequest {
         ] {
             writer.add(name, &[value.as_bytes()]);
         }
-        writer.add("CONTENT_TYPE", &[self.header("content-type").unwrap_or_default()]);
+        writer.add("CONTENT_TYPE", &[self.header(&header::CONTENT_TYPE).unwrap_or_default()]);
         if is_secure {
             writer.add("HTTPS", &[b"on"]);
         }
@@ -141,49 +142,50 @@ impl CgiRequest {
 
     fn write_addresses(&self, writer: &mut VariableWriter<'_>) {
         let default_port: &[u8] = if is_https(&self.headers) { b"443" } else { b"80" };
-        writer.add("SERVER_PORT", &[self.header("x-forwarded-port").unwrap_or(default_port)]);
+        writer.add("SERVER_PORT", &[self.header(&X_FORWARDED_PORT).unwrap_or(default_port)]);
         if let Some(server) = self.context.server {
-            writer.add("SERVER_ADDR", &[server.to_string().as_bytes()]);
+            writer.add("SERVER_ADDR", &[address_value(server).as_bytes()]);
         }
         match self.context.client {
             Some(client) => {
-                writer.add("REMOTE_ADDR", &[client.ip().to_string().as_bytes()]);
+                writer.add("REMOTE_ADDR", &[address_value(client.ip()).as_bytes()]);
                 writer.add("REMOTE_PORT", &[itoa::Buffer::new().format(client.port()).as_bytes()]);
             }
-            None => writer.add("REMOTE_ADDR", &[self.header("x-real-ip").unwrap_or_default()]),
+            None => writer.add("REMOTE_ADDR", &[self.header(&X_REAL_IP).unwrap_or_default()]),
         }
     }
 
     fn write_headers(&self, writer: &mut VariableWriter<'_>) {
-        // Applications map `_`, `.` and `-` to the same character, so any other name could pose as a header that a policy sets.
-        let is_unambiguous = |name: &HeaderName| {
-            name.as_str().bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
-        };
-        let (mut variable, mut parts) = (String::with_capacity(64), Vec::new());
-        for name in self.headers.keys().filter(|name| is_unambiguous(name) && !OMITTED_HEADERS.contains(name))
-        {
-            variable.clear();
-            variable.push_str("HTTP_");
-            variable
-                .extend(name.as_str().chars().map(|c| if c == '-' { '_' } else { c.to_ascii_uppercase() }));
-            let separator: &[u8] = if name == header::COOKIE { b"; " } else { b", " };
-            parts.clear();
-            parts.extend(
-                self.headers.get_all(name).iter().flat_map(|value| [separator, value.as_bytes()]).skip(1),
-            );
-            writer.add(&variable, &parts);
+        let mut variable = Vec::with_capacity(64);
+        // The map yields all values of one name in a row.
+        let mut headers = self.headers.iter().filter(|(name, _)| !OMITTED_HEADERS.contains(name)).peekable();
+        while let Some((name, first)) = headers.next() {
+            let mut value = Cow::Borrowed(first.as_bytes());
+            while let Some((_, further)) = headers.next_if(|(other, _)| *other == name) {
+                let joined = value.to_mut();
+                joined.extend_from_slice(if name == header::COOKIE { b"; " } else { b", " });
+                joined.extend_from_slice(further.as_bytes());
+            }
+            // Applications map `_`, `.` and `-` to the same character, so any other name could pose as a header that a policy sets.
+            let name = name.as_str().bytes();
+            if name.clone().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-')) {
+                variable.clear();
+                variable.extend_from_slice(b"HTTP_");
+                variable.extend(name.map(|byte| if byte == b'-' { b'_' } else { byte.to_ascii_uppercase() }));
+                writer.add(&variable, &[&value]);
+            }
         }
     }
 
-    fn header(&self, name: &str) -> Option<&[u8]> {
+    fn header(&self, name: &HeaderName) -> Option<&[u8]> {
         self.headers.get(name).map(HeaderValue::as_bytes)
     }
 }
 
 impl VariableWriter<'_> {
-    fn add(&mut self, name: &str, parts: &[&[u8]]) {
-        if !self.params.iter().any(|(own, _)| own == name) {
-            self.encoder.add(name.as_bytes(), parts);
+    fn add(&mut self, name: impl AsRef<[u8]>, parts: &[&[u8]]) {
+        if !self.params.iter().any(|(own, _)| own.as_bytes() == name.as_ref()) {
+            self.encoder.add(name.as_ref(), parts);
         }
     }
 }
