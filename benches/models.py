@@ -58,6 +58,14 @@ def request_body(**keys: object) -> str:
 
 
 @contextlib.contextmanager
+def run_provider(directory: Path) -> Iterator[Target]:
+    (port,) = free_ports(1)
+    command = [sys.executable, str(Path(__file__).with_name("model_provider.py")), str(port)]
+    with server(command, port, directory / "provider.log") as pid:
+        yield Target(pid, port, "key-of-the-provider")
+
+
+@contextlib.contextmanager
 def run_gogate(binary: str, provider: Target) -> Iterator[tuple[Node, Target]]:
     service = {
         "endpoints": [f"127.0.0.1:{provider.port}"],
@@ -195,9 +203,7 @@ def main() -> None:
     results = []
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="gogate-models-")))
-        (port,) = free_ports(1)
-        command = [sys.executable, str(Path(__file__).with_name("model_provider.py")), str(port)]
-        provider = Target(stack.enter_context(server(command, port, directory / "provider.log")), port, "key-of-the-provider")
+        provider = stack.enter_context(run_provider(directory))
         if options.only in (None, "cpu") and not shutil.which("litellm"):
             print("skipped - the CPU time of language models, because LiteLLM is not installed (PyPI: litellm[proxy])")
         elif options.only in (None, "cpu"):

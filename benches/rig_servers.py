@@ -4,6 +4,7 @@ Each function in `PEERS` writes a proxy's configuration and returns the command 
 """
 
 import os
+import subprocess
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
@@ -22,14 +23,14 @@ STREAM_MODULES = {
 }
 
 
-def nginx_config(prefix: Path, http: str) -> str:
-    """Returns a one-worker configuration with the given `http` directives. The paths of nginx's own files start with `prefix`."""
+def nginx_config(prefix: Path, http: str, events: str = "") -> str:
+    """Returns a one-worker configuration with the given directives. The paths of nginx's own files start with `prefix`."""
     # When started by root, nginx would switch to a user that cannot read the temporary directory.
     user = "user root;" if os.geteuid() == 0 else ""
     temp_paths = " ".join(f"{kind}_temp_path {prefix}-{kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     return f"""{user}
 worker_processes 1; daemon off; pid {prefix}.pid; error_log {prefix}.err crit; worker_rlimit_nofile 20000;
-events {{ worker_connections 19000; }}
+events {{ worker_connections 19000; {events} }}
 http {{
   access_log off; keepalive_requests 100000000; sendfile on; tcp_nodelay on;
   {temp_paths}
@@ -50,7 +51,8 @@ def origin(directory: Path) -> AbstractContextManager[int]:
     root {directory}/www; default_type application/octet-stream; client_max_body_size 0;
     error_page 405 =200 $uri;
   }}"""
-    config = write(directory / "origin.conf", nginx_config(directory / "origin", http))
+    # Without `multi_accept`, a busy origin leaves new connections in its accept queue, which adds to the latency of a proxy.
+    config = write(directory / "origin.conf", nginx_config(directory / "origin", http, "multi_accept on;"))
     return server(pinned(LOAD_CPU, "nginx", "-c", config), ORIGIN_PORT, directory / "origin.log")
 
 
@@ -208,6 +210,12 @@ https://127.0.0.1:{port + TLS_OFFSET}, https://localhost:{port + TLS_OFFSET} {{
     return ["env", "GOMAXPROCS=1", "caddy", "run", "--adapter", "caddyfile", "--config", write(directory / "Caddyfile", config)]
 
 
+def relay(directory: Path, port: int) -> list[str]:
+    program = str(directory / "relay")
+    subprocess.run(["cc", "-O2", "-Wall", "-Wextra", "-Werror", "-o", program, Path(__file__).with_name("relay.c")], check=True)
+    return [program, str(ORIGIN_PORT), str(port + TCP_OFFSET), str(port)]
+
+
 # The HTTP port and the configuration function of each proxy.
 PEERS: dict[str, tuple[int, Callable[[Path, int], list[str]]]] = {
     "nginx": (18081, nginx),
@@ -218,4 +226,5 @@ PEERS: dict[str, tuple[int, Callable[[Path, int], list[str]]]] = {
     # Newer versions than the distribution's, because each version is the fastest in some cases.
     "nginx-new": (18086, partial(nginx, program="nginx-new")),
     "haproxy-new": (18087, partial(haproxy, program="haproxy-new")),
+    "relay": (18088, relay),
 }
