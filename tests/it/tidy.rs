@@ -152,7 +152,8 @@ fn every_module_has_a_doc_comment() {
 fn markdown_links_resolve_to_files_and_headings() {
     let link = Regex::new(r"\]\(([^)\s:]+)\)").unwrap();
     let mut broken = Vec::new();
-    let folders = ["", "client", "benches", "k6", "jepsen-lite"].map(|folder| root().join(folder));
+    let folders =
+        ["", "client", "benches", "k6", "jepsen-lite", "cluster/tests/sim"].map(|folder| root().join(folder));
     for page in folders
         .iter()
         .flat_map(|folder| std::fs::read_dir(folder).unwrap())

@@ -1,4 +1,4 @@
-//! A deterministic simulation of the cluster (docs/design/simulation.md).
+//! A deterministic simulation of the cluster (cluster/tests/sim/README.md).
 //!
 //! The real nodes run on virtual time, with a simulated network and simulated disks, all on one thread. A seed decides the
 //! [`plan`] and every random choice, so a run can be repeated exactly. [`run`] is the best place to start reading.
