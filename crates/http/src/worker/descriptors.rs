@@ -53,7 +53,7 @@ static UDP_WARNINGS: WarningLimiter = WarningLimiter::new();
 #[derive(Debug, Clone, Copy)]
 pub struct Descriptors {
     /// Maximum number of client connections to the proxy, without UDP sessions.
-    clients: usize,
+    pub clients: usize,
     /// Maximum number of UDP sessions, each of which has one socket.
     udp_sessions: usize,
     /// Maximum number of admin API connections. Long-lived watch requests may exceed it, up to
