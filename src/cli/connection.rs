@@ -52,7 +52,7 @@ pub(super) struct ConnectionOptions {
     key: Option<PathBuf>,
 }
 
-/// What a command does with the cluster.
+/// The kind of access that a command needs, which decides whether a context applies and is printed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
     /// The command works offline or belongs to this machine's node, so only `--context` selects a context.

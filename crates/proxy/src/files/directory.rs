@@ -26,7 +26,7 @@ use super::{
     tree::{FileTree, LISTED_NAMES_MAX, TreeEntry, TreeFile, join},
 };
 
-/// How often at most a route logs a link that it refuses.
+/// Minimum time between two log lines of one route about refused symbolic links.
 const LINK_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A root directory at one moment. If the root is a link, all calls see the same target.

@@ -59,7 +59,7 @@ use crate::upstream::{
     selector::EndpointSelector,
 };
 
-/// How often at most a node logs the cause of failed requests to one endpoint.
+/// Minimum time between two log lines about the cause of failed requests to one endpoint.
 const CAUSE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One worker's state for a service.
