@@ -1,31 +1,24 @@
-//! Rewrites the headers of proxied requests and responses.
+//! Describes the client to the endpoint, with `X-Forwarded-*`, `X-Real-IP` and `Forwarded`.
 //!
-//! Hop-by-hop headers are removed (RFC 9110, section 7.6.1). Requests get `X-Forwarded-*`, `X-Real-IP`, a
-//! request id and, if tracing is enabled, a trace context. Forwarding headers from an untrusted peer are
-//! removed before any are added.
+//! Forwarding headers from an untrusted peer are removed before any are added.
 
-use std::{cell::Cell, net::IpAddr, path::PathBuf, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, net::IpAddr, path::PathBuf, rc::Rc, sync::Arc};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use gogate_tls::ClientChain;
-use http::{HeaderMap, HeaderName, HeaderValue, Version, header};
+use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-use crate::{
-    framing::field_lines::FieldLines,
-    head::{
-        client_address::{
-            FORWARDED, TrustedProxies, X_FORWARDED_FOR, forwarded_element_for_client, forwarded_parameter,
-        },
-        trace_context::{self, TRACEPARENT, TraceContext},
+use crate::head::{
+    client_address::{
+        FORWARDED, TrustedProxies, X_FORWARDED_FOR, forwarded_element_for_client, forwarded_parameter,
+    },
+    headers::{
+        hop_by_hop::{prepare_request_framing, remove_if},
+        protected::{X_FORWARDED, X_REAL_IP},
+        request_id::{RequestId, X_REQUEST_ID},
     },
 };
 
-/// The header that lists the gateways through which a request has passed.
-pub const CDN_LOOP: HeaderName = HeaderName::from_static("cdn-loop");
-/// The header that identifies a request in logs.
-pub const X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-/// The common prefix of the headers in which a proxy describes its client.
-const X_FORWARDED: &str = "x-forwarded-";
 pub(crate) const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 /// The header with the host that the client requested.
 pub const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
@@ -35,28 +28,14 @@ pub const X_FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-po
 pub const X_FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
 /// Describes the client certificate in Envoy's format.
 pub const X_FORWARDED_CLIENT_CERT: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
-/// The address of the client.
-pub const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
-const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
-const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
-const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 
-/// `Via` values for each HTTP version of an upstream response.
-const VIA_1_0: HeaderValue = HeaderValue::from_static("1.0 gogate");
-const VIA_1_1: HeaderValue = HeaderValue::from_static("1.1 gogate");
-const VIA_2: HeaderValue = HeaderValue::from_static("2 gogate");
 const PORT_HTTP: HeaderValue = HeaderValue::from_static("80");
 const PORT_HTTPS: HeaderValue = HeaderValue::from_static("443");
 const HTTP: HeaderValue = HeaderValue::from_static("http");
 const HTTPS: HeaderValue = HeaderValue::from_static("https");
-const CHUNKED: HeaderValue = HeaderValue::from_static("chunked");
-const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
-const TE: HeaderValue = HeaderValue::from_static("TE");
 
 /// Upper bound on the number of headers that the gateway adds to a request.
 const ADDED_HEADERS_MAX: usize = 11;
-/// Maximum length of a client-supplied request id.
-const REQUEST_ID_BYTES_MAX: usize = 128;
 
 /// The peer of a client connection, formatted for forwarding headers.
 #[derive(Debug, Clone)]
@@ -96,16 +75,6 @@ pub struct ClientVerification {
     pub is_required: bool,
     /// The file with the CAs that issue client certificates.
     pub ca_file: PathBuf,
-}
-
-/// A request id, and a generated `traceparent` if the client's header is missing or must be replaced.
-#[derive(Debug)]
-pub struct RequestId {
-    /// The value of `X-Request-Id`.
-    pub id: HeaderValue,
-    traceparent: Option<HeaderValue>,
-    /// Whether `traceparent` is the client's trace context, converted from a later version to version 00.
-    is_translated: bool,
 }
 
 /// The data from which the forwarding headers and `X-Request-Id` are generated.
@@ -154,93 +123,6 @@ impl Peer {
     fn scheme(&self) -> HeaderValue {
         if self.tls.is_some() { HTTPS } else { HTTP }
     }
-}
-
-impl RequestId {
-    /// Keeps the client's request id and trace context if they are well-formed, and generates them otherwise.
-    /// `samples` decides from the low 64 bits of a new trace id whether the trace is recorded.
-    pub fn with_trace(
-        headers: &HeaderMap,
-        mut random: impl FnMut() -> u64,
-        samples: impl FnOnce(u64) -> bool,
-    ) -> Self {
-        let client_id = headers.get(X_REQUEST_ID).filter(|id| is_well_formed_request_id(id.as_bytes()));
-        let mut traces = headers.get_all(TRACEPARENT).iter();
-        let is_one = traces.next().is_some_and(|trace| trace_context::is_well_formed(trace.as_bytes()));
-        let traced = is_one && traces.next().is_none();
-        if let (Some(id), true) = (client_id, traced) {
-            return Self { id: id.clone(), traceparent: None, is_translated: false };
-        }
-        let later = if traced || headers.get_all(TRACEPARENT).iter().count() > 1 {
-            None
-        } else {
-            TraceContext::from_headers(headers)
-        };
-        // Generate a `traceparent` value. Its trace id doubles as the generated request id, so that both
-        // headers share one allocation.
-        let mut text = BytesMut::with_capacity(trace_context::TRACEPARENT_LENGTH);
-        text.put_slice(b"00-");
-        text.put_slice(&hex(random()));
-        let last = random();
-        text.put_slice(&hex(last));
-        text.put_slice(b"-");
-        text.put_slice(&hex(random()));
-        text.put_slice(if samples(last) { b"-01" } else { b"-00" });
-        let text = text.freeze();
-        let made = |bytes: Bytes| HeaderValue::from_maybe_shared(bytes).unwrap_or(HTTP);
-        Self {
-            id: client_id.cloned().unwrap_or_else(|| made(text.slice(3..35))),
-            traceparent: (!traced).then(|| later.map_or_else(|| made(text), |later| later.value())),
-            is_translated: later.is_some(),
-        }
-    }
-
-    /// Keeps or generates a request id when tracing is disabled. The client's trace headers are forwarded
-    /// unchanged.
-    pub fn without_trace(headers: &HeaderMap, mut random: impl FnMut() -> u64) -> Self {
-        let client_id =
-            headers.get(X_REQUEST_ID).filter(|id| is_well_formed_request_id(id.as_bytes())).cloned();
-        let made = || {
-            let id = [hex(random()), hex(random())];
-            HeaderValue::from_bytes(id.as_flattened()).unwrap_or(HTTP)
-        };
-        Self { id: client_id.unwrap_or_else(made), traceparent: None, is_translated: false }
-    }
-
-    /// Returns the trace context if the gateway started a new trace for this request.
-    pub fn generated_trace_context(&self) -> Option<TraceContext> {
-        TraceContext::parse(self.traceparent.as_ref().filter(|_| !self.is_translated)?)
-    }
-
-    /// Returns the id of the generated trace, or else of the client's trace.
-    pub fn trace_id(&self, headers: &HeaderMap) -> Option<HeaderValue> {
-        let theirs = || headers.get(TRACEPARENT).filter(|trace| TraceContext::parse(trace).is_some());
-        let trace = self.traceparent.as_ref().or_else(theirs)?;
-        HeaderValue::from_bytes(trace.as_bytes().get(3..35)?).ok()
-    }
-}
-
-/// Formats `value` as hex with a table of digit pairs, because this runs up to three times per request.
-fn hex(value: u64) -> [u8; 16] {
-    static HEX_DIGIT_PAIRS: [[u8; 2]; 256] = {
-        let (digits, mut pairs, mut byte) = (b"0123456789abcdef", [[0; 2]; 256], 0);
-        while byte < pairs.len() {
-            pairs[byte] = [digits[byte >> 4], digits[byte & 15]];
-            byte += 1;
-        }
-        pairs
-    };
-    let mut text = [0; 16];
-    for (pair, byte) in text.chunks_exact_mut(2).zip(value.to_be_bytes()) {
-        pair.copy_from_slice(&HEX_DIGIT_PAIRS[usize::from(byte)]);
-    }
-    text
-}
-
-/// Returns whether a client's request id is short enough, and safe to write to logs.
-pub fn is_well_formed_request_id(id: &[u8]) -> bool {
-    let allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.:+/=@|;~".contains(byte);
-    (1..=REQUEST_ID_BYTES_MAX).contains(&id.len()) && id.iter().all(allowed)
 }
 
 /// Removes the forwarding headers that a trusted proxy does not set itself, because its client could have
@@ -306,29 +188,14 @@ pub fn prepare_request(headers: &mut HeaderMap, fields: ClientFields<'_>, vouche
 /// Like [`prepare_request`], but does not add the [`ClientFields`]. Forwarding headers remain only if
 /// `is_trusted` is set.
 pub fn sanitize_request_headers(headers: &mut HeaderMap, request_id: &RequestId, is_trusted: bool) {
-    let chunked = headers.contains_key(header::TRANSFER_ENCODING);
-    let takes_trailers = accepts_trailers(headers);
-    remove_hop_by_hop(headers);
-    if chunked {
-        headers.insert(header::TRANSFER_ENCODING, CHUNKED);
-    }
-    if takes_trailers {
-        headers.insert(header::TE, TRAILERS);
-        // A sender of `TE` must also list it in `Connection` (RFC 9110, section 10.1.4).
-        headers.insert(header::CONNECTION, TE);
-    }
+    prepare_request_framing(headers);
     // Remove all `X-Forwarded-*` headers, because endpoints also trust some that the gateway does not set,
     // such as `X-Forwarded-User`.
     let is_of_proxy = |name: &str| {
         name.starts_with(X_FORWARDED) || name == FORWARDED.as_str() || name == X_REAL_IP.as_str()
     };
     remove_if(headers, |name| name == X_REQUEST_ID.as_str() || (!is_trusted && is_of_proxy(name)));
-    if let Some(traceparent) = &request_id.traceparent {
-        headers.insert(TRACEPARENT, traceparent.clone());
-        if !request_id.is_translated {
-            headers.remove(TRACESTATE);
-        }
-    }
+    request_id.apply_trace_context(headers);
 }
 
 /// Returns the port in `host`, or the scheme's default port. The listener's port is not used, because it may
@@ -341,11 +208,6 @@ fn port_requested_by_client(host: Option<&HeaderValue>, scheme: &HeaderValue) ->
         is_port.then(|| HeaderValue::from_bytes(port).ok())?
     });
     named.unwrap_or(if scheme == "https" { PORT_HTTPS } else { PORT_HTTP })
-}
-
-/// Returns whether the client accepts trailers (RFC 9110, section 10.1.4).
-pub fn accepts_trailers(headers: &HeaderMap) -> bool {
-    headers.get(header::TE).is_some_and(|te| has_token(te.as_bytes(), b"trailers"))
 }
 
 /// Keeps a trusted proxy's forwarding headers, appends this hop, and adds any missing headers.
@@ -406,173 +268,6 @@ pub fn append_forwarded_header(headers: &mut HeaderMap, peer: &Peer, host: Optio
     if let Ok(value) = HeaderValue::from_maybe_shared(Bytes::from(text)) {
         headers.append(FORWARDED, value);
     }
-}
-
-/// Removes headers such as `X_Forwarded_For`, which a CGI-style endpoint would confuse with a protected
-/// header or another header of the request, because it treats `_` as `-`.
-pub fn remove_underscore_aliases(headers: &mut HeaderMap) {
-    let underscored = headers.keys().filter(|name| name.as_str().contains('_'));
-    let aliases = underscored.filter(|name| {
-        let name = name.as_str().replace('_', "-");
-        is_protected_header(&name) || headers.contains_key(&*name)
-    });
-    let aliases: Vec<HeaderName> = aliases.cloned().collect();
-    for name in aliases {
-        headers.remove(name);
-    }
-}
-
-/// Returns whether `name` is a protected header spelled with underscores.
-fn is_underscore_alias(name: &str) -> bool {
-    name.contains('_') && is_protected_header(&name.replace('_', "-"))
-}
-
-fn is_protected_header(name: &str) -> bool {
-    name.starts_with(X_FORWARDED) || PROTECTED_HEADERS.iter().any(|known| known.as_str() == name)
-}
-
-fn remove_if(headers: &mut HeaderMap, is_one: impl Fn(&str) -> bool) {
-    let names: Vec<HeaderName> = headers.keys().filter(|name| is_one(name.as_str())).cloned().collect();
-    for name in names {
-        headers.remove(name);
-    }
-}
-
-/// Headers that clients must not spoof with underscores or trailers, in addition to `X-Forwarded-*`.
-static PROTECTED_HEADERS: [HeaderName; 20] = [
-    X_REAL_IP,
-    X_REQUEST_ID,
-    FORWARDED,
-    TRACEPARENT,
-    TRACESTATE,
-    KEEP_ALIVE,
-    PROXY_CONNECTION,
-    header::AUTHORIZATION,
-    header::CONNECTION,
-    header::CONTENT_LENGTH,
-    header::CONTENT_TYPE,
-    header::COOKIE,
-    header::EXPECT,
-    header::HOST,
-    header::PROXY_AUTHORIZATION,
-    header::TE,
-    header::TRAILER,
-    header::TRANSFER_ENCODING,
-    header::UPGRADE,
-    header::VIA,
-];
-
-/// Headers that control decoding, caching or forwarding. Like [`PROTECTED_HEADERS`], they are removed from
-/// trailers.
-static FORBIDDEN_TRAILERS: [HeaderName; 5] = [
-    header::CACHE_CONTROL,
-    header::CONTENT_ENCODING,
-    header::CONTENT_RANGE,
-    header::MAX_FORWARDS,
-    header::SET_COOKIE,
-];
-
-/// Removes trailers that are only valid as headers, because a recipient that merges the two would trust them
-/// (RFC 9110, section 6.5.1).
-pub fn prepare_trailers(trailers: &mut HeaderMap) {
-    let is_known = |name: &str| FORBIDDEN_TRAILERS.iter().any(|known| known.as_str() == name);
-    remove_if(trailers, |name| is_known(name) || is_protected_header(name) || is_underscore_alias(name));
-}
-
-/// Removes hop-by-hop headers from an endpoint's response and adds `Via`.
-pub fn prepare_response(headers: &mut HeaderMap, version: Version) {
-    remove_hop_by_hop(headers);
-    let via = match version {
-        Version::HTTP_2 | Version::HTTP_3 => VIA_2,
-        Version::HTTP_10 => VIA_1_0,
-        _ => VIA_1_1,
-    };
-    headers.append(header::VIA, via);
-}
-
-/// Like [`prepare_response`], for an HTTP/1.1 response whose other headers are stored as raw lines.
-pub fn prepare_raw_response_headers(headers: &mut HeaderMap, lines: &mut FieldLines) {
-    remove_hop_by_hop(headers);
-    lines.add(header::VIA.as_str(), VIA_1_1.as_bytes());
-}
-
-/// Returns whether the gateway needs to parse this header of a successful response on a route without
-/// policies.
-pub fn is_read_in_response(name: &[u8], value: &[u8]) -> bool {
-    is_hop_by_hop(name) || name == b"trailer" || (name == b"content-type" && is_event_stream(value))
-}
-
-/// Whether a Content-Type is that of server-sent events.
-pub fn is_event_stream(kind: &[u8]) -> bool {
-    kind.starts_with(b"text/event-stream")
-}
-
-/// Headers that remain even if `Connection` lists them, because routing and framing depend on them.
-static END_TO_END_HEADERS: [HeaderName; 2] = [header::HOST, header::CONTENT_LENGTH];
-
-/// Returns whether a header is never forwarded, even if `Connection` does not list it. The gateway handles
-/// `Expect` itself. `Proxy` is included because CGI turns it into `HTTP_PROXY` (CVE-2016-5385).
-fn is_hop_by_hop(name: &[u8]) -> bool {
-    matches!(
-        name,
-        b"keep-alive"
-            | b"proxy"
-            | b"transfer-encoding"
-            | b"upgrade"
-            | b"proxy-connection"
-            | b"proxy-authenticate"
-            | b"proxy-authorization"
-            | b"te"
-            | b"expect"
-    )
-}
-
-/// Returns whether a header frames, addresses or forwards a message, so that an extension must not change it.
-pub fn is_managed_by_gateway(name: &HeaderName) -> bool {
-    is_hop_by_hop(name.as_str().as_bytes())
-        || END_TO_END_HEADERS.contains(name)
-        || *name == header::CONNECTION
-        || *name == CDN_LOOP
-}
-
-fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    if headers.contains_key(header::CONNECTION) {
-        remove_headers_listed_in_connection(headers);
-    }
-    remove_if(headers, |name| is_hop_by_hop(name.as_bytes()));
-}
-
-fn remove_headers_listed_in_connection(headers: &mut HeaderMap) {
-    let header::Entry::Occupied(connection) = headers.entry(header::CONNECTION) else { return };
-    let (_, values) = connection.remove_entry_mult();
-    let mut named: Vec<HeaderName> = Vec::new();
-    for value in values {
-        for token in value.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
-            // Skip the two most common tokens to avoid parsing them as header names.
-            if token.eq_ignore_ascii_case(b"keep-alive") || token.eq_ignore_ascii_case(b"close") {
-                continue;
-            }
-            named
-                .extend(HeaderName::from_bytes(token).ok().filter(|name| !END_TO_END_HEADERS.contains(name)));
-        }
-    }
-    for name in named {
-        headers.remove(name);
-    }
-}
-
-/// Parses the `timeout` parameter of the `Keep-Alive` header.
-pub fn keep_alive_timeout(headers: &HeaderMap) -> Option<Duration> {
-    let value = headers.get(KEEP_ALIVE)?.to_str().ok()?;
-    let seconds = value.split(',').find_map(|item| {
-        let (name, value) = item.split_once('=')?;
-        name.trim().eq_ignore_ascii_case("timeout").then(|| value.trim().parse().ok())?
-    });
-    seconds.map(Duration::from_secs)
-}
-
-fn has_token(list: &[u8], token: &[u8]) -> bool {
-    list.split(|byte| *byte == b',').any(|item| item.trim_ascii().eq_ignore_ascii_case(token))
 }
 
 #[cfg(test)]
@@ -665,16 +360,6 @@ mod tests {
     }
 
     #[test]
-    fn the_idle_timeout_is_parsed_from_keep_alive() {
-        for (value, expected) in
-            [("timeout=5", Some(5)), ("max=100, Timeout = 2", Some(2)), ("timeout=x", None), ("max=5", None)]
-        {
-            let headers = HeaderMap::from_iter([(KEEP_ALIVE, HeaderValue::from_static(value))]);
-            assert_eq!(keep_alive_timeout(&headers), expected.map(Duration::from_secs), "{value}");
-        }
-    }
-
-    #[test]
     fn forwarded_from_a_trusted_proxy_is_translated_to_x_forwarded() {
         let forwarded = "for=10.0.0.1;proto=https;host=\"shop.example:8443\"";
         let headers = prepared_headers(&[("host", "a"), ("forwarded", forwarded)], Some([10, 0, 0, 1]));
@@ -714,18 +399,6 @@ mod tests {
             append_forwarded_header(&mut headers, &peer, Some(&HeaderValue::from_static("a:80")));
             assert_eq!(header_values(&headers, "forwarded"), [expected]);
         }
-    }
-
-    #[test]
-    fn underscore_aliases_of_other_headers_are_removed() {
-        let mut headers = HeaderMap::new();
-        for name in ["x_forwarded_for", "x-forwarded_user", "content_length", "x-user", "x_user", "api_key"] {
-            headers.append(name, HeaderValue::from_static("1"));
-        }
-        remove_underscore_aliases(&mut headers);
-        let mut left: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
-        left.sort_unstable();
-        assert_eq!(left, ["api_key", "x-user"]);
     }
 
     #[test]
