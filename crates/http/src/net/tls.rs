@@ -196,19 +196,20 @@ impl TlsStream {
         buffer: &mut impl BufMut,
     ) -> Poll<io::Result<Option<usize>>> {
         CIPHERTEXT_BUFFER.with_borrow_mut(|read| {
-            // Read no more ciphertext than `buffer` can hold. Decryption never enlarges data, so its
-            // plaintext fits too.
+            // Read no more ciphertext than `buffer` can hold. If an earlier read ended within a record, the plaintext can
+            // still exceed `buffer` by up to one record, which waits in rustls until the next call.
             let length_max = buffer.remaining_mut().min(READ_BYTES_MAX);
             let polled = socket::poll_read(&self.tcp, cx, &mut &mut read[..length_max])?;
             self.update_input_memory(session, polled);
             let length = ready!(polled);
-            let (mut left, mut taken) = (&read[..length], None);
+            let (mut left, mut taken, mut waiting) = (&read[..length], None, 0);
             self.received.set(self.received.get().advanced_by(left));
             loop {
                 let passed = session.read_tls(&mut left)?;
-                self.process_records(cx, session)?;
+                let decrypted = self.process_records(cx, session)?;
                 let more = take_plaintext(session, buffer).transpose()?;
-                self.limit_handshake_messages(session, passed, more.is_some())?;
+                self.limit_handshake_messages(session, passed, decrypted > waiting)?;
+                waiting = decrypted.saturating_sub(more.unwrap_or_default());
                 taken = taken.map(|taken| taken + more.unwrap_or_default()).or(more);
                 if passed == 0 || left.is_empty() {
                     return Poll::Ready(Ok(taken));
@@ -280,12 +281,13 @@ impl TlsStream {
         }
     }
 
-    fn process_records(&self, cx: &mut Context<'_>, session: &mut Connection) -> io::Result<()> {
+    /// Returns the number of decrypted bytes that have not been taken from `session` yet.
+    fn process_records(&self, cx: &mut Context<'_>, session: &mut Connection) -> io::Result<usize> {
         let processed = session.process_new_packets();
         // Try to send the alerts and replies that rustls generated. The next write flushes any remainder.
         let _ = self.poll_flush(cx, session);
-        processed.map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
-        Ok(())
+        let state = processed.map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
+        Ok(state.plaintext_bytes_to_read())
     }
 
     fn poll_flush(&self, cx: &mut Context<'_>, session: &mut Connection) -> Poll<io::Result<()>> {
