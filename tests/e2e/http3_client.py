@@ -1,6 +1,6 @@
 """A blocking HTTP/3 client, built on aioquic."""
 
-import contextlib
+import select
 import socket
 import time
 from collections import defaultdict
@@ -40,7 +40,6 @@ class Http3Client:
         self.close()
         self.socket = socket.socket(type=socket.SOCK_DGRAM)
         self.socket.bind((host, 0))
-        self.socket.settimeout(0.005)
 
     def close(self):
         if self.socket:
@@ -70,12 +69,18 @@ class Http3Client:
             assert self.close_code is None, f"the connection's close code is {self.close_code}"
             for datagram, _ in self.quic.datagrams_to_send(time.monotonic()):
                 self.socket.sendto(datagram, self.address)
-            with contextlib.suppress(TimeoutError):
-                self.quic.receive_datagram(self.socket.recv(65536), self.address, time.monotonic())
+            self.receive()
             if (timer := self.quic.get_timer()) is not None and timer <= time.monotonic():
                 self.quic.handle_timer(time.monotonic())
             while event := self.quic.next_event():
                 self.handle(event)
+
+    def receive(self):
+        """Receives all waiting datagrams, because a slow condition would otherwise limit the transfer to one datagram per check."""
+        timeout = 0.005
+        while select.select([self.socket], [], [], timeout)[0]:
+            self.quic.receive_datagram(self.socket.recv(65536), self.address, time.monotonic())
+            timeout = 0
 
     def handle(self, event):
         self.is_connected |= isinstance(event, HandshakeCompleted)

@@ -46,7 +46,8 @@ def gateway(cleanup, tmp_path, certificate):
 
 def metric(gateway, name):
     """Returns the samples above zero of a metric with one label."""
-    text = httpx.get(f"http://127.0.0.1:{gateway.admin_port}/metrics", trust_env=False, timeout=TIMEOUT).text
+    # With `verify`, httpx would load the system's CAs for each call, although this URL has no TLS.
+    text = httpx.get(f"http://127.0.0.1:{gateway.admin_port}/metrics", trust_env=False, verify=False, timeout=TIMEOUT).text
     samples = re.findall(rf'^{name}{{\w+="(\w+)"}} (\S+)$', text, re.MULTILINE)
     return {label: float(value) for label, value in samples if float(value) > 0}
 
@@ -130,5 +131,6 @@ def test_an_idle_http3_connection_reserves_nothing_for_its_earlier_upload(gatewa
 
 def test_an_unread_http3_upload_is_reserved(gateway, certificate):
     with contextlib.closing(Http3Client(gateway.tls_port, certificate)) as client:
-        client.http.send_data(client.begin("POST", "/busy", [("content-length", 1 << 30)]), bytes(4 << 20), end_stream=False)
+        # The kernel's buffers for the connection to the service can take more than 4 MiB before the node has to hold any.
+        client.http.send_data(client.begin("POST", "/busy", [("content-length", 1 << 30)]), bytes(32 << 20), end_stream=False)
         client.run_until(lambda: metric(gateway, "gogate_reserved_bytes").get("bodies", 0) > 100_000)
