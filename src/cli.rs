@@ -277,7 +277,10 @@ impl Cli {
             Command::Service(service) => block_on(service.run(&client()?, output))?,
             Command::Consumer(consumer) => block_on(consumer.run(&client()?, output))?,
             Command::Ban(ban) => block_on(ban.run(&client()?, output))?,
-            Command::Canary(canary) => block_on(canary.run(&client()?, output))?,
+            Command::Canary(canary) => {
+                let client = client().map_err(|error| canary.connection_error(error))?;
+                block_on(canary.run(&client, output))?;
+            }
             Command::Budget(budget) => block_on(budget.run(&client()?, output))?,
             Command::Cache(cache) => block_on(cache.run(&client()?, output))?,
             Command::Explain(explain) => block_on(explain.run(&client()?, output))?,

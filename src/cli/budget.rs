@@ -31,7 +31,8 @@ impl Budget {
     pub(super) fn access(&self) -> Access {
         match self {
             Self::List | Self::Get { .. } => Access::Read,
-            _ => Access::Change,
+            Self::Create(entry) => entry.access(),
+            Self::Delete(entry) => entry.access(),
         }
     }
 

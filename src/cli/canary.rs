@@ -13,7 +13,7 @@ use serde_json::json;
 
 use super::{
     CliError, Format,
-    client::{Call, Client, encode},
+    client::{Call, Client, Error, encode},
     connection::Access,
     fetch::{fetch, find, get},
     output::{Table, not_found, printable, show},
@@ -66,6 +66,15 @@ impl Canary {
         match self {
             Self::List | Self::Get { .. } | Self::Wait { .. } => Access::Read,
             _ => Access::Change,
+        }
+    }
+
+    /// Returns the error for an unusable context or credential file. `wait` must not exit with 1 then, because a
+    /// pipeline would stop a good release.
+    pub(super) fn connection_error(&self, error: CliError) -> CliError {
+        match self {
+            Self::Wait { .. } => CliError::Usage(error.to_string()),
+            _ => error,
         }
     }
 
@@ -137,6 +146,9 @@ async fn wait(client: &Client, output: Format, routes: &[String], timeout: Durat
                 if std::mem::replace(&mut progress, shares.join(", ")) != progress {
                     eprintln!("waiting: {}", printable(&progress));
                 }
+            }
+            Err(Error::Refused { status: 401 | 403, detail, .. }) if responded_at.is_none() => {
+                return Err(CliError::Usage(detail));
             }
             Err(_)
                 if responded_at.is_some_and(|at: Instant| at.elapsed() < OUTAGE_MAX)

@@ -69,6 +69,8 @@ impl Certificate {
             | Self::Export { .. }
             | Self::Root
             | Self::Account { command: None | Some(Account::List | Account::Get { .. }) } => Access::Read,
+            Self::Create(entry) => entry.access(),
+            Self::Delete(entry) => entry.access(),
             _ => Access::Change,
         }
     }

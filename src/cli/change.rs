@@ -42,6 +42,10 @@ impl RedactedDocument {
         }
     }
 
+    pub(super) fn has_entry(&self, section: &str, name: &str) -> bool {
+        self.section_entries(section).contains_key(name)
+    }
+
     /// The entries of a section by name.
     fn section_entries(&self, section: &str) -> BTreeMap<String, &Value> {
         match self.0.get(section) {
@@ -106,7 +110,8 @@ pub(super) async fn missing_endpoint_warnings(
     old: Option<&RedactedDocument>,
     document: &Document,
 ) -> Vec<String> {
-    let promoted = promoted_canaries(client, document).await;
+    let has_canary = document.routes.iter().any(|route| route.canary.is_some());
+    let promoted = if has_canary { promoted_canaries(client).await } else { Vec::new() };
     let is_promoted = |route: &Route| {
         let stable = route.action.services().next().map(|service| declared_name(service));
         let is_of_route = |own: &api::Canary| {
@@ -194,10 +199,7 @@ pub(super) async fn missing_site_warnings(client: &Client, document: &Document) 
 }
 
 /// Returns the canaries that have replaced their routes' stable services.
-async fn promoted_canaries(client: &Client, document: &Document) -> Vec<api::Canary> {
-    if document.routes.iter().all(|route| route.canary.is_none()) {
-        return Vec::new();
-    }
+pub(super) async fn promoted_canaries(client: &Client) -> Vec<api::Canary> {
     let mut canaries: Vec<api::Canary> = get(client, "/v1/canaries?stale=true").await.unwrap_or_default();
     canaries.retain(|canary| canary.state == "promoted" || canary.last_good_release.is_some());
     canaries

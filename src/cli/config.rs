@@ -349,7 +349,12 @@ pub(super) fn patch_call(part: &str, json: String, dry_run: bool) -> Call {
     call
 }
 
-fn get_document_call(part: Option<&str>, version: Option<u64>, secrets: bool, stale: bool) -> Call {
+pub(super) fn get_document_call(
+    part: Option<&str>,
+    version: Option<u64>,
+    secrets: bool,
+    stale: bool,
+) -> Call {
     let version = version.map_or_else(String::new, |version| format!("&version={version}"));
     Call::get(format!("{}?secrets={secrets}&stale={stale}{version}", document_api_path(part)))
 }
@@ -481,8 +486,19 @@ pub(super) async fn submit_change(
 
 /// Returns the current version of the gateway document, or `None` if no document has been applied yet.
 async fn current_version(client: &Client) -> Result<Option<u64>, client::Error> {
-    let versions: Vec<api::Version> = fetch::get(client, "/v1/config/versions").await?;
+    let versions: Vec<api::Version> =
+        fetch::get(client, "/v1/config/versions").await.map_err(without_stale_advice)?;
     Ok(versions.first().map(|newest| newest.version))
+}
+
+/// Rewords the error of a read that precedes a change. A node without a leader advises a stale read, which does not help there.
+pub(super) fn without_stale_advice(mut error: client::Error) -> client::Error {
+    if let client::Error::Refused { status: 503, detail, .. } = &mut error
+        && let Some((reason, _)) = detail.split_once("; add `stale`")
+    {
+        *detail = format!("{reason}; nothing was changed: see `gogate cluster status`");
+    }
+    error
 }
 
 /// Opens the document in an editor and applies the result. If applying fails, the temporary file is kept so

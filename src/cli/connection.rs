@@ -82,6 +82,17 @@ fn connection_variables_in(environment: &Environment) -> impl Iterator<Item = &'
     CONNECTION_VARIABLES.into_iter().filter(|name| variable(environment, name).is_some())
 }
 
+/// Fails if a variable that names a cluster is empty. A script that has lost the value must not change the current
+/// context's cluster instead of the intended one.
+fn refuse_empty_selection(environment: &Environment, current: &str) -> Result<(), CliError> {
+    let is_empty = |name: &&str| environment.get(*name).is_some_and(String::is_empty);
+    [CONTEXT_VARIABLE, ADMIN_VARIABLE].into_iter().find(is_empty).map_or(Ok(()), |name| {
+        Err(CliError::Usage(format!(
+            "{name} is set but empty: give it a value, or unset it to change the current context `{current}`"
+        )))
+    })
+}
+
 impl ConnectionOptions {
     /// Returns whether an option or `GOGATE_ADMIN` names the nodes.
     pub(super) fn names_nodes(&self, environment: &Environment) -> bool {
@@ -139,6 +150,9 @@ impl ConnectionOptions {
                 let Ok(file) = file else { return connect(&direct) };
                 let mut contexts = file.read()?;
                 let Some(name) = contexts.current.take() else { return connect(&direct) };
+                if access == Access::Change {
+                    refuse_empty_selection(environment, &name)?;
+                }
                 (name, contexts)
             }
             Selection::Direct(cause) => {

@@ -11,11 +11,14 @@ use serde_json::{Value, json};
 
 use super::{
     CliError, Format,
+    change::RedactedDocument,
     change_options::MessageOption,
-    client::Client,
-    config::{patch_call, print_apply_result, submit_change},
+    client::{Client, Error},
+    config::{get_document_call, patch_call, print_apply_result, submit_change, without_stale_advice},
+    connection::Access,
     document_file::{failure, parse_part_name},
-    fetch::parse,
+    fetch::{self, get, parse},
+    impact,
     output::printable,
 };
 
@@ -44,6 +47,9 @@ pub(super) struct Entry {
     /// The part of the document that has the entry
     #[arg(long, value_name = "NAME", value_parser = parse_part_name, default_value = DEFAULT_PART)]
     part: String,
+    /// Validate the result and show its impact on requests, without applying it
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     message: MessageOption,
 }
@@ -57,32 +63,57 @@ pub(super) struct NewEntry {
 }
 
 impl Entry {
+    pub(super) fn access(&self) -> Access {
+        if self.dry_run { Access::Read } else { Access::Change }
+    }
+
     pub(super) async fn delete(
         self,
         client: &Client,
         output: Format,
         section: Section,
     ) -> Result<(), CliError> {
-        let result = self.submit(client, &json!({ "remove": { section.key(): [self.name] } })).await?;
         // A patch ignores an unknown name, but the user must not believe that the entry is gone.
-        if !parse::<api::Applied>(&result)?.changed {
+        if !self.exists(client, section).await? {
+            let addition = match section {
+                Section::Certificates => {
+                    "; an on-demand certificate ends when the `ask` URL denies its name at `gogate certificate renew`"
+                }
+                Section::Routes | Section::Budgets => "",
+            };
             return Err(CliError::Failed(format!(
-                "the part `{}` has no `{}` in its {}: check the name and --part with `gogate config get`",
+                "the part `{}` has no `{}` in its {}: check the name and --part with `gogate config get`{addition}",
                 self.part,
                 printable(&self.name),
                 section.key()
             )));
         }
-        print_apply_result(output, &result)
+        let patch = json!({ "remove": { section.key(): [self.name] } });
+        print_apply_result(output, &self.submit(client, section, &patch).await?)
     }
 
-    async fn submit(&self, client: &Client, patch: &Value) -> Result<Value, CliError> {
-        let call = self.message.add_to(patch_call(&self.part, patch.to_string(), false));
+    async fn exists(&self, client: &Client, section: Section) -> Result<bool, CliError> {
+        let part = match fetch::text(client, &get_document_call(Some(&self.part), None, false, false)).await {
+            Err(Error::Refused { status: 404, .. }) => return Ok(false),
+            part => part.map_err(without_stale_advice)?,
+        };
+        Ok(RedactedDocument::parse(&part).is_some_and(|part| part.has_entry(section.key(), &self.name)))
+    }
+
+    async fn submit(&self, client: &Client, section: Section, patch: &Value) -> Result<Value, CliError> {
+        let mut call = self.message.add_to(patch_call(&self.part, patch.to_string(), self.dry_run));
+        if let Section::Routes = section {
+            impact::request_with(&mut call);
+        }
         Ok(submit_change(client, &call, None).await?)
     }
 }
 
 impl NewEntry {
+    pub(super) fn access(&self) -> Access {
+        self.entry.access()
+    }
+
     pub(super) async fn create(
         self,
         client: &Client,
@@ -90,10 +121,21 @@ impl NewEntry {
         section: Section,
     ) -> Result<(), CliError> {
         let entries = self.read_entries(section).map_err(|problem| failure(&self.file, &[problem]))?;
-        print_apply_result(
-            output,
-            &self.entry.submit(client, &json!({ "set": { section.key(): entries } })).await?,
-        )
+        let replaced = match section {
+            Section::Routes => find_route(client, &self.entry.name).await,
+            Section::Budgets | Section::Certificates => None,
+        };
+        let result =
+            self.entry.submit(client, section, &json!({ "set": { section.key(): entries } })).await?;
+        // The impact covers only recent requests, so it can miss that a route loses its authentication.
+        if let Some(api::Route { name, policies, .. }) = replaced
+            && parse::<api::Applied>(&result)?.changed
+        {
+            let policies = if policies.is_empty() { "none".to_owned() } else { policies.join(", ") };
+            let note = format!("this replaces the existing route `{name}` (its policies: {policies})");
+            eprintln!("note: {}", printable(&note));
+        }
+        print_apply_result(output, &result)
     }
 
     /// Returns the content of `section` with only this entry.
@@ -110,4 +152,10 @@ impl NewEntry {
         }
         Ok(json!([keys]))
     }
+}
+
+/// Returns `None` if the route does not exist, or if the routes cannot be read.
+async fn find_route(client: &Client, name: &str) -> Option<api::Route> {
+    let api::Routes { routes, .. } = get(client, "/v1/routes").await.ok()?;
+    routes.into_iter().find(|route| route.name == name)
 }

@@ -1,11 +1,11 @@
-//! Shows the effect of a document on recent requests, for `gogate config apply` and `gogate config diff`.
+//! Shows the effect of a document on recent requests, for the commands that change or compare it.
 
 use gogate_api as api;
 use gogate_config::named_parts::{DEFAULT_PART, has_named_parts};
 use http::{HeaderName, Method, header};
 
 use super::{
-    client::{Call, Client},
+    client::{Call, Client, Error},
     fetch::fetch,
     output::printable,
 };
@@ -44,8 +44,8 @@ pub(super) fn describe(impact: Option<api::Impact>) -> String {
     lines.iter().map(|line| format!("impact: {}\n", printable(line))).collect()
 }
 
-/// Returns the impact of applying the file `content`. Returns `None` if no request is affected or the dry run
-/// fails, because a diff is also useful for an invalid file or without a quorum.
+/// Returns the impact of applying the file `content`, and warns if the file is invalid. Returns `None` if no request
+/// is affected or the dry run fails, because a diff is also useful for an invalid file or without a quorum.
 pub(super) async fn of_file(client: &Client, part: Option<&str>, content: &str) -> Option<api::Impact> {
     let part = part.or((!has_named_parts(content)).then_some(DEFAULT_PART));
     let scope = part.map(|part| format!("/parts/{part}")).unwrap_or_default();
@@ -53,5 +53,9 @@ pub(super) async fn of_file(client: &Client, part: Option<&str>, content: &str) 
     call.headers.push((header::CONTENT_TYPE, "application/yaml".into()));
     call.body = content.to_owned().into();
     let applied = fetch::<api::Applied>(client, &call).await;
+    if let Err(Error::Refused { status: 422, detail, .. }) = &applied {
+        let problems: Vec<String> = detail.lines().map(printable).collect();
+        eprintln!("warning: `gogate config apply` would refuse this file: {}", problems.join("\n"));
+    }
     applied.ok().and_then(|(applied, _)| applied.impact).filter(|impact| !impact.changed.is_empty())
 }

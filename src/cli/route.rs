@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::{
     CliError, Format,
+    change::{join_names, promoted_canaries},
     client::{Call, Client},
     connection::Access,
     document_entry::{Entry, NewEntry, Section},
@@ -33,7 +34,8 @@ impl Route {
     pub(super) fn access(&self) -> Access {
         match self {
             Self::List | Self::Get { .. } => Access::Read,
-            _ => Access::Change,
+            Self::Create(entry) => entry.access(),
+            Self::Delete(entry) => entry.access(),
         }
     }
 
@@ -50,7 +52,11 @@ impl Route {
 /// Prints the route `name`, or all routes.
 async fn print_routes(client: &Client, output: Format, name: Option<String>) -> Result<(), CliError> {
     let (api::Routes { routes, .. }, json) = fetch(client, &Call::get("/v1/routes")).await?;
-    let Some(name) = name else { return show(output, &json, || overview(routes)) };
+    let Some(name) = name else {
+        show(output, &json, || overview(routes))?;
+        point_to_canaries(client, output, None).await;
+        return Ok(());
+    };
     let Some(index) = routes.iter().position(|route| route.name == name) else {
         let hint = match nearest(&name, routes.iter().map(|route| route.name.as_str())) {
             Some(near) => format!("did you mean `{near}`?"),
@@ -59,7 +65,28 @@ async fn print_routes(client: &Client, output: Format, name: Option<String>) -> 
         return Err(CliError::Failed(printable(&format!("there is no route `{name}`: {hint}"))));
     };
     let route = &json["routes"][index];
-    show(output, route, || details(route))
+    show(output, route, || details(route))?;
+    point_to_canaries(client, output, Some(&name)).await;
+    Ok(())
+}
+
+/// Names the routes that a promoted release serves, because the tables show the services of the document.
+async fn point_to_canaries(client: &Client, output: Format, only: Option<&str>) {
+    if output != Format::Table {
+        return;
+    }
+    let promoted = promoted_canaries(client).await;
+    let routes: Vec<&str> = promoted
+        .iter()
+        .map(|own| own.route.as_str())
+        .filter(|route| only.is_none_or(|only| only == *route))
+        .collect();
+    if !routes.is_empty() {
+        let routes = printable(&join_names(&routes));
+        eprintln!(
+            "note: `gogate canary list` shows the promoted release that has replaced the service of {routes}"
+        );
+    }
 }
 
 fn overview(routes: Vec<api::Route>) -> Table {

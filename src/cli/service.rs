@@ -223,7 +223,8 @@ impl Service {
                 wait::until_drained(client, output, &instance, timeout).await
             }
             Self::Deregister { id, epoch, wait: None } => {
-                client.call(&call_with_epoch(Method::DELETE, instance_path(&id), epoch).once()).await?;
+                let call = call_with_epoch(Method::DELETE, instance_path(&id), epoch).once();
+                client.call(&call).await.map_err(deregistration_error)?;
                 report(output, &json!({ "id": id, "deleted": true }), &format!("{id} is deregistered\n"))
             }
             Self::Heartbeat { id, epoch } => {
@@ -236,6 +237,16 @@ impl Service {
                 })
             }
         }
+    }
+}
+
+/// Completes the error for an unknown id, because `service delete` is easily mistaken for a change of the document.
+fn deregistration_error(error: Error) -> CliError {
+    match error {
+        Error::Refused { status: 404, detail, .. } => CliError::Failed(format!(
+            "{detail}\n`gogate service list` shows the ids; to remove a service from the gateway document, use `gogate config edit`"
+        )),
+        other => other.into(),
     }
 }
 

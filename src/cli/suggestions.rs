@@ -1,4 +1,4 @@
-//! Completes clap's error for an unknown subcommand with the command that the user probably means.
+//! Completes clap's error for an unknown subcommand or option with what the user probably means.
 
 use clap::error::{ContextKind, ContextValue};
 
@@ -16,10 +16,19 @@ const MISSING_VERBS: [(&str, &[&str], &str); 2] = [
     ),
 ];
 
-/// Adds advice to `error` if it is about an unknown subcommand of `gogate`.
+/// Adds advice to `error` if it is about an unknown subcommand or option of `gogate`.
 pub(super) fn add_to(error: &mut clap::Error, gogate: &clap::Command) {
-    let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else { return };
     let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
+    // clap would suggest `--token`, which is the credential for the admin API.
+    if usage.contains(" consumer credit ")
+        && error.get(ContextKind::InvalidArg) == Some(&ContextValue::String("--tokens".into()))
+    {
+        error.remove(ContextKind::SuggestedArg);
+        error.remove(ContextKind::Usage);
+        let advice = "use --input-tokens or --output-tokens";
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![advice.into()]));
+    }
+    let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else { return };
     let missing = MISSING_VERBS
         .iter()
         .find(|(group, verbs, _)| verbs.contains(&word.as_str()) && usage.contains(&format!(" {group} ")));

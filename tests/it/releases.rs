@@ -140,6 +140,8 @@ fn a_new_subset_is_a_new_release_and_new_instances_are_not() {
     apply(3);
     assert_eq!(responders(&cluster), "2 3");
     assert_eq!(read(&cluster, "/v1/canaries")[0]["last_good_release"], "shop[release=2]");
+    let (_, _, notes) = cluster.cli(None, &["route", "list"]);
+    assert!(notes.contains("`gogate canary list`") && notes.contains("service of shop"), "{notes}");
     register(2, 2);
     await_responders("2 2b 3");
     decide(&cluster, "promote");

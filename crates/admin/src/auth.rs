@@ -255,7 +255,7 @@ impl Access {
             let is_named = |entry: &&Arc<CredentialEntry>| matches!(&entry.credential.proof, Proof::Certificate(name) if origin.names.contains(name));
             return listed.iter().find(is_named).ok_or_else(|| {
                 let detail = if origin.names.is_empty() {
-                    "this call requires a token: send `Authorization: Bearer TOKEN` (the command line takes --token and GOGATE_TOKEN)"
+                    "this call requires a token: send `Authorization: Bearer TOKEN` (the command line takes --token, and GOGATE_TOKEN unless it uses a context)"
                 } else {
                     "the tokens file has no entry for this certificate, and no token was sent"
                 };

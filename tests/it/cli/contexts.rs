@@ -87,6 +87,23 @@ fn an_address_receives_only_the_token_that_is_meant_for_it() {
 }
 
 #[test]
+fn an_empty_variable_does_not_select_the_current_context_for_a_change() {
+    let (shell, staging, production) = two_clusters();
+    for name in ["GOGATE_CONTEXT", "GOGATE_ADMIN"] {
+        assert!(shell.exits(2, &format!("{name}= secret delete a")).1.contains(name));
+        shell.ok(&format!("{name}= --context production secret delete a"));
+        assert_eq!([&staging, &production].map(RecordingNode::received), ["", "ggt_production"]);
+    }
+}
+
+#[test]
+fn canary_wait_does_not_report_a_local_mistake_as_a_failed_release() {
+    let (shell, _staging, _production) = two_clusters();
+    assert!(shell.exits(2, "--context prod canary wait shop").1.contains("there is no context `prod`"));
+    shell.exits(2, "--ca missing.pem --context production canary wait shop");
+}
+
+#[test]
 fn credentials_without_an_address_are_not_sent_to_the_current_context() {
     let (shell, staging, _production) = two_clusters();
     // The missing key ends the command before it can call the default address, where a real node may listen.

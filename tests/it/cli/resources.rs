@@ -1,7 +1,7 @@
 //! Tests the verbs that all resources share, `config diff --exit-code`, and the note of `service list`.
 
 use super::shell::Shell;
-use crate::harness::{TestCluster, free_address};
+use crate::harness::{TestCluster, call, free_address};
 
 #[test]
 fn resources_are_created_listed_shown_and_deleted_with_the_same_verbs() {
@@ -68,6 +68,44 @@ fn an_entry_is_deleted_only_from_its_own_part() {
     assert_eq!(shell.json("config log")[0]["version"], 2, "a failed deletion creates no version");
     shell.ok("route delete ping --part shop");
     shell.ok("route get other");
+}
+
+#[test]
+fn changes_of_a_route_report_their_impact_and_can_be_previewed() {
+    let cluster = TestCluster::start(1);
+    let shell = Shell::with_context_of(&cluster);
+    let document = "listeners: { web: { address: '127.0.0.1:0' } }
+policies: { local: { ip_allow: [127.0.0.0/8] } }
+routes: [{ name: inner, match: { path: /inner }, policies: [local], respond: {} }, { name: rest, respond: {} }]";
+    cluster.apply(0, document);
+    assert_eq!(call(cluster.web(0), "GET", "/inner", &[], "").unwrap().status, 200);
+    shell.write("open.yaml", "{ match: { path: /inner }, respond: {} }");
+    let (stdout, stderr) = shell.exits(0, "route create inner open.yaml --dry-run");
+    assert!(stdout.contains("nothing was changed"), "{stdout}");
+    assert_eq!(stderr, "note: this replaces the existing route `inner` (its policies: local)\n");
+    for line in ["route delete inner --dry-run", "route delete inner"] {
+        let stdout = shell.ok(line);
+        assert!(stdout.contains("impact: ") && stdout.contains("match route `rest`"), "{line}: {stdout}");
+    }
+    assert_eq!(shell.json("config log")[0]["version"], 2, "a dry run creates no version");
+}
+
+#[test]
+fn errors_name_the_command_or_option_that_the_user_means() {
+    let cluster = TestCluster::start(1);
+    let shell = Shell::with_context_of(&cluster);
+    cluster.apply(0, "services: { shop: {} }");
+    shell.write("invalid.yaml", "routes: [{ name: a, service: nothing }]");
+    for (code, line, advice) in [
+        (1, "service delete shop", "`gogate config edit`"),
+        (1, "certificate delete shop.example", "`gogate certificate renew`"),
+        (2, "consumer credit acme --tokens 5", "--input-tokens or --output-tokens"),
+        (0, "config diff invalid.yaml", "would refuse this file"),
+    ] {
+        let (_, stderr) = shell.exits(code, line);
+        assert!(stderr.contains(advice), "{line}: {stderr}");
+    }
+    assert_eq!(shell.json("config log")[0]["version"], 1, "a failed deletion does not rewrite the document");
 }
 
 #[test]
