@@ -204,9 +204,6 @@ def test_killing_one_of_two_instances_fails_only_its_requests(cleanup, start_wit
         finally:
             killed = time.monotonic()
             victim.kill()
-        # The kernel closes the sockets one by one, so the listener can accept a call after the held request has failed.
-        victim.wait(TIMEOUT)
-        exited = time.monotonic()
         assert held.result().status == 503
         noticed = held.result().ended
         assert noticed - killed < TIMEOUT / 2, "the request failed only because of its timeout"
@@ -215,9 +212,8 @@ def test_killing_one_of_two_instances_fails_only_its_requests(cleanup, start_wit
         load.wait_for_responses_from("restarted")
 
     failures = [outcome for outcome in load.outcomes if outcome.status != 200]
-    recovered = max(noticed, exited)
-    assert [outcome for outcome in failures if outcome.status != 503 or outcome.ended < killed or outcome.began > recovered] == []
-    assert len(failures) <= 2 * CLIENTS, "a client loses at most one call on the old connection and one at the closing listener"
+    assert [outcome for outcome in failures if outcome.status != 503 or outcome.ended < killed or outcome.began > noticed] == []
+    assert len(failures) <= CLIENTS
     assert all(outcome.instance for outcome in load.outcomes if outcome.status == 200), "a request bypassed the extension"
 
 
