@@ -2,9 +2,13 @@
 
     python extension_server.py NAME PORT
 
-The instance named `victim` never responds to a request with the query `?hold`. It prints a line when it listens, and for each request that it holds.
+The instance named `victim` never responds to a request with the query `?hold`, and accepts no new connections after that request. It prints a line when it
+listens, and when it holds the request.
 """
 
+import contextlib
+import os
+import socket
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -38,8 +42,22 @@ class Extension:
 
     def hold_if_requested(self, path):
         if self.name == "victim" and path.endswith("?hold"):
+            stop_listening()
             print("holding", flush=True)
             threading.Event().wait()
+
+
+def stop_listening():
+    """Shuts down grpcio's listening socket, and leaves the open connections alone.
+
+    The kernel closes the sockets of a killed process one by one. On a busy machine, the gateway could otherwise connect again before the listener is
+    closed, and a single crash would look like two.
+    """
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        # Most descriptors are not sockets.
+        with contextlib.suppress(OSError), socket.fromfd(descriptor, socket.AF_INET, socket.SOCK_STREAM) as candidate:
+            if candidate.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                candidate.shutdown(socket.SHUT_RDWR)
 
 
 def main():

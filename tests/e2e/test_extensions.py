@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import queue
+import socket
 import socketserver
 import subprocess
 import sys
@@ -201,6 +202,8 @@ def test_killing_one_of_two_instances_fails_only_its_requests(cleanup, start_wit
         held = pool.submit(post_until_held, port)
         try:
             assert pool.submit(victim.stdout.readline).result(TIMEOUT) == "holding\n"
+            with pytest.raises(ConnectionRefusedError):
+                socket.create_connection(("127.0.0.1", victim_port), TIMEOUT).close()
         finally:
             killed = time.monotonic()
             victim.kill()
