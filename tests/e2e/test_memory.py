@@ -122,6 +122,27 @@ def test_a_stalled_mirror_does_not_make_the_node_refuse_downloads(gateway):
         assert client.get("/1000000").status_code == 200
 
 
+def test_data_that_a_websocket_client_does_not_read_is_reserved(cleanup, tmp_path, certificate):
+    listener = cleanup.enter_context(socket.create_server(("127.0.0.1", 0)))
+    listener.settimeout(TIMEOUT)
+    gateway = cleanup.enter_context(run_gateway(tmp_path, certificate, listener.getsockname()[1], {}, None))
+    with contextlib.ExitStack() as sockets:
+        client = send(sockets, gateway.plain_port, WEBSOCKET)
+        service = sockets.enter_context(listener.accept()[0])
+        service.recv(4096)
+        service.sendall(b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n")
+        assert client.recv(4096).startswith(b"HTTP/1.1 101")
+
+        def is_reserved_after_sending():
+            # Large writes make the relay use a pipe.
+            with contextlib.suppress(BlockingIOError):
+                service.send(bytes(1 << 20), socket.MSG_DONTWAIT)
+            return "bodies" in metric(gateway, "gogate_reserved_bytes")
+
+        wait_until(is_reserved_after_sending)
+    wait_until(lambda: "bodies" not in metric(gateway, "gogate_reserved_bytes"))
+
+
 def test_an_idle_http3_connection_reserves_nothing_for_its_earlier_upload(gateway, certificate):
     with contextlib.closing(Http3Client(gateway.tls_port, certificate)) as client:
         assert client.finish(client.begin("POST", "/", [("content-length", 50_000)]), bytes(50_000)).body == b"50000"

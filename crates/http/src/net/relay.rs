@@ -327,10 +327,10 @@ impl RelayDirection {
                     return Ok(true);
                 }
                 (PendingData::Nothing, DirectionState::Open) => match (from, to) {
-                    (Io::Tcp(from), Io::Tcp(_))
+                    (Io::Tcp(from), Io::Tcp(to))
                         if self.full_reads >= FULL_READS_BEFORE_SPLICE && !self.copies_only =>
                     {
-                        self.fill_pipe(cx, from, copying)
+                        self.copy_through_pipe(cx, from, to, copying)
                     }
                     _ => self.copy_through_buffer(cx, from, to, copying),
                 },
@@ -369,10 +369,11 @@ impl RelayDirection {
         }
         self.full_reads =
             if bytes.len() == COPY_BUFFER_BYTES { self.full_reads.saturating_add(1) } else { 0 };
+        // Sending the last bytes in one packet with the FIN matters only for a short connection. On a longer
+        // connection, the check would cost more than the packet.
+        let may_be_only_chunk = self.carried == 0 && bytes.len() < COPY_BUFFER_BYTES;
         let written = match (from, to) {
-            (Io::Tcp(from), Io::Tcp(to))
-                if bytes.len() < COPY_BUFFER_BYTES && socket::has_peer_closed(from) =>
-            {
+            (Io::Tcp(from), Io::Tcp(to)) if may_be_only_chunk && socket::has_peer_closed(from) => {
                 socket::poll_write_corked(to, cx, bytes)
             }
             _ => to.poll_write(cx, bytes),
@@ -382,7 +383,9 @@ impl RelayDirection {
             Poll::Ready(Err(error)) => return Poll::Ready(Ok(CopyOutcome::WriteClosed(error.kind()))),
             Poll::Pending => 0,
         };
-        self.set_pending_bytes(bytes[written..].to_vec());
+        if written < bytes.len() {
+            self.set_pending_bytes(bytes[written..].to_vec());
+        }
         Poll::Ready(Ok(CopyOutcome::Moved(written)))
     }
 
@@ -413,11 +416,13 @@ impl RelayDirection {
         Poll::Ready(Ok(CopyOutcome::Moved(written)))
     }
 
-    /// Splices the available bytes of `from` into a pipe, which becomes the pending data.
-    fn fill_pipe(
+    /// Splices the available bytes of `from` through a pipe to `to`. If `to` does not accept them all, the
+    /// pipe becomes the pending data.
+    fn copy_through_pipe(
         &mut self,
         cx: &mut Context<'_>,
         from: &TcpStream,
+        to: &TcpStream,
         copying: &RelayBuffers,
     ) -> Poll<io::Result<CopyOutcome>> {
         loop {
@@ -438,8 +443,17 @@ impl RelayDirection {
                     if moved < COPY_BUFFER_BYTES {
                         self.full_reads = 0;
                     }
-                    self.held = PendingData::Pipe(pipe);
-                    return Poll::Ready(Ok(CopyOutcome::Again));
+                    let outcome = match pipe.poll_splice_to_socket(cx, to) {
+                        Poll::Ready(Ok(written)) => CopyOutcome::Moved(written),
+                        Poll::Ready(Err(error)) => CopyOutcome::WriteClosed(error.kind()),
+                        Poll::Pending => CopyOutcome::Again,
+                    };
+                    if pipe.is_empty() {
+                        copying.return_pipe_to_pool(pipe);
+                    } else {
+                        self.held = PendingData::Pipe(pipe);
+                    }
+                    return Poll::Ready(Ok(outcome));
                 }
                 Err(error) => {
                     copying.return_pipe_to_pool(pipe);

@@ -39,8 +39,10 @@ pub(crate) struct RelayBuffers {
 pub(crate) struct Pipe {
     read: OwnedFd,
     write: OwnedFd,
-    /// The bytes in the pipe.
-    buffered: Reservation,
+    /// The number of bytes in the pipe.
+    buffered: usize,
+    /// Covers the bytes that a write has left in the pipe. Bytes that pass straight through are never reserved.
+    memory: Reservation,
     _used: UsedDescriptors,
 }
 
@@ -55,15 +57,16 @@ impl Pipe {
         let (read, write) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
         // Ignore errors, because a smaller pipe only means more splice calls.
         let _ = fcntl_setpipe_size(&write, PIPE_CAPACITY_BYTES);
-        Ok(Self { read, write, buffered: Reservation::empty(Kind::Bodies), _used: used })
+        Ok(Self { read, write, buffered: 0, memory: Reservation::empty(Kind::Bodies), _used: used })
     }
 
-    /// Moves the bytes that a socket has received into the pipe, and returns their number.
+    /// Moves the bytes that a socket has received into the pipe, and returns their number. The caller must
+    /// call [`Self::poll_splice_to_socket`] before it yields, so that the remaining bytes are reserved.
     pub(crate) fn splice_from_socket(&mut self, from: &TcpStream) -> io::Result<usize> {
         let moved = from.try_io(Interest::READABLE, || {
             Ok(splice(from, None, &self.write, None, PIPE_CAPACITY_BYTES, SPLICE_FLAGS)?)
         })?;
-        self.buffered.resize(self.buffered.bytes() + moved);
+        self.buffered += moved;
         Ok(moved)
     }
 
@@ -73,24 +76,30 @@ impl Pipe {
         cx: &mut Context<'_>,
         to: &TcpStream,
     ) -> Poll<io::Result<usize>> {
+        let moved = self.poll_splice(cx, to);
+        if let Poll::Ready(Ok(moved)) = moved {
+            self.buffered -= moved;
+        }
+        self.memory.resize(self.buffered);
+        moved
+    }
+
+    fn poll_splice(&self, cx: &mut Context<'_>, to: &TcpStream) -> Poll<io::Result<usize>> {
         loop {
-            ready!(to.poll_write_ready(cx))?;
             let moved = to.try_io(Interest::WRITABLE, || {
-                Ok(splice(&self.read, None, to, None, self.buffered.bytes(), SPLICE_FLAGS)?)
+                Ok(splice(&self.read, None, to, None, self.buffered, SPLICE_FLAGS)?)
             });
             match moved {
-                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
-                moved => {
-                    return Poll::Ready(
-                        moved.inspect(|moved| self.buffered.resize(self.buffered.bytes() - moved)),
-                    );
+                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
+                    ready!(to.poll_write_ready(cx))?;
                 }
+                moved => return Poll::Ready(moved),
             }
         }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.buffered.bytes() == 0
+        self.buffered == 0
     }
 }
 
