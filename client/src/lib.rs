@@ -407,9 +407,12 @@ impl Client {
         };
         match tokio::time::timeout(self.response_timeout, response).await {
             Ok(Ok(reply)) => AttemptOutcome::Responded(reply),
-            // hyper reports this error when a TLS port responds to a plaintext request.
+            // hyper reports this error when a TLS port or a peer port responds to a plaintext request.
             Ok(Err(error)) if self.tls.is_none() && error.contains("invalid HTTP version") => {
-                AttemptOutcome::NotSent("it requires TLS: use https:// and --ca".into())
+                AttemptOutcome::NotSent(
+                    "it requires TLS: use https:// and --ca; if that fails too, check that this is not the peer port"
+                        .into(),
+                )
             }
             Ok(Err(error)) => AttemptOutcome::Interrupted(format!("the connection was interrupted: {error}")),
             Err(_) => {

@@ -118,15 +118,17 @@ async fn wait(client: &Client, output: Format, routes: &[String], timeout: Durat
     loop {
         match get::<Vec<api::Canary>>(client, "/v1/canaries").await {
             Ok(mut canaries) => {
-                responded_at = Some(Instant::now());
+                let is_first_response = responded_at.replace(Instant::now()).is_none();
                 canaries.retain(|canary| routes.contains(&canary.route));
                 if let Some(route) =
                     routes.iter().find(|route| canaries.iter().all(|own| own.route != **route))
                 {
                     let route = printable(route);
-                    return Err(CliError::Failed(format!(
-                        "no route `{route}` has a canary: `gogate canary list` shows the canaries"
-                    )));
+                    let problem =
+                        format!("no route `{route}` has a canary: `gogate canary list` shows the canaries");
+                    // A mistyped name must not look like a failed release, which a pipeline would stop.
+                    let error = if is_first_response { CliError::Usage } else { CliError::Failed };
+                    return Err(error(problem));
                 }
                 // A rollback can bring back a promoted release, which is no success of the awaited one.
                 for api::Canary { route, release, .. } in &canaries {

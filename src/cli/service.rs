@@ -218,7 +218,8 @@ impl Service {
             }
             Self::Wait(wait) => wait.run(client, output).await,
             Self::Deregister { id, epoch, wait: Some(timeout) } => {
-                let (instance, _) = fetch(client, &Call::get(instance_path(&id))).await?;
+                let (instance, _) =
+                    fetch(client, &Call::get(instance_path(&id))).await.map_err(deregistration_error)?;
                 client.call(&call_with_epoch(Method::DELETE, instance_path(&id), epoch).once()).await?;
                 wait::until_drained(client, output, &instance, timeout).await
             }

@@ -225,7 +225,7 @@ fn routes_with_the_same_release_get_one_verdict() {
     assert_eq!(cluster.cli(None, &["canary", "wait", "quiet", "shop"]).0, Some(0));
     assert_eq!(cluster.cli(None, &["canary", "abort", "shop", "--all-routes"]).0, Some(0));
     assert_eq!(states(&cluster), ["aborted", "aborted"]);
-    assert_eq!(cluster.cli(None, &["canary", "wait", "typo"]).0, Some(1));
+    assert_eq!(cluster.cli(None, &["canary", "wait", "typo"]).0, Some(2));
 }
 
 #[test]

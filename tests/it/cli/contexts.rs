@@ -101,6 +101,7 @@ fn canary_wait_does_not_report_a_local_mistake_as_a_failed_release() {
     let (shell, _staging, _production) = two_clusters();
     assert!(shell.exits(2, "--context prod canary wait shop").1.contains("there is no context `prod`"));
     shell.exits(2, "--ca missing.pem --context production canary wait shop");
+    assert!(shell.exits(2, "canary wait typo").1.contains("no route `typo` has a canary"));
 }
 
 #[test]

@@ -98,6 +98,7 @@ fn errors_name_the_command_or_option_that_the_user_means() {
     shell.write("invalid.yaml", "routes: [{ name: a, service: nothing }]");
     for (code, line, advice) in [
         (1, "service delete shop", "`gogate config edit`"),
+        (1, "service delete shop --wait", "`gogate config edit`"),
         (1, "certificate delete shop.example", "`gogate certificate renew`"),
         (2, "consumer credit acme --tokens 5", "--input-tokens or --output-tokens"),
         (0, "config diff invalid.yaml", "would refuse this file"),
