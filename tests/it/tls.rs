@@ -344,13 +344,13 @@ fn load_error_names_the_certificate_and_file() {
     assert!(compile().contains("cannot read"), "{}", compile());
 }
 
-/// Starts a gateway in front of `endpoint`, with the service settings in `keys`. `CA` in `keys` is replaced
+/// Starts a gateway in front of `endpoint`, with the service settings in `keys`. `$CA` in `keys` is replaced
 /// by the CA's path.
 fn front_gateway(site: &TlsFixture, endpoint: SocketAddr, keys: &str) -> Gateway {
     Gateway::start(&yaml(&format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}\nroutes: [{{ name: all, service: s }}]\n\
          services: {{ s: {{ endpoints: ['{endpoint}'], {} }} }}\n",
-        keys.replace("CA", &site.ca.file())
+        keys.replace("$CA", &site.ca.file())
     )))
 }
 
@@ -359,7 +359,7 @@ fn services_are_reached_by_tls_over_both_versions_of_http() {
     let site = TlsFixture::new();
     let behind = Gateway::start(&site.document(""));
     for protocol in ["http1", "h2"] {
-        let keys = format!("protocol: {protocol}, tls: {{ ca_file: 'CA', server_name: a.example }}");
+        let keys = format!("protocol: {protocol}, tls: {{ ca_file: '$CA', server_name: a.example }}");
         let gateway = front_gateway(&site, behind.address(), &keys);
         let mut client = gateway.client();
         for _ in 0..3 {
@@ -379,9 +379,9 @@ fn an_endpoint_with_the_wrong_certificate_is_sent_nothing() {
     let site = TlsFixture::new();
     let behind = Gateway::start(&site.document(""));
     for (keys, expected) in [
-        ("tls: { ca_file: 'CA', server_name: other.example }", "tls_certificate_error"),
+        ("tls: { ca_file: '$CA', server_name: other.example }", "tls_certificate_error"),
         ("tls: { server_name: a.example }", "tls_certificate_error"),
-        ("tls: { ca_file: 'CA' }", "tls_certificate_error"),
+        ("tls: { ca_file: '$CA' }", "tls_certificate_error"),
     ] {
         let gateway = front_gateway(&site, behind.address(), keys);
         let response = gateway.client().get("/");
@@ -402,7 +402,7 @@ fn client_certificate_is_presented_in_requests_and_health_checks() {
     let behind = Gateway::start(&site.document(&keys));
     let file = |name: &str| site.folder.path().join(name).display().to_string();
     let keys = format!(
-        "protocol: h2, health_check: {{ interval: 50ms }}, tls: {{ ca_file: 'CA', server_name: a.example, cert_file: '{}', key_file: '{}' }}",
+        "protocol: h2, health_check: {{ interval: 50ms }}, tls: {{ ca_file: '$CA', server_name: a.example, cert_file: '{}', key_file: '{}' }}",
         file("b.pem"),
         file("b.key")
     );
