@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use openraft::{LogIdOptionExt, async_runtime::WatchReceiver};
+use openraft::LogIdOptionExt;
 use tokio::sync::watch;
 
-use super::{RaftHandle, machine::StateMachine};
+use super::{RaftHandle, machine::StateMachine, types::LogId};
 
 /// The default number of log bytes between snapshots. A limit on entries is not enough, because one entry may
 /// have a MiB.
@@ -28,17 +28,19 @@ impl<M: StateMachine> RaftHandle<M> {
         /// The interval at which the snapshot request is repeated, because openraft ignores it while another
         /// snapshot is being written.
         const RETRY_PERIOD: Duration = Duration::from_millis(100);
-        let wanted = self.raft.data_metrics().borrow_watched().last_applied;
+        // Use the replica's index, because openraft's metrics may still lack an entry that readers already see.
+        let applied = *self.replica.applied().borrow();
+        let is_covered = |last: &Option<LogId>| last.index().unwrap_or(0) >= applied;
         let mut snapshot = self.raft.watch_snapshot_progress();
-        while snapshot.get() < wanted {
+        while !is_covered(&snapshot.get()) {
             // Do not wait for a peer that is receiving a snapshot, so that the log's size stays bounded.
             *self.replica.snapshots_deferred_until.lock() = None;
             self.raft.trigger().snapshot().await.map_err(|error| error.to_string())?;
-            if let Ok(Err(_)) = tokio::time::timeout(RETRY_PERIOD, snapshot.wait_until_ge(&wanted)).await {
+            if let Ok(Err(_)) = tokio::time::timeout(RETRY_PERIOD, snapshot.wait_until(is_covered)).await {
                 return Err("this node is stopping".to_owned());
             }
         }
-        Ok(wanted.map_or(0, |id| id.index))
+        Ok(applied)
     }
 
     /// Writes a snapshot, and deletes the entries before it. A leader keeps those that a responsive member still

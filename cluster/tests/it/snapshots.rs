@@ -117,7 +117,8 @@ async fn a_requested_snapshot_purges_the_log_of_every_node() {
         (is_replicated && nodes.iter().all(|node| node.status().applied >= written)).then_some(())
     })
     .await;
-    assert!(nodes[0].snapshot_all(TIMEOUT).await.iter().all(|(_, index)| *index >= Some(written)));
+    let snapshots = nodes[0].snapshot_all(TIMEOUT).await;
+    assert!(snapshots.iter().all(|(_, index)| *index >= Some(written)), "{written} entries: {snapshots:?}");
     shutdown_all(nodes).await;
     for fixture in &fixtures {
         // Read the recorded position, because the entries themselves are deleted in the background.
