@@ -79,11 +79,12 @@ export function routing() {
 export function configuration() {
   const admin = ADMIN[exec.scenario.iterationInTest % ADMIN.length];
   const status = http.get(`${admin}/v1/config/status`);
-  check(status, {
+  const isActive = check(status, {
     'every node runs the current document': (r) =>
       r.status === 200 && Object.values(r.json('nodes')).length === ADMIN.length &&
       Object.values(r.json('nodes')).every((node) => node.state === 'active'),
   });
+  if (!isActive) console.error(`${admin}/v1/config/status after ${status.timings.duration} ms: ${status.body}`);
   const metrics = http.get(`${admin}/metrics`);
   check(metrics, { 'metrics are served': (r) => r.status === 200 && r.body.includes('gogate_requests_total') });
 }
