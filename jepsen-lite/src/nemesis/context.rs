@@ -37,7 +37,12 @@ pub struct FaultContext<'a> {
 impl FaultContext<'_> {
     /// Returns a client of all nodes, with a short timeout.
     pub fn probe_client(&self) -> Client {
-        let timeouts = Timeouts { server: Some(PROBE_TIMEOUT), client: 2 * PROBE_TIMEOUT };
+        self.client_with_timeout(PROBE_TIMEOUT)
+    }
+
+    /// Returns a client of all nodes. A node has `timeout` for each call, and the client waits twice as long.
+    pub fn client_with_timeout(&self, timeout: Duration) -> Client {
+        let timeouts = Timeouts { server: Some(timeout), client: 2 * timeout };
         Client::new("nemesis".to_owned(), self.processes.admin_addresses(), self.recorder.clone(), timeouts)
     }
 

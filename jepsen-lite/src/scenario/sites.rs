@@ -1,6 +1,6 @@
 //! Publishes a site right before a power cut, and checks afterwards that every node has the acknowledged version intact.
 
-use std::{fs, io, process::Command};
+use std::{fs, io, process::Command, time::Duration};
 
 use rand::{Rng, rngs::StdRng};
 
@@ -8,6 +8,13 @@ use crate::nemesis::FaultContext;
 
 /// More files than a node syncs concurrently.
 const FILES: usize = 40;
+
+/// The number of versions at which the site is deleted. A backup reads every retained version, so the rounds of a
+/// long run would otherwise become slower and slower.
+const VERSIONS_MAX: u64 = 10;
+
+/// The timeout of a backup, which reads hundreds of files from a simulated disk.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Publishes new files through a random node. Returns the number of the version, or `None` if it was not acknowledged.
 pub(super) fn publish(context: &FaultContext<'_>, rng: &mut StdRng) -> io::Result<Option<u64>> {
@@ -30,7 +37,7 @@ pub(super) fn publish(context: &FaultContext<'_>, rng: &mut StdRng) -> io::Resul
 /// Records a violation unless every node serves `version` and can write a backup, which verifies all files. A repaired file
 /// is a violation too, because a file must be durable before it gets its name.
 pub(super) fn check(context: &FaultContext<'_>, version: u64) {
-    let mut probe = context.probe_client();
+    let mut probe = context.client_with_timeout(BACKUP_TIMEOUT);
     for &node in &context.nodes {
         let mut get =
             |path: &str| probe.send_unrecorded(node, "GET", path, None).filter(|(status, _)| *status == 200);
@@ -46,5 +53,9 @@ pub(super) fn check(context: &FaultContext<'_>, version: u64) {
         if is_intact && get("/metrics").is_some_and(|(_, metrics)| metrics.lines().any(has_repaired)) {
             context.record_violation(node, "a power cut has damaged a stored file of the site");
         }
+    }
+    if version >= VERSIONS_MAX {
+        // Ignore a failure, because the deletion is repeated after the next version.
+        probe.send_unrecorded(context.nodes[0], "DELETE", "/v1/sites/shop", None);
     }
 }
