@@ -68,7 +68,7 @@ def binary():
     found = [pathlib.Path(named)] if named else [ROOT / "target/dist/gogate", ROOT / "target/release/gogate"]
     path = next((path for path in found if path.exists()), None)
     assert path, f"no binary at {' or '.join(map(str, found))}: cargo build --release"
-    return path
+    return path.absolute()
 
 
 def memory_kib(pid, which="VmRSS"):
