@@ -124,6 +124,12 @@ impl BatchCounts {
         self.entries().next().is_none()
     }
 
+    /// Returns the consumers that have used requests or tokens. A consumer may appear twice.
+    pub(crate) fn billed_consumers(&self) -> impl Iterator<Item = ConsumerId> {
+        let entries = self.column_entries(Column::Requests).chain(self.column_entries(Column::UsedTokens));
+        entries.map(|(consumer, _)| consumer)
+    }
+
     /// Adds the batch's reservations to `reserved`, and subtracts its releases.
     pub(crate) fn apply_reservations(&self, reserved: &mut SharedMap<ConsumerId, u64>) {
         for (consumer, tokens) in self.column_entries(Column::ReservedTokens) {

@@ -40,7 +40,7 @@ const COUNTS_PER_REPORT_MAX: usize = 30_000;
 /// A partitioned node closes one batch per hour. Beyond this number of batches, the oldest hours are merged.
 const CLOSED_BATCHES_MAX: usize = 100;
 
-/// A change of consumers closes the open batch only while fewer batches wait, so that many changes cause few reports.
+/// A change of plans closes the open batch only while fewer batches wait, so that many changes cause few reports.
 const BATCHES_CLOSED_BY_CHANGES_MAX: usize = 4;
 
 /// One node's access to consumers and bans, and its count of admitted requests.
@@ -137,11 +137,15 @@ impl Enforcer {
                 view.closed.remove(0).counts.apply_reservations(&mut view.recorded_reservations);
                 *sequence += 1;
             }
-            // Each batch belongs to one revision, so that its requests are billed under the plans that admitted them.
+            // A batch ends when one of its consumers changes plans, so that its requests are billed under the plan that admitted
+            // them. Other changes leave it open, because each closed batch delays the next report by one write.
             if view.has_ledger
                 && view.revision != state.restriction_revision()
                 && view.closed.len() < BATCHES_CLOSED_BY_CHANGES_MAX
-                && !view.open.is_empty()
+                && view
+                    .open
+                    .billed_consumers()
+                    .any(|id| view.catalog.ledger.has_changed_plan_since(id, view.revision))
             {
                 close_open_batch(view);
             }

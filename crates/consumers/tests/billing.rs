@@ -11,8 +11,9 @@ use std::{
 
 use gogate_consumers::{
     Amounts, BatchDetails, CREDITS_PER_MONTH_MAX, CalendarStep, Clock, ConsumerChange, ConsumerRefusal,
-    ConsumerState, ConsumerUpdate, Credit, Enforcer, Hour, Key, PAST_PERIODS_MAX, Period, PeriodUnit,
-    PlanQuota, Receipt, Reporter, Statement, TokenReport, UsageReport,
+    ConsumerState, ConsumerUpdate, Credit, Enforcer, Hour, Key, PAST_PERIODS_MAX, PartitionRule, Period,
+    PeriodUnit, PlanQuota, Receipt, Reporter, Statement, TokenEstimate, TokenLimits, TokenReport,
+    TokenReservation, TokenUsage, UsageReport,
 };
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
@@ -234,6 +235,47 @@ fn requests_are_billed_under_the_plan_that_admitted_them_even_if_they_are_report
     (0..2).for_each(|_| enforcer.view().count(id));
     books.flush(&enforcer);
     assert_eq!(by_plan(&books.acme(february())), [("free", 3), ("pro", 2)]);
+}
+
+#[test]
+fn tokens_are_billed_under_the_plan_that_admitted_them_even_if_they_are_reported_later() {
+    let mut books = Books::with_acme();
+    let (enforcer, id) = (Arc::new(books.enforcer()), books.id("acme"));
+    let limits = TokenLimits {
+        quota: Some(1000),
+        unit: PeriodUnit::Month,
+        is_quota_soft: false,
+        rate: None,
+        on_partition: PartitionRule::Share,
+    };
+    let estimate = TokenEstimate { input: 10, output_max: Some(30) };
+    let reservation = TokenReservation::new(&enforcer, id, &"fast".into(), &limits, estimate, Instant::now());
+    reservation.unwrap().settle(TokenUsage { input: 10, output: 20 });
+    books.put("acme", "pro");
+    enforcer.publish(&books.state, REPORTER);
+    books.flush(&enforcer);
+    let (plan, used) = &books.acme(february()).by_plan[0];
+    assert_eq!((&**plan, used.tokens()), ("free", 30));
+}
+
+#[test]
+fn changes_that_keep_the_plans_of_active_consumers_cause_no_extra_report() {
+    let mut books = Books::with_acme();
+    books.put("globex", "free");
+    books.apply(ConsumerChange::AddKey("acme".into(), KEY)).unwrap();
+    let (enforcer, id) = (books.enforcer(), books.id("acme"));
+    enforcer.view().count(id);
+    books.put("acme", "free");
+    books.put("globex", "pro");
+    books.apply(ConsumerChange::RevokeKey("acme".into(), KEY.id)).unwrap();
+    enforcer.publish(&books.state, REPORTER);
+    assert!(!enforcer.has_closed_batch());
+
+    books.put("acme", "pro");
+    enforcer.publish(&books.state, REPORTER);
+    enforcer.view().count(id);
+    books.flush(&enforcer);
+    assert_eq!(by_plan(&books.acme(february())), [("free", 1), ("pro", 1)]);
 }
 
 #[test]

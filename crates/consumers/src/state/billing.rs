@@ -127,7 +127,7 @@ impl Catalog {
         usage: impl Iterator<Item = (ConsumerId, Amounts)>,
     ) {
         for (id, amounts) in usage {
-            if self.ledger.accounts.get(&id).is_some_and(|account| account.has_changed_plan_since(revision)) {
+            if self.ledger.has_changed_plan_since(id, revision) {
                 self.ledger.change_account(id, |account| account.add_to_former_plan(hour, amounts));
             }
         }

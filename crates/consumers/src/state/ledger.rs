@@ -100,6 +100,11 @@ impl Ledger {
         self.input_tokens.used(consumer, period).saturating_add(self.output_tokens.used(consumer, period))
     }
 
+    /// Returns whether a node whose state had this revision still applied a former plan of the consumer.
+    pub(crate) fn has_changed_plan_since(&self, consumer: ConsumerId, revision: u64) -> bool {
+        self.accounts.get(&consumer).is_some_and(|account| account.has_changed_plan_since(revision))
+    }
+
     pub(crate) fn token_bucket(&self, consumer: ConsumerId) -> TokenBucket {
         self.token_buckets.get(&consumer).copied().unwrap_or_default()
     }
