@@ -41,6 +41,8 @@ pub const HISTORY: &str = "history";
 
 /// How long a report about traffic or endpoints is cached.
 const CACHE_TTL: Duration = Duration::from_millis(500);
+/// Timeout for a report about traffic. Without it, queries would pile up while a proxy worker is stalled.
+const TRAFFIC_REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time window over which request rates and latencies are computed. The window is shorter at first,
 /// because counters are only sampled while statistics are being requested.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
@@ -199,10 +201,13 @@ impl Observer {
     }
 
     /// Returns the report with the name `view`, such as `traffic`, as JSON. Returns `None` if the name is
-    /// unknown.
+    /// unknown or the report times out.
     async fn render_named_report(&self, view: &str) -> Option<Bytes> {
         let report = match view {
-            TRAFFIC => self.traffic.get(async { to_json_bytes(&self.report_traffic().await) }).await,
+            TRAFFIC => {
+                let report = self.traffic.get(async { to_json_bytes(&self.report_traffic().await) });
+                tokio::time::timeout(TRAFFIC_REPORT_TIMEOUT, report).await.ok()?
+            }
             FAILURES => self.failures.get(async { to_json_bytes(&self.proxy.failures().await) }).await,
             HISTORY => {
                 return Some(to_json_bytes(&self.history.lock().samples));

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures_util::future::join_all;
 use gogate_config::document::{Document, Listener};
 use gogate_http::{
     memory::Kind,
@@ -20,11 +21,11 @@ use gogate_telemetry::{
     traffic::Traffic,
 };
 use http::request::Parts;
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::timeout};
 
 use super::{
     Backends, Explanation, Proxy, RoutingTable, ServiceView,
-    downstream::thread::Command,
+    downstream::thread::{Command, WorkerHandle},
     exchange::{
         explain::explain,
         find_listener::{BoundListener, find_listener_for_url},
@@ -33,22 +34,22 @@ use super::{
     upstream::backends,
 };
 
-/// How long to wait for a worker thread to reply to a query, such as for its metrics.
+/// Timeout for a query whose result is still useful without the reply of a stalled worker.
 const WORKER_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Proxy {
-    /// Returns the metrics of the active table, summed over all workers.
+    /// Returns the metrics of the active table, summed over all workers. Waits while a worker is stalled.
     pub async fn traffic(&self) -> Traffic {
         let mut sum = self.dropped_telemetry_counts();
-        self.query_workers(Command::Gather, |metrics| sum.add(&metrics)).await;
+        self.query_all_workers(Command::Gather, |metrics| sum.add(&metrics)).await;
         sum
     }
 
     /// Returns the traffic totals of this node. This is much cheaper than the full metrics of
-    /// [`Proxy::traffic`].
+    /// [`Proxy::traffic`]. Waits while a worker is stalled.
     pub async fn activity(&self) -> Activity {
         let mut sum = Activity::default();
-        self.query_workers(Command::Activity, |own| sum.add(own)).await;
+        self.query_all_workers(Command::Activity, |own| sum.add(own)).await;
         sum
     }
 
@@ -68,11 +69,14 @@ impl Proxy {
         failures
     }
 
-    /// Returns the number of requests and streams that are open to `address`.
+    /// Returns the number of requests and streams that are open to `address`. A worker that does not reply in
+    /// time counts as one request, because a deployment stops the endpoint as soon as the number is zero.
     pub async fn requests_in_flight_to(&self, address: &str) -> u64 {
-        let mut total = 0;
-        self.query_workers(|reply| Command::InFlight(address.into(), reply), |count| total += count).await;
-        total
+        // Query all workers at once, because the caller ignores a node that responds too late.
+        let command = |reply| Command::InFlight(address.into(), reply);
+        let queries =
+            self.workers.iter().map(|worker| timeout(WORKER_REPLY_TIMEOUT, query_worker(worker, command)));
+        join_all(queries).await.into_iter().map(|count| count.map_or(1, Option::unwrap_or_default)).sum()
     }
 
     /// Returns whether an endpoint is ready for requests, or `None` if the service does not have it.
@@ -104,25 +108,35 @@ impl Proxy {
         mut take: impl FnMut(T),
     ) {
         for worker in &self.workers {
-            let (reply, replied) = oneshot::channel();
-            let ask = async {
-                worker.commands.send(command(reply)).await.ok()?;
-                replied.await.ok()
-            };
-            if let Ok(Some(value)) = tokio::time::timeout(WORKER_REPLY_TIMEOUT, ask).await {
+            if let Ok(Some(value)) = timeout(WORKER_REPLY_TIMEOUT, query_worker(worker, &command)).await {
                 take(value);
             }
         }
     }
 
-    /// Returns the Prometheus metrics, including the counters of recently removed routes and services.
+    /// Sends a command to each running worker and passes the replies to `take`, however long they take. Use
+    /// this for counters, because a sum that lacks a worker looks like a reset of the counter.
+    async fn query_all_workers<T>(
+        &self,
+        command: impl Fn(oneshot::Sender<T>) -> Command,
+        mut take: impl FnMut(T),
+    ) {
+        for worker in &self.workers {
+            if let Some(value) = query_worker(worker, &command).await {
+                take(value);
+            }
+        }
+    }
+
+    /// Returns the Prometheus metrics, including the counters of recently removed routes and services. Waits
+    /// while a worker is stalled.
     pub async fn gather(&self) -> Vec<prometheus::proto::MetricFamily> {
         let (mut sum, mut gone) = (self.dropped_telemetry_counts(), RetainedMetrics::default());
         let add = |(own, own_gone): (Traffic, _)| {
             sum.add(&own);
             gone.add(own_gone);
         };
-        self.query_workers(Command::Scrape, add).await;
+        self.query_all_workers(Command::Scrape, add).await;
         gone.merge_into(&mut sum, Instant::now());
         let mut families = sum.families();
         let table = self.table();
@@ -193,4 +207,14 @@ impl Proxy {
         let at = find_listener_for_url(document, &listeners, &request.uri, listener)?;
         Ok(explain(document, table, at, request))
     }
+}
+
+/// Sends a command to a worker and waits for the reply. Returns `None` if the worker has exited.
+async fn query_worker<T>(
+    worker: &WorkerHandle,
+    command: impl FnOnce(oneshot::Sender<T>) -> Command,
+) -> Option<T> {
+    let (reply, replied) = oneshot::channel();
+    worker.commands.send(command(reply)).await.ok()?;
+    replied.await.ok()
 }
