@@ -11,7 +11,7 @@ use futures_util::future::{BoxFuture, join5};
 use gogate_consumers::{ConsumerChange, ConsumerState, Contact, Enforcer, Reporter, UsageBatch, UsageReport};
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, sleep_until, timeout, timeout_at},
 };
 
 use self::clock::ClockKeeper;
@@ -25,7 +25,7 @@ use crate::{
 /// The topic for [`Cluster::wait_until_enforced`] after a change of consumers or bans.
 pub const CONSUMERS_TOPIC: &str = "consumers";
 
-/// The pause between two usage reports of a node. Together with the commit latency, it bounds the excess over a quota.
+/// The interval between two usage reports of a node. Together with the commit latency, it bounds the excess over a quota.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The interval at which a node that has nothing to report checks that its state is current.
@@ -176,10 +176,11 @@ impl Metering {
     }
 
     async fn exchange_usage(&self) {
-        let mut next_probe = Instant::now();
+        let (mut next_probe, mut lateness) = (Instant::now(), Duration::ZERO);
         loop {
             let _ = self.published.subscribe().wait_for(|state| !state.catalog().is_empty()).await;
-            self.while_watching_contact(async {
+            let next_report = Instant::now() + REPORT_INTERVAL;
+            self.while_watching_contact(lateness, async {
                 self.clock.wait_until_confirmed().await;
                 self.enforcer.close_batch();
                 if self.enforcer.has_closed_batch() {
@@ -193,16 +194,19 @@ impl Metering {
                 self.remove_ended_bans().await;
             })
             .await;
-            sleep(REPORT_INTERVAL).await;
+            lateness = next_report.elapsed();
+            sleep_until(next_report).await;
         }
     }
 
     /// Runs one exchange with the cluster, and restricts the enforcer for as long as the exchange is overdue.
-    async fn while_watching_contact(&self, exchange: impl Future<Output = ()>) {
-        let mut exchange = std::pin::pin!(exchange);
-        if timeout(DELAY_THRESHOLD, exchange.as_mut()).await.is_err() {
+    /// `lateness` is the time by which the previous exchange has delayed this one. It counts as waiting, because the
+    /// requests of that time are unreported too.
+    async fn while_watching_contact(&self, lateness: Duration, exchange: impl Future<Output = ()>) {
+        let (mut exchange, partitioned_at) = (std::pin::pin!(exchange), Instant::now() + LEASE);
+        if timeout(DELAY_THRESHOLD.saturating_sub(lateness), exchange.as_mut()).await.is_err() {
             self.set_contact(Contact::Delayed);
-            if timeout(LEASE - DELAY_THRESHOLD, exchange.as_mut()).await.is_err() {
+            if timeout_at(partitioned_at, exchange.as_mut()).await.is_err() {
                 self.set_contact(Contact::Partitioned);
                 tracing::warn!(
                     "cannot exchange the usage of consumers with the cluster; quotas follow each plan's `on_partition`"

@@ -112,3 +112,12 @@ fn usage_from_a_discarded_history_is_not_charged_to_another_consumer() {
         ..SimulationPlan::from_seed(102)
     });
 }
+
+#[test]
+fn token_limits_keep_their_bound_while_several_reports_in_a_row_are_slow() {
+    assert_no_violation(SimulationPlan {
+        features: vec![Feature::Consumers],
+        voters: 5,
+        ..short_plan(1, &[Fault::SlowDisks], &[])
+    });
+}
