@@ -76,7 +76,7 @@ impl Proxy {
     /// Returns duplicates of all listening sockets.
     pub async fn sockets(&self) -> Vec<TcpListener> {
         let mut sockets = Vec::new();
-        self.query_workers(Command::Sockets, |own| sockets.extend(own)).await;
+        self.query_responsive_workers(Command::Sockets, |own| sockets.extend(own)).await;
         sockets
     }
 

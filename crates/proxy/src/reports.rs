@@ -65,7 +65,7 @@ impl Proxy {
     /// Returns the most recent failed requests, unsorted.
     pub async fn failures(&self) -> Vec<FailedRequest> {
         let mut failures = Vec::new();
-        self.query_workers(Command::Failures, |own| failures.extend(own)).await;
+        self.query_responsive_workers(Command::Failures, |own| failures.extend(own)).await;
         failures
     }
 
@@ -89,20 +89,20 @@ impl Proxy {
     /// Returns the outcomes of the requests since the previous call. A route may appear once for each worker.
     pub async fn take_outcomes(&self) -> Vec<RouteOutcomes> {
         let mut outcomes = Vec::new();
-        self.query_workers(Command::Outcomes, |own| outcomes.extend(own)).await;
+        self.query_responsive_workers(Command::Outcomes, |own| outcomes.extend(own)).await;
         outcomes
     }
 
     /// Returns the workers' samples of recent requests.
     pub async fn request_samples(&self) -> Vec<RequestSample> {
         let mut samples = Vec::new();
-        self.query_workers(Command::Samples, |own| samples.extend(own)).await;
+        self.query_responsive_workers(Command::Samples, |own| samples.extend(own)).await;
         samples
     }
 
     /// Sends a command to each worker and passes the replies to `take`. Skips a worker that has exited or
     /// does not reply in time.
-    pub(super) async fn query_workers<T>(
+    pub(super) async fn query_responsive_workers<T>(
         &self,
         command: impl Fn(oneshot::Sender<T>) -> Command,
         mut take: impl FnMut(T),
