@@ -7,6 +7,9 @@
 //! Each run uses its own loopback addresses (127.x.y.z), so that neither another run nor an outgoing
 //! connection takes a node's port while the node is down.
 
+mod clocks;
+mod disks;
+
 use std::{
     ffi::OsString,
     fs::{self, File, OpenOptions},
@@ -30,6 +33,8 @@ use rustix::process::{
     Pid, Resource, Rlimit, Signal, getppid, getrlimit, kill_process, prlimit, set_parent_process_death_signal,
 };
 
+pub use self::disks::DiskCopy;
+use self::{clocks::FakeClock, disks::NodeDisk};
 use crate::{
     client::Nodes,
     disk::{Disk, mount},
@@ -49,12 +54,6 @@ const TLS_PORT_OFFSET: u16 = 3;
 
 /// Maximum number of attempts to find free addresses for a cluster.
 const BIND_ATTEMPTS_MAX: usize = 100;
-
-/// The paths at which Debian's package `faketime` installs its library.
-const LIBFAKETIME_PATHS: [&str; 2] = [
-    "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
-    "/usr/lib/aarch64-linux-gnu/faketime/libfaketimeMT.so.1",
-];
 
 /// How long to wait for SIGSTOP or SIGCONT to take effect.
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -87,15 +86,6 @@ pub enum LimitedResource {
     Descriptors,
 }
 
-/// A copy of a node's disk. Each node can have one of each kind.
-#[derive(Debug, Clone, Copy)]
-pub enum DiskCopy {
-    /// A disk copy taken during the current fault.
-    Recent,
-    /// A disk copy taken while the node was a single-node cluster.
-    Standalone,
-}
-
 struct Node {
     name: String,
     /// The build of gogate that the node runs from its next start on.
@@ -109,10 +99,8 @@ struct Node {
     /// The relay's listener on the advertised address, if links are simulated.
     link: Option<TcpListener>,
     child: Option<Child>,
-    /// The paths of libfaketime and of the file from which it reads the clock offset.
-    clock: Option<(PathBuf, PathBuf)>,
-    /// The simulated disk that is mounted over the node's data directory, if any.
-    disk: Option<Disk>,
+    clock: Option<FakeClock>,
+    disk: NodeDisk,
 }
 
 impl Processes {
@@ -137,6 +125,7 @@ impl Processes {
                 let advertise = link.as_ref().map_or(Ok(peer), TcpListener::local_addr)?;
                 Ok(Node {
                     dir: dir.join(&name),
+                    disk: NodeDisk::new(&dir.join(&name)),
                     name,
                     program: program.to_owned(),
                     admin,
@@ -145,7 +134,6 @@ impl Processes {
                     link,
                     child: None,
                     clock: None,
-                    disk: None,
                 })
             })
             .collect::<io::Result<_>>()?;
@@ -176,11 +164,8 @@ impl Processes {
 
     /// Wipes the disk of a stopped node, and configures it to join the cluster as a new member.
     pub fn reset_node(&mut self, node: usize, joins: JoinMode) -> io::Result<()> {
-        if let Some(disk) = &mut self.nodes[node].disk {
-            *disk = Disk::default();
-        }
+        self.nodes[node].disk.wipe()?;
         let node = &self.nodes[node];
-        remove_directory(&node.data_dir())?;
         let cluster = match joins {
             JoinMode::AsVoter => "join: true, role: voter".to_owned(),
             JoinMode::AsLearner => "join: true, role: learner".to_owned(),
@@ -218,7 +203,7 @@ impl Processes {
         run_to_completion(
             command
                 .args(["cluster", "recover", "--confirm", CLUSTER_NAME, "--data-dir"])
-                .arg(node.data_dir()),
+                .arg(node.disk.data_dir()),
         )
     }
 
@@ -240,20 +225,12 @@ impl Processes {
 
     /// Returns the contents of the files in a node's data directory whose names begin with `prefix`.
     pub fn read_files(&self, node: usize, prefix: &str) -> io::Result<Vec<Vec<u8>>> {
-        let node = &self.nodes[node];
-        if let Some(disk) = &node.disk {
-            return disk.read_files(prefix);
-        }
-        let entries = fs::read_dir(node.data_dir())?.flatten();
-        let named = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
-        // A running node may rename or remove a file after it was listed.
-        Ok(named.filter_map(|entry| fs::read(entry.path()).ok()).collect())
+        self.nodes[node].disk.read_files(prefix)
     }
 
     /// Returns whether a node has stored a snapshot.
     pub fn has_snapshot(&self, node: usize) -> bool {
-        fs::read_dir(self.nodes[node].data_dir().join("snapshots"))
-            .is_ok_and(|mut files| files.next().is_some())
+        self.nodes[node].disk.has_snapshot()
     }
 
     pub fn name(&self, node: usize) -> &str {
@@ -293,19 +270,12 @@ impl Processes {
 
     /// Saves a copy of the disk of a stopped or paused node.
     pub fn copy_disk(&self, node: usize, copy: DiskCopy) -> io::Result<()> {
-        self.nodes[node].store_disk()?;
-        replace_directory(&self.nodes[node].data_dir(), &self.nodes[node].disk_copy_path(copy))
+        self.nodes[node].disk.save(copy)
     }
 
     /// Replaces a stopped node's disk with a copy that [`Self::copy_disk`] saved.
     pub fn restore_disk(&mut self, node: usize, copy: DiskCopy) -> io::Result<()> {
-        let node = &mut self.nodes[node];
-        let copy = node.disk_copy_path(copy);
-        match &mut node.disk {
-            Some(disk) => *disk = Disk::load(&copy)?,
-            None => replace_directory(&copy, &node.data_dir())?,
-        }
-        Ok(())
+        self.nodes[node].disk.restore(copy)
     }
 
     /// Adds a node with the name and the recent disk copy of `original`, but with new addresses. Returns its
@@ -317,6 +287,7 @@ impl Processes {
         let clone = Node {
             name,
             program: original.program.clone(),
+            disk: original.disk.clone_recent_copy(&dir)?,
             dir,
             admin,
             peer,
@@ -324,9 +295,7 @@ impl Processes {
             link: Some(link),
             child: None,
             clock: None,
-            disk: None,
         };
-        replace_directory(&original.disk_copy_path(DiskCopy::Recent), &clone.data_dir())?;
         clone.write_config(&self.secret, &self.bootstrap_settings())?;
         self.nodes.push(clone);
         Ok(self.nodes.len() - 1)
@@ -343,11 +312,15 @@ impl Processes {
 
     /// Gives the nodes, before their first start, disks that can be slowed down or lose their power.
     pub fn enable_simulated_disks(&mut self) {
-        self.nodes.iter_mut().for_each(|node| node.disk = Some(Disk::default()));
+        self.nodes.iter_mut().for_each(|node| node.disk.simulated = Some(Disk::default()));
     }
 
     pub fn disk(&self, node: usize) -> io::Result<&Disk> {
-        self.nodes[node].disk.as_ref().ok_or_else(|| io::Error::other("this node has no simulated disk"))
+        self.nodes[node]
+            .disk
+            .simulated
+            .as_ref()
+            .ok_or_else(|| io::Error::other("this node has no simulated disk"))
     }
 
     /// Returns the `cluster` settings of an initial member, as YAML.
@@ -374,16 +347,12 @@ impl Processes {
         let node = &mut self.nodes[node];
         let log = OpenOptions::new().create(true).append(true).open(node.log_path())?;
         let harness = std::env::current_exe()?;
-        let (mut command, mounted) = match node.disk {
-            Some(_) => (mount::in_namespace(&harness), node.data_dir()),
+        let (mut command, mounted) = match node.disk.simulated {
+            Some(_) => (mount::in_namespace(&harness), node.disk.data_dir()),
             None => (Command::new(harness), PathBuf::new()),
         };
-        if let Some((library, file)) = &node.clock {
-            command
-                .env("LD_PRELOAD", library)
-                .env("FAKETIME_TIMESTAMP_FILE", file)
-                .env("FAKETIME_NO_CACHE", "1")
-                .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        if let Some(clock) = &node.clock {
+            clock.preload(&mut command);
         }
         command
             .arg(AS_CHILD_FLAG)
@@ -407,33 +376,25 @@ impl Processes {
     /// Preloads libfaketime at every later start, so that clocks can be skewed. Returns false if the library
     /// is not installed.
     pub fn enable_fake_clocks(&mut self) -> io::Result<bool> {
-        let Some(library) = LIBFAKETIME_PATHS.iter().map(Path::new).find(|path| path.exists()) else {
-            return Ok(false);
-        };
         for node in &mut self.nodes {
-            let file = node.dir.join("clock");
-            fs::write(&file, "+0s\n")?;
-            node.clock = Some((library.to_owned(), file));
+            node.clock = FakeClock::create(&node.dir)?;
         }
-        Ok(true)
+        Ok(self.nodes.iter().all(|node| node.clock.is_some()))
     }
 
     /// Skews a node's wall clock by `offset_s` seconds. Its monotonic clock is not affected.
     pub fn set_clock(&self, node: usize, offset_s: i64) -> io::Result<()> {
-        match &self.nodes[node].clock {
-            Some((_, file)) => fs::write(file, format!("{offset_s:+}s\n")),
-            None => Err(io::Error::other("this node's clock cannot be set")),
-        }
+        let clock = self.nodes[node].clock.as_ref();
+        clock.ok_or_else(|| io::Error::other("this node's clock cannot be set"))?.set(offset_s)
     }
 
     /// Returns whether libfaketime is loaded in the node, so that [`Self::set_clock`] takes effect. The
     /// node's `Date` header cannot show this, because it is cached and never moves backwards.
     pub fn has_faketime_loaded(&self, node: usize) -> io::Result<bool> {
-        let Node { clock: Some((library, _)), child: Some(child), .. } = &self.nodes[node] else {
+        let Node { clock: Some(clock), child: Some(child), .. } = &self.nodes[node] else {
             return Ok(false);
         };
-        let maps = fs::read_to_string(format!("/proc/{}/maps", child.id()))?;
-        Ok(maps.lines().any(|line| line.ends_with(&*library.to_string_lossy())))
+        clock.is_loaded_in(child.id())
     }
 
     /// Sets a resource limit of a node, to zero if `limit` is `None`. Returns the previous limit.
@@ -494,7 +455,7 @@ impl Processes {
             if let Some(child) = &mut self.nodes[node].child {
                 child.kill()?;
             }
-            if let Some(disk) = &mut self.nodes[node].disk {
+            if let Some(disk) = &mut self.nodes[node].disk.simulated {
                 disk.detach()?;
             }
         }
@@ -537,7 +498,7 @@ impl Drop for Processes {
         // Ignore errors, because `drop` cannot report or recover from them.
         let _ = self.kill(&all).and_then(|()| self.reap(&all));
         // Write the simulated disks to real directories, so that a failed run can be inspected.
-        let _ = self.nodes.iter().try_for_each(Node::store_disk);
+        let _ = self.nodes.iter().try_for_each(|node| node.disk.store_simulated());
     }
 }
 
@@ -552,8 +513,8 @@ impl Node {
 
     /// Spawns the node's process and attaches its simulated disk, if it has one.
     fn spawn(&mut self, mut command: Command) -> io::Result<Child> {
-        let data = self.data_dir();
-        let Some(disk) = &mut self.disk else { return command.spawn() };
+        let data = self.disk.data_dir();
+        let Some(disk) = &mut self.disk.simulated else { return command.spawn() };
         fs::create_dir_all(data)?;
         let (ours, theirs) = UnixStream::pair()?;
         let child = command.stdin(OwnedFd::from(theirs)).spawn();
@@ -568,32 +529,14 @@ impl Node {
         Ok(child)
     }
 
-    /// Copies the contents of the simulated disk to the node's real data directory.
-    fn store_disk(&self) -> io::Result<()> {
-        let Some(disk) = &self.disk else { return Ok(()) };
-        remove_directory(&self.data_dir())?;
-        disk.store(&self.data_dir())
-    }
-
     fn listener_address(&self, port: u16) -> SocketAddr {
         SocketAddr::new(self.admin.ip(), self.admin.port() + port)
-    }
-
-    fn data_dir(&self) -> PathBuf {
-        self.dir.join("data")
-    }
-
-    fn disk_copy_path(&self, copy: DiskCopy) -> PathBuf {
-        self.dir.join(match copy {
-            DiskCopy::Recent => "copy",
-            DiskCopy::Standalone => "copy-standalone",
-        })
     }
 
     /// Writes `node.yaml`. `cluster` contains the keys of the `cluster` section other than `name`.
     fn write_config(&self, secret: &Path, cluster: &str) -> io::Result<()> {
         let Self { name, dir, admin, peer, advertise, .. } = self;
-        let (data, secret) = (self.data_dir(), secret.display());
+        let (data, secret) = (self.disk.data_dir(), secret.display());
         // Override the listener addresses with `bind`, because the gateway document has the same addresses
         // for all nodes.
         let (web, secure) = (self.listener_address(WEB_PORT_OFFSET), self.listener_address(TLS_PORT_OFFSET));
@@ -621,32 +564,6 @@ fn run_to_completion(command: &mut Command) -> io::Result<()> {
         return Ok(());
     }
     Err(io::Error::other(format!("{command:?}: {}", String::from_utf8_lossy(&output.stderr).trim())))
-}
-
-fn remove_directory(path: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-}
-
-fn replace_directory(from: &Path, to: &Path) -> io::Result<()> {
-    remove_directory(to)?;
-    copy_directory(from, to)
-}
-
-fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
-    fs::create_dir_all(to)?;
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let to = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            copy_directory(&entry.path(), &to)?;
-        } else {
-            fs::copy(entry.path(), to)?;
-        }
-    }
-    Ok(())
 }
 
 /// Returns whether a signal has stopped the process, according to the state field of `/proc/PID/stat`.
