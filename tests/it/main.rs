@@ -109,6 +109,7 @@ mod tcp;
 mod three_nodes;
 mod tidy;
 mod tls;
+mod tls_passthrough;
 mod tls_reads;
 mod token_quotas;
 mod traces;

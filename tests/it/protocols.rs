@@ -20,7 +20,7 @@ use gogate::config::document::ServiceProtocol;
 
 use crate::{
     http2::Client,
-    tcp::client_hello,
+    tls_passthrough::client_hello,
     upstream::{Gateway, Message, Peer, Upstream, document, eventually, service, yaml},
 };
 

@@ -10,9 +10,9 @@ use gogate::config::document::Service;
 
 use crate::{
     tcp::{
-        assert_byte_forwarded, endpoints_from_addresses, length_prefixed, listen, tcp_listener_document,
-        with_read_timeout,
+        assert_byte_forwarded, endpoints_from_addresses, listen, tcp_listener_document, with_read_timeout,
     },
+    tls_passthrough::length_prefixed,
     upstream::{Gateway, Peer, Upstream, yaml},
 };
 
