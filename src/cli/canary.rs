@@ -141,6 +141,9 @@ async fn wait(client: &Client, output: Format, routes: &[String], timeout: Durat
                     }
                 }
                 if let Some(result) = result_of(&canaries, (begun.elapsed() >= timeout).then_some(timeout)) {
+                    if !matches!(result, Err(CliError::NotYet(_))) {
+                        wait_for_nodes(client).await;
+                    }
                     return show(output, &json!(canaries), || table(canaries.clone())).and(result);
                 }
                 let shares: Vec<_> =
@@ -160,6 +163,16 @@ async fn wait(client: &Client, output: Format, routes: &[String], timeout: Durat
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until all live nodes follow the result, because a pipeline stops the losing release as soon as the command exits.
+async fn wait_for_nodes(client: &Client) {
+    if let Err(error) = client.call(&Call::get("/v1/canaries?wait_for_nodes")).await {
+        eprintln!(
+            "warning: cannot confirm that all nodes follow the result: {}",
+            printable(&error.to_string())
+        );
     }
 }
 

@@ -156,9 +156,11 @@ async fn report_result(client: &Client, decision: &api::Decision) -> Result<(), 
         return Ok(());
     }
     // Wait for the nodes, so that the caller's next request is served by the restored version. The result of
-    // the watch is the same if that fails.
-    let _ =
-        client.call(&Call::get(format!("/v1/config/status?wait={}&timeout=3s", decision.version + 1))).await;
+    // the watch is the same if that fails. The revert need not be the version after the watched one, because
+    // other parts can change during the watch.
+    if let Ok(api::DocumentStatus { version, .. }) = get(client, "/v1/config/status").await {
+        let _ = client.call(&Call::get(format!("/v1/config/status?wait={version}&timeout=3s"))).await;
+    }
     Err(CliError::Failed(result))
 }
 

@@ -37,7 +37,7 @@ fn responders(cluster: &TestCluster) -> String {
 }
 
 fn states(cluster: &TestCluster) -> Vec<String> {
-    let canaries = read(cluster, "/v1/canaries");
+    let canaries = read(cluster, "/v1/canaries?wait_for_nodes");
     canaries
         .as_array()
         .into_iter()

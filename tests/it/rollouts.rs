@@ -46,9 +46,10 @@ fn await_status(cluster: &TestCluster, path: &str, wanted: u16) {
     });
 }
 
+/// Returns the verdict about `version`, once the proxies have activated a revert that it may have caused.
 #[track_caller]
 pub fn await_verdict(cluster: &TestCluster, version: u64) -> Value {
-    eventually(TIMEOUT, "the trial ends", || {
+    let verdict = eventually(TIMEOUT, "the trial ends", || {
         let rollouts = read(cluster, "/v1/rollouts");
         let found = rollouts["decisions"]
             .as_array()
@@ -56,7 +57,11 @@ pub fn await_verdict(cluster: &TestCluster, version: u64) -> Value {
             .flatten()
             .find(|decision| decision["version"] == version);
         found.map(|decision| decision["verdict"].clone()).ok_or_else(|| rollouts.to_string())
-    })
+    });
+    let latest = read(cluster, "/v1/config/status")["version"].as_u64().unwrap();
+    let (status, response) = json(cluster.admin(0), "GET", &format!("/v1/config/status?wait={latest}"), "");
+    assert_eq!(status, 200, "{response}");
+    verdict
 }
 
 pub fn restart(cluster: &mut TestCluster) {
@@ -165,7 +170,7 @@ fn canary_needs_endpoints_keeps_sessions_and_retains_its_progress() {
     let await_state = |cluster: &TestCluster, state: &str| {
         eventually(TIMEOUT, state, || {
             get(web, "/").unwrap();
-            let canaries = read(cluster, "/v1/canaries");
+            let canaries = read(cluster, "/v1/canaries?wait_for_nodes");
             (canaries[0]["state"] == state).then_some(()).ok_or_else(|| canaries.to_string())
         });
     };
@@ -209,6 +214,21 @@ fn await_canary_reason(cluster: &TestCluster, wanted: &str) {
         let canaries = read(cluster, "/v1/canaries").to_string();
         canaries.contains(wanted).then_some(()).ok_or(canaries)
     });
+}
+
+#[test]
+fn canary_wait_names_the_nodes_that_do_not_follow_the_result() {
+    let (mut cluster, old, new) =
+        (TestCluster::start(3), TestService::start("old"), TestService::start("new"));
+    cluster.apply(0, &half_canary(&old, &format!("endpoints: ['{}']", new.address)));
+    let leader = cluster.leader();
+    let stopped = (leader + 1) % 3;
+    cluster.kill(stopped);
+    cluster.write_once(leader, "POST", "/v1/canaries/shop/promote", "", &[200]);
+
+    let (code, _, errors) = cluster.cli(Some(leader), &["canary", "wait", "shop"]);
+    assert_eq!(code, Some(0), "{errors}");
+    assert!(errors.ends_with(&format!("apply it when they return: n{}\n", stopped + 1)), "{errors}");
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use gogate_api as api;
-use gogate_cluster::state::{Cause, Outcome, RecordRefusal, Refusal};
+use gogate_cluster::state::{Cause, Outcome, RecordRefusal, Refusal, Table};
 use gogate_config::problem::shown;
 use gogate_control::rollouts::{
     canaries::{ActiveCanary, Canaries, ENFORCEMENT_TOPIC},
@@ -32,6 +32,13 @@ pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::Canary>, ApiEr
         to_api_canary(canary, canary.progress.phase, reason.clone(), &table)
     };
     Ok(canaries.active.iter().map(describe).collect())
+}
+
+/// Waits until every live node routes by the progress that this node has stored. Returns the names of the nodes that did not
+/// confirm that.
+pub(crate) async fn wait_for_nodes(context: &Context) -> Vec<String> {
+    let revision = context.cluster.read(|state| state.records().table_revision(Table::Canaries));
+    context.cluster.wait_until_enforced(ENFORCEMENT_TOPIC, revision).await
 }
 
 /// `POST /v1/canaries/{route}/promote`, `…/abort` and `…/retry`. With `all_routes`, the other routes of the part that test the

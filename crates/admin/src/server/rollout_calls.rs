@@ -41,8 +41,13 @@ pub(super) const GET_ROLLOUTS: Call = get("/v1/rollouts", Some(Read), |call| Box
 
 pub(super) const LIST_CANARIES: Call = get("/v1/canaries", Some(Read), |call| Box::pin(list_canaries(call)))
     .named("config", "listCanaries", "The canaries and their progress")
-    .with_parameters(&[STALE_READ_PARAMETER, TIMEOUT_PARAMETER])
-    .with_responses(&[json_success::<Vec<api::Canary>>(200, "Sorted by route.")])
+    .with_parameters(&[
+        boolean_parameter("wait_for_nodes", "Respond when every live node follows the listed states."),
+        STALE_READ_PARAMETER,
+        TIMEOUT_PARAMETER,
+    ])
+    .with_responses(&[json_success::<Vec<api::Canary>>(200, "Sorted by route.")
+        .with_headers(&[("X-Gogate-Unreached", "Unreached")])])
     .grpc(&["Config/ListCanaries"], |call| Box::pin(grpc_list_canaries(call)));
 
 pub(super) const PROMOTE_CANARY: Call =
@@ -96,7 +101,11 @@ async fn grpc_get_rollouts(request: GrpcRequest<'_>) -> Result<Response, ApiErro
 }
 
 async fn list_canaries(request: Request<'_>) -> Result<Response, ApiError> {
-    Ok(json(StatusCode::OK, &canaries::list(request.invocation).await?))
+    let waits = request.query.flag("wait_for_nodes")?;
+    let response = json(StatusCode::OK, &canaries::list(request.invocation).await?);
+    let unreached =
+        if waits { canaries::wait_for_nodes(request.invocation.context).await } else { Vec::new() };
+    Ok(with_unreached_header(response, &unreached))
 }
 
 async fn grpc_list_canaries(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
