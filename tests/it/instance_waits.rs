@@ -62,6 +62,22 @@ fn an_instance_is_drained_when_its_last_request_on_any_node_ends() {
 }
 
 #[test]
+fn a_wait_names_the_nodes_that_do_not_respond() {
+    let (mut cluster, service) = (TestCluster::start(3), TestService::start("api"));
+    cluster.apply(0, "services: { api: {} }\nroutes: [{ name: api, service: api }]\n");
+    cluster.register(0, "old", "api", service.address);
+    cluster.kill(2);
+    await_output(&cluster, "service wait old", 0, "may be unable to reach the instance: n3");
+    await_output(&cluster, "service disable old", 0, "no new requests");
+    await_output(
+        &cluster,
+        "service wait old --until drained",
+        0,
+        "may still send requests to the instance: n3",
+    );
+}
+
+#[test]
 fn a_dead_endpoint_of_a_tcp_listener_is_logged_and_listed_as_a_failure() {
     let (cluster, listener, dead) = (TestCluster::start(1), free_address(), free_address());
     let document = format!(

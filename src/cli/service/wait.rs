@@ -1,6 +1,6 @@
 //! Waits until an instance is ready for requests, or has finished its requests.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use gogate_api as api;
@@ -97,29 +97,45 @@ async fn health_obstacle(client: &Client, id: &str) -> Result<Option<String>, Cl
     if let Some(reason) = instance.held_back.as_ref().map(|held| &held.reason).or(instance.warning.as_ref()) {
         return Ok(Some(reason.clone()));
     }
-    Ok(node_states(client, &instance)
-        .await?
+    let api::EndpointUse { nodes, missing } = endpoint_use(client, &instance).await?;
+    let obstacle = nodes
         .into_iter()
-        .find_map(|(node, state)| state.unavailable.map(|reason| format!("{node}: {reason}"))))
+        .find_map(|(node, state)| state.unavailable.map(|reason| format!("{node}: {reason}")));
+    if obstacle.is_none() {
+        warn_of_missing_nodes(&missing, "may be unable to reach the instance");
+    }
+    Ok(obstacle)
 }
 
 async fn drain_obstacle(client: &Client, instance: &api::Instance<'_>) -> Result<Option<String>, CliError> {
-    let states = node_states(client, instance).await?;
-    if let Some((node, _)) = states.iter().find(|(_, state)| state.listed) {
+    let api::EndpointUse { nodes, missing } = endpoint_use(client, instance).await?;
+    if let Some((node, _)) = nodes.iter().find(|(_, state)| state.listed) {
         return Ok(Some(format!(
             "{node} still has {} as an endpoint; the instance must be disabled first",
             instance.address
         )));
     }
-    let in_flight: u64 = states.values().map(|state| state.in_flight).sum();
-    Ok((in_flight > 0).then(|| format!("requests and streams in flight: {in_flight}")))
+    let in_flight: u64 = nodes.values().map(|state| state.in_flight).sum();
+    if in_flight > 0 {
+        return Ok(Some(format!("requests and streams in flight: {in_flight}")));
+    }
+    warn_of_missing_nodes(&missing, "may still send requests to the instance");
+    Ok(None)
 }
 
-async fn node_states(
-    client: &Client,
-    instance: &api::Instance<'_>,
-) -> Result<BTreeMap<String, api::NodeEndpointUse>, CliError> {
+/// A node that does not respond is no obstacle, because one lost node must not block all deployments. The node may only be
+/// partitioned, however, and still serve its clients.
+fn warn_of_missing_nodes(names: &[String], consequence: &str) {
+    if !names.is_empty() {
+        eprintln!(
+            "warning: these nodes did not respond, and {consequence}: {}",
+            printable(&names.join(", "))
+        );
+    }
+}
+
+async fn endpoint_use(client: &Client, instance: &api::Instance<'_>) -> Result<api::EndpointUse, CliError> {
     let path =
         format!("/v1/backends/use?service={}&address={}", encode(&instance.name), encode(&instance.address));
-    Ok(fetch::<api::EndpointUse>(client, &Call::get(path)).await?.0.nodes)
+    Ok(fetch(client, &Call::get(path)).await?.0)
 }
