@@ -52,6 +52,8 @@ let round = 0;
 /** What a page is given. */
 const context = {
   ...place(),
+  /** The parameters with which the data was loaded. After a click, they differ from `parameters` until the response arrives. */
+  loadedParameters: {},
   draw,
   go,
   caller: () => caller,
@@ -212,9 +214,11 @@ async function ask() {
       setClock(found.now);
       if (!data) draw();
     }
+    const { parameters } = context;
     const loaded = await PAGES[context.page].load(context);
     if (own !== round) return;
     data = loaded;
+    context.loadedParameters = parameters;
     refusal = lostSince = null;
   } catch (error) {
     if (own !== round) return;

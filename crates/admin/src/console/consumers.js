@@ -83,7 +83,7 @@ function nearQuotaList({ nearQuota, plans }, context) {
       ...tokenColumn(nearQuota),
       { name: 'Overage', number: true, cell: ({ overage, token_overage: tokens }) => [count(overage), tokens > 0 && h('small', {}, `${count(tokens)} tokens`)] },
     ], nearQuota, { key: ({ consumer }) => consumer, empty: 'No consumer is near its quota.' }),
-    hasMore && h('p', { class: 'actions' }, link('consumers', { ...context.parameters, after: nearQuota.at(-1).consumer }, 'Next page')),
+    hasMore && h('p', { class: 'actions' }, link('consumers', { ...context.loadedParameters, after: nearQuota.at(-1).consumer }, 'Next page')),
   ];
 }
 

@@ -71,7 +71,7 @@ export function choice(label, name, options, selected) {
 }
 
 /** Links to the first and the next page of a list that is sorted by the field `key`. */
-export function pageLinks({ rows, total }, key, { page, parameters }) {
+export function pageLinks({ rows, total }, key, { page, loadedParameters: parameters }) {
   const from = (after, text) => link(page, { ...parameters, after }, text);
   return total > rows.length && h('p', { class: 'actions' }, parameters.after && from(null, 'First page'), rows.length === PAGE_ROWS && from(rows.at(-1)[key], 'Next page'));
 }

@@ -103,7 +103,7 @@ function expiresNext([next]) {
 }
 
 /** The way to the instances that are not shown. */
-function pages({ rows, total }, { parameters }) {
+function pages({ rows, total }, { loadedParameters: parameters }) {
   const from = (after, text) => link('services', { ...parameters, paged: 'yes', after }, text);
   if (total <= rows.length) return null;
   if (!parameters.paged) return h('p', { class: 'empty' }, `${count(total - rows.length)} more, which expire later, are not shown: search for one, or `, from(null, 'list all'), '.');
