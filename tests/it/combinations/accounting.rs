@@ -68,10 +68,7 @@ impl Ledger {
         let mut violations = self.check_log(site, &sent).await;
         for (rule, problem) in [
             ("every request is counted once", eventually(|| counting_problem(site, reports)).await),
-            (
-                "every request is billed once, unless it reached no service",
-                eventually(|| self.billing_problem(site)).await,
-            ),
+            ("every request is billed once, unless it reached no service", self.check_billing(site).await),
         ] {
             violations.extend(problem.map(|detail| Violation { rule, route: "all routes".into(), detail }));
         }
@@ -116,15 +113,26 @@ impl Ledger {
         violations
     }
 
+    /// Adopts the node's totals after a difference. Otherwise, every later batch would wait until the timeout for the same difference.
+    async fn check_billing(&mut self, site: &Site) -> Option<String> {
+        let problem = eventually(|| self.billing_problem(site)).await?;
+        for (consumer, expected) in &mut self.billed {
+            *expected = used_by(site, consumer);
+        }
+        Some(problem)
+    }
+
     fn billing_problem(&self, site: &Site) -> Option<String> {
         self.billed.iter().find_map(|(consumer, expected)| {
-            let (_, usage) =
-                harness::json(site.admin(), "GET", &format!("/v1/consumers/{consumer}/usage"), "");
-            let used: u64 =
-                [&usage, &usage["previous"][0]].iter().filter_map(|period| period["used"].as_u64()).sum();
+            let used = used_by(site, consumer);
             (used != *expected).then(|| format!("{consumer} has used {used} instead of {expected}"))
         })
     }
+}
+
+fn used_by(site: &Site, consumer: &str) -> u64 {
+    let (_, usage) = harness::json(site.admin(), "GET", &format!("/v1/consumers/{consumer}/usage"), "");
+    [&usage, &usage["previous"][0]].iter().filter_map(|period| period["used"].as_u64()).sum()
 }
 
 fn describes(line: &Value, sent: &Sent, site: &Site) -> bool {

@@ -16,6 +16,8 @@ pub struct Sample {
     /// Another sample that gives this idle sample something to do.
     pub busy_with: Option<&'static str>,
     pub login: Option<Login>,
+    /// Whether the login reads the request body, so that a body that is too large is refused before a plan counts the request.
+    pub login_reads_body: bool,
     pub caches: bool,
     /// Whether the sample refuses every request before it is authenticated.
     pub refuses_all: bool,
@@ -93,7 +95,10 @@ samples!(POLICIES, samples_of_policy, PolicyKind {
     BasicAuth(_) => [login("password", "basic_auth: { $USERS }", Login::Password)],
     Oidc(_) => [login("oidc", "oidc: { $OIDC, forward_claims: { sub: X-User }, forward_id_token: X-Id-Token, forward_access_token: X-Access-Token }", Login::Session)],
     ForwardAuth(_) => [login("forward-auth", "forward_auth: { service: auth, response_headers: [X-User] }", Login::Ticket)],
-    ExtAuthz(_) => [login("ext-authz", "ext_authz: { service: authorizer, body: 1MiB, identity_headers: [X-User], timeout: 60s }", Login::Ticket)],
+    ExtAuthz(_) => [Sample {
+        login_reads_body: true,
+        ..login("ext-authz", "ext_authz: { service: authorizer, body: 1MiB, identity_headers: [X-User], timeout: 60s }", Login::Ticket)
+    }],
     ExtProc(_) => [
         policy("ext-proc-buffered", "ext_proc: { service: processor, request_body: buffered, response_body: buffered, timeout: 60s }"),
         policy("ext-proc-streamed", "ext_proc: { service: processor, request_body: streamed, response_body: streamed, timeout: 60s }"),
@@ -169,6 +174,7 @@ const fn route(name: &'static str, keys: &'static str) -> Sample {
         is_idle: false,
         busy_with: None,
         login: None,
+        login_reads_body: false,
         caches: false,
         refuses_all: false,
         reaches_service: false,
@@ -229,6 +235,10 @@ impl Combination {
 
     pub fn has_login(&self) -> bool {
         self.logins().next().is_some()
+    }
+
+    pub fn login_reads_body(&self) -> bool {
+        self.extras.iter().any(|sample| sample.login_reads_body)
     }
 
     pub fn caches(&self) -> bool {

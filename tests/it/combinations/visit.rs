@@ -148,7 +148,8 @@ impl<'a> Visit<'a> {
             self.exchange(&probe, if is_for_route { self.route } else { WRITE_ROUTE }).await;
         let is_consumer = is_for_route && combination.logins().any(|login| login == Login::ConsumerKey);
         let is_free = (combination.action.always_fails && answer.status >= 500)
-            || (combination.action.refunds_requests && matches!(answer.status, 400 | 405));
+            || (combination.action.refunds_requests && matches!(answer.status, 400 | 405))
+            || (combination.login_reads_body() && answer.status == 413);
         sent.billed = (is_consumer && !is_unauthorized && !is_free).then_some(user);
         sent.is_unauthorized = is_unauthorized;
         let mut received = self.site.services.received(&sent.id);
