@@ -48,8 +48,15 @@ fn reaches_service(combination: &Combination) -> bool {
     combination.action.reaches_service && !combination.refuses_all()
 }
 
+/// Returns whether a large upload has two correct responses. A `full_duplex` processor receives the body while it decides about
+/// the headers. If the action then responds without reading the body, timing decides whether the limit was exceeded before.
+fn races_with_body_limit(combination: &Combination) -> bool {
+    let has = |name: &str| combination.extras.iter().any(|sample| sample.name == name);
+    has("ext-proc-duplex") && has("body-limit-low") && !combination.action.reaches_service
+}
+
 async fn check_upload(visit: &mut Visit<'_>) {
-    let body = content("upload");
+    let body = if races_with_body_limit(visit.combination) { "upload".to_owned() } else { content("upload") };
     let upload = Probe { body: body.clone().into(), ..get(ADA, "upload").method(Method::POST) };
     let echo = visit.send_over_all_protocols(upload).await;
     let is_intact = echo.body == body || echo.status == 413 || !reaches_service(visit.combination);
