@@ -113,7 +113,8 @@ impl Ledger {
         violations
     }
 
-    /// Adopts the node's totals after a difference. Otherwise, every later batch would wait until the timeout for the same difference.
+    /// Describes a difference between the node's usage and the expected usage. The ledger then continues from the node's
+    /// totals, because every later batch would otherwise wait until the timeout for the same difference.
     async fn check_billing(&mut self, site: &Site) -> Option<String> {
         let problem = eventually(|| self.billing_problem(site)).await?;
         for (consumer, expected) in &mut self.billed {

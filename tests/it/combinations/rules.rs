@@ -48,8 +48,9 @@ fn reaches_service(combination: &Combination) -> bool {
     combination.action.reaches_service && !combination.refuses_all()
 }
 
-/// Returns whether a large upload has two correct responses. A `full_duplex` processor receives the body while it decides about
-/// the headers. If the action then responds without reading the body, timing decides whether the limit was exceeded before.
+/// Returns whether a large upload has two correct responses. The gateway reads the body for a `full_duplex` processor while
+/// it waits for the processor's response to the headers. If the body exceeds the limit first, the client receives 413.
+/// Otherwise, the client receives the response of the action, which does not read the body.
 fn races_with_body_limit(combination: &Combination) -> bool {
     let has = |name: &str| combination.extras.iter().any(|sample| sample.name == name);
     has("ext-proc-duplex") && has("body-limit-low") && !combination.action.reaches_service
