@@ -3,15 +3,15 @@
 import { actionButton } from './actions.js';
 import { all, get, getList, orNull, withQuery } from './api.js';
 import { h } from './dom.js';
+import { PAGE_ROWS, pageLinks } from './forms.js';
 import { filterField, link, notice, state, without } from './parts.js';
 import { table } from './table.js';
 import { NONE, ago, count, plural, rate, span, time } from './text.js';
 import { byName, columns, errors, omitted, stats } from './traffic.js';
 
-/** Endpoints that are asked for, of all services and of one; instances; services that are shown with their endpoints. */
+/** Endpoints that are asked for, of all services and of one; services that are shown with their endpoints. */
 const ENDPOINTS_MAX = 100;
 const OWN_ENDPOINTS_MAX = 500;
-const INSTANCES_MAX = 50;
 const OPENED_MAX = 10;
 
 /**
@@ -23,7 +23,7 @@ function load({ parameters: { service, filter, paged, after } }) {
   return all({
     stats: stats(),
     backends: orNull(get(withQuery('/v1/backends', { service, search, limit: service ? OWN_ENDPOINTS_MAX : ENDPOINTS_MAX }))),
-    instances: getList(withQuery('/v1/services', { name: service, search, limit: INSTANCES_MAX, ...(paged ? { after } : { sort: 'expiry' }), stale: 'true' })),
+    instances: getList(withQuery('/v1/services', { name: service, search, limit: PAGE_ROWS, ...(paged ? { after } : { sort: 'expiry' }), stale: 'true' })),
   });
 }
 
@@ -103,11 +103,11 @@ function expiresNext([next]) {
 }
 
 /** The way to the instances that are not shown. */
-function pages({ rows, total }, { loadedParameters: parameters }) {
-  const from = (after, text) => link('services', { ...parameters, paged: 'yes', after }, text);
-  if (total <= rows.length) return null;
-  if (!parameters.paged) return h('p', { class: 'empty' }, `${count(total - rows.length)} more, which expire later, are not shown: search for one, or `, from(null, 'list all'), '.');
-  return h('p', { class: 'actions' }, parameters.after && from(null, 'First page'), rows.length === INSTANCES_MAX && from(rows.at(-1).id, 'Next page'));
+function pages({ rows, total }, context) {
+  const parameters = context.loadedParameters;
+  if (parameters.paged) return pageLinks({ rows, total }, 'id', context);
+  const listAll = link('services', { ...parameters, paged: 'yes', after: null }, 'list all');
+  return total > rows.length && h('p', { class: 'empty' }, `${count(total - rows.length)} more, which expire later, are not shown: search for one, or `, listAll, '.');
 }
 
 function toggle({ id, held_back: held }, context) {
