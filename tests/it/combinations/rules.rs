@@ -52,8 +52,9 @@ fn reaches_service(combination: &Combination) -> bool {
 /// it waits for the processor's response to the headers. If the body exceeds the limit first, the client receives 413.
 /// Otherwise, the client receives the response of the action, which does not read the body.
 fn races_with_body_limit(combination: &Combination) -> bool {
-    let has = |name: &str| combination.extras.iter().any(|sample| sample.name == name);
-    has("ext-proc-duplex") && has("body-limit-low") && !combination.action.reaches_service
+    combination.extras.iter().any(|sample| sample.reads_body_early)
+        && combination.extras.iter().any(|sample| sample.refuses_upload)
+        && !combination.action.reaches_service
 }
 
 async fn check_upload(visit: &mut Visit<'_>) {

@@ -18,6 +18,10 @@ pub struct Sample {
     pub login: Option<Login>,
     /// Whether the login reads the request body, so that a body that is too large is refused before a plan counts the request.
     pub login_reads_body: bool,
+    /// Whether the sample reads the request body while the request's headers are still being processed.
+    pub reads_body_early: bool,
+    /// Whether the sample's limit is below the size of the test's upload.
+    pub refuses_upload: bool,
     pub caches: bool,
     /// Whether the sample refuses every request before it is authenticated.
     pub refuses_all: bool,
@@ -102,10 +106,16 @@ samples!(POLICIES, samples_of_policy, PolicyKind {
     ExtProc(_) => [
         policy("ext-proc-buffered", "ext_proc: { service: processor, request_body: buffered, response_body: buffered, timeout: 60s }"),
         policy("ext-proc-streamed", "ext_proc: { service: processor, request_body: streamed, response_body: streamed, timeout: 60s }"),
-        policy("ext-proc-duplex", "ext_proc: { service: duplex, request_body: full_duplex, response_body: full_duplex, timeout: 60s }"),
+        Sample {
+            reads_body_early: true,
+            ..policy("ext-proc-duplex", "ext_proc: { service: duplex, request_body: full_duplex, response_body: full_duplex, timeout: 60s }")
+        },
     ],
     AnyOf(_) => [login("any-of", "any_of: [key, password]", Login::KeyOrPassword)],
-    BodyLimit(_) => [idle("body-limit-high", "body_limit: 1MiB"), policy("body-limit-low", "body_limit: 100")],
+    BodyLimit(_) => [
+        idle("body-limit-high", "body_limit: 1MiB"),
+        Sample { refuses_upload: true, ..policy("body-limit-low", "body_limit: 100") },
+    ],
     // Buffering finds out that a body is too large before the gateway finds out that the service is down.
     Buffer(_) => [Sample { busy_with: Some("body-limit-low"), ..idle("buffer", "buffer: { request: 1MiB }") }],
     ReplacePath(_) => [
@@ -175,6 +185,8 @@ const fn route(name: &'static str, keys: &'static str) -> Sample {
         busy_with: None,
         login: None,
         login_reads_body: false,
+        reads_body_early: false,
+        refuses_upload: false,
         caches: false,
         refuses_all: false,
         reaches_service: false,
