@@ -3,11 +3,18 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
+    sync::LazyLock,
 };
 
 use regex::Regex;
 
 use crate::tidy::{PACKAGE_SOURCES, root, sources};
+
+static USE_STATEMENT: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(r"(?m)^ *(pub(?:\([^)]*\))? )?use ([^;]+);").unwrap());
+static USE_TREE_TOKEN: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"[\w:]+|[{},]").unwrap());
+static INLINE_PATH: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(r"(?:pub\(in )?\b(?:crate|super|self)::[\w:]+").unwrap());
 
 /// Module → the modules of the same crate that it uses.
 type ImportGraph = BTreeMap<String, BTreeSet<String>>;
@@ -193,16 +200,13 @@ impl ModuleImports {
         let source = source.split("\n#[cfg(test)]\nmod tests {").next().unwrap();
         let lines: Vec<&str> = source.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
         let code = lines.join("\n");
-        let statement = Regex::new(r"(?m)^ *(pub(?:\([^)]*\))? )?use ([^;]+);").unwrap();
-        let tokens = Regex::new(r"[\w:]+|[{},]").unwrap();
         let mut names = Self::default();
-        for found in statement.captures_iter(&code) {
+        for found in USE_STATEMENT.captures_iter(&code) {
             let list = if found.get(1).is_some() { &mut names.reexported } else { &mut names.used };
-            expand_use_tree("", &mut tokens.find_iter(&found[2]).map(|token| token.as_str()), list);
+            expand_use_tree("", &mut USE_TREE_TOKEN.find_iter(&found[2]).map(|token| token.as_str()), list);
         }
-        let inline = Regex::new(r"(?:pub\(in )?\b(?:crate|super|self)::[\w:]+").unwrap();
-        let code = statement.replace_all(&code, "");
-        names.used.extend(inline.find_iter(&code).map(|path| path.as_str().to_owned()));
+        let code = USE_STATEMENT.replace_all(&code, "");
+        names.used.extend(INLINE_PATH.find_iter(&code).map(|path| path.as_str().to_owned()));
         let is_own = |path: &String| ["crate", "super", "self"].contains(&path.split("::").next().unwrap());
         names.used.retain(is_own);
         names.reexported.retain(is_own);
