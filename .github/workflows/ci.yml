@@ -12,7 +12,7 @@ concurrency:
   group: ci-${{ github.ref }}
   cancel-in-progress: true
 
-# Together, the jobs run every step of .ci/run. tests/it/tidy.rs checks that none is missing.
+# Together, the jobs run every step of `.ci/run` and of `.ci/run system`. tests/it/tidy.rs checks that none is missing.
 jobs:
   tests:
     runs-on: ubuntu-24.04
@@ -24,7 +24,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/steps
         with:
-          steps: tools format lint test rustdoc upgrade fuzz
+          steps: tools format lint clippy test smoke rustdoc upgrade fuzz
 
   build:
     runs-on: ubuntu-24.04

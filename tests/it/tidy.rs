@@ -178,16 +178,25 @@ fn markdown_links_resolve_to_files_and_headings() {
     assert!(broken.is_empty(), "{}", broken.join("\n"));
 }
 
+/// Returns the names of the steps in one of the lists of `.ci/run`.
+fn ci_steps(list: &str) -> BTreeSet<String> {
+    let script = std::fs::read_to_string(root().join(".ci/run")).unwrap();
+    let listed = script.lines().find_map(|line| line.strip_prefix(&format!("{list}=("))).unwrap();
+    listed.split(' ').map(|step| step.split_once(':').unwrap().0.to_owned()).collect()
+}
+
 #[test]
 fn the_github_workflow_runs_every_step_of_ci() {
-    let read = |file| std::fs::read_to_string(root().join(file)).unwrap();
-    let (script, workflow) = (read(".ci/run"), read(".github/workflows/ci.yml"));
-    let listed = script.lines().find_map(|line| line.strip_prefix("STEPS=(")).unwrap();
-    let steps: BTreeSet<_> = listed.split(' ').map(|step| step.split_once(':').unwrap().0).collect();
+    let workflow = std::fs::read_to_string(root().join(".github/workflows/ci.yml")).unwrap();
     let jobs = workflow.lines().filter_map(|line| line.split_once("steps: ")).map(|(_, steps)| steps);
-    let run: BTreeSet<_> =
-        jobs.filter(|steps| !steps.starts_with('$')).flat_map(|steps| steps.split(' ')).collect();
-    assert_eq!(run, steps);
+    let run = jobs.filter(|steps| !steps.starts_with('$')).flat_map(|steps| steps.split(' '));
+    assert_eq!(run.map(str::to_owned).collect::<BTreeSet<_>>(), &ci_steps("STEPS") | &ci_steps("SYSTEM"));
+}
+
+#[test]
+fn a_release_runs_every_system_test() {
+    let missing = &ci_steps("SYSTEM") - &ci_steps("RELEASE");
+    assert!(missing.is_empty(), "add these steps to RELEASE in .ci/run: {missing:?}");
 }
 
 #[test]
