@@ -80,8 +80,7 @@ pub(crate) struct Http2Stream {
     left: Option<u64>,
     /// Whether the endpoint refused the stream without processing the request.
     is_refused: bool,
-    /// The data that `h2` buffers while a chunk is being forwarded to the client. The endpoint sends it as fast as it can, so
-    /// it is the rest of the body or a full window.
+    /// The response data that `h2` buffers. See [`Self::expected_buffered_bytes`].
     memory: Reservation,
 }
 
@@ -311,18 +310,30 @@ impl Http2Stream {
         // The previous chunk has been forwarded, and the release counts as the connection's progress.
         self.memory.resize(0);
         let response = self.poll_response(cx);
-        let may_buffer =
-            matches!(response, Poll::Ready(Ok(Some(ResponsePart::Body(_))))) && !self.has_ended();
-        let bytes =
-            if may_buffer { self.left.unwrap_or(u64::MAX).min(stream_window_bytes().into()) } else { 0 };
+        let has_chunk = matches!(response, Poll::Ready(Ok(Some(ResponsePart::Body(_)))));
+        let bytes = self.expected_buffered_bytes(has_chunk);
         // The first and the last frame also retain the frames of other streams that share their read buffers.
-        let bytes = bytes as usize;
         self.memory
             .resize_unless_small(with_read_buffer_overhead(bytes) + 2 * bytes.min(H2_READ_BUFFER_BYTES));
         match ready!(response) {
             Ok(part) => Poll::Ready(Ok(part)),
             Err(error) => Poll::Ready(Err(self.handle_stream_error(&error))),
         }
+    }
+
+    /// Returns how much of the response `h2` will buffer if the client does not read: the rest of the body, or a full window.
+    ///
+    /// A body of known length counts from its head on. Otherwise a burst of downloads would all be admitted before their data
+    /// arrives, and would then be closed for lack of memory. A body of unknown length counts only while a chunk is being
+    /// forwarded, because such a stream may be idle for hours.
+    fn expected_buffered_bytes(&self, has_chunk: bool) -> usize {
+        let left = match self.left {
+            _ if self.has_ended() => return 0,
+            Some(left) => left,
+            None if has_chunk => u64::MAX,
+            None => return 0,
+        };
+        left.min(stream_window_bytes().into()) as usize
     }
 
     fn poll_response(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<ResponsePart>, h2::Error>> {
@@ -461,4 +472,49 @@ fn coalesce_chunks(
         }
     }
     Ok((gathered.freeze(), None))
+}
+
+#[cfg(test)]
+mod tests {
+    use http::Response;
+    use tokio::{
+        net::{TcpListener, TcpStream},
+        task::{LocalSet, spawn_local},
+    };
+
+    use super::*;
+
+    /// Returns the bytes that a request has reserved while it waits for a body of which the endpoint has sent nothing.
+    async fn reserved_before_body(method: Method, length: Option<u64>) -> usize {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        spawn_local(async move {
+            let mut endpoint = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
+            let (_request, mut responder) = endpoint.accept().await.unwrap().unwrap();
+            let mut head = Response::new(());
+            head.headers_mut().extend(length.map(|length| (header::CONTENT_LENGTH, length.into())));
+            let _body = responder.send_response(head, false).unwrap();
+            endpoint.accept().await;
+        });
+        let mut stream = Http2Session::open(Io::Tcp(tcp), || ()).await.unwrap().reserve_stream();
+        let request = Request::builder().method(method).uri("http://app/").body(()).unwrap();
+        stream.begin(&request, RequestBody::None, false);
+        let head = poll_fn(|cx| stream.poll_part(cx)).await;
+        assert!(matches!(head, Ok(Some(ResponsePart::Head(_)))));
+        let _ = stream.poll_part(&mut Context::from_waker(Waker::noop()));
+        stream.memory.bytes()
+    }
+
+    #[tokio::test]
+    async fn only_an_announced_body_is_reserved_before_it_arrives() {
+        let test = async {
+            let window = stream_window_bytes() as usize;
+            let download = reserved_before_body(Method::GET, Some(1 << 30)).await;
+            assert!((window..4 * window).contains(&download), "{download}");
+            assert_eq!(reserved_before_body(Method::GET, Some(100)).await, 0);
+            assert_eq!(reserved_before_body(Method::GET, None).await, 0);
+            assert_eq!(reserved_before_body(Method::HEAD, Some(1 << 30)).await, 0);
+        };
+        LocalSet::new().run_until(test).await;
+    }
 }
