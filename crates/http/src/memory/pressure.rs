@@ -2,7 +2,7 @@
 //!
 //! | reserved share of the limit | effect |
 //! |---|---|
-//! | 1/2 | no optional buffers, and smaller windows |
+//! | 1/2 | no optional buffers, smaller windows, slower accepting, and shorter queues for connections to services |
 //! | 5/8 | no new mirrored requests or compression |
 //! | 3/4 | large heads, large downloads and new cache entries are refused; idle and stalled connections are closed |
 //! | 13/16 | rejected clients are disconnected without lingering |
@@ -25,6 +25,13 @@ const READ_BYTES_MIN: usize = 4 << 10;
 const ORDINARY_HEAD_BYTES_MAX: usize = 8 << 10;
 /// The largest download that begins while memory is scarce. A smaller response soon fits into the kernel's buffers.
 const ORDINARY_RESPONSE_BYTES_MAX: u64 = 256 << 10;
+/// Under pressure, a listener accepts one connection in a row for each this many bytes of free memory.
+const FREE_BYTES_PER_ACCEPT: usize = 4 << 20;
+/// Under pressure, a queue holds one request for each this many bytes of free memory. A request needs about a tenth of this,
+/// but every worker has a queue for every endpoint.
+const FREE_BYTES_PER_QUEUED_REQUEST: usize = 128 << 10;
+/// The number of requests that a queue holds even when memory is scarce, so that ordinary traffic can wait for a new connection.
+const QUEUED_REQUESTS_MIN: usize = 32;
 
 /// Returns `count` sixteenths of the limit of all reservations.
 #[inline]
@@ -91,6 +98,37 @@ pub fn refuses_download(bytes: u64) -> bool {
     bytes > ORDINARY_RESPONSE_BYTES_MAX && is_scarce()
 }
 
+/// Returns whether a listener that has accepted this many connections in a row must let other tasks run. Otherwise a flood
+/// is accepted faster than it is served, and its waiting requests fill the memory.
+#[inline]
+pub fn pauses_accepting(accepted: usize) -> bool {
+    accepted >= accept_batch_for_usage(sixteenths(1), total_bytes())
+}
+
+#[inline]
+fn accept_batch_for_usage(sixteenth: usize, used: usize) -> usize {
+    free_bytes_under_pressure(sixteenth, used)
+        .map_or(usize::MAX, |free| (free / FREE_BYTES_PER_ACCEPT).max(1))
+}
+
+/// Returns whether a request must be refused instead of waiting behind `queued` others for a connection to a service. Closing
+/// connections does not free the memory of waiting requests, so one slow service could otherwise make the node refuse everything.
+pub fn refuses_queueing(queued: usize) -> bool {
+    queued >= queue_length_for_usage(sixteenths(1), total_bytes())
+}
+
+fn queue_length_for_usage(sixteenth: usize, used: usize) -> usize {
+    free_bytes_under_pressure(sixteenth, used)
+        .map_or(usize::MAX, |free| (free / FREE_BYTES_PER_QUEUED_REQUEST).max(QUEUED_REQUESTS_MIN))
+}
+
+/// Returns how many more bytes can be reserved before memory is scarce, or `None` if at most half of the limit is used.
+/// The limits under pressure follow this number, because a full cache alone keeps a large node at half of its limit.
+#[inline]
+fn free_bytes_under_pressure(sixteenth: usize, used: usize) -> Option<usize> {
+    (used > 8 * sixteenth).then(|| (12 * sixteenth).saturating_sub(used))
+}
+
 /// Returns whether a rejected client must be disconnected at once, although the reset may destroy its response. Without this,
 /// the rejected clients of a flood would fill the memory while their input is discarded.
 pub fn refuses_lingering() -> bool {
@@ -139,6 +177,20 @@ mod tests {
     #[test]
     fn the_limit_leaves_room_for_the_program() {
         assert_eq!([24, 64, 128, 512].map(|mib| reservation_limit(mib << 20) >> 20), [3, 18, 50, 242]);
+    }
+
+    #[test]
+    fn accepting_and_queueing_are_limited_by_the_free_memory_only_under_pressure() {
+        let limits = |mib: usize, used_sixteenths: usize| {
+            let sixteenth = reservation_limit(mib << 20) / 16;
+            let used = used_sixteenths * sixteenth;
+            (accept_batch_for_usage(sixteenth, used), queue_length_for_usage(sixteenth, used))
+        };
+        assert_eq!(limits(64, 8), (usize::MAX, usize::MAX));
+        assert_eq!(limits(64, 9), (1, QUEUED_REQUESTS_MIN));
+        let (batch, queue) = limits(2_048, 9);
+        assert!(batch >= 32 && queue >= 1_024, "a full cache must not slow a large node: {batch}, {queue}");
+        assert_eq!(limits(2_048, 17), (1, QUEUED_REQUESTS_MIN));
     }
 
     #[test]

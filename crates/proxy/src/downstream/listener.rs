@@ -146,6 +146,7 @@ pub(super) async fn accept(
 ) {
     let mut stop = pin!(stop);
     let (mut spare, mut is_logged) = (None, false);
+    let mut accepted_since_yield = 0;
     loop {
         spare = spare.or_else(|| socket.as_fd().try_clone_to_owned().ok());
         let accepted = tokio::select! {
@@ -157,9 +158,10 @@ pub(super) async fn accept(
             Ok((tcp, peer)) => {
                 is_logged = false;
                 admit_connection(&server, &listener, tcp, peer);
-                if server.worker.is_evicting.take() {
-                    // Yield, so that the evicted idle connection closes before the next connection is
-                    // accepted.
+                accepted_since_yield += 1;
+                // After an eviction, the idle connection must close before the next connection is accepted.
+                if server.worker.is_evicting.take() || pressure::pauses_accepting(accepted_since_yield) {
+                    accepted_since_yield = 0;
                     tokio::task::yield_now().await;
                 }
             }

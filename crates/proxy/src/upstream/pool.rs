@@ -18,6 +18,7 @@ use std::{
 use bytes::Bytes;
 use gogate_config::document::Pool as Bounds;
 use gogate_http::{
+    memory::pressure,
     net::{io::Io, socket},
     worker::{
         Worker,
@@ -255,8 +256,12 @@ impl Pool {
 
     /// Waits until another request releases its slot, together with its connection if that is reusable.
     async fn wait_for_slot(self: &Rc<Self>) -> Result<PooledConnection, ProxyError> {
-        if self.waiters.borrow().len() >= QUEUED_REQUESTS_MAX {
+        let queued = self.waiters.borrow().len();
+        if queued >= QUEUED_REQUESTS_MAX {
             return Err(ProxyError::PoolOverload);
+        }
+        if pressure::refuses_queueing(queued) {
+            return Err(ProxyError::OutOfMemory);
         }
         let waiter =
             Rc::new(QueuedRequest { pooled: RefCell::new(None), waker: RefCell::new(Waker::noop().clone()) });
