@@ -25,10 +25,10 @@ const READ_BYTES_MIN: usize = 4 << 10;
 const ORDINARY_HEAD_BYTES_MAX: usize = 8 << 10;
 /// The largest download that begins while memory is scarce. A smaller response soon fits into the kernel's buffers.
 const ORDINARY_RESPONSE_BYTES_MAX: u64 = 256 << 10;
-/// Under pressure, a listener accepts one connection in a row for each this many bytes of free memory.
+/// Above half of the limit, the free memory is divided by this number to get how many connections a listener accepts in a row.
 const FREE_BYTES_PER_ACCEPT: usize = 4 << 20;
-/// Under pressure, a queue holds one request for each this many bytes of free memory. A request needs about a tenth of this,
-/// but every worker has a queue for every endpoint.
+/// Above half of the limit, the free memory is divided by this number to get how many requests may wait for a connection to
+/// one endpoint. A request needs only about a tenth of these bytes, but every worker has a queue for every endpoint.
 const FREE_BYTES_PER_QUEUED_REQUEST: usize = 128 << 10;
 /// The number of requests that a queue holds even when memory is scarce, so that ordinary traffic can wait for a new connection.
 const QUEUED_REQUESTS_MIN: usize = 32;
@@ -123,7 +123,8 @@ fn queue_length_for_usage(sixteenth: usize, used: usize) -> usize {
 }
 
 /// Returns how many more bytes can be reserved before memory is scarce, or `None` if at most half of the limit is used.
-/// The limits under pressure follow this number, because a full cache alone keeps a large node at half of its limit.
+/// Accept batches and queue lengths scale with the result. Fixed small values would slow a large node down, because a full
+/// cache alone uses half of the limit.
 #[inline]
 fn free_bytes_under_pressure(sixteenth: usize, used: usize) -> Option<usize> {
     (used > 8 * sixteenth).then(|| (12 * sixteenth).saturating_sub(used))

@@ -321,11 +321,12 @@ impl Http2Stream {
         }
     }
 
-    /// Returns how much of the response `h2` will buffer if the client does not read: the rest of the body, or a full window.
+    /// Returns how many response bytes `h2` will buffer if the client stops reading. This is the rest of the body, but at most
+    /// the stream's flow-control window.
     ///
-    /// A body of known length counts from its head on. Otherwise a burst of downloads would all be admitted before their data
-    /// arrives, and would then be closed for lack of memory. A body of unknown length counts only while a chunk is being
-    /// forwarded, because such a stream may be idle for hours.
+    /// If the response has a Content-Length, its memory is reserved as soon as the headers arrive. Otherwise the node would
+    /// accept more downloads than fit into its memory, and would have to close them when their data arrives. A response without
+    /// a Content-Length may be idle for hours, so its memory is reserved only while a chunk is being forwarded (`has_chunk`).
     fn expected_buffered_bytes(&self, has_chunk: bool) -> usize {
         let left = match self.left {
             _ if self.has_ended() => return 0,
