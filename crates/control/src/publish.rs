@@ -156,7 +156,7 @@ impl Publisher {
         self.boxed_run(changes).await;
     }
 
-    /// The future is boxed, so that it is compiled in this crate and not in `gogate`, which the quick profile does not optimise.
+    /// The future is boxed, so that it is compiled once in this crate, and not again whenever `gogate` is rebuilt.
     fn boxed_run(mut self, changes: Changes) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut dry_runs = self.cluster.dry_runs();
