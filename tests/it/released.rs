@@ -30,7 +30,7 @@ const FREE: [&str; 10] = [
 ];
 
 /// Every release. They are listed by name, so that a missing directory fails the tests instead of skipping them.
-const RELEASES: [&str; 4] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0"];
+const RELEASES: [&str; 5] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"];
 
 /// The directories of all releases.
 fn releases() -> Vec<PathBuf> {

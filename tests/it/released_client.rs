@@ -1,4 +1,4 @@
-//! A program that uses every public item of the Rust client of release 0.3.0.
+//! A program that uses every public item of the Rust client of releases 0.3.0 to 0.5.0.
 //!
 //! If a change stops this file from compiling, it breaks the programs of users as well. Never adapt the file to a renamed
 //! or changed item; only add the items of later releases. Structs are built and destructured without `..`, and enums are
@@ -62,6 +62,8 @@ fn connect(address: &str) -> Client {
     let client: Client = client.unwrap().with_timeout(Duration::from_secs(60));
     let nodes: &[String] = client.nodes();
     assert_eq!(nodes, [address]);
+    let per_node: Vec<Client> = client.per_node().collect();
+    assert_eq!(per_node[0].nodes(), [address]);
     client
 }
 
@@ -113,7 +115,8 @@ async fn register_and_watch(client: &Client) -> Result<(), Error> {
     assert_eq!(summarize(watch.next().await?), "deregistered first");
     client.call(&again).await?;
 
-    let mut second: Registration = client.keep_registered(Instance::new("api", String::from("127.0.0.1:2")));
+    let in_zone: Instance = Instance::new("api", String::from("127.0.0.1:2")).with_zone("a");
+    let mut second: Registration = client.keep_registered(in_zone);
     let () = second.changed().await?;
     second.close().await
 }

@@ -317,6 +317,7 @@ mod tests {
             (5, include_str!("../../../tests/data/released/0.2.0/schema.json")),
             (6, include_str!("../../../tests/data/released/0.3.0/schema.json")),
             (7, include_str!("../../../tests/data/released/0.4.0/schema.json")),
+            (8, include_str!("../../../tests/data/released/0.5.0/schema.json")),
         ] {
             let released = schema_key_paths(&serde_json::from_str(schema).unwrap());
             // Skip `certificates.*.acme`, which the JSON Schema of release 0.2.0 lists although that release

@@ -8,7 +8,7 @@
 //! ([`Command::format`]), and is proposed only once the cluster uses that format. The effect of a command may
 //! also change only with the format, so that two builds compute identical states from the same log.
 //!
-//! Release 0.1.0 has format 4, 0.2.0 has format 5, 0.3.0 has format 6, and 0.4.0 has format 7.
+//! Release 0.1.0 has format 4, 0.2.0 has format 5, 0.3.0 has format 6, 0.4.0 has format 7, and 0.5.0 has format 8.
 //!
 //! | format | additions |
 //! |---|---|
@@ -18,8 +18,9 @@
 //! | 5 | [`Command::RegisterLimited`] and the registrar of each instance |
 //! | 6 | [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`] and holds; hashes of past documents; the rolling log hash and its checkpoints; loopback instances from before the upgrade; [`Command::Seal`] and secrets; [`Command::Check`] and checks; leases of [`ANY_BUDGET`] |
 //! | 7 | [`Command::Rollout`], [`Command::EndTrial`] and trials; [`Command::WriteRecords`] and the record tables; [`Command::Consumers`], consumers, usage and bans; [`Command::ReplaceInstances`]; [`Command::PutDelta`]; the Consul attributes of instances; a restore keeps the registrations that send heartbeats; an instance can take its address back |
-//! | 8 | [`RestoreStep::Terms`]; compressed uploads; the tagged addresses of instances; the ledger of consumers; releases and deadlines of canaries, and watches of secrets; [`Command::EditDocument`], and a history that shares text and retains versions for each part; deleted consumers and stored secrets are remembered, and a restore keeps withdrawn access withdrawn; [`Command::RaiseFormat`] escapes `${secret:` and `${var:` in documents of formats 4 to 6. Everything that the next release adds shares this number |
-//! | 9 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
+//! | 8 | [`RestoreStep::Terms`]; compressed uploads; the tagged addresses of instances; the ledger of consumers; releases and deadlines of canaries, and watches of secrets; [`Command::EditDocument`], and a history that shares text and retains versions for each part; deleted consumers and stored secrets are remembered, and a restore keeps withdrawn access withdrawn; [`Command::RaiseFormat`] escapes `${secret:` and `${var:` in documents of formats 4 to 6 |
+//! | 9 | Everything that the next release adds shares this number |
+//! | 10 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
 
 use gogate_consumers::RestoreItem;
 
@@ -36,7 +37,7 @@ use super::{
 };
 
 /// The newest wire and disk format version that this build supports.
-pub const FORMAT: u8 = if cfg!(feature = "next-format") { 9 } else { 8 };
+pub const FORMAT: u8 = if cfg!(feature = "next-format") { 10 } else { 9 };
 
 /// The oldest format that this build reads, and the initial format of every cluster. Older formats were never
 /// released.
@@ -100,7 +101,7 @@ impl Command {
             Self::Restore { step: RestoreStep::Records(_), .. } => RECORDS_SINCE,
             Self::Restore { step: RestoreStep::Terms(_), .. } => WITHDRAWALS_SINCE,
             #[cfg(feature = "next-format")]
-            Self::DeregisterCounted { .. } => 9,
+            Self::DeregisterCounted { .. } => 10,
             Self::Tick { .. }
             | Self::Register(_)
             | Self::Deregister { .. }
@@ -130,7 +131,7 @@ impl Command {
     #[must_use]
     pub fn written_in(self, format: u8) -> Self {
         match self {
-            Self::Deregister { id } if format >= 9 => Self::DeregisterCounted { id },
+            Self::Deregister { id } if format >= 10 => Self::DeregisterCounted { id },
             Self::Once { key, fingerprint, command } => {
                 Self::Once { key, fingerprint, command: Box::new(command.written_in(format)) }
             }

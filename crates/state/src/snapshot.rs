@@ -172,7 +172,7 @@ pub fn encode_state(state: &StateSnapshot) -> Bytes {
         bytes = append_encoded(bytes, &TaggedAddresses::extract(&state.restores.consul_details()));
     }
     #[cfg(feature = "next-format")]
-    if format >= 9 {
+    if format >= 10 {
         bytes = append_encoded(bytes, &state.counted);
     }
     bytes.into()
@@ -223,7 +223,7 @@ pub fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
     state.registry.set_consul_details(consul);
     state.restores.set_consul_details(restored_consul);
     #[cfg(feature = "next-format")]
-    if format >= 9 {
+    if format >= 10 {
         state.counted = take_section(bytes)?;
     }
     check_no_trailing_bytes(STATE_ERROR_LABEL, bytes)?;
