@@ -29,7 +29,33 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         builder = builder.message_attribute(message, "#[derive(Eq, Hash)]");
     }
     builder.compile_fds(descriptors)?;
+    let generated = Path::new(&out).join("gogate.v1.rs");
+    let mut code = syn::parse_file(&fs::read_to_string(&generated)?)?;
+    add_default_methods(&mut code.items);
+    fs::write(generated, prettyplease::unparse(&code))?;
     compile_envoy_messages()
+}
+
+/// Gives every method of a server trait a default that responds with `UNIMPLEMENTED`, so that a new method does not break the
+/// implementations in other programs. tonic's `generate_default_stubs` would also remove the released stream types.
+fn add_default_methods(items: &mut [syn::Item]) {
+    for item in items {
+        match item {
+            syn::Item::Mod(syn::ItemMod { content: Some((_, items)), .. }) => add_default_methods(items),
+            syn::Item::Trait(server) => {
+                for member in &mut server.items {
+                    if let syn::TraitItem::Fn(method) = member {
+                        let message = format!("this server does not implement `{}`", method.sig.ident);
+                        method.default = Some(syn::parse_quote!({
+                            drop(request);
+                            Err(tonic::Status::unimplemented(#message))
+                        }));
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
 }
 
 fn compile_envoy_messages() -> Result<(), Box<dyn std::error::Error>> {

@@ -268,6 +268,8 @@ fn propose_error_status(error: ProposeError) -> Status {
     }
 }
 
+// The trait's defaults exist for other programs. A node must implement every method.
+#[deny(clippy::missing_trait_methods)]
 #[tonic::async_trait]
 impl Peer for PeerService {
     async fn append_entries(
