@@ -10,10 +10,19 @@ pub use gogate_import as import;
 
 /// The configuration formats, with the TLS and JOSE items that are built from them.
 pub mod config {
-    pub use gogate_config::*;
+    pub use gogate_config::{
+        DOCUMENT_BYTES_MAX, Kind, MARK, Problem, Refusal, STAND_IN_PREFIX, StrictJson, TEXT_BYTES_MAX,
+        UNIX_SOCKET_PREFIX, admin_oidc, check, check_container_references, check_key_formats, check_name,
+        diff, diff_documents, docker, document, format_duration, incremental, keep_secrets, kind,
+        masked_network, merge, named_file, named_parts, node, node_file, parse_duration, parse_ip_network,
+        parse_size, password, patch_document, path_regex, pem, percent, permissions, problem, reach, read,
+        read_argument, redact, references, remove_token, rewrite_regex, saved_text, sha256, sha256_hex, spec,
+        text, to_json, tokens, unrestorable_marks, url_path, variables, with_stand_ins, yaml,
+    };
 
     pub mod certificates {
-        pub use gogate_config::certificates::*;
+        #[expect(deprecated, reason = "programs for 0.3.0 use the name `Certified`")]
+        pub use gogate_config::certificates::{Certified, ValidatedCertificate, names};
         pub use gogate_tls::{
             Clients, certified, client, connector, described, for_service, listener, server,
         };
@@ -24,7 +33,10 @@ pub mod config {
     }
 
     pub mod jose {
-        pub use gogate_config::jose::*;
+        pub use gogate_config::jose::{
+            ALGORITHMS, Algorithm, ED25519, algorithm, check_secret_length, is_symmetric, name,
+            parse_public_key, requires_more, supported_algorithms,
+        };
         pub use gogate_tls::jose::{Key, KeySet};
     }
 }
@@ -299,7 +311,29 @@ pub mod telemetry {
         pub use gogate_telemetry::log_writer::{AUDIT, Line, LogWriter, dropped};
     }
 
-    pub use gogate_telemetry::metrics;
+    pub mod metrics {
+        pub use gogate_telemetry::metrics::{
+            ACCESS_LOG_DROPPED_TOTAL, ACME_FAILURES, ACME_LIFE_LEFT_RATIO, ACME_ON_DEMAND_CERTIFICATES,
+            ACME_ON_DEMAND_REQUESTS_TOTAL, ACME_ORDERS_TOTAL, ADMIN_REQUESTS_TOTAL, BACKEND_HEALTH, BANS,
+            BUDGET_LEASE_RATE, BUDGET_ON_FLOOR, BUILD_INFO, CACHE_BYTES, CACHE_LIMIT_BYTES,
+            CACHE_REQUESTS_TOTAL, CANARY_FAILED, CANARY_OVERDUE_SECONDS, CANARY_PERCENT,
+            CERTIFICATE_NOT_AFTER_SECONDS, CIRCUIT_BREAKER_STATE, CONFIG_TRIALS, CONFIG_VERSION,
+            CONNECTIONS_ACTIVE, CONNECTIONS_TOTAL, CONSUMER_KEYS, CONSUMERS, CROSS_ZONE_REQUESTS_TOTAL,
+            DISCOVERY_ERRORS_TOTAL, DOCUMENT_PARTS_FAILED, ENDPOINT_REQUEST_DURATION_SECONDS,
+            ENDPOINT_REQUESTS_TOTAL, ENDPOINTS_AVAILABLE, EXTENSION_CALLS_TOTAL, GATEWAY_FILE_REFUSED,
+            GRPC_CALLS_TOTAL, HELD_REQUESTS, HTTP2_STREAMS_ACTIVE, HTTP2_STREAMS_FULL_TOTAL,
+            LAST_REVERT_TIMESTAMP_SECONDS, LOG_DROPPED_TOTAL, MIRRORS_TOTAL, MODEL_REQUESTS_TOTAL,
+            MODEL_TOKENS_TOTAL, OIDC_ENDED_SESSIONS, OIDC_EVENTS_TOTAL, OTHER, QUOTA_PARTITIONED,
+            RAFT_ABSENT, RAFT_APPLIED_INDEX, RAFT_COMMIT_SECONDS, RAFT_FSYNC_SECONDS, RAFT_IS_LEADER,
+            RAFT_PEER_LAG, RAFT_TERM, RAFT_WRITABLE, RATE_LIMIT_DECISIONS_TOTAL, REGISTRY_EXPIRATIONS_TOTAL,
+            REGISTRY_INSTANCES, REJECTIONS_TOTAL, RELOAD_FAILED, REPLICA_DIFFERENCES_TOTAL,
+            REQUEST_BYTES_TOTAL, REQUEST_DURATION_SECONDS, REQUESTS_TOTAL, RESERVED_BYTES,
+            RESPONSE_BYTES_TOTAL, RETRIES_TOTAL, ROLLOUT_DECISIONS_TOTAL, SITE_FILES_DAMAGED,
+            SITE_FILES_REPAIRED, SITE_VERSION, SPANS_DROPPED_TOTAL, STORE_BYTES, STREAM_BYTES_TOTAL,
+            STREAM_DURATION_SECONDS, TASKS, TLS_HANDSHAKES_TOTAL, UDP_DROPPED_DATAGRAMS_TOTAL,
+            UPSTREAM_CONNECTIONS, USAGE_UNREPORTED, WATCHERS, WATCHERS_CUT_TOTAL, counter, gauge,
+        };
+    }
 
     pub mod outcomes {
         pub use gogate_telemetry::outcomes::{ErrorClass, Outcomes, ResponseCounts, RouteOutcomes};

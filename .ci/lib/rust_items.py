@@ -8,6 +8,7 @@ import dataclasses
 import json
 import os
 import subprocess
+import tempfile
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -42,6 +43,26 @@ class Item:
     def details(self) -> Json:
         return self.crate["index"][str(self.id)]["inner"][self.kind]
 
+    @property
+    def is_exhaustive(self) -> bool:
+        """Whether other crates can list all fields or variants of this struct, enum or variant, so that one more would break them."""
+        if "non_exhaustive" in self.crate["index"][str(self.id)]["attrs"]:
+            return False
+        if self.kind == "enum":
+            return not self.details["has_stripped_variants"]
+        if self.kind not in ("struct", "variant"):
+            return False
+        shape = self.details["kind"]
+        if isinstance(shape, str):
+            return True
+        return None not in shape["tuple"] if "tuple" in shape else not next(iter(shape.values()))["has_stripped_fields"]
+
+    @property
+    def is_required(self) -> bool:
+        """Whether every implementation of a trait must define this member of the trait."""
+        default = {"function": "has_body", "assoc_type": "type", "assoc_const": "value"}[self.kind]
+        return not self.details[default]
+
     def others(self, ids: Iterable[int | None]) -> list["Item"]:
         """Returns the items of the same crate with these ids, except private ones."""
         return [Item(self.crate, self.crate_name, id) for id in ids if id is not None and str(id) in self.crate["index"]]
@@ -49,19 +70,12 @@ class Item:
 
 def read_crates(workspace: Path) -> dict[str, Json]:
     """Runs rustdoc on every library of the workspace, and returns its output by crate name."""
-    listed = subprocess.check_output(["cargo", "metadata", "--no-deps", "--format-version=1"], cwd=workspace)
-    metadata = json.loads(listed)
-    target = Path(metadata["target_directory"])
-    # JSON output is unstable. Only rustdoc may see RUSTC_BOOTSTRAP, because build scripts would otherwise run again.
-    rustdoc = target / "rustdoc-json"
-    target.mkdir(exist_ok=True)
-    rustdoc.write_text('#!/bin/sh\nRUSTC_BOOTSTRAP=1 exec rustdoc "$@"\n')
-    rustdoc.chmod(0o755)
-    environment = os.environ | {"RUSTDOC": str(rustdoc), "RUSTDOCFLAGS": "-Zunstable-options --output-format=json --cap-lints=allow"}
-    command = ["cargo", "doc", "--quiet", "--workspace", "--lib", "--no-deps", "--locked"]
-    subprocess.run(command, cwd=workspace, env=environment, check=True)
-    names = [own["name"] for package in metadata["packages"] for own in package["targets"] if "lib" in own["kind"]]
-    return {name: json.loads((target / "doc" / f"{name}.json").read_text()) for name in names}
+    # `cargo doc` would check all dependencies again, which takes minutes. For doctests, cargo gives rustdoc the libraries that
+    # `cargo test` has already built, so a wrapper turns each doctest run into a request for JSON.
+    with tempfile.TemporaryDirectory(prefix="gogate-rustdoc-") as output:
+        environment = os.environ | {"RUSTDOC": str(Path(__file__).with_name("rustdoc-json")), "RUSTDOC_JSON_DIR": output}
+        subprocess.run(["cargo", "test", "--quiet", "--workspace", "--doc", "--locked"], cwd=workspace, env=environment, check=True)
+        return {file.stem: json.loads(file.read_text()) for file in sorted(Path(output).glob("*.json"))}
 
 
 class PublicItems:
@@ -77,9 +91,11 @@ class PublicItems:
         }
         # A re-export of another project's item is represented by that item's name.
         self.by_path: dict[str, Item | str] = {}
-        for name, crate in crates.items():
-            if name not in internal_crates:
-                self.add_module(name, Item(crate, name, crate["root"]), ())
+        # The sources of the glob re-exports in public modules.
+        self.globs: set[str] = set()
+        self.roots = {name: Item(crate, name, crate["root"]) for name, crate in crates.items() if name not in internal_crates}
+        for name, root in self.roots.items():
+            self.add_module(name, root, ())
         self.preferred_paths: dict[Item, str] = {}
         for path, item in sorted(self.by_path.items(), key=lambda entry: path_preference(*entry)):
             if isinstance(item, Item):
@@ -102,6 +118,7 @@ class PublicItems:
             if target is None:
                 named[item.details["name"]] = external_name(item, item.details["id"])
             elif item.details["is_glob"]:
+                self.globs.add(f"{module.crate_name}: pub use {item.details['source']}::*")
                 globbed |= self.exports(target)
             else:
                 named[item.details["name"] + NAME_SUFFIXES.get(target.kind, "")] = self.without_alias(target)
@@ -128,11 +145,15 @@ class PublicItems:
             yield path, f"use {item}"
             return
         yield path, self.signature(item)
+        if item.is_exhaustive:
+            yield f"{path} is", "exhaustive"
         if item.kind == "struct":
             yield from self.fields(path, item)
         for variant in item.others(item.details["variants"]) if item.kind == "enum" else []:
             shape = variant.details["kind"]
             yield f"{path}::{variant.name}", f"{'unit' if shape == 'plain' else next(iter(shape))} variant"
+            if shape != "plain" and variant.is_exhaustive:
+                yield f"{path}::{variant.name} is", "exhaustive"
             yield from self.fields(f"{path}::{variant.name}", variant)
         if item.kind in TYPE_KINDS:
             yield from self.members(path, item)
@@ -146,6 +167,9 @@ class PublicItems:
 
     def members(self, path: str, item: Item) -> Iterator[tuple[str, str]]:
         members = item.others(item.details["items"]) if item.kind == "trait" else []
+        if item.kind == "trait":
+            required = sorted(member.name + NAME_SUFFIXES.get(member.kind, "") for member in members if member.is_required)
+            yield f"{path} requires", "; ".join(required) or "nothing"
         traits = set()
         for block in item.others(item.details.get("impls", [])):
             implemented = block.details["trait"]

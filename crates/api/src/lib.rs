@@ -36,23 +36,48 @@ mod sites;
 mod traffic;
 
 pub use self::{
-    backends::*,
-    bans::*,
-    budgets::*,
-    cache::*,
-    certificates::*,
-    cluster::*,
-    config::*,
-    consumers::*,
+    backends::{Backends, Endpoint, EndpointState, EndpointUse, NodeEndpointUse, Service, StateGroup},
+    bans::{Ban, BanImport, NewBan},
+    budgets::{Budget, BudgetShare},
+    cache::{CachePurge, CachePurgeResult},
+    certificates::{
+        AcmeAccount, AcmeAccountKey, Certificate, CertificateWithKey, ExportedCertificate,
+        ImportedCertificate, NodeCertificate,
+    },
+    cluster::{
+        COMPACT_BACKUP_HEADER, Cluster, ClusterNode, EXTEND_TIMEOUT_HEADER, FormatHold, KeptWithdrawals,
+        Leader, Member, NewLeader, NewMember, RestoreStatus, Restored, Snapshots, list_examples,
+    },
+    config::{
+        Applied, ContainerNotice, DocumentStatus, NamedPart, NodeConfig, ReloadProblem, Rollback, Version,
+    },
+    consumers::{
+        Consumer, ConsumerImport, ConsumerKey, ConsumerSettings, CreditResult, IMPORT_BYTES_MAX,
+        IMPORT_ITEMS_MAX, ImportSummary, ImportedConsumer, KeySettings, ModelUsage, NewCredit, NewKey,
+        PastUsage, Plan, PlanUsage, Tokens, Usage,
+    },
     json::from_json,
-    login::*,
-    node::*,
-    problem::*,
+    login::{LoginCallback, LoginOptions, LoginRedirect, LoginSession, SessionToken},
+    node::{
+        Bytes, Caller, Drain, NodeBackends, NodeEndpoint, NodeEndpointStats, NodeLatencies, NodeService,
+        NodeServiceStats, NodeStats, NodeTotals, Pool,
+    },
+    problem::{InputProblem, Problem},
     proto::{FromProto, IntoProto},
-    rollouts::*,
-    routes::*,
-    secrets::*,
-    services::*,
-    sites::*,
-    traffic::*,
+    rollouts::{
+        Canary, Confirmation, Decision, Impact, ImpactChange, Regression, RequestHandling, Rollouts, Trial,
+    },
+    routes::{
+        Explanation, Listener, ModelTarget, OwnResponse, PolicyStep, RejectedRoute, Route, Routes, SplitShare,
+    },
+    secrets::StoredSecret,
+    services::{
+        ConfigChange, Disabled, Event, Heartbeat, HeldBack, Instance, InstanceSet, InstanceSummary,
+        PastEvent, Registration, SET_INSTANCES_MAX, SetMember, SetReplacement, Snapshot,
+    },
+    sites::{MissingContents, Site, SiteCopy, SiteFile, SiteManifest, SiteVersion},
+    traffic::{
+        BudgetStats, Connections, EndpointStats, FailedRequest, Failures, Latencies, MemberStats, RefusedKey,
+        RouteHistory, RouteServiceStats, RouteStats, ServiceStats, Stats, StatsHistory, Totals,
+    },
 };
