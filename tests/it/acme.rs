@@ -188,6 +188,14 @@ fn nodes_serve_a_self_signed_certificate_until_the_ca_issues() {
 }
 
 #[test]
+fn an_order_requests_the_configured_profile() {
+    let site = AcmeFixture::start(1);
+    site.apply(", profile: shortlived", "");
+    site.await_state("active");
+    assert_eq!(site.ca.state().orders[0].profile, "shortlived");
+}
+
+#[test]
 fn new_leader_resumes_an_order_at_every_step() {
     let mut site = AcmeFixture::start(3);
     let steps = ["/order", "/challenge", "/finalize", "/certificate"];

@@ -77,6 +77,7 @@ pub enum Misissuance {
 pub struct Order {
     pub domains: Vec<String>,
     pub replaces: Value,
+    pub profile: Value,
     /// The validation result for each domain: `None` while pending, JSON null on success, or a problem
     /// document.
     checked: Vec<Option<Value>>,
@@ -262,7 +263,8 @@ impl CaState {
         let identifiers = payload["identifiers"].as_array().unwrap().iter();
         let domains: Vec<String> = identifiers.map(|one| one["value"].as_str().unwrap().to_owned()).collect();
         let (number, checked) = (self.orders.len(), vec![None; domains.len()]);
-        self.orders.push(Order { domains, replaces: payload["replaces"].clone(), checked, chain: None });
+        let (replaces, profile) = (payload["replaces"].clone(), payload["profile"].clone());
+        self.orders.push(Order { domains, replaces, profile, checked, chain: None });
         HttpResponse(
             201,
             vec![("location", format!("{base}/order/{number}"))],
@@ -271,7 +273,7 @@ impl CaState {
     }
 
     fn order_json(&self, base: &str, number: usize) -> Value {
-        let Order { domains, replaces, checked, chain } = &self.orders[number];
+        let Order { domains, replaces, checked, chain, .. } = &self.orders[number];
         let status = match chain {
             Some(_) => "valid",
             None if checked.iter().flatten().any(Value::is_object) => {
