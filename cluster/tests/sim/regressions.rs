@@ -3,7 +3,7 @@
 //! The runs are short, so that they fit into `cargo test`. Each plan has only the relevant faults, and a seed
 //! with which that plan failed.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
     plan::{Fault, Feature, Operation, SimulationPlan},
@@ -104,13 +104,17 @@ fn two_voters_of_three_recover_when_the_leader_dies_during_a_move() {
 /// The first node is restored to when it was the only voter, and gives the consumers other serial numbers than the majority has.
 #[test]
 fn usage_from_a_discarded_history_is_not_charged_to_another_consumer() {
-    assert_no_violation(SimulationPlan {
-        features: vec![Feature::Consumers],
-        step: Duration::from_millis(10),
-        document_bytes: 100,
-        duration: Duration::from_secs(12),
-        ..SimulationPlan::from_seed(102)
-    });
+    let mut has_forked = false;
+    for seed in [2, 3, 13] {
+        let plan = short_plan(seed, &[], &[Operation::RestoreFirstNode]);
+        let report = simulate(SimulationPlan { features: vec![Feature::Consumers], ..plan });
+        assert!(report.timeline.violation.is_none(), "{report}");
+        let lines = &report.timeline.lines;
+        let creations = lines.iter().filter_map(|line| line.split_once("the consumers are created"));
+        let orders: BTreeSet<_> = creations.map(|(_, order)| order).collect();
+        has_forked |= orders.len() > 1 && lines.iter().any(|line| line.contains("replica diverged"));
+    }
+    assert!(has_forked, "no run creates the consumers in two histories; choose other seeds");
 }
 
 #[test]

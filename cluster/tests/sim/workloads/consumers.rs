@@ -105,8 +105,12 @@ async fn create_consumers(cluster: &Cluster) {
             ..Default::default()
         };
         let document_version = cluster.read(|state| state.documents().current_version());
-        commit(cluster, ConsumerChange::Put { updates: (0..ROUNDS).map(update).collect(), document_version })
-            .await;
+        // The order depends on the time, so that the branches of a forked history give each serial number to another consumer.
+        let first = now().as_secs() as usize % ROUNDS;
+        let updates = (first..ROUNDS).chain(0..first).map(update).collect();
+        if commit(cluster, ConsumerChange::Put { updates, document_version }).await.is_some() {
+            log_event(format_args!("the consumers are created, beginning with c{first}"));
+        }
         sleep(Duration::from_secs(1)).await;
     }
 }
