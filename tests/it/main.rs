@@ -23,6 +23,7 @@ mod certificate_list;
 mod certificates;
 mod cli;
 mod client;
+mod closing;
 mod cluster_view;
 mod combinations;
 mod command_reference;

@@ -1,7 +1,7 @@
 //! Checks the rules of ARCHITECTURE.md that the boundaries of crates do not enforce, and the links in Markdown pages.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     path::{Path, PathBuf},
 };
 
@@ -152,8 +152,8 @@ fn every_module_has_a_doc_comment() {
 fn markdown_links_resolve_to_files_and_headings() {
     let link = Regex::new(r"\]\(([^)\s:]+)\)").unwrap();
     let mut broken = Vec::new();
-    let folders =
-        ["", "client", "benches", "k6", "jepsen-lite", "cluster/tests/sim"].map(|folder| root().join(folder));
+    let folders = ["", ".ci", "client", "benches", "k6", "jepsen-lite", "cluster/tests/sim", "tests/e2e"]
+        .map(|folder| root().join(folder));
     for page in folders
         .iter()
         .flat_map(|folder| std::fs::read_dir(folder).unwrap())
@@ -199,19 +199,28 @@ fn a_release_runs_every_system_test() {
     assert!(missing.is_empty(), "add these steps to RELEASE in .ci/run: {missing:?}");
 }
 
+/// Returns the lines of a table in the workspace's manifest that set an optimisation level.
+fn optimisation_levels(table: &str) -> Vec<String> {
+    let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let tables = manifest.split("\n[").filter(|text| text.starts_with(table));
+    let levels = tables.flat_map(str::lines).filter(|line| line.contains("opt-level"));
+    levels.map(str::to_owned).collect()
+}
+
 #[test]
 fn the_shipped_build_optimises_every_crate_fully() {
-    let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
-    let levels = |profile: &str| {
-        let table = manifest.split(&format!("[profile.{profile}.package]\n")).nth(1).unwrap();
-        let lines = table.lines().take_while(|line| !line.starts_with('['));
-        lines.filter_map(|line| line.split_once(".opt-level = ")).collect::<BTreeMap<_, _>>()
-    };
-    let mut inherited = levels("release");
-    assert!(inherited.contains_key("gogate"), "the table of the release profile was not understood");
-    inherited.extend(levels("dist"));
-    inherited.retain(|_, level| *level != "3");
-    assert!(inherited.is_empty(), "add these to [profile.dist.package]: {inherited:?}");
+    // A profile inherits the settings of single packages too.
+    let mut levels =
+        [optimisation_levels("profile.release.package"), optimisation_levels("profile.dist")].concat();
+    assert!(levels.iter().any(|line| line.starts_with("gogate-proxy")), "the manifest was not understood");
+    levels.retain(|line| !line.ends_with("opt-level = 3"));
+    assert!(levels.is_empty(), "the dist profile would use these levels: {levels:?}");
+}
+
+#[test]
+fn the_release_build_optimises_every_crate() {
+    let levels = optimisation_levels("profile.release");
+    assert!(!levels.is_empty() && !levels.iter().any(|line| line.contains("opt-level = 0")), "{levels:?}");
 }
 
 /// Returns the link anchors of a page's headings.
@@ -246,7 +255,7 @@ pub(crate) fn sources(folder: impl AsRef<Path>) -> Vec<PathBuf> {
 }
 
 /// Returns the files in `folder` and all of its subdirectories.
-fn files_below(folder: &Path) -> Vec<PathBuf> {
+pub(crate) fn files_below(folder: &Path) -> Vec<PathBuf> {
     let mut folders = vec![folder.to_owned()];
     let mut files = Vec::new();
     while let Some(folder) = folders.pop() {

@@ -2,6 +2,7 @@
 
 use std::{
     io::{Read, Write},
+    net::Shutdown,
     sync::atomic::Ordering,
     time::Duration,
 };
@@ -125,6 +126,8 @@ fn upload_below_the_minimum_rate_gets_408() {
     let response = client.response();
     assert_eq!(response.status(), 408, "{response:?}");
     assert!(client.is_closed());
+    // Stop the sender, because the gateway would discard its bytes for 30 s. `closing` tests that limit.
+    client.0.get_ref().shutdown(Shutdown::Write).unwrap();
     sender.join().unwrap();
     // An upload above the minimum rate succeeds even though it outlasts the grace period.
     let mut client = gateway.client();

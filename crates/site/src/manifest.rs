@@ -135,8 +135,7 @@ pub fn check_limits(files: usize, bytes: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Encodes the body of the calls that submit a manifest. The JSON of manifests is handled in this crate, because the
-/// quick build does not optimise the command line and the admin API.
+/// Encodes the body of the calls that submit a manifest.
 pub fn encode_submitted(manifest: &api::SiteManifest) -> Vec<u8> {
     serde_json::to_vec(manifest).expect("a manifest consists of strings and numbers")
 }
