@@ -12,11 +12,7 @@ import argparse
 import contextlib
 import dataclasses
 import hashlib
-import http.client
 import ipaddress
-import json
-import os
-import socket
 import statistics
 import tempfile
 import time
@@ -24,8 +20,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import harness
+from single_node import run_node
 
-BINARY = os.environ.get("GOGATE_BIN", str(Path(__file__).resolve().parent.parent / "target/dist/gogate"))
 BATCH = 1000
 BASELINE = 10
 TIMED_WRITES = 300
@@ -41,11 +37,6 @@ end
 function request() return requests[math.random({active})] end"""
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
-
-
 def name(number: int) -> str:
     return f"customer-{number:07}"
 
@@ -59,23 +50,18 @@ def ban(number: int) -> dict[str, str]:
 
 
 @dataclasses.dataclass
-class Node:
-    pid: int
-    admin_port: int
-    web_port: int
-    directory: Path
+class Gateway:
+    node: harness.Node
+
+    @property
+    def pid(self) -> int:
+        return self.node.pid
 
     def call(self, method: str, path: str, body: object) -> float:
         """Makes an admin call, and returns its duration in milliseconds."""
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.admin_port, timeout=60)) as connection:
-            connection.connect()
-            began = time.perf_counter()
-            connection.request(method, path, None if body is None else json.dumps(body))
-            response = connection.getresponse()
-            text = response.read().decode()
-            if response.status >= 300:
-                raise ConnectionError(f"{method} {path}: {response.status} {text}")
-            return (time.perf_counter() - began) * 1000
+        began = time.perf_counter()
+        self.node.call(method, path, body)
+        return (time.perf_counter() - began) * 1000
 
     def add_consumers(self, count: int) -> None:
         for first in range(0, count, BATCH):
@@ -91,9 +77,9 @@ class Node:
             self.call("PATCH", "/v1/bans", {"bans": [ban(number) for number in range(first, min(first + BATCH, count))]})
 
     def request_cost_us(self, consumers: int, active: int, seconds: int) -> float:
-        script = harness.write(self.directory / "load.lua", WRK_SCRIPT.format(active=active, stride=consumers // active))
+        script = harness.write(self.node.directory / "load.lua", WRK_SCRIPT.format(active=active, stride=consumers // active))
         before = harness.cpu_seconds(self.pid)
-        load = harness.wrk(f"http://127.0.0.1:{self.web_port}/", seconds, ["-c64", "-s", script])
+        load = harness.wrk(f"http://127.0.0.1:{self.node.web_port}/", seconds, ["-c64", "-s", script])
         if load.errors:
             raise SystemExit(f"{load.errors} of {load.requests} requests failed")
         return (harness.cpu_seconds(self.pid) - before) / load.requests * 1e6
@@ -113,34 +99,19 @@ class Node:
 
 
 @contextlib.contextmanager
-def run_node(origin_port: int) -> Iterator[Node]:
-    with tempfile.TemporaryDirectory(prefix="gogate-consumers-") as temporary:
-        directory, admin_port, web_port = Path(temporary), free_port(), free_port()
-        document = {
-            "listeners": {"web": {"address": f"127.0.0.1:{web_port}"}},
-            "plans": {"pro": {"rate": 1_000_000, "quota": 1_000_000_000}},
-            "services": {"origin": {"endpoints": [f"127.0.0.1:{origin_port}"]}},
-            "policies": {"customers": {"api_key": {"consumers": True}}},
-            "routes": [{"name": "api", "service": "origin", "policies": ["customers"]}],
-        }
-        settings = {
-            "node": {"name": "n1", "data_dir": str(directory / "data"), "workers": 1},
-            "drain": {"wait": "0s"},
-            "admin": {"listen": f"127.0.0.1:{admin_port}"},
-            "peer": {"listen": f"127.0.0.1:{free_port()}"},
-            "gateway": {"file": harness.write(directory / "gateway.yaml", json.dumps(document))},
-        }
-        command = harness.pinned(
-            harness.PROXY_CPU, BINARY, "serve", "--config", harness.write(directory / "node.yaml", json.dumps(settings))
-        )
-        # gogate would interpret the other variables as settings.
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("GOGATE_")}
-        with harness.server(command, web_port, directory / "gogate.log", environment) as pid:
-            yield Node(pid, admin_port, web_port, directory)
+def run_gateway(origin_port: int) -> Iterator[Gateway]:
+    sections = {
+        "plans": {"pro": {"rate": 1_000_000, "quota": 1_000_000_000}},
+        "services": {"origin": {"endpoints": [f"127.0.0.1:{origin_port}"]}},
+        "policies": {"customers": {"api_key": {"consumers": True}}},
+        "routes": [{"name": "api", "service": "origin", "policies": ["customers"]}],
+    }
+    with run_node(harness.OPTIMISED_BINARY, sections) as node:
+        yield Gateway(node)
 
 
 def measure(size: int, options: argparse.Namespace, origin_port: int) -> list[tuple[bool, str]]:
-    with run_node(origin_port) as small, run_node(origin_port) as large:
+    with run_gateway(origin_port) as small, run_gateway(origin_port) as large:
         small.add_consumers(BASELINE)
         large.add_consumers(size)
         # The allocator returns the buffers of the import after a delay.
@@ -176,7 +147,7 @@ def main() -> None:
     harness.require("wrk", "nginx")
     has_failed = False
     with tempfile.TemporaryDirectory(prefix="gogate-origin-") as directory:
-        port = free_port()
+        (port,) = harness.free_ports(1)
         configuration = harness.write(Path(directory, "nginx.conf"), NGINX.format(directory=directory, port=port))
         with harness.server(harness.pinned(harness.LOAD_CPU, "nginx", "-c", configuration), port, Path(directory, "nginx.log")):
             for size in map(int, options.consumers.split(",")):

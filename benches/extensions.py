@@ -24,9 +24,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from harness import LOAD_CPU, PROXY_CPU, cpu_seconds, pinned, require, server, write, wrk
+from harness import LOAD_CPU, PROXY_CPU, cpu_seconds, free_ports, pinned, require, server, verdict, write, wrk
 from rig_servers import ORIGIN_PORT, origin
-from single_node import add_binary_argument, free_ports, run_node, verdict
+from single_node import add_binary_argument, run_node
 
 CPU_RATIO_MAX = 0.5
 GROWTH_MIB_MAX = 16

@@ -26,9 +26,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from harness import LOAD_CPU, PROXY_CPU, capture, cpu_seconds, pinned, require, server, sum_matches, write
+from harness import LOAD_CPU, PROXY_CPU, Node, capture, cpu_seconds, free_ports, pinned, require, server, sum_matches, verdict, write
 from model_provider import INPUT_TOKENS
-from single_node import Node, add_binary_argument, free_ports, run_node, verdict
+from single_node import add_binary_argument, run_node
 
 CPU_FACTOR_MIN = 50
 OPEN_STREAMS = 5000

@@ -17,7 +17,8 @@ import resource
 import socket
 import time
 
-from limited_node import MIB, Node, limited_node
+from harness import AdminError
+from limited_node import MIB, LimitedNode, limited_node
 from overload_clients import LOADS, run_ordinary_client
 
 # Each request makes the node buffer 30 kB or more, so this many do not fit.
@@ -34,7 +35,7 @@ def close_all(clients: list[socket.socket]) -> None:
         client.close()
 
 
-def run_loads(node: Node, names: list[str], requests: int, seconds: float) -> tuple[int, int]:
+def run_loads(node: LimitedNode, names: list[str], requests: int, seconds: float) -> tuple[int, int]:
     """Returns the peak of the reserved bytes and the peak growth of the process, until `seconds` after the last connection."""
     held: list[socket.socket] = []
     node.metric("gogate_reserved_bytes")
@@ -56,14 +57,14 @@ def run_loads(node: Node, names: list[str], requests: int, seconds: float) -> tu
     return reserved, growth
 
 
-def remaining_reservations(node: Node) -> dict[str, int]:
+def remaining_reservations(node: LimitedNode) -> dict[str, int]:
     deadline = time.monotonic() + RELEASE_TIMEOUT_S
     while (reserved := node.metric("gogate_reserved_bytes")) and time.monotonic() < deadline:
         time.sleep(0.2)
     return reserved
 
 
-def check(node: Node, names: list[str], requests: int, seconds: float) -> tuple[bool, str]:
+def check(node: LimitedNode, names: list[str], requests: int, seconds: float) -> tuple[bool, str]:
     # The ordinary client has its own process, so that it does not wait for the loads' threads.
     stop, (receiver, sender) = multiprocessing.Event(), multiprocessing.Pipe(duplex=False)
     client = multiprocessing.Process(target=run_ordinary_client, args=(node, stop.is_set, sender))
@@ -71,7 +72,7 @@ def check(node: Node, names: list[str], requests: int, seconds: float) -> tuple[
     time.sleep(0.5)
     try:
         reserved, growth = run_loads(node, names, requests, seconds)
-    except OSError as error:
+    except (OSError, AdminError) as error:
         time.sleep(1)
         return False, f"the admin API failed: {error}" if node.is_alive() else "the node was killed"
     finally:

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 
-from limited_node import Node
+from limited_node import LimitedNode
 
 COOKIE = b"c=" + b"x" * 30_000
 HTTP2_STREAMS = 100
@@ -28,7 +28,7 @@ class Load:
     uses_tls_port: bool = False
     requests_per_connection: int = 1
 
-    def connect(self, node: Node, requests: int, held: list[socket.socket]) -> None:
+    def connect(self, node: LimitedNode, requests: int, held: list[socket.socket]) -> None:
         for _ in range(requests // self.requests_per_connection):
             client = socket.socket()
             held.append(client)
@@ -99,7 +99,7 @@ def request_result(connection: http.client.HTTPConnection) -> str:
     return str(response.status)
 
 
-def run_ordinary_client(node: Node, should_stop: Callable[[], bool], report: Connection) -> None:
+def run_ordinary_client(node: LimitedNode, should_stop: Callable[[], bool], report: Connection) -> None:
     """Sends small requests without retries: on a persistent connection, on a new connection, and on a new TLS connection in turn."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE

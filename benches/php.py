@@ -21,9 +21,9 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 import harness
-from harness import LOAD_CPU, PROXY_CPU, pinned, server, write
+from harness import LOAD_CPU, PROXY_CPU, free_ports, pinned, server, verdict, write
 from rig_servers import nginx_config
-from single_node import add_binary_argument, free_ports, run_node, verdict
+from single_node import add_binary_argument, run_node
 
 CPU_RATIO_MAX = 1.0
 CONNECTIONS = 16

@@ -8,47 +8,18 @@ The nodes and the copies share one disk. It exits with 1 if a requirement is not
 
 import argparse
 import contextlib
-import json
 import os
-import socket
 import statistics
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
-import harness
+from harness import ENVIRONMENT, OPTIMISED_BINARY, Node, cli_command, run_cluster
 
-BINARY = os.environ.get("GOGATE_BIN", str(Path(__file__).resolve().parent.parent / "target/dist/gogate"))
-# gogate would interpret the other variables as settings.
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("GOGATE_")}
 NODES = 3
 FILES_PER_DIRECTORY = 100
-
-
-def free_ports(count: int) -> list[int]:
-    with contextlib.ExitStack() as listeners:
-        return [listeners.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(count)]
-
-
-@contextlib.contextmanager
-def run_cluster(directory: Path) -> Iterator[str]:
-    """Starts the nodes, and yields the admin address of the first."""
-    ports = free_ports(2 * NODES)
-    peers = [f"127.0.0.1:{port}" for port in ports[NODES:]]
-    with contextlib.ExitStack() as nodes:
-        for index in range(NODES):
-            settings = {
-                "node": {"name": f"n{index}", "data_dir": str(directory / f"n{index}"), "workers": 1},
-                "drain": {"wait": "0s"},
-                "admin": {"listen": f"127.0.0.1:{ports[index]}"},
-                "peer": {"listen": peers[index]},
-                "cluster": {"name": "bench", "peers": peers},
-            }
-            command = [BINARY, "serve", "--config", harness.write(directory / f"n{index}.yaml", json.dumps(settings))]
-            nodes.enter_context(harness.server(command, ports[index], directory / f"n{index}.log", ENVIRONMENT))
-        yield f"127.0.0.1:{ports[0]}"
 
 
 def build_site(directory: Path, files: int, size: int) -> Path:
@@ -71,11 +42,13 @@ def seconds_of(*commands: Sequence[str | Path]) -> float:
 
 def measure(files: int, size: int) -> tuple[float, float, float, float]:
     """Returns the seconds for the copies, a first publication, a changed file, and a site with a tenth of the files."""
-    with tempfile.TemporaryDirectory(prefix="gogate-publish-") as temporary, run_cluster(Path(temporary)) as admin:
-        directory = Path(temporary)
+    with contextlib.ExitStack() as cleanup:
+        directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="gogate-publish-")))
+        nodes = [Node(directory, name=f"n{index}", binary=OPTIMISED_BINARY, is_quiet=True) for index in range(NODES)]
+        cleanup.enter_context(run_cluster(nodes))
 
         def publish(site: Path) -> float:
-            return seconds_of([BINARY, "--admin", admin, "site", "publish", site, "--name", site.name])
+            return seconds_of(cli_command(nodes[:1], "site", "publish", site, "--name", site.name))
 
         publish(build_site(directory / "warm-up", 1, size))
         tenth = publish(build_site(directory / "small", files // 10, size))

@@ -22,8 +22,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from harness import LOAD_CPU, PROXY_CPU, cpu_seconds, pinned, require, server, write
-from single_node import Node, add_binary_argument, free_ports, run_node, verdict
+from harness import LOAD_CPU, PROXY_CPU, Node, cpu_seconds, free_ports, pinned, require, server, verdict, write
+from single_node import add_binary_argument, run_node
 
 CLIENTS = 64
 DATAGRAM = bytes(100)

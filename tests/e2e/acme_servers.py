@@ -9,22 +9,13 @@ import socketserver
 import struct
 import subprocess
 import threading
-import time
 import urllib.parse
 import uuid
 
-from .gateway import TIMEOUT, free_ports
+from .harness import eventually, free_ports, is_listening
 
 # This name never resolves, so only the forward proxy can reach it.
 HIDDEN_CA_NAME = "ca.invalid"
-
-
-def eventually(condition):
-    deadline = time.monotonic() + TIMEOUT
-    while not (result := condition()):
-        assert time.monotonic() < deadline, "the condition did not become true"
-        time.sleep(0.05)
-    return result
 
 
 @contextlib.contextmanager
@@ -58,12 +49,8 @@ def pebble(directory):
     (directory / "pebble.json").write_text(json.dumps({"pebble": settings | {"certificate": "ca.pem", "privateKey": "ca.key"}}))
     variables = ["PEBBLE_VA_ALWAYS_VALID=1", "PEBBLE_VA_NOSLEEP=1", "PEBBLE_ALTERNATE_ROOTS=1", "PEBBLE_WFE_NONCEREJECT=0"]
 
-    def listens(port):
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port)) == 0
-
     with running(["env", *variables, "pebble", "-strict", "-config=pebble.json"], cwd=directory, stdout=subprocess.DEVNULL):
-        eventually(lambda: all(map(listens, ports)))
+        eventually("Pebble listens", lambda: all(map(is_listening, ports)))
         yield ports
 
 

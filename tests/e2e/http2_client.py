@@ -7,7 +7,7 @@ import h2.config
 import h2.connection
 import h2.events
 
-from .gateway import TIMEOUT
+from .harness import TIMEOUT
 
 
 @dataclass

@@ -4,7 +4,8 @@ import json
 import socket
 import subprocess
 
-from .gateway import TIMEOUT, run_gateway
+from .gateway import run_gateway
+from .harness import TIMEOUT
 from .servers import Service
 
 REQUEST = b"POST %s HTTP/1.1\r\nHost: site\r\nUser-Agent: %s\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"

@@ -13,8 +13,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
-from .acme_servers import HIDDEN_CA_NAME, Cloudflare, ForwardProxy, Resolver, eventually, pebble, running, serving
-from .gateway import BINARY, free_ports, wait_until_ready
+from .acme_servers import HIDDEN_CA_NAME, Cloudflare, ForwardProxy, Resolver, pebble, serving
+from .harness import Node, cli_command, eventually
 
 
 class Site:
@@ -28,20 +28,12 @@ class Site:
         self.resolver = cleanup.enter_context(serving(socketserver.UDPServer(("127.0.0.1", 0), Resolver)))
         proxy = cleanup.enter_context(serving(socketserver.ThreadingTCPServer(("127.0.0.1", 0), ForwardProxy)))
         self.resolver.aliases, proxy.target_port = {}, self.ca_port
-        self.admin_port, peer_port = free_ports(2)
-        environment = {
-            "GOGATE_NODE_DATA_DIR": str(directory / "data"),
-            "GOGATE_NODE_WORKERS": "1",
-            "GOGATE_ADMIN_LISTEN": f"127.0.0.1:{self.admin_port}",
-            "GOGATE_PEER_LISTEN": f"127.0.0.1:{peer_port}",
-            "GOGATE_DNS_SERVERS": f"127.0.0.1:{self.resolver.server_address[1]}",
-            "HTTPS_PROXY": f"http://u:p%40ss@127.0.0.1:{proxy.server_address[1]}",
-            "NO_PROXY": "a.invalid, 10.0.0.0/8",
-        }
-        wait_until_ready(cleanup.enter_context(running([BINARY, "serve"], env=environment)), self.admin_port)
+        settings = {"dns": {"servers": [f"127.0.0.1:{self.resolver.server_address[1]}"]}}
+        environment = {"HTTPS_PROXY": f"http://u:p%40ss@127.0.0.1:{proxy.server_address[1]}", "NO_PROXY": "a.invalid, 10.0.0.0/8"}
+        self.node = cleanup.enter_context(Node(directory, settings, environment=environment))
 
     def cli(self, *arguments):
-        command = [BINARY, "--admin", f"http://127.0.0.1:{self.admin_port}", "--output", "json", *arguments]
+        command = cli_command([self.node], "--output", "json", *arguments)
         return json.loads(subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout)
 
     def write(self, text):
@@ -51,7 +43,7 @@ class Site:
     def order(self, state="active", **keys):
         acme = {"domains": ["example.com"], "directory": self.ca_url, "ca_file": str(self.directory / "ca.pem")} | keys
         self.cli("config", "apply", self.write(json.dumps({"certificates": {"a": {"acme": acme}}})))
-        return eventually(lambda: (found := self.cli("certificate", "get", "a"))["state"] == state and found)
+        return eventually(f"the order is {state}", lambda: (found := self.cli("certificate", "get", "a"))["state"] == state and found)
 
 
 @pytest.fixture
@@ -71,12 +63,12 @@ def test_cloudflare_records_follow_cnames_and_are_removed(site, cleanup):
     api.failing_deletions = 1
     site.order(domains=["example.com", "*.example.com", "covered.example.com", "example.org"], dns=dns)
     assert sorted(api.created) == ["_acme-challenge.example.com", "_acme-challenge.example.com", "org.example.net"]
-    eventually(lambda: not api.records)
+    eventually("the records are removed", lambda: not api.records)
 
     site.order("pending", domains=["example.net"], dns=dns | {"wait": "1h"})
-    eventually(lambda: api.records)
+    eventually("a record is created", lambda: api.records)
     site.cli("config", "apply", site.write("routes: []"))
-    eventually(lambda: not api.records)
+    eventually("the records are removed", lambda: not api.records)
 
 
 @pytest.mark.skipif(os.environ.get("RELEASE_RUN") != "true", reason="runs for releases only")
@@ -92,7 +84,7 @@ def test_route53_requests_are_signed_and_preserve_other_values(site, cleanup):
     domains = ["example.com", "*.example.com", "a.b.example.com"]
     site.order(domains=["first.example.com"], dns=dns | {"wait": "0s"})
     site.order("pending", domains=domains, dns=dns | {"wait": "1h"})
-    eventually(lambda: len(api.txt_values(zone)) == 4)
+    eventually("the zone has four values", lambda: len(api.txt_values(zone)) == 4)
     site.order(domains=domains, dns=dns | {"wait": "0s"})
     assert api.txt_values(zone) == ['"a & b"']
 

@@ -10,7 +10,8 @@ import socket
 import httpx
 import pytest
 
-from .gateway import TIMEOUT, free_ports, run_gateway
+from .gateway import run_gateway
+from .harness import TIMEOUT, free_ports
 from .servers import Server, ServiceHandler
 
 SECRET = "0123456789abcdef0123456789abcdef"

@@ -23,7 +23,8 @@ from envoy.service.ext_proc.v3.external_processor_pb2 import ProcessingRequest, 
 from envoy.service.ext_proc.v3.external_processor_pb2_grpc import add_ExternalProcessorServicer_to_server
 from google.protobuf import descriptor_pb2, descriptor_pool
 
-from .gateway import TIMEOUT, free_ports, run_gateway
+from .gateway import run_gateway
+from .harness import TIMEOUT, free_ports
 from .servers import Server, ServiceHandler
 
 PROTO = Path(__file__).parents[2] / "proto"

@@ -7,7 +7,8 @@ import sys
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from .test_sites import CHROMIUM_ARGUMENTS, ENVIRONMENT, Cluster
+from .harness import ENVIRONMENT
+from .test_sites import CHROMIUM_ARGUMENTS, Cluster
 
 
 def write(directory, files):

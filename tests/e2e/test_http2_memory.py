@@ -6,7 +6,7 @@ import time
 import pytest
 from h2.exceptions import ProtocolError
 
-from .gateway import TIMEOUT
+from .harness import TIMEOUT
 
 MEMORY = 128 << 20
 # The client raises ProtocolError if it sends after the node's GOAWAY.

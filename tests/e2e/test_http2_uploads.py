@@ -7,7 +7,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from .gateway import TIMEOUT
+from .harness import TIMEOUT
 
 MIB = 1 << 20
 

@@ -11,7 +11,8 @@ import httpx
 import pytest
 from aioquic.quic.configuration import QuicConfiguration
 
-from .gateway import BINARY, TIMEOUT, run_gateway
+from .gateway import run_gateway
+from .harness import BINARY, TIMEOUT
 from .http3_client import Http3Client
 from .servers import Service
 

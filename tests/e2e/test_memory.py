@@ -11,7 +11,8 @@ import time
 import httpx
 import pytest
 
-from .gateway import TIMEOUT, run_gateway
+from .gateway import run_gateway
+from .harness import TIMEOUT
 from .http3_client import Http3Client
 from .servers import Service
 

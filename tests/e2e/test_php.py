@@ -14,7 +14,8 @@ from pathlib import Path
 import httpx
 import pytest
 
-from .gateway import TIMEOUT, Gateway, run_gateway
+from .gateway import Gateway, run_gateway
+from .harness import TIMEOUT
 
 REPORT = """<?php echo json_encode($_SERVER + [
     'cookies' => $_COOKIE,

@@ -19,7 +19,7 @@ import httpx
 import pytest
 from playwright.sync_api import expect, sync_playwright
 
-from .gateway import BINARY, TIMEOUT, free_ports, wait_until_ready
+from .harness import ENVIRONMENT, TIMEOUT, Node, free_ports, run_cluster
 
 TOKEN_SECONDS = "2"
 # Django and the mock provider give the test user this subject.
@@ -51,8 +51,9 @@ class Deployment:
         self.provider, self.directory, self.cleanup = provider, directory, cleanup
         self.client = cleanup.enter_context(httpx.Client(trust_env=False, timeout=TIMEOUT, headers={"Authorization": "Bearer root"}))
         balancer = cleanup.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Balancer))
-        port, *ports = free_ports(10)
-        self.web, self.admin, self.peers = ports[:3], ports[3:6], [f"127.0.0.1:{peer}" for peer in ports[6:]]
+        (port,) = free_ports(1)
+        self.nodes = [Node(directory, name=f"n{index}") for index in range(3)]
+        self.web, self.admin = [node.web_port for node in self.nodes], [node.admin_port for node in self.nodes]
         balancer.ports, balancer.turns = self.web, itertools.count()
         threading.Thread(target=balancer.serve_forever, daemon=True).start()
         cleanup.callback(balancer.shutdown)
@@ -64,10 +65,9 @@ class Deployment:
         self.set_groups("users", "staff")
 
     def run(self, *command):
-        process = subprocess.Popen(command, env={name: value for name, value in os.environ.items() if not name.startswith("GOGATE_")})
+        process = subprocess.Popen(command, env=ENVIRONMENT)
         self.cleanup.callback(process.wait)
         self.cleanup.callback(process.kill)
-        return process
 
     def write(self, name, text):
         (self.directory / name).write_text(text)
@@ -113,18 +113,9 @@ class Deployment:
         login |= {"groups_claim": "sub", "roles": {"write": [SUBJECT]}}
         root = {"name": "root", "role": "admin", "sha256": hashlib.sha256(b"root").hexdigest()}
         tokens, peer_secret = self.write("tokens.yaml", json.dumps({"tokens": [root]})), self.write("peers", os.urandom(32).hex())
-        self.nodes = []
-        for index in range(3):
-            node = {
-                "node": {"name": f"n{index}", "data_dir": str(self.directory / f"n{index}"), "workers": 1},
-                "admin": {"listen": f"127.0.0.1:{self.admin[index]}", "tokens_file": tokens, "oidc": client | login},
-                "peer": {"listen": self.peers[index], "secret_file": peer_secret},
-                "cluster": {"name": "test", "peers": self.peers},
-                "bind": {"web": f"127.0.0.1:{self.web[index]}"},
-            }
-            self.nodes.append(self.run(BINARY, "serve", "--config", self.write(f"n{index}.yaml", json.dumps(node))))
-        for process, port in zip(self.nodes, self.admin, strict=True):
-            wait_until_ready(process, port)
+        for node in self.nodes:
+            node.configure({"admin": {"tokens_file": tokens, "oidc": client | login}, "peer": {"secret_file": peer_secret}})
+        self.cleanup.enter_context(run_cluster(self.nodes))
         scopes = {"django": ["groups"], "lemonldap": ["groups", "offline_access"], "mock": ["profile"]}[self.provider]
         document = {
             "listeners": {"web": {"address": "127.0.0.1:0"}},

@@ -14,41 +14,24 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 from playwright.sync_api import sync_playwright
 
-from .gateway import BINARY, TIMEOUT, free_ports, wait_until_ready
+from .harness import ENVIRONMENT, TIMEOUT, Node, cli_command, run_cluster
 
 VERSIONS = 20 if os.environ.get("RELEASE_RUN") == "true" else 4
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("GOGATE_")}
 CHROMIUM_ARGUMENTS = ["--no-sandbox", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
 
 
 class Cluster:
     def __init__(self, directory, cleanup):
-        ports = free_ports(9)
-        self.web, self.admin, self.peers = ports[:3], ports[3:6], [f"127.0.0.1:{port}" for port in ports[6:]]
-        self.directory, self.cleanup, self.random = directory, cleanup, random.Random(1)
-        self.nodes = [self.start(index) for index in range(3)]
-        for node, port in zip(self.nodes, self.admin, strict=True):
-            wait_until_ready(node, port)
+        self.directory, self.random = directory, random.Random(1)
+        self.nodes = [Node(directory, name=f"n{index}") for index in range(3)]
+        self.web = [node.web_port for node in self.nodes]
+        cleanup.enter_context(run_cluster(self.nodes))
         route = {"name": "shop", "files": {"site": "shop", "fallback": "/index.html"}}
         (directory / "gateway.yaml").write_text(json.dumps({"listeners": {"web": {"address": "127.0.0.1:0"}}, "routes": [route]}))
         subprocess.run(self.command("config", "apply", directory / "gateway.yaml"), env=ENVIRONMENT, check=True)
 
-    def start(self, index):
-        settings = {
-            "node": {"name": f"n{index}", "data_dir": str(self.directory / f"n{index}"), "workers": 1},
-            "admin": {"listen": f"127.0.0.1:{self.admin[index]}"},
-            "peer": {"listen": self.peers[index]},
-            "cluster": {"name": "test", "peers": self.peers},
-            "bind": {"web": f"127.0.0.1:{self.web[index]}"},
-        }
-        file = self.directory / f"n{index}.yaml"
-        file.write_text(json.dumps(settings))
-        node = self.cleanup.enter_context(subprocess.Popen([BINARY, "serve", "--config", file], env=ENVIRONMENT))
-        self.cleanup.callback(node.kill)
-        return node
-
     def command(self, *arguments):
-        return [BINARY, "--admin", ",".join(f"127.0.0.1:{port}" for port in self.admin), *arguments]
+        return cli_command(self.nodes, *arguments)
 
     def get(self, path, accept):
         """Requests `path` from a random node. Tries another node only if the connection fails."""
@@ -93,7 +76,8 @@ def publish_all(cluster, page_loaded):
         assert page_loaded.wait(TIMEOUT)
         publish(cluster, version, kills_node=version == VERSIONS // 2)
         if version == VERSIONS // 2 + 1:
-            wait_until_ready(cluster.start(0), cluster.admin[0])
+            cluster.nodes[0].start()
+            cluster.nodes[0].wait_until_ready()
 
 
 def load_pages(cluster, publishing):

@@ -8,7 +8,8 @@ from pathlib import Path
 import httpx
 import pytest
 
-from .gateway import TIMEOUT, run_gateway
+from .gateway import run_gateway
+from .harness import TIMEOUT
 from .servers import Service
 
 PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT = 17, 0x4206, 0x4207

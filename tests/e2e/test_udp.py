@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 import pytest
 
-from .gateway import TIMEOUT, free_ports, run_gateway
+from .gateway import run_gateway
+from .harness import TIMEOUT, free_ports
 from .http3_client import Http3Client
 from .servers import Service
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import yaml
 
-from ..gateway import BINARY
+from ..harness import BINARY
 from .conformance_results import CORE_FEATURES, Results
 from .installation import Installation
 from .manifests import CLASS

@@ -7,7 +7,7 @@ import urllib.request
 from functools import partial
 from pathlib import Path
 
-from ..gateway import BINARY
+from ..harness import BINARY
 from .rig.api import Api, Json
 from .rig.cluster import Cluster, kubectl
 from .rig.kubelet import EXTERNAL_IMAGE, report_status
