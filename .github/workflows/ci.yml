@@ -16,7 +16,7 @@ concurrency:
 jobs:
   tests:
     runs-on: ubuntu-24.04
-    timeout-minutes: 75
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
         with:
@@ -24,7 +24,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/steps
         with:
-          steps: tools format lint clippy test smoke rustdoc upgrade fuzz
+          steps: tools format lint clippy test items smoke compose crashes ingress upgrade rustdoc next_format fuzz
 
   build:
     runs-on: ubuntu-24.04

@@ -95,6 +95,7 @@ mod rollout_analysis;
 mod rollouts;
 mod rotations;
 mod routing;
+mod scripts;
 mod secrets;
 mod security;
 mod server_names;
