@@ -2,6 +2,7 @@
 
 import contextlib
 import re
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,9 +23,13 @@ def process_tree(pid: int) -> Iterator[int]:
 
 
 def cpu_seconds(pid: int) -> float:
-    """Returns the user and system CPU time of the live threads of a process and its descendants."""
-    nanoseconds = (int(stat.split()[0]) for member in process_tree(pid) for stat in read_proc(member, "task/*/schedstat"))
-    return sum(nanoseconds) / 1e9
+    """Returns the user and system CPU time of a process and its descendants, including the time of threads that have ended."""
+    seconds = 0.0
+    for member in process_tree(pid):
+        # This is the clock that clock_getcpuclockid(3) returns. It no longer exists if the process has exited.
+        with contextlib.suppress(OSError):
+            seconds += time.clock_gettime(~member << 3 | 2)
+    return seconds
 
 
 def resident_mib(pid: int) -> float:
