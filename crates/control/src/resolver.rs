@@ -42,8 +42,8 @@ const UDP_BYTES_MAX: u16 = 1232;
 /// Maximum length of a CNAME chain.
 const CNAME_CHAIN_MAX: usize = 8;
 
-/// TTL for entries of the hosts file. It can be long because the file is reloaded when it changes.
-const HOSTS_TTL: Duration = Duration::from_secs(24 * 3600);
+/// TTL for entries of the hosts file. The file lists all addresses of a name, so an address that it lacks must not stay in use.
+const HOSTS_TTL: Duration = Duration::ZERO;
 
 /// A DNS client that queries name servers directly.
 pub struct Resolver {
@@ -96,7 +96,7 @@ impl Resolver {
     }
 
     /// Parses the contents of resolv.conf(5) and hosts(5).
-    fn parse(settings: &str, hosts: &str) -> Self {
+    pub(super) fn parse(settings: &str, hosts: &str) -> Self {
         let mut resolver = Self { servers: Vec::new(), hosts: HashMap::new(), search: Vec::new(), ndots: 1 };
         for line in settings.lines().filter(|line| !line.starts_with(['#', ';'])) {
             let mut words = line.split_whitespace();
@@ -131,8 +131,7 @@ impl Resolver {
     /// Returns the IPv4 addresses of a host, or its IPv6 addresses if it has none, so that a dual-stack host
     /// counts as one endpoint.
     pub async fn addresses(&self, host: &str) -> Result<Records<IpAddr>, LookupError> {
-        let entries = self.hosts.get(&host.trim_end_matches('.').to_ascii_lowercase());
-        if let Some(entries) = entries {
+        if let Some(entries) = self.hosts_file_entries(host) {
             let is_v4 = entries.iter().any(IpAddr::is_ipv4);
             let records = entries.iter().filter(|address| address.is_ipv4() == is_v4).copied().collect();
             return Ok(Records { records, ttl: HOSTS_TTL });
@@ -152,6 +151,11 @@ impl Resolver {
             }
         }
         Err(failure)
+    }
+
+    /// Returns the addresses that the hosts file has for `host`.
+    pub(super) fn hosts_file_entries(&self, host: &str) -> Option<&Vec<IpAddr>> {
+        self.hosts.get(&host.trim_end_matches('.').to_ascii_lowercase())
     }
 
     /// The SRV records of a name.

@@ -343,7 +343,11 @@ impl Lookups {
                     Some(failure.reason),
                 )
             }
-            Err(failure) => (cached.found.clone(), LOOKUP_BACKOFF_MAX, Some(failure.reason)),
+            Err(failure) => (
+                cached.addresses.usable_addresses(ADDRESSES_PER_NAME_MAX),
+                LOOKUP_BACKOFF_MAX,
+                Some(failure.reason),
+            ),
         };
         let wait = if let Some(reason) = failure {
             let mut errors = self.errors.lock();
@@ -388,7 +392,21 @@ impl Lookups {
         if files == self.files {
             return;
         }
-        (self.files, self.resolver) = (files, Arc::new(Resolver::new(&self.servers)));
+        self.files = files;
+        self.replace_resolver(Resolver::new(&self.servers));
+    }
+
+    fn replace_resolver(&mut self, resolver: Resolver) {
+        for (name, cached) in &mut self.cached {
+            let DnsName::Host(address) = name else { continue };
+            let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
+            // The addresses of a name that has left the hosts file must not outlast a failed lookup, as those from DNS do.
+            if self.resolver.hosts_file_entries(host).is_some() && resolver.hosts_file_entries(host).is_none()
+            {
+                cached.addresses = Addresses::default();
+            }
+        }
+        self.resolver = Arc::new(resolver);
         self.refresh_now(|_| true);
     }
 
@@ -573,6 +591,19 @@ mod tests {
         track_hosts(&mut lookups, &[]);
         track_hosts(&mut lookups, &["shop"]);
         assert_eq!(resolved_last_octet(&discovery, "shop"), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_address_that_leaves_the_hosts_file_is_dropped_at_once() {
+        let (discovery, mut lookups) = channel(Vec::new());
+        track_hosts(&mut lookups, &["shop"]);
+        // The resolver has no name server, so the lookup of a name that the file lacks fails.
+        for (hosts, expected) in [("10.0.0.1 shop", Some(1)), ("10.0.0.2 shop", Some(2)), ("", None)] {
+            lookups.replace_resolver(Resolver::parse("", hosts));
+            let result = look_up(&lookups.resolver, &dns_name("shop"), Instant::now() + LOOKUP_TIMEOUT).await;
+            lookups.record_lookup_result(dns_name("shop"), result);
+            assert_eq!(resolved_last_octet(&discovery, "shop"), expected, "{hosts:?}");
+        }
     }
 
     #[tokio::test(start_paused = true)]
