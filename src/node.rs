@@ -21,6 +21,7 @@ mod components;
 mod control_plane;
 mod credentials;
 mod error;
+mod health_file;
 mod listeners;
 mod signals;
 mod systemd;
@@ -51,6 +52,7 @@ use self::{
     components::Components,
     control_plane::ControlPlane,
     credentials::Credentials,
+    health_file::HealthFile,
     listeners::{
         advertised_address, bind_address, listen, listen_for_dns, listen_for_peers, own_address,
         write_admin_url,
@@ -99,6 +101,7 @@ struct Node {
     drain: Arc<Drain>,
     /// Duplicates of the node's own listening sockets, to pass to a new process during an upgrade.
     sockets: Vec<TcpListener>,
+    health_file: HealthFile,
     /// Components that must stop before a new process can take over, such as the store.
     control: Components,
     /// Components that must run until the last request has finished, such as the access log.
@@ -187,6 +190,7 @@ async fn run_lifecycle(
             // Collect the proxy's listening sockets for the new process. They can no longer change, because
             // the task that activates configurations has stopped.
             node.sockets.extend(node.proxy.sockets().await);
+            node.health_file.save(&node.proxy);
             let handover = is_uninterrupted.then(|| Handover::new(successor, binary));
             hand_over_sockets_and_drain(handover, node.sockets, &node.proxy, &mut signals).await;
             Ok(())
@@ -342,6 +346,10 @@ impl Node {
         }
         proxy.files().protected.store(Arc::new(protected_paths(&config, &data_dir)));
         proxy.take_over(sockets);
+        let health_file = HealthFile::in_directory(&data_dir);
+        if takes_over {
+            health_file.restore(&proxy);
+        }
         let metering = Arc::new(Metering::new(cluster.clone(), proxy.enforcer().clone()));
         let usage = UsageSpool { metering: metering.clone(), directory: config.data_dir.clone() };
         control.start("usage", usage.clone().run());
@@ -366,7 +374,7 @@ impl Node {
             hangup: signals.hangup.clone(),
         };
         plane.start(predecessor, files, api, &mut control)?;
-        Ok(Some(Self { cluster, proxy, drain, sockets: own, control, data }))
+        Ok(Some(Self { cluster, proxy, drain, sockets: own, health_file, control, data }))
     }
 }
 

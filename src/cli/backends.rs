@@ -23,6 +23,13 @@ pub(super) async fn run(client: &Client, output: Format, service: Option<&str>) 
     for service in backends.services.iter().filter(|service| service.lacks_endpoints()) {
         eprintln!("service {} has no endpoint, and requests are routed to it", printable(&service.name));
     }
+    for service in backends.services.iter().filter(|service| service.waiting > 0) {
+        eprintln!(
+            "service {} has requests that wait for an endpoint: {}",
+            printable(&service.name),
+            service.waiting
+        );
+    }
     if backends.omitted > 0 {
         let Backends { omitted, omitted_failing, .. } = &backends;
         eprintln!(

@@ -181,8 +181,9 @@ fn http2_tolerates_a_burst_of_cancellations_but_not_a_flood() {
         [&[0, 0, u8::try_from(payload.len()).unwrap(), kind, flags][..], &stream.to_be_bytes()[..], payload]
             .concat()
     };
-    let get = |stream| frame(HEADERS_FRAME_TYPE, 5, stream, b"\x82\x86\x84\x01\x01x");
-    let send = |cancelled: u32| {
+    let send = |cancelled: u32, headers: &[u8]| {
+        let get =
+            |stream| frame(HEADERS_FRAME_TYPE, 5, stream, &[b"\x82\x86\x84\x01\x01x", headers].concat());
         let mut bytes = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, b"")].concat();
         for stream in (1..2 * cancelled).step_by(2) {
             bytes.extend([get(stream), frame(3, 0, stream, &[0, 0, 0, 8])].concat());
@@ -193,13 +194,17 @@ fn http2_tolerates_a_burst_of_cancellations_but_not_a_flood() {
         let _ = client.0.get_mut().write_all(&bytes);
         client
     };
-    let (mut client, mut head) = (send(100), [0_u8; 9]);
-    while head[3] != HEADERS_FRAME_TYPE || head[5..] != 201_u32.to_be_bytes() {
-        client.0.read_exact(&mut head).unwrap();
-        client.0.read_exact(&mut vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))]).unwrap();
+    // A gRPC client cancels every call that misses its deadline, so it may cancel more.
+    let deadline = b"\x00\x0cgrpc-timeout\x0350m";
+    for (floods, (headers, burst, flood)) in (1..).zip([(&[][..], 100, 1000), (deadline, 2000, 50_000)]) {
+        let (mut client, mut head) = (send(burst, headers), [0_u8; 9]);
+        while head[3] != HEADERS_FRAME_TYPE || head[5..] != (2 * burst + 1).to_be_bytes() {
+            client.0.read_exact(&mut head).unwrap();
+            client.0.read_exact(&mut vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))]).unwrap();
+        }
+        let _flood = send(flood, headers);
+        gateway.await_metric(&format!("gogate_rejections_total{{reason=\"http2_resets\"}} {floods}"));
     }
-    let _flood = send(1000);
-    gateway.await_metric("gogate_rejections_total{reason=\"http2_resets\"}");
 }
 
 #[test]

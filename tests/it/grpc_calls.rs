@@ -275,6 +275,30 @@ fn forwarded_grpc_timeout_is_the_calls_deadline_not_the_route_timeout() {
 }
 
 #[test]
+fn a_retried_call_gets_only_the_time_that_is_left() {
+    let runtime = Runtime::new().unwrap();
+    let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+    let mut document = document(&[listener.local_addr().unwrap()]);
+    service(&mut document).protocol = ServiceProtocol::Http2;
+    let (sender, timeouts) = std::sync::mpsc::channel();
+    runtime.spawn(async move {
+        let mut connection = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
+        while let Some(Ok((call, mut respond))) = connection.accept().await {
+            drop(sender.send(call.headers()["grpc-timeout"].to_str().unwrap().to_owned()));
+            respond.send_reset(Reason::REFUSED_STREAM);
+        }
+    });
+    let gateway = Gateway::start(&document);
+    let mut client = Client::connect(gateway.address());
+    let request = Request::post("http://a/refused").header("content-type", "application/grpc");
+    let response = client.send(request.header("grpc-timeout", "2S"), str::from_utf8(MESSAGE).unwrap());
+    client.read(response).unwrap();
+    let sent: Vec<_> = timeouts.try_iter().take(2).collect();
+    let microseconds = |text: &str| text.strip_suffix('u').unwrap().parse::<u64>().unwrap();
+    assert!(microseconds(&sent[1]) < microseconds(&sent[0]), "{sent:?}");
+}
+
+#[test]
 fn call_aborted_by_the_service_ends_with_a_grpc_status() {
     let runtime = Runtime::new().unwrap();
     let gateway = gateway_to_faulty_service(&runtime, None);

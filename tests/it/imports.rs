@@ -47,6 +47,7 @@ const LAYERS: [(&str, &[&str]); 2] = [
             "downstream",
             "listeners",
             "reports",
+            "internal",
         ],
     ),
 ];

@@ -86,7 +86,7 @@ fn a_dead_endpoint_of_a_tcp_listener_is_logged_and_listed_as_a_failure() {
     cluster.write_once(0, "PUT", "/v1/config", &document, &[200]);
     let _client = TcpStream::connect(listener).unwrap();
     await_output(&cluster, "failures --service db", 0, &dead.to_string());
-    cluster.await_log(0, &["cannot connect to an endpoint"], 1);
+    cluster.await_log(0, &["an endpoint is down"], 1);
 }
 
 #[test]

@@ -74,6 +74,26 @@ fn a_post_that_reached_the_endpoint_is_not_sent_again() {
 }
 
 #[test]
+fn a_post_after_a_pause_reuses_a_connection_that_is_known_to_stay_open() {
+    for (keep_alive, pauses, expected) in [("Keep-Alive: timeout=60\r\n", 1, 1), ("", 3, 2)] {
+        let upstream = Upstream::start(move |mut peer| {
+            while peer.request().is_some() {
+                peer.send(&format!("HTTP/1.1 204 No Content\r\n{keep_alive}\r\n"));
+            }
+        });
+        let gateway = Gateway::start_with(1, Duration::ZERO, &document(&[upstream.address]));
+        let mut client = gateway.client();
+        // The pauses pace the client. The first is the longest, so that a slow machine cannot make a later one look longer.
+        for pause_ms in [0, 2_000, 600, 600].into_iter().take(pauses + 1) {
+            std::thread::sleep(Duration::from_millis(pause_ms));
+            client.send("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc");
+            assert_eq!(client.response().status(), 204);
+        }
+        assert_eq!(upstream.connections.load(Ordering::SeqCst), expected, "{keep_alive}");
+    }
+}
+
+#[test]
 fn refused_connection_fails_over_to_the_next_endpoint() {
     let upstream = Upstream::echo();
     let refusing = {
@@ -296,13 +316,14 @@ fn endpoint_host_name_is_resolved() {
     service(&mut document).endpoints = vec![named("localhost")];
     let gateway = Gateway::start(&document);
     assert_eq!(gateway.client().get("/").status(), 200);
+    assert!(!gateway.metrics().contains("gogate_backend_health"), "nobody has checked it");
     service(&mut document).endpoints = vec![named("nowhere.invalid")];
     gateway.publish(&document);
     let response = gateway.client().get("/");
     assert_eq!(response.status(), 502);
     assert_eq!(response.field("proxy-status"), Some("gogate; error=dns_error"));
     gateway.await_metric("gogate_rejections_total{reason=\"dns_error\"} 1");
-    assert!(!gateway.metrics().contains("gogate_backend_health"), "nobody has checked it");
+    gateway.await_metric("gogate_endpoints_available{service=\"service\"} 0");
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Connection, TestCluster, TestService, eventually, get};
+use crate::harness::{Connection, TestCluster, TestService, eventually, free_address, get};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const BASE_DOCUMENT: &str = "listeners: { web: { address: '127.0.0.1:0' } }\nservices: { hello: {} }";
@@ -233,4 +233,41 @@ fn a_new_binary_takes_over_without_a_failed_request_or_admin_call() {
     // Stop the successor only after the clients have finished, because a stopping process fails `/readyz`.
     drop(successor);
     cluster.await_log(0, &["a new process serves"], 1);
+}
+
+#[test]
+fn the_new_process_keeps_avoiding_the_endpoints_that_are_down() {
+    let (service, dead) = (TestService::start("hello"), free_address());
+    let failing =
+        TestService::with_raw_response("HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n");
+    let document = format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services:
+  hello: {{}}
+  ejected: {{ endpoints: ['{0}'], outlier: {{ consecutive_errors: 1, eject_for: 1h, max_ejected_percent: 100 }} }}
+  open: {{ endpoints: ['{0}'], circuit_breaker: {{ failures: 1, open_for: 1h }} }}
+  unhealthy: {{ endpoints: ['{dead}'], health_check: {{ interval: 24h, unhealthy_after: 2 }} }}
+routes:
+  - {{ name: all, service: hello }}
+  - {{ name: ejected, match: {{ path: /ejected }}, service: ejected }}
+  - {{ name: open, match: {{ path: /open }}, service: open }}
+  - {{ name: unhealthy, match: {{ path: /unhealthy }}, service: unhealthy }}",
+        failing.address
+    );
+    let (mut cluster, binary) = start_single_node(&service, &document);
+    let web = cluster.web(0);
+    let refusals = || {
+        ["/ejected", "/open", "/unhealthy"]
+            .map(|path| get(web, path).unwrap().header("proxy-status").map(str::to_owned))
+    };
+    let expected = [(); 3].map(|()| Some("gogate; error=destination_unavailable".to_owned()));
+    eventually(TIMEOUT, "all three are avoided", || match refusals() {
+        refusals if refusals == expected => Ok(()),
+        refusals => Err(format!("{refusals:?}")),
+    });
+    replace_binary(&binary);
+    cluster.signal(0, Signal::HUP);
+    let _successor = SuccessorProcess::wait_for_start(cluster.file(0));
+    cluster.await_successful_exit(0);
+    assert_eq!(refusals(), expected);
 }

@@ -26,6 +26,8 @@ responses! {
         pub total: usize,
         /// The number of endpoints that are unhealthy, ejected, or have a breaker that is not closed on some node.
         pub failing: usize,
+        /// The number of requests on all nodes that wait for an endpoint, because of `pool.max_requests` or `timeouts.hold`.
+        pub waiting: usize,
         pub endpoints: Vec<Endpoint>,
     }
 
@@ -39,6 +41,7 @@ responses! {
 
     /// The state of an endpoint on one node.
     pub struct EndpointState {
+        /// `unhealthy` if the health check fails, or if requests have shown that the endpoint is down. `last_error` has the reason.
         #[schemars(extend("enum" = ["healthy", "unhealthy", "unknown"]))]
         pub health: String,
         /// The state of the endpoint's circuit breaker. Null if the service has no circuit breaker.

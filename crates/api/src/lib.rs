@@ -72,8 +72,8 @@ pub use self::{
     },
     secrets::StoredSecret,
     services::{
-        ConfigChange, Disabled, Event, Heartbeat, HeldBack, Instance, InstanceSet, InstanceSummary,
-        PastEvent, Registration, SET_INSTANCES_MAX, SetMember, SetReplacement, Snapshot,
+        ConfigChange, Disabled, EndpointChange, Event, Heartbeat, HeldBack, Instance, InstanceSet,
+        InstanceSummary, PastEvent, Registration, SET_INSTANCES_MAX, SetMember, SetReplacement, Snapshot,
     },
     sites::{MissingContents, Site, SiteCopy, SiteFile, SiteManifest, SiteVersion},
     traffic::{

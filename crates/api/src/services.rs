@@ -154,13 +154,14 @@ responses! {
         pub index: u64,
     }
 
-    /// A recent change of the registry or the document.
+    /// A recent change of the registry, the document, or an endpoint's health on this node.
     pub struct PastEvent {
+        /// The index of the change. A change of health has the index of the change before it.
         pub index: u64,
         /// The time at which this node applied the change.
         #[schemars(extend("format" = "date-time"))]
         pub at: String,
-        #[schemars(extend("enum" = ["registered", "updated", "deregistered", "expired", "config", "decision"]))]
+        #[schemars(extend("enum" = ["registered", "updated", "deregistered", "expired", "config", "decision", "down", "up"]))]
         pub event: String,
         /// The version of the document, if the event is `config`.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -169,6 +170,19 @@ responses! {
         pub instance: Option<InstanceSummary>,
         #[serde(skip_serializing_if = "Option::is_none")]
         pub decision: Option<crate::rollouts::Decision>,
+        /// The endpoint, if the event is `down` or `up`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub endpoint: Option<EndpointChange>,
+    }
+
+    #[schemars(inline)]
+    #[non_exhaustive]
+    pub struct EndpointChange {
+        pub service: String,
+        pub address: String,
+        /// The reason why the endpoint is down.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub reason: Option<String>,
     }
 
     #[schemars(inline)]

@@ -27,7 +27,7 @@ const REFERENCES_BEFORE_FORMAT_8_MAX: usize = 4000;
 /// The configuration keys that each storage format version introduced. `*` matches any name or list item, and
 /// a key includes its nested keys. A test compares this table with the JSON Schemas of past releases, so that
 /// no new key is forgotten. A step in angle brackets matches a value of that kind.
-const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 4] = [
+const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 5] = [
     (
         5,
         &[
@@ -183,6 +183,7 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 4] = [
             "services.*.timeouts.hold",
         ],
     ),
+    (9, &["services.*.pool.max_requests", "services.*.timeouts.queue"]),
 ];
 
 /// Checks that `document` uses no configuration key that needs a newer storage format than the cluster's

@@ -10,6 +10,8 @@
 
 mod batch_counts;
 mod enforcer;
+#[doc(hidden)]
+pub mod internal;
 mod model_names;
 mod period;
 mod request_counts;

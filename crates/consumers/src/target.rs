@@ -110,6 +110,11 @@ impl Identity {
         self.jwt_id = Some(TargetRef::JwtId(id).fingerprint());
     }
 
+    /// Returns the name that stays the same across all keys and tokens of a client.
+    pub(crate) fn party(self) -> Option<Fingerprint> {
+        self.consumer.or(self.subject)
+    }
+
     pub(crate) fn fingerprints(self) -> impl Iterator<Item = Fingerprint> {
         [self.consumer, self.subject, self.jwt_id].into_iter().flatten()
     }

@@ -44,6 +44,8 @@ mod downstream;
 mod exchange;
 mod extension;
 mod files;
+#[doc(hidden)]
+pub mod internal;
 mod limiter;
 mod listeners;
 mod models;
@@ -80,10 +82,10 @@ use self::{
         ports::UdpPorts,
         thread::{Command, WorkerHandle},
     },
-    exchange::server::NodeState,
+    exchange::{server::NodeState, stream_loops::OpenHellos},
     policy::{PasswordVerifier, refresher::FileRefresher},
     routing::tickets::SharedTicketKeys,
-    upstream::health::Prober,
+    upstream::health::{Prober, snapshot::HealthSnapshot},
 };
 use crate::reloading::{ReloadProblem, ReloadStatus};
 
@@ -158,8 +160,11 @@ pub struct Proxy {
     draining: AtomicBool,
     /// The listening sockets inherited from the previous process.
     taken_over: Mutex<Sockets>,
+    /// The health of endpoints in the previous process, until a routing table has those endpoints.
+    inherited_health: Mutex<HealthSnapshot>,
     ticket_keys: SharedTicketKeys,
     zone: OnceLock<Arc<str>>,
+    families: Arc<upstream::family::ServiceFamilies>,
     /// Whether listeners on `0.0.0.0` also accept IPv6.
     dual_stack: AtomicBool,
 }
@@ -183,6 +188,7 @@ impl Proxy {
             table_replaced: tokio::sync::Notify::new(),
             connections: Arc::default(),
             files: Arc::default(),
+            hellos: OpenHellos::default(),
             cache: OnceLock::new(),
             enforcer: Arc::new(Enforcer::new(Clock { at: Instant::now(), unix_ms: wall_clock_ms() })),
             passwords: PasswordVerifier::default(),
@@ -213,8 +219,10 @@ impl Proxy {
             refresher_status: ReloadStatus::default(),
             draining: AtomicBool::new(false),
             taken_over: Mutex::default(),
+            inherited_health: Mutex::default(),
             ticket_keys: SharedTicketKeys::default(),
             zone: OnceLock::new(),
+            families: Arc::default(),
             dual_stack: AtomicBool::new(false),
         })
     }
@@ -270,6 +278,8 @@ impl Proxy {
 
     fn swap_table(&self, mut table: RoutingTable) {
         (table.since, table.zone) = (Some(Instant::now()), self.zone.get().cloned());
+        table.families = Arc::clone(&self.families);
+        self.inherited_health.lock().restore(|service| table.upstream(service));
         let table = Arc::new(table);
         self.shared.table.store(Arc::clone(&table));
         self.shared.table_replaced.notify_waiters();

@@ -261,7 +261,7 @@ impl Proxy {
             requested: key.address,
             is_udp: key.is_udp,
             serves_http3: false,
-            node: Arc::new(NodeListener::new(bound)),
+            node: Arc::new(NodeListener::new(bound, self.workers.len())),
         }
     }
 

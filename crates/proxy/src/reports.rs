@@ -151,7 +151,7 @@ impl Proxy {
         let counted =
             routing.counted.iter().filter(|(route, service)| !idle.contains(&(&**route, &**service)));
         let routed = counted.map(|(_, service)| &**service).chain(streamed).collect();
-        families.extend(backends::held_requests_metric_family(&table.upstreams));
+        families.extend(backends::waiting_requests_metric_families(&table.upstreams));
         families.extend(backends::endpoint_metric_families(&self.backends(), &routed));
         families.extend(routing.certificates.expiry_metric_family());
         families.extend(self.shared.cache.get().into_iter().flat_map(|cache| cache.metric_families()));

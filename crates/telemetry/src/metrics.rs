@@ -72,6 +72,8 @@ pub const RATE_LIMIT_DECISIONS_TOTAL: &str = "gogate_rate_limit_decisions_total"
 pub const RETRIES_TOTAL: &str = "gogate_retries_total";
 /// Requests that wait for an endpoint, by service.
 pub const HELD_REQUESTS: &str = "gogate_held_requests";
+/// Requests that wait because the endpoints have reached `pool.max_requests`; by service.
+pub const QUEUED_REQUESTS: &str = "gogate_queued_requests";
 /// Requests and streams that were sent to an endpoint in another zone, by service.
 pub const CROSS_ZONE_REQUESTS_TOTAL: &str = "gogate_cross_zone_requests_total";
 /// Requests on routes with `cache`; by route, service and result.

@@ -65,6 +65,21 @@ fn two_processors_change_both_bodies_in_every_mode() {
 }
 
 #[test]
+fn two_processors_in_one_limited_service_do_not_block_each_other() {
+    let (application, extension) = (Application::start(), start_processor(|request| unchanged(&request)));
+    let gateway = Gateway::start(&yaml(&format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services:
+  app: {{ endpoints: ['{}'] }}
+  ext: {{ endpoints: ['{extension}'], protocol: h2c, pool: {{ max_requests: 1 }} }}
+policies: {{ p: {{ ext_proc: {{ service: ext, timeout: 10s }} }}, q: {{ ext_proc: {{ service: ext, timeout: 10s }} }} }}
+routes: [{{ name: r, service: app, policies: [p, q] }}]",
+        application.address
+    )));
+    assert_eq!(gateway.client().get("/").status(), 200);
+}
+
+#[test]
 fn a_mirror_and_the_buffer_policy_receive_the_processed_body() {
     for mode in MODES {
         let (application, mirror, extension) =

@@ -7,7 +7,7 @@ use http::{Request, Response};
 use gogate::config::document::ServiceProtocol;
 
 use super::{Client, get_request, start_chained_gateways};
-use crate::upstream::{Gateway, Upstream, document, service};
+use crate::upstream::{Gateway, TIMEOUT, Upstream, document, eventually, service};
 
 #[test]
 fn a_response_head_above_the_limit_from_an_http2_service_becomes_502() {
@@ -33,6 +33,55 @@ fn a_response_head_above_the_limit_from_an_http2_service_becomes_502() {
         ["/50", "/100"].map(|path| client.send_and_read(get_request(path), "").0.as_u16()),
         [200, 502]
     );
+}
+
+#[test]
+fn an_upload_that_the_service_does_not_read_blocks_no_later_upload() {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let mut document = document(&[listener.local_addr().unwrap()]);
+    service(&mut document).protocol = ServiceProtocol::Http2;
+    service(&mut document).timeouts.idle = Duration::from_secs(3600);
+    let (paused, has_paused) = std::sync::mpsc::channel();
+    runtime.spawn(async move {
+        while let Ok((tcp, _)) = listener.accept().await {
+            // By default, the window of the connection is no larger than that of one stream.
+            let (mut connection, paused) = (h2::server::handshake(tcp).await.unwrap(), paused.clone());
+            tokio::spawn(async move {
+                while let Some(Ok((request, mut respond))) = connection.accept().await {
+                    if request.uri().path() == "/paused" {
+                        paused.send((request, respond)).unwrap();
+                        continue;
+                    }
+                    tokio::spawn(async move {
+                        if let Some(Ok(_)) = request.into_body().data().await {
+                            let _ = respond.send_response(Response::new(()), true);
+                        }
+                    });
+                }
+            });
+        }
+    });
+    let gateway = Gateway::start_with(1, Duration::ZERO, &document);
+    let post = |path: &str, bytes: usize| {
+        let mut client = gateway.client();
+        client.send(&format!(
+            "POST {path} HTTP/1.1\r\nHost: a\r\nContent-Length: {bytes}\r\n\r\n{}",
+            "a".repeat(bytes)
+        ));
+        client
+    };
+    let _paused = (post("/paused", 70_000), has_paused.recv_timeout(TIMEOUT).unwrap());
+    let mut uploads = Vec::new();
+    eventually("an upload uses a second connection", || {
+        uploads.push(post("/", 10));
+        let metrics = gateway.metrics();
+        let connections = metrics.lines().filter(|line| line.starts_with("gogate_upstream_connections{"));
+        let count: u32 =
+            connections.map(|line| line.rsplit(' ').next().unwrap().parse::<u32>().unwrap()).sum();
+        if count == 2 { Ok(()) } else { Err(count.to_string()) }
+    });
+    assert_eq!(post("/", 10).response().status(), 200);
 }
 
 #[test]

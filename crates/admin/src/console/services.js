@@ -62,7 +62,7 @@ function lastError({ nodes = {} }) {
   return [last.last_error, h('small', { title: `${time(last.last_error_at)}, ${name}` }, ago(last.last_error_at), where)];
 }
 
-function opened({ name, endpoints, total, failing, routed, totals }, { parameters }) {
+function opened({ name, endpoints, total, failing, routed, waiting, totals }, { parameters }) {
   const traffic = new Map(totals?.endpoints.map((own) => [own.address, own]));
   const unlisted = total - endpoints.length;
   const unlistedFailing = failing - endpoints.filter(({ nodes }) => Object.values(nodes).some((node) => ['bad', 'warn'].includes(seen(node)[1]))).length;
@@ -70,6 +70,7 @@ function opened({ name, endpoints, total, failing, routed, totals }, { parameter
   return h('section', { 'data-key': name },
     h('h2', {}, name, totals && h('small', {}, rate(totals.rate), ' requests/s', totals.error_rate > 0 && [', ', errors(totals), ' errors/s'])),
     !total && (routed ? notice('bad', empty) : h('p', { class: 'empty' }, empty)),
+    waiting > 0 && notice('warn', `${plural(waiting, 'request')} ${waiting === 1 ? 'is' : 'are'} waiting for an endpoint.`),
     endpoints.length > 0 && table(`Endpoints of ${name}`, [
       { name: 'Endpoint', cell: ({ address, source }) => [address, source !== 'static' && h('small', {}, source)] },
       { name: 'Health', cell: health },

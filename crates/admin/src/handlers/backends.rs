@@ -137,6 +137,9 @@ fn merge_reports(nodes: &NodeReports<SelectedEndpoints>, limit: usize) -> api::B
         service.routed |= seen.is_routed;
         service.available |= seen.failing < seen.total;
     }
+    for (name, waiting) in nodes.reports.iter().flat_map(|(_, report)| &report.waiting) {
+        services.entry(name).or_default().waiting += waiting;
+    }
     let endpoints = group_by_endpoint(nodes, limit);
     let most = |count: fn(&SelectedEndpoints) -> usize| {
         nodes.reports.iter().map(|(_, report)| count(report)).max().unwrap_or(0)

@@ -13,6 +13,7 @@ use gogate_control::{
     },
     watch::{Event, EventKind},
 };
+use gogate_proxy::internal::{HealthEvent, health_events};
 use http::StatusCode;
 
 use super::{observed::round_to_thousandths, rollouts::decision_events};
@@ -82,6 +83,7 @@ pub(crate) async fn list_recent_events(Request { context, .. }: Request<'_>) -> 
         at: rfc3339(event.at_ms),
         event: event.kind.name().into(),
         decision: None,
+        endpoint: None,
         version: if let EventKind::Config(version) = event.kind { Some(version) } else { None },
         instance: event.instance().map(|instance| api::InstanceSummary {
             id: instance.id.to_string(),
@@ -92,6 +94,27 @@ pub(crate) async fn list_recent_events(Request { context, .. }: Request<'_>) -> 
     let mut events = context.cluster.read(decision_events);
     events.extend(context.watches.latest(EVENTS_MAX).iter().map(describe));
     events.sort_by_key(|event| std::cmp::Reverse(event.index));
+    for change in health_events(&context.proxy) {
+        insert_health_event(&mut events, change);
+    }
     events.truncate(EVENTS_MAX);
     Ok(response::json(StatusCode::OK, &events))
+}
+
+/// Inserts a change of health by its time, because it is no entry of the log and has no index. `events` begins with the newest.
+fn insert_health_event(events: &mut Vec<api::PastEvent>, change: HealthEvent) {
+    let at = rfc3339(change.at_ms);
+    // RFC 3339 timestamps in UTC sort chronologically.
+    let position = events.iter().position(|event| event.at <= at).unwrap_or(events.len());
+    let mut endpoint = api::EndpointChange::default();
+    (endpoint.service, endpoint.address) = (change.service.to_string(), change.address.to_string());
+    endpoint.reason = change.problem;
+    let event = api::PastEvent {
+        index: events.get(position).map_or(0, |earlier| earlier.index),
+        at,
+        event: if endpoint.reason.is_some() { "down" } else { "up" }.into(),
+        endpoint: Some(endpoint),
+        ..api::PastEvent::default()
+    };
+    events.insert(position, event);
 }

@@ -50,7 +50,7 @@ section! {
         prefer_zone: bool = open(BOOLEAN).or("false"),
         /// How long each step of a request may take.
         timeouts: Timeouts = open(nested_section()).or_empty(),
-        /// Connection pool limits, per endpoint and worker.
+        /// The limits on connections and requests to each endpoint.
         pool: Pool = open(nested_section()).or_empty(),
         /// Probes endpoints.
         health_check: Option<HealthCheck> = open(validated(validate_health_check)),
@@ -96,6 +96,8 @@ section! {
         idle: Duration = open(TIMEOUT).or("60s"),
         /// How long a request waits while no endpoint accepts it. By default, such a request fails at once.
         hold: Option<Duration> = open(TIMEOUT),
+        /// How long a request waits while the endpoints are at `pool.max_requests`.
+        queue: Duration = open(TIMEOUT).or("10s"),
     } also {
         /// Idle timeout of TCP streams and upgraded connections. It equals the `idle` key if that is set, and
         /// one hour otherwise.
@@ -110,8 +112,10 @@ section! {
         max_idle: usize = open(integer_range(0, 1_000_000)).or("128"),
         /// How long an idle connection is kept.
         idle_timeout: Duration = open(TIMEOUT).or("60s"),
-        /// Maximum number of connections, including idle ones.
-        max_connections: usize = open(integer_range(1, 1_000_000)).or("1024"),
+        /// Maximum number of connections of each worker, including idle ones. The default is no limit in practice.
+        max_connections: usize = open(integer_range(1, 1_000_000)).or("1000000"),
+        /// Maximum number of requests that one node has in flight at one endpoint. Further requests wait.
+        max_requests: Option<u32> = open(integer_range(1, 1_000_000)),
     } also {
         /// Maximum number of proxied TCP streams. It equals the `max_connections` key if that is set, and is
         /// unlimited otherwise.

@@ -9,7 +9,7 @@ use std::{
     time::Instant,
 };
 
-use gogate_proxy::{Backend, Proxy, ServiceView};
+use gogate_proxy::{Backend, Proxy, ServiceView, internal::waiting_requests};
 use serde::{Deserialize, Serialize};
 
 use crate::search::contains;
@@ -47,7 +47,7 @@ pub struct SeenBackend {
     pub is_discovered: bool,
     /// The load balancing weight.
     pub weight: u32,
-    /// The health check status: `healthy`, `unhealthy` or `unknown`.
+    /// The health, from health checks and from requests: `healthy`, `unhealthy` or `unknown`.
     pub health: String,
     /// The circuit breaker's state (`closed`, `half-open` or `open`), or `None` if there is no breaker.
     pub breaker: Option<String>,
@@ -85,6 +85,9 @@ pub struct SelectedEndpoints {
     pub matching: usize,
     /// The number of matching endpoints that are failing.
     pub matching_failing: usize,
+    /// The number of requests that wait for an endpoint, for each matching service that has any.
+    #[serde(default)]
+    pub waiting: BTreeMap<Arc<str>, usize>,
 }
 
 /// All services of a node with their endpoints, sorted by name.
@@ -212,6 +215,11 @@ impl AllEndpoints {
             }
             if name_matches || selected.matching > before {
                 selected.services.push(service.clone());
+                if let Endpoints::Local(view) = endpoints
+                    && let waiting @ 1.. = waiting_requests(view)
+                {
+                    selected.waiting.insert(Arc::clone(&service.name), waiting);
+                }
             }
         }
         let (ranked, now) = (ranks.into_iter().flatten().take(limit), Instant::now());

@@ -12,25 +12,49 @@ use crate::{
 const PSEUDONYM: &str = "gogate";
 
 /// The number of recorded hops at which a request is refused. Chains of a few gateways are legitimate.
-const HOPS_MAX: usize = 10;
+const HOPS_MAX: u8 = 10;
 
-/// Records this hop in the headers that the client sent.
+/// The number of recorded hops from which a request is not copied, because each hop of a loop would double the requests.
+const SUSPECTED_HOPS_MIN: u8 = 4;
+
+/// Records this hop in the headers that the client sent, and returns the number of recorded hops.
 ///
-/// gogate gives every request that it forwards an id. A request without an id is therefore at its first hop, which is not
-/// recorded, so that most requests need no additional header.
+/// gogate gives every request that it forwards an id, or else records the hop with [`restore_hops`]. A request with neither is
+/// therefore at its first hop, which is not recorded, so that most requests need no additional header.
 ///
 /// # Errors
 /// Fails if the request has passed through too many gateways.
 #[inline]
-pub fn record_hop(headers: &mut HeaderMap) -> Result<(), ProxyError> {
-    if !headers.contains_key(X_REQUEST_ID) {
-        return Ok(());
+pub fn record_hop(headers: &mut HeaderMap) -> Result<u8, ProxyError> {
+    let hops = if headers.contains_key(CDN_LOOP) { count_hops(headers) } else { 0 };
+    if hops == 0 && !headers.contains_key(X_REQUEST_ID) {
+        return Ok(0);
     }
-    let items =
-        headers.get_all(CDN_LOOP).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
-    if items.filter(|item| item.trim_ascii() == PSEUDONYM.as_bytes()).count() >= HOPS_MAX {
+    if hops >= HOPS_MAX {
         return Err(ProxyError::LoopDetected);
     }
     headers.append(CDN_LOOP, HeaderValue::from_static(PSEUDONYM));
-    Ok(())
+    Ok(hops + 1)
+}
+
+/// Makes an outgoing request show its `hops`, also if a policy has removed the headers by which the next hop would count them.
+#[inline]
+pub fn restore_hops(headers: &mut HeaderMap, hops: u8) {
+    if hops == 0 && headers.contains_key(X_REQUEST_ID) {
+        return;
+    }
+    for _ in count_hops(headers)..hops.max(1) {
+        headers.append(CDN_LOOP, HeaderValue::from_static(PSEUDONYM));
+    }
+}
+
+/// Returns whether a request has passed through so many gateways that it is probably in a loop.
+pub fn is_suspected(headers: &HeaderMap) -> bool {
+    count_hops(headers) >= SUSPECTED_HOPS_MIN
+}
+
+fn count_hops(headers: &HeaderMap) -> u8 {
+    let items =
+        headers.get_all(CDN_LOOP).into_iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
+    items.filter(|item| item.trim_ascii() == PSEUDONYM.as_bytes()).take(HOPS_MAX.into()).count() as u8
 }

@@ -110,6 +110,10 @@ pub enum ProxyError {
     BreakerOpen,
     /// All connections to the endpoint are in use, and the wait queue is full or the wait timed out.
     PoolOverload,
+    /// The endpoints have reached `pool.max_requests`, and the request cannot wait.
+    QueueFull,
+    /// The endpoints stayed at `pool.max_requests` for as long as the request could wait.
+    QueueTimeout,
     /// This node has reached its connection limit.
     TooManyConnections,
     /// This node has no memory for another request.
@@ -609,6 +613,20 @@ impl ProxyError {
                 "connection_limit_reached",
                 Gateway,
                 "every connection to the endpoint is in use",
+            ),
+            Self::QueueFull => row(
+                503,
+                "queue_full",
+                "connection_limit_reached",
+                Gateway,
+                "the service is at its limit of concurrent requests, and no more requests can wait",
+            ),
+            Self::QueueTimeout => row(
+                503,
+                "queue_timeout",
+                "connection_limit_reached",
+                Gateway,
+                "the service stayed at its limit of concurrent requests for as long as the request could wait",
             ),
             Self::TooManyConnections => closing(row(
                 503,

@@ -184,7 +184,7 @@ fn timeouts(ingress: &Ingress<'_>) -> Option<TimeoutsSpec> {
         connect: connect.map(format),
         request: read.map(format),
         idle: idle.map(format),
-        hold: None,
+        ..TimeoutsSpec::default()
     })
 }
 

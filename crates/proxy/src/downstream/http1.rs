@@ -178,7 +178,7 @@ async fn handle_request(
             Poll::Ready(responded) => Poll::Ready(Some(responded)),
             Poll::Pending if client.is_yielding.get() => Poll::Pending,
             Poll::Pending if reader.poll_disconnected(cx, &mut watch) => Poll::Ready(None),
-            Poll::Pending if client.is_held.get() && watch.has_peer_closed() => Poll::Ready(None),
+            Poll::Pending if client.is_waiting.get() && watch.has_peer_closed() => Poll::Ready(None),
             Poll::Pending => Poll::Pending,
         })
         .await

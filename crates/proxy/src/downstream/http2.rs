@@ -245,7 +245,8 @@ impl<F: Future<Output = StreamOutcome>> ActiveStreams<'_, F> {
     fn accept_streams(&mut self, begin: &impl Fn(Request) -> F) -> bool {
         let SessionIo { client, session, .. } = self.wire;
         let early_resets = session.borrow_mut().take_early_resets();
-        (0..early_resets).for_each(|_| self.count_rapid_reset());
+        (0..early_resets.without_deadline).for_each(|_| self.count_rapid_reset(false));
+        (0..early_resets.with_deadline).for_each(|_| self.count_rapid_reset(true));
         let before = self.in_flight.len();
         while let Some(request) = session.borrow_mut().next_request() {
             self.in_flight.push(box_pin_in_place(|| begin(request)));
@@ -269,14 +270,14 @@ impl<F: Future<Output = StreamOutcome>> ActiveStreams<'_, F> {
         match ended {
             StreamOutcome::Responded => self.resets.record_response(),
             StreamOutcome::Cancelled | StreamOutcome::Refused => {}
-            StreamOutcome::Reset => self.count_rapid_reset(),
+            StreamOutcome::Reset { has_deadline } => self.count_rapid_reset(has_deadline),
         }
     }
 
-    fn count_rapid_reset(&mut self) {
+    fn count_rapid_reset(&mut self, has_deadline: bool) {
         let SessionIo { client, session, .. } = self.wire;
         let now = client.worker.deadlines.last_tick_time();
-        if self.resets.record_reset(now, self.streams_max)
+        if self.resets.record_reset(now, self.streams_max, has_deadline)
             && session.borrow_mut().fail(Some(Code::EnhanceYourCalm))
         {
             client.worker.metrics.count_rejection(RAPID_RESET_REASON);

@@ -57,7 +57,7 @@ pub(super) async fn serve_stream(
     let began = client.worker.deadlines.coarse_now();
     let cancel_outcome = || match session.borrow().is_cancelled(id) {
         true => StreamOutcome::of_cancellation(&client, began),
-        false => StreamOutcome::Reset,
+        false => StreamOutcome::Reset { has_deadline: false },
     };
     let (length, expects) = head.as_ref().map_or((None, false), |head| (head.length, head.expects_continue));
     let shared = Rc::new(ClientStream::new(Rc::clone(session), id, length, expects));

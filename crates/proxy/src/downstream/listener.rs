@@ -1,6 +1,6 @@
 //! Binds listening sockets, accepts connections, and dispatches them by protocol.
 //!
-//! Workers share each port through SO_REUSEPORT, and sockets can be inherited from the previous process.
+//! Workers share each port through SO_REUSEPORT, and even out the result (see `distribution`). Sockets can be inherited from the previous process.
 //!
 //! - A port that another process uses is an error, unless sharing is configured.
 //! - When file descriptors run out, new clients get a 503 and the accept loop backs off.
@@ -147,15 +147,18 @@ pub(super) async fn accept(
     let mut stop = pin!(stop);
     let (mut spare, mut is_logged) = (None, false);
     let mut accepted_since_yield = 0;
+    let mut inbox = listener.node.distributor.join(server.worker.number);
     loop {
         spare = spare.or_else(|| socket.as_fd().try_clone_to_owned().ok());
         let accepted = tokio::select! {
             biased;
             _ = &mut stop => break,
-            accepted = socket.accept() => accepted,
+            handed_over = inbox.receive() => Ok(Some(handed_over)),
+            accepted = socket.accept() => accepted.map(|accepted| inbox.keep_or_hand_over(accepted, &server.worker)),
         };
         match accepted {
-            Ok((tcp, peer)) => {
+            Ok(None) => {}
+            Ok(Some((tcp, peer))) => {
                 is_logged = false;
                 admit_connection(&server, &listener, tcp, peer);
                 accepted_since_yield += 1;
@@ -186,7 +189,9 @@ pub(super) async fn accept(
     }
     // The listener is closing, so accept the connections that are still queued. The loop is bounded, because
     // new connections keep arriving if another process has taken over the socket.
-    for (tcp, peer) in (0..=LISTEN_BACKLOG).map_while(|_| try_accept(&socket)) {
+    for (tcp, peer) in
+        inbox.close().await.into_iter().chain((0..=LISTEN_BACKLOG).map_while(|_| try_accept(&socket)))
+    {
         admit_connection(&server, &listener, tcp, peer);
     }
 }

@@ -1,6 +1,7 @@
 //! The client side of the proxy: worker threads, listeners, and the servers for each protocol.
 
 mod client_hello;
+mod distribution;
 pub(super) mod http1;
 pub(super) mod http2;
 mod http2_stream;

@@ -26,7 +26,8 @@ use gogate_http::{
 };
 
 use crate::{
-    exchange::server::Server, limiter::client_rates::ClientRates, routing::listener::CompiledListener,
+    downstream::distribution::Distributor, exchange::server::Server, limiter::client_rates::ClientRates,
+    routing::listener::CompiledListener,
 };
 
 /// Maximum number of clients per listener whose connection rate is tracked.
@@ -49,6 +50,7 @@ pub(crate) struct NodeListener {
     /// The bound address, with the actual port if port 0 was requested.
     pub(crate) address: SocketAddr,
     open: AtomicUsize,
+    pub(super) distributor: Distributor,
     /// Per-client connection rates, allocated when a rate limit first applies.
     rates: OnceLock<(ClientRates, Reservation)>,
 }
@@ -67,11 +69,17 @@ pub(crate) struct Permit {
     node: Arc<NodeListener>,
     connections: Arc<AtomicUsize>,
     descriptor: UsedDescriptors,
+    worker: usize,
 }
 
 impl NodeListener {
-    pub(crate) fn new(address: SocketAddr) -> Self {
-        Self { address, open: AtomicUsize::new(0), rates: OnceLock::new() }
+    pub(crate) fn new(address: SocketAddr, workers: usize) -> Self {
+        Self {
+            address,
+            open: AtomicUsize::new(0),
+            distributor: Distributor::new(workers),
+            rates: OnceLock::new(),
+        }
     }
 
     /// Counts a new connection against the listener's `connection_rate` and `budget`.
@@ -114,7 +122,14 @@ impl Permit {
         let of_node = connections.fetch_add(1, Ordering::Relaxed);
         let of_listener = node.open.fetch_add(1, Ordering::Relaxed);
         state.record_connection_opened();
-        let permit = Self { listener: state, node, connections, descriptor: UsedDescriptors::new(1) };
+        node.distributor.count_opened(worker.number);
+        let permit = Self {
+            listener: state,
+            node,
+            connections,
+            descriptor: UsedDescriptors::new(1),
+            worker: worker.number,
+        };
         if of_listener >= listener_max {
             return Err(ProxyError::ListenerFull);
         }
@@ -172,6 +187,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         self.connections.fetch_sub(1, Ordering::Relaxed);
         self.node.open.fetch_sub(1, Ordering::Relaxed);
+        self.node.distributor.count_closed(self.worker);
         self.listener.record_connection_closed();
     }
 }

@@ -38,7 +38,10 @@ pub(super) enum StreamOutcome {
     /// connection.
     Refused,
     /// The client reset the stream immediately or violated the protocol.
-    Reset,
+    Reset {
+        /// Whether the stream was a gRPC call with a deadline, which the call may have missed.
+        has_deadline: bool,
+    },
 }
 
 /// A stream that the client cancels after this delay does not count as a rapid reset attack. Such
@@ -87,7 +90,11 @@ impl StreamOutcome {
     /// Classifies the cancellation of a stream that began at `began`.
     pub(super) fn of_cancellation(client: &Client, began: Instant) -> Self {
         let has_waited = client.worker.deadlines.last_tick_time() >= began + RAPID_RESET_THRESHOLD;
-        if has_waited { Self::Cancelled } else { Self::Reset }
+        if has_waited {
+            Self::Cancelled
+        } else {
+            Self::Reset { has_deadline: client.has_grpc_deadline.get() }
+        }
     }
 }
 

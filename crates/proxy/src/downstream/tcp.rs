@@ -4,7 +4,7 @@
 //! be retried on another endpoint. An established stream does not use the routing table and is unaffected by
 //! reloads.
 
-use std::{net::IpAddr, pin::pin, rc::Rc, sync::Arc, time::Instant};
+use std::{cell::Cell, net::IpAddr, pin::pin, rc::Rc, sync::Arc, time::Instant};
 
 use gogate_config::document::{Balance, HashOn};
 use gogate_http::{
@@ -16,18 +16,22 @@ use gogate_telemetry::{clock::wall_clock_ms, failures::FailedRequest};
 
 use crate::{
     downstream::{client_hello::ReceivedHello, large::box_pin_in_place, permit::Permit},
-    exchange::{bans::until_banned, server::Server, stream_record::StreamLogRecord},
+    exchange::{
+        bans::until_banned,
+        server::Server,
+        stream_loops::{OpenHello, StreamOrigin},
+        stream_record::StreamLogRecord,
+        waiting::{WaitingRequest, address_key},
+    },
     routing::{
         listener::{CompiledListener, Destination},
         view::View,
     },
-    upstream::{EndpointQuery, LocalUpstream, SelectedEndpoint, balance::hash_client, pool::StreamPermit},
+    upstream::{
+        EndpointQuery, LocalUpstream, Refusal, SelectedEndpoint, balance::hash_client, pool::StreamPermit,
+        retry::may_fail_over,
+    },
 };
-
-/// Maximum number of endpoints tried for one connection.
-const CONNECT_ATTEMPTS_MAX: usize = 3;
-/// A failed connection is logged only if its endpoint has had no other error for this long.
-const ERROR_LOG_PAUSE_MS: u64 = 60_000;
 
 /// An accepted TCP connection for which no upstream endpoint has been selected yet.
 struct UnroutedConnection {
@@ -94,6 +98,7 @@ pub(crate) async fn serve(
 struct EndpointLoadGuard {
     _slot: StreamPermit,
     _picked: SelectedEndpoint,
+    _hello: Option<OpenHello>,
 }
 
 impl UnroutedConnection {
@@ -133,23 +138,31 @@ impl UnroutedConnection {
         }
         let service = split.next_upstream().ok_or_else(|| settings.no_service_error())?;
         let upstream = &view.upstreams[service];
-        let (endpoint, slot) = self.connect_to_endpoint(upstream, is_postgres).await?;
+        let counted_hello = (!bytes.is_empty()).then(|| self.server.node.hellos.open(&bytes)).transpose();
+        let counted_hello =
+            counted_hello.inspect_err(|error| self.record_failure(&upstream.plan.name, None, error))?;
+        // With a ClientHello, a stream that returns to its listener may take another way the second time.
+        let own_address = (!settings.selects_by_sni).then(|| self.client.tcp().local_addr().ok()).flatten();
+        let origin = own_address.map(|address| StreamOrigin { table: &view.table, address });
+        let connecting = self.connect_to_endpoint(upstream, origin, is_postgres);
+        let Some((endpoint, slot, selected)) = connecting.await? else { return Ok(None) };
         let idle = settings.idle.unwrap_or(upstream.plan.service.timeouts.stream);
         let mut relay = Relay::new(self.worker, self.listener, self.deadline, idle, self.client, endpoint);
         relay.queue_for_endpoint(bytes.to_vec());
         if let Some(record) = self.record {
             relay.report_stats_to(Rc::clone(&record.carried));
         }
-        Ok(Some((relay, slot)))
+        Ok(Some((relay, EndpointLoadGuard { _slot: slot, _picked: selected, _hello: counted_hello })))
     }
 
     /// Connects to an endpoint, trying others on failure. If `is_postgres` is set, it also sends PostgreSQL's
-    /// SSLRequest.
+    /// SSLRequest. Returns `None` if the client disconnects while the connection waits for an endpoint.
     async fn connect_to_endpoint(
         &self,
         upstream: &Rc<LocalUpstream>,
+        origin: Option<StreamOrigin<'_>>,
         is_postgres: bool,
-    ) -> Result<(Io, EndpointLoadGuard), ProxyError> {
+    ) -> Result<Option<(Io, StreamPermit, SelectedEndpoint)>, ProxyError> {
         let plan = &upstream.plan;
         let service = &*plan.service;
         if let Some(record) = &self.record {
@@ -161,14 +174,19 @@ impl UnroutedConnection {
         };
         let mut tried: Vec<u64> = Vec::new();
         let (mut failure, mut last_address) = (None, None);
-        while tried.len() < CONNECT_ATTEMPTS_MAX {
-            let selected = match upstream.choose(&EndpointQuery {
-                hash,
-                pinned: None,
-                tried: &tried,
-                now: Instant::now(),
-            }) {
-                Ok(selected) => selected,
+        let mut was_down = false;
+        while tried.is_empty() || may_fail_over(tried.len() as u32 - 1, was_down) {
+            let query =
+                EndpointQuery { hash, tried: &tried, is_stream: true, ..EndpointQuery::any(Instant::now()) };
+            let selected = match upstream.choose(&query) {
+                Err(refusal @ Refusal::Full(_)) => {
+                    Box::pin(self.wait_for_endpoint(upstream, query, refusal)).await
+                }
+                result => result.map(Some).map_err(ProxyError::from),
+            };
+            let selected = match selected {
+                Ok(Some(selected)) => selected,
+                Ok(None) => return Ok(None),
                 // No endpoint is left to try. Report the previous connection error, if any, because it is
                 // more informative.
                 Err(error) => {
@@ -176,11 +194,16 @@ impl UnroutedConnection {
                     break;
                 }
             };
+            was_down = selected.was_down();
             if failure.is_some() {
                 upstream.metrics.count_retry("connect");
             }
             tried.push(selected.id());
             let pool = selected.pool();
+            if origin.as_ref().is_some_and(|origin| origin.is_reached_from(&pool.target)) {
+                failure = Some(ProxyError::LoopDetected);
+                continue;
+            }
             let Some(slot) = pool.try_acquire_relay_permit(&service.pool) else {
                 failure = Some(ProxyError::PoolOverload);
                 continue;
@@ -209,7 +232,7 @@ impl UnroutedConnection {
                 }
                 Some(Ok(endpoint)) => {
                     selected.record_success(self.worker.deadlines.last_tick_time());
-                    return Ok((endpoint, EndpointLoadGuard { _slot: slot, _picked: selected }));
+                    return Ok(Some((endpoint, slot, selected)));
                 }
                 Some(Err(error @ ProxyError::TooManyConnections)) => return Err(error),
                 // No ephemeral port is free for this endpoint. Try another endpoint, because ports are
@@ -221,10 +244,6 @@ impl UnroutedConnection {
                 Some(Err(error)) => error,
                 None => ProxyError::ConnectTimeout,
             };
-            let last_error_ms = selected.endpoint().state.last_error_ms().unwrap_or(0);
-            if wall_clock_ms().saturating_sub(last_error_ms) > ERROR_LOG_PAUSE_MS {
-                tracing::warn!(service = %plan.name, endpoint = %pool.target.address, error = error.operator_detail(), "a TCP listener cannot connect to an endpoint");
-            }
             last_address = Some(Arc::clone(&pool.target.address));
             selected.record_connect_failure(error.operator_detail());
             failure = Some(error);
@@ -232,6 +251,37 @@ impl UnroutedConnection {
         let error = failure.unwrap_or(ProxyError::NoEndpoint);
         self.record_failure(&plan.name, last_address, &error);
         Err(error)
+    }
+
+    /// Waits until an endpoint is below `pool.max_requests`. Returns `None` if the client closes the connection without having
+    /// sent anything. A client that has sent data may only have closed its own direction, so it keeps waiting.
+    async fn wait_for_endpoint(
+        &self,
+        upstream: &LocalUpstream,
+        query: EndpointQuery<'_>,
+        mut refusal: Refusal,
+    ) -> Result<Option<SelectedEndpoint>, ProxyError> {
+        let is_waiting = Cell::new(false);
+        let mut waiting =
+            WaitingRequest::new(&self.server, upstream, address_key(self.address), None, &is_waiting);
+        let wait = async {
+            while matches!(refusal, Refusal::Full(_)) {
+                let granted = waiting.wait(refusal).await?;
+                match granted
+                    .map_or_else(|| upstream.choose(&EndpointQuery { now: Instant::now(), ..query }), Ok)
+                {
+                    Ok(selected) => return Ok(Some(selected)),
+                    Err(next) => refusal = next,
+                }
+            }
+            Err(refusal.into())
+        };
+        let mut first_byte = [0];
+        tokio::select! {
+            biased;
+            Ok(0) | Err(_) = self.client.tcp().peek(&mut first_byte) => Ok(None),
+            result = wait => result,
+        }
     }
 
     /// Adds the connection to the recent failures, with the status that an HTTP client would have received.

@@ -6,6 +6,7 @@ use gogate_http::{
     head::{
         grpc,
         headers::{ClientFields, is_https},
+        loops,
         protocol::Capabilities,
     },
     memory::pressure,
@@ -101,6 +102,9 @@ async fn respond_without_service(exchange: &mut Exchange<'_>) -> Result<Reply, P
 fn build_upstream_request(exchange: &mut Exchange<'_>, upstream: &LocalUpstream) -> OutgoingRequest {
     let Exchange { client, parts, request, context, body, .. } = exchange;
     let body = mem::replace(body, RequestBody::None);
+    if !request.is_plain {
+        loops::restore_hops(&mut parts.headers, request.hops);
+    }
     if let Some(upgrade) = &request.upgrade {
         upgrade::set_upgrade_headers(&mut parts.headers, upgrade.protocols.clone());
     }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use gogate_config::document::Limits;
-use gogate_consumers::Identity;
+use gogate_consumers::{Identity, internal::identity_key};
 use gogate_http::{
     framing::proxy_protocol::Addresses,
     head::headers::{self, ClientTls, Peer},
@@ -16,7 +16,7 @@ use gogate_http::{
 };
 use http::{header, response};
 
-use crate::exchange::{private_connections::PrivateConnections, server::Server};
+use crate::exchange::{private_connections::PrivateConnections, server::Server, waiting::address_key};
 
 /// Maximum connection ages vary by up to a tenth, so that clients do not all reconnect at once.
 const CONNECTION_AGE_JITTER_DIVISOR: u32 = 10;
@@ -49,7 +49,9 @@ pub(crate) struct Client {
     /// because some clients send a request and close the connection without waiting for the response.
     pub(crate) is_yielding: Cell<bool>,
     /// Whether the current request waits for an endpoint. Its body is not read then, so no read reveals a disconnect.
-    pub(crate) is_held: Cell<bool>,
+    pub(crate) is_waiting: Cell<bool>,
+    /// Whether the current request is a gRPC call with a deadline.
+    pub(crate) has_grpc_deadline: Cell<bool>,
     protocol: ProtocolState,
 }
 
@@ -85,7 +87,8 @@ impl Client {
             identity: Cell::default(),
             batches_writes: Cell::new(false),
             is_yielding: Cell::new(false),
-            is_held: Cell::new(false),
+            is_waiting: Cell::new(false),
+            has_grpc_deadline: Cell::new(false),
             protocol: ProtocolState::Connections(PrivateConnections::default()),
             listener,
             worker,
@@ -109,7 +112,8 @@ impl Client {
             identity: Cell::default(),
             batches_writes: Cell::new(false),
             is_yielding: Cell::new(false),
-            is_held: Cell::new(false),
+            is_waiting: Cell::new(false),
+            has_grpc_deadline: Cell::new(false),
             protocol: ProtocolState::Hints(RefCell::default()),
         })
     }
@@ -138,6 +142,11 @@ impl Client {
         let (enforcer, now) = (&self.server.node.enforcer, Instant::now());
         enforcer.is_address_banned(|| self.request_address.get(), now)
             || enforcer.is_identity_banned(self.identity.get(), now)
+    }
+
+    /// Returns the key under which the current request takes turns in a service's queue: its consumer, its user or its address.
+    pub(super) fn queue_key(&self) -> u64 {
+        identity_key(self.identity.get()).unwrap_or_else(|| address_key(self.request_address.get()))
     }
 
     /// Queues an endpoint's early hints for the client.

@@ -63,14 +63,14 @@ pub(super) fn call_headers(extension: &Extension, original: &HeaderMap) -> Heade
 }
 
 impl ExtensionCall {
-    /// Begins to send `body` to the gRPC method `path`, and waits up to `timeout` for the response head.
+    /// Begins to send `body` to the gRPC method `path`, and waits for the response head.
     ///
-    /// The request's own deadline does not apply. Otherwise, a client could make the call fail with a short `grpc-timeout`,
+    /// `options` must not have the request's own deadline. Otherwise, a client could make the call fail with a short `grpc-timeout`,
     /// and so bypass an extension that has `fail_open`.
     pub(super) async fn open(
         extension: &Extension,
         (path, headers, body): (&'static str, HeaderMap, RequestBody),
-        timeout: Duration,
+        options: ForwardOptions<'_>,
         (client, upstream, record): (&Client, &Rc<LocalUpstream>, &Record),
     ) -> Result<Self, CallFailure> {
         let (scratch, transport) = (&client.worker.buffers.scratch, &upstream.plan.transport);
@@ -87,8 +87,7 @@ impl ExtensionCall {
             transport,
         );
         drop(headers);
-        let options =
-            ForwardOptions { is_grpc: true, ..ForwardOptions::for_subrequest(upstream, timeout, None) };
+        let options = ForwardOptions { is_grpc: true, ..options };
         let UpstreamResponse { head, exchange } = forward(client, upstream, &mut outgoing, &options, record)
             .await
             .map_err(|error| match error {

@@ -3,7 +3,7 @@
 //! A request that never left the gateway can always be retried. If a reused connection closes before any
 //! response byte, the request is retried if its method is idempotent and its body can be replayed (RFC 9110,
 //! section 9.2.2; RFC 9112, section 9.3.1). All other retries follow the route's `retries` setting. If no
-//! endpoint accepts a request, it may wait for the service's `timeouts.hold`.
+//! endpoint takes a request, it may wait for the service's `timeouts.queue` or `timeouts.hold`.
 
 use std::{
     future::poll_fn,
@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gogate_config::document::{Retries, Timeouts};
+use gogate_config::document::Retries;
 use gogate_http::{
     framing::proxy_protocol,
     head::grpc,
@@ -25,14 +25,15 @@ use http::{StatusCode, response};
 
 use crate::{
     exchange::{
+        abandoned::PendingAttempt,
         client::Client,
-        hold::{self, HeldRequest},
         record::{LogFields, Record},
         upload::Upload,
+        waiting::{self, WaitingRequest},
         write_batching::yield_to_ready_tasks,
     },
     upstream::{
-        EndpointQuery, LocalUpstream, SelectedEndpoint,
+        EndpointQuery, LocalUpstream, Refusal, SelectedEndpoint,
         outgoing::{OutgoingRequest, ResponseError},
         pool::{Pool, PooledConnection},
         retry::{self, RetryReason},
@@ -42,9 +43,6 @@ use crate::{
 /// Maximum number of automatic retries of a request that the endpoint did not process, in addition to the
 /// route's `retries`. Two are needed, because an endpoint may refuse a stream and then close the connection.
 const UNPROCESSED_REQUEST_RETRIES_MAX: u32 = 2;
-
-/// Maximum number of other endpoints to try after connection failures, in addition to `retries`.
-const FAILOVERS_MAX: u32 = 3;
 
 /// The metric label for retries of requests that the endpoint did not process.
 const STALE_CONNECTION_RETRY_LABEL: &str = "stale";
@@ -75,6 +73,9 @@ pub(crate) struct ForwardOptions<'a> {
     pub(crate) is_grpc: bool,
     /// Whether the gateway sends the request for itself, so that it is not an attempt of the client's request.
     pub(crate) is_subrequest: bool,
+    /// Whether the client's request may already occupy capacity at this service. The subrequest must not wait then, because
+    /// requests that all hold capacity and wait for more would block each other.
+    pub(crate) is_exempt_from_limit: bool,
     pub(crate) upload: Option<&'a Upload>,
 }
 
@@ -97,6 +98,7 @@ impl ForwardOptions<'_> {
             grpc_deadline: None,
             is_grpc: false,
             is_subrequest: true,
+            is_exempt_from_limit: false,
             upload: None,
         }
     }
@@ -124,13 +126,15 @@ struct RetryState<'a> {
     /// The next backoff after a refused stream.
     refused_backoff: Duration,
     started: Instant,
+    /// The deadline of [`ForwardOptions::until`], extended by the time in the queue.
+    until: Option<Instant>,
     now: Instant,
     /// The reason for the upcoming retry. It is added to the retry metrics once an endpoint has been
     /// selected.
     reason: Option<RetryReason>,
     error: Option<ProxyError>,
     /// Set while the request waits for an endpoint, including its attempts to connect.
-    held: Option<Box<HeldRequest<'a>>>,
+    waiting: Option<Box<WaitingRequest<'a>>>,
 }
 
 /// An endpoint's response whose body has not been read yet.
@@ -162,27 +166,26 @@ pub(crate) async fn forward(
     }
     let log = record.log_fields().filter(|_| !options.is_subrequest).map(|log| &**log);
     let trace = record.trace();
-    let mut retry = RetryState::new(client, upstream, options, record.started);
+    // The stages may have taken a long time, for example to buffer an upload.
+    let began = record.started.max(client.worker.deadlines.last_tick_time());
+    let mut retry = RetryState::new(client, upstream, options, began);
     let mut unsent = 0;
     loop {
-        let private = retry.take_private_connection();
-        let (selected, private) = match private {
-            Some((selected, pooled)) => (selected, Some(pooled)),
-            None => match retry.select_endpoint() {
-                Ok(selected) => (selected, None),
-                Err(error) => {
-                    Box::pin(retry.wait_for_endpoint(error, log)).await?;
-                    unsent = 0;
-                    continue;
-                }
-            },
+        let (selected, private) = match retry.select_endpoint() {
+            Ok(selected) => selected,
+            Err(refusal) => {
+                unsent = 0;
+                let Some(selected) = Box::pin(retry.wait_for_endpoint(refusal, log)).await? else { continue };
+                let private = retry.take_private_connection(&selected);
+                (selected, private)
+            }
         };
         let address = &selected.pool().target.address;
         if let Some(log) = log {
             log.record_attempt(address);
         }
         if let Some(trace) = trace {
-            if retry.held.is_some() {
+            if retry.is_held() {
                 trace.discard_failed_attempt();
             }
             outgoing.continue_trace(&trace.begin_attempt(client.worker.random(), address));
@@ -197,13 +200,11 @@ pub(crate) async fn forward(
         let connected = match idle {
             Some(pooled) => Ok(pooled),
             // Boxed so that connecting does not enlarge the tasks of requests that reuse a connection.
-            None => Box::pin(open_connection(client, upstream, selected.pool(), options.until, log)).await,
+            None => Box::pin(open_connection(client, upstream, selected.pool(), retry.until, log)).await,
         };
         let (pooled, attempt) = match connected {
             Ok(mut pooled) => {
-                if let Some(held) = retry.held.take() {
-                    held.release_all();
-                }
+                retry.waiting = None;
                 if let Some(upload) = options.upload {
                     upload.begin_attempt(&selected);
                 }
@@ -211,7 +212,17 @@ pub(crate) async fn forward(
                     call.mark_sent();
                     outgoing.set_host(&selected.pool().target.host, service.tls.is_some());
                 }
-                let attempt = send_attempt(client, &mut pooled, outgoing, options, &service.timeouts).await;
+                if let Some(deadline) = options.grpc_deadline.filter(|_| retry.now != began) {
+                    outgoing.set_grpc_timeout(deadline.saturating_duration_since(Instant::now()));
+                }
+                let attempt = PendingAttempt {
+                    pooled: &mut pooled,
+                    selected: &selected,
+                    service,
+                    response_timeout: options.response_timeout,
+                    has_ended: false,
+                };
+                let attempt = send_attempt(client, attempt, outgoing, options, retry.until).await;
                 if !options.is_subrequest
                     && !matches!(attempt, AttemptResult::Unsent | AttemptResult::Refused)
                 {
@@ -266,11 +277,11 @@ pub(crate) async fn forward(
                 }
                 record.record_failed_endpoint(address);
                 selected.log_cause(&error, outgoing.path());
-                let may_hold = service.timeouts.hold.is_some() && hold::is_temporary(&error);
+                let may_hold = service.timeouts.hold.is_some() && waiting::is_temporary(&error);
                 if may_hold {
-                    selected.record_outage(&error);
+                    selected.record_outage(error.operator_detail());
                     // Only the first attempt of a held request is counted.
-                    if retry.held.is_none() {
+                    if !retry.is_held() {
                         selected.count(error.report_info().status);
                     }
                 } else {
@@ -279,9 +290,9 @@ pub(crate) async fn forward(
                 if pooled.is_some() && !retry.may_replay_request(reason, outgoing) {
                     return Err(error);
                 }
-                let pause = match retry.held {
-                    Some(_) => None,
-                    None => retry
+                let pause = match retry.is_held() {
+                    true => None,
+                    false => retry
                         .fail_over(&selected, &error, reason)
                         .or_else(|| retry.schedule_retry(&selected, reason)),
                 };
@@ -290,7 +301,8 @@ pub(crate) async fn forward(
                         return Err(error);
                     }
                     drop(selected);
-                    Box::pin(retry.wait_for_endpoint(ProxyError::NoHealthyEndpoint, log)).await?;
+                    let refusal = Refusal::Unavailable(ProxyError::NoHealthyEndpoint);
+                    Box::pin(retry.wait_for_endpoint(refusal, log)).await?;
                     unsent = 0;
                     continue;
                 };
@@ -331,7 +343,7 @@ impl<'a> RetryState<'a> {
         now: Instant,
     ) -> Self {
         if options.retries.is_some() {
-            upstream.budget.count_request(now);
+            upstream.plan.traffic.retry_budget().count_request(now);
         }
         Self {
             client,
@@ -342,70 +354,114 @@ impl<'a> RetryState<'a> {
             unreachable: 0,
             refused_backoff: Duration::ZERO,
             started: now,
+            until: options.until,
             now,
             reason: None,
             error: None,
-            held: None,
+            waiting: None,
         }
     }
 
-    /// Takes the upstream connection on which this client has authenticated, if there is one.
-    fn take_private_connection(&self) -> Option<(SelectedEndpoint, PooledConnection)> {
-        let (endpoint, pooled) = self.client.private_connections()?.take(self.upstream)?;
-        Some((self.upstream.select(endpoint, self.now), pooled))
+    /// Returns whether the request has waited because no endpoint was available, and has not reached an endpoint since.
+    fn is_held(&self) -> bool {
+        self.waiting.as_ref().is_some_and(|waiting| waiting.is_held())
     }
 
-    /// Selects the endpoint for the next attempt, preferring endpoints that have not been tried.
-    fn select_endpoint(&mut self) -> Result<SelectedEndpoint, ProxyError> {
-        let ForwardOptions { hash, pinned, picked, retries, .. } = *self.options;
-        let query = EndpointQuery { hash, pinned, tried: &self.tried, now: self.now };
+    /// Takes the connection to the selected endpoint on which this client has authenticated, if there is one.
+    fn take_private_connection(&self, selected: &SelectedEndpoint) -> Option<PooledConnection> {
+        self.client.private_connections()?.take(selected.endpoint())
+    }
+
+    /// Selects the endpoint for the next attempt, preferring endpoints that have not been tried. Also returns the connection on
+    /// which this client has authenticated, if there is one.
+    fn select_endpoint(&mut self) -> Result<(SelectedEndpoint, Option<PooledConnection>), Refusal> {
+        if let Some(endpoint) =
+            self.client.private_connections().and_then(|own| own.endpoint_of(self.upstream))
+        {
+            let selected = self.upstream.select(&endpoint, self.now)?;
+            let private = self.take_private_connection(&selected);
+            return Ok((selected, private));
+        }
+        let ForwardOptions { hash, pinned, picked, retries, is_exempt_from_limit, .. } = *self.options;
+        let query = EndpointQuery {
+            hash,
+            pinned,
+            tried: &self.tried,
+            is_exempt_from_limit,
+            ..EndpointQuery::any(self.now)
+        };
         let picked = picked.and_then(|addresses| self.upstream.choose_among(addresses, &query));
-        let selected = match picked.map_or_else(|| self.upstream.choose(&query), Ok) {
-            Err(_) if retries.is_some() && !self.tried.is_empty() => {
+        let selected = match picked.unwrap_or_else(|| self.upstream.choose(&query)) {
+            Err(Refusal::Unavailable(_)) if retries.is_some() && !self.tried.is_empty() => {
                 self.upstream.choose(&EndpointQuery { tried: &[], ..query })
             }
             selected => selected,
-        };
-        if selected.is_ok()
-            && let Some(reason) = self.reason.take()
-        {
-            self.upstream.metrics.count_retry(reason.label());
-        }
-        selected
+        }?;
+        self.count_retry();
+        Ok((selected, None))
     }
 
-    /// Waits until another attempt is due, although no endpoint accepts the request now. `error` says why none does.
+    /// Adds the upcoming attempt to the retry metrics, if it is a retry.
+    fn count_retry(&mut self) {
+        if let Some(reason) = self.reason.take() {
+            self.upstream.metrics.count_retry(reason.label());
+        }
+    }
+
+    /// Waits because no endpoint takes the request now. Returns the endpoint that has become free, or `None` if the request must
+    /// select an endpoint again.
     #[cold]
     async fn wait_for_endpoint(
         &mut self,
-        error: ProxyError,
+        refusal: Refusal,
         log: Option<&LogFields>,
-    ) -> Result<(), ProxyError> {
-        let (server, upstream, begun) = (&self.client.server, self.upstream, Instant::now());
-        let may_wait = self.error.as_ref().is_none_or(hold::is_temporary) || self.retries > 0;
-        if let Some(time) = upstream.plan.service.timeouts.hold.filter(|_| may_wait) {
-            let until = self.options.until.map_or(begun + time, |until| until.min(begun + time));
-            self.held =
-                self.held.take().or_else(|| HeldRequest::begin(self.client, upstream, until).map(Box::new));
-            let Some(held) = &mut self.held else { return Err(error) };
-            let is_due = held.wait(upstream, self.options.upload.is_some()).await;
-            log.inspect(|log| log.add_pool_wait_time(begun));
-            if !is_due {
-                return Err(error);
+    ) -> Result<Option<SelectedEndpoint>, ProxyError> {
+        let (client, upstream, begun) = (self.client, self.upstream, Instant::now());
+        let may_hold = upstream.plan.service.timeouts.hold.is_some()
+            && (self.error.as_ref().is_none_or(waiting::is_temporary) || self.retries > 0);
+        let is_full = matches!(refusal, Refusal::Full(_));
+        let selected = match refusal {
+            Refusal::Unavailable(error) if !may_hold => {
+                // The previous attempt's error is more informative than the lack of endpoints.
+                let Some(pause) = self.backoff_without_endpoint(&error) else {
+                    return Err(self.error.take().unwrap_or(error));
+                };
+                tokio::time::sleep(pause).await;
+                // A new view passes the service's new endpoints on to `upstream`.
+                client.server.view();
+                None
             }
-            (self.started, self.error) = (Instant::now(), None);
-        } else {
-            // The previous attempt's error is more informative than the lack of endpoints.
-            let Some(pause) = self.backoff_without_endpoint(&error) else {
-                return Err(self.error.take().unwrap_or(error));
-            };
-            tokio::time::sleep(pause).await;
+            refusal => {
+                let until = self.until;
+                let waiting = self.waiting.get_or_insert_with(|| {
+                    Box::new(WaitingRequest::new(
+                        &client.server,
+                        upstream,
+                        client.queue_key(),
+                        until,
+                        &client.is_waiting,
+                    ))
+                });
+                let result = waiting.wait(refusal).await;
+                log.inspect(|log| log.add_pool_wait_time(begun));
+                self.started = Instant::now();
+                if is_full {
+                    // Otherwise, a request could be sent with too little time left, and would waste the capacity that it waited for.
+                    let extended = self.until.map(|until| until + (self.started - begun));
+                    self.until = extended.into_iter().chain(self.options.grpc_deadline).min();
+                }
+                result?
+            }
+        };
+        if !is_full {
+            self.tried.clear();
+            self.error.take_if(|_| may_hold);
         }
-        // A new view passes the service's new endpoints on to `upstream`.
-        server.view();
-        self.tried.clear();
+        if selected.is_some() {
+            self.count_retry();
+        }
         self.now = Instant::now();
-        Ok(())
+        Ok(selected)
     }
 
     /// Uses one of the route's retries for a service without available endpoints. The retry budget does not apply, because
@@ -414,7 +470,7 @@ impl<'a> RetryState<'a> {
         let retries =
             self.options.retries.filter(|retries| retries.on.connect && self.retries < retries.attempts)?;
         let pause = retry::backoff_delay(retries, self.retries, self.client.worker.random());
-        let in_time = self.options.until.is_none_or(|until| Instant::now() + pause < until);
+        let in_time = self.until.is_none_or(|until| Instant::now() + pause < until);
         (in_time && !matches!(error, ProxyError::BreakerOpen)).then(|| {
             (self.retries, self.reason) = (self.retries + 1, self.reason.or(Some(RetryReason::Connect)));
             pause
@@ -453,9 +509,10 @@ impl<'a> RetryState<'a> {
                 }
                 let now = Instant::now();
                 let pause = retry::backoff_delay(retries, self.retries, self.client.worker.random());
-                let in_time = self.options.until.is_none_or(|until| now + pause < until);
-                (in_time && self.upstream.budget.try_spend_retry(retries.budget_percent, now))
-                    .then_some(pause)?
+                let in_time = self.until.is_none_or(|until| now + pause < until);
+                (in_time
+                    && self.upstream.plan.traffic.retry_budget().try_spend_retry(retries.budget_percent, now))
+                .then_some(pause)?
             }
         };
         self.retries += 1;
@@ -473,7 +530,7 @@ impl<'a> RetryState<'a> {
         reason: RetryReason,
     ) -> Option<Duration> {
         let may_go = RetryReason::from_error(error) == Some(RetryReason::Connect)
-            && self.unreachable < FAILOVERS_MAX
+            && retry::may_fail_over(self.unreachable, selected.was_down())
             && self.upstream.plan.endpoints.len() > self.tried.len() + 1
             && Instant::now() < self.deadline();
         may_go.then(|| {
@@ -486,7 +543,7 @@ impl<'a> RetryState<'a> {
 
     fn deadline(&self) -> Instant {
         let end = self.started + self.options.response_timeout;
-        self.options.until.map_or(end, |until| until.min(end))
+        self.until.map_or(end, |until| until.min(end))
     }
 
     /// Returns whether there is time to retry a refused stream (RFC 9113, section 8.7).
@@ -511,21 +568,18 @@ impl<'a> RetryState<'a> {
 /// Reports a response to passive health checking. Only HTTP 502 to 504 and gRPC UNAVAILABLE count as
 /// failures.
 fn report_passive_health(selected: &SelectedEndpoint, status: RetryReason, last_tick_time: Instant) {
-    match status {
-        RetryReason::Status(StatusCode::BAD_GATEWAY) => {
-            selected.record_failed_attempt("it responded with 502");
+    let error = match status {
+        RetryReason::Status(StatusCode::BAD_GATEWAY) => "it responded with 502",
+        RetryReason::Status(StatusCode::SERVICE_UNAVAILABLE) => "it responded with 503",
+        RetryReason::Status(StatusCode::GATEWAY_TIMEOUT) => "it responded with 504",
+        RetryReason::Grpc(grpc::UNAVAILABLE) => "it responded with grpc-status 14",
+        RetryReason::Status(status) if status >= StatusCode::BAD_REQUEST => {
+            return selected.record_application_error(last_tick_time);
         }
-        RetryReason::Status(StatusCode::SERVICE_UNAVAILABLE) => {
-            selected.record_failed_attempt("it responded with 503");
-        }
-        RetryReason::Status(StatusCode::GATEWAY_TIMEOUT) => {
-            selected.record_failed_attempt("it responded with 504");
-        }
-        RetryReason::Grpc(grpc::UNAVAILABLE) => {
-            selected.record_failed_attempt("it responded with grpc-status 14");
-        }
-        _ => selected.record_success(last_tick_time),
-    }
+        RetryReason::Grpc(1..) => return selected.record_application_error(last_tick_time),
+        _ => return selected.record_success(last_tick_time),
+    };
+    selected.record_unavailable_response(error);
 }
 
 /// Opens a connection, or takes one that another request has just returned to the pool.
@@ -576,12 +630,13 @@ async fn open_connection(
 /// Sends the request once on an open upstream connection and waits for the response head.
 async fn send_attempt(
     client: &Client,
-    pooled: &mut PooledConnection,
+    mut attempt: PendingAttempt<'_>,
     outgoing: &OutgoingRequest,
     options: &ForwardOptions<'_>,
-    timeouts: &Timeouts,
+    until: Option<Instant>,
 ) -> AttemptResult {
-    let Some(connection) = pooled.connection() else {
+    let (selected, timeouts) = (attempt.selected, &attempt.service.timeouts);
+    let Some(connection) = attempt.pooled.connection() else {
         return AttemptResult::Failed(ProxyError::ConnectFailed);
     };
     connection.begin(outgoing);
@@ -594,14 +649,16 @@ async fn send_attempt(
         // timed from the last chunk.
         if upload.is_some_and(Upload::take_progress_flag) {
             wait.restart();
+            selected.record_upload_progress();
         }
         let time = upload.map_or(options.response_timeout, Upload::timeout);
-        if wait.is_over(&client.deadline, cx, TimeLimit { time, until: options.until }) {
+        if wait.is_over(&client.deadline, cx, TimeLimit { time, until }) {
             return Poll::Ready(None);
         }
         Poll::Pending
     })
     .await;
+    attempt.has_ended = outcome.is_some();
     let error = match outcome {
         Some(Ok(head)) => return AttemptResult::Responded(head),
         None if upload.is_some_and(Upload::waits_for_client) => ProxyError::RequestTimeout,

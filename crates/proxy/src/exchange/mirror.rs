@@ -9,6 +9,7 @@ use std::{future::poll_fn, rc::Rc, time::Instant};
 use bytes::Bytes;
 use gogate_http::{
     framing::{proxy_protocol, response::ResponsePart},
+    head::loops,
     memory::{Kind, Reservation, ReservedVec, pressure},
     worker::error::ProxyError,
 };
@@ -68,6 +69,7 @@ impl MirroredRequest {
         let worker = &client.worker;
         let too_much = match () {
             () if worker.mirrors.get() >= IN_FLIGHT_MIRRORS_MAX
+                || loops::is_suspected(headers)
                 || !pressure::allows_optional_work(BODY_BYTES_MAX) =>
             {
                 Some(RESULT_LABEL_BUSY)
@@ -132,16 +134,16 @@ impl MirroredRequest {
             &self.upstream.plan.transport,
         );
         let outcome = tokio::time::timeout(within, self.connect_and_send(&request)).await;
-        self.result = if matches!(outcome, Ok(Ok(()))) { RESULT_LABEL_SENT } else { RESULT_LABEL_FAILED };
+        self.result = match outcome {
+            Ok(Ok(())) => RESULT_LABEL_SENT,
+            // A copy does not wait for `pool.max_requests`.
+            Ok(Err(ProxyError::QueueFull)) => RESULT_LABEL_BUSY,
+            _ => RESULT_LABEL_FAILED,
+        };
     }
 
     async fn connect_and_send(&self, request: &OutgoingRequest) -> Result<(), ProxyError> {
-        let selected = self.upstream.choose(&EndpointQuery {
-            hash: None,
-            pinned: None,
-            tried: &[],
-            now: Instant::now(),
-        })?;
+        let selected = self.upstream.choose(&EndpointQuery::any(Instant::now()))?;
         let bounds = &self.upstream.plan.service.pool;
         // Try an idle pooled connection first. If it turns out to be closed, only an idempotent request is
         // retried on a new connection.
@@ -161,7 +163,7 @@ impl MirroredRequest {
                 .await
         {
             if RetryReason::from_error(&error).is_some() {
-                selected.record_failed_attempt(error.operator_detail());
+                selected.record_connect_failure(error.operator_detail());
             }
             return Err(error);
         }

@@ -3,6 +3,7 @@
 //! [`pipeline`] is the entry point, and lists the stages in order. A request uses one view of the routing table
 //! throughout. Every failure is a `ProxyError`, and every request is counted exactly once.
 
+mod abandoned;
 mod action;
 mod automatic_https;
 pub(super) mod bans;
@@ -19,7 +20,6 @@ pub(super) mod find_listener;
 pub(super) mod find_route;
 pub(super) mod forward;
 pub(super) mod grpc_web;
-mod hold;
 pub(super) mod http3_request;
 mod logged_headers;
 mod login;
@@ -42,9 +42,11 @@ mod stage;
 pub(super) mod stages;
 mod state;
 pub(super) mod stream;
+pub(super) mod stream_loops;
 pub(super) mod stream_record;
 pub(super) mod stream_tunnel;
 pub(super) mod trace;
 pub(super) mod upgrade;
 pub(super) mod upload;
+pub(super) mod waiting;
 pub(super) mod write_batching;

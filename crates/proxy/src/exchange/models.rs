@@ -219,7 +219,9 @@ impl AdmittedRequest<'_> {
                 target.avoid_until(&upstream.plan.service, now + delay);
             }
             let has_time = exchange.request.until.is_none_or(|until| now < until);
-            let Some(next) = remaining.next().filter(|_| has_time) else {
+            // Each hop of a loop would multiply the requests.
+            let Some(next) = remaining.next().filter(|_| has_time && status != StatusCode::LOOP_DETECTED)
+            else {
                 return self.reply(exchange, upstream, status, result);
             };
             if let Ok(UpstreamResponse { exchange: UpstreamExchange { pooled, selected }, .. }) = result {

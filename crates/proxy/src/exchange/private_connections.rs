@@ -26,14 +26,24 @@ impl PrivateConnections {
         all.push((Rc::clone(endpoint), pooled));
     }
 
-    /// Takes the client's connection to this service, if it is still open.
-    pub(super) fn take(&self, upstream: &LocalUpstream) -> Option<(Rc<LocalEndpoint>, PooledConnection)> {
+    /// Returns the endpoint of this service to which the client has a connection that is still open.
+    #[inline]
+    pub(super) fn endpoint_of(&self, upstream: &LocalUpstream) -> Option<Rc<LocalEndpoint>> {
+        if self.is_empty() {
+            return None;
+        }
         let mut all = self.0.borrow_mut();
         all.retain(|(_, pooled)| pooled.is_usable());
-        let belongs_to_service = |endpoint: &Rc<LocalEndpoint>| {
+        let belongs_to_service = |endpoint: &&Rc<LocalEndpoint>| {
             upstream.endpoints().iter().any(|other| Rc::ptr_eq(other, endpoint))
         };
-        let index = all.iter().position(|(endpoint, _)| belongs_to_service(endpoint))?;
-        Some(all.remove(index))
+        all.iter().map(|(endpoint, _)| endpoint).find(belongs_to_service).cloned()
+    }
+
+    /// Takes the client's connection to `endpoint`, if it is still open.
+    pub(super) fn take(&self, endpoint: &Rc<LocalEndpoint>) -> Option<PooledConnection> {
+        let mut all = self.0.borrow_mut();
+        let index = all.iter().position(|(other, _)| Rc::ptr_eq(other, endpoint))?;
+        Some(all.remove(index).1).filter(PooledConnection::is_usable)
     }
 }

@@ -45,6 +45,8 @@ pub(super) struct RoutedRequest<'a> {
     /// Whether forwarding headers and response headers can be written as raw text instead of through a
     /// `HeaderMap`. This fast path applies if nothing on the route inspects them.
     pub(super) is_plain: bool,
+    /// The number of times that the request is recorded to have passed through gogate.
+    pub(super) hops: u8,
     pub(super) body_bytes_min: u64,
     pub(super) body_bytes_max: Option<u64>,
     /// The earlier of the route's deadline and the gRPC deadline.
@@ -92,6 +94,7 @@ impl<'a> RoutedRequest<'a> {
         }
         let call_time = if context.is_grpc { grpc::parse_timeout(&parts.headers) } else { None };
         let after = |time| context.record.started + time;
+        client.has_grpc_deadline.set(call_time.is_some());
         Ok(Self {
             route,
             policies,
@@ -100,6 +103,7 @@ impl<'a> RoutedRequest<'a> {
             readings,
             host,
             is_plain: false,
+            hops: 0,
             mirrored_headers: None,
             presented_headers: policies
                 .and_then(|policies| policies.cache())
@@ -123,7 +127,7 @@ impl<'a> RoutedRequest<'a> {
         parts: &mut Parts,
         context: &mut RequestContext,
     ) -> Result<(), ProxyError> {
-        loops::record_hop(&mut parts.headers)?;
+        self.hops = loops::record_hop(&mut parts.headers)?;
         let (trusted, host) = (view.table.is_trusted_proxy(client.address), self.host.as_ref());
         if let Some(policies) = self.policies {
             let new = || RequestId::with_trace(&HeaderMap::new(), || client.worker.random(), |_| false).id;

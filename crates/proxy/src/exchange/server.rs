@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 
 use crate::{
     cache::store::ResponseCache,
-    exchange::redirect_loops::RecentRedirects,
+    exchange::{redirect_loops::RecentRedirects, stream_loops::OpenHellos},
     files::{lookup_cache::LookupCache, sources::FileSources},
     policy::{
         PasswordCache, PasswordVerifier,
@@ -31,7 +31,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct NodeState {
     pub(crate) table: ArcSwap<RoutingTable>,
-    /// Wakes held requests after `table` has been replaced.
+    /// Wakes waiting requests after `table` has been replaced.
     pub(crate) table_replaced: Notify,
     /// The number of open client connections on this node.
     pub(crate) connections: Arc<AtomicUsize>,
@@ -43,6 +43,7 @@ pub(crate) struct NodeState {
     /// The consumers and bans, and the count of admitted requests.
     pub(crate) enforcer: Arc<Enforcer>,
     pub(crate) files: Arc<FileSources>,
+    pub(crate) hellos: OpenHellos,
 }
 
 #[derive(Debug)]

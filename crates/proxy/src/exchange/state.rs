@@ -280,6 +280,7 @@ impl<'a> Exchange<'a> {
             grpc_deadline: request.grpc_deadline,
             is_grpc: self.context.is_grpc,
             is_subrequest: false,
+            is_exempt_from_limit: false,
             upload: None,
         }
     }

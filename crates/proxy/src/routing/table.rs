@@ -27,6 +27,7 @@ use crate::{
     },
     shared::Slots,
     upstream::{
+        family::ServiceFamilies,
         names::Names,
         plan::{ReleaseIdentity, Upstream},
     },
@@ -52,6 +53,8 @@ pub struct RoutingTable {
     pub(crate) since: Option<Instant>,
     /// The zone of this node, which is set when the table is activated.
     pub(crate) zone: Option<Arc<str>>,
+    /// The state that services share with their subsets on this node, which is set when the table is activated.
+    pub(crate) families: Arc<ServiceFamilies>,
 }
 
 impl RoutingTable {

@@ -51,6 +51,7 @@ impl View {
                     worker,
                     since,
                     self.table.zone.as_ref(),
+                    &self.table.families,
                 )),
             };
             self.upstreams.set(index, Some(upstream));
@@ -106,7 +107,7 @@ mod tests {
                 let mut hash = 0_u64;
                 crate::cost::print(&format!("{balance} among {endpoints}"), || {
                     hash = hash.wrapping_add(0x9e37_79b9_7f4a_7c15);
-                    let query = EndpointQuery { hash: Some(hash), pinned: None, tried: &[], now };
+                    let query = EndpointQuery { hash: Some(hash), ..EndpointQuery::any(now) };
                     view.upstreams[0].choose(&query).unwrap().record_success(now);
                 });
             }

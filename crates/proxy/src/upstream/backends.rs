@@ -13,7 +13,9 @@ use std::{
 use gogate_config::document::Service;
 use gogate_telemetry::{
     clock::wall_clock_ms,
-    metrics::{BACKEND_HEALTH, CIRCUIT_BREAKER_STATE, ENDPOINTS_AVAILABLE, HELD_REQUESTS, gauge},
+    metrics::{
+        BACKEND_HEALTH, CIRCUIT_BREAKER_STATE, ENDPOINTS_AVAILABLE, HELD_REQUESTS, QUEUED_REQUESTS, gauge,
+    },
 };
 use prometheus::proto::MetricFamily;
 
@@ -21,7 +23,8 @@ use crate::{
     shared::Slots,
     upstream::{
         breaker::BreakerState,
-        endpoint::{Availability, Health, instant_to_ms},
+        clock::instant_to_ms,
+        endpoint::{Availability, Condition, Health},
         plan::{EndpointSource, PlannedEndpoint, Upstream},
     },
 };
@@ -47,7 +50,8 @@ pub struct Backend {
     pub weight: u32,
     /// Whether the endpoint may receive requests.
     pub available: bool,
-    /// The health check result: `healthy`, `unhealthy`, or `unknown` if there is no check or no result yet.
+    /// `unhealthy` if the health check fails or requests have shown that the endpoint is down. Otherwise `healthy` if the health
+    /// check passes, and `unknown` if there is no check or no result yet.
     pub health: &'static str,
     /// The remaining ejection time, if outlier detection has ejected the endpoint.
     pub ejected_for: Option<Duration>,
@@ -85,11 +89,13 @@ impl Backend {
         let state = &endpoint.state;
         let ejected = state.outlier.ejected_until(now).filter(|_| service.outlier.is_some());
         let availability = state.availability(service, now);
+        let condition = state.condition(service, availability);
         Self {
             address: Arc::clone(&endpoint.target.address),
             weight: endpoint.weight,
             available: matches!(availability, Availability::Up | Availability::HalfOpen),
             health: match state.health() {
+                _ if matches!(condition, Some(Condition::Down(_))) => "unhealthy",
                 Health::Unknown => "unknown",
                 Health::Healthy => "healthy",
                 Health::Unhealthy => "unhealthy",
@@ -105,7 +111,7 @@ impl Backend {
                 EndpointSource::Discovered => "discovered",
                 EndpointSource::Registered => "registered",
             },
-            since_ms: state.availability_changed_at_ms(availability),
+            since_ms: condition.and_then(|condition| state.since_ms(condition)),
             last_error: state.last_error(),
             last_error_ms: state.last_error_ms(),
         }
@@ -140,10 +146,10 @@ impl ServiceView {
     /// Returns the indexes of endpoints that are not fully available. This is much faster than calling
     /// [`Self::endpoint`] for each.
     pub fn impaired(&self, now: Instant) -> impl Iterator<Item = usize> {
-        let (Upstream { service, endpoints, .. }, now) = (&*self.0, instant_to_ms(now));
-        let is_watched =
-            service.health_check.is_some() || service.outlier.is_some() || service.circuit_breaker.is_some();
-        let indexes = 0..if is_watched { endpoints.len() } else { 0 };
+        let (Upstream { service, endpoints, state, .. }, now) = (&*self.0, instant_to_ms(now));
+        // Without a health check, every endpoint is available until the service's state changes for the first time.
+        let may_be_impaired = service.health_check.is_some() || state.version() > 0;
+        let indexes = 0..if may_be_impaired { endpoints.len() } else { 0 };
         indexes.filter(move |index| {
             !matches!(endpoints[*index].state.availability(service, now), Availability::Up)
         })
@@ -162,13 +168,23 @@ pub(crate) fn recently_failed_addresses(
     failed.filter_map(|endpoint| endpoint.target.address.parse().ok()).collect()
 }
 
-/// Returns the number of held requests of each service with `timeouts.hold`, or `None` if there is no such service.
-pub(crate) fn held_requests_metric_family(upstreams: &Slots<Arc<Upstream>>) -> Option<MetricFamily> {
+/// Returns the numbers of held and of queued requests, for the services whose settings let requests wait.
+pub(crate) fn waiting_requests_metric_families(upstreams: &Slots<Arc<Upstream>>) -> Vec<MetricFamily> {
     let holding = upstreams.iter().filter(|upstream| upstream.service.timeouts.hold.is_some());
-    let counts = holding
-        .map(|own| (vec![("service", &*own.name)], own.state.held_requests.load(Ordering::Relaxed) as f64));
-    Some(gauge(HELD_REQUESTS, "requests that wait for an endpoint", counts))
-        .filter(|family| !family.get_metric().is_empty())
+    let held = holding
+        .map(|own| (vec![("service", &*own.name)], own.traffic.queue.held.load(Ordering::Relaxed) as f64));
+    let limited = upstreams.iter().filter(|upstream| upstream.service.pool.max_requests.is_some());
+    let queued = limited.map(|own| (vec![("service", &*own.name)], own.traffic.queue.queued() as f64));
+    let mut families = vec![
+        gauge(HELD_REQUESTS, "requests that wait for an endpoint", held),
+        gauge(
+            QUEUED_REQUESTS,
+            "requests that wait because the endpoints have reached pool.max_requests",
+            queued,
+        ),
+    ];
+    families.retain(|family| !family.get_metric().is_empty());
+    families
 }
 
 /// Builds the Prometheus gauges for endpoint health and circuit breaker state. Also counts the available
@@ -181,14 +197,18 @@ pub(crate) fn endpoint_metric_families(backends: &[Backends], routed: &BTreeSet<
     }
     let all = || all.iter().copied();
     let labels = |service, endpoint| vec![("service", service), ("endpoint", endpoint)];
+    let is_down = |endpoint: &Backend| endpoint.health == "unhealthy" || endpoint.ejected_for.is_some();
+    let impaired: BTreeSet<&str> =
+        all().filter(|(_, endpoint)| is_down(endpoint)).map(|(service, _)| service).collect();
     let health = gauge(
         BACKEND_HEALTH,
-        "1 if an endpoint's health check passes, 0 if it fails or the endpoint is ejected; none: it was never checked",
+        "0 if an endpoint is unhealthy or ejected, otherwise 1; none: nothing is known about its service",
         all().filter_map(|(service, endpoint)| {
             let health = match endpoint.health {
-                _ if endpoint.ejected_for.is_some() => 0.0,
+                _ if is_down(endpoint) => 0.0,
                 "healthy" => 1.0,
-                "unhealthy" => 0.0,
+                // Without these series, one failed endpoint would look like the failure of its whole service.
+                _ if endpoint.available && impaired.contains(service) => 1.0,
                 _ => return None,
             };
             Some((labels(service, &*endpoint.address), health))

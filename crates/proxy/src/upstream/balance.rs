@@ -1,47 +1,59 @@
 //! Load-balancing algorithms.
 //!
-//! Each worker has one [`Balancer`] per service, so sequences and in-flight counts are per worker.
-//! [`ring::HashRing`] depends only on addresses and weights, so it is identical on all workers and nodes.
-//!
-//! A pick takes constant time, except that `least_connections` is logarithmic in the number of endpoints and
-//! `weighted_round_robin` is linear in the number of distinct weights. A balancer is rebuilt only when its
-//! candidates change, and then continues from its previous position.
+//! A [`Balancer`] is immutable. The positions and loads that it reads belong to the whole node, so its picks do not depend on the
+//! number of workers. [`ring::HashRing`] depends only on addresses and weights, so it is also identical on all nodes.
 
 mod least;
 pub(crate) mod ring;
-mod smooth;
+mod schedule;
 
-use std::{net::IpAddr, time::Instant};
+use std::{net::IpAddr, sync::atomic::Ordering::Relaxed};
 
 use gogate_config::document::{Balance, HashOn};
 use gogate_http::head::cookie;
 use http::HeaderMap;
 
-use self::{least::LeastConnections, ring::stable_hash, smooth::SmoothRoundRobin};
-use crate::upstream::local_endpoint::CandidateEndpoint;
+use self::{least::COMPARED_ENDPOINTS_MAX, ring::stable_hash, schedule::Schedule};
+use crate::upstream::{
+    local_endpoint::{CandidateEndpoint, LocalEndpoint},
+    traffic::BalancerTurns,
+};
 
 /// After this many picked endpoints are rejected for one request, the load balancer tries all endpoints in
 /// sequence instead.
 const PICKS_BEFORE_FULL_SCAN: usize = 16;
-/// The state of a service's load-balancing algorithm.
+
+/// A service's load-balancing algorithm, for one list of candidates.
 #[derive(Debug)]
-pub(crate) enum Balancer {
-    /// Implements `round_robin`, and `consistent_hash` for requests without a key.
-    RoundRobin {
-        next: usize,
-    },
-    SmoothRoundRobin(SmoothRoundRobin),
-    LeastConnections(LeastConnections),
+pub(super) struct Balancer(Algorithm);
+
+#[derive(Debug)]
+enum Algorithm {
+    /// Implements `round_robin` and `weighted_round_robin`, and `consistent_hash` for requests without a key.
+    Rotation(Schedule),
+    Random(Schedule),
+    LeastConnections,
     /// Compares two random endpoints, and picks the one with the lower product of recent latency and requests
     /// in flight.
     PeakEwma,
-    Random(AliasTable),
 }
 
-/// Samples by weight in constant time (Vose, "A linear algorithm for generating random numbers with a given
-/// distribution", 1991).
-#[derive(Debug)]
-pub(crate) struct AliasTable(Vec<(u32, u32)>);
+/// The inputs of one pick.
+pub(super) struct PickContext<'a> {
+    pub(super) turns: &'a BalancerTurns,
+    pub(super) rng: &'a mut FastRng,
+    pub(super) is_retry: bool,
+    pub(super) now_ms: u64,
+}
+
+/// Decides whether an endpoint takes the request for which a balancer picks.
+pub(super) trait EndpointFilter {
+    /// Returns `false` if [`Self::admit`] would certainly reject the endpoint. This has no side effects.
+    fn may_admit(&self, endpoint: &LocalEndpoint) -> bool;
+
+    /// Returns whether the endpoint takes the request.
+    fn admit(&mut self, endpoint: &LocalEndpoint) -> bool;
+}
 
 /// A fast, non-cryptographic random number generator.
 #[derive(Debug)]
@@ -71,150 +83,86 @@ pub(crate) fn hash_client(client: IpAddr) -> u64 {
 }
 
 impl Balancer {
-    /// Creates a balancer. `start` offsets the rotation, so that the workers do not all begin with the first
-    /// endpoint.
-    pub(crate) fn new(balance: &Balance, candidates: &[CandidateEndpoint], start: usize) -> Self {
-        match balance {
+    pub(super) fn new(balance: &Balance, candidates: &[CandidateEndpoint]) -> Self {
+        let weights = candidates.iter().map(|candidate| candidate.weight);
+        Self(match balance {
             Balance::RoundRobin | Balance::ConsistentHash(_) => {
-                Self::RoundRobin { next: start.checked_rem(candidates.len()).unwrap_or(0) }
+                Algorithm::Rotation(Schedule::new(weights.map(|_| 1)))
             }
-            Balance::WeightedRoundRobin => {
-                let owed =
-                    |candidate: &CandidateEndpoint| (candidate.weight, candidate.endpoint.load.owed.get());
-                Self::SmoothRoundRobin(SmoothRoundRobin::new(candidates.iter().map(owed), start))
-            }
-            Balance::LeastConnections => Self::LeastConnections(LeastConnections::new(candidates)),
-            Balance::PeakEwma => Self::PeakEwma,
-            Balance::Random => {
-                Self::Random(AliasTable::new(candidates.iter().map(|candidate| candidate.weight)))
-            }
-        }
-    }
-
-    /// Rebuilds the balancer when the available endpoints change from `before` to `candidates`, preserving
-    /// the round-robin position. Each endpoint's `EndpointLoad` must already hold its index in `candidates`.
-    pub(crate) fn update_candidates(
-        &mut self,
-        balance: &Balance,
-        before: &[CandidateEndpoint],
-        candidates: &[CandidateEndpoint],
-        mut start: usize,
-    ) {
-        match self {
-            Self::RoundRobin { next } => {
-                let (had_turn, waiting) = before.split_at(*next);
-                let mut staying =
-                    waiting.iter().chain(had_turn).filter_map(|own| own.endpoint.load.candidate_index());
-                start = staying.next().unwrap_or(start);
-            }
-            Self::SmoothRoundRobin(smooth) => {
-                smooth
-                    .request_deficits()
-                    .for_each(|(index, owed)| before[index].endpoint.load.owed.set(owed));
-            }
-            Self::LeastConnections(_) | Self::PeakEwma | Self::Random(_) => {}
-        }
-        *self = Self::new(balance, candidates, start);
-    }
-
-    /// Picks an endpoint that the `admit` callback accepts, and returns its index in `candidates`. A rejected
-    /// endpoint is skipped for this round.
-    pub(crate) fn pick(
-        &mut self,
-        candidates: &[CandidateEndpoint],
-        rng: &mut FastRng,
-        now: Instant,
-        is_retry: bool,
-        mut admit: impl FnMut(&CandidateEndpoint) -> bool,
-    ) -> Option<usize> {
-        if let Self::LeastConnections(least) = self {
-            return least.pick(candidates, |index| admit(&candidates[index]));
-        }
-        // For a retry, skip round robin and use the random scan below. If retries advanced the round-robin
-        // position, then with two endpoints every request would try the failing endpoint first.
-        let picks =
-            if is_retry && matches!(self, Self::RoundRobin { .. }) { 0 } else { PICKS_BEFORE_FULL_SCAN };
-        for _ in 0..picks {
-            let index = self.next_candidate_index(candidates, rng, now)?;
-            if admit(&candidates[index]) {
-                return Some(index);
-            }
-        }
-        // Fall back to trying each candidate once, from a random offset.
-        let start = rng.random_below(candidates.len());
-        (start..candidates.len()).chain(0..start).find(|index| admit(&candidates[*index]))
-    }
-
-    fn next_candidate_index(
-        &mut self,
-        candidates: &[CandidateEndpoint],
-        rng: &mut FastRng,
-        now: Instant,
-    ) -> Option<usize> {
-        let count = candidates.len();
-        if count == 0 {
-            return None;
-        }
-        Some(match self {
-            Self::RoundRobin { next } => {
-                let turn = *next;
-                *next = if turn + 1 == count { 0 } else { turn + 1 };
-                turn
-            }
-            Self::SmoothRoundRobin(smooth) => smooth.next(),
-            Self::Random(alias) => alias.sample(rng),
-            Self::PeakEwma if count == 1 => 0,
-            Self::PeakEwma => {
-                let one = rng.random_below(count);
-                let other = rng.random_below(count - 1);
-                let other = if other >= one { other + 1 } else { other };
-                let cost = |index: usize| {
-                    let candidate = &candidates[index];
-                    candidate.endpoint.load.peak_ewma_cost(now) / f64::from(candidate.weight)
-                };
-                if cost(other) < cost(one) { other } else { one }
-            }
-            Self::LeastConnections(_) => return None,
+            Balance::WeightedRoundRobin => Algorithm::Rotation(Schedule::new(weights)),
+            Balance::Random => Algorithm::Random(Schedule::new(weights)),
+            Balance::LeastConnections => Algorithm::LeastConnections,
+            Balance::PeakEwma => Algorithm::PeakEwma,
         })
     }
 
-    pub(crate) fn request_started(&mut self, index: usize, candidates: &[CandidateEndpoint]) {
-        if let Self::LeastConnections(least) = self {
-            least.request_started(index, candidates);
+    /// Picks an endpoint that `filter` admits, and returns its index in `candidates`. A rejected endpoint loses its turn.
+    #[inline]
+    pub(super) fn pick(
+        &self,
+        candidates: &[CandidateEndpoint],
+        context: &mut PickContext<'_>,
+        filter: &mut impl EndpointFilter,
+    ) -> Option<usize> {
+        match candidates {
+            [] => None,
+            [only] => filter.admit(&only.endpoint).then_some(0),
+            _ => self.pick_among_several(candidates, context, filter),
         }
     }
 
-    pub(crate) fn request_ended(&mut self, index: usize, candidates: &[CandidateEndpoint]) {
-        if let Self::LeastConnections(least) = self {
-            least.request_ended(index, candidates);
+    fn pick_among_several(
+        &self,
+        candidates: &[CandidateEndpoint],
+        context: &mut PickContext<'_>,
+        filter: &mut impl EndpointFilter,
+    ) -> Option<usize> {
+        let count = candidates.len();
+        // Only `least_connections` needs this list, because it would otherwise pick the same endpoint again.
+        let mut rejected = Vec::new();
+        for _ in 0..PICKS_BEFORE_FULL_SCAN {
+            let index = match &self.0 {
+                // A retry does not advance the rotation. Otherwise, with two endpoints, every request would try the failing
+                // endpoint first.
+                Algorithm::Rotation(schedule) if !context.is_retry => {
+                    schedule.endpoint_at(context.turns.rotation.fetch_add(schedule.step, Relaxed))
+                }
+                Algorithm::Rotation(schedule) | Algorithm::Random(schedule) => {
+                    schedule.endpoint_at(context.rng.next_u64())
+                }
+                Algorithm::PeakEwma => pick_cheaper_of_two(candidates, context),
+                Algorithm::LeastConnections => {
+                    let start =
+                        if count > COMPARED_ENDPOINTS_MAX { context.rng.random_below(count) } else { 0 };
+                    let indexes = (start..count).chain(0..start).filter(|index| {
+                        !rejected.contains(index) && filter.may_admit(&candidates[*index].endpoint)
+                    });
+                    let Some(index) = least::pick(candidates, &indexes, &context.turns.virtual_time) else {
+                        break;
+                    };
+                    index
+                }
+            };
+            if filter.admit(&candidates[index].endpoint) {
+                return Some(index);
+            }
+            rejected.extend(matches!(self.0, Algorithm::LeastConnections).then_some(index));
         }
+        let start = context.rng.random_below(count);
+        (start..count).chain(0..start).find(|index| filter.admit(&candidates[*index].endpoint))
     }
 }
 
-impl AliasTable {
-    fn new(weights: impl Iterator<Item = u32>) -> Self {
-        let weights: Vec<u64> = weights.map(u64::from).collect();
-        let total: u64 = weights.iter().sum();
-        let full = f64::from(u32::MAX);
-        // Normalize the weights so that their mean is 1.
-        let mut shares: Vec<f64> =
-            weights.iter().map(|weight| *weight as f64 * weights.len() as f64 / total as f64).collect();
-        let (mut small, mut large): (Vec<usize>, Vec<usize>) =
-            (0..shares.len()).partition(|index| shares[*index] < 1.0);
-        let mut slots: Vec<(u32, u32)> = (0..shares.len()).map(|index| (u32::MAX, index as u32)).collect();
-        while let (Some(poor), Some(rich)) = (small.pop(), large.pop()) {
-            slots[poor] = ((shares[poor] * full) as u32, rich as u32);
-            shares[rich] -= 1.0 - shares[poor];
-            if shares[rich] < 1.0 { small.push(rich) } else { large.push(rich) }
-        }
-        Self(slots)
-    }
-
-    fn sample(&self, rng: &mut FastRng) -> usize {
-        let index = rng.random_below(self.0.len());
-        let (own, other) = self.0[index];
-        if (rng.next_u64() as u32) <= own { index } else { other as usize }
-    }
+/// Returns the one of two random candidates that has the lower peak EWMA cost. There must be at least two candidates.
+fn pick_cheaper_of_two(candidates: &[CandidateEndpoint], context: &mut PickContext<'_>) -> usize {
+    let one = context.rng.random_below(candidates.len());
+    let other = context.rng.random_below(candidates.len() - 1);
+    let other = if other >= one { other + 1 } else { other };
+    let cost = |index: usize| {
+        let CandidateEndpoint { endpoint, weight } = &candidates[index];
+        endpoint.state.load.peak_ewma_cost(context.now_ms) / f64::from(*weight)
+    };
+    if cost(other) < cost(one) { other } else { one }
 }
 
 impl FastRng {
@@ -241,7 +189,7 @@ mod tests {
     use gogate_config::document::Endpoint;
 
     use super::*;
-    use crate::upstream::{endpoint::EndpointState, local_endpoint::LocalEndpoint, target::Target};
+    use crate::upstream::{endpoint::EndpointState, target::Target};
 
     fn test_target(index: usize) -> Target {
         Target::new(&Endpoint::new(format!("10.0.0.1:{}", index + 1))).unwrap()
@@ -253,52 +201,58 @@ mod tests {
                 let state = Arc::new(EndpointState::new(Arc::default()));
                 Rc::new(LocalEndpoint::new(&test_target(index), state, None))
             };
-            endpoint.load.set_candidate_index(Some(index));
             CandidateEndpoint { endpoint, weight: *weight }
         };
         weights.iter().enumerate().map(candidate).collect()
     }
 
+    impl<F: Fn(&LocalEndpoint) -> bool> EndpointFilter for F {
+        fn may_admit(&self, _: &LocalEndpoint) -> bool {
+            true
+        }
+
+        fn admit(&mut self, endpoint: &LocalEndpoint) -> bool {
+            self(endpoint)
+        }
+    }
+
     struct BalancerFixture {
         candidates: Vec<CandidateEndpoint>,
         balancer: Balancer,
+        turns: BalancerTurns,
         rng: FastRng,
-        now: Instant,
     }
 
     impl BalancerFixture {
         fn new(balance: &Balance, weights: &[u32]) -> Self {
             let candidates = candidates_with_weights(weights);
-            let balancer = Balancer::new(balance, &candidates, 0);
-            Self { candidates, balancer, rng: FastRng::new(7), now: Instant::now() }
+            let balancer = Balancer::new(balance, &candidates);
+            Self { candidates, balancer, turns: BalancerTurns::default(), rng: FastRng::new(7) }
         }
 
-        fn pick(&mut self, admit: impl Fn(&CandidateEndpoint) -> bool) -> Option<usize> {
-            self.balancer.pick(&self.candidates, &mut self.rng, self.now, false, admit)
+        fn pick(&mut self, mut admit: impl Fn(&LocalEndpoint) -> bool) -> Option<usize> {
+            let mut context =
+                PickContext { turns: &self.turns, rng: &mut self.rng, is_retry: false, now_ms: 0 };
+            self.balancer.pick(&self.candidates, &mut context, &mut admit)
         }
 
         fn start_request(&mut self) -> usize {
             let index = self.pick(|_| true).unwrap();
-            self.candidates[index].endpoint.load.add_request(Instant::now());
-            self.balancer.request_started(index, &self.candidates);
+            self.candidates[index].endpoint.state.load.add_requests(1);
             index
         }
 
         fn finish_request(&mut self, index: usize) {
-            self.candidates[index].endpoint.load.remove_request();
-            self.balancer.request_ended(index, &self.candidates);
+            self.candidates[index].endpoint.state.load.remove_requests(1);
         }
 
         fn update_candidates(&mut self, balance: &Balance, all: &[CandidateEndpoint], indexes: &[usize]) {
-            all.iter().for_each(|candidate| candidate.endpoint.load.set_candidate_index(None));
-            let candidate = |(new, index): (usize, &usize)| {
+            let candidate = |index: &usize| {
                 let CandidateEndpoint { endpoint, weight } = &all[*index];
-                endpoint.load.set_candidate_index(Some(new));
                 CandidateEndpoint { endpoint: Rc::clone(endpoint), weight: *weight }
             };
-            let before =
-                std::mem::replace(&mut self.candidates, indexes.iter().enumerate().map(candidate).collect());
-            self.balancer.update_candidates(balance, &before, &self.candidates, 0);
+            self.candidates = indexes.iter().map(candidate).collect();
+            self.balancer = Balancer::new(balance, &self.candidates);
         }
 
         fn count_picks_per_endpoint(&mut self, picks: usize) -> Vec<usize> {
@@ -316,7 +270,7 @@ mod tests {
         let selected: Vec<_> = (0..4).map(|_| bench.pick(|_| true).unwrap()).collect();
         assert_eq!(selected, [0, 1, 2, 0]);
         let one = Rc::clone(&bench.candidates[1].endpoint);
-        assert_eq!(bench.pick(|candidate| !Rc::ptr_eq(&candidate.endpoint, &one)), Some(2));
+        assert_eq!(bench.pick(|endpoint| endpoint.id != one.id), Some(2));
         assert_eq!(bench.pick(|_| false), None);
         assert_eq!(BalancerFixture::new(&Balance::RoundRobin, &[]).pick(|_| true), None);
     }
@@ -414,16 +368,15 @@ mod tests {
         bench.finish_request(70);
         bench.finish_request(30);
         let refused = Rc::clone(&bench.candidates[70].endpoint);
-        assert_eq!(bench.pick(|candidate| !Rc::ptr_eq(&candidate.endpoint, &refused)), Some(30));
+        assert_eq!(bench.pick(|endpoint| endpoint.id != refused.id), Some(30));
         assert_eq!(bench.pick(|_| false), None);
     }
 
     #[test]
     fn peak_ewma_avoids_a_slow_endpoint_until_the_fast_one_is_loaded() {
         let mut bench = BalancerFixture::new(&Balance::PeakEwma, &[1, 1]);
-        let now = bench.now;
-        bench.candidates[0].endpoint.load.record_latency(Duration::from_millis(100), now);
-        bench.candidates[1].endpoint.load.record_latency(Duration::from_millis(1), now);
+        bench.candidates[0].endpoint.state.load.record_latency(Duration::from_millis(100), 0);
+        bench.candidates[1].endpoint.state.load.record_latency(Duration::from_millis(1), 0);
         assert_eq!(bench.count_picks_per_endpoint(100), [0, 100]);
         // The fast endpoint is still preferred with 50 requests in flight, but not with 150.
         for _ in 0..50 {
@@ -437,8 +390,7 @@ mod tests {
     #[test]
     fn an_endpoint_that_never_responded_gets_one_request_at_a_time() {
         let mut bench = BalancerFixture::new(&Balance::PeakEwma, &[1, 1]);
-        let now = bench.now;
-        bench.candidates[0].endpoint.load.record_latency(Duration::from_millis(5), now);
+        bench.candidates[0].endpoint.state.load.record_latency(Duration::from_millis(5), 0);
         assert_eq!(bench.start_request(), 1);
         assert_eq!(bench.count_picks_per_endpoint(50), [50, 0]);
     }

@@ -12,17 +12,14 @@ use std::sync::{
     Arc, Weak,
     atomic::{
         AtomicU64,
-        Ordering::{AcqRel, Acquire, Relaxed},
+        Ordering::{AcqRel, Acquire, Release},
     },
 };
 
 use arc_swap::ArcSwapOption;
 use gogate_config::document::CircuitBreaker;
 
-/// The number of time buckets in the sliding window.
-const WINDOW_BUCKETS: u64 = 10;
-/// Selects the count in the low 32 bits of a bucket.
-const COUNT_MASK: u64 = u32::MAX as u64;
+use crate::upstream::window::{Bucket, SlidingWindowCounter};
 
 /// An endpoint's circuit breaker. The low two bits of `word` are the phase. The other bits are the expiry
 /// time when open, or the number of successful probes when half-open.
@@ -38,11 +35,6 @@ pub(crate) struct Breaker {
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub(crate) struct SuccessCounter(SlidingWindowCounter);
-
-/// Counts events in a sliding time window. Each atomic holds one time bucket's number in its high half and
-/// its count in the low half.
-#[derive(Debug, Default)]
-struct SlidingWindowCounter([AtomicU64; WINDOW_BUCKETS as usize]);
 
 /// The state of a circuit breaker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,7 +133,7 @@ impl Breaker {
         let next =
             if closes { BreakerState::Closed } else { BreakerState::HalfOpen { successes, probing: false } };
         if closes {
-            self.failures.0.iter().for_each(|bucket| bucket.store(0, Relaxed));
+            self.failures.clear();
         }
         self.word.compare_exchange(word, next.to_bits(), AcqRel, Acquire).is_ok() && closes
     }
@@ -162,6 +154,11 @@ impl Breaker {
             return false;
         }
         self.word.compare_exchange(closed, open, AcqRel, Acquire).is_ok()
+    }
+
+    /// Opens the breaker, because it was open in the previous process.
+    pub(super) fn open_until(&self, until_ms: u64) {
+        self.word.store(BreakerState::Open(until_ms).to_bits(), Release);
     }
 
     /// Makes an open breaker half-open immediately. Returns whether it was open.
@@ -185,64 +182,29 @@ impl Breaker {
 
     /// Counts a failure, and returns whether the thresholds for opening are reached.
     fn count_failure(&self, now_ms: u64, settings: &CircuitBreaker) -> bool {
-        let number = bucket_number(now_ms, settings);
-        let _ = self
-            .failures
-            .bucket(number)
-            .fetch_update(AcqRel, Acquire, |word| Some(increment_bucket(word, number)));
-        let failures = self.failures.sum_over_window(number);
+        let bucket = Bucket::at(now_ms, as_ms(settings.window));
+        self.failures.add(bucket);
+        let failures = self.failures.sum(bucket);
         if failures < u64::from(settings.failures) {
             return false;
         }
         let workers = self.successes.load();
         let workers = workers.iter().flat_map(|all| all.iter()).filter_map(Weak::upgrade);
-        let successes: u64 = workers.map(|successes| successes.0.sum_over_window(number)).sum();
+        let successes: u64 = workers.map(|successes| successes.0.sum(bucket)).sum();
         failures * 100 >= (failures + successes) * u64::from(settings.share)
     }
 }
 
 impl SuccessCounter {
     pub(crate) fn record_success(&self, now_ms: u64, settings: &CircuitBreaker) {
-        let number = bucket_number(now_ms, settings);
-        let bucket = self.0.bucket(number);
-        bucket.store(increment_bucket(bucket.load(Relaxed), number), Relaxed);
+        self.0.add_as_only_writer(Bucket::at(now_ms, as_ms(settings.window)));
     }
 
     /// Removes one counted success, because the response failed after its head had been counted as
     /// successful.
     pub(crate) fn retract_success(&self) {
-        let counted = self.0.0.iter().filter(|bucket| bucket.load(Relaxed) & COUNT_MASK > 0);
-        if let Some(latest) = counted.max_by_key(|bucket| bucket.load(Relaxed)) {
-            latest.store(latest.load(Relaxed) - 1, Relaxed);
-        }
+        self.0.remove_latest_as_only_writer();
     }
-}
-
-impl SlidingWindowCounter {
-    fn bucket(&self, number: u64) -> &AtomicU64 {
-        &self.0[(number % WINDOW_BUCKETS) as usize]
-    }
-
-    /// Returns the total count of the window that ends with bucket `number`.
-    fn sum_over_window(&self, number: u64) -> u64 {
-        let buckets = self.0.iter().map(|bucket| bucket.load(Acquire));
-        buckets
-            .filter(|word| number.wrapping_sub(word >> 32) & COUNT_MASK < WINDOW_BUCKETS)
-            .map(|word| word & COUNT_MASK)
-            .sum()
-    }
-}
-
-/// Returns the number of the sliding window's time bucket that contains `now_ms`. The 32-bit number wraps
-/// after seven weeks at the earliest.
-fn bucket_number(now_ms: u64, settings: &CircuitBreaker) -> u64 {
-    (now_ms / (as_ms(settings.window) / WINDOW_BUCKETS).max(1)) & COUNT_MASK
-}
-
-/// Adds one to the count packed in `word`. If `word` belongs to a time bucket other than `number`, the count
-/// restarts at 1.
-fn increment_bucket(word: u64, number: u64) -> u64 {
-    if word >> 32 == number { word + u64::from(word & COUNT_MASK < COUNT_MASK) } else { number << 32 | 1 }
 }
 
 fn as_ms(duration: std::time::Duration) -> u64 {

@@ -129,6 +129,16 @@ impl Connection {
         }
     }
 
+    /// Returns whether the endpoint is likely to finish the request even if this connection is dropped.
+    pub(crate) fn outlives_cancellation(&self) -> bool {
+        match self {
+            Self::Http1(connection) => connection.is_request_complete(),
+            // Dropping a stream resets it, which cancels the call.
+            Self::Http2(_) => false,
+            Self::FastCgi(connection) => connection.is_request_complete(),
+        }
+    }
+
     /// Marks the connection as idle after a request.
     pub(crate) fn mark_idle(&mut self) {
         if let Self::Http1(connection) = self {

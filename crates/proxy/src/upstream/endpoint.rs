@@ -1,13 +1,15 @@
-//! The node-wide state of an endpoint: health, outlier ejection and circuit breaker.
+//! The state of an endpoint on this node: its load, and its health with the reason for it.
+//!
+//! Health checks, outages, outlier detection and the circuit breaker each contribute evidence. Only
+//! [`EndpointState::availability`] combines it, and the balancer, the admin API, metrics and the log all read that result.
 //!
 //! All workers and the health checker share an [`EndpointState`] through atomics. The state survives reloads
-//! while the service has the address, and for a while afterwards. Normally a request reads only
-//! [`ServiceState::version`], which changes whenever an event may have changed an endpoint's availability.
+//! while the service has the address, and for a while afterwards.
 
 use std::{
     sync::{
-        Arc, LazyLock,
-        atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering},
+        Arc,
+        atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -20,45 +22,42 @@ use tokio::sync::Notify;
 
 use crate::upstream::{
     breaker::{Breaker, BreakerState},
+    clock::instant_to_ms,
+    idle_time::ObservedIdleTime,
+    load::{Load, SlowStart},
+    outage::{CurrentOutage, Outage, OutageState},
     outlier::OutlierState,
+    service_state::ServiceState,
+    stall::StallDetector,
 };
 
-/// The state shared by all endpoints of a service.
-#[derive(Debug, Default)]
-pub(crate) struct ServiceState {
-    version: AtomicU64,
-    /// A lock held while outlier detection ejects an endpoint, so that concurrent ejections cannot exceed
-    /// `max_ejected_percent`.
-    ejecting: AtomicBool,
-    /// Wakes held requests after `version` has changed.
-    pub(crate) changed: Notify,
-    /// The number of requests that wait for an endpoint on all workers.
-    pub(crate) held_requests: AtomicUsize,
-}
+/// Minimum time between two log lines about the cause of failed requests to one endpoint.
+const CAUSE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The health and failure state of an endpoint, shared by all workers.
+const HANG_ERROR: &str = "it leaves requests unanswered while other endpoints respond";
+
+/// The state of an endpoint, shared by all workers.
 #[derive(Debug)]
 pub(crate) struct EndpointState {
+    pub(super) load: Load,
+    pub(super) slow_start: SlowStart,
+    pub(super) stall: StallDetector,
+    pub(super) outage: OutageState,
+    pub(super) outlier: OutlierState,
+    pub(super) breaker: Breaker,
+    pub(super) idle_time: ObservedIdleTime,
     health: AtomicU8,
-    /// The Unix time in milliseconds of the last health change, or 0 if there was none.
-    health_since: AtomicU64,
-    /// The Unix time in milliseconds at which the endpoint was last ejected or its breaker opened.
-    out_since: AtomicU64,
+    /// Whether the endpoint must pass a health check before it receives requests.
+    require_health_check: AtomicBool,
+    /// The index in [`CONDITIONS`] of the condition that was reported last.
+    reported: AtomicU8,
+    /// The Unix time in milliseconds of that report, or 0 if there was none.
+    reported_at_ms: AtomicU64,
     /// The latest error of a health check or request.
     last_error: ArcSwapOption<String>,
     /// The Unix time in milliseconds of `last_error`.
     last_error_ms: AtomicU64,
-    /// Limits the log lines about the causes of failed requests.
-    pub(crate) cause_warnings: WarningLimiter,
-    pub(crate) outlier: OutlierState,
-    pub(crate) breaker: Breaker,
-    /// Whether the endpoint must pass a health check before it receives requests.
-    require_health_check: AtomicBool,
-    /// The exponent of the connect back-off: how often the endpoint has entered back-off since its last
-    /// success.
-    refused: AtomicU32,
-    /// The end of the back-off after a connect failure, in milliseconds.
-    refuses_until_ms: AtomicU64,
+    cause_warnings: WarningLimiter,
     /// The service registry's sequence number for the latest registration of this address, or 0 if it was
     /// never registered.
     epoch: AtomicU64,
@@ -83,63 +82,89 @@ pub(crate) enum Availability {
     /// The circuit breaker admits one request at a time.
     HalfOpen,
     Unhealthy,
-    /// The endpoint is new and awaits its first health check result.
-    Unproven,
-    /// Connecting failed, so the endpoint is avoided until this time, in milliseconds.
-    Refusing(u64),
+    /// The endpoint is new and awaits its first health check result. It can have an outage, because it receives requests if no
+    /// other endpoint is available.
+    Unproven(Option<CurrentOutage>),
+    /// Requests have shown that the endpoint is down.
+    Down(CurrentOutage),
     /// Outlier detection has ejected the endpoint until this time, in milliseconds.
     Ejected(u64),
     /// The circuit breaker is open until this time, in milliseconds.
     Open(u64),
 }
 
-/// How long an endpoint is avoided after its first connect failure.
-const CONNECT_BACKOFF_MIN: Duration = Duration::from_secs(1);
-const CONNECT_BACKOFF_MAX: Duration = Duration::from_secs(8);
-
-/// Converts an instant to milliseconds since a process-wide origin, for storage in atomics.
-pub(crate) fn instant_to_ms(now: Instant) -> u64 {
-    u64::try_from(now.saturating_duration_since(*CLOCK_ORIGIN).as_millis()).unwrap_or(u64::MAX)
+/// An endpoint's [`Availability`] as operators see it, without the times and intermediate steps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Condition {
+    /// The endpoint has no known fault, and no result of a health check.
+    Unchecked,
+    Healthy,
+    Unhealthy,
+    Down(Outage),
+    Ejected,
+    /// The circuit breaker is open or half-open.
+    BreakerOpen,
 }
 
-/// Converts a result of [`instant_to_ms`] back to an instant.
-pub(crate) fn instant_from_ms(ms: u64) -> Instant {
-    *CLOCK_ORIGIN + Duration::from_millis(ms)
-}
+const CONDITIONS: [Condition; 8] = [
+    Condition::Unchecked,
+    Condition::Healthy,
+    Condition::Unhealthy,
+    Condition::Down(Outage::Refusing),
+    Condition::Down(Outage::Dropping),
+    Condition::Down(Outage::Hanging),
+    Condition::Ejected,
+    Condition::BreakerOpen,
+];
 
 /// Returns how many of a service's endpoints may be ejected at once.
 pub(crate) fn ejected_endpoints_max(settings: &OutlierSettings, endpoints: usize) -> usize {
     endpoints * settings.max_ejected_percent as usize / 100
 }
 
-static CLOCK_ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-
-impl ServiceState {
-    /// Returns a counter that increases whenever an event may have changed an endpoint's availability.
-    pub(crate) fn version(&self) -> u64 {
-        self.version.load(Ordering::Acquire)
+impl Availability {
+    /// Returns the time at which the availability changes unless something else happens first.
+    pub(super) fn expires_at_ms(self) -> Option<u64> {
+        match self {
+            Self::Up | Self::HalfOpen | Self::Unhealthy | Self::Unproven(None) => None,
+            Self::Down(outage) | Self::Unproven(Some(outage)) => Some(outage.expires_at_ms()),
+            Self::Ejected(until_ms) | Self::Open(until_ms) => Some(until_ms),
+        }
     }
+}
 
-    fn bump_version(&self) {
-        self.version.fetch_add(1, Ordering::Release);
-        self.changed.notify_waiters();
+impl Condition {
+    /// Returns why the endpoint is avoided, or `None` if it is not.
+    pub(super) fn problem(self) -> Option<&'static str> {
+        Some(match self {
+            Self::Unchecked | Self::Healthy => return None,
+            Self::Unhealthy => "the health check fails",
+            Self::Down(Outage::Refusing) => "connections fail",
+            Self::Down(Outage::Dropping) => "requests end without a response",
+            Self::Down(Outage::Hanging) => "the endpoint hangs",
+            Self::Ejected => "the endpoint is ejected after errors",
+            Self::BreakerOpen => "the circuit breaker is open",
+        })
     }
 }
 
 impl EndpointState {
     pub(crate) fn new(service: Arc<ServiceState>) -> Self {
         Self {
+            load: Load::default(),
+            slow_start: SlowStart::default(),
+            stall: StallDetector::default(),
+            outage: OutageState::default(),
+            outlier: OutlierState::default(),
+            breaker: Breaker::default(),
+            idle_time: ObservedIdleTime::default(),
             health: AtomicU8::new(Health::Unknown as u8),
-            health_since: AtomicU64::new(0),
-            out_since: AtomicU64::new(0),
+            require_health_check: AtomicBool::new(false),
+            reported: AtomicU8::new(0),
+            reported_at_ms: AtomicU64::new(0),
             last_error: ArcSwapOption::empty(),
             last_error_ms: AtomicU64::new(0),
             cause_warnings: WarningLimiter::new(),
-            outlier: OutlierState::default(),
-            breaker: Breaker::default(),
-            require_health_check: AtomicBool::new(false),
-            refused: AtomicU32::new(0),
-            refuses_until_ms: AtomicU64::new(0),
             epoch: AtomicU64::new(0),
             registered_again: Notify::new(),
             service,
@@ -147,13 +172,13 @@ impl EndpointState {
     }
 
     /// Returns whether the endpoint may receive requests, based on health checks, outlier detection, the
-    /// circuit breaker and connect back-off.
+    /// circuit breaker and outages.
     pub(crate) fn availability(&self, settings: &Service, now_ms: u64) -> Availability {
         if settings.health_check.is_some() {
             match self.health() {
                 Health::Unhealthy => return Availability::Unhealthy,
                 Health::Unknown if self.require_health_check.load(Ordering::Relaxed) => {
-                    return Availability::Unproven;
+                    return Availability::Unproven(self.outage.current(now_ms));
                 }
                 Health::Unknown | Health::Healthy => {}
             }
@@ -164,27 +189,75 @@ impl EndpointState {
             return Availability::Ejected(until);
         }
         match settings.circuit_breaker.as_ref().map(|_| self.breaker.phase(now_ms)) {
-            None | Some(BreakerState::Closed) => match self.refuses_until_ms.load(Ordering::Relaxed) {
-                until if until > now_ms => Availability::Refusing(until),
-                _ => Availability::Up,
-            },
+            None | Some(BreakerState::Closed) => {
+                self.outage.current(now_ms).map_or(Availability::Up, Availability::Down)
+            }
             Some(BreakerState::Open(until)) => Availability::Open(until),
             Some(BreakerState::HalfOpen { .. }) => Availability::HalfOpen,
         }
     }
 
+    /// Returns the condition for this endpoint's `availability`, or `None` while the endpoint only awaits its first health check.
+    pub(super) fn condition(&self, settings: &Service, availability: Availability) -> Option<Condition> {
+        Some(match availability {
+            Availability::Unproven(None) => return None,
+            Availability::Up if settings.health_check.is_some() && self.health() == Health::Healthy => {
+                Condition::Healthy
+            }
+            Availability::Up => Condition::Unchecked,
+            Availability::Unhealthy => Condition::Unhealthy,
+            Availability::Down(outage) | Availability::Unproven(Some(outage)) => Condition::Down(outage.kind),
+            Availability::Ejected(_) => Condition::Ejected,
+            Availability::HalfOpen | Availability::Open(_) => Condition::BreakerOpen,
+        })
+    }
+
+    /// Returns why the endpoint is avoided in this condition, with its last error. Returns `None` if it is not avoided.
+    pub(super) fn describe_problem(&self, condition: Condition) -> Option<String> {
+        condition.problem().map(|problem| self.with_last_error(problem))
+    }
+
+    fn with_last_error(&self, problem: &str) -> String {
+        self.last_error().map_or_else(|| problem.to_owned(), |error| format!("{problem} ({error})"))
+    }
+
     /// Checks that the endpoint gets requests and has passed its health check, if the service has one.
     pub(crate) fn readiness(&self, settings: &Service) -> Result<(), String> {
-        let is_unchecked = settings.health_check.is_some() && self.health() == Health::Unknown;
-        let reason = match self.availability(settings, instant_to_ms(Instant::now())) {
-            Availability::Up if !is_unchecked => return Ok(()),
-            Availability::Up | Availability::Unproven => "the health check has not passed yet",
-            Availability::Unhealthy => "the health check fails",
-            Availability::Refusing(_) => "connections fail",
-            Availability::Ejected(_) => "the endpoint is ejected after errors",
-            Availability::HalfOpen | Availability::Open(_) => "the circuit breaker is open",
-        };
-        Err(self.last_error().map_or_else(|| reason.to_owned(), |error| format!("{reason} ({error})")))
+        let condition = self.condition(settings, self.availability(settings, instant_to_ms(Instant::now())));
+        match condition.unwrap_or(Condition::Unchecked) {
+            Condition::Unchecked if settings.health_check.is_some() => {
+                Err(self.with_last_error("the health check has not passed yet"))
+            }
+            condition => self.describe_problem(condition).map_or(Ok(()), Err),
+        }
+    }
+
+    /// Stores the condition that is being reported. Returns the previous condition, or `None` if it is the same.
+    pub(super) fn mark_reported(&self, condition: Condition, at_ms: u64) -> Option<Condition> {
+        let before = Some(self.reported_condition()).filter(|before| *before != condition)?;
+        let index = CONDITIONS.iter().position(|known| *known == condition)?;
+        self.reported_at_ms.store(at_ms, Ordering::Relaxed);
+        self.reported.store(index as u8, Ordering::Release);
+        Some(before)
+    }
+
+    fn reported_condition(&self) -> Condition {
+        CONDITIONS[usize::from(self.reported.load(Ordering::Acquire))]
+    }
+
+    /// Returns the Unix time in milliseconds at which the endpoint entered its current `condition`, or `None` if the condition
+    /// never changed.
+    pub(super) fn since_ms(&self, condition: Condition) -> Option<u64> {
+        if self.reported_condition() != condition {
+            // The change is so recent that it has not been reported yet.
+            return Some(wall_clock_ms());
+        }
+        Some(self.reported_at_ms.load(Ordering::Relaxed)).filter(|at_ms| *at_ms > 0)
+    }
+
+    /// Returns whether the cause of a failure should be logged, which is the case once a minute.
+    pub(super) fn may_log_cause(&self) -> bool {
+        self.cause_warnings.admit(CAUSE_WARNING_INTERVAL)
     }
 
     /// Withholds requests from the endpoint until a health check succeeds.
@@ -198,14 +271,14 @@ impl EndpointState {
     }
 
     /// Handles a registration of this address in the service registry. A higher `epoch` suggests that the
-    /// backend has restarted, so any ejection or back-off ends immediately. In case it is still broken, one
+    /// backend has restarted, so any ejection or outage ends immediately. In case it is still broken, one
     /// more failure takes it out of rotation again.
     pub(crate) fn note_registration(&self, epoch: u64, now_ms: u64) {
         if self.epoch.fetch_max(epoch, Ordering::Relaxed) >= epoch {
             return;
         }
-        let was_refusing = self.refuses_until_ms.swap(0, Ordering::Relaxed) > now_ms;
-        if was_refusing | self.outlier.end_ejection(now_ms) | self.breaker.force_half_open() {
+        self.stall.record_response(0);
+        if self.outage.end() | self.outlier.end_ejection(now_ms) | self.breaker.force_half_open() {
             self.service.bump_version();
         }
         if self.health() == Health::Unhealthy {
@@ -220,15 +293,46 @@ impl EndpointState {
         }
     }
 
-    /// Records a connect failure, and avoids the endpoint for an exponentially growing time.
-    pub(crate) fn record_connect_failure(&self, now_ms: u64) {
-        if self.refuses_until_ms.load(Ordering::Relaxed) > now_ms {
-            return;
+    /// Records a connect failure. See [`OutageState::record`] for `is_harmless`.
+    pub(super) fn record_connect_failure(&self, error: &str, is_harmless: bool, now_ms: u64) {
+        self.record_outage(Outage::Refusing, error, is_harmless, now_ms);
+    }
+
+    /// Records a request that failed on an open connection, before any response. The failure concerns only that request if the
+    /// endpoint has responded to others since `sent_ms`.
+    pub(super) fn record_failure_without_response(&self, error: &str, sent_ms: u64, now_ms: u64) {
+        if !self.stall.has_responded_since(sent_ms) && self.outage.count_failure_without_response() {
+            self.record_outage(Outage::Dropping, error, false, now_ms);
         }
-        let times = self.refused.fetch_add(1, Ordering::Relaxed).min(10);
-        let time = (CONNECT_BACKOFF_MIN * (1 << times)).min(CONNECT_BACKOFF_MAX);
-        self.refuses_until_ms.store(now_ms + time.as_millis() as u64, Ordering::Relaxed);
-        self.service.bump_version();
+    }
+
+    /// Records that the endpoint has left its trial requests unanswered while other endpoints responded.
+    pub(super) fn record_hang(&self, now_ms: u64) {
+        self.record_outage(Outage::Hanging, HANG_ERROR, false, now_ms);
+    }
+
+    #[cold]
+    fn record_outage(&self, kind: Outage, error: &str, is_harmless: bool, now_ms: u64) {
+        self.record_last_error(error);
+        if self.outage.record(kind, is_harmless, now_ms) {
+            self.service.bump_version();
+        }
+    }
+
+    /// Records that a connection was established, including its TLS handshake.
+    pub(super) fn record_connection(&self) {
+        if self.outage.record_connection() {
+            self.service.bump_version();
+        }
+    }
+
+    /// Records a response of any status. `is_trial` is true if the endpoint had an outage when the request was sent.
+    #[inline]
+    pub(super) fn record_response(&self, is_trial: bool, now_ms: u64) {
+        self.stall.record_response(now_ms);
+        if self.outage.record_response(is_trial) {
+            self.service.bump_version();
+        }
     }
 
     pub(crate) fn health(&self) -> Health {
@@ -241,20 +345,8 @@ impl EndpointState {
 
     pub(crate) fn set_health(&self, health: Health) {
         if self.health.swap(health as u8, Ordering::AcqRel) != health as u8 {
-            self.health_since.store(wall_clock_ms(), Ordering::Relaxed);
             self.service.bump_version();
         }
-    }
-
-    /// Returns the Unix time in milliseconds at which the endpoint entered this state, or `None` if it never
-    /// changed.
-    pub(crate) fn availability_changed_at_ms(&self, availability: Availability) -> Option<u64> {
-        let since = match availability {
-            Availability::Up | Availability::Unhealthy | Availability::Unproven => &self.health_since,
-            Availability::Refusing(_) => &self.last_error_ms,
-            Availability::HalfOpen | Availability::Ejected(_) | Availability::Open(_) => &self.out_since,
-        };
-        Some(since.load(Ordering::Relaxed)).filter(|since| *since > 0)
     }
 
     /// Stores the latest error for status reports. Repeating the same error does not allocate.
@@ -275,11 +367,6 @@ impl EndpointState {
 
     /// Records a successful request. `probe` is true for the probe of a half-open breaker.
     pub(crate) fn record_success(&self, settings: &Service, probe: bool) {
-        if self.refused.load(Ordering::Relaxed) != 0 {
-            self.refused.store(0, Ordering::Relaxed);
-            self.refuses_until_ms.store(0, Ordering::Relaxed);
-            self.service.bump_version();
-        }
         if settings.outlier.is_some() {
             self.outlier.record_success();
         }
@@ -297,11 +384,6 @@ impl EndpointState {
     pub(crate) fn record_failure(&self, settings: &Service, probe: bool, now_ms: u64) -> bool {
         match &settings.circuit_breaker {
             Some(breaker) if self.breaker.record_failure(probe, now_ms, breaker) => {
-                // Record when the breaker opened. If it only reopened after a half-open trial request, keep
-                // the original time.
-                if !probe {
-                    self.out_since.store(wall_clock_ms(), Ordering::Relaxed);
-                }
                 self.service.bump_version();
             }
             Some(_) => {}
@@ -311,28 +393,27 @@ impl EndpointState {
         settings.outlier.as_ref().is_some_and(|outlier| self.outlier.record_failure(outlier))
     }
 
-    /// Ejects the endpoint and returns the duration, unless that would exceed `max_ejected_percent` of `all`.
+    /// Ejects the endpoint, unless that would exceed `max_ejected_percent` of `all`. Returns whether it was ejected.
     pub(crate) fn eject<'a>(
         &self,
         settings: &OutlierSettings,
         all: impl ExactSizeIterator<Item = &'a Arc<EndpointState>>,
         now_ms: u64,
-    ) -> Option<Duration> {
+    ) -> bool {
         // Skip the ejection if another worker is ejecting an endpoint, because both together could exceed
         // `max_ejected_percent`. This endpoint's next error triggers another attempt.
         if self.service.ejecting.swap(true, Ordering::Acquire) {
-            return None;
+            return false;
         }
         let allowed = ejected_endpoints_max(settings, all.len());
         let out = all.filter(|state| state.outlier.ejected_until(now_ms).is_some()).count();
         let ejects = out < allowed && self.outlier.ejected_until(now_ms).is_none();
-        let time = ejects.then(|| self.outlier.eject(now_ms, settings));
-        self.service.ejecting.store(false, Ordering::Release);
-        if time.is_some() {
-            self.out_since.store(wall_clock_ms(), Ordering::Relaxed);
+        if ejects {
+            self.outlier.eject(now_ms, settings);
             self.service.bump_version();
         }
-        time
+        self.service.ejecting.store(false, Ordering::Release);
+        ejects
     }
 }
 
@@ -351,8 +432,7 @@ mod tests {
             let service = Arc::new(ServiceState::default());
             let all: Vec<_> =
                 (0..count).map(|_| Arc::new(EndpointState::new(Arc::clone(&service)))).collect();
-            let eject =
-                |now| all.iter().filter(|state| state.eject(&settings, all.iter(), now).is_some()).count();
+            let eject = |now| all.iter().filter(|state| state.eject(&settings, all.iter(), now)).count();
             assert_eq!(eject(10), allowed, "of {count}");
             assert_eq!(service.version(), allowed as u64);
             assert_eq!(eject(1_009), 0, "they are still out");

@@ -6,6 +6,8 @@
 //! change keeps its task, counts and schedule.
 
 pub(crate) mod http2;
+pub(crate) mod monitor;
+pub(crate) mod snapshot;
 
 use std::{collections::HashMap, io, mem, sync::Arc, time::Duration};
 
@@ -21,8 +23,9 @@ use tokio::{
     time::Instant,
 };
 use tokio_rustls::TlsConnector;
-use tracing::{debug, info, warn};
+use tracing::debug;
 
+use self::monitor::{HealthEvents, Monitor};
 use crate::{
     shared::Slots,
     upstream::{
@@ -58,6 +61,7 @@ const PROXY_HEADER_V2: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 pub(crate) struct Prober {
     services: watch::Sender<Slots<Arc<Upstream>>>,
     pub(crate) runtime: RuntimeMetrics,
+    pub(crate) events: HealthEvents,
 }
 
 /// The running health check of one endpoint.
@@ -103,6 +107,8 @@ impl Prober {
         let (services, mut updates) = watch::channel(Slots::default());
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let metrics = runtime.metrics();
+        let events = HealthEvents::default();
+        runtime.spawn(Monitor::run(updates.clone(), Arc::clone(&events)));
         std::thread::Builder::new().name("proxy-health".into()).spawn(move || {
             runtime.block_on(async move {
                 let pools = ProbePermits::new_permit_pools();
@@ -119,7 +125,7 @@ impl Prober {
                 }
             });
         })?;
-        Ok(Prober { services, runtime: metrics })
+        Ok(Prober { services, runtime: metrics, events })
     }
 
     /// Replaces the set of services to check.
@@ -254,22 +260,20 @@ async fn run_checks(
             }
         };
         let endpoint = &*target.address;
-        if let Err(reason) = &outcome {
-            debug!(%service, endpoint, %reason, "a health check failed");
-            state.record_last_error(reason);
+        match &outcome {
+            Err(reason) => {
+                debug!(%service, endpoint, %reason, "a health check failed");
+                state.record_last_error(reason);
+            }
+            // A TCP probe does not show that the TLS handshake succeeds.
+            Ok(()) if check.r#type == Probe::Tcp && transport.tls.is_some() => {}
+            Ok(()) => state.record_connection(),
         }
         // A new endpoint becomes healthy after a single successful probe.
         let is_first_good = outcome.is_ok() && is_new;
         if let Some(health) =
             streak.record_probe_result(outcome.is_ok(), &check).or(is_first_good.then_some(Health::Healthy))
-            && health != state.health()
         {
-            match &outcome {
-                Ok(()) => info!(%service, endpoint, "upstream health check passed: an endpoint is healthy"),
-                Err(reason) => {
-                    warn!(%service, endpoint, %reason, "upstream health check failed: an endpoint is unhealthy");
-                }
-            }
             state.set_health(health);
         }
     }

@@ -123,6 +123,11 @@ impl Http1Connection {
         self.responses.data_left()
     }
 
+    /// Returns whether the whole request has been written.
+    pub(crate) fn is_request_complete(&self) -> bool {
+        self.request.is_done() && !self.write_closed
+    }
+
     /// Marks the connection as idle after a request.
     pub(crate) fn mark_idle(&mut self) {
         self.reused = true;

@@ -43,9 +43,13 @@ const STREAM_LIMIT_UNKNOWN: usize = usize::MAX - 1;
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of response bytes that an endpoint may send ahead of the client.
 const STREAM_WINDOW: u32 = 256 << 10;
-/// The connection-level receive window. It is large, so that one stalled client does not block other clients'
-/// responses.
-const CONNECTION_WINDOW: u32 = 64 << 20;
+/// The connection-level receive window, which is the largest that HTTP/2 allows.
+const CONNECTION_WINDOW: u32 = i32::MAX as u32;
+/// Maximum number of streams on a connection. Their windows together are at most half of the connection's window, so that paused
+/// responses cannot block the others.
+const STREAMS_MAX: usize = (CONNECTION_WINDOW / 2 / STREAM_WINDOW) as usize;
+/// If request bodies wait for this long and none advances, the endpoint's connection window may be used up.
+const SEND_STALL_TIME: Duration = Duration::from_millis(100);
 
 /// The usual size of the buffers into which `h2` reads frames.
 const H2_READ_BUFFER_BYTES: usize = 16 << 10;
@@ -61,6 +65,10 @@ pub(crate) struct Http2Session {
     /// The total number of requests assigned to this connection.
     carried: Cell<u64>,
     idle_since: Cell<Instant>,
+    /// The number of request bodies that wait for the endpoint's flow-control windows.
+    blocked_bodies: Cell<usize>,
+    /// While `blocked_bodies` is above 0, the time at which a request body last advanced.
+    blocked_since: Cell<Instant>,
     /// Whether the connection accepts no new requests.
     is_over: Rc<Cell<bool>>,
     driver: AbortHandle,
@@ -94,6 +102,8 @@ struct BodySender {
     data: Bytes,
     /// Trailers to send after `data`.
     trailers: Option<HeaderMap>,
+    /// Whether data was sent since this flag was last taken.
+    has_advanced: bool,
 }
 
 #[derive(Debug)]
@@ -148,6 +158,8 @@ impl Http2Session {
             streams: Cell::new(0),
             carried: Cell::new(0),
             idle_since: Cell::new(Instant::now()),
+            blocked_bodies: Cell::new(0),
+            blocked_since: Cell::new(Instant::now()),
             is_over,
             driver,
         }))
@@ -157,7 +169,22 @@ impl Http2Session {
     pub(crate) fn has_stream_capacity(&self) -> bool {
         match self.requests.current_max_send_streams() {
             STREAM_LIMIT_UNKNOWN => self.streams.get() == 0,
-            streams_max => self.streams.get() < streams_max,
+            streams_max => self.streams.get() < streams_max.min(STREAMS_MAX),
+        }
+    }
+
+    /// Returns whether bodies that the endpoint does not read may have used up its window for the whole connection, so that a new
+    /// request should use another connection. `h2` does not reveal which window a body waits for.
+    pub(crate) fn may_be_out_of_window(&self) -> bool {
+        self.blocked_bodies.get() > 0 && self.blocked_since.get().elapsed() >= SEND_STALL_TIME
+    }
+
+    /// Records the state of one request body after it has sent what it could.
+    fn record_sending(&self, was_blocked: bool, is_blocked: bool, has_advanced: bool) {
+        let before = self.blocked_bodies.get();
+        self.blocked_bodies.set(before + usize::from(is_blocked) - usize::from(was_blocked));
+        if self.blocked_bodies.get() > 0 && (has_advanced || before == 0) {
+            self.blocked_since.set(Instant::now());
         }
     }
 
@@ -181,7 +208,13 @@ impl Http2Session {
             is_reused: self.carried.get() > 1,
             is_head: false,
             request: None,
-            sending: BodySender { body: RequestBody::None, stream: None, data: Bytes::new(), trailers: None },
+            sending: BodySender {
+                body: RequestBody::None,
+                stream: None,
+                data: Bytes::new(),
+                trailers: None,
+                has_advanced: false,
+            },
             response: ResponseState::None,
             has_received: false,
             left: None,
@@ -304,8 +337,14 @@ impl Http2Stream {
             self.response = ResponseState::Awaited(response);
             self.sending.stream = (!is_all).then_some(stream);
         }
-        if let Poll::Ready(Err(_)) = self.sending.poll(cx) {
-            return Poll::Ready(Err(ResponseError::Body));
+        if self.sending.stream.is_some() {
+            let was_blocked = self.sending.is_blocked();
+            let sent = self.sending.poll(cx);
+            let has_advanced = std::mem::take(&mut self.sending.has_advanced);
+            self.session.record_sending(was_blocked, self.sending.is_blocked(), has_advanced);
+            if let Poll::Ready(Err(_)) = sent {
+                return Poll::Ready(Err(ResponseError::Body));
+            }
         }
         // The previous chunk has been forwarded, and the release counts as the connection's progress.
         self.memory.resize(0);
@@ -401,12 +440,18 @@ impl Http2Stream {
 
 impl Drop for Http2Stream {
     fn drop(&mut self) {
+        self.session.record_sending(self.sending.is_blocked(), false, false);
         self.session.streams.set(self.session.streams.get() - 1);
         self.session.idle_since.set(Instant::now());
     }
 }
 
 impl BodySender {
+    /// Returns whether data is waiting for a flow-control window.
+    fn is_blocked(&self) -> bool {
+        self.stream.is_some() && !self.data.is_empty()
+    }
+
     /// Sends body data as flow control permits. Fails only if reading the body fails.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while let Some(stream) = &mut self.stream {
@@ -444,6 +489,7 @@ impl BodySender {
             }
             let piece = self.data.split_to(stream.capacity().min(self.data.len()));
             let ends = self.data.is_empty() && self.trailers.is_none() && self.body.is_end_stream();
+            self.has_advanced = true;
             if stream.send_data(piece, ends).is_err() || ends {
                 self.stream = None;
             }

@@ -1,29 +1,23 @@
-//! The per-worker state of an endpoint: its connection pool, metrics and [`EndpointLoad`].
+//! The per-worker state of an endpoint: its connection pool, its metrics, and a copy of its availability.
 
 use std::{
     cell::{Cell, OnceCell},
     rc::Rc,
     sync::Arc,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
+use gogate_config::document::Pool as Bounds;
 use gogate_http::worker::metrics::{EndpointMetrics, WorkerMetrics};
 use gogate_telemetry::traffic::{RequestTotals, UpstreamConnections};
 
-use crate::upstream::{breaker::SuccessCounter, endpoint::EndpointState, pool::Pool, target::Target};
-
-/// The minimum fraction of its traffic that an endpoint gets during slow start (Envoy's default).
-const SLOW_START_FRACTION_MIN: f64 = 0.1;
-/// The time constant with which latency samples decay (Finagle's default for peak EWMA).
-const LATENCY_DECAY_TIME: Duration = Duration::from_secs(10);
-/// The latency assumed for an endpoint that has requests in flight but has never responded.
-const UNKNOWN_LATENCY_NS: f64 = 1e15;
-
-/// Pairs of `(requests, time)`. An endpoint is unresponsive if it has left that many requests unanswered,
-/// while another endpoint has answered a request sent `time` after the first of them. A single unanswered
-/// request is not enough, because it may be a long poll.
-const UNRESPONSIVE_THRESHOLDS: [(u32, Duration); 2] =
-    [(2, Duration::from_millis(750)), (8, Duration::from_millis(50))];
+use crate::upstream::{
+    breaker::SuccessCounter,
+    endpoint::{Availability, EndpointState},
+    outage::Outage,
+    pool::Pool,
+    target::Target,
+};
 
 /// One worker's state for an endpoint.
 #[derive(Debug)]
@@ -34,27 +28,31 @@ pub(crate) struct LocalEndpoint {
     /// The pool is created on first use, because many endpoints of a large registry get no requests.
     pool: OnceCell<Rc<Pool>>,
     is_removed: Cell<bool>,
-    pub(crate) load: EndpointLoad,
+    /// The number of this worker's requests and streams.
+    in_flight: Cell<u32>,
+    /// Whether `in_flight` is included in the endpoint's node-wide load.
+    is_counted: Cell<bool>,
     /// The metrics are allocated on the first request.
     metrics: OnceCell<Rc<EndpointMetrics>>,
     /// This worker's success counter for the circuit breaker, allocated on first use.
     successes: OnceCell<Arc<SuccessCounter>>,
     pub(crate) state: Arc<EndpointState>,
-    /// Whether selecting the endpoint needs extra checks, for a half-open breaker or slow start.
-    pub(crate) needs_admission_check: Cell<bool>,
-    pub(crate) was_up: Cell<bool>,
+    pub(super) standing: Cell<Standing>,
+    /// Whether the balancer picks among this endpoint and others.
+    pub(super) is_candidate: Cell<bool>,
     /// Whether the endpoint and this node are known to be in different zones.
     pub(super) is_in_other_zone: Cell<bool>,
-    pub(crate) ramp: Cell<Option<SlowStart>>,
 }
 
-/// The progress of an endpoint's slow start.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct SlowStart {
-    pub(crate) since: Instant,
-    /// An accumulator that throttles traffic during slow start. Each time the balancer picks the endpoint, it
-    /// grows by the allowed traffic fraction, and the endpoint takes the request once it reaches 1.
-    pub(crate) earned: f64,
+/// What an endpoint's [`Availability`] means for its selection. Workers update it whenever the service's version changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Standing {
+    Up,
+    HalfOpen,
+    Unproven(Option<Outage>),
+    Down(Outage),
+    /// The endpoint receives no requests, not even as a last resort.
+    Excluded,
 }
 
 /// An endpoint that may take requests now.
@@ -64,26 +62,32 @@ pub(crate) struct CandidateEndpoint {
     pub(crate) weight: u32,
 }
 
-/// The per-endpoint statistics that load balancers use.
-#[derive(Debug)]
-pub(crate) struct EndpointLoad {
-    pub(crate) in_flight: Cell<u32>,
-    /// The endpoint's index in the load balancer's list of available endpoints, or `None` while it is not in
-    /// that list.
-    pub(crate) candidate: Cell<Option<usize>>,
-    /// The tie-breaker of `least_connections`: among equally loaded endpoints, the lowest value wins. It
-    /// grows with each request.
-    pub(crate) turn: Cell<u64>,
-    /// How many requests fewer than its `weighted_round_robin` share the endpoint had received when the
-    /// balancer was last rebuilt.
-    pub(crate) owed: Cell<f64>,
-    latency_ns: Cell<f64>,
-    measured: Cell<Instant>,
-    /// The number of requests that are waiting for response headers.
-    waiting: Cell<u32>,
-    /// How many requests were sent since the endpoint last responded, including cancelled requests, and when
-    /// the first of them started.
-    since_response: Cell<(u32, Instant)>,
+impl Standing {
+    pub(super) fn of(availability: Availability) -> Self {
+        match availability {
+            Availability::Up => Self::Up,
+            Availability::HalfOpen => Self::HalfOpen,
+            Availability::Unproven(outage) => Self::Unproven(outage.map(|outage| outage.kind)),
+            Availability::Down(outage) => Self::Down(outage.kind),
+            Availability::Unhealthy | Availability::Ejected(_) | Availability::Open(_) => Self::Excluded,
+        }
+    }
+
+    pub(super) fn outage(self) -> Option<Outage> {
+        match self {
+            Self::Down(outage) | Self::Unproven(Some(outage)) => Some(outage),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the endpoint may receive any requests. `is_last_resort` is true if no endpoint is available.
+    pub(super) fn is_candidate(self, is_last_resort: bool) -> bool {
+        match self {
+            Self::Up | Self::HalfOpen | Self::Down(_) => true,
+            Self::Unproven(_) => is_last_resort,
+            Self::Excluded => false,
+        }
+    }
 }
 
 impl LocalEndpoint {
@@ -98,14 +102,14 @@ impl LocalEndpoint {
             address: Arc::clone(&target.address),
             pool: OnceCell::new(),
             is_removed: Cell::new(false),
-            load: EndpointLoad::default(),
+            in_flight: Cell::new(0),
+            is_counted: Cell::new(false),
             metrics: metrics.map_or_else(OnceCell::new, OnceCell::from),
             successes: OnceCell::new(),
             state,
-            needs_admission_check: Cell::new(false),
-            was_up: Cell::new(false),
+            standing: Cell::new(Standing::Up),
+            is_candidate: Cell::new(false),
             is_in_other_zone: Cell::new(false),
-            ramp: Cell::new(None),
         }
     }
 
@@ -152,7 +156,7 @@ impl LocalEndpoint {
     /// Retires an endpoint that was removed at `since`. Requests in flight finish and are still counted.
     pub(crate) fn retire(&self, service: &Arc<str>, metrics: &WorkerMetrics, since: Instant) {
         self.close();
-        if self.metrics.get().is_some() || self.load.in_flight.get() > 0 {
+        if self.metrics.get().is_some() || self.in_flight() > 0 {
             metrics.retain_removed_endpoint(service, &self.address, self.metrics(), since);
         }
     }
@@ -166,144 +170,51 @@ impl LocalEndpoint {
             .then(|| RequestTotals { connections, ..counted.unwrap_or_default() })
     }
 
-    /// Returns whether slow start lets the endpoint take this request. The fraction of requests that it takes
-    /// grows linearly over `slow_start`.
-    pub(crate) fn passes_slow_start(&self, now: Instant, slow_start: Duration) -> bool {
-        let Some(ramp) = self.ramp.get() else { return true };
-        let share = now.saturating_duration_since(ramp.since).as_secs_f64() / slow_start.as_secs_f64();
-        let earned = ramp.earned + share.max(SLOW_START_FRACTION_MIN);
-        let taken = earned >= 1.0;
-        let earned = if taken { earned - 1.0 } else { earned };
-        self.ramp.set((share < 1.0).then_some(SlowStart { earned, ..ramp }));
-        taken
-    }
-}
-
-impl Default for EndpointLoad {
-    fn default() -> Self {
-        Self {
-            in_flight: Cell::new(0),
-            candidate: Cell::new(None),
-            turn: Cell::new(0),
-            owed: Cell::new(0.0),
-            latency_ns: Cell::new(0.0),
-            measured: Cell::new(Instant::now()),
-            waiting: Cell::new(0),
-            since_response: Cell::new((0, Instant::now())),
-        }
-    }
-}
-
-impl EndpointLoad {
-    pub(crate) fn candidate_index(&self) -> Option<usize> {
-        self.candidate.get()
+    /// Returns the number of this worker's requests and streams.
+    pub(super) fn in_flight(&self) -> u32 {
+        self.in_flight.get()
     }
 
-    pub(crate) fn set_candidate_index(&self, index: Option<usize>) {
-        self.candidate.set(index);
+    /// Returns whether this worker's requests count in the endpoint's node-wide load.
+    pub(super) fn is_counted(&self) -> bool {
+        self.is_counted.get()
     }
 
-    pub(crate) fn add_request(&self, now: Instant) {
-        self.in_flight.set(self.in_flight.get() + 1);
-        self.waiting.set(self.waiting.get() + 1);
-        let (requests, first) = self.since_response.get();
-        self.since_response.set((requests.saturating_add(1), if requests == 0 { now } else { first }));
-    }
-
-    /// Records that a request has stopped waiting for its response head.
-    pub(crate) fn finish_waiting_for_response(&self, has_response: bool) {
-        self.waiting.set(self.waiting.get().saturating_sub(1));
-        if has_response {
-            self.since_response.update(|(_, first)| (0, first));
+    /// Starts or stops counting this worker's requests in the node-wide load, including those that are in flight.
+    pub(super) fn set_counted(&self, is_counted: bool) {
+        match (self.is_counted.replace(is_counted), is_counted) {
+            (false, true) => self.state.load.add_requests(self.in_flight()),
+            (true, false) => self.state.load.remove_requests(self.in_flight()),
+            _ => {}
         }
     }
 
-    /// Returns whether the endpoint appears to hang while others respond. `served` is the start time of the
-    /// newest request that any endpoint has answered. Returns false if no request is waiting, so that the
-    /// endpoint gets a chance to recover.
-    pub(crate) fn is_unresponsive(&self, served: Instant) -> bool {
-        let (requests, first) = self.since_response.get();
-        self.waiting.get() > 0
-            && UNRESPONSIVE_THRESHOLDS
-                .iter()
-                .any(|(least, time)| requests >= *least && served > first + *time)
+    /// Adds a request to the node-wide load. Returns `false` if `limit` requests are in flight.
+    #[inline]
+    pub(super) fn try_reserve(&self, limit: Option<u32>) -> bool {
+        !self.is_counted() || self.state.load.try_add_request(limit.unwrap_or(u32::MAX))
     }
 
-    pub(crate) fn remove_request(&self) {
-        self.in_flight.set(self.in_flight.get() - 1);
-    }
-
-    /// Records a latency sample. The average jumps up to a higher sample, and decays towards a lower one.
-    pub(crate) fn record_latency(&self, latency: Duration, now: Instant) {
-        let latency = latency.as_nanos() as f64;
-        let old_weight = self.latency_decay_factor(now);
-        let before = self.latency_ns.get();
-        let mean =
-            if latency > before { latency } else { before * old_weight + latency * (1.0 - old_weight) };
-        self.latency_ns.set(mean);
-        self.measured.set(now);
-    }
-
-    /// Returns the peak EWMA latency times the requests in flight, including a new one. The latency decays,
-    /// so that a formerly slow endpoint is tried again.
-    pub(crate) fn peak_ewma_cost(&self, now: Instant) -> f64 {
-        let requests = f64::from(self.in_flight.get());
-        let latency = self.latency_ns.get();
-        if latency == 0.0 && requests > 0.0 {
-            return UNKNOWN_LATENCY_NS * requests;
-        }
-        latency * self.latency_decay_factor(now) * (requests + 1.0)
-    }
-
-    fn latency_decay_factor(&self, now: Instant) -> f64 {
-        let elapsed = now.saturating_duration_since(self.measured.get());
-        (-elapsed.as_secs_f64() / LATENCY_DECAY_TIME.as_secs_f64()).exp()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn more_unanswered_requests_mark_an_endpoint_unresponsive_sooner() {
-        for (requests, ms, expected) in
-            [(1, 60_000, false), (2, 700, false), (2, 800, true), (8, 60, true), (500, 40, false)]
-        {
-            let (load, now) = (EndpointLoad::default(), Instant::now());
-            (0..requests).for_each(|_| load.add_request(now));
-            assert_eq!(
-                load.is_unresponsive(now + Duration::from_millis(ms)),
-                expected,
-                "{requests} in {ms} ms"
-            );
+    pub(super) fn cancel_reservation(&self) {
+        if self.is_counted() {
+            self.state.load.remove_requests(1);
         }
     }
 
-    #[test]
-    fn an_unresponsive_endpoint_gets_one_request_at_a_time() {
-        let (load, now) = (EndpointLoad::default(), Instant::now());
-        let later = now + Duration::from_secs(5);
-        load.add_request(now);
-        for _ in 0..3 {
-            load.finish_waiting_for_response(false);
-            assert!(!load.is_unresponsive(later));
-            load.add_request(later);
-            assert!(load.is_unresponsive(later));
-        }
-        load.finish_waiting_for_response(true);
-        (0..10).for_each(|_| load.add_request(later));
-        assert!(!load.is_unresponsive(later));
+    /// Assigns a request to this worker, after [`Self::try_reserve`] on any worker.
+    pub(super) fn start_request(&self) {
+        self.in_flight.set(self.in_flight() + 1);
     }
 
-    #[test]
-    fn peak_ewma_rises_immediately_and_falls_gradually() {
-        let (load, now) = (EndpointLoad::default(), Instant::now());
-        load.record_latency(Duration::from_millis(100), now);
-        load.record_latency(Duration::from_millis(1), now + LATENCY_DECAY_TIME);
-        let mean = load.latency_ns.get();
-        assert!((30e6..40e6).contains(&mean), "{mean}");
-        load.record_latency(Duration::from_millis(50), now + LATENCY_DECAY_TIME);
-        assert_eq!(load.latency_ns.get(), 50e6);
+    pub(super) fn finish_request(&self) {
+        self.in_flight.set(self.in_flight() - 1);
+        self.cancel_reservation();
+    }
+
+    /// Returns whether `pool.max_connections` lets this worker send another request, or open another stream, without waiting.
+    #[inline]
+    pub(super) fn has_free_connection(&self, bounds: &Bounds, is_stream: bool) -> bool {
+        (self.in_flight() as usize) < bounds.max_connections
+            || self.pool().is_none_or(|pool| pool.has_free_connection(bounds, is_stream))
     }
 }

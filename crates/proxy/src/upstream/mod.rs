@@ -3,64 +3,80 @@
 //! Each worker has a [`LocalUpstream`] per service. [`LocalUpstream::choose`] returns a [`SelectedEndpoint`],
 //! which counts the request as in flight and receives its outcome.
 //!
+//! The load and health of an endpoint ([`endpoint`]), and the balancer's position, retry budget and queue of a service
+//! ([`traffic`]), belong to the whole node. A worker owns only its connections and counters.
+//!
 //! Endpoints that a reload does not change keep their pools and counters. A request references only its own
 //! endpoint, so that a long-lived stream does not keep old deployments in memory.
 
+mod admission;
 pub(super) mod backends;
 pub(super) mod balance;
 pub(super) mod body;
-pub(super) mod breaker;
+mod breaker;
+mod candidates;
+pub(super) mod clock;
 mod coalescing_writer;
 pub(super) mod connection;
 pub(super) mod endpoint;
+pub(super) mod family;
 pub(super) mod fastcgi;
 pub(super) mod forbidden;
 pub(super) mod health;
 pub(super) mod http1;
 pub(super) mod http2;
+mod idle_time;
+mod load;
 pub(super) mod local_endpoint;
 pub(super) mod names;
 mod origins;
+mod outage;
 pub(super) mod outgoing;
-pub(super) mod outlier;
+mod outlier;
 pub(super) mod plan;
 pub(super) mod pool;
+mod query;
+pub(super) mod queue;
 mod response_error;
 pub(super) mod retry;
 #[cfg(test)]
 mod reuse_tests;
+mod selected;
 mod selector;
+mod service_state;
+mod stall;
 pub(super) mod sticky;
 pub(super) mod target;
+pub(super) mod traffic;
 pub(super) mod transport;
+mod window;
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::RefCell,
     rc::{Rc, Weak},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use gogate_config::document::Balance;
 use gogate_http::worker::{
     Worker,
-    error::ProxyError,
     metrics::{ServiceMetrics, WorkerMetrics},
 };
-use http::StatusCode;
+use tokio::sync::Semaphore;
 
-pub(crate) use self::selector::{EndpointQuery, HoldQueue, Prospect};
+pub(crate) use self::{
+    query::{EndpointQuery, Refusal},
+    selected::SelectedEndpoint,
+};
 use crate::upstream::{
-    endpoint::instant_to_ms,
+    clock::instant_to_ms,
+    family::ServiceFamilies,
     local_endpoint::LocalEndpoint,
     plan::Upstream,
-    pool::Pool,
-    retry::{Budget, RetryReason},
-    selector::EndpointSelector,
+    queue::Grant,
+    selector::{AdmittedRequest, EndpointSelector},
 };
-
-/// Minimum time between two log lines about the cause of failed requests to one endpoint.
-const CAUSE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One worker's state for a service.
 #[derive(Debug)]
@@ -68,25 +84,7 @@ pub(crate) struct LocalUpstream {
     pub(crate) plan: Arc<Upstream>,
     /// The load-balancing state, which survives reloads.
     selector: Rc<RefCell<EndpointSelector>>,
-    pub(crate) budget: Rc<Budget>,
     pub(crate) metrics: Rc<ServiceMetrics>,
-}
-
-/// The endpoint chosen for a request, which counts as in flight until this value is dropped.
-///
-/// Report the outcome with [`SelectedEndpoint::record_success`] or [`SelectedEndpoint::record_failed_attempt`]. Dropping the
-/// value without either, as when the client disconnects, does not affect the endpoint's health.
-#[derive(Debug)]
-pub(crate) struct SelectedEndpoint {
-    /// The service's load-balancing state, which receives the request's outcome. The reference is weak, so
-    /// that a removed service can be freed.
-    selector: Weak<RefCell<EndpointSelector>>,
-    endpoint: Rc<LocalEndpoint>,
-    since: Instant,
-    /// Whether this is the one trial request that a half-open circuit breaker admits.
-    probe: Cell<bool>,
-    /// Whether the request is still waiting for its response head.
-    waits: Cell<bool>,
 }
 
 impl LocalUpstream {
@@ -98,6 +96,7 @@ impl LocalUpstream {
         worker: &Worker,
         since: Instant,
         zone: Option<&Arc<str>>,
+        families: &Arc<ServiceFamilies>,
     ) -> Self {
         // Reuse the previous connection pools only if the HTTP version and TLS settings are unchanged,
         // because requests in flight are encoded for the old protocol.
@@ -108,15 +107,15 @@ impl LocalUpstream {
                 previous.inspect(|previous| {
                     previous.selector.borrow_mut().retire_all_endpoints(&worker.metrics, since);
                 });
-                Rc::new(RefCell::new(EndpointSelector::new(&plan, worker.number, zone.cloned())))
+                Rc::new(RefCell::new(EndpointSelector::new(&plan, zone.cloned(), Arc::clone(families))))
             }
         };
         selector.borrow_mut().apply_service_config(&plan, &worker.metrics, since);
-        let (budget, metrics) = match previous {
-            Some(previous) => (Rc::clone(&previous.budget), Rc::clone(&previous.metrics)),
-            None => (Rc::default(), worker.metrics.take_retained_service_metrics(&plan.name)),
+        let metrics = match previous {
+            Some(previous) => Rc::clone(&previous.metrics),
+            None => worker.metrics.take_retained_service_metrics(&plan.name),
         };
-        Self { plan, selector, budget, metrics }
+        Self { plan, selector, metrics }
     }
 
     /// Returns the endpoints in configuration order. The list is empty until this worker uses the service.
@@ -133,7 +132,7 @@ impl LocalUpstream {
             .iter()
             .filter_map(Weak::upgrade)
             .filter(|endpoint| *endpoint.address == *address);
-        removed.chain(current.cloned()).map(|endpoint| u64::from(endpoint.load.in_flight.get())).sum()
+        removed.chain(current.cloned()).map(|endpoint| u64::from(endpoint.in_flight())).sum()
     }
 
     /// Retires a service that was removed from the routing table at `since`.
@@ -142,177 +141,80 @@ impl LocalUpstream {
         metrics.retain_removed_service(&self.plan.name, &self.metrics, since);
     }
 
-    /// Selects `endpoint` regardless of its health, because the client must reuse a connection that it
-    /// authenticated there, for example with NTLM.
-    pub(crate) fn select(&self, endpoint: Rc<LocalEndpoint>, now: Instant) -> SelectedEndpoint {
-        self.selector.borrow_mut().request_started(&endpoint, now);
-        let (probe, waits) = (Cell::new(false), Cell::new(true));
-        SelectedEndpoint { selector: Rc::downgrade(&self.selector), endpoint, since: now, probe, waits }
+    /// Selects an available endpoint for a request.
+    pub(crate) fn choose(&self, query: &EndpointQuery<'_>) -> Result<SelectedEndpoint, Refusal> {
+        let (mut selector, now_ms) = (self.selector.borrow_mut(), instant_to_ms(query.now));
+        let is_behind_queue = selector.has_queue() && !query.is_exempt_from_limit;
+        let admitted = selector.choose(query, is_behind_queue, now_ms)?;
+        Ok(self.start_request(&selector, admitted, query.now, now_ms))
     }
 
     /// Selects the first available endpoint that an extension has picked. Returns `None` if none of them is left.
     #[cold]
     pub(crate) fn choose_among(
         &self,
-        addresses: &[Box<str>],
+        addresses: &[impl AsRef<str>],
         query: &EndpointQuery<'_>,
-    ) -> Option<SelectedEndpoint> {
-        let endpoint = self.selector.borrow_mut().choose_among(addresses, query)?;
-        if endpoint.is_in_other_zone.get() {
-            self.metrics.count_cross_zone_request();
-        }
-        Some(self.select(endpoint, query.now))
+    ) -> Option<Result<SelectedEndpoint, Refusal>> {
+        let (mut selector, now_ms) = (self.selector.borrow_mut(), instant_to_ms(query.now));
+        let result = selector.choose_among(addresses, query, now_ms)?;
+        Some(result.map(|admitted| self.start_request(&selector, admitted, query.now, now_ms)))
     }
 
-    /// Returns the queue of the requests that wait for an endpoint of this service.
-    pub(crate) fn hold_queue(&self) -> Rc<HoldQueue> {
-        Rc::clone(self.selector.borrow_mut().hold_queue.get_or_insert_default())
-    }
-
-    /// Returns whether an attempt to reach an endpoint could succeed.
-    pub(crate) fn prospect(&self, now: Instant) -> Prospect {
-        self.selector.borrow_mut().prospect(now)
-    }
-
-    /// Selects an available endpoint for a request.
-    pub(crate) fn choose(&self, query: &EndpointQuery<'_>) -> Result<SelectedEndpoint, ProxyError> {
-        let (endpoint, probe) = self.selector.borrow_mut().choose(query)?;
-        if endpoint.is_in_other_zone.get() {
-            self.metrics.count_cross_zone_request();
-        }
-        Ok(SelectedEndpoint {
-            selector: Rc::downgrade(&self.selector),
-            endpoint,
-            since: query.now,
-            probe: Cell::new(probe),
-            waits: Cell::new(true),
+    /// Selects `endpoint` regardless of its health, because the client must reuse a connection that it
+    /// authenticated there, for example with NTLM.
+    #[cold]
+    pub(crate) fn select(
+        &self,
+        endpoint: &Rc<LocalEndpoint>,
+        now: Instant,
+    ) -> Result<SelectedEndpoint, Refusal> {
+        self.choose_among(&[&*endpoint.address], &EndpointQuery::any(now)).unwrap_or_else(|| {
+            endpoint.try_reserve(None);
+            let admitted = AdmittedRequest { endpoint: Rc::clone(endpoint), is_probe: false };
+            Ok(self.start_request(&self.selector.borrow(), admitted, now, instant_to_ms(now)))
         })
     }
-}
 
-impl SelectedEndpoint {
-    pub(crate) fn pool(&self) -> &Rc<Pool> {
-        self.endpoint.pool().expect("the pool is created when the endpoint is selected")
+    /// Starts a request that has waited in the queue. Returns `None` if the granted endpoint has since been removed or excluded.
+    pub(crate) fn accept(&self, grant: Grant) -> Option<SelectedEndpoint> {
+        let (mut selector, now) = (self.selector.borrow_mut(), Instant::now());
+        let admitted = selector.accept(grant, instant_to_ms(now))?;
+        Some(self.start_request(&selector, admitted, now, instant_to_ms(now)))
     }
 
-    pub(crate) fn endpoint(&self) -> &Rc<LocalEndpoint> {
-        &self.endpoint
-    }
-
-    /// Returns when the endpoint was selected.
-    pub(crate) fn selected_at(&self) -> Instant {
-        self.since
-    }
-
-    /// Records in the endpoint's metrics an attempt whose response is not sent to the client, for example
-    /// because it is retried.
-    pub(crate) fn count(&self, status: StatusCode) {
-        self.endpoint.metrics().count(status.as_u16(), self.since.elapsed());
-    }
-
-    /// Records a failure before the response head, counted under the status that the client would receive.
-    pub(crate) fn failed_before_response(&self, error: &ProxyError) {
-        let detail = error.operator_detail();
-        match RetryReason::from_error(error) {
-            Some(RetryReason::Connect) => self.record_connect_failure(detail),
-            _ => self.record_failed_attempt(detail),
+    #[inline]
+    fn start_request(
+        &self,
+        selector: &EndpointSelector,
+        admitted: AdmittedRequest,
+        now: Instant,
+        now_ms: u64,
+    ) -> SelectedEndpoint {
+        selector.start_request(&admitted.endpoint, now_ms);
+        if admitted.endpoint.is_in_other_zone.get() {
+            self.metrics.count_cross_zone_request();
         }
-        self.count(error.report_info().status);
+        SelectedEndpoint::new(
+            &self.selector,
+            admitted,
+            now,
+            matches!(self.plan.service.balance, Balance::PeakEwma),
+        )
     }
 
-    /// Logs why the request for `path` has failed, if the error has a cause that its response does not reveal.
-    #[cold]
-    pub(crate) fn log_cause(&self, error: &ProxyError, path: &str) {
-        if let Some(cause) = error.cause()
-            && let Some(selector) = self.selector.upgrade()
-            && self.endpoint.state.cause_warnings.admit(CAUSE_WARNING_INTERVAL)
-        {
-            let (service, endpoint) = (&selector.borrow().plan.name, &*self.endpoint.address);
-            tracing::warn!(%service, endpoint, path, cause, "a request to an endpoint failed");
-        }
+    /// Wakes the service's waiting requests that can continue, on all workers.
+    pub(crate) fn dispatch(&self) {
+        self.selector.borrow_mut().dispatch();
     }
 
-    /// Records a connect failure of a service with `timeouts.hold`. It does not count towards ejections and circuit breakers,
-    /// because these would outlast a restart.
-    pub(crate) fn record_outage(&self, error: &ProxyError) {
-        self.endpoint.state.record_last_error(error.operator_detail());
-        self.endpoint.state.record_connect_failure(instant_to_ms(Instant::now()));
+    /// Returns whether the service was removed, or its protocol or TLS settings have changed.
+    pub(crate) fn is_removed(&self) -> bool {
+        self.selector.borrow().is_removed
     }
 
-    /// Records a connect failure.
-    pub(crate) fn record_connect_failure(&self, error: &str) {
-        self.endpoint.state.record_connect_failure(instant_to_ms(Instant::now()));
-        self.record_failed_attempt(error);
-    }
-
-    fn stop_waiting_for_response(&self, has_response: bool) {
-        if self.waits.take() {
-            self.endpoint.load.finish_waiting_for_response(has_response);
-        }
-    }
-
-    /// Returns the id that identifies the endpoint within its service.
-    pub(crate) fn id(&self) -> u64 {
-        self.endpoint.id
-    }
-
-    /// Records that the endpoint accepted the connection (TCP) or sent a response head (HTTP). `last_tick_time` is
-    /// the worker's cached time.
-    pub(crate) fn record_success(&self, last_tick_time: Instant) {
-        self.stop_waiting_for_response(true);
-        let Some(selector) = self.selector.upgrade() else { return };
-        let mut selector = selector.borrow_mut();
-        selector.record_answered_request(self.since);
-        let service = &*selector.plan.service;
-        if let Some(breaker) = &service.circuit_breaker {
-            self.endpoint.breaker_success_counter().record_success(instant_to_ms(last_tick_time), breaker);
-        }
-        self.endpoint.state.record_success(service, self.probe.take());
-        if service.balance == Balance::PeakEwma {
-            let now = Instant::now();
-            self.endpoint.load.record_latency(now.saturating_duration_since(self.since), now);
-        }
-    }
-
-    /// Records a connect error, reset, timeout, malformed response, or a 502, 503 or 504.
-    pub(crate) fn record_failed_attempt(&self, error: &str) {
-        let had_response = !self.waits.get();
-        self.stop_waiting_for_response(false);
-        let Some(selector) = self.selector.upgrade() else { return };
-        let plan = &selector.borrow().plan;
-        let (service, state) = (&*plan.service, &self.endpoint.state);
-        if had_response && service.circuit_breaker.is_some() {
-            self.endpoint.breaker_success_counter().retract_success();
-        }
-        state.record_last_error(error);
-        let now = Instant::now();
-        if state.record_failure(service, self.probe.take(), instant_to_ms(now))
-            && let Some(outlier) = &service.outlier
-        {
-            let all = plan.endpoints.iter().map(|endpoint| &endpoint.state);
-            if let Some(time) = state.eject(outlier, all, instant_to_ms(now)) {
-                let endpoint = &*self.endpoint.address;
-                tracing::warn!(service = %plan.name, endpoint, ejected_for = ?time, "an endpoint is ejected after consecutive errors: it is temporarily removed from load balancing");
-            }
-        }
-        if service.balance == Balance::PeakEwma {
-            // Record a latency of at least the connect timeout, so that the balancer does not favour an
-            // endpoint that fails quickly.
-            let latency = now.saturating_duration_since(self.since);
-            self.endpoint.load.record_latency(latency.max(service.timeouts.connect), now);
-        }
-    }
-}
-
-impl Drop for SelectedEndpoint {
-    fn drop(&mut self) {
-        if self.probe.get() {
-            self.endpoint.state.breaker.release_probe_slot();
-        }
-        self.stop_waiting_for_response(false);
-        self.endpoint.load.remove_request();
-        if let Some(selector) = self.selector.upgrade() {
-            selector.borrow_mut().request_ended(&self.endpoint);
-        }
+    /// Returns the semaphore whose permit makes a waiting request watch the service for all waiting requests of this worker.
+    pub(crate) fn watcher_permit(&self) -> Rc<Semaphore> {
+        Rc::clone(self.selector.borrow_mut().watcher.get_or_insert_with(|| Rc::new(Semaphore::new(1))))
     }
 }

@@ -3,11 +3,11 @@
 //! [`OutgoingRequest`] encodes the head once for all attempts. Content-Length and Transfer-Encoding are derived from
 //! the actual body, and never copied from the client.
 
-use std::rc::Rc;
+use std::{rc::Rc, time::Duration};
 
 use gogate_http::{
     head::{
-        connection_login,
+        connection_login, grpc,
         headers::ClientFields,
         trace_context::{TRACEPARENT, TraceContext, is_well_formed},
     },
@@ -128,6 +128,13 @@ impl OutgoingRequest {
             }
             EncodedRequestHead::Http2(request) => replace_traceparent(request.headers_mut(), value),
             EncodedRequestHead::FastCgi(request, _) => replace_traceparent(&mut request.headers, value),
+        }
+    }
+
+    /// Updates the `grpc-timeout` of a call that has waited or is retried.
+    pub(crate) fn set_grpc_timeout(&mut self, left: Duration) {
+        if let EncodedRequestHead::Http2(request) = &mut self.head {
+            grpc::set_timeout(request.headers_mut(), left);
         }
     }
 

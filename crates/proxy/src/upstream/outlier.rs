@@ -56,6 +56,12 @@ impl OutlierState {
         was_out
     }
 
+    /// Continues an ejection that the previous process has begun.
+    pub(super) fn resume_ejection(&self, until_ms: u64) {
+        self.ejections.store(1, Relaxed);
+        self.until_ms.store(until_ms, Release);
+    }
+
     /// Ejects the endpoint and returns the duration. The caller must prevent concurrent calls.
     pub(crate) fn eject(&self, now_ms: u64, settings: &Settings) -> Duration {
         let eject_for_ms = settings.eject_for.as_millis().max(1) as u64;

@@ -14,10 +14,13 @@ use tracing::warn;
 
 use crate::upstream::{
     balance::ring::{HashRing, stable_hash},
-    endpoint::{EndpointState, ServiceState, ejected_endpoints_max, instant_to_ms},
+    clock::instant_to_ms,
+    endpoint::{EndpointState, ejected_endpoints_max},
     names::Names,
     origins::Origins,
+    service_state::ServiceState,
     target::{Target, TargetResolution},
+    traffic::ServiceTraffic,
     transport::Transport,
 };
 
@@ -40,6 +43,7 @@ pub struct Upstream {
     /// The hash ring, if the service uses `consistent_hash`.
     pub(crate) ring: Option<HashRing>,
     pub(crate) state: Arc<ServiceState>,
+    pub(crate) traffic: Arc<ServiceTraffic>,
     /// Maps sticky-cookie values to endpoint indexes. Empty unless the service is `sticky`.
     pins: HashMap<u64, usize>,
     pub(crate) origins: Origins,
@@ -120,6 +124,8 @@ impl Upstream {
                 if joins_checked {
                     new.require_health_check();
                 }
+                // Only an endpoint that joins a running service has a slow start.
+                new.slow_start.note_availability(before.is_none(), service, instant_to_ms(now));
                 Arc::new(new)
             });
             state.note_registration(epoch, instant_to_ms(now));
@@ -210,6 +216,7 @@ impl Upstream {
             names,
             ring,
             state,
+            traffic: before.map_or_else(Arc::default, |before| Arc::clone(&before.traffic)),
             pins: HashMap::new(),
             origins: match before {
                 Some(before) if Arc::ptr_eq(&before.service, service) => before.origins.clone(),

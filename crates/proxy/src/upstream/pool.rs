@@ -11,6 +11,7 @@ use std::{
     cell::{Cell, OnceCell, RefCell},
     collections::VecDeque,
     rc::{Rc, Weak},
+    sync::Arc,
     task::{Poll, Waker},
     time::{Duration, Instant},
 };
@@ -30,6 +31,7 @@ use tokio::io::AsyncWriteExt;
 
 use crate::upstream::{
     connection::Connection,
+    endpoint::EndpointState,
     fastcgi::{connection::FastCgiConnection, socket::FastCgiSocket, stderr::StderrLog},
     forbidden::ForbiddenAddresses,
     http1::Http1Connection,
@@ -38,19 +40,17 @@ use crate::upstream::{
     transport::{HandshakeError, Transport},
 };
 
-/// Maximum number of requests queued for a connection to one endpoint. Further requests get 503.
+/// Maximum number of requests that are queued because an endpoint has `max_connections`. Further requests get 503.
 const QUEUED_REQUESTS_MAX: usize = 1024;
 /// The idle timeout of connections in excess of `max_idle`.
 const SURPLUS_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A request that cannot be retried reuses a connection only if it has been idle for less than this, because
-/// backends rarely close a connection so soon.
-const NON_RETRYABLE_REQUEST_IDLE_REUSE_LIMIT: Duration = Duration::from_millis(500);
 
 /// A single-threaded pool of connections to one endpoint.
 #[derive(Debug)]
 pub(crate) struct Pool {
     pub(crate) target: Target,
     pub(crate) transport: Transport,
+    state: Arc<EndpointState>,
     #[expect(
         clippy::vec_box,
         reason = "a connection moves between pool, request and waiter; its box does not"
@@ -67,8 +67,6 @@ pub(crate) struct Pool {
     is_opening: Cell<bool>,
     /// The service's `max_connections`, as last passed to [`Pool::take`].
     open_max: Cell<usize>,
-    /// Whether the last TLS handshake failed, so that repeated failures are logged only once.
-    tls_failed: Cell<bool>,
     /// Whether the last connect found no free local port, so that the warning is logged only once.
     lacks_ports: Cell<bool>,
     /// The rate limit for the error output of a FastCGI endpoint.
@@ -110,10 +108,11 @@ struct QueuedRequestGuard {
 }
 
 impl Pool {
-    pub(crate) fn new(target: Target, transport: Transport) -> Rc<Self> {
+    pub(crate) fn new(target: Target, transport: Transport, state: Arc<EndpointState>) -> Rc<Self> {
         Rc::new(Self {
             target,
             transport,
+            state,
             idle: RefCell::default(),
             open: UsedDescriptors::default(),
             waiters: RefCell::default(),
@@ -121,7 +120,6 @@ impl Pool {
             sessions: RefCell::default(),
             is_opening: Cell::new(false),
             open_max: Cell::new(0),
-            tls_failed: Cell::new(false),
             lacks_ports: Cell::new(false),
             stderr: OnceCell::new(),
             is_closed: Cell::new(false),
@@ -149,23 +147,34 @@ impl Pool {
         if let Some(header) = header {
             tcp.write_all(header).await.map_err(|_| ProxyError::ConnectFailed)?;
         }
-        match &self.transport.tls {
-            None => Ok(Io::Tcp(tcp)),
+        let io = match &self.transport.tls {
+            None => Io::Tcp(tcp),
             Some(tls) => {
                 let connected = Box::pin(tls.connect(&self.target.host, tcp, &worker.handshakes.turns)).await;
-                let had_failed = self.tls_failed.replace(connected.is_err());
                 connected.map_err(|HandshakeError { error, reason }| {
-                    if !had_failed {
+                    if self.state.may_log_cause() {
                         tracing::warn!(endpoint = %self.target.address, %reason, "TLS handshake with an endpoint failed");
                     }
                     error
-                })
+                })?
             }
-        }
+        };
+        self.state.record_connection();
+        Ok(io)
     }
 
-    /// Takes a usable idle connection. A request that cannot be retried gets only a very recently used
-    /// connection, which the endpoint is unlikely to be closing.
+    /// Returns whether `max_connections` allows another request, or another relayed stream, without waiting.
+    pub(super) fn has_free_connection(&self, bounds: &Bounds, is_stream: bool) -> bool {
+        if is_stream {
+            return self.streams.get() < bounds.max_streams;
+        }
+        self.open.get() < bounds.max_connections
+            || !self.idle.borrow().is_empty()
+            || self.sessions.borrow().iter().any(|session| session.has_stream_capacity())
+    }
+
+    /// Takes a usable idle connection. A request that cannot be retried gets only a connection that the endpoint is
+    /// unlikely to be closing.
     pub(crate) fn take_idle(
         self: &Rc<Self>,
         bounds: &Bounds,
@@ -178,7 +187,7 @@ impl Pool {
         loop {
             let connection = self.idle.borrow_mut().pop()?;
             let idle_for = now.saturating_duration_since(connection.idle_since());
-            if !is_repeatable && idle_for > NON_RETRYABLE_REQUEST_IDLE_REUSE_LIMIT {
+            if !is_repeatable && !self.is_safe_to_reuse(&connection, idle_for, now) {
                 // Put the connection back and stop searching, because all other connections have been idle
                 // even longer.
                 self.idle.borrow_mut().push(connection);
@@ -189,6 +198,18 @@ impl Pool {
             }
             drop(PooledConnection::new(self, None, bounds.max_idle > 0));
         }
+    }
+
+    /// Returns whether the endpoint has announced how long it keeps `connection` open, or has kept another one open for longer.
+    fn is_safe_to_reuse(&self, connection: &Connection, idle_for: Duration, now: Instant) -> bool {
+        let observed = &self.state.idle_time;
+        if connection.idle_reuse_limit() != Duration::MAX || idle_for <= observed.reuse_limit() {
+            return true;
+        }
+        if let Some(oldest) = self.idle.borrow().first() {
+            observed.record(now.saturating_duration_since(oldest.idle_since()), oldest.is_usable());
+        }
+        idle_for <= observed.reuse_limit()
     }
 
     /// Acquires the right to use one connection, which the caller may still have to open. At
@@ -224,7 +245,11 @@ impl Pool {
         let before = sessions.len();
         sessions.retain(|session| !session.is_closing());
         self.open.remove(before - sessions.len());
-        let session = sessions.iter().find(|session| session.has_stream_capacity())?;
+        let may_open = self.open.get() < self.open_max.get();
+        let is_suitable = |session: &&Rc<Http2Session>| {
+            session.has_stream_capacity() && !(may_open && session.may_be_out_of_window())
+        };
+        let session = sessions.iter().find(is_suitable)?;
         Some(Box::new(Connection::Http2(session.reserve_stream())))
     }
 
@@ -257,7 +282,7 @@ impl Pool {
     /// Waits until another request releases its slot, together with its connection if that is reusable.
     async fn wait_for_slot(self: &Rc<Self>) -> Result<PooledConnection, ProxyError> {
         let queued = self.waiters.borrow().len();
-        if queued >= QUEUED_REQUESTS_MAX {
+        if queued >= QUEUED_REQUESTS_MAX && !self.is_opening.get() {
             return Err(ProxyError::PoolOverload);
         }
         if pressure::refuses_queueing(queued) {
@@ -302,7 +327,9 @@ impl Pool {
             };
             surplus = surplus.saturating_sub(1);
             let idle_for = now.saturating_duration_since(connection.idle_since());
-            idle_for < timeout.min(connection.idle_reuse_limit()) && connection.is_usable()
+            let is_open = connection.is_usable();
+            self.state.idle_time.record(idle_for, is_open);
+            is_open && idle_for < timeout.min(connection.idle_reuse_limit())
         });
         self.open.remove(before - idle.len());
         let mut sessions = self.sessions.borrow_mut();
@@ -319,6 +346,10 @@ impl Pool {
     /// shutting down may wait for its connections to close.
     pub(crate) fn close(&self) {
         self.is_closed.set(true);
+        self.close_idle_connections();
+    }
+
+    pub(super) fn close_idle_connections(&self) {
         let idle = self.idle.take();
         let mut sessions = self.sessions.borrow_mut();
         let before = sessions.len();
@@ -375,6 +406,7 @@ impl PooledConnection {
             && header.is_none()
         {
             let socket = open_unix_socket(path).await?;
+            self.pool.state.record_connection();
             self.use_for_fastcgi(FastCgiSocket::Unregistered(socket), worker);
             return Ok(());
         }
@@ -470,6 +502,17 @@ impl PooledConnection {
         self.slot_transferred = true;
     }
 
+    /// Moves the connection and its pool slot into a new value.
+    pub(crate) fn take(&mut self) -> Self {
+        let slot_transferred = std::mem::replace(&mut self.slot_transferred, true);
+        Self {
+            connection: self.connection.take(),
+            pool: Rc::clone(&self.pool),
+            reusable: false,
+            slot_transferred,
+        }
+    }
+
     /// Detaches the connection for relaying after a 101 response, and releases its pool slot.
     pub(crate) fn into_stream(mut self) -> Option<(Io, Bytes, StreamPermit)> {
         let (io, early) = self.connection.take()?.into_tunnel()?;
@@ -516,7 +559,10 @@ impl Drop for QueuedRequestGuard {
     fn drop(&mut self) {
         // Release a slot that was assigned just before the request was cancelled.
         let late = self.waiter.pooled.borrow_mut().take();
-        self.pool.waiters.borrow_mut().retain(|waiter| !Rc::ptr_eq(waiter, &self.waiter));
+        // The queue holds the only other reference, so a request that has left the queue need not search it.
+        if Rc::strong_count(&self.waiter) > 1 {
+            self.pool.waiters.borrow_mut().retain(|waiter| !Rc::ptr_eq(waiter, &self.waiter));
+        }
         if let Some(pooled) = late {
             if pooled.connection.is_some() { pooled.give_back() } else { drop(pooled) }
         }

@@ -5,34 +5,34 @@
 //! immediately, regardless of the route's `retries`. [`Budget`] stops retries from multiplying the load on a
 //! failing service.
 
-use std::{
-    cell::Cell,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use gogate_config::document::{Retries, RetryOn};
 use gogate_http::worker::error::ProxyError;
 use http::StatusCode;
 
+use crate::upstream::{
+    clock::instant_to_ms,
+    window::{Bucket, SlidingWindowCounter},
+};
+
+/// Maximum number of other endpoints to try after connection failures, in addition to `retries`. The second limit applies after
+/// an endpoint that was already known to be down, so that the requests during a total outage fail quickly.
+const FAILOVERS_MAX: u32 = 16;
+const FAILOVERS_DURING_OUTAGE_MAX: u32 = 3;
 /// Maximum back-off, as a multiple of the initial back-off.
 const BACKOFF_MULTIPLIER_MAX: u32 = 10;
 /// Retries per second that the retry budget allows on top of its percentage of requests, so that low-traffic
 /// services can retry too.
 const BASE_RETRIES_PER_SECOND: u64 = 10;
 /// The length of the retry budget's sliding window.
-const RETRY_BUDGET_WINDOW_SECONDS: usize = 10;
+const RETRY_BUDGET_WINDOW_SECONDS: u64 = 10;
 
-/// One worker's retry budget for a service, based on its recent requests and retries.
+/// A node's retry budget for a service, based on its recent requests and retries.
 #[derive(Debug, Default)]
 pub(crate) struct Budget {
-    seconds: [Cell<RetryBudgetBucket>; RETRY_BUDGET_WINDOW_SECONDS],
-}
-
-#[derive(Debug, Clone, Copy, Default)]
-struct RetryBudgetBucket {
-    number: u64,
-    requests: u64,
-    retries: u64,
+    requests: SlidingWindowCounter,
+    retries: SlidingWindowCounter,
 }
 
 /// A kind of failure that may be retried.
@@ -91,10 +91,18 @@ impl RetryReason {
             Self::Connect => on.connect,
             Self::Reset => on.reset,
             Self::Timeout => on.timeout,
+            // Each hop of a loop would multiply the requests.
+            Self::Status(StatusCode::LOOP_DETECTED) => false,
             Self::Status(status) => on.has_status(status.as_u16()),
             Self::Grpc(status) => on.grpc & (1 << status) != 0,
         }
     }
+}
+
+/// Returns whether a request that has failed over `failovers` times may try another endpoint. `was_down` is true if the endpoint
+/// that has just failed was known to be down.
+pub(crate) fn may_fail_over(failovers: u32, was_down: bool) -> bool {
+    failovers < if was_down { FAILOVERS_DURING_OUTAGE_MAX } else { FAILOVERS_MAX }
 }
 
 /// Returns the delay before retry number `retry`, counted from 0. This is exponential back-off with full
@@ -108,44 +116,25 @@ pub(crate) fn backoff_delay(retries: &Retries, retry: u32, random: u64) -> Durat
 impl Budget {
     /// Counts a request, which increases the retry budget.
     pub(crate) fn count_request(&self, now: Instant) {
-        self.update_current_bucket(now, |second| second.requests += 1);
+        self.requests.add(current_bucket(now));
     }
 
     /// Takes one retry from the retry budget. Returns false if the budget is exhausted.
     pub(crate) fn try_spend_retry(&self, percent: u32, now: Instant) -> bool {
-        let number = current_second(now);
-        let recent = |bucket: &RetryBudgetBucket| {
-            number.saturating_sub(bucket.number) < RETRY_BUDGET_WINDOW_SECONDS as u64
-        };
-        let seconds = self.seconds.iter().map(Cell::get).filter(recent);
-        let (requests, retries) = seconds.fold((0, 0), |(requests, retries), second| {
-            (requests + second.requests, retries + second.retries)
-        });
-        let allowed = requests * u64::from(percent) / 100
-            + BASE_RETRIES_PER_SECOND * RETRY_BUDGET_WINDOW_SECONDS as u64;
-        if retries >= allowed {
-            return false;
+        let bucket = current_bucket(now);
+        let allowed = self.requests.sum(bucket) * u64::from(percent) / 100
+            + BASE_RETRIES_PER_SECOND * RETRY_BUDGET_WINDOW_SECONDS;
+        // Each worker that checks at the same moment can exceed the budget by one retry.
+        let is_allowed = self.retries.sum(bucket) < allowed;
+        if is_allowed {
+            self.retries.add(bucket);
         }
-        self.update_current_bucket(now, |second| second.retries += 1);
-        true
-    }
-
-    fn update_current_bucket(&self, now: Instant, add: impl FnOnce(&mut RetryBudgetBucket)) {
-        let number = current_second(now);
-        let bucket = &self.seconds[(number % RETRY_BUDGET_WINDOW_SECONDS as u64) as usize];
-        let mut second = bucket.get();
-        if second.number != number {
-            second = RetryBudgetBucket { number, requests: 0, retries: 0 };
-        }
-        add(&mut second);
-        bucket.set(second);
+        is_allowed
     }
 }
 
-/// Returns the number of the retry budget's one-second bucket for `now`. Numbers start at [`RETRY_BUDGET_WINDOW_SECONDS`],
-/// so that zero-initialized buckets count as expired.
-fn current_second(now: Instant) -> u64 {
-    crate::upstream::endpoint::instant_to_ms(now) / 1000 + RETRY_BUDGET_WINDOW_SECONDS as u64
+fn current_bucket(now: Instant) -> Bucket {
+    Bucket::at(instant_to_ms(now), RETRY_BUDGET_WINDOW_SECONDS * 1000)
 }
 
 #[cfg(test)]
@@ -170,7 +159,7 @@ mod tests {
     #[test]
     fn the_retry_budget_is_a_percentage_plus_a_fixed_allowance() {
         let budget = Budget::default();
-        let now = crate::upstream::endpoint::instant_from_ms(5_500);
+        let now = crate::upstream::clock::instant_from_ms(5_500);
         let at = |seconds| now + Duration::from_secs(seconds);
         let taken = |now| (0..10_000).take_while(|_| budget.try_spend_retry(20, now)).count();
         assert_eq!(taken(at(0)), 100, "without requests, ten for each of ten seconds");

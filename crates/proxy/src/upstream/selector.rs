@@ -1,67 +1,35 @@
-//! Decides which of a service's endpoints are available on one worker, and selects among them.
-//!
-//! The priorities decide first which endpoints are in use. With `prefer_zone`, the node's zone then narrows these down.
+//! Selects among the endpoints of a service on one worker, for its own requests and for those that wait on any worker.
 
 use std::{
-    cell::Cell,
     rc::{Rc, Weak},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use gogate_http::worker::{error::ProxyError, metrics::WorkerMetrics};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Semaphore;
 
 use crate::upstream::{
-    balance::{Balancer, FastRng},
-    breaker::BreakerDecision,
-    endpoint::{Availability, instant_from_ms, instant_to_ms},
-    local_endpoint::{CandidateEndpoint, LocalEndpoint, SlowStart},
+    admission::{Admission, Choice, Verdict},
+    balance::{Balancer, EndpointFilter, FastRng, PickContext},
+    candidates::Candidates,
+    clock::instant_to_ms,
+    family::ServiceFamilies,
+    load::counts_requests_in_flight,
+    local_endpoint::{LocalEndpoint, Standing},
+    outage::Outage,
     plan::{PlannedEndpoint, Upstream},
     pool::Pool,
+    query::{EndpointQuery, Refusal},
+    queue::{Grant, Wakeup, Wanted},
 };
 
-/// Maximum number of unresponsive endpoints that a request skips, which bounds the search when all are slow.
-const UNRESPONSIVE_ENDPOINT_SKIPS_MAX: u32 = 3;
-
-/// The properties of a request that affect endpoint selection.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct EndpointQuery<'a> {
-    /// The hash of the request's key, for `consistent_hash`.
-    pub(crate) hash: Option<u64>,
-    /// The sticky session cookie's value for this service, which identifies the client's previous endpoint.
-    pub(crate) pinned: Option<u64>,
-    /// The ids of endpoints that this request has already tried.
-    pub(crate) tried: &'a [u64],
-    pub(crate) now: Instant,
-}
-
-/// The chance that an attempt reaches an endpoint of a service.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Prospect {
-    /// An endpoint is available.
-    Available,
-    /// Only an attempt shows whether an endpoint is back, for example because connections to it have failed.
-    Uncertain,
-    /// No endpoint can be selected until the service changes, or until the given time.
-    Unavailable(Option<Instant>),
-    /// The service was removed, or its protocol or TLS settings have changed.
-    Removed,
-}
-
-/// The requests on one worker that wait for an endpoint of one service.
+/// An endpoint that has admitted a request. The request already counts in the endpoint's node-wide load.
 #[derive(Debug)]
-pub(crate) struct HoldQueue {
-    /// Only the request with this permit makes attempts, so that the number of attempts does not grow with the queue.
-    pub(crate) first: Arc<Semaphore>,
-    /// Wakes all requests when an attempt has succeeded.
-    pub(crate) released: Notify,
-}
-
-impl Default for HoldQueue {
-    fn default() -> Self {
-        Self { first: Arc::new(Semaphore::new(1)), released: Notify::new() }
-    }
+pub(super) struct AdmittedRequest {
+    pub(super) endpoint: Rc<LocalEndpoint>,
+    /// Whether the request is the trial request of the endpoint's half-open circuit breaker.
+    pub(super) is_probe: bool,
 }
 
 /// Tracks a service's available endpoints and selects among them.
@@ -73,59 +41,39 @@ pub(super) struct EndpointSelector {
     pub(super) endpoints: Rc<[Rc<LocalEndpoint>]>,
     /// The removed endpoints that still had requests in flight.
     pub(super) draining: Vec<Weak<LocalEndpoint>>,
-    candidates: Vec<CandidateEndpoint>,
+    candidates: Candidates,
     balancer: Balancer,
     rng: FastRng,
-    /// The worker's number, so that workers begin at different endpoints.
-    start: usize,
-    /// The indexes of the backup endpoints in the next priority level, used when no preferred endpoint can
-    /// take a request.
-    spares: Vec<usize>,
     /// The zone of this node.
     zone: Option<Arc<str>>,
-    /// The indexes of the available endpoints that are no candidates only because this node prefers its own zone, in
-    /// ascending order. They receive retries and their sticky sessions.
-    other_zones: Vec<usize>,
-    /// The value of `ServiceState::version` when the list of available endpoints was last computed.
+    families: Arc<ServiceFamilies>,
+    /// The value of `ServiceState::version` when `candidates` was computed.
     version: u64,
-    /// When the list of available endpoints must be recomputed, because an ejection, back-off or open circuit
-    /// breaker expires.
-    until: Option<Instant>,
-    /// Whether any endpoint's circuit breaker is open or half-open.
-    has_tripped_breaker: bool,
-    ramping: bool,
     /// Whether `endpoints` is initialized. This is lazy, because most services of a large registry get no
     /// requests on most workers.
     is_used: bool,
     /// Whether the service was removed or its transport has changed.
-    is_removed: bool,
-    /// The start time of the newest request that received a response.
-    served: Instant,
-    /// The queue is created for the first held request.
-    pub(super) hold_queue: Option<Rc<HoldQueue>>,
+    pub(super) is_removed: bool,
+    /// The waiting request that holds this permit watches the service for this worker's other waiting requests. The semaphore
+    /// is created for the first such request.
+    pub(super) watcher: Option<Rc<Semaphore>>,
 }
 
 impl EndpointSelector {
-    pub(super) fn new(plan: &Arc<Upstream>, start: usize, zone: Option<Arc<str>>) -> Self {
+    pub(super) fn new(plan: &Arc<Upstream>, zone: Option<Arc<str>>, families: Arc<ServiceFamilies>) -> Self {
         Self {
             plan: Arc::clone(plan),
             endpoints: Rc::default(),
             draining: Vec::new(),
-            candidates: Vec::new(),
-            spares: Vec::new(),
-            zone,
-            other_zones: Vec::new(),
-            balancer: Balancer::new(&plan.service.balance, &[], 0),
+            candidates: Candidates::default(),
+            balancer: Balancer::new(&plan.service.balance, &[]),
             rng: FastRng::new(rand::random()),
-            start,
+            zone,
+            families,
             version: 0,
-            until: None,
-            has_tripped_breaker: false,
-            ramping: false,
             is_used: false,
             is_removed: false,
-            served: Instant::now(),
-            hold_queue: None,
+            watcher: None,
         }
     }
 
@@ -138,17 +86,15 @@ impl EndpointSelector {
     ) {
         let before = std::mem::replace(&mut self.plan, Arc::clone(plan));
         if !self.is_used {
-            // Create the per-endpoint state now instead of on first use, in two cases. Slow start needs to
-            // know which endpoints existed from the start, and a re-added endpoint needs to resume its old
+            // Create the per-endpoint state now instead of on first use, because a re-added endpoint needs to resume its old
             // metrics.
-            if plan.service.slow_start.is_some() || metrics.has_retained_endpoints_of(&plan.name) {
+            if metrics.has_retained_endpoints_of(&plan.name) {
                 self.init_local_endpoints(Some(metrics));
             }
             return;
         }
         let mut reused = vec![None; plan.endpoints.len()];
         for (endpoint, was) in self.endpoints.iter().zip(&before.endpoints) {
-            endpoint.load.set_candidate_index(None);
             let is_same = |index: &usize| {
                 let PlannedEndpoint { target, state, .. } = &plan.endpoints[*index];
                 *target == was.target && Arc::ptr_eq(state, &endpoint.state)
@@ -161,32 +107,27 @@ impl EndpointSelector {
                 }
             }
         }
-        self.draining
-            .retain(|endpoint| endpoint.upgrade().is_some_and(|endpoint| endpoint.load.in_flight.get() > 0));
+        self.draining.retain(|endpoint| endpoint.upgrade().is_some_and(|endpoint| endpoint.in_flight() > 0));
         let all = reused.into_iter().zip(&plan.endpoints);
         self.endpoints = all
             .map(|(reused, planned)| {
                 reused.unwrap_or_else(|| self.new_local_endpoint(planned, Some(metrics)))
             })
             .collect();
-        self.refresh_available_endpoints(Instant::now());
+        self.refresh_candidates(instant_to_ms(Instant::now()));
     }
 
     #[cold]
     fn init_local_endpoints(&mut self, metrics: Option<&WorkerMetrics>) {
         self.endpoints =
             self.plan.endpoints.iter().map(|planned| self.new_local_endpoint(planned, metrics)).collect();
-        for endpoint in &*self.endpoints {
-            // Mark the initial endpoints as already up, so that they skip slow start.
-            endpoint.was_up.set(true);
-            // If a reload has removed the service, keep no idle connections. Requests that predate the reload
-            // can still get here.
-            if self.is_removed {
-                endpoint.close();
-            }
+        // If a reload has removed the service, keep no idle connections. Requests that predate the reload
+        // can still get here.
+        if self.is_removed {
+            self.endpoints.iter().for_each(|endpoint| endpoint.close());
         }
         self.is_used = true;
-        self.refresh_available_endpoints(Instant::now());
+        self.refresh_candidates(instant_to_ms(Instant::now()));
     }
 
     fn new_local_endpoint(
@@ -205,266 +146,236 @@ impl EndpointSelector {
         self.endpoints.iter().for_each(|endpoint| endpoint.retire(&self.plan.name, metrics, since));
     }
 
-    /// Recomputes which endpoints may receive requests.
-    fn refresh_available_endpoints(&mut self, now: Instant) {
-        let settings = &*self.plan.service;
-        self.plan.limit_ejections(instant_to_ms(now));
+    #[cold]
+    fn refresh_candidates(&mut self, now_ms: u64) {
+        self.plan.limit_ejections(now_ms);
         // Read the change counter before the endpoint states, so that a concurrent health change triggers
         // another refresh.
         self.version = self.plan.state.version();
-        let before = std::mem::take(&mut self.candidates);
-        self.spares.clear();
-        self.other_zones.clear();
-        let last = self.last_active_priority_level(now);
-        let stays_in_zone = self.can_stay_in_zone(last, now);
-        let mut spare_priority = u16::MAX;
-        (self.has_tripped_breaker, self.ramping) = (false, false);
-        let mut until: Option<u64> = None;
-        let mut wait = |time: u64| until = Some(until.map_or(time, |until| until.min(time)));
-        for (index, (endpoint, planned)) in self.endpoints.iter().zip(&self.plan.endpoints).enumerate() {
-            let availability = endpoint.state.availability(settings, instant_to_ms(now));
-            match availability {
-                Availability::Up | Availability::Unhealthy | Availability::Unproven => {}
-                Availability::HalfOpen => self.has_tripped_breaker = true,
-                Availability::Ejected(time) | Availability::Refusing(time) => wait(time),
-                Availability::Open(time) => {
-                    self.has_tripped_breaker = true;
-                    wait(time);
-                }
-            }
-            let is_up = availability == Availability::Up;
-            if is_up && !endpoint.was_up.get() && settings.slow_start.is_some() {
-                endpoint.ramp.set(Some(SlowStart { since: now, earned: 0.0 }));
-            } else if !is_up || settings.slow_start.is_none() {
-                endpoint.ramp.set(None);
-            }
-            endpoint.was_up.set(is_up);
-            endpoint
-                .is_in_other_zone
-                .set(self.zone.is_some() && planned.zone.is_some() && planned.zone != self.zone);
-            self.ramping |= endpoint.ramp.get().is_some();
-            endpoint.needs_admission_check.set(!is_up || endpoint.ramp.get().is_some());
-            if planned.priority > last {
-                endpoint.load.set_candidate_index(None);
-                if is_up && planned.priority <= spare_priority {
-                    if planned.priority < spare_priority {
-                        self.spares.clear();
-                    }
-                    spare_priority = planned.priority;
-                    self.spares.push(index);
-                }
-            } else if stays_in_zone && planned.zone != self.zone {
-                endpoint.load.set_candidate_index(None);
-                self.other_zones.extend(is_up.then_some(index));
-            } else if is_up || availability == Availability::HalfOpen {
-                endpoint.load.set_candidate_index(Some(self.candidates.len()));
-                self.candidates
-                    .push(CandidateEndpoint { endpoint: Rc::clone(endpoint), weight: planned.weight });
-            } else {
-                endpoint.load.set_candidate_index(None);
+        let is_counted = counts_requests_in_flight(&self.plan.service);
+        if is_counted {
+            let family = self.plan.traffic.family.get_or_init(|| self.families.of_service(&self.plan.name));
+            for endpoint in &*self.endpoints {
+                endpoint.state.load.share_counter(|| family.in_flight_counter(&endpoint.address));
             }
         }
-        if self.candidates.is_empty() {
-            self.add_last_resort_candidates(now);
+        self.endpoints.iter().for_each(|endpoint| endpoint.set_counted(is_counted));
+        self.candidates = Candidates::new(&self.plan, &self.endpoints, self.zone.as_ref(), now_ms);
+        self.balancer = Balancer::new(&self.plan.service.balance, &self.candidates.list);
+        if !self.candidates.is_last_resort {
+            // A trial must open a new connection. If the endpoint's machine is gone, a request on an idle connection would time
+            // out, instead of failing over.
+            let refusing =
+                self.endpoints.iter().filter(|own| own.standing.get() == Standing::Down(Outage::Refusing));
+            refusing.filter_map(|endpoint| endpoint.pool()).for_each(|pool| pool.close_idle_connections());
         }
-        self.until = until.map(instant_from_ms);
-        self.balancer.update_candidates(&self.plan.service.balance, &before, &self.candidates, self.start);
-    }
-
-    /// As a last resort, adds the endpoints that are in connect back-off or await their first health check.
-    fn add_last_resort_candidates(&mut self, now: Instant) {
-        for (endpoint, planned) in self.endpoints.iter().zip(&self.plan.endpoints) {
-            let availability = endpoint.state.availability(&self.plan.service, instant_to_ms(now));
-            if matches!(availability, Availability::Unproven | Availability::Refusing(_)) {
-                endpoint.load.set_candidate_index(Some(self.candidates.len()));
-                self.candidates
-                    .push(CandidateEndpoint { endpoint: Rc::clone(endpoint), weight: planned.weight });
-            }
-        }
-    }
-
-    /// Returns the highest `priority` value whose endpoints get traffic. Backup levels are added until
-    /// `min_healthy_percent` of the included endpoints are healthy.
-    fn last_active_priority_level(&self, now: Instant) -> u16 {
-        let settings = &*self.plan.service;
-        if self.plan.priorities.len() < 2 {
-            return u16::MAX;
-        }
-        let (mut all, mut up) = (0, 0);
-        for priority in &self.plan.priorities {
-            for planned in self.plan.endpoints.iter().filter(|planned| planned.priority == *priority) {
-                all += 1;
-                up += u64::from(planned.state.availability(settings, instant_to_ms(now)) == Availability::Up);
-            }
-            if up > 0 && up * 100 >= all * u64::from(settings.min_healthy_percent) {
-                return *priority;
-            }
-        }
-        u16::MAX
-    }
-
-    /// Returns whether the service prefers this node's zone, and enough of that zone's endpoints up to the priority
-    /// `last` are available.
-    fn can_stay_in_zone(&self, last: u16, now: Instant) -> bool {
-        let settings = &*self.plan.service;
-        if !settings.prefer_zone || self.zone.is_none() {
-            return false;
-        }
-        let (mut all, mut up) = (0, 0);
-        for planned in self.plan.endpoints.iter().filter(|own| own.priority <= last && own.zone == self.zone)
-        {
-            all += 1;
-            up += u64::from(planned.state.availability(settings, instant_to_ms(now)) == Availability::Up);
-        }
-        up > 0 && up * 100 >= all * u64::from(settings.min_healthy_percent)
     }
 
     #[inline]
-    fn refresh_if_outdated(&mut self, now: Instant) {
+    fn refresh_if_outdated(&mut self, now_ms: u64) {
         if !self.is_used {
             self.init_local_endpoints(None);
-        } else if self.plan.state.version() != self.version || self.until.is_some_and(|until| now >= until) {
-            self.refresh_available_endpoints(now);
+        } else if self.plan.state.version() != self.version
+            || self.candidates.until_ms.is_some_and(|until_ms| now_ms >= until_ms)
+        {
+            self.refresh_candidates(now_ms);
         }
     }
 
-    pub(super) fn prospect(&mut self, now: Instant) -> Prospect {
-        self.refresh_if_outdated(now);
-        if self.is_removed {
-            Prospect::Removed
-        } else if self.candidates.iter().any(|candidate| candidate.endpoint.was_up.get()) {
-            Prospect::Available
-        } else if self.candidates.is_empty() {
-            Prospect::Unavailable(self.until)
-        } else {
-            Prospect::Uncertain
-        }
+    /// Returns whether earlier requests wait for capacity, which a new request must not take from them.
+    #[inline]
+    pub(super) fn has_queue(&self) -> bool {
+        self.plan.service.pool.max_requests.is_some() && self.plan.traffic.queue.queued() > 0
     }
 
-    /// Selects an endpoint. The boolean is true if the request is the trial request of that endpoint's
-    /// half-open circuit breaker.
+    /// Selects an endpoint by sticky cookie, hash or balancer.
+    #[inline]
     pub(super) fn choose(
         &mut self,
         query: &EndpointQuery<'_>,
-    ) -> Result<(Rc<LocalEndpoint>, bool), ProxyError> {
-        self.refresh_if_outdated(query.now);
-        let mut probe = false;
-        let mut selected =
-            self.pick_endpoint(query, self.ramping, UNRESPONSIVE_ENDPOINT_SKIPS_MAX, &mut probe);
-        if selected.is_none() {
-            // Try again, ignoring slow start and unresponsiveness, rather than fail the request.
-            selected = self.pick_endpoint(query, false, 0, &mut probe);
+        is_behind_queue: bool,
+        now_ms: u64,
+    ) -> Result<AdmittedRequest, Refusal> {
+        self.refresh_if_outdated(now_ms);
+        let mut admission = Admission::new(&self.plan, query, self.candidates.is_last_resort, now_ms);
+        admission.is_behind_queue = is_behind_queue;
+        if (query.pinned.is_some() || query.hash.is_some())
+            && let Some(result) = self.choose_by_affinity(query, &mut admission)
+        {
+            return result;
         }
-        let endpoint = match selected.or_else(|| self.pick_fallback_endpoint(query.tried)) {
-            Some(endpoint) => endpoint,
-            None if self.endpoints.is_empty() => return Err(ProxyError::NoEndpoint),
-            None if self.has_tripped_breaker => return Err(ProxyError::BreakerOpen),
-            None => return Err(ProxyError::NoHealthyEndpoint),
+        let (list, turns) = (&self.candidates.list, &self.plan.traffic.turns);
+        let mut context =
+            PickContext { turns, rng: &mut self.rng, is_retry: !query.tried.is_empty(), now_ms };
+        admission.choice = Choice::Free;
+        let index = loop {
+            let index = self.balancer.pick(list, &mut context, &mut admission);
+            if index.is_some() || !admission.has_skipped_endpoint || admission.choice == Choice::Forced {
+                break index;
+            }
+            admission.choice = Choice::Forced;
         };
-        self.request_started(&endpoint, query.now);
-        Ok((endpoint, probe))
+        let endpoint = index.map(|index| &list[index].endpoint).or_else(|| {
+            admission.choice = Choice::Forced;
+            [&self.candidates.other_zones, &self.candidates.spares].into_iter().find_map(|indexes| {
+                let (before, after) = indexes.split_at(context.rng.random_below(indexes.len()));
+                after
+                    .iter()
+                    .chain(before)
+                    .map(|index| &self.endpoints[*index])
+                    .find(|own| admission.admit(own))
+            })
+        });
+        match endpoint {
+            Some(endpoint) => {
+                Ok(AdmittedRequest { endpoint: Rc::clone(endpoint), is_probe: admission.is_probe })
+            }
+            None if admission.has_met_full_endpoint => {
+                Err(Refusal::Full(query.tried.last().map_or(Wanted::Any, |id| Wanted::Except(*id))))
+            }
+            None if self.endpoints.is_empty() => Err(Refusal::Unavailable(ProxyError::NoEndpoint)),
+            None if self.candidates.has_tripped_breaker => Err(Refusal::Unavailable(ProxyError::BreakerOpen)),
+            None => Err(Refusal::Unavailable(ProxyError::NoHealthyEndpoint)),
+        }
     }
 
-    /// Selects the first of `addresses` that is available and that the request has not tried, regardless of priorities and zones.
+    /// Selects the endpoint of the request's session or key. Returns `None` if the request must go to another endpoint.
+    fn choose_by_affinity(
+        &self,
+        query: &EndpointQuery<'_>,
+        admission: &mut Admission<'_>,
+    ) -> Option<Result<AdmittedRequest, Refusal>> {
+        let mut result = None;
+        let mut takes_request = |index: usize| {
+            result = offer(&self.endpoints[index], admission);
+            result.is_some()
+        };
+        let is_candidate = |index: usize| self.endpoints[index].is_candidate.get();
+        let pinned = query.pinned.and_then(|pin| self.plan.endpoint_index_for_sticky_value(pin));
+        // A session can begin at a backup while the preferred endpoints are available, if those are full.
+        let has_limit = self.plan.service.pool.max_requests.is_some();
+        let is_usable = |index: &usize| {
+            is_candidate(*index)
+                || self.candidates.other_zones.binary_search(index).is_ok()
+                || (has_limit && self.candidates.spares.binary_search(index).is_ok())
+        };
+        if !pinned.filter(is_usable).is_some_and(&mut takes_request) {
+            self.plan.ring.as_ref()?.endpoint_for_key(query.hash?, is_candidate, takes_request);
+        }
+        result
+    }
+
+    /// Selects the first of `addresses` that is available and has capacity, regardless of priorities and zones. Returns `None` if
+    /// none of them is available and untried.
     pub(super) fn choose_among(
         &mut self,
-        addresses: &[Box<str>],
+        addresses: &[impl AsRef<str>],
         query: &EndpointQuery<'_>,
-    ) -> Option<Rc<LocalEndpoint>> {
-        self.refresh_if_outdated(query.now);
-        let mut listed =
-            addresses.iter().filter_map(|address| self.endpoints.get(self.plan.index_of_address(address)?));
-        listed.find(|endpoint| endpoint.was_up.get() && !query.tried.contains(&endpoint.id)).cloned()
+        now_ms: u64,
+    ) -> Option<Result<AdmittedRequest, Refusal>> {
+        self.refresh_if_outdated(now_ms);
+        let mut admission = Admission::new(&self.plan, query, false, now_ms);
+        admission.is_behind_queue = self.has_queue() && !query.is_exempt_from_limit;
+        let listed = addresses.iter().filter_map(|address| self.endpoint_at(address.as_ref()));
+        let available = listed.filter(|endpoint| endpoint.standing.get() == Standing::Up);
+        let mut first_refusal = None;
+        for result in available.filter_map(|endpoint| offer(endpoint, &mut admission)) {
+            if result.is_ok() {
+                return Some(result);
+            }
+            first_refusal.get_or_insert(result);
+        }
+        first_refusal
     }
 
-    pub(super) fn request_started(&mut self, endpoint: &LocalEndpoint, now: Instant) {
-        let plan = &self.plan;
+    fn endpoint_at(&self, address: &str) -> Option<&Rc<LocalEndpoint>> {
+        self.endpoints.get(self.plan.index_of_address(address)?)
+    }
+
+    /// Counts a request whose endpoint is reserved as in flight on this worker.
+    #[inline]
+    pub(super) fn start_request(&self, endpoint: &LocalEndpoint, now_ms: u64) {
         endpoint.ensure_pool(|| {
-            let index = plan
-                .index_of_address(&endpoint.address)
-                .expect("an endpoint is first selected from its plan");
-            Pool::new(plan.endpoints[index].target.clone(), plan.transport.clone())
+            let index = self.plan.index_of_address(&endpoint.address);
+            let planned = &self.plan.endpoints[index.expect("an endpoint is first selected from its plan")];
+            Pool::new(planned.target.clone(), self.plan.transport.clone(), Arc::clone(&planned.state))
         });
-        endpoint.load.add_request(now);
-        if let Some(index) = endpoint.load.candidate_index() {
-            self.balancer.request_started(index, &self.candidates);
+        endpoint.start_request();
+        endpoint.state.stall.record_request(&self.plan.traffic.responses, now_ms);
+    }
+
+    /// Wakes the waiting requests of all workers that can continue.
+    pub(super) fn dispatch(&mut self) {
+        if self.is_removed {
+            return;
         }
+        let (traffic, now) = (Arc::clone(&self.plan.traffic), Instant::now());
+        let now_ms = instant_to_ms(now);
+        self.refresh_if_outdated(now_ms);
+        traffic.queue.dispatch(|wanted| {
+            let query = EndpointQuery::any(now);
+            let result = match wanted {
+                Wanted::Recovery => return self.may_have_recovered(now_ms).then_some(Wakeup::Reconsider),
+                Wanted::Any => Some(self.choose(&query, false, now_ms)),
+                Wanted::Except(id) => {
+                    Some(self.choose(&EndpointQuery { tried: &[*id], ..query }, false, now_ms))
+                }
+                Wanted::Only(address) => {
+                    let is_last_resort = self.candidates.is_last_resort;
+                    let endpoint = self
+                        .endpoint_at(address)
+                        .filter(|own| own.standing.get().is_candidate(is_last_resort));
+                    endpoint.and_then(|own| {
+                        offer(own, &mut Admission::new(&self.plan, &query, is_last_resort, now_ms))
+                    })
+                }
+            };
+            match result {
+                Some(Ok(AdmittedRequest { endpoint, is_probe })) => Some(Wakeup::Granted(Grant {
+                    address: Arc::clone(&endpoint.address),
+                    state: Arc::clone(&endpoint.state),
+                    is_counted: endpoint.is_counted(),
+                    is_probe,
+                })),
+                Some(Err(Refusal::Full(_))) => None,
+                Some(Err(Refusal::Unavailable(_))) | None => Some(Wakeup::Reconsider),
+            }
+        });
     }
 
-    /// Returns a random endpoint that this request has not tried yet, from another zone or else from the backups.
-    fn pick_fallback_endpoint(&mut self, tried: &[u64]) -> Option<Rc<LocalEndpoint>> {
-        [&self.other_zones, &self.spares].into_iter().find_map(|indexes| {
-            let (before, after) = indexes.split_at(self.rng.random_below(indexes.len()));
-            let mut endpoints = after.iter().chain(before).map(|index| &self.endpoints[*index]);
-            endpoints.find(|endpoint| !tried.contains(&endpoint.id)).cloned()
-        })
+    /// Returns whether a held request should attempt to connect. All of them should if an endpoint has no known fault. Otherwise,
+    /// only an attempt shows whether an endpoint is back, and the number of attempts must not grow with the queue.
+    fn may_have_recovered(&self, now_ms: u64) -> bool {
+        let mut standings = self.candidates.list.iter().map(|candidate| candidate.endpoint.standing.get());
+        standings.any(|standing| matches!(standing, Standing::Up | Standing::Unproven(None)))
+            || (!self.candidates.list.is_empty() && self.plan.traffic.queue.claim_attempt(now_ms))
     }
 
-    /// Picks by sticky cookie, hash or balancer, skipping at most `skips_max` unresponsive endpoints.
-    fn pick_endpoint(
-        &mut self,
-        query: &EndpointQuery<'_>,
-        ramping: bool,
-        skips_max: u32,
-        probe: &mut bool,
-    ) -> Option<Rc<LocalEndpoint>> {
-        // The number of unresponsive endpoints that may still be skipped. It stays 0 for sticky sessions and
-        // consistent hashing, because their endpoint may merely be serving long polls.
-        let skips_left = Cell::new(0);
-        let slow_start = self.plan.service.slow_start.filter(|_| ramping);
-        let mut admit = |endpoint: &LocalEndpoint, slow_start: Option<Duration>| {
-            if query.tried.contains(&endpoint.id) {
-                return false;
-            }
-            if skips_left.get() > 0 && endpoint.load.is_unresponsive(self.served) {
-                skips_left.set(skips_left.get() - 1);
-                return false;
-            }
-            if !endpoint.needs_admission_check.get() {
-                return true;
-            }
-            if slow_start.is_some_and(|slow_start| !endpoint.passes_slow_start(query.now, slow_start)) {
-                return false;
-            }
-            if self.plan.service.circuit_breaker.is_none() {
-                return true;
-            }
-            let entry = endpoint.state.breaker.try_admit_request(instant_to_ms(query.now));
-            *probe = entry == BreakerDecision::Probe;
-            entry != BreakerDecision::Refused
-        };
-        let usable = |index: usize| self.endpoints[index].load.candidate_index().is_some();
-        if let Some(index) = query.pinned.and_then(|pin| self.plan.endpoint_index_for_sticky_value(pin))
-            && (usable(index) || self.other_zones.binary_search(&index).is_ok())
-            && admit(&self.endpoints[index], None)
-        {
-            return Some(Rc::clone(&self.endpoints[index]));
+    /// Converts a grant from any worker. Returns `None` if its endpoint has since been removed or excluded.
+    pub(super) fn accept(&mut self, mut grant: Grant, now_ms: u64) -> Option<AdmittedRequest> {
+        self.refresh_if_outdated(now_ms);
+        let endpoint = self.endpoint_at(&grant.address).filter(|endpoint| {
+            Arc::ptr_eq(&endpoint.state, &grant.state) && endpoint.standing.get() != Standing::Excluded
+        })?;
+        // The two workers can disagree during a reload about whether requests are counted.
+        if endpoint.is_counted() && !std::mem::take(&mut grant.is_counted) {
+            endpoint.try_reserve(None);
         }
-        let endpoint = match (&self.plan.ring, query.hash) {
-            (Some(ring), Some(hash)) => {
-                let index =
-                    ring.endpoint_for_key(hash, usable, |index| admit(&self.endpoints[index], None))?;
-                &self.endpoints[index]
-            }
-            _ => {
-                skips_left.set(skips_max);
-                let admit = |candidate: &CandidateEndpoint| admit(&candidate.endpoint, slow_start);
-                let is_retry = !query.tried.is_empty();
-                let index =
-                    self.balancer.pick(&self.candidates, &mut self.rng, query.now, is_retry, admit)?;
-                &self.candidates[index].endpoint
-            }
-        };
-        Some(Rc::clone(endpoint))
+        Some(AdmittedRequest { endpoint: Rc::clone(endpoint), is_probe: std::mem::take(&mut grant.is_probe) })
     }
+}
 
-    pub(super) fn record_answered_request(&mut self, came: Instant) {
-        self.served = self.served.max(came);
-    }
-
-    pub(super) fn request_ended(&mut self, endpoint: &LocalEndpoint) {
-        if let Some(index) = endpoint.load.candidate_index() {
-            self.balancer.request_ended(index, &self.candidates);
+/// Offers a request to the endpoint that it belongs to. Returns `None` if the request must go to another endpoint.
+fn offer(
+    endpoint: &Rc<LocalEndpoint>,
+    admission: &mut Admission<'_>,
+) -> Option<Result<AdmittedRequest, Refusal>> {
+    admission.choice = Choice::Affinity;
+    match admission.decide(endpoint) {
+        Verdict::Admitted => {
+            Some(Ok(AdmittedRequest { endpoint: Rc::clone(endpoint), is_probe: admission.is_probe }))
         }
+        Verdict::Full => Some(Err(Refusal::Full(Wanted::Only(Arc::clone(&endpoint.address))))),
+        Verdict::Rejected => None,
     }
 }

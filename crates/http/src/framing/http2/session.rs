@@ -57,8 +57,7 @@ pub struct Session {
     pub(super) open: usize,
     /// Requests not yet returned by `next_request`, oldest first.
     pub(super) requests: VecDeque<Request>,
-    /// The number of requests that were reset before `next_request` returned them.
-    early_resets: u32,
+    early_resets: EarlyResets,
     /// The round-robin queue of streams that have data to send.
     pub(super) queue: VecDeque<u32>,
     /// Streams that we reset. Frames still in flight for these streams are ignored (RFC 9113, section 5.1).
@@ -125,6 +124,15 @@ pub struct Request {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamResetError;
 
+/// The numbers of requests that the client has reset before [`Session::next_request`] returned them.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct EarlyResets {
+    /// gRPC calls with a deadline.
+    pub with_deadline: u32,
+    /// All other requests.
+    pub without_deadline: u32,
+}
+
 // === Connection operations ===
 
 impl Session {
@@ -147,7 +155,7 @@ impl Session {
             streams: HashMap::new(),
             open: 0,
             requests: VecDeque::new(),
-            early_resets: 0,
+            early_resets: EarlyResets::default(),
             queue: VecDeque::new(),
             recently_reset: VecDeque::new(),
             last_id: 0,
@@ -179,7 +187,7 @@ impl Session {
     }
 
     /// Returns how many requests were reset before being dispatched, since the last call.
-    pub fn take_early_resets(&mut self) -> u32 {
+    pub fn take_early_resets(&mut self) -> EarlyResets {
         mem::take(&mut self.early_resets)
     }
 
@@ -424,8 +432,11 @@ impl Session {
         stream.wake();
         self.update_stream_state(id);
         if let Ok(index) = self.requests.binary_search_by_key(&id, |request| request.id) {
-            self.requests.remove(index);
-            self.early_resets += 1;
+            let head = self.requests.remove(index).and_then(|request| request.head.ok());
+            match head.is_some_and(|head| head.parts.headers.contains_key("grpc-timeout")) {
+                true => self.early_resets.with_deadline += 1,
+                false => self.early_resets.without_deadline += 1,
+            }
             self.finish(id);
         }
     }

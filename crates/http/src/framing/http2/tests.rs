@@ -347,7 +347,7 @@ fn an_immediately_reset_request_is_counted_but_not_dispatched() {
         pair.send_frame(RST_STREAM, 0, id, &[0; 4]).unwrap();
     }
     assert!(pair.session.next_request().is_none());
-    assert_eq!((pair.session.take_early_resets(), pair.read_frames()), (10, vec![]));
+    assert_eq!((pair.session.take_early_resets().without_deadline, pair.read_frames()), (10, vec![]));
 }
 
 #[test]

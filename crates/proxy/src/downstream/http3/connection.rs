@@ -284,8 +284,12 @@ impl Http3Connection {
         self.wait.restart();
         match outcome {
             StreamOutcome::Responded => self.resets.record_response(),
-            StreamOutcome::Reset
-                if self.resets.record_reset(worker.deadlines.last_tick_time(), self.limits.streams) =>
+            StreamOutcome::Reset { has_deadline }
+                if self.resets.record_reset(
+                    worker.deadlines.last_tick_time(),
+                    self.limits.streams,
+                    has_deadline,
+                ) =>
             {
                 worker.metrics.count_rejection(RAPID_RESET_REASON);
                 return Err(Code::ExcessiveLoad);

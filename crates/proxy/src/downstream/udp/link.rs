@@ -15,10 +15,8 @@ use super::backlog::copy_datagram;
 use crate::{
     routing::{listener::StreamSplit, view::View},
     upstream::{
-        LocalUpstream, SelectedEndpoint,
-        endpoint::{Availability, instant_to_ms},
-        forbidden::ForbiddenAddresses,
-        pool::StreamPermit,
+        LocalUpstream, SelectedEndpoint, clock::instant_to_ms, endpoint::Availability,
+        forbidden::ForbiddenAddresses, pool::StreamPermit,
     },
 };
 

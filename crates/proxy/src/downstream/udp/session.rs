@@ -261,10 +261,10 @@ impl Session {
         let hash = hashes_client.then(|| hash_client(self.client_ip()));
         let mut failure = (!tried.is_empty()).then_some(ProxyError::ConnectFailed);
         while tried.len() < ATTEMPTS_MAX {
-            let query = EndpointQuery { hash, pinned: None, tried, now: Instant::now() };
+            let query = EndpointQuery { hash, tried, is_stream: true, ..EndpointQuery::any(Instant::now()) };
             let endpoint = match upstream.choose(&query) {
                 Ok(endpoint) => endpoint,
-                Err(error) => return Err(failure.unwrap_or(error)),
+                Err(refusal) => return Err(failure.unwrap_or_else(|| refusal.into())),
             };
             if failure.is_some() {
                 upstream.metrics.count_retry("connect");

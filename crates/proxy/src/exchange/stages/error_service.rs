@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use gogate_http::head::headers::{CDN_LOOP, X_REQUEST_ID};
 use gogate_http::{
-    head::cache_control::overrides_cache_control,
+    head::{cache_control::overrides_cache_control, headers::X_REQUEST_ID, loops},
     worker::{deadline::TimeLimit, error::ProxyError},
 };
 use http::{HeaderMap, HeaderName, Method, StatusCode, header};
@@ -63,7 +62,7 @@ impl<'a> Stage<'a> for ErrorService<'a> {
             return result;
         }
         // Each hop of a loop would otherwise begin another loop for its page.
-        if status == StatusCode::LOOP_DETECTED && exchange.parts.headers.contains_key(CDN_LOOP) {
+        if status == StatusCode::LOOP_DETECTED && exchange.request.hops > 0 {
             return result;
         }
         let headers =
@@ -92,9 +91,7 @@ impl ErrorService<'_> {
     ) -> Option<Reply> {
         let (client, target) = (exchange.client, self.0.target(status)?);
         // The service that has the pages could lead back to this route too.
-        for hop in exchange.parts.headers.get_all(CDN_LOOP) {
-            headers.append(CDN_LOOP, hop.clone());
-        }
+        loops::restore_hops(&mut headers, exchange.request.hops);
         headers.insert(X_CODE, status.as_u16().into());
         if let Some(accept) = headers.get(header::ACCEPT).cloned() {
             headers.insert(X_FORMAT, accept);
@@ -104,7 +101,15 @@ impl ErrorService<'_> {
         let (scratch, transport) = (&client.worker.buffers.scratch, &upstream.plan.transport);
         let mut outgoing =
             OutgoingRequest::new(method, &target, &headers, None, RequestBody::None, scratch, transport);
-        let options = ForwardOptions::for_subrequest(upstream, PAGE_TIMEOUT, None);
+        // The failed request still occupies its endpoint, which has finished the work. The page can use that capacity.
+        let has_limit = upstream.plan.service.pool.max_requests.is_some();
+        let is_usable = |address: &&str| has_limit && upstream.plan.index_of_address(address).is_some();
+        let occupied = exchange.responding_address().filter(is_usable).map(|address| [Box::from(address)]);
+        let options = ForwardOptions {
+            picked: occupied.as_ref().map(|addresses| &addresses[..]),
+            is_exempt_from_limit: occupied.is_some(),
+            ..ForwardOptions::for_subrequest(upstream, PAGE_TIMEOUT, None)
+        };
         let page = forward(client, upstream, &mut outgoing, &options, &exchange.context.record).await.ok()?;
         page.exchange.selected.count(page.head.status);
         (page.head.status == StatusCode::OK || page.head.status == status)

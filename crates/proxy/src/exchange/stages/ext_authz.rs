@@ -31,6 +31,7 @@ use crate::{
         client::Client,
         extension_call::{ExtensionCall, call_headers},
         extension_head::PresentedRequest,
+        forward::ForwardOptions,
         record::Record,
     },
     extension::{
@@ -124,10 +125,11 @@ impl RequestAuthorizer<'_> {
         let message = RequestBody::Whole(framing::encode(&self.describe(policy, request, body)));
         let mut headers = call_headers(extension, &request.parts.headers);
         grpc::set_timeout(&mut headers, extension.timeout);
-        let context = (client, &self.view.upstreams[extension.upstream], self.record);
+        let upstream = &self.view.upstreams[extension.upstream];
+        let options = ForwardOptions::for_subrequest(upstream, extension.timeout, None);
+        let context = (client, upstream, self.record);
         let mut call =
-            ExtensionCall::open(extension, (CHECK_METHOD, headers, message), extension.timeout, context)
-                .await?;
+            ExtensionCall::open(extension, (CHECK_METHOD, headers, message), options, context).await?;
         let decision = client.deadline.run_with_timeout(limit, receive_decision(policy, &mut call)).await;
         let decision = decision.unwrap_or(Err(CallFailure::TIMEOUT));
         match &decision {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use gogate_http::worker::error::ProxyError;
+use gogate_http::{head::loops, worker::error::ProxyError};
 
 use crate::{
     exchange::{
@@ -60,6 +60,8 @@ impl<'a> Stage<'a> for PoliciesAfterAuthentication<'a> {
         if let Some(response) = state.run_after_auth(&mut input)? {
             return Ok(Reply::generated(response));
         }
+        // Mirrors and extensions copy these headers, and can lead back to the gateway too.
+        loops::restore_hops(&mut exchange.parts.headers, exchange.request.hops);
         next.run(exchange).await
     }
 }

@@ -17,7 +17,8 @@ use super::service::ServiceTarget;
 use crate::{
     shared::Slots,
     upstream::{
-        endpoint::{Availability, Health, instant_to_ms},
+        clock::instant_to_ms,
+        endpoint::{Availability, Health},
         plan::Upstream,
         sticky,
     },
@@ -97,7 +98,7 @@ impl CanarySplit {
         let needs_probe = upstream.service.health_check.is_some() && !self.is_promoted();
         upstream.endpoints.iter().any(|endpoint| {
             let availability = endpoint.state.availability(&upstream.service, 0);
-            !matches!(availability, Availability::Unhealthy | Availability::Unproven)
+            !matches!(availability, Availability::Unhealthy | Availability::Unproven(_))
                 && (!needs_probe || endpoint.state.health() == Health::Healthy)
         })
     }
@@ -112,8 +113,13 @@ impl CanarySplit {
         let last_good = &*upstreams[self.last_good.upstream];
         // The last good release has proved itself, so it need not wait for a health check.
         let is_usable = last_good.endpoints.iter().any(|endpoint| {
-            let availability = endpoint.state.availability(&last_good.service, instant_to_ms(Instant::now()));
-            !matches!(availability, Availability::Unhealthy | Availability::Refusing(_))
+            let now_ms = instant_to_ms(Instant::now());
+            match endpoint.state.availability(&last_good.service, now_ms) {
+                Availability::Unhealthy => false,
+                // Only a trial request can end the outage.
+                Availability::Down(outage) => outage.next_trial_ms <= now_ms,
+                _ => true,
+            }
         });
         let promoted = match (is_usable, self.is_promoted()) {
             (true, _) => return &self.last_good,

@@ -13,7 +13,7 @@ use std::{
 use gogate_config::document::{self, Models, Service};
 
 use super::service::ServiceTarget;
-use crate::upstream::endpoint::instant_to_ms;
+use crate::upstream::clock::instant_to_ms;
 
 #[derive(Debug)]
 pub(crate) struct ModelRoute {

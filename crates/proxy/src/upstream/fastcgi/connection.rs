@@ -86,6 +86,11 @@ impl FastCgiConnection {
         self.was_sent_early || self.request.has_begun()
     }
 
+    /// Returns whether the whole request has been written.
+    pub(crate) fn is_request_complete(&self) -> bool {
+        self.request.is_done()
+    }
+
     pub(crate) fn data_left(&self) -> Option<u64> {
         self.response.data_left()
     }

@@ -27,6 +27,7 @@ use crate::{
         body_reader::BodyReader,
         extension_call::{ExtensionCall, call_headers},
         extension_head::PresentedRequest,
+        forward::ForwardOptions,
         provenance::Responder,
         reply::{PolicyResponse, Reply, ReplyBody, TransformedBody},
         response_body::DetachedBody,
@@ -100,6 +101,13 @@ fn run_later<'e, 'a>(
 }
 
 impl Processor<'_> {
+    /// Returns whether an earlier processor of the request runs in the same service.
+    fn follows_call_to_same_service(&self, exchange: &Exchange<'_>) -> bool {
+        let processors = exchange.request.policies.into_iter().flat_map(|policies| policies.processors());
+        let mut earlier = processors.take_while(|policy| !Arc::ptr_eq(policy, self.policy));
+        earlier.any(|policy| policy.extension.upstream == self.policy.extension.upstream)
+    }
+
     /// Processes the request's head. Returns the body if the processor receives the rest of it while it is forwarded.
     async fn process_request(
         &self,
@@ -124,8 +132,12 @@ impl Processor<'_> {
             );
             let timeout =
                 if mode == BodyMode::FullDuplex { FULL_DUPLEX_OPEN_TIMEOUT } else { extension.timeout };
+            let options = ForwardOptions {
+                is_exempt_from_limit: self.follows_call_to_same_service(exchange),
+                ..ForwardOptions::for_subrequest(upstream, timeout, None)
+            };
             let mut opening =
-                pin!(ExtensionCall::open(extension, call, timeout, (exchange.client, upstream, record)));
+                pin!(ExtensionCall::open(extension, call, options, (exchange.client, upstream, record)));
             poll_fn(|cx| {
                 if session.is_opening()
                     && let Poll::Ready(call) = opening.as_mut().poll(cx)

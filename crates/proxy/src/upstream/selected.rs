@@ -1,0 +1,259 @@
+//! The endpoint of one attempt, which receives the attempt's outcome.
+
+use std::{
+    cell::{Cell, RefCell},
+    rc::{Rc, Weak},
+    time::{Duration, Instant},
+};
+
+use gogate_http::worker::error::ProxyError;
+use http::StatusCode;
+
+use crate::upstream::{
+    clock::instant_to_ms,
+    local_endpoint::LocalEndpoint,
+    pool::Pool,
+    retry::RetryReason,
+    selector::{AdmittedRequest, EndpointSelector},
+};
+
+/// A connect failure that takes less time than this is harmless, because the request fails over without a noticeable delay.
+const HARMLESS_FAILURE_TIME: Duration = Duration::from_millis(250);
+
+/// The endpoint chosen for a request, which counts as in flight until this value is dropped.
+///
+/// Report the outcome with one of the `record` methods. Dropping the value without that, as when the client disconnects, does
+/// not affect the endpoint's health.
+#[derive(Debug)]
+pub(crate) struct SelectedEndpoint {
+    /// The service's load-balancing state, which receives the request's outcome. The reference is weak, so
+    /// that a removed service can be freed.
+    selector: Weak<RefCell<EndpointSelector>>,
+    endpoint: Rc<LocalEndpoint>,
+    since: Instant,
+    /// Whether this is the one trial request that a half-open circuit breaker admits.
+    is_probe: Cell<bool>,
+    /// Whether the endpoint had an outage when it was selected.
+    was_down: bool,
+    /// Whether the attempt has been counted as a success.
+    has_succeeded: Cell<bool>,
+    /// When the endpoint last received a part of the request. It is `None` unless the balancer measures latency.
+    latency_start: Cell<Option<Instant>>,
+    /// Whether the request counts as in flight through this value, which ends with [`Self::take_over`].
+    is_in_flight: Cell<bool>,
+}
+
+impl SelectedEndpoint {
+    #[inline]
+    pub(super) fn new(
+        selector: &Rc<RefCell<EndpointSelector>>,
+        AdmittedRequest { endpoint, is_probe }: AdmittedRequest,
+        since: Instant,
+        measures_latency: bool,
+    ) -> Self {
+        Self {
+            selector: Rc::downgrade(selector),
+            was_down: endpoint.standing.get().outage().is_some(),
+            endpoint,
+            since,
+            is_probe: Cell::new(is_probe),
+            has_succeeded: Cell::new(false),
+            latency_start: Cell::new(measures_latency.then(Instant::now)),
+            is_in_flight: Cell::new(true),
+        }
+    }
+
+    pub(crate) fn pool(&self) -> &Rc<Pool> {
+        self.endpoint.pool().expect("the pool is created when the endpoint is selected")
+    }
+
+    pub(crate) fn endpoint(&self) -> &Rc<LocalEndpoint> {
+        &self.endpoint
+    }
+
+    /// Returns the id that identifies the endpoint within its service.
+    pub(crate) fn id(&self) -> u64 {
+        self.endpoint.id
+    }
+
+    /// Returns when the endpoint was selected.
+    pub(crate) fn selected_at(&self) -> Instant {
+        self.since
+    }
+
+    /// Returns whether the endpoint had an outage when it was selected, so that the attempt is a trial or a last resort.
+    pub(crate) fn was_down(&self) -> bool {
+        self.was_down
+    }
+
+    /// Returns a value that counts the request as in flight instead of this one, and receives the rest of its outcome.
+    pub(crate) fn take_over(&self) -> Self {
+        Self {
+            selector: Weak::clone(&self.selector),
+            endpoint: Rc::clone(&self.endpoint),
+            is_probe: Cell::new(false),
+            has_succeeded: self.has_succeeded.clone(),
+            latency_start: self.latency_start.clone(),
+            is_in_flight: Cell::new(self.is_in_flight.take()),
+            ..*self
+        }
+    }
+
+    /// Records that more of the request body has been sent, so that a slow client does not count as a slow endpoint.
+    pub(crate) fn record_upload_progress(&self) {
+        self.latency_start.update(|start| start.map(|_| Instant::now()));
+    }
+
+    /// Records in the endpoint's metrics an attempt whose response is not sent to the client, for example
+    /// because it is retried.
+    pub(crate) fn count(&self, status: StatusCode) {
+        self.endpoint.metrics().count(status.as_u16(), self.since.elapsed());
+    }
+
+    /// Logs why the request for `path` has failed, if the error has a cause that its response does not reveal.
+    #[cold]
+    pub(crate) fn log_cause(&self, error: &ProxyError, path: &str) {
+        if let Some(cause) = error.cause()
+            && let Some(selector) = self.selector.upgrade()
+            && self.endpoint.state.may_log_cause()
+        {
+            let (service, endpoint) = (&selector.borrow().plan.name, &*self.endpoint.address);
+            tracing::warn!(%service, endpoint, path, cause, "a request to an endpoint failed");
+        }
+    }
+
+    /// Records that the endpoint accepted the connection (TCP) or sent a response head without an error status (HTTP).
+    /// `last_tick_time` is the worker's cached time.
+    #[inline]
+    pub(crate) fn record_success(&self, last_tick_time: Instant) {
+        self.record_response(last_tick_time, true);
+    }
+
+    /// Records a response with an error that concerns the request and not the endpoint, such as 404 or 500.
+    pub(crate) fn record_application_error(&self, last_tick_time: Instant) {
+        self.record_response(last_tick_time, false);
+    }
+
+    fn record_response(&self, last_tick_time: Instant, is_successful: bool) {
+        let (state, tick_ms) = (&self.endpoint.state, instant_to_ms(last_tick_time));
+        self.has_succeeded.set(true);
+        let Some(selector) = self.selector.upgrade() else { return };
+        let plan = &selector.borrow().plan;
+        if is_successful {
+            plan.traffic.responses.record_success(&state.stall, instant_to_ms(self.since), tick_ms);
+        }
+        state.record_response(self.was_down, tick_ms);
+        if let Some(breaker) = &plan.service.circuit_breaker {
+            self.endpoint.breaker_success_counter().record_success(tick_ms, breaker);
+        }
+        state.record_success(&plan.service, self.is_probe.take());
+        if let Some(start) = self.latency_start.get() {
+            let now = Instant::now();
+            state.load.record_latency(now.saturating_duration_since(start), instant_to_ms(now));
+        }
+    }
+
+    /// Records the response to a request that has been cancelled. The response shows only that the endpoint works.
+    pub(crate) fn record_late_response(&self) {
+        self.endpoint.state.record_response(self.was_down, instant_to_ms(Instant::now()));
+    }
+
+    /// Records a response that reports the endpoint as unavailable, such as 503.
+    pub(crate) fn record_unavailable_response(&self, error: &str) {
+        self.endpoint.state.record_response(self.was_down, instant_to_ms(Instant::now()));
+        self.count_failure(error);
+    }
+
+    /// Records a failure before the response head, counted under the status that the client would receive.
+    pub(crate) fn failed_before_response(&self, error: &ProxyError) {
+        let detail = error.operator_detail();
+        match RetryReason::from_error(error) {
+            Some(RetryReason::Connect) => self.record_connect_failure(detail),
+            _ if matches!(error, ProxyError::UpstreamTimeout) && self.has_timed_out_early() => {
+                self.count_failure(detail);
+            }
+            _ => self.record_failed_attempt(detail),
+        }
+        self.count(error.report_info().status);
+    }
+
+    /// Returns whether a route has allowed far less time than `timeouts.request`. Such a timeout does not show that the endpoint is down.
+    fn has_timed_out_early(&self) -> bool {
+        let selector = self.selector.upgrade();
+        selector.is_some_and(|own| self.since.elapsed() < own.borrow().plan.service.timeouts.request / 2)
+    }
+
+    /// Records a connect failure.
+    pub(crate) fn record_connect_failure(&self, error: &str) {
+        self.record_outage(error);
+        self.count_failure(error);
+    }
+
+    /// Records a connect failure without counting it towards ejections and circuit breakers. A service with `timeouts.hold` uses
+    /// this, because those would outlast a restart.
+    pub(crate) fn record_outage(&self, error: &str) {
+        let now = Instant::now();
+        let is_harmless = now.saturating_duration_since(self.since) < HARMLESS_FAILURE_TIME;
+        self.endpoint.state.record_connect_failure(error, is_harmless, instant_to_ms(now));
+    }
+
+    /// Records a reset, a timeout or a malformed response, before or after the response head.
+    pub(crate) fn record_failed_attempt(&self, error: &str) {
+        if !self.has_succeeded.get() {
+            self.record_missing_response(error);
+        }
+        self.count_failure(error);
+    }
+
+    /// Records that the request has ended without a response, but does not count that towards ejections and circuit breakers.
+    pub(crate) fn record_missing_response(&self, error: &str) {
+        let (sent_ms, now_ms) = (instant_to_ms(self.since), instant_to_ms(Instant::now()));
+        self.endpoint.state.record_failure_without_response(error, sent_ms, now_ms);
+    }
+
+    /// Counts a failure for outlier detection, the circuit breaker and `peak_ewma`.
+    fn count_failure(&self, error: &str) {
+        let Some(selector) = self.selector.upgrade() else { return };
+        let plan = &selector.borrow().plan;
+        let (service, state) = (&*plan.service, &self.endpoint.state);
+        if self.has_succeeded.get() && service.circuit_breaker.is_some() {
+            self.endpoint.breaker_success_counter().retract_success();
+        }
+        state.record_last_error(error);
+        let now = Instant::now();
+        if state.record_failure(service, self.is_probe.take(), instant_to_ms(now))
+            && let Some(outlier) = &service.outlier
+        {
+            state.eject(outlier, plan.endpoints.iter().map(|endpoint| &endpoint.state), instant_to_ms(now));
+        }
+        if let Some(start) = self.latency_start.get() {
+            // Record a latency of at least the connect timeout, so that the balancer does not favour an
+            // endpoint that fails quickly.
+            let latency = now.saturating_duration_since(start);
+            state.load.record_latency(latency.max(service.timeouts.connect), instant_to_ms(now));
+        }
+    }
+}
+
+impl Drop for SelectedEndpoint {
+    fn drop(&mut self) {
+        if self.is_probe.get() {
+            self.endpoint.state.breaker.release_probe_slot();
+        }
+        if !self.is_in_flight.get() {
+            return;
+        }
+        self.endpoint.finish_request();
+        if self.endpoint.is_counted()
+            && let Some(selector) = self.selector.upgrade()
+        {
+            let mut selector = selector.borrow_mut();
+            if selector.plan.service.pool.max_requests.is_some() && self.endpoint.state.load.is_shared() {
+                // All queues that wait for the endpoint get a chance. Otherwise, a busy subset would keep the capacity for itself.
+                selector.plan.traffic.family.get().inspect(|family| family.capacity_freed.notify_waiters());
+            } else if selector.has_queue() {
+                selector.dispatch();
+            }
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! Tests the health that requests reveal, and that the balancer, the admin API, metrics, events and the log agree about it.
+
+use std::{
+    net::SocketAddr,
+    thread,
+    time::{Duration, Instant},
+};
+
+use gogate_http::worker::deadline::TICK;
+use serde_json::{Value, json};
+
+use crate::{
+    harness::{TestCluster, TestService, free_address, get, has_metric},
+    paced::{PacedService, app_document, gateway_with_many_workers, send_get},
+    upstream::{Gateway, Upstream, eventually, yaml},
+};
+
+fn start_node(endpoints: &[SocketAddr]) -> TestCluster {
+    let cluster = TestCluster::start(1);
+    let document = json!({
+        "listeners": { "web": { "address": "127.0.0.1:0" } },
+        "services": { "app": { "endpoints": endpoints } },
+        "routes": [{ "name": "app", "service": "app" }],
+    });
+    cluster.apply(0, &document.to_string());
+    cluster
+}
+
+/// Waits until the node has `count` events about endpoints, and returns them with the newest first.
+fn await_events(cluster: &TestCluster, count: usize) -> Vec<Value> {
+    eventually("the events are listed", || {
+        let events = get(cluster.admin(0), "/v1/events").unwrap().json();
+        let own: Vec<_> = events
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|event| event["endpoint"].is_object())
+            .cloned()
+            .collect();
+        if own.len() == count { Ok(own) } else { Err(events.to_string()) }
+    })
+}
+
+fn await_failing(cluster: &TestCluster, count: u64) -> Value {
+    eventually("the admin API counts the failing endpoints", || {
+        match get(cluster.admin(0), "/v1/backends").unwrap().json() {
+            backends if backends["services"][0]["failing"] == count => Ok(backends["services"][0].clone()),
+            backends => Err(backends.to_string()),
+        }
+    })
+}
+
+fn health_of(gateway: &Gateway, endpoint: usize) -> &'static str {
+    gateway.proxy.backends()[0].endpoints[endpoint].health
+}
+
+#[test]
+fn a_dead_service_without_a_health_check_is_reported_once_and_so_is_its_recovery() {
+    let address = free_address();
+    let cluster = start_node(&[address]);
+    (0..20).for_each(|_| assert_eq!(get(cluster.web(0), "/").unwrap().status, 502));
+    let service = await_failing(&cluster, 1);
+    let state = service["endpoints"][0]["nodes"].as_object().unwrap().values().next().unwrap();
+    assert_eq!((&service["available"], &state["health"]), (&json!(false), &json!("unhealthy")), "{service}");
+    assert!(state["since"].is_string() && state["last_error"].is_string(), "{service}");
+    let metrics = get(cluster.admin(0), "/metrics").unwrap().text();
+    assert!(
+        has_metric(&metrics, &format!("gogate_backend_health{{service=\"app\",endpoint=\"{address}\"}} 0")),
+        "{metrics}"
+    );
+    let down = &await_events(&cluster, 1)[0];
+    assert_eq!((&down["event"], &down["endpoint"]["address"]), (&json!("down"), &json!(address)));
+    assert!(down["endpoint"]["reason"].as_str().unwrap().starts_with("connections fail"), "{down}");
+
+    let _service = TestService::start_at(address, "back");
+    assert_eq!(get(cluster.web(0), "/").unwrap().text(), "back");
+    await_failing(&cluster, 0);
+    assert_eq!(await_events(&cluster, 2)[0]["event"], "up");
+    cluster.await_log(0, &["an endpoint receives requests again"], 1);
+    assert_eq!(cluster.log(0).matches(&format!("{address}")).count(), 2, "{}", cluster.log(0));
+}
+
+#[test]
+fn one_failed_endpoint_does_not_make_its_service_look_down_in_the_metrics() {
+    let (dead, working) = (free_address(), Upstream::echo());
+    let gateway = gateway_with_many_workers(&app_document(&[dead, working.address], "", ""));
+    assert_eq!(gateway.client().get("/").status(), 200);
+    for (address, value) in [(dead, 0), (working.address, 1)] {
+        gateway.await_metric(&format!(
+            "gogate_backend_health{{service=\"app\",endpoint=\"{address}\"}} {value}"
+        ));
+    }
+}
+
+#[test]
+fn an_endpoint_that_closes_every_connection_is_avoided_and_tried_again() {
+    let service = PacedService::start(2);
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, "", ""));
+    for _ in 0..5 {
+        let [(mut failed, closing), (mut served, working)] =
+            ["/"; 2].map(|path| service.request(&gateway, path));
+        assert_eq!((closing.endpoint, health_of(&gateway, 0)), (0, "unknown"));
+        drop(closing);
+        working.respond();
+        assert_eq!([failed.response().status(), served.response().status()], [502, 200]);
+    }
+    assert_eq!(health_of(&gateway, 0), "unhealthy");
+    eventually("a trial request ends the outage", || {
+        let (mut client, arrival) = service.request(&gateway, "/");
+        arrival.respond();
+        Some(client.response().text()).filter(|endpoint| endpoint != "0").map_or(Ok(()), Err)
+    });
+    assert_eq!(health_of(&gateway, 0), "unknown");
+}
+
+#[test]
+fn failed_requests_do_not_mark_an_endpoint_that_has_since_answered_another() {
+    let service = PacedService::start(1);
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, "", ""));
+    let failing: Vec<_> = (0..8).map(|_| service.request(&gateway, "/report")).collect();
+    // The gateway notes the time of a response only to the last tick of its timer.
+    let sent = Instant::now();
+    while sent.elapsed() < 10 * TICK {
+        let (mut client, arrival) = service.request(&gateway, "/page");
+        arrival.respond();
+        client.response();
+    }
+    for (mut client, arrival) in failing {
+        drop(arrival);
+        assert_eq!((client.response().status(), health_of(&gateway, 0)), (502, "unknown"));
+    }
+}
+
+#[test]
+fn a_short_route_timeout_does_not_mark_an_endpoint() {
+    let service = PacedService::start(1);
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, "", "timeout: 50ms,"));
+    for _ in 0..8 {
+        assert_eq!((gateway.client().get("/search").status(), health_of(&gateway, 0)), (504, "unknown"));
+    }
+}
+
+#[test]
+fn a_hanging_endpoint_is_reported_and_recovers_with_its_first_response() {
+    let service = PacedService::start(2);
+    let gateway =
+        gateway_with_many_workers(&app_document(&service.addresses, "timeouts: { request: 1h },", ""));
+    let mut unanswered = Vec::new();
+    eventually("the endpoint is reported", || {
+        match service.request(&gateway, "/") {
+            (client, arrival) if arrival.endpoint == 0 => unanswered.push((client, arrival)),
+            (mut client, arrival) => {
+                arrival.respond();
+                client.response();
+            }
+        }
+        Some(health_of(&gateway, 0))
+            .filter(|health| *health != "unhealthy")
+            .map_or(Ok(()), |health| Err(health.into()))
+    });
+    assert!(unanswered.len() < 25, "it has received {} requests", unanswered.len());
+    let (mut client, arrival) = unanswered.remove(0);
+    arrival.respond();
+    assert_eq!((client.response().status(), health_of(&gateway, 0)), (200, "unknown"));
+}
+
+#[test]
+fn a_full_endpoint_that_hangs_is_reported() {
+    let service = PacedService::start(2);
+    let keys = "pool: { max_requests: 1 }, timeouts: { request: 1s },";
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, keys, "timeout: 1h,"));
+    let (_client, unanswered) = service.request(&gateway, "/");
+    eventually("the endpoint is reported", || {
+        let (mut client, arrival) = service.request(&gateway, "/");
+        arrival.respond();
+        client.response();
+        let health = health_of(&gateway, unanswered.endpoint);
+        if health == "unhealthy" { Ok(()) } else { Err(health.into()) }
+    });
+}
+
+#[test]
+fn endpoints_with_long_polls_keep_their_share_of_other_requests() {
+    let service = PacedService::start(3);
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, "", ""));
+    let _polls: Vec<_> = (0..30).map(|_| service.request(&gateway, "/poll")).collect();
+    // This paces the clients, and waits for nothing: the polls must be older than the time after which an endpoint is suspected.
+    thread::sleep(Duration::from_millis(800));
+    let mut counts = [0; 3];
+    for _ in 0..30 {
+        let (mut client, arrival) = service.request(&gateway, "/page");
+        counts[arrival.endpoint] += 1;
+        arrival.respond();
+        client.response();
+    }
+    assert_eq!(counts, [10; 3]);
+}
+
+#[test]
+fn no_request_fails_when_most_endpoints_die_at_once() {
+    let working = Upstream::echo();
+    let endpoints: Vec<_> = (0..12).map(|_| free_address()).chain([working.address]).collect();
+    let gateway = gateway_with_many_workers(&app_document(&endpoints, "balance: least_connections,", ""));
+    thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| assert_eq!(send_get(gateway.address(), "/", "").response().status(), 200));
+        }
+    });
+}
+
+#[test]
+fn a_slow_upload_does_not_count_as_the_latency_of_its_endpoint() {
+    for route in ["", "policies: [buffered],"] {
+        let service = PacedService::start(2);
+        let gateway = Gateway::start(&yaml(&format!(
+            "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ app: {{ balance: peak_ewma, timeouts: {{ connect: 1s }}, endpoints: ['{}', '{}'] }} }}
+policies: {{ buffered: {{ buffer: {{ request: 1KiB }} }} }}
+routes: [{{ {route} name: app, service: app }}]",
+            service.addresses[0], service.addresses[1]
+        )));
+        // The failure gives one endpoint a latency of `timeouts.connect`.
+        let (mut client, failing) = service.request(&gateway, "/");
+        let fast = 1 - failing.endpoint;
+        failing.respond_with("503 Service Unavailable");
+        client.response();
+        client.send("POST / HTTP/1.1\r\nHost: app\r\nContent-Length: 2\r\n\r\na");
+        // This paces the client, and waits for nothing.
+        thread::sleep(Duration::from_millis(1500));
+        client.send("b");
+        service.next().respond();
+        assert_eq!(client.response().text(), fast.to_string());
+        assert_eq!(service.request(&gateway, "/").1.endpoint, fast, "{route}");
+    }
+}
