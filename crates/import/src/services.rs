@@ -11,6 +11,10 @@ use gogate_config::spec::{
 pub(super) const ADDRESS_HINT: &str =
     "gogate connects to HOST:PORT, or to the absolute path of a Unix socket";
 const SOCKET_ADVICE: &str = "Unix sockets: the user `gogate` must be able to write to them on each node. Applying them requires the role `admin`.";
+const MAX_REQUESTS_ADVICE: &str = "`max_conns` became `pool.max_requests`. The limit applies to each node, so divide it by the number of nodes. \
+    Further requests wait for `timeouts.queue` instead of failing.";
+const SHARED_LIMIT_ADVICE: &str = "An `upstream` with `max_conns` became several services, because its locations have different settings. Each service \
+    has its own `pool.max_requests`, so divide the limit among them, or give the routes one service.";
 
 /// Declares a service whose endpoints are `urls` and returns its name, or `None` if gogate cannot connect to one of the URLs.
 ///
@@ -49,6 +53,11 @@ pub(super) fn service_with_endpoints(
         Shorthand::Full(endpoint) => endpoint.address.as_ref(),
     });
     output.advice.extend(addresses.any(|address| address.starts_with("unix:")).then_some(SOCKET_ADVICE));
+    let has_request_limit = service.pool.as_ref().is_some_and(|pool| pool.max_requests.is_some());
+    output.advice.extend(has_request_limit.then_some(MAX_REQUESTS_ADVICE));
+    let is_variant = |other: &ServiceSpec| other.endpoints == service.endpoints && *other != service;
+    let shares_limit = has_request_limit && output.document.services.values().any(is_variant);
+    output.advice.extend(shares_limit.then_some(SHARED_LIMIT_ADVICE));
     // A service for a socket is named after the socket's file.
     let hint = hint
         .rsplit('/')

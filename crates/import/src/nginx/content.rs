@@ -9,6 +9,7 @@ use super::{
 use crate::{
     cases::{Action, RouteOutcome},
     changes::{PathRewrite, prepend_rewrite_to_outcome, replace_path},
+    output::Note,
     output::unique_name,
     policies::{
         HeaderChanges, Policy, basic_auth_for_realm, body_limit_policy, compression_policy, rate_limit_policy,
@@ -20,10 +21,13 @@ use crate::{
 use gogate_config::{
     masked_network,
     spec::{
-        BasicAuthSpec, BudgetSpec, Credential, EndpointSpec, PolicySpec, ServiceSpec, ServiceTlsSpec,
-        Shorthand, Size, TimeoutsSpec,
+        BasicAuthSpec, BudgetSpec, Credential, EndpointSpec, PolicySpec, PoolSpec, ServiceSpec,
+        ServiceTlsSpec, Shorthand, Size, TimeoutsSpec,
     },
 };
+
+/// The largest value of `pool.max_requests`.
+const MAX_REQUESTS_MAX: u64 = 1_000_000;
 
 /// The access policies of a location, or the response if the location rejects every request.
 type AccessPolicies = Result<Vec<Policy>, Box<RouteOutcome>>;
@@ -312,8 +316,37 @@ pub(super) fn upstream_service(upstream: &Directive) -> Option<ServiceSpec> {
         endpoints,
         balance: balance.map(Into::into),
         min_healthy_percent,
+        pool: request_limit(upstream)
+            .map(|limit| PoolSpec { max_requests: Some(limit), ..Default::default() }),
         ..Default::default()
     })
+}
+
+/// Returns the lowest `max_conns` of the servers that are no backups. One limit applies to all endpoints of a service, and a higher
+/// one would overload the smallest server. Returns `None` if one of these servers has no limit, which nginx also writes as 0.
+fn request_limit(upstream: &Directive) -> Option<u64> {
+    let is_in_use = |server: &&Directive| !server.has_argument("down") && !server.has_argument("backup");
+    // `None` is less than any limit.
+    upstream.children_named("server").filter(is_in_use).map(max_conns).min()?
+}
+
+fn max_conns(server: &Directive) -> Option<u64> {
+    let limit = server.named_argument("max_conns")?.parse().ok()?;
+    (1..=MAX_REQUESTS_MAX).contains(&limit).then_some(limit)
+}
+
+/// Returns a note for each server of an `upstream` whose `max_conns` differs from the limit of the translated service.
+pub(super) fn max_conns_notes(upstream: &Directive) -> Vec<Note> {
+    let limit = request_limit(upstream);
+    let hint = match limit {
+        Some(limit) => format!("one `pool.max_requests` applies to all endpoints, and it is {limit}"),
+        None => {
+            "one `pool.max_requests` would apply to all endpoints, and another server has no limit".to_owned()
+        }
+    };
+    let servers = upstream.children_named("server").filter(|server| !server.has_argument("down"));
+    let differing = servers.filter(|server| max_conns(server).is_some_and(|own| Some(own) != limit));
+    differing.map(|server| server.note(&hint)).collect()
 }
 
 /// Returns the rewrites that replace the location's prefix with the URI of `proxy_pass`.

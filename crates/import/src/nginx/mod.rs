@@ -72,6 +72,9 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
             nginx.output.add_note(block.note("use a listener with `protocol: tcp`"));
         }
     }
+    let blocks = http.iter().chain(streams.iter().flat_map(Directive::children));
+    let upstreams = blocks.filter(|block| block.name == "upstream");
+    nginx.output.add_notes(upstreams.flat_map(content::max_conns_notes).collect());
     for directives in [&process, &http, &streams] {
         note_unmarked_directives(&mut nginx.output, directives);
     }

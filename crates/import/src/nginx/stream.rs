@@ -31,7 +31,7 @@ const LISTEN_PARAMETERS: &str =
     "backlog bind deferred fastopen ipv6only rcvbuf reuseport sndbuf so_keepalive udp";
 
 /// The parameters of a `server` in an `upstream` that are translated or only tune the handling of failures.
-const ENDPOINT_PARAMETERS: &str = "backup down fail_timeout max_fails resolve weight";
+const ENDPOINT_PARAMETERS: &str = "backup down fail_timeout max_conns max_fails resolve weight";
 
 const DEFAULT_PROXY_TIMEOUT: &str = "10m";
 

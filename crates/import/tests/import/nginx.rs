@@ -88,6 +88,36 @@ fn nginx_upstreams_may_be_unix_sockets() {
 }
 
 #[test]
+fn the_lowest_max_conns_becomes_the_limit_on_requests() {
+    for (servers, expected) in [
+        (
+            "server a max_conns=8; server b max_conns=4; server c max_conns=1 down;",
+            &["max_requests: 4", "max_conns=8", "and it is 4", "!several services"][..],
+        ),
+        ("server a max_conns=200; server b backup max_conns=2;", &["max_requests: 200", "and it is 200"]),
+        ("server a max_conns=2; server b;", &["!max_requests: 2", "another server has no limit"]),
+        ("server a max_conns=0; server b;", &["!max_requests"]),
+    ] {
+        for pass in
+            ["proxy_pass http://pool;", "fastcgi_pass pool; fastcgi_param SCRIPT_FILENAME /srv/index.php;"]
+        {
+            let text = format!("upstream pool {{ {servers} }} server {{ location / {{ {pass} }} }}");
+            assert_translation(Format::Nginx, &text, expected);
+        }
+    }
+    let stream =
+        "stream { upstream db { server a:5432 max_conns=20; } server { listen 5432; proxy_pass db; } }";
+    assert_translation(Format::Nginx, stream, &["max_requests: 20", "protocol: tcp"]);
+}
+
+#[test]
+fn a_limit_that_several_services_repeat_is_reported() {
+    let text = "upstream pool { server a max_conns=4; }
+        server { location / { proxy_pass http://pool; } location /b/ { proxy_pass http://pool; proxy_read_timeout 5m; } }";
+    assert_translation(Format::Nginx, text, &["several services"]);
+}
+
+#[test]
 fn try_files_with_a_named_location_serves_files_before_the_application() {
     let pass = "proxy_pass http://app:3000;";
     for (own, named, expected) in [

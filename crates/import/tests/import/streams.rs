@@ -147,7 +147,7 @@ fn untranslatable_addresses_and_rules_leave_a_stream_server_without_a_listener()
     ] {
         assert_no_listener(&format!("server {{ {server} }}"), cause);
     }
-    for cause in ["hash $remote_port", "server b", "server b:53 max_conns=1", "least_time connect"] {
+    for cause in ["hash $remote_port", "server b", "server b:53 slow_start=1s", "least_time connect"] {
         assert_no_listener(
             &format!("upstream u {{ server a:53; {cause}; }} server {{ listen 53 udp; proxy_pass u; }}"),
             cause,
