@@ -233,3 +233,64 @@ routes: [{{ {route} name: app, service: app }}]",
         assert_eq!(service.request(&gateway, "/").1.endpoint, fast, "{route}");
     }
 }
+
+#[test]
+fn a_backup_replaces_a_frozen_primary_whose_requests_time_out() {
+    let (frozen, backup) = (PacedService::start(1), Upstream::echo());
+    let mut document = app_document(&[frozen.addresses[0], backup.address], "", "timeout: 200ms,");
+    document.services.get_mut("app").unwrap().endpoints[1].priority = 1;
+    let gateway = gateway_with_many_workers(&document);
+    eventually("the backup responds", || match gateway.client().get("/").status() {
+        200 => Ok(()),
+        status => Err(status.to_string()),
+    });
+}
+
+#[test]
+fn a_timeout_after_a_slow_upload_does_not_open_the_circuit_breaker() {
+    let service = PacedService::start(1);
+    let gateway = Gateway::start(&app_document(
+        &service.addresses,
+        "circuit_breaker: { failures: 1 },",
+        "timeout: 1s,",
+    ));
+    let mut client = gateway.client();
+    client.send("POST / HTTP/1.1\r\nHost: app\r\nContent-Length: 2\r\n\r\na");
+    // This paces the client, and waits for nothing.
+    thread::sleep(Duration::from_millis(500));
+    client.send("b");
+    assert!(matches!(client.response().status(), 408 | 504));
+    assert_eq!(health_of(&gateway, 0), "unknown");
+    let _next = send_get(gateway.address(), "/next", "");
+    while service.next().path != "/next" {}
+}
+
+#[test]
+fn an_ejected_endpoint_is_used_when_the_other_one_fails() {
+    let (service, keys) = (PacedService::start(1), "outlier: { consecutive_errors: 1, eject_for: 1h },");
+    let working = Upstream::echo();
+    let gateway =
+        gateway_with_many_workers(&app_document(&[service.addresses[0], working.address], keys, ""));
+    let (mut client, arrival) = service.request(&gateway, "/");
+    arrival.respond_with("503 Service Unavailable");
+    assert_eq!(
+        [client.response().status(), client.get("/").status(), client.get("/").status()],
+        [503, 200, 200]
+    );
+    gateway.publish(&app_document(&[service.addresses[0], free_address()], keys, ""));
+    let (mut client, arrival) = service.request(&gateway, "/");
+    arrival.respond();
+    assert_eq!(client.response().status(), 200);
+}
+
+#[test]
+fn an_ejected_endpoint_with_an_open_circuit_breaker_receives_nothing() {
+    let failing = [(); 2].map(|()| {
+        Upstream::replying("HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n").address
+    });
+    let keys =
+        "outlier: { consecutive_errors: 1, eject_for: 1h }, circuit_breaker: { failures: 1, open_for: 1h },";
+    let gateway = gateway_with_many_workers(&app_document(&failing, keys, ""));
+    (0..5).for_each(|_| assert_eq!(gateway.client().get("/").status(), 503));
+    gateway.await_metric("gogate_rejections_total{reason=\"breaker_open\"} 3");
+}

@@ -173,11 +173,42 @@ fn a_cancelled_request_counts_until_the_endpoint_responds_or_closes() {
 }
 
 #[test]
-fn a_request_counts_after_its_route_has_timed_out() {
+fn a_request_that_has_timed_out_frees_its_capacity() {
     let service = PacedService::start(1);
     let gateway = gateway_with_many_workers(&app_document(&service.addresses, ONE_AT_A_TIME, "timeout: 1s,"));
     let (mut client, _unfinished) = service.request(&gateway, "/slow");
-    assert_eq!([client.response().status(), client.get("/next").status()], [504, 503]);
+    assert_eq!(client.response().status(), 504);
+    assert_eq!(service.request(&gateway, "/next").1.path, "/next");
+}
+
+#[test]
+fn a_request_that_waits_for_its_error_page_does_not_occupy_its_endpoint() {
+    let (service, pages) = (PacedService::start(1), PacedService::start(1));
+    let gateway = gateway_with_many_workers(&yaml(&format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ app: {{ {ONE_AT_A_TIME} endpoints: ['{}'] }}, pages: {{ endpoints: ['{}'] }} }}
+policies: {{ pages: {{ error_service: {{ service: pages, statuses: [404] }} }} }}
+routes: [{{ name: app, service: app, policies: [pages] }}]",
+        service.addresses[0], pages.addresses[0]
+    )));
+    let (client, missing) = service.request(&gateway, "/missing");
+    missing.respond_with("404 Not Found");
+    let _page = pages.next();
+    let _next = service.request(&gateway, "/next");
+    assert!(!client.has_input());
+}
+
+#[test]
+fn a_full_endpoint_fails_its_health_check_if_it_freezes() {
+    let service = PacedService::start(1);
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, ONE_AT_A_TIME, ""));
+    let _stream = service.request(&gateway, "/stream");
+    let check = "health_check: { path: /health, interval: 100ms, timeout: 50ms, unhealthy_after: 1 },";
+    gateway.publish(&app_document(&service.addresses, &format!("{ONE_AT_A_TIME} {check}"), ""));
+    gateway.await_metric(&format!(
+        "gogate_backend_health{{service=\"app\",endpoint=\"{}\"}} 0",
+        service.addresses[0]
+    ));
 }
 
 #[test]

@@ -26,7 +26,11 @@ const SUSPECTED_HOPS_MIN: u8 = 4;
 /// Fails if the request has passed through too many gateways.
 #[inline]
 pub fn record_hop(headers: &mut HeaderMap) -> Result<u8, ProxyError> {
-    let hops = if headers.contains_key(CDN_LOOP) { count_hops(headers) } else { 0 };
+    // One pass over a request's few headers is faster than hashing two names.
+    if !headers.keys().any(|name| *name == CDN_LOOP || *name == X_REQUEST_ID) {
+        return Ok(0);
+    }
+    let hops = count_hops(headers);
     if hops == 0 && !headers.contains_key(X_REQUEST_ID) {
         return Ok(0);
     }

@@ -262,11 +262,10 @@ impl UnroutedConnection {
         mut refusal: Refusal,
     ) -> Result<Option<SelectedEndpoint>, ProxyError> {
         let is_waiting = Cell::new(false);
-        let mut waiting =
-            WaitingRequest::new(&self.server, upstream, address_key(self.address), None, &is_waiting);
+        let mut waiting = WaitingRequest::new(&self.server, upstream, address_key(self.address), &is_waiting);
         let wait = async {
             while matches!(refusal, Refusal::Full(_)) {
-                let granted = waiting.wait(refusal).await?;
+                let granted = waiting.wait(refusal, None).await?;
                 match granted
                     .map_or_else(|| upstream.choose(&EndpointQuery { now: Instant::now(), ..query }), Ok)
                 {

@@ -17,7 +17,7 @@ use gogate_http::{
     framing::proxy_protocol,
     head::grpc,
     worker::{
-        deadline::{TimeLimit, WaitTimer},
+        deadline::{TICK, TimeLimit, WaitTimer},
         error::ProxyError,
     },
 };
@@ -68,6 +68,8 @@ pub(crate) struct ForwardOptions<'a> {
     pub(crate) idle: Duration,
     /// The deadline for the response head, including all retries.
     pub(crate) until: Option<Instant>,
+    /// The deadline of a subrequest's wait in the queue, which is that of the client's request.
+    pub(crate) queue_until: Option<Instant>,
     /// The deadline from `grpc-timeout`. Its expiry is not counted as an endpoint failure.
     pub(crate) grpc_deadline: Option<Instant>,
     pub(crate) is_grpc: bool,
@@ -95,6 +97,7 @@ impl ForwardOptions<'_> {
             response_timeout: timeout,
             idle: upstream.plan.service.timeouts.idle,
             until: Some(until.map_or(end, |until| until.min(end))),
+            queue_until: until,
             grpc_deadline: None,
             is_grpc: false,
             is_subrequest: true,
@@ -111,6 +114,8 @@ enum AttemptResult {
     Unsent,
     /// The endpoint refused the stream without processing the request.
     Refused,
+    /// The request's deadline has passed, and left the endpoint too little time to be blamed for that.
+    OutOfTime(ProxyError),
     Failed(ProxyError),
 }
 
@@ -219,16 +224,25 @@ pub(crate) async fn forward(
                     pooled: &mut pooled,
                     selected: &selected,
                     service,
-                    response_timeout: options.response_timeout,
+                    limit: TimeLimit { time: options.response_timeout, until: retry.until },
                     has_ended: false,
                 };
-                let attempt = send_attempt(client, attempt, outgoing, options, retry.until).await;
+                let attempt = send_attempt(client, attempt, outgoing, options).await;
                 if !options.is_subrequest
                     && !matches!(attempt, AttemptResult::Unsent | AttemptResult::Refused)
                 {
                     record.mark_sent();
                 }
                 (Some(pooled), attempt)
+            }
+            Err(error @ ProxyError::ConnectTimeout)
+                if is_cut_short(
+                    selected.selected_at(),
+                    service.timeouts.connect.min(options.response_timeout),
+                    retry.until,
+                ) =>
+            {
+                (None, AttemptResult::OutOfTime(error))
             }
             Err(error) => (None, AttemptResult::Failed(error)),
         };
@@ -268,6 +282,11 @@ pub(crate) async fn forward(
             (AttemptResult::Refused, _) if retry.may_retry_refused_stream() => {
                 upstream.metrics.count_retry(STALE_CONNECTION_RETRY_LABEL);
                 retry.next_refused_stream_backoff()
+            }
+            (AttemptResult::OutOfTime(error), _) => {
+                record.record_failed_endpoint(address);
+                selected.count(error.report_info().status);
+                return Err(error);
             }
             (attempt, pooled) => {
                 let error = attempt.into_error();
@@ -321,14 +340,14 @@ impl AttemptResult {
         match self {
             Self::Responded(head) => Ok(head.status),
             Self::Unsent | Self::Refused => Err(STALE_CONNECTION_RETRY_LABEL),
-            Self::Failed(error) => Err(error.report_info().reason),
+            Self::Failed(error) | Self::OutOfTime(error) => Err(error.report_info().reason),
         }
     }
 
     /// Returns the error to report if this attempt is the last.
     fn into_error(self) -> ProxyError {
         match self {
-            Self::Failed(error) => error,
+            Self::Failed(error) | Self::OutOfTime(error) => error,
             Self::Refused => ProxyError::PoolOverload,
             Self::Responded(_) | Self::Unsent => ProxyError::UpstreamReset,
         }
@@ -432,20 +451,20 @@ impl<'a> RetryState<'a> {
                 None
             }
             refusal => {
-                let until = self.until;
+                let until =
+                    if is_full && self.options.is_subrequest { self.options.queue_until } else { self.until };
                 let waiting = self.waiting.get_or_insert_with(|| {
                     Box::new(WaitingRequest::new(
                         &client.server,
                         upstream,
                         client.queue_key(),
-                        until,
                         &client.is_waiting,
                     ))
                 });
-                let result = waiting.wait(refusal).await;
+                let result = waiting.wait(refusal, until).await;
                 log.inspect(|log| log.add_pool_wait_time(begun));
                 self.started = Instant::now();
-                if is_full {
+                if is_full && self.retries == 0 && self.tried.is_empty() {
                     // Otherwise, a request could be sent with too little time left, and would waste the capacity that it waited for.
                     let extended = self.until.map(|until| until + (self.started - begun));
                     self.until = extended.into_iter().chain(self.options.grpc_deadline).min();
@@ -565,6 +584,14 @@ impl<'a> RetryState<'a> {
     }
 }
 
+/// Returns whether the deadline `until` has ended a wait that began at `since` long before its usual `timeout`. That happens
+/// if the request has spent its time elsewhere, for example in an upload or behind a cache lock.
+fn is_cut_short(since: Instant, timeout: Duration, until: Option<Instant>) -> bool {
+    until.is_some_and(|until| {
+        until <= Instant::now() + TICK && until.saturating_duration_since(since) < timeout / 4 * 3
+    })
+}
+
 /// Reports a response to passive health checking. Only HTTP 502 to 504 and gRPC UNAVAILABLE count as
 /// failures.
 fn report_passive_health(selected: &SelectedEndpoint, status: RetryReason, last_tick_time: Instant) {
@@ -633,14 +660,14 @@ async fn send_attempt(
     mut attempt: PendingAttempt<'_>,
     outgoing: &OutgoingRequest,
     options: &ForwardOptions<'_>,
-    until: Option<Instant>,
 ) -> AttemptResult {
-    let (selected, timeouts) = (attempt.selected, &attempt.service.timeouts);
+    let (selected, timeouts, until) = (attempt.selected, &attempt.service.timeouts, attempt.limit.until);
     let Some(connection) = attempt.pooled.connection() else {
         return AttemptResult::Failed(ProxyError::ConnectFailed);
     };
     connection.begin(outgoing);
     let (upload, mut wait) = (options.upload, WaitTimer::default());
+    let mut waits_since = selected.selected_at();
     let outcome = poll_fn(|cx| {
         if let Poll::Ready(outcome) = connection.poll_head(cx, |hints| client.queue_early_hints(hints)) {
             return Poll::Ready(Some(outcome));
@@ -650,6 +677,7 @@ async fn send_attempt(
         if upload.is_some_and(Upload::take_progress_flag) {
             wait.restart();
             selected.record_upload_progress();
+            waits_since = client.worker.deadlines.last_tick_time();
         }
         let time = upload.map_or(options.response_timeout, Upload::timeout);
         if wait.is_over(&client.deadline, cx, TimeLimit { time, until }) {
@@ -658,11 +686,20 @@ async fn send_attempt(
         Poll::Pending
     })
     .await;
-    attempt.has_ended = outcome.is_some();
+    attempt.has_ended = true;
     let error = match outcome {
         Some(Ok(head)) => return AttemptResult::Responded(head),
         None if upload.is_some_and(Upload::waits_for_client) => ProxyError::RequestTimeout,
-        None => ProxyError::UpstreamTimeout,
+        None => {
+            if grpc::is_deadline_expired(options.grpc_deadline) {
+                return AttemptResult::Failed(ProxyError::UpstreamTimeout);
+            }
+            selected.record_timeout(timeouts.request);
+            if is_cut_short(waits_since, options.response_timeout, until) {
+                return AttemptResult::OutOfTime(ProxyError::UpstreamTimeout);
+            }
+            ProxyError::UpstreamTimeout
+        }
         Some(Err(error)) => {
             if let Some(failure) = upload.and_then(Upload::failure) {
                 return AttemptResult::Failed(failure);

@@ -231,7 +231,10 @@ impl ResponseBody {
             if grpc::is_deadline_expired(limit.until) {
                 return self.abort(cx, ErrorKind::TimedOut);
             }
-            exchange.selected.record_failed_attempt("it did not end its response");
+            // A stream without a length, such as one of events, may simply have nothing to send.
+            if kind != ErrorKind::TimedOut || exchange.pooled.data_left().is_some() {
+                exchange.selected.record_failed_attempt("it did not end its response");
+            }
         }
         self.abort(cx, kind)
     }

@@ -277,6 +277,7 @@ impl<'a> Exchange<'a> {
             response_timeout,
             idle,
             until: request.until,
+            queue_until: None,
             grpc_deadline: request.grpc_deadline,
             is_grpc: self.context.is_grpc,
             is_subrequest: false,

@@ -47,8 +47,6 @@ pub(crate) struct WaitingRequest<'a> {
     queued_since: Option<Instant>,
     /// When the request first waited for an available endpoint.
     held_since: Option<Instant>,
-    /// The request's own deadline.
-    deadline: Option<Instant>,
     /// Set while this value exists, so that the connection checks whether the client has left.
     is_waiting: &'a Cell<bool>,
     _memory: Reservation,
@@ -84,23 +82,12 @@ impl<'a> WaitingRequest<'a> {
         server: &'a Server,
         upstream: &'a LocalUpstream,
         client: u64,
-        deadline: Option<Instant>,
         is_waiting: &'a Cell<bool>,
     ) -> Self {
         let number = upstream.plan.traffic.queue.next_number();
         let _memory = Reservation::new(Kind::Requests, WAITING_REQUEST_BYTES);
         is_waiting.set(true);
-        Self {
-            server,
-            upstream,
-            client,
-            number,
-            queued_since: None,
-            held_since: None,
-            deadline,
-            is_waiting,
-            _memory,
-        }
+        Self { server, upstream, client, number, queued_since: None, held_since: None, is_waiting, _memory }
     }
 
     /// Returns whether the request has waited because no endpoint was available.
@@ -109,8 +96,12 @@ impl<'a> WaitingRequest<'a> {
     }
 
     /// Waits until the reason for `refusal` may be over. Returns the endpoint that has become free, or `None` if the request must
-    /// select an endpoint again.
-    pub(crate) async fn wait(&mut self, refusal: Refusal) -> Result<Option<SelectedEndpoint>, ProxyError> {
+    /// select an endpoint again. `deadline` is the request's own.
+    pub(crate) async fn wait(
+        &mut self,
+        refusal: Refusal,
+        deadline: Option<Instant>,
+    ) -> Result<Option<SelectedEndpoint>, ProxyError> {
         let (upstream, queue) = (self.upstream, &self.upstream.plan.traffic.queue);
         let timeouts = &upstream.plan.service.timeouts;
         let (wanted, until, unavailable) = match refusal {
@@ -128,7 +119,7 @@ impl<'a> WaitingRequest<'a> {
         };
         // A held request reports the lack of endpoints, however its wait ends.
         let failure = |error| Err(unavailable.clone().unwrap_or(error));
-        let until = self.deadline.map_or(until, |deadline| deadline.min(until));
+        let until = deadline.map_or(until, |deadline| deadline.min(until));
         if Instant::now() >= until {
             return failure(ProxyError::QueueTimeout);
         }

@@ -21,7 +21,7 @@ pub(super) struct Candidates {
     /// The indexes of the available endpoints that are no candidates only because this node prefers its own zone, in
     /// ascending order. They receive retries and their sticky sessions.
     pub(super) other_zones: Vec<usize>,
-    /// Whether no endpoint is available, so that those with an outage or without a health check result are better than none.
+    /// Whether no endpoint is available, so that those with an outage, an ejection or no health check result are better than none.
     pub(super) is_last_resort: bool,
     /// Whether any endpoint's circuit breaker is open or half-open.
     pub(super) has_tripped_breaker: bool,
@@ -44,7 +44,12 @@ impl Candidates {
             candidates.has_tripped_breaker |=
                 matches!(availability, Availability::HalfOpen | Availability::Open(_));
             candidates.until_ms = candidates.until_ms.into_iter().chain(availability.expires_at_ms()).min();
-            endpoint.standing.set(Standing::of(availability));
+            endpoint.standing.set(match availability {
+                Availability::Ejected(_) if state.may_serve_while_ejected(&plan.service, now_ms) => {
+                    Standing::LastResort(None)
+                }
+                _ => Standing::of(availability),
+            });
             endpoint.is_candidate.set(false);
             endpoint
                 .is_in_other_zone

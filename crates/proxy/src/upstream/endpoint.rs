@@ -34,6 +34,11 @@ use crate::upstream::{
 /// Minimum time between two log lines about the cause of failed requests to one endpoint.
 const CAUSE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Requests that time out early show a hang only after this time without any response. Otherwise, a few slow
+/// requests on a route with a short timeout would suffice.
+const HANG_SILENCE_MIN_MS: u64 = 3_000;
+
+const SILENCE_ERROR: &str = "it has not responded to any of its last requests";
 const HANG_ERROR: &str = "it leaves requests unanswered while other endpoints respond";
 
 /// The state of an endpoint, shared by all workers.
@@ -197,6 +202,16 @@ impl EndpointState {
         }
     }
 
+    /// Returns whether an ejected endpoint is better than none. It is not if it has another fault, if requests can wait for another
+    /// endpoint, or if the service allows ejections to leave it without endpoints.
+    pub(super) fn may_serve_while_ejected(&self, settings: &Service, now_ms: u64) -> bool {
+        settings.outlier.as_ref().is_some_and(|outlier| outlier.max_ejected_percent < 100)
+            && settings.timeouts.hold.is_none()
+            && self.outage.current(now_ms).is_none()
+            && (settings.circuit_breaker.is_none()
+                || matches!(self.breaker.phase(now_ms), BreakerState::Closed))
+    }
+
     /// Returns the condition for this endpoint's `availability`, or `None` while the endpoint only awaits its first health check.
     pub(super) fn condition(&self, settings: &Service, availability: Availability) -> Option<Condition> {
         Some(match availability {
@@ -303,6 +318,22 @@ impl EndpointState {
     pub(super) fn record_failure_without_response(&self, error: &str, sent_ms: u64, now_ms: u64) {
         if !self.stall.has_responded_since(sent_ms) && self.outage.count_failure_without_response() {
             self.record_outage(Outage::Dropping, error, false, now_ms);
+        }
+    }
+
+    /// Records a request that timed out without a response, long before `timeouts.request`. That shows only a hang, which sessions do not
+    /// leave. They do so if `is_failed_trial`, which means that the request timed out although it was sent during an outage.
+    pub(super) fn record_unanswered_request(&self, is_failed_trial: bool, sent_ms: u64, now_ms: u64) {
+        if self.stall.has_responded_since(sent_ms) {
+            return;
+        }
+        let is_repeated = self.outage.count_failure_without_response();
+        match self.outage.current(now_ms) {
+            Some(_) if is_failed_trial => self.record_outage(Outage::Dropping, SILENCE_ERROR, false, now_ms),
+            None if is_repeated && self.stall.silence_ms(now_ms) >= HANG_SILENCE_MIN_MS => {
+                self.record_outage(Outage::Hanging, SILENCE_ERROR, false, now_ms);
+            }
+            _ => {}
         }
     }
 

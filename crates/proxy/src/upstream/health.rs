@@ -360,7 +360,10 @@ fn probe_headers(check: &HealthCheck) -> HeaderMap {
     fields
 }
 
-/// Sends an HTTP/1.1 GET and returns the response status.
+/// Maximum size of an interim response, such as `103 Early Hints`, that a probe skips.
+const INTERIM_BYTES_MAX: usize = 16 << 10;
+
+/// Sends an HTTP/1.1 GET and returns the status of the final response.
 async fn fetch_http1_status(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     host: &str,
@@ -372,14 +375,23 @@ async fn fetch_http1_status(
     request.extend_from_slice(b"Connection: close\r\n\r\n");
     stream.write_all(&request).await.map_err(|error| connection_error(&error))?;
     let mut response = Vec::with_capacity(RESPONSE_BYTES_MAX);
-    while !response.contains(&b'\n') && response.len() < RESPONSE_BYTES_MAX {
+    loop {
+        if response.contains(&b'\n') || response.len() >= RESPONSE_BYTES_MAX {
+            let status = parse_status_code(&response).ok_or("the response is not HTTP")?;
+            if !matches!(status, 100 | 102 | 103) || response.len() >= INTERIM_BYTES_MAX {
+                return Ok(status);
+            }
+            if let Some(end) = memchr::memmem::find(&response, b"\r\n\r\n") {
+                response.drain(..end + 4);
+                continue;
+            }
+        }
         match stream.read_buf(&mut response).await {
             Ok(0) => return Err("the connection was closed before a response".to_owned()),
             Ok(_) => {}
             Err(error) => return Err(connection_error(&error)),
         }
     }
-    parse_status_code(&response).ok_or_else(|| "the response is not HTTP".to_owned())
 }
 
 fn connection_error(error: &io::Error) -> String {
@@ -416,6 +428,15 @@ impl ProbeStreak {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_probe_skips_early_hints() {
+        let (near, mut far) = tokio::io::duplex(1024);
+        far.write_all(b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\nHTTP/1.1 204 No Content\r\n\r\n")
+            .await
+            .unwrap();
+        assert_eq!(fetch_http1_status(near, "app", "/", &HeaderMap::new()).await, Ok(204));
+    }
 
     #[test]
     fn health_changes_after_the_configured_number_of_consecutive_results() {

@@ -49,7 +49,8 @@ pub(crate) struct LocalEndpoint {
 pub(super) enum Standing {
     Up,
     HalfOpen,
-    Unproven(Option<Outage>),
+    /// The endpoint receives requests only if no other endpoint is available.
+    LastResort(Option<Outage>),
     Down(Outage),
     /// The endpoint receives no requests, not even as a last resort.
     Excluded,
@@ -67,7 +68,7 @@ impl Standing {
         match availability {
             Availability::Up => Self::Up,
             Availability::HalfOpen => Self::HalfOpen,
-            Availability::Unproven(outage) => Self::Unproven(outage.map(|outage| outage.kind)),
+            Availability::Unproven(outage) => Self::LastResort(outage.map(|outage| outage.kind)),
             Availability::Down(outage) => Self::Down(outage.kind),
             Availability::Unhealthy | Availability::Ejected(_) | Availability::Open(_) => Self::Excluded,
         }
@@ -75,7 +76,7 @@ impl Standing {
 
     pub(super) fn outage(self) -> Option<Outage> {
         match self {
-            Self::Down(outage) | Self::Unproven(Some(outage)) => Some(outage),
+            Self::Down(outage) | Self::LastResort(Some(outage)) => Some(outage),
             _ => None,
         }
     }
@@ -84,7 +85,7 @@ impl Standing {
     pub(super) fn is_candidate(self, is_last_resort: bool) -> bool {
         match self {
             Self::Up | Self::HalfOpen | Self::Down(_) => true,
-            Self::Unproven(_) => is_last_resort,
+            Self::LastResort(_) => is_last_resort,
             Self::Excluded => false,
         }
     }

@@ -198,7 +198,7 @@ impl LocalUpstream {
         SelectedEndpoint::new(
             &self.selector,
             admitted,
-            now,
+            (now, now_ms),
             matches!(self.plan.service.balance, Balance::PeakEwma),
         )
     }

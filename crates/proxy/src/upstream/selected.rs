@@ -31,6 +31,8 @@ pub(crate) struct SelectedEndpoint {
     selector: Weak<RefCell<EndpointSelector>>,
     endpoint: Rc<LocalEndpoint>,
     since: Instant,
+    /// The same time in the form that workers share.
+    since_ms: u64,
     /// Whether this is the one trial request that a half-open circuit breaker admits.
     is_probe: Cell<bool>,
     /// Whether the endpoint had an outage when it was selected.
@@ -48,7 +50,7 @@ impl SelectedEndpoint {
     pub(super) fn new(
         selector: &Rc<RefCell<EndpointSelector>>,
         AdmittedRequest { endpoint, is_probe }: AdmittedRequest,
-        since: Instant,
+        (since, since_ms): (Instant, u64),
         measures_latency: bool,
     ) -> Self {
         Self {
@@ -56,6 +58,7 @@ impl SelectedEndpoint {
             was_down: endpoint.standing.get().outage().is_some(),
             endpoint,
             since,
+            since_ms,
             is_probe: Cell::new(is_probe),
             has_succeeded: Cell::new(false),
             latency_start: Cell::new(measures_latency.then(Instant::now)),
@@ -140,7 +143,7 @@ impl SelectedEndpoint {
         let Some(selector) = self.selector.upgrade() else { return };
         let plan = &selector.borrow().plan;
         if is_successful {
-            plan.traffic.responses.record_success(&state.stall, instant_to_ms(self.since), tick_ms);
+            plan.traffic.responses.record_success(&state.stall, self.since_ms, tick_ms);
         }
         state.record_response(self.was_down, tick_ms);
         if let Some(breaker) = &plan.service.circuit_breaker {
@@ -169,23 +172,33 @@ impl SelectedEndpoint {
         let detail = error.operator_detail();
         match RetryReason::from_error(error) {
             Some(RetryReason::Connect) => self.record_connect_failure(detail),
-            _ if matches!(error, ProxyError::UpstreamTimeout) && self.has_timed_out_early() => {
-                self.count_failure(detail);
-            }
+            // `record_timeout` has already received this outcome.
+            _ if matches!(error, ProxyError::UpstreamTimeout) => self.count_failure(detail),
             _ => self.record_failed_attempt(detail),
         }
         self.count(error.report_info().status);
     }
 
-    /// Returns whether a route has allowed far less time than `timeouts.request`. Such a timeout does not show that the endpoint is down.
-    fn has_timed_out_early(&self) -> bool {
-        let selector = self.selector.upgrade();
-        selector.is_some_and(|own| self.since.elapsed() < own.borrow().plan.service.timeouts.request / 2)
+    /// Records that the request has timed out without a response. `request_timeout` is the service's `timeouts.request`.
+    #[cold]
+    pub(crate) fn record_timeout(&self, request_timeout: Duration) {
+        let (state, now_ms) = (&self.endpoint.state, instant_to_ms(Instant::now()));
+        if self.since.elapsed() >= request_timeout / 2 {
+            state.record_failure_without_response(
+                ProxyError::UpstreamTimeout.operator_detail(),
+                self.since_ms,
+                now_ms,
+            );
+        } else {
+            state.record_unanswered_request(self.was_down, self.since_ms, now_ms);
+        }
     }
 
     /// Records a connect failure.
     pub(crate) fn record_connect_failure(&self, error: &str) {
         self.record_outage(error);
+        // The outage keeps requests away. A high latency would also withhold its trials, and outlast the recovery.
+        self.latency_start.take();
         self.count_failure(error);
     }
 
@@ -200,15 +213,13 @@ impl SelectedEndpoint {
     /// Records a reset, a timeout or a malformed response, before or after the response head.
     pub(crate) fn record_failed_attempt(&self, error: &str) {
         if !self.has_succeeded.get() {
-            self.record_missing_response(error);
+            self.endpoint.state.record_failure_without_response(
+                error,
+                self.since_ms,
+                instant_to_ms(Instant::now()),
+            );
         }
         self.count_failure(error);
-    }
-
-    /// Records that the request has ended without a response, but does not count that towards ejections and circuit breakers.
-    pub(crate) fn record_missing_response(&self, error: &str) {
-        let (sent_ms, now_ms) = (instant_to_ms(self.since), instant_to_ms(Instant::now()));
-        self.endpoint.state.record_failure_without_response(error, sent_ms, now_ms);
     }
 
     /// Counts a failure for outlier detection, the circuit breaker and `peak_ewma`.

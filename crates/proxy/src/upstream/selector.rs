@@ -347,7 +347,7 @@ impl EndpointSelector {
     /// only an attempt shows whether an endpoint is back, and the number of attempts must not grow with the queue.
     fn may_have_recovered(&self, now_ms: u64) -> bool {
         let mut standings = self.candidates.list.iter().map(|candidate| candidate.endpoint.standing.get());
-        standings.any(|standing| matches!(standing, Standing::Up | Standing::Unproven(None)))
+        standings.any(|standing| matches!(standing, Standing::Up | Standing::LastResort(None)))
             || (!self.candidates.list.is_empty() && self.plan.traffic.queue.claim_attempt(now_ms))
     }
 

@@ -122,6 +122,14 @@ impl StallDetector {
         self.unanswered.counts_from_ms.load(Relaxed) > since_ms + QUIET_AFTER_MS
     }
 
+    /// Returns how long ago the oldest request since the endpoint's last response was sent.
+    pub(super) fn silence_ms(&self, now_ms: u64) -> u64 {
+        match self.unanswered.count.load(Relaxed) {
+            0 => 0,
+            _ => now_ms.saturating_sub(self.unanswered.first_sent_ms.load(Relaxed)),
+        }
+    }
+
     /// Returns whether the endpoint has left a request unanswered for `limit_ms` without any other response, while another endpoint
     /// has answered a request that was sent after that time.
     pub(super) fn is_silent_for(&self, limit_ms: u64, service: &ServiceResponses) -> bool {

@@ -1,6 +1,6 @@
 //! The stage that replaces an error response with the page of an `error_service` policy.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use gogate_http::{
     head::{cache_control::overrides_cache_control, headers::X_REQUEST_ID, loops},
@@ -12,7 +12,7 @@ use crate::{
     exchange::{
         forward::{ForwardOptions, forward},
         provenance::Responder,
-        reply::{self, BodyOrigin, Reply},
+        reply::{self, BodyOrigin, Reply, ReplyBody},
         stage::{Next, Stage},
         state::Exchange,
     },
@@ -67,7 +67,8 @@ impl<'a> Stage<'a> for ErrorService<'a> {
         }
         let headers =
             PAGE_REQUEST_HEADERS.iter().zip(values).filter_map(|(name, value)| Some((name.clone(), value?)));
-        let Some(mut page) = Box::pin(self.fetch_page(status, headers.collect(), exchange)).await else {
+        let Some(mut page) = Box::pin(self.fetch_page(status, &result, headers.collect(), exchange)).await
+        else {
             return result;
         };
         page.head.status = status;
@@ -86,6 +87,7 @@ impl ErrorService<'_> {
     async fn fetch_page(
         &self,
         status: StatusCode,
+        failure: &Result<Reply, ProxyError>,
         mut headers: HeaderMap,
         exchange: &Exchange<'_>,
     ) -> Option<Reply> {
@@ -105,7 +107,20 @@ impl ErrorService<'_> {
         let has_limit = upstream.plan.service.pool.max_requests.is_some();
         let is_usable = |address: &&str| has_limit && upstream.plan.index_of_address(address).is_some();
         let occupied = exchange.responding_address().filter(is_usable).map(|address| [Box::from(address)]);
+        match failure {
+            // A slow service for pages must not keep the failed request's endpoint occupied.
+            Ok(Reply { body: ReplyBody::Endpoint(body), .. }) if occupied.is_none() => {
+                drop(body.exchange.selected.take_over());
+            }
+            Err(ProxyError::QueueFull | ProxyError::QueueTimeout)
+                if exchange.upstream.is_some_and(|own| own.plan.name == upstream.plan.name) =>
+            {
+                return None;
+            }
+            _ => {}
+        }
         let options = ForwardOptions {
+            queue_until: Some(Instant::now() + PAGE_TIMEOUT),
             picked: occupied.as_ref().map(|addresses| &addresses[..]),
             is_exempt_from_limit: occupied.is_some(),
             ..ForwardOptions::for_subrequest(upstream, PAGE_TIMEOUT, None)
