@@ -90,6 +90,9 @@ struct GlobalOptions {
     /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table)]
     output: Format,
+    /// Read the node's local, possibly stale state without contacting the leader
+    #[arg(long, global = true)]
+    stale: bool,
 }
 
 /// The output format selected by `--output`.
@@ -221,12 +224,23 @@ pub fn run(args: impl IntoIterator<Item = OsString>, environment: Environment) -
     gogate_tls::http_client::use_forward_proxy(&environment);
     let reports_difference =
         matches!(&cli.command, Command::Config(config::Config::Diff(diff)) if diff.exit_code);
+    let access = cli.command.access();
     match cli.run(environment) {
         Ok(code) => code,
         Err(error) => {
-            eprintln!("gogate: {error}");
+            eprintln!("gogate: {}", with_stale_option(&error.to_string(), access));
             error.exit_code(reports_difference)
         }
+    }
+}
+
+/// Turns the API's advice to add the parameter `stale` into advice that fits the command.
+fn with_stale_option(message: &str, access: connection::Access) -> String {
+    match message.split_once("; add `stale`") {
+        Some((reason, _)) if access == connection::Access::Change => {
+            format!("{reason}; see `gogate cluster status`")
+        }
+        _ => message.replace("add `stale`", "add `--stale`"),
     }
 }
 
@@ -259,9 +273,18 @@ fn block_on<T>(work: impl Future<Output = Result<T, CliError>>) -> Result<T, Cli
 
 impl Cli {
     fn run(self, environment: Environment) -> Result<ExitCode, CliError> {
-        let Self { options: GlobalOptions { connection: options, output }, command } = self;
+        let Self { options: GlobalOptions { connection: options, output, stale }, command } = self;
         let access = command.access();
-        let client = || options.client(&environment, access);
+        if stale && access == connection::Access::Change {
+            return Err(CliError::Usage(
+                "--stale applies only to commands that read; a change needs a quorum".into(),
+            ));
+        }
+        let client = || {
+            options
+                .client(&environment, access)
+                .map(|client| if stale { client.with_stale_reads() } else { client })
+        };
         if output != Format::Table && !command.has_result() {
             eprintln!("warning: --output is ignored, because this command has no result in JSON or YAML");
         }

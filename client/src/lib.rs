@@ -8,12 +8,16 @@
 //! again only if it is [idempotent](Call::repeatable()). If a broken connection or a 504 response leaves the
 //! outcome of a write unknown, the call fails with [`Error::Unknown`].
 //!
+//! A node that hangs delays a call by a second or two. The client checks `/livez` before its first write, and while a read
+//! waits. It turns to the next node if that check gets no response, while another node responds.
+//!
 //! The client deliberately has no connection pool, no built-in root certificates, and no dependency on the
 //! internals of a node.
 
 #![forbid(unsafe_code)]
 
 mod connection;
+mod hangs;
 mod registration;
 mod tls;
 mod transfer;
@@ -25,7 +29,7 @@ use std::{
     hash::{BuildHasher, Hasher},
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -68,6 +72,9 @@ pub struct Client {
     response_timeout: Duration,
     /// Index of the node that responded most recently. The next call tries this node first.
     preferred_node: Arc<AtomicUsize>,
+    /// Whether any node has responded to this client.
+    has_response: Arc<AtomicBool>,
+    allows_stale_reads: bool,
     on_unreached_nodes: fn(&str),
 }
 
@@ -254,6 +261,8 @@ impl Client {
             tls,
             response_timeout: RESPONSE_TIMEOUT,
             preferred_node: Arc::default(),
+            has_response: Arc::default(),
+            allows_stale_reads: false,
             on_unreached_nodes: |_| {},
         })
     }
@@ -279,6 +288,12 @@ impl Client {
         Self { response_timeout, ..self.clone() }
     }
 
+    /// Returns a copy of the client whose reads accept a node's own, possibly stale state, so that they work without a quorum.
+    #[must_use]
+    pub fn with_stale_reads(&self) -> Self {
+        Self { allows_stale_reads: true, ..self.clone() }
+    }
+
     /// Sets a callback for changes that succeeded although some nodes did not confirm them. The callback
     /// receives the names of those nodes, separated by commas.
     #[must_use]
@@ -300,10 +315,26 @@ impl Client {
     /// # Errors
     /// Returns an error if no node responds, or if the connection failed after a write was sent.
     pub async fn send(&self, call: &Call) -> Result<Reply, Error> {
+        let query = call.path.split_once('?').map(|(_, query)| query);
+        let has_parameter =
+            query.is_some_and(|query| query.split('&').any(|pair| pair.split('=').next() == Some("stale")));
+        if self.allows_stale_reads && call.method == Method::GET && !has_parameter {
+            let path = format!("{}{}stale", call.path, if query.is_some() { '&' } else { '?' });
+            let reply = self.send_to_any_node(&Call { path, ..call.clone() }).await?;
+            // A call that needs no quorum rejects the parameter.
+            if reply.status != StatusCode::BAD_REQUEST {
+                return Ok(reply);
+            }
+        }
+        self.send_to_any_node(call).await
+    }
+
+    async fn send_to_any_node(&self, call: &Call) -> Result<Reply, Error> {
         let mut failures = Vec::new();
         let (mut refusal, mut unknown_outcome) = (None, None);
-        for (index, node) in self.nodes_by_preference() {
-            match self.send_to_node(node, call).await {
+        let nodes: Vec<_> = self.nodes_by_preference().collect();
+        for (position, &(index, node)) in nodes.iter().enumerate() {
+            match self.send_unless_hanging(node, &nodes[position + 1..], call).await {
                 // After a 503 nothing was written, so try another node, which may have a quorum. After a 504
                 // the outcome is unknown, so retry only an idempotent call.
                 AttemptOutcome::Responded(reply)
@@ -373,7 +404,12 @@ impl Client {
     fn with_shuffled_nodes(&self) -> Self {
         let (mut nodes, order) = (self.nodes.to_vec(), RandomState::new());
         nodes.sort_by_key(|node| order.hash_one(node));
-        Self { nodes: nodes.into(), preferred_node: Arc::default(), ..self.clone() }
+        Self {
+            nodes: nodes.into(),
+            preferred_node: Arc::default(),
+            has_response: Arc::default(),
+            ..self.clone()
+        }
     }
 
     /// Returns the nodes with their indexes, starting with the node that responded most recently.

@@ -313,3 +313,19 @@ fn watch_command_prints_changes_and_survives_node_loss() {
         cluster.wait_until_ready();
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_turn_to_the_next_node_without_sending_a_write_to_one_that_hangs() {
+    let cluster = TestCluster::start(1);
+    let hanging = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let addresses = [hanging.local_addr().unwrap().to_string(), cluster.admin(0).to_string()];
+    let client = || Client::new(&addresses, None).unwrap().with_timeout(Duration::from_secs(3600));
+    let write =
+        Call::new(Method::POST, "/v1/services").json(&serde_json::json!({ "name": "api", "address": "h:1" }));
+    for call in [write, Call::get("/v1/services")] {
+        tokio::time::timeout(TIMEOUT, client().call(&call)).await.unwrap().unwrap();
+    }
+    let mut first_request = [0; 10];
+    hanging.accept().await.unwrap().0.read_exact(&mut first_request).await.unwrap();
+    assert_eq!(&first_request, b"GET /livez");
+}
