@@ -95,14 +95,15 @@ fn a_node_that_gets_all_requests_gets_all_of_the_budget() {
 #[test]
 fn partitioned_node_follows_its_on_partition_setting_and_reports_it() {
     let mut cluster = TestCluster::start(3);
-    let budgets = "{ rate: 1000 }\n  open: { rate: 1000, on_partition: allow }\n  shut: { rate: 1000, on_partition: deny }";
+    let budgets = "{ rate: 1000 }\n  open: { rate: 1000, on_partition: allow }\n  shut: { rate: 1000, on_partition: deny }\n  third: { rate: 900, on_partition: share }";
     let text = format!(
         "listeners: {{ web: {{ address: \"127.0.0.1:8080\" }} }}
 budgets:\n  floor: {budgets}
-policies: {{ floor: {{ rate_limit: {{ budget: floor }} }}, open: {{ rate_limit: {{ budget: open }} }}, shut: {{ rate_limit: {{ budget: shut }} }} }}
+policies: {{ floor: {{ rate_limit: {{ budget: floor }} }}, open: {{ rate_limit: {{ budget: open }} }}, shut: {{ rate_limit: {{ budget: shut }} }}, third: {{ rate_limit: {{ budget: third }} }} }}
 routes:
   - {{ name: floor, match: {{ path: /floor }}, respond: {{ status: 200 }}, policies: [floor] }}
   - {{ name: open, match: {{ path: /open }}, respond: {{ status: 200 }}, policies: [open] }}
+  - {{ name: third, match: {{ path: /third }}, respond: {{ status: 200 }}, policies: [third] }}
   - {{ name: shut, match: {{ path: /shut }}, respond: {{ status: 200 }}, policies: [shut] }}"
     );
     cluster.apply(0, &text);
@@ -117,6 +118,10 @@ routes:
     let mut connection = Connection::open(cluster.web(0)).unwrap();
     let mut ask = |path: &str| connection.call("GET", path, &[], "").unwrap().status == 200;
     assert!((0..300).all(|_| ask("/open")));
+    let begun = Instant::now();
+    let admitted = (0..900).filter(|_| ask("/third")).count() as f64;
+    let bound = 301.0 + begun.elapsed().as_secs_f64() * 300.0;
+    assert!((250.0..=bound).contains(&admitted), "{admitted} of {bound}");
     let begun = Instant::now();
     let admitted = (0..300).filter(|_| ask("/floor")).count() as f64;
     let bound = 2.0 + begun.elapsed().as_secs_f64() * 1000.0 / 128.0;

@@ -98,6 +98,13 @@ impl Leases {
         node.replica.read(|state| self.tracker.held(state))
     }
 
+    /// Returns the number of nodes among which `on_partition: share` divides a rate limit.
+    #[must_use]
+    pub fn node_count(&self) -> u32 {
+        let members = self.node.borrow().replica.read(|state| state.members().count());
+        u32::try_from(members).unwrap_or(u32::MAX).max(1)
+    }
+
     /// Requests shares of the cluster-wide rate limits from the leader, with a short timeout. The grant
     /// arrives through the replicated state.
     ///

@@ -183,7 +183,15 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 5] = [
             "services.*.timeouts.hold",
         ],
     ),
-    (9, &["services.*.pool.max_requests", "services.*.timeouts.queue"]),
+    (
+        9,
+        &[
+            "budgets.*.on_partition.<share>",
+            "plans.*.on_partition.<share>",
+            "services.*.pool.max_requests",
+            "services.*.timeouts.queue",
+        ],
+    ),
 ];
 
 /// Checks that `document` uses no configuration key that needs a newer storage format than the cluster's
@@ -268,6 +276,7 @@ fn contains_key_path(node: &Node, path: &str) -> bool {
             text.starts_with(crate::address::UNIX_SOCKET_PREFIX)
         }
         Value::Scalar { text, .. } if step == "<fastcgi>" => text == "fastcgi",
+        Value::Scalar { text, .. } if step == "<share>" => text == "share",
         Value::Scalar { text, .. } if step == "<udp>" => text == "udp",
         Value::Scalar { text, .. } => step == "<IP address>" && text.parse::<IpAddr>().is_ok(),
     }

@@ -7,7 +7,10 @@ use std::{
     time::Duration,
 };
 
-use gogate_cluster::state::{LEASE, WHOLE};
+use gogate_cluster::{
+    Cluster,
+    state::{LEASE, NodeId, WHOLE},
+};
 use rand::Rng;
 use tokio::{task::spawn_local, time::Instant};
 
@@ -33,6 +36,8 @@ const GUARANTEED_SHARE_MAX: u32 = WHOLE / 128;
 pub struct RateLimitWorkload {
     /// Each running machine's current share of the rate limit.
     shares: RefCell<BTreeMap<usize, Weak<RefCell<RateLimitShare>>>>,
+    /// The id of each machine's node, at a time when all nodes knew each other.
+    settled_members: RefCell<BTreeMap<usize, NodeId>>,
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -44,9 +49,36 @@ struct RateLimitShare {
     /// The cluster size, rounded up, from which this node computed its guaranteed minimum share of the rate
     /// limit.
     places: u32,
+    /// The number of nodes by which this node would divide a limit with `on_partition: share`.
+    nodes: u32,
 }
 
 impl RateLimitWorkload {
+    /// Checks that the shares of `on_partition: share` add up to at most the limit, as they must if no node has a lease. `counts` has
+    /// the divisor of each running node. The limit may be exceeded while nodes are added, replaced or removed.
+    fn check_equal_shares(&self, view: &SimulationView<'_>, counts: &[u32]) {
+        let running =
+            view.machines.iter().filter(|machine| machine.inspect(Cluster::is_current) == Some(true));
+        let running: BTreeMap<_, _> =
+            running.filter_map(|machine| Some((machine.index, machine.inspect(Cluster::node_id)?))).collect();
+        let (mut settled, all) = (self.settled_members.borrow_mut(), view.machines.len());
+        if running.len() == all && counts.iter().all(|count| *count as usize == all) {
+            settled.clone_from(&running);
+        }
+        let is_unchanged = settled.len() == all
+            && running.len() == counts.len()
+            && running.iter().all(|(machine, id)| settled.get(machine) == Some(id))
+            && !view.machines.iter().any(|machine| {
+                machine.is_retired || machine.last_change + OVERSHOOT_GRACE_AFTER_JOIN >= now()
+            });
+        if is_unchanged && counts.iter().map(|count| WHOLE / count.max(&1)).sum::<u32>() > WHOLE {
+            violation(
+                "P9, equal shares stay within their budget",
+                format_args!("the nodes divide by {counts:?}"),
+            );
+        }
+    }
+
     async fn request_leases_forever(self: Rc<Self>, mut client: Client) {
         let share = Rc::new(RefCell::default());
         self.shares.borrow_mut().insert(client.machine, Rc::downgrade(&share));
@@ -63,6 +95,7 @@ impl RateLimitWorkload {
                 until,
                 floor: lease.floor,
                 places: lease.places,
+                nodes: leases.node_count(),
             });
             if next_request <= Instant::now() {
                 next_request = Instant::now() + LEASE_REQUEST_PERIOD;
@@ -94,6 +127,7 @@ impl Workload for RateLimitWorkload {
         {
             return;
         }
+        self.check_equal_shares(view, &shares.clone().map(|(_, share)| share.nodes).collect::<Vec<_>>());
         // Cap each node's share at the whole rate limit, as the real limiter does. A single node's guaranteed
         // minimum is already the whole limit.
         let spendable = |share: RateLimitShare| {

@@ -76,6 +76,7 @@ async fn query_rate_limit_usage(call: Invocation<'_>, budgets: &[ClusterBudget])
             on_partition: match budget.on_partition {
                 OnPartition::Floor => "floor".into(),
                 OnPartition::Allow => "allow".into(),
+                OnPartition::Share => "share".into(),
                 OnPartition::Deny => "deny".into(),
             },
             enforce: budget.enforce,

@@ -85,10 +85,16 @@ pub enum OnPartition {
     Allow,
     /// Rejects all requests.
     Deny,
+    /// Admits the limit divided by the number of nodes.
+    Share,
 }
 
-pub(super) const PARTITION_BEHAVIOR_NAMES: [(&str, OnPartition); 3] =
-    [("floor", OnPartition::Floor), ("allow", OnPartition::Allow), ("deny", OnPartition::Deny)];
+pub(super) const PARTITION_BEHAVIOR_NAMES: [(&str, OnPartition); 4] = [
+    ("floor", OnPartition::Floor),
+    ("allow", OnPartition::Allow),
+    ("deny", OnPartition::Deny),
+    ("share", OnPartition::Share),
+];
 
 /// The attribute by which requests are grouped. Each group has its own limit.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -54,8 +54,8 @@ pub struct LeaseKeeper {
     /// The rate limits of the active routing table and of the table that awaits activation. `usage` is
     /// rebuilt when either changes.
     sources: [Weak<ClusterBudgets>; 2],
-    /// The rate limit shares that were last applied to the proxy's rate limiters.
-    applied: Option<Lease>,
+    /// The rate limit shares and the number of nodes that were last applied to the proxy's rate limiters.
+    applied: Option<(Lease, u32)>,
     /// Whether the warning that this node has no share of the cluster-wide rate limits has been logged.
     has_warned: bool,
     /// Whether the leader has ever granted this node a share of the cluster-wide rate limits.
@@ -206,14 +206,16 @@ impl LeaseKeeper {
     }
 
     fn apply_lease_to_rate_limiters(&mut self, lease: &Lease, now: Instant) {
-        if self.applied.as_ref() == Some(lease) {
+        let nodes = self.leases.node_count();
+        if self.applied.as_ref().is_some_and(|applied| (&applied.0, applied.1) == (lease, nodes)) {
             return;
         }
         let Lease { until, floor, places, .. } = *lease;
         for RateLimitUsage { budget, .. } in &self.usage.lock().budgets {
+            budget.set_node_count(nodes);
             budget.share(BudgetShare { part: lease.part(&budget.name), until, floor, places }, now);
         }
-        self.applied = Some(lease.clone());
+        self.applied = Some((lease.clone(), nodes));
         self.first_leases.rounds.send_modify(|rounds| *rounds += 1);
     }
 

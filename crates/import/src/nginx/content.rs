@@ -184,7 +184,8 @@ impl<'a> NginxTranslator<'a> {
         let (name, rate) = (unique_name(name, std::iter::empty()), rate.parse::<u64>().ok()?);
         let burst = u64::from(limit.named_argument("burst").unwrap_or("0").parse::<u32>().ok()?) + 1;
         let (rate, per, burst, key) = (Some(rate), Some(format!("1{per}")), Some(burst), Some(key));
-        let new = BudgetSpec { rate, per, burst, key, ..Default::default() };
+        let new =
+            BudgetSpec { rate, per, burst, key, on_partition: Some("share".into()), ..Default::default() };
         let budget = self.output.document.budgets.entry(name.clone()).or_insert(new);
         budget.burst = budget.burst.min(burst);
         Some(name)

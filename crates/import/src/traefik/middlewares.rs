@@ -213,7 +213,14 @@ fn declare_rate_limit(budgets: &mut Map<BudgetSpec>, name: &str, options: &Tree)
     let key = header.map_or(usual.to_owned(), |name| format!("header:{name}"));
     let per = options.text_at("period").and_then(convert_duration).unwrap_or_else(|| "1s".to_owned());
     let burst = Some(options.number_at("burst").unwrap_or(1).max(1));
-    let budget = BudgetSpec { rate: Some(rate), per: Some(per), burst, key: Some(key), ..Default::default() };
+    let budget = BudgetSpec {
+        rate: Some(rate),
+        per: Some(per),
+        burst,
+        key: Some(key),
+        on_partition: Some("share".into()),
+        ..Default::default()
+    };
     Some(if budgets.get(name) == Some(&budget) { name.to_owned() } else { insert_new(budgets, name, budget) })
 }
 

@@ -75,6 +75,11 @@ impl ClusterBudget {
         self.limiter.set_node_share(share, now);
     }
 
+    /// Sets the number of nodes by which `on_partition: share` divides the limit. Call this before [`Self::share`].
+    pub fn set_node_count(&self, nodes: u32) {
+        self.limiter.nodes.store(nodes, Ordering::Relaxed);
+    }
+
     /// Returns whether the rate limit has a separate token bucket per key, such as a client address.
     #[must_use]
     pub fn is_by_key(&self) -> bool {

@@ -20,7 +20,7 @@ use std::{
     hash::Hash,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -60,6 +60,10 @@ pub(crate) struct Limiter {
     /// The channel to the node that enforces this rate limit centrally. Set only if the limit is too small to
     /// divide among nodes.
     owner: OnceLock<OwnerNodeChannel>,
+    /// The number of nodes in the cluster, by which `on_partition: share` divides the limit.
+    nodes: AtomicU32,
+    /// The bucket from which `on_partition: share` admits requests while the owner of a small limit is unreachable.
+    spent_without_owner: AtomicU64,
     /// The number of admitted requests. It stays 0 for a node-local rate limit.
     admitted: AtomicU64,
     refused: AtomicU64,
@@ -195,6 +199,8 @@ impl Limiter {
             is_unspent: AtomicBool::new(false),
             spent,
             owner: OnceLock::new(),
+            nodes: AtomicU32::new(u32::MAX),
+            spent_without_owner: AtomicU64::new(CREDIT_COUNTER_START),
             admitted: AtomicU64::new(0),
             refused: AtomicU64::new(0),
         }
@@ -237,7 +243,7 @@ impl Limiter {
             owner.try_send(OwnerQuestion { budget: Arc::clone(name), reply }).is_ok()
         });
         let admitted = if asked { replied.await.ok().flatten() } else { None };
-        let allowed = admitted.unwrap_or(self.budget.on_partition == OnPartition::Allow);
+        let allowed = admitted.unwrap_or_else(|| self.admits_without_owner(Instant::now()));
         let counter = if allowed { &self.admitted } else { &self.refused };
         counter.fetch_add(1, Ordering::Relaxed);
         if allowed {
@@ -245,6 +251,24 @@ impl Limiter {
         } else {
             Decision { wait: self.request_interval(), ..Decision::REFUSED }
         }
+    }
+
+    fn admits_without_owner(&self, at: Instant) -> bool {
+        let Some(refill) = self.equal_share() else { return self.budget.on_partition == OnPartition::Allow };
+        let total = CREDIT_COUNTER_START + scale_by_share(self.nanos_since_epoch(at), refill.part);
+        update_atomically(&self.spent_without_owner, |spent| {
+            self.check_token_bucket(spent, TokenBucketSnapshot { total, refill })
+        })
+        .allowed
+    }
+
+    /// Returns the rate and the burst of a node without a lease, if the limit has `on_partition: share`.
+    fn equal_share(&self) -> Option<RefillRate> {
+        let nodes = self.nodes.load(Ordering::Relaxed).max(1);
+        (self.budget.on_partition == OnPartition::Share).then(|| RefillRate {
+            part: (FULL_BUDGET_SHARE / nodes).max(1),
+            burst: (self.burst_ns / u64::from(nodes)).max(self.interval_ns),
+        })
     }
 
     /// Returns the time between two requests at the configured rate limit.
@@ -362,10 +386,10 @@ impl Limiter {
             let all = RefillRate { part: FULL_BUDGET_SHARE, burst: self.burst_ns };
             let alone = match self.budget.is_small() {
                 true => RefillRate { part: 1, burst: 0 },
-                false => RefillRate {
+                false => self.equal_share().unwrap_or_else(|| RefillRate {
                     part: FULL_BUDGET_SHARE / share.places,
                     burst: self.burst_for_share(0, share.places),
-                },
+                }),
             };
             let (from_ns, credit) = (now_ns, credit.total);
             let was_leased = before.was_leased || until_ns > 0;
@@ -391,7 +415,9 @@ impl Limiter {
             credit: credit.total,
             lease: RefillRate { part: leased, burst: self.burst_for_share(share.part, share.places) },
             until_ns,
-            floor: RefillRate { part: share.floor, burst: self.burst_for_share(0, share.places) },
+            floor: self
+                .equal_share()
+                .unwrap_or(RefillRate { part: share.floor, burst: self.burst_for_share(0, share.places) }),
             was_leased: before.was_leased || is_leased,
         }));
     }

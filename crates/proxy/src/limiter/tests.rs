@@ -181,6 +181,33 @@ fn a_node_without_a_lease_applies_on_partition() {
 }
 
 #[test]
+fn share_admits_a_third_of_every_kind_of_budget_on_one_of_three_nodes() {
+    let shared = |budget| Budget { on_partition: OnPartition::Share, ..budget };
+    let without_lease = |limiter: Limiter| {
+        limiter.nodes.store(3, Ordering::Relaxed);
+        let share = BudgetShare { part: 0, until: None, floor: FULL_BUDGET_SHARE / 128, places: 4 };
+        limiter.set_node_share(share, instant_after_ms(&limiter, 0));
+        limiter
+    };
+    let rate = Budget { burst: 30, ..Budget::new(300, BudgetKey::Global) };
+    for limiter in [Limiter::single(shared(rate.clone())), Limiter::keyed(shared(rate.clone()))] {
+        let limiter = without_lease(limiter);
+        assert_eq!(count_admitted(&limiter, 100, 1_000), 10, "a third of the burst");
+        let admitted: usize = (1_001..=4_000).map(|ms| count_admitted(&limiter, 5, ms)).sum();
+        assert!((299..=300).contains(&admitted), "{admitted} in three seconds");
+    }
+    let slots = without_lease(Limiter::concurrency(shared(Budget { in_flight: Some(30), ..rate }), None));
+    assert_eq!(
+        (0..30).filter(|_| slots.try_acquire_concurrency_slot(instant_after_ms(&slots, 1))).count(),
+        10
+    );
+    let small = without_lease(Limiter::single(shared(Budget::new(3, BudgetKey::Global))));
+    let admitted =
+        (0..=10_500).filter(|ms| small.admits_without_owner(instant_after_ms(&small, *ms))).count();
+    assert_eq!(admitted, 10);
+}
+
+#[test]
 #[ignore = "prints a figure, of an optimised build"]
 fn prints_what_a_decision_costs() {
     // The high rate admits every request, and the low rate admits only the first.

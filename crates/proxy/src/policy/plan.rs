@@ -61,7 +61,7 @@ pub fn plan_quota(plan: &Plan) -> PlanQuota {
 
 pub(super) fn partition_rule(plan: &Plan) -> PartitionRule {
     match plan.on_partition {
-        OnPartition::Floor => PartitionRule::Share,
+        OnPartition::Floor | OnPartition::Share => PartitionRule::Share,
         OnPartition::Allow => PartitionRule::Allow,
         OnPartition::Deny => PartitionRule::Deny,
     }
