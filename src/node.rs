@@ -458,7 +458,7 @@ fn cluster_config(config: &NodeConfig, cluster_name: String) -> ClusterConfig {
         tls: None,
         build: BUILD.to_owned(),
         format: gogate_cluster::state::FORMAT,
-        timers: Timers::default(),
+        timers: Timers { memory_bytes: Some(gogate_http::memory::memory_max() as u64), ..Timers::default() },
         waits_for: watch::Sender::default(),
     }
 }

@@ -25,7 +25,7 @@ use crate::{
     error::StartError,
     membership::{
         bootstrap::{self, NodeIdentity},
-        join, moves, transfer,
+        catch_up, join, moves, transfer,
         upgrade::DataFormatUpgrader,
     },
     metrics::DurationHistogram,
@@ -36,14 +36,15 @@ use crate::{
         heartbeats,
         inbox::{HeartbeatInbox, UncommittedHeartbeats},
         leader::LeaderDuties,
+        member_watch,
         readiness::ConfigReadiness,
         topics::Topics,
     },
     platform::ThreadExitReceiver,
-    raft::{RaftHandle, RaftLog, Replica, StateMachineAdapter},
+    raft::{LogGrowth, LogLimits, LogSpace, RaftHandle, RaftLog, Replica, StateMachineAdapter},
     replicated_state::Subscriptions,
     state::State,
-    storage::{DataDir, Formats, LogStore, Snapshots, clone_marker},
+    storage::{DataDir, Formats, RenewableLog, Snapshots, clone_marker},
 };
 
 /// The settings that stay the same when the data directory is reopened.
@@ -63,14 +64,13 @@ pub(crate) struct AssembledNode {
     read_batcher: ReadBatcher<State>,
     duties: LeaderDuties,
     leadership: LeaderHeartbeatTask<State>,
-    /// The counter of bytes appended to the log, and the configured number of bytes between two snapshots.
-    log_bytes: (watch::Receiver<u64>, Option<u64>),
+    log_growth: LogGrowth,
 }
 
 /// The stores of an open data directory.
 pub(crate) struct RaftStores {
     pub(crate) formats: Arc<Formats>,
-    pub(crate) log: Arc<dyn LogStore>,
+    pub(crate) log: Arc<RenewableLog>,
     pub(crate) snapshots: Arc<Snapshots>,
 }
 
@@ -93,17 +93,23 @@ pub(crate) async fn open_node(
     let record_revision =
         before.map(|before| before.replica.subscriptions.record_revision.clone()).unwrap_or_default();
     let replica = Arc::new(Replica::new(Subscriptions::new(record_revision)));
-    let RaftStores { formats, log, snapshots } = stores;
-    let machine = StateMachineAdapter::open(replica.clone(), snapshots, formats.clone())?;
+    let RaftStores { formats, log: store, snapshots } = stores;
+    let limits = LogLimits::new(timers);
+    let (identity, is_behind) = (Arc::downgrade(node_identity), replica.watch_is_behind());
+    let mark_replayed =
+        Box::new(move || identity.upgrade().map_or(Ok(()), |identity| identity.mark_replayed(&is_behind)));
+    let machine = StateMachineAdapter::open(replica.clone(), snapshots, formats.clone(), mark_replayed)?;
     let (log, writer) = RaftLog::open(
-        log,
+        store.clone(),
         formats.clone(),
         fsync.clone(),
         links.latency().clone(),
         machine.watch_snapshot_index(),
+        LogSpace { limits, renewable: Some(store.clone()) },
+        replica.watch_is_behind(),
     )?;
     let committed = log.commit_index_writer();
-    let log_bytes = (log.appended_bytes(), timers.snapshot_bytes);
+    let log_growth = LogGrowth { bytes: log.appended_bytes(), log: store, limits };
     let core = RaftHandle::start(id, &configured.cluster_name, timers, links.clone(), log, machine)
         .await
         .map_err(|problem| StartError::Bootstrap { cluster: configured.cluster_name.clone(), problem })?;
@@ -177,18 +183,26 @@ pub(crate) async fn open_node(
         removed: before.map_or_else(|| watch::Sender::new(false), |before| before.removed.clone()),
         copied: watch::Sender::new(clone_marker::read(&settings.data_dir)),
         differences: before.map_or_else(Arc::default, |before| before.differences.clone()),
+        member_events: before.map_or_else(Arc::default, |before| before.member_events.clone()),
         diverged: watch::Sender::new(None),
         grown_cluster: Mutex::default(),
         unreachable_leader: AtomicU64::new(0),
         data_dir: settings.data_dir.clone(),
         saving: tokio::sync::Mutex::default(),
     };
-    Ok((AssembledNode { node: Arc::new(node), batcher, read_batcher, duties, leadership, log_bytes }, writer))
+    Ok((
+        AssembledNode { node: Arc::new(node), batcher, read_batcher, duties, leadership, log_growth },
+        writer,
+    ))
 }
 
 impl RaftStores {
     pub(crate) fn from_data_dir(dir: &DataDir) -> Self {
-        Self { formats: dir.formats.clone(), log: dir.log.clone(), snapshots: dir.snapshots.clone() }
+        Self {
+            formats: dir.formats.clone(),
+            log: dir.renewable_log.clone(),
+            snapshots: dir.snapshots.clone(),
+        }
     }
 }
 
@@ -206,8 +220,7 @@ impl AssembledNode {
         tasks: &mut Tasks,
         stop: &watch::Receiver<bool>,
     ) -> Arc<Node> {
-        let Self { node, batcher, read_batcher, duties, leadership, log_bytes: (appended_bytes, step) } =
-            self;
+        let Self { node, batcher, read_batcher, duties, leadership, log_growth } = self;
         // Register the node with the peer service before starting its tasks. Otherwise peers would still see
         // the disk's state at startup, and could conclude that this node has never voted after it has.
         node_identity.set_running_node(node.clone());
@@ -227,7 +240,7 @@ impl AssembledNode {
         let staged_documents = move || replica.subscriptions.staged_documents();
         tasks.spawn(run_until_stopped(
             stop.clone(),
-            node.group.core.clone().limit_log_size(appended_bytes, step, staged_documents),
+            node.group.core.clone().limit_log_size(log_growth, staged_documents),
         ));
         let identity = node_identity.clone();
         let save_log_index_required_to_vote = move |index| identity.save_log_index_required_to_vote(index);
@@ -235,6 +248,11 @@ impl AssembledNode {
             stop.clone(),
             DivergenceDetector::new(node.clone(), save_log_index_required_to_vote).run(),
         ));
+        tasks.spawn(run_until_stopped(
+            stop.clone(),
+            catch_up::catch_up_whenever_behind(node_identity.clone(), node.clone()),
+        ));
+        tasks.spawn(run_until_stopped(stop.clone(), member_watch::run(node.clone())));
         tasks.spawn(run_until_stopped(stop.clone(), heartbeats::resend_to_new_leaders(node.clone())));
         tasks.spawn(run_until_stopped(
             stop.clone(),

@@ -24,6 +24,8 @@
 //! | `leader-stays` | a leader that no majority answers does not step down |
 //! | `catch-up-skipped` | a new node serves its state before it has caught up |
 //! | `snapshot-outrun` | a leader purges the entries that the receiver of its snapshot needs next |
+//! | `space-kept` | purged entries are only deleted in place, so the log's files never shrink |
+//! | `replay-served` | a node that returns serves each state that it replays |
 //! | `move-demotes` | a voter is demoted while it moves, so that the set of voters is smaller for a moment |
 
 #[cfg(feature = "bugs")]

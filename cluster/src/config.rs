@@ -71,8 +71,10 @@ pub struct Timers {
     /// snapshot. The default is 50,000.
     pub snapshot_entries: Option<u64>,
     /// The number of log bytes between two snapshots. The log retains as many bytes before the latest
-    /// snapshot. The default is 256 MiB.
+    /// snapshot. By default, both follow the size of the state, [`Self::memory_bytes`] and the free disk space.
     pub snapshot_bytes: Option<u64>,
+    /// The memory limit of the process, in proportion to which the log is cached and compacted. `None` means no limit.
+    pub memory_bytes: Option<u64>,
     /// A temporary node is removed after it was unresponsive for this long. The default is 10 minutes.
     pub silence: Duration,
     /// How long a member must be unresponsive before a new node with the same name may replace it. The
@@ -90,6 +92,7 @@ impl Default for Timers {
             campaign_max: Duration::from_millis(500),
             snapshot_entries: None,
             snapshot_bytes: None,
+            memory_bytes: None,
             silence: Duration::from_secs(600),
             replacement: Duration::from_secs(15),
         }

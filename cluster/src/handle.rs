@@ -36,6 +36,7 @@ use crate::{
     node::{
         Node, activation, heartbeats,
         leases::Leases,
+        member_watch::MemberEvent,
         readiness::DryRun,
         restore::CurrentRestore,
         status::{self, Member, Status},
@@ -48,6 +49,9 @@ use crate::{
     state::{ActivationStatus, Heartbeat, NodeId, State},
     storage::{DataDir, Owner},
 };
+
+/// A shorter replay is not reported, so that a node's readiness does not flap after each short interruption.
+const REPLAY_GRACE: Duration = Duration::from_secs(1);
 
 /// A handle to this process's cluster node. Cheap to clone.
 #[derive(Clone)]
@@ -224,7 +228,7 @@ impl Cluster {
 
     /// Reads the local state, which may be stale. `inspect` runs under a lock, so it must return quickly.
     pub fn read<R>(&self, inspect: impl FnOnce(&State) -> R) -> R {
-        self.node().replica.read(inspect)
+        self.node().replica.read_served(inspect)
     }
 
     /// Forwards the heartbeats of service instances to the leader, which commits them in a batch about once a
@@ -390,14 +394,14 @@ impl Cluster {
         self.node().group.core.state_watcher().term_if_leader_with_quorum().is_some()
     }
 
-    /// Returns the index of the last applied log entry.
+    /// Returns the index of the last log entry in the state that [`Self::read`] shows.
     pub fn applied(&self) -> u64 {
-        *self.node().replica.applied().borrow()
+        *self.node().replica.served().borrow()
     }
 
     /// Watches the index of the last applied log entry, until Raft is restarted on this node.
     pub(crate) fn watch_applied_index(&self) -> watch::Receiver<u64> {
-        self.node().replica.applied()
+        self.node().replica.served()
     }
 
     /// Metrics of this node, for `/metrics`.
@@ -430,7 +434,7 @@ impl Cluster {
     /// `timeout`, and returns its status.
     pub async fn activation_status(&self, version: u64, timeout: Duration) -> ActivationStatus {
         let inspect = || self.read(|state| state.documents().activation_status(version));
-        let mut applied = self.node().replica.applied();
+        let mut applied = self.node().replica.served();
         let decided = async {
             loop {
                 // Keep waiting while the configuration version is pending or unknown. It is unknown until
@@ -442,7 +446,7 @@ impl Cluster {
                 if applied.changed().await.is_err() {
                     // The channel closed because Raft was restarted with a new replica. Subscribe to that
                     // replica's applied index.
-                    applied = self.node().replica.applied();
+                    applied = self.node().replica.served();
                 }
             }
         };
@@ -473,6 +477,20 @@ impl Cluster {
     /// stale. Before that, [`Self::read`] may show any earlier state of the cluster.
     pub fn is_current(&self) -> bool {
         *self.inner.published.is_current.borrow()
+    }
+
+    /// Returns why this node's state is known to be older than its cluster's. That is the case while the node replays entries
+    /// that it has missed, and while it has left the consensus. [`Self::read`] then shows the node's own last state.
+    pub fn behind(&self) -> Option<String> {
+        let is_replaying = self.node().replica.time_behind().is_some_and(|time| time >= REPLAY_GRACE);
+        self.absence()
+            .or_else(|| is_replaying.then(|| "it is applying the changes that it has missed".to_owned()))
+    }
+
+    /// Returns the latest times at which other members became unreachable or reachable again, oldest first. Only voters
+    /// record them.
+    pub fn member_events(&self) -> Vec<MemberEvent> {
+        self.node().member_events.lock().iter().cloned().collect()
     }
 
     /// Watches [`Self::is_current`].

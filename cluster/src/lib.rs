@@ -88,6 +88,7 @@ pub use metering::{CONSUMERS_TOPIC, Metering};
 pub use metrics::{BUCKETS, ClusterMetrics, DurationTotals};
 pub use node::backup::Backup;
 pub use node::leases::{Lease, LeaseTracker, Leases};
+pub use node::member_watch::MemberEvent;
 pub use node::portable_backup::{BackupAttachment, PortableBackup};
 pub use node::readiness::DryRun;
 pub use node::restore::{RestoreOptions, RestoreProgress, RestoreTimeout, RunningRestore};

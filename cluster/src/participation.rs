@@ -208,14 +208,15 @@ pub(crate) async fn supervise_raft(
         };
         let (why, target_index) = match majority_index {
             Some(index) => (DIVERGED_REASON, index),
-            None => (CATCHING_UP_REASON, *published.node.borrow().replica.applied().borrow()),
+            None => (CATCHING_UP_REASON, *published.node.borrow().replica.served().borrow()),
         };
         published.absence.send_replace(Some(why.to_owned()));
+        let mut served = next.node.replica.served();
         let has_caught_up = tokio::select! {
             () = wait_for_stop(&mut stop) => return next.shutdown(&node_identity).await,
             _ = next.node.group.core.wait_until_stopped() => false,
             _ = wait_for_divergence(&next.node) => false,
-            () = next.node.replica.wait_until_applied(target_index) => true,
+            is_reached = async { served.wait_for(|index| *index >= target_index).await.is_ok() } => is_reached,
         };
         if has_caught_up {
             // Copy the draining flag from the old node to its replacement, because a shutdown may have begun
@@ -230,7 +231,7 @@ pub(crate) async fn supervise_raft(
             replica
                 .subscriptions
                 .record_revision
-                .send_replace(replica.read(|state| state.records().revision()));
+                .send_replace(replica.read_served(|state| state.records().revision()));
             published.absence.send_replace(None);
             tracing::info!("this node has rejoined the consensus");
         }

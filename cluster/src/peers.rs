@@ -552,6 +552,10 @@ impl Peer for PeerService {
         request: Request<v1::ReadinessRequest>,
     ) -> Result<Response<v1::ReadinessReply>, Status> {
         let node = self.check_addressed_to_this_node(&request)?;
+        // The leader does not wait for a node that fails this call. Such a node does not know the document yet.
+        if node.replica.is_behind() || !self.node_identity.has_caught_up() {
+            return Err(Status::unavailable("it has not caught up with its cluster"));
+        }
         let v1::ReadinessRequest { version, wait_ms } = request.into_inner();
         let verdict =
             node.readiness.wait_for_validation_result(version, activation::long_poll_duration(wait_ms)).await;

@@ -195,6 +195,17 @@ impl ClusterCommand {
                     Call::new(Method::POST, format!("/v1/cluster/snapshot?timeout={CHANGE_SERVER_TIMEOUT}"))
                         .repeatable();
                 let (api::Snapshots { nodes, .. }, value) = request_cluster_change(client, call).await?;
+                let failed: Vec<_> =
+                    nodes.iter().filter(|(_, index)| index.is_none()).map(|(name, _)| &**name).collect();
+                let problem = format!(
+                    "no snapshot was taken on {}; `gogate cluster status` shows the state of each node",
+                    failed.join(", ")
+                );
+                if failed.len() == nodes.len() {
+                    return Err(CliError::Failed(problem));
+                } else if !failed.is_empty() {
+                    eprintln!("warning: {problem}");
+                }
                 show(output, &value, || {
                     let mut table = Table::new(&["NODE", "INDEX"]);
                     for (name, index) in nodes {

@@ -51,7 +51,11 @@ fn assert_recovers_from_full_disk(
     for _ in 0..50 {
         assert_eq!(get(cluster.web(victim), "/").unwrap().text(), "echo");
     }
-    assert_eq!(get(cluster.admin(victim), "/readyz").unwrap().status, 200);
+    // The node leaves the traffic to its peers if they work, and otherwise keeps serving.
+    eventually(DETECTION_TIMEOUT, "its readiness follows its peers", || {
+        let status = get(cluster.admin(victim), "/readyz").unwrap().status;
+        if status == if writer == victim { 200 } else { 503 } { Ok(()) } else { Err(status.to_string()) }
+    });
     assert_eq!(json(cluster.admin(victim), "DELETE", "/v1/services/none", "").0, 503);
     let metrics = get(cluster.admin(victim), "/metrics").unwrap().text();
     assert!(has_metric(&metrics, "gogate_raft_absent 1"), "{metrics}");

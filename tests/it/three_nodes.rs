@@ -369,3 +369,40 @@ fn status_shows_the_active_data_format_and_each_nodes_newest_supported_format() 
         }
     });
 }
+
+#[test]
+fn a_lost_node_is_reported_and_reads_can_accept_a_stale_state() {
+    let mut cluster = TestCluster::start(3);
+    let leader = cluster.leader();
+    let (lost, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.kill(lost);
+    for node in [leader, other] {
+        cluster.await_log(node, &["a cluster member is unreachable"], 1);
+    }
+    cluster.start_node(lost);
+    let expected = [("reachable", lost), ("unreachable", lost)]
+        .map(|(event, node)| format!("\"{event}\" \"n{}\"", node + 1));
+    crate::upstream::eventually("both events are listed", || {
+        let events = get(cluster.admin(other), "/v1/events").unwrap().json();
+        let own = events.as_array().unwrap().iter().filter(|event| event["node"].is_string());
+        let own: Vec<_> = own.map(|event| format!("{} {}", event["event"], event["node"])).collect();
+        if own.starts_with(&expected) { Ok(()) } else { Err(events.to_string()) }
+    });
+
+    cluster.kill(lost);
+    cluster.kill(leader);
+    for command in [
+        "config parts",
+        "secret list",
+        "consumer list",
+        "ban list",
+        "site list",
+        "canary list",
+        "budget list",
+    ] {
+        let (code, _, errors) =
+            cluster.cli(Some(other), &command.split(' ').chain(["--stale"]).collect::<Vec<_>>());
+        assert_eq!(code, Some(0), "{command}: {errors}");
+    }
+    assert_eq!(cluster.cli(Some(other), &["service", "deregister", "a", "--stale"]).0, Some(2));
+}

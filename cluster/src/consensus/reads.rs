@@ -46,12 +46,12 @@ pub(crate) struct ReadBatcher<M: StateMachine> {
 }
 
 impl<M: StateMachine> LinearizableReader<M> {
-    /// Returns once this node's state holds every write that was acknowledged before the call. Dropping the
+    /// Returns once the state that this node serves holds every write that was acknowledged before the call. Dropping the
     /// future cancels it.
     pub(crate) fn wait_for_read_index(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
             loop {
-                let (reply, replied) = oneshot::channel();
+                let ((reply, replied), begun) = (oneshot::channel(), tokio::time::Instant::now());
                 self.queue
                     .try_send(reply)
                     .map_err(|_| "too many reads are waiting on this node".to_owned())?;
@@ -59,13 +59,21 @@ impl<M: StateMachine> LinearizableReader<M> {
                     replied.await.map_err(|_| "this node is stopping".to_owned())?;
                 self.replica.wait_until_applied(leader.index).await;
                 match self.replica.log_hash_at(leader.index) {
-                    _ if leader.entries == 0 || bugs::is_enabled("index-only-read") => return Ok(()),
-                    Some(own) if own.hash == leader.entries => return Ok(()),
+                    _ if leader.entries == 0 || bugs::is_enabled("index-only-read") => {}
+                    Some(own) if own.hash == leader.entries => {}
                     Some(_) => return Err("this node's state differs from the leader's".to_owned()),
                     // The log hash at the read index is unknown, because a snapshot replaced that entry. Retry
                     // the read with a later index.
-                    None => tokio::time::sleep(RETRY_PAUSE).await,
+                    None => {
+                        tokio::time::sleep(RETRY_PAUSE).await;
+                        continue;
+                    }
                 }
+                self.replica.note_commit(leader.index, begun);
+                if *self.replica.served().borrow() >= leader.index {
+                    return Ok(());
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
         })
     }

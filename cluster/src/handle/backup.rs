@@ -59,7 +59,7 @@ impl Cluster {
             let report = |progress| running.report(progress);
             let index = restore::restore(&self.node(), backup, options, timeout, report).await?;
             // Wait for the local replica too, so that the caller's next read on this node sees the restored data.
-            let mut applied = self.node().replica.applied();
+            let mut applied = self.node().replica.served();
             let seen = applied.wait_for(|_| self.read(|state| state.index() >= index));
             let _ = tokio::time::timeout(timeout.duration(), seen).await;
             Ok(index)

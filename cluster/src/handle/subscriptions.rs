@@ -59,7 +59,7 @@ impl Changes {
         // Subscribe before reading the index, so that a concurrent change is seen twice instead of being
         // missed.
         self.inner = node.replica.subscriptions.changes.subscribe();
-        let index = node.replica.read(State::index);
+        let index = node.replica.read_served(State::index);
         [Change { index, kind: ChangeKind::Reset }].into()
     }
 }

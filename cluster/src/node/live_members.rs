@@ -75,7 +75,7 @@ pub(crate) fn known_unresponsive_members(group: &RaftGroup<State>) -> BTreeSet<N
 }
 
 /// Returns the members that the leader knows to be unresponsive, or none if there is no leader to consult.
-async fn query_unresponsive_members(group: &RaftGroup<State>) -> BTreeSet<NodeId> {
+pub(super) async fn query_unresponsive_members(group: &RaftGroup<State>) -> BTreeSet<NodeId> {
     let Leader::There(link) = group.leader() else { return known_unresponsive_members(group) };
     let request = link.request(v1::StatusRequest { without_budgets: true }, None);
     link.call_and_measure_round_trip(link.client().status(request))

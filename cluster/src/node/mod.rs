@@ -10,6 +10,7 @@ pub(super) mod inbox;
 pub(super) mod leader;
 pub(super) mod leases;
 pub(super) mod live_members;
+pub(crate) mod member_watch;
 pub(super) mod portable_backup;
 pub(super) mod readiness;
 pub(super) mod restore;
@@ -77,6 +78,7 @@ pub(crate) struct Node {
     /// Holds the reason while this node is considered a clone of a member that runs elsewhere.
     pub(crate) copied: watch::Sender<Option<String>>,
     pub(crate) differences: Arc<DivergenceStats>,
+    pub(crate) member_events: Arc<member_watch::MemberEvents>,
     /// Set once this node's log is known to have diverged from that of a majority.
     pub(crate) diverged: watch::Sender<Option<Divergence>>,
     /// A larger set of voters that a peer has reported, which suggests that this node runs on an outdated

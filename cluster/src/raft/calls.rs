@@ -109,6 +109,8 @@ impl<M: StateMachine> RaftHandle<M> {
             let reply = Reply::HigherVote(convert::vote_to_message(&self.saved_vote()?));
             return Ok(CheckedAppend { request: Err(reply), replaces_writes: false, guard });
         }
+        // A new leader does not know the cluster's commit index before it has committed an entry of its own.
+        let current = request.leader_commit.filter(|commit| commit.leader_id == request.vote.leader_id);
         // Commit only entries that were compared with the leader's, because openraft remembers a higher index.
         request.leader_commit = request.leader_commit.min(request.last_log_id());
         let replaces_writes = match log_match {
@@ -127,6 +129,7 @@ impl<M: StateMachine> RaftHandle<M> {
             LogMatch::Replaces(from) => self.has_client_writes_from_index(from).await?,
             LogMatch::Contradicts(index) => return Err(self.refuse_diverged_leader(&request.vote, index)),
         };
+        self.replica.note_append(request.leader_commit.map_or(0, |id| id.index), current.map(|id| id.index));
         Ok(CheckedAppend { request: Ok(request), replaces_writes, guard })
     }
 

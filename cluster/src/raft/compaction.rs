@@ -1,17 +1,18 @@
 //! Takes snapshots and purges the log, on request and when the log has grown.
 
-use std::time::Duration;
+use std::{
+    collections::VecDeque,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use openraft::LogIdOptionExt;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
-use super::{RaftHandle, machine::StateMachine, types::LogId};
+use super::{RaftHandle, log_limits::LogLimits, machine::StateMachine, types::LogId};
+use crate::{platform, storage::RenewableLog};
 
-/// The default number of log bytes between snapshots. A limit on entries is not enough, because one entry may
-/// have a MiB.
-const SNAPSHOT_BYTES_DEFAULT: u64 = 256 << 20;
-
-/// The number of costly commands after which a snapshot is due, checked once per MiB of log. Such a command is small
+/// The number of costly commands after which a snapshot is due. Such a command is small
 /// in the log but slow to replay at a restart, like the delta of a large document.
 const COSTLY_COMMANDS_MAX: u64 = 1000;
 
@@ -20,6 +21,14 @@ const COMPACTION_RESPONSE_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// How long `gogate cluster snapshot` waits for the log to be purged. The purge then continues in the background.
 const PURGE_WAIT: Duration = Duration::from_secs(1);
+
+/// The inputs that decide when the log is compacted.
+pub(crate) struct LogGrowth {
+    /// The size of the log's files when it was opened, plus the bytes appended since.
+    pub(crate) bytes: watch::Receiver<u64>,
+    pub(crate) log: Arc<RenewableLog>,
+    pub(crate) limits: LogLimits,
+}
 
 impl<M: StateMachine> RaftHandle<M> {
     /// Writes a snapshot of the current state, which lets openraft compact the log. Returns the applied index
@@ -58,28 +67,40 @@ impl<M: StateMachine> RaftHandle<M> {
         Ok(index)
     }
 
-    /// Limits the log's size in bytes, because openraft counts only entries. After every `step` appended
-    /// bytes or [`COSTLY_COMMANDS_MAX`] costly commands, it writes a snapshot and purges the log up to the previous
-    /// snapshot. Runs until Raft stops.
-    pub(crate) async fn limit_log_size(
-        self,
-        mut appended_bytes: watch::Receiver<u64>,
-        step: Option<u64>,
-        costly_commands: impl Fn() -> u64,
-    ) {
-        let step = step.unwrap_or(SNAPSHOT_BYTES_DEFAULT);
-        let (mut next_bytes, mut next_commands, mut before) = (step, COSTLY_COMMANDS_MAX, None);
-        while appended_bytes
-            .wait_for(|bytes| *bytes >= next_bytes || costly_commands() >= next_commands)
-            .await
-            .is_ok()
-        {
-            next_bytes = *appended_bytes.borrow() + step;
-            next_commands = costly_commands() + COSTLY_COMMANDS_MAX;
-            let Ok(index) = self.take_snapshot().await else { return };
-            if let Some(upto) = before.replace(index)
-                && self.raft.trigger().purge_log(upto).await.is_err()
-            {
+    /// Limits the log's size in bytes, because openraft counts only entries. After each step of [`LogLimits`] or
+    /// [`COSTLY_COMMANDS_MAX`] costly commands, it writes a snapshot and purges all but the newest entries. Runs until
+    /// Raft stops.
+    pub(crate) async fn limit_log_size(self, growth: LogGrowth, costly_commands: impl Fn() -> u64) {
+        let LogGrowth { mut bytes, log, limits } = growth;
+        // The applied index at each recent size. The entries from before the start count as old.
+        let mut history = VecDeque::from([(0, *self.replica.applied().borrow())]);
+        let (mut compacted_at, mut next_commands, mut purged) = (0, COSTLY_COMMANDS_MAX, 0);
+        loop {
+            let size = *bytes.borrow_and_update();
+            history.push_back((size, *self.replica.applied().borrow()));
+            let measured = log.clone();
+            let Ok(disk_bytes) = platform::spawn_blocking(move || measured.available_bytes()).await else {
+                return;
+            };
+            let step = limits.step_bytes(self.replica.snapshot_bytes.load(Relaxed), disk_bytes);
+            // A peer that is receiving a snapshot gets one more step, because it needs the entries after that snapshot.
+            let is_deferred = *self.replica.snapshots_deferred_until.lock() > Some(Instant::now());
+            if size - compacted_at >= step << u8::from(is_deferred) || costly_commands() >= next_commands {
+                (compacted_at, next_commands) = (size, costly_commands() + COSTLY_COMMANDS_MAX);
+                if self.take_snapshot().await.is_err() {
+                    return;
+                }
+                self.replica.overdue_purge.store(purged, Relaxed);
+                let old = history.partition_point(|(at, _)| at + limits.retained_bytes(step) <= size);
+                if let Some((_, applied)) = history.drain(..old).next_back() {
+                    // Keep one entry, because the log writer empties a whole log in one step, which would block appends.
+                    purged = applied.saturating_sub(1);
+                    if self.raft.trigger().purge_log(purged).await.is_err() {
+                        return;
+                    }
+                }
+            }
+            if bytes.changed().await.is_err() {
                 return;
             }
         }

@@ -23,8 +23,10 @@
 //! # The commit index
 //!
 //! The commit index is stored without a sync of its own. It is only a hint that lets a restarted node serve
-//! its last known state. With an outdated hint, the node serves an older state until a leader contacts it.
+//! its last known state. With an outdated hint, the node serves an older state until a leader contacts it. No hint
+//! is stored while the node is behind, so that a restart does not serve a state from the middle of its replay.
 
+mod renewer;
 mod tail;
 #[cfg(test)]
 mod tests;
@@ -47,12 +49,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 pub(super) use self::view::{LogMatch, LogView};
 use self::{
+    renewer::LogRenewer,
     tail::{LogTailCache, SharedLogState},
     writer::{LogWriter, WriteRequest, WriteResultSender, purge},
 };
 use super::{
     convert,
     latency::LatencyTracker,
+    log_limits::LogSpace,
     types::{Entry, LogId, TypeConfig, Vote},
 };
 use crate::{
@@ -106,11 +110,6 @@ impl CommitIndexWriter {
 }
 
 impl DurableIndex {
-    /// Returns a watcher that treats every index as synced.
-    pub(crate) fn always_durable() -> Self {
-        Self { end: watch::channel(Some(u64::MAX)).1 }
-    }
-
     /// Returns once the entry of `index` is on the disk.
     pub(crate) async fn wait_until_durable(&mut self, index: u64) -> io::Result<()> {
         let end = self.end.wait_for(|end| end.is_none_or(|end| end > index)).await;
@@ -130,8 +129,10 @@ impl RaftLog {
         fsync: Arc<DurationHistogram>,
         latency: Arc<LatencyTracker>,
         covered: watch::Receiver<Option<u64>>,
+        space: LogSpace,
+        is_behind: watch::Receiver<bool>,
     ) -> Result<(Self, ThreadExitReceiver), StorageError> {
-        let tail = LogTailCache::load(store.as_ref())?;
+        let tail = LogTailCache::load(store.as_ref(), space.limits.cache_bytes())?;
         if let Some(purged) = tail.purged {
             if *covered.borrow() < Some(purged.index) {
                 return Err(StorageError::Damaged {
@@ -142,22 +143,24 @@ impl RaftLog {
                     ),
                 });
             }
-            // Complete a purge that was recorded but then interrupted by a crash.
-            if store.indexes().start <= purged.index {
-                purge(store.as_ref(), purged.index, tail.last == Some(purged))?;
+            // An append could not follow the records that a snapshot has replaced. The writer deletes other purged records.
+            if tail.last == Some(purged) {
+                purge(store.as_ref(), purged.index, true)?;
             }
         }
         let (durable, durable_end) = watch::channel(Some(tail.next_index()));
-        let (appended_bytes, appended_receiver) = watch::channel(0);
+        let (appended_bytes, appended_receiver) = watch::channel(store.disk_bytes());
         let saved_vote = watch::Sender::new(Some(tail.vote.unwrap_or(Vote::new(0, 0))));
         let shared = Arc::new(SharedLogState {
             store,
             tail: Mutex::new(tail),
             saved_vote,
             failure: watch::Sender::new(None),
+            is_behind,
         });
         let (writer, writes) = mpsc::channel(WRITER_QUEUE_CAPACITY);
-        let own = LogWriter::new(shared.clone(), formats, fsync, latency, durable, appended_bytes);
+        let renewer = LogRenewer::new(shared.clone(), space);
+        let own = LogWriter::new(shared.clone(), formats, fsync, latency, durable, appended_bytes, renewer);
         let thread = platform::spawn_thread("raft-log", own.run(writes))
             .map_err(|source| StorageError::Io { path: "the log's writer thread".into(), source })?;
         let durable = DurableIndex { end: durable_end };
@@ -168,7 +171,7 @@ impl RaftLog {
         self.durable.clone()
     }
 
-    /// Watches the number of bytes appended since the log was opened. Receivers are notified once per MiB.
+    /// Watches the size of the log's files when it was opened, plus the bytes appended since.
     pub(crate) fn appended_bytes(&self) -> watch::Receiver<u64> {
         self.appended_bytes.clone()
     }
@@ -261,7 +264,8 @@ impl RaftLogStorage<TypeConfig> for RaftLog {
             None => Ok(()),
             Some(id) => {
                 let position = codec::encode(&convert::position_from_log_id(id));
-                self.send_to_writer(WriteRequest::Committed { position }).await
+                let is_replayed = *self.shared.is_behind.borrow();
+                self.send_to_writer(WriteRequest::Committed { position, is_replayed }).await
             }
         }
     }

@@ -12,11 +12,13 @@ mod compaction;
 mod convert;
 mod fence;
 mod handshake;
+mod held_state;
 mod latency;
 mod learner;
 mod legacy_peers;
 mod links;
 mod liveness;
+mod log_limits;
 mod log_store;
 mod machine;
 mod network;
@@ -67,12 +69,14 @@ use crate::{
 };
 
 pub(crate) use self::{
+    compaction::LogGrowth,
     convert::log_position_from_message,
     fence::{fence, is_fenced, unfenced},
     latency::LatencyTracker,
     learner::learner_heartbeat_interval,
     links::{DEDICATED_CONNECTION_IDLE_TIMEOUT, PROBE_TIMEOUT, PeerLink, PeerLinks, was_request_never_sent},
     liveness::PeerLiveness,
+    log_limits::{LogLimits, LogSpace},
     log_store::{CommitIndexWriter, RaftLog},
     machine::{CommittedEntry, StateMachine},
     peer::{HeartbeatReply, send_heartbeat},
@@ -140,7 +144,7 @@ const READ_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 const SINGLE_VOTER_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl<M: StateMachine> RaftHandle<M> {
-    /// Starts openraft, which first applies the log up to the last known commit index.
+    /// Applies the log up to the last known commit index, and starts openraft.
     pub(crate) async fn start(
         id: NodeId,
         cluster: &str,
@@ -152,8 +156,10 @@ impl<M: StateMachine> RaftHandle<M> {
         let config = openraft_config(cluster, timers).validate().map_err(|error| error.to_string())?;
         log.align_with_snapshot(machine.applied()).await.map_err(|error| error.to_string())?;
         let view = log.view();
-        machine.set_durable_index(log.watch_durable_index());
+        machine.follow_log(log.watch_durable_index());
+        machine.replay(&view).await.map_err(|error| error.to_string())?;
         let replica = machine.replica();
+        replica.note_start(view.last_log_id().map_or(0, |last| last.index));
         let incoming_snapshot = Arc::new(SnapshotReceiver::new(machine.snapshots()));
         let liveness = Arc::<PeerLiveness>::default();
         let context = NetworkContext {

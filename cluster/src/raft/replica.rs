@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -12,19 +12,29 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     fence::{is_fenced, unfenced},
+    held_state::HeldState,
     machine::{CommittedEntry, StateMachine},
     recent_hashes::{HashAtIndex, RecentHashes, STATE_HASH_INTERVAL_ENTRIES},
     types::StoredMembership,
 };
 use crate::{
-    platform,
+    bugs, platform,
     storage::codec::{self, LogPosition, NodeId},
 };
+
+/// Maximum number of entries that are applied under one lock, which limits the memory and the wait of readers while
+/// a node catches up.
+pub(super) const APPLY_BATCH_ENTRIES_MAX: usize = 256;
 
 /// This node's copy of the replicated state, shared with readers.
 #[derive(Debug)]
 pub(crate) struct Replica<M: StateMachine> {
     state: RwLock<M>,
+    /// The state that is served while this node is behind. It is locked before `state`, and while entries are applied.
+    held: RwLock<HeldState<M>>,
+    is_behind: watch::Sender<bool>,
+    /// The index of the last entry in the state that is served.
+    served: watch::Sender<u64>,
     pub(crate) subscriptions: M::Subscriptions,
     applied: watch::Sender<u64>,
     /// The time at which the last entry was applied.
@@ -36,12 +46,19 @@ pub(crate) struct Replica<M: StateMachine> {
     addresses_before_move: Mutex<BTreeMap<NodeId, String>>,
     /// The time until which no periodic snapshot is taken, because a peer is receiving the current snapshot.
     pub(super) snapshots_deferred_until: Mutex<Option<Instant>>,
+    /// The size of the state in the newest snapshot.
+    pub(super) snapshot_bytes: AtomicU64,
+    /// The index up to which the compaction before the last one was to purge the log.
+    pub(super) overdue_purge: AtomicU64,
 }
 
 impl<M: StateMachine> Replica<M> {
     pub(crate) fn new(subscriptions: M::Subscriptions) -> Self {
         Self {
             state: RwLock::default(),
+            held: RwLock::new(HeldState::new()),
+            is_behind: watch::Sender::new(false),
+            served: watch::Sender::new(0),
             subscriptions,
             applied: watch::Sender::new(0),
             applied_at: Mutex::new(Instant::now()),
@@ -49,11 +66,97 @@ impl<M: StateMachine> Replica<M> {
             learners: Mutex::default(),
             addresses_before_move: Mutex::default(),
             snapshots_deferred_until: Mutex::default(),
+            snapshot_bytes: AtomicU64::new(0),
+            overdue_purge: AtomicU64::new(0),
         }
     }
 
+    /// Reads the state after the last applied entry, which must not be served if this node is behind.
     pub(crate) fn read<R>(&self, inspect: impl FnOnce(&M) -> R) -> R {
         inspect(&self.state.read())
+    }
+
+    /// Reads the state that may be served.
+    pub(crate) fn read_served<R>(&self, inspect: impl FnOnce(&M) -> R) -> R {
+        let held = self.held.read();
+        match held.state() {
+            Some(state) => inspect(state),
+            None => self.read(inspect),
+        }
+    }
+
+    /// Watches the index of the last entry in the state that may be served.
+    pub(crate) fn served(&self) -> watch::Receiver<u64> {
+        self.served.subscribe()
+    }
+
+    /// Watches whether this node is behind, and serves its own last state instead of the states that it replays.
+    pub(crate) fn watch_is_behind(&self) -> watch::Receiver<bool> {
+        self.is_behind.subscribe()
+    }
+
+    pub(crate) fn is_behind(&self) -> bool {
+        *self.is_behind.borrow()
+    }
+
+    /// Returns for how long this node has been behind.
+    pub(crate) fn time_behind(&self) -> Option<Duration> {
+        self.held.read().since().map(|since| since.elapsed())
+    }
+
+    /// Records that the stored entries have been replayed up to the stored commit index. `last_log` is the end of the log.
+    pub(super) fn note_start(&self, last_log: u64) {
+        self.held.write().note_start();
+        // The node was stopped while it was behind. If it is elected, no leader's message will reveal that.
+        if last_log > *self.applied.borrow() + APPLY_BATCH_ENTRIES_MAX as u64 {
+            self.hold();
+        }
+    }
+
+    /// Records a leader's message that commits the entries up to `committed`. `current` is the cluster's commit index, if the
+    /// leader knows it.
+    pub(super) fn note_append(&self, committed: u64, current: Option<u64>) {
+        let is_returning = self.held.write().note_message();
+        let missing = committed.saturating_sub(*self.applied.borrow());
+        // Readers see no state in between if the node reaches the current one in a single batch.
+        let is_one_step =
+            current.is_some_and(|current| current <= committed) && missing <= APPLY_BATCH_ENTRIES_MAX as u64;
+        if is_returning && missing > 0 && !is_one_step {
+            self.hold();
+        }
+        if let Some(current) = current {
+            self.note_commit(current, Instant::now());
+        }
+    }
+
+    /// Records that `index` was the cluster's commit index at the time `at`.
+    pub(crate) fn note_commit(&self, index: u64, at: Instant) {
+        if self.is_behind() {
+            let mut held = self.held.write();
+            held.note_commit(index, at);
+            self.update_served(&mut held);
+        }
+    }
+
+    /// Keeps serving the present state until this node has caught up. A node without a state serves nothing anyway.
+    pub(super) fn hold(&self) {
+        let mut held = self.held.write();
+        if *self.applied.borrow() > 0 && !bugs::is_enabled("replay-served") {
+            held.hold(|| self.read(M::clone));
+            self.is_behind.send_if_modified(|is_behind| !std::mem::replace(is_behind, true));
+        }
+    }
+
+    /// Makes the applied state the served one, unless this node is still behind.
+    fn update_served(&self, held: &mut HeldState<M>) {
+        let applied = *self.applied.borrow();
+        if held.release_if_caught_up(applied) {
+            self.is_behind.send_replace(false);
+            M::publish(&self.subscriptions, self.read(M::replacement_changes));
+        }
+        if held.state().is_none() {
+            self.served.send_replace(applied);
+        }
     }
 
     /// Watches the index of the last applied entry. The index is updated after the state.
@@ -71,9 +174,15 @@ impl<M: StateMachine> Replica<M> {
         self.applied_at.lock().elapsed()
     }
 
-    pub(super) fn set_applied(&self, index: u64) {
+    /// Announces `changes`, after which the state contains the entry `index`.
+    fn publish(&self, held: &mut HeldState<M>, changes: M::Changes, index: u64) {
+        if held.state().is_none() {
+            M::publish(&self.subscriptions, changes);
+        }
         *self.applied_at.lock() = Instant::now();
         self.applied.send_replace(index);
+        held.note_applied();
+        self.update_served(held);
     }
 
     /// Returns the rolling log hash at `index`, or at the last applied entry if that is earlier. Returns
@@ -148,7 +257,8 @@ impl<M: StateMachine> Replica<M> {
     pub(super) fn apply(self: &Arc<Self>, entries: Vec<CommittedEntry<M>>) -> Vec<Vec<M::Outcome>> {
         let mut changes = M::Changes::default();
         let mut outcomes = Vec::with_capacity(entries.len());
-        let mut checkpoint = None;
+        let (mut checkpoint, last) = (None, entries.last().map_or(0, |entry| entry.position.index));
+        let mut held = self.held.write();
         {
             let mut state = self.state.write();
             let mut recent_hashes = self.recent_hashes.lock();
@@ -161,7 +271,8 @@ impl<M: StateMachine> Replica<M> {
                 }
             }
         }
-        M::publish(&self.subscriptions, changes);
+        self.publish(&mut held, changes, last);
+        drop(held);
         if let Some((index, state)) = checkpoint {
             let replica = self.clone();
             // Hash the state in the background. Until that finishes, divergence checks use the previous state
@@ -183,13 +294,13 @@ impl<M: StateMachine> Replica<M> {
         if let Some(applied) = applied {
             recent_hashes.push(rolling_log_hash(&state, applied));
         }
-        let changes = state.replacement_changes();
+        let (changes, mut held) = (state.replacement_changes(), self.held.write());
         {
             let mut current = self.state.write();
             *self.recent_hashes.lock() = recent_hashes;
             *current = state;
         }
-        M::publish(&self.subscriptions, changes);
+        self.publish(&mut held, changes, applied.map_or(0, |applied| applied.index));
     }
 }
 

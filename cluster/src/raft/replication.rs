@@ -3,6 +3,8 @@
 //! Each append is a call of its own, which nodes of every release understand. An append can therefore overtake an
 //! earlier one. The peer then reports a conflict, and the append is sent again in its turn.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use futures_util::{
     Stream, StreamExt,
     stream::{self, Fuse, FuturesOrdered},
@@ -126,6 +128,15 @@ async fn call_append_entries<M: StateMachine>(
     append: &mut Append,
 ) -> Result<AppendResult<TypeConfig>, Status> {
     let context = &peer.context;
+    // openraft purges no entry that a running stream still needs, so a peer that is slower than the writes would make the
+    // log grow forever. The error ends the stream, and the peer receives a snapshot instead.
+    if append
+        .entries
+        .first()
+        .is_some_and(|entry| entry.log_id.index < context.replica.overdue_purge.load(Relaxed))
+    {
+        return Err(Status::unavailable("the peer is too far behind to follow the log"));
+    }
     if let Some(commit) = append.leader_commit {
         // Wait for this node's own disk, so that a leader with a stalled disk falls silent and is replaced.
         let durable = context.durable.clone().wait_until_durable(commit.index).await;

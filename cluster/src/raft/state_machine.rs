@@ -6,12 +6,12 @@
 
 use std::{
     io::{self, SeekFrom},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
 };
 
 use futures_util::{Stream, StreamExt};
 use openraft::{
-    EntryPayload, OptionalSend, RaftSnapshotBuilder,
+    EntryPayload, LogIdOptionExt, OptionalSend, RaftSnapshotBuilder,
     storage::{EntryResponder, RaftStateMachine},
 };
 use parking_lot::Mutex;
@@ -23,9 +23,9 @@ use tokio::{
 
 use super::{
     convert,
-    log_store::DurableIndex,
+    log_store::{DurableIndex, LogView},
     machine::StateMachine,
-    replica::Replica,
+    replica::{APPLY_BATCH_ENTRIES_MAX, Replica},
     types::{Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig},
 };
 use crate::{
@@ -33,9 +33,8 @@ use crate::{
     storage::{self, Formats, OpenFile, Snapshots, StorageError, codec},
 };
 
-/// Maximum number of entries that are applied under one lock, which limits the memory and the wait of readers while
-/// a node catches up.
-const APPLY_BATCH_ENTRIES_MAX: usize = 256;
+/// If the node is behind, records on the disk that the stored state is one that the node has only replayed.
+pub(crate) type MarkReplayed = Box<dyn Fn() -> Result<(), StorageError> + Send + Sync>;
 
 /// The openraft state machine, which writes to a [`Replica`].
 pub(crate) struct StateMachineAdapter<M: StateMachine> {
@@ -43,7 +42,8 @@ pub(crate) struct StateMachineAdapter<M: StateMachine> {
     applied: Option<LogId>,
     membership: StoredMembership,
     store: Arc<SnapshotStore>,
-    log: DurableIndex,
+    /// The log that the entries come from. It is `None` only in openraft's test suite, whose entries have gaps.
+    log: Option<DurableIndex>,
 }
 
 /// The snapshot files, and the metadata of the newest snapshot.
@@ -53,11 +53,14 @@ struct SnapshotStore {
     newest: Mutex<Option<SnapshotMeta>>,
     /// The last log index that is in a snapshot on the disk.
     covered: watch::Sender<Option<u64>>,
+    /// Called before a snapshot replaces the node's own last state on the disk.
+    mark_replayed: MarkReplayed,
 }
 
 /// Builds a snapshot from a copy of the state, so that entries can be applied while it is written.
 pub(crate) struct StateSnapshotBuilder<M: StateMachine> {
     state: M::Snapshot,
+    replica: Arc<Replica<M>>,
     applied: Option<LogId>,
     membership: StoredMembership,
     store: Arc<SnapshotStore>,
@@ -69,12 +72,13 @@ impl<M: StateMachine> StateMachineAdapter<M> {
         replica: Arc<Replica<M>>,
         snapshots: Arc<Snapshots>,
         formats: Arc<Formats>,
+        mark_replayed: MarkReplayed,
     ) -> Result<Self, StorageError> {
         let (covered, _) = watch::channel(snapshots.newest_index());
-        let store = Arc::new(SnapshotStore { snapshots, formats, newest: Mutex::new(None), covered });
+        let store =
+            Arc::new(SnapshotStore { snapshots, formats, newest: Mutex::new(None), covered, mark_replayed });
         let membership = StoredMembership::default();
-        let mut machine =
-            Self { replica, applied: None, membership, store, log: DurableIndex::always_durable() };
+        let mut machine = Self { replica, applied: None, membership, store, log: None };
         if let Some(snapshot) = machine.store.snapshots.newest()? {
             let meta = machine.restore(&snapshot)?;
             *machine.store.newest.lock() = Some(meta);
@@ -100,9 +104,23 @@ impl<M: StateMachine> StateMachineAdapter<M> {
         self.applied
     }
 
-    /// Makes the state machine wait until `log` reports an entry as synced to disk before applying it.
-    pub(crate) fn set_durable_index(&mut self, log: DurableIndex) {
-        self.log = log;
+    /// Makes the state machine accept only consecutive entries, and apply each after `log` reports it as synced to disk.
+    pub(super) fn follow_log(&mut self, log: DurableIndex) {
+        self.log = Some(log);
+    }
+
+    /// Applies the entries that are known to be committed. openraft would read 64 entries at a time, whatever their size.
+    pub(super) async fn replay(&mut self, log: &LogView) -> io::Result<()> {
+        let end = log.committed_log_id().next_index();
+        while self.applied.next_index() < end {
+            let next = self.applied.next_index();
+            let entries = log.first_entries(next..end.min(next + APPLY_BATCH_ENTRIES_MAX as u64)).await?;
+            if entries.is_empty() {
+                return Err(io::Error::other(format!("the committed entry {next} is missing from the log")));
+            }
+            self.apply_entries(entries).await?;
+        }
+        Ok(())
     }
 
     fn set_membership(&mut self, membership: StoredMembership) {
@@ -113,8 +131,13 @@ impl<M: StateMachine> StateMachineAdapter<M> {
     async fn apply_entries(&mut self, entries: Vec<Entry>) -> io::Result<Vec<Vec<M::Outcome>>> {
         let mut committed = Vec::new();
         for entry in entries {
+            let (index, expected) = (entry.log_id.index, self.applied.next_index());
+            if self.log.is_some() && index != expected {
+                return Err(io::Error::other(format!(
+                    "entry {index} cannot be applied, because entry {expected} is next"
+                )));
+            }
             committed.push(convert::decode_entry(&entry).map_err(|error| {
-                let index = entry.log_id.index;
                 tracing::error!(index, %error, "Raft state machine failure, an entry cannot be applied: this node leaves the consensus (no voting or replication) and serves its last known state");
                 io::Error::other(error)
             })?);
@@ -123,14 +146,12 @@ impl<M: StateMachine> StateMachineAdapter<M> {
             }
             self.applied = Some(entry.log_id);
         }
-        if let Some(last) = self.applied {
+        if let Some((last, log)) = self.applied.zip(self.log.as_mut()) {
             // Wait until the entries are on this node's disk. A leader replicates in parallel with its own
             // write, so an entry can be committed before that.
-            self.log.wait_until_durable(last.index).await?;
+            log.wait_until_durable(last.index).await?;
         }
-        let outcomes = self.replica.apply(committed);
-        self.replica.set_applied(self.applied.map_or(0, |id| id.index));
-        Ok(outcomes)
+        Ok(self.replica.apply(committed))
     }
 
     fn restore(&mut self, snapshot: &storage::Snapshot) -> Result<SnapshotMeta, StorageError> {
@@ -140,10 +161,10 @@ impl<M: StateMachine> StateMachineAdapter<M> {
         let record = codec::decode("a snapshot's description", &snapshot.meta).map_err(decode_error)?;
         let state = M::decode_snapshot(&snapshot.state).map_err(decode_error)?;
         let meta = convert::snapshot_meta_from_record(record);
-        self.replica.replace_state(state, meta.last_log_id.map(convert::position_from_log_id));
+        self.replica.snapshot_bytes.store(snapshot.state.len() as u64, Relaxed);
         self.applied = meta.last_log_id;
         self.set_membership(meta.last_membership.clone());
-        self.replica.set_applied(snapshot.index);
+        self.replica.replace_state(state, meta.last_log_id.map(convert::position_from_log_id));
         Ok(meta)
     }
 }
@@ -181,6 +202,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineAdapter<M> {
     async fn get_snapshot_builder(&mut self) -> StateSnapshotBuilder<M> {
         StateSnapshotBuilder {
             state: self.replica.read(M::snapshot),
+            replica: self.replica.clone(),
             applied: self.applied,
             membership: self.membership.clone(),
             store: self.store.clone(),
@@ -196,8 +218,11 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineAdapter<M> {
         let mut received = Vec::with_capacity(usize::try_from(length).unwrap_or_default());
         file.rewind().await?;
         file.read_to_end(&mut received).await?;
+        // The leader's snapshot can be old.
+        self.replica.hold();
         let store = self.store.clone();
         let snapshot = run_blocking_io(move || {
+            (store.mark_replayed)()?;
             let _newest = store.newest.lock();
             let snapshot = store.snapshots.install(&received.into(), |snapshot| {
                 store.formats.admit(codec::format_of(&snapshot.state))
@@ -252,12 +277,15 @@ impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for StateSnapshotBuilder<M
         let index = self.applied.map_or(0, |id| id.index);
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
         let (state, store) = (std::mem::take(&mut self.state), self.store.clone());
+        let replica = self.replica.clone();
         let built = run_blocking_io(move || {
+            (store.mark_replayed)()?;
             let snapshot = storage::Snapshot {
                 index,
                 meta: codec::encode(&convert::snapshot_meta_to_record(&meta)),
                 state: M::encode_snapshot(&state),
             };
+            replica.snapshot_bytes.store(snapshot.state.len() as u64, Relaxed);
             store.save(meta, &snapshot)?;
             store.open_newest_snapshot()
         })

@@ -45,11 +45,20 @@ impl TestStoreBuilder {
         let (_, covered) = watch::channel(Some(u64::MAX));
         let formats = Formats::open(folder.path(), codec::FORMAT);
         let formats = Arc::new(formats?);
-        let (log, _writer) = RaftLog::open(log, formats.clone(), Arc::default(), Arc::default(), covered)?;
+        let (log, _writer) = RaftLog::open(
+            log,
+            formats.clone(),
+            Arc::default(),
+            Arc::default(),
+            covered,
+            super::LogSpace::default(),
+            watch::channel(false).1,
+        )?;
         let machine = StateMachineAdapter::open(
             Arc::new(Replica::new(Subscriptions::new(Default::default()))),
             snapshots,
             formats,
+            Box::new(|| Ok(())),
         )?;
         Ok((folder, log, machine))
     }

@@ -2,6 +2,7 @@
 //!
 //! The file is on the disk before the first log entry, so that a node which is killed during its first
 //! replication still knows that its state is incomplete. Data directories of earlier releases have no such file.
+//! The file also exists while a node that is behind has replaced its own last state with a snapshot.
 
 use std::path::Path;
 

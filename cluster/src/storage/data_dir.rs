@@ -19,6 +19,7 @@ use super::{
     formats::Formats,
     identity::Identity,
     log::{LogStore, Meta},
+    renewable::RenewableLog,
     renewal,
     snapshot::Snapshots,
 };
@@ -59,6 +60,8 @@ pub struct DataDir {
     pub formats: Arc<Formats>,
     /// The Raft log.
     pub log: Arc<dyn LogStore>,
+    /// The same log as `log`, with the means to return its space.
+    pub(crate) renewable_log: Arc<RenewableLog>,
     /// The snapshot store.
     pub snapshots: Arc<Snapshots>,
     /// Whether the directory contained a vote, log entries or a snapshot when it was opened.
@@ -94,7 +97,8 @@ impl DataDir {
             return Err(damaged("it has an identity, but its log is missing".to_owned()));
         }
         disk.drop_cached_log(&log_path)?;
-        let log = disk.open_log(&log_path)?;
+        let renewable_log = Arc::new(RenewableLog::open(&log_path)?);
+        let log: Arc<dyn LogStore> = renewable_log.clone();
         let snapshots = Snapshots::open(&path.join("snapshots"))?;
         let covered = snapshots.newest_index().map_or(0, |index| index + 1);
         if log.first() > covered.max(1) {
@@ -124,14 +128,34 @@ impl DataDir {
         };
         let (formats, snapshots) = (Arc::new(formats), Arc::new(snapshots));
         let (has_caught_up, path) = (!catch_up_marker::exists(path), path.to_owned());
-        Ok(Self { identity, formats, log, snapshots, used, has_caught_up, path, _lock: lock, _copy: None })
+        Ok(Self {
+            identity,
+            formats,
+            log,
+            renewable_log,
+            snapshots,
+            used,
+            has_caught_up,
+            path,
+            _lock: lock,
+            _copy: None,
+        })
     }
 
     /// Reopens `path` after a disk failure, rewriting the log. A missing directory or log is an error.
+    ///
+    /// If the disk has some space, but not enough for a second log, the log is only read again from the device, as at a
+    /// restart. The node can then take a snapshot and compact the log.
     pub fn reopen(path: &Path, format: u8) -> Result<Self, StorageError> {
         {
             let _lock = disk().lock(path)?;
-            renewal::rewrite_log(&path.join("log"))?;
+            let has_space_to_run =
+                || disk().free_bytes(path).is_some_and(|free| free >= renewal::FREE_BYTES_MIN);
+            match renewal::rewrite_log(&path.join("log")) {
+                Err(StorageError::Io { source, .. })
+                    if source.kind() == io::ErrorKind::StorageFull && has_space_to_run() => {}
+                result => result?,
+            }
         }
         Self::open_with_stored_identity(path, format)
     }
@@ -233,6 +257,14 @@ impl DataDir {
     pub(crate) fn mark_caught_up(&mut self) -> Result<(), StorageError> {
         catch_up_marker::remove(&self.path)?;
         self.has_caught_up = true;
+        Ok(())
+    }
+
+    /// Records durably that the stored state must not be served after a restart, because the node has only replayed it.
+    pub(crate) fn mark_replayed(&mut self) -> Result<(), StorageError> {
+        if std::mem::take(&mut self.has_caught_up) {
+            catch_up_marker::create(&self.path)?;
+        }
         Ok(())
     }
 

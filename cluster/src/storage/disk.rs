@@ -29,6 +29,11 @@ pub trait Disk: Files {
 
     /// Returns an error if the disk has no space for a copy of the log at `path`.
     fn check_space_for_copy(&self, path: &Path) -> Result<(), StorageError>;
+
+    /// Returns the free space of the file system that contains `path`, or `None` if it is unknown or unlimited.
+    fn free_bytes(&self, _path: &Path) -> Option<u64> {
+        None
+    }
 }
 
 /// Makes all cluster code on this thread use `disk`.
@@ -59,12 +64,16 @@ impl Disk for OsFiles {
         let io = |source| StorageError::Io { path: path.to_owned(), source };
         // Skip the free-space check if the log file is missing. Opening the log reports that error later.
         let Ok(file) = std::fs::metadata(path.join("db")) else { return Ok(()) };
-        let space = rustix::fs::statvfs(path).map_err(|error| io(error.into()))?;
-        // Assume that there is enough space if the file system reports no size, as an unlimited tmpfs does.
-        if space.f_blocks == 0 || space.f_bavail.saturating_mul(space.f_frsize) >= file.len() {
+        if self.free_bytes(path).is_none_or(|free| free >= file.len()) {
             return Ok(());
         }
         let problem = format!("rewriting it needs {} MiB of free disk space", file.len().div_ceil(1 << 20));
         Err(io(io::Error::new(io::ErrorKind::StorageFull, problem)))
+    }
+
+    fn free_bytes(&self, path: &Path) -> Option<u64> {
+        // An unlimited tmpfs reports no size.
+        let space = rustix::fs::statvfs(path).ok().filter(|space| space.f_blocks > 0)?;
+        Some(space.f_bavail.saturating_mul(space.f_frsize))
     }
 }

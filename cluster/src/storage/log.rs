@@ -41,6 +41,21 @@ pub trait LogStore: Send + Sync + 'static {
     fn purge(&self, index: u64) -> Result<(), StorageError>;
     /// Returns the stored records within `range`, in order.
     fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, StorageError>;
+    /// Returns the first stored records within `range`, up to about `bytes_max` bytes. The first record is returned
+    /// whatever its size.
+    fn read_limited(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Bytes>, StorageError> {
+        let (mut records, mut bytes) = (self.read(range)?, 0);
+        records.retain(|record| {
+            bytes += record.len();
+            bytes - record.len() <= bytes_max
+        });
+        Ok(records)
+    }
+    /// Returns the size of the log's files, which can still contain purged records. Returns 0 if the store does not
+    /// track that.
+    fn disk_bytes(&self) -> u64 {
+        0
+    }
     /// Stores a metadata value, or removes it if `value` is `None`.
     fn put(&self, meta: Meta, value: Option<&[u8]>) -> Result<(), StorageError>;
     /// Returns a metadata value.

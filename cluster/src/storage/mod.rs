@@ -26,6 +26,7 @@ mod identity;
 mod log;
 mod memory;
 mod os_files;
+mod renewable;
 mod renewal;
 mod sled;
 mod snapshot;
@@ -41,6 +42,7 @@ pub use identity::{ConfirmedMove, Identity};
 pub use log::{LogStore, Meta};
 pub use memory::MemoryLog;
 pub use os_files::SITES_DIRECTORY;
+pub(crate) use renewable::{LogCopy, RenewableLog};
 pub use snapshot::{Snapshot, Snapshots};
 
 pub use self::sled::SledLog;

@@ -1,5 +1,6 @@
-//! Rewrites the whole log into new files after a failed write or sync.
+//! Replaces the log with a copy in new files.
 //!
+//! A running node does that to return space (`renewable`). It is also needed after a failed write or sync.
 //! The kernel reports a failed write-back once and may then mark the pages as clean. A later sync then
 //! succeeds without writing them, and reads may return data that is only in memory. [`rewrite_log`] therefore stops
 //! using the old files. Records after the last successful barrier were never acknowledged, and are copied if
@@ -11,15 +12,24 @@
 //! | renaming the old log | `log.old`, `log.new` | renames `log.new`, which is already durable |
 //! | renaming the new log | `log`, `log.old` | removes `log.old` |
 
-use std::path::{Path, PathBuf};
+use std::{
+    io,
+    ops::Range,
+    path::{Path, PathBuf},
+};
 
 use super::{
+    codec::{self, LogPosition},
     disk::disk,
     error::StorageError,
     log::{LogStore, Meta},
 };
 
-const COPY_BATCH_RECORDS: u64 = 32;
+const COPY_BATCH_BYTES: usize = 512 << 10;
+const COPY_BATCH_RECORDS: u64 = 2048;
+
+/// A copy is abandoned if less space is free, so that the log that is in use can still be written.
+pub(super) const FREE_BYTES_MIN: u64 = 4 << 20;
 
 /// Rewrites the log at `path`. The old log is replaced only after the new one is durable.
 pub(super) fn rewrite_log(path: &Path) -> Result<(), StorageError> {
@@ -28,18 +38,45 @@ pub(super) fn rewrite_log(path: &Path) -> Result<(), StorageError> {
     // up for other programs too.
     disk().check_space_for_copy(path)?;
     replace_log_with(path, |from, to| {
-        for meta in Meta::ALL {
-            to.put(meta, from.get(meta)?.as_deref())?;
-        }
+        let purged =
+            from.get(Meta::Purged)?.map(|bytes| codec::decode::<LogPosition>("a log position", &bytes));
+        let purged = purged.transpose().map_err(|error| StorageError::from_codec_error(path, &error))?;
         let indexes = from.indexes();
-        let mut next = indexes.start;
-        while next < indexes.end {
-            let records = from.read(next..indexes.end.min(next + COPY_BATCH_RECORDS))?;
-            to.append(next, &records)?;
-            next += records.len() as u64;
-        }
-        Ok(())
+        copy_metadata(from, to)?;
+        copy_records(from, to, purged.map_or(0, |last| last.index + 1).max(indexes.start)..indexes.end, path)
+            .map(drop)
     })
+}
+
+pub(super) fn copy_metadata(from: &dyn LogStore, to: &dyn LogStore) -> Result<(), StorageError> {
+    Meta::ALL.into_iter().try_for_each(|meta| to.put(meta, from.get(meta)?.as_deref()))
+}
+
+/// Appends the records in `range` to `to`, and returns their size. `path` is that of the log `from`.
+pub(super) fn copy_records(
+    from: &dyn LogStore,
+    to: &dyn LogStore,
+    range: Range<u64>,
+    path: &Path,
+) -> Result<usize, StorageError> {
+    let failure = |kind, problem: &str| StorageError::Io {
+        path: path.to_owned(),
+        source: io::Error::new(kind, problem),
+    };
+    let (mut next, mut bytes) = (range.start, 0);
+    while next < range.end {
+        if disk().free_bytes(path).is_some_and(|free| free < FREE_BYTES_MIN) {
+            return Err(failure(io::ErrorKind::StorageFull, "the disk has no space for a copy"));
+        }
+        let records = from.read_limited(next..range.end.min(next + COPY_BATCH_RECORDS), COPY_BATCH_BYTES)?;
+        if records.is_empty() || !from.indexes().contains(&next) {
+            return Err(failure(io::ErrorKind::NotFound, "records were removed while they were copied"));
+        }
+        to.append(next, &records)?;
+        next += records.len() as u64;
+        bytes += records.iter().map(bytes::Bytes::len).sum::<usize>();
+    }
+    Ok(bytes)
 }
 
 /// Replaces the log at `path` with an empty one. The vote is retained, so that the node cannot vote twice in
@@ -78,14 +115,17 @@ pub(super) fn recover_interrupted_rewrite(path: &Path) -> Result<(), StorageErro
     let (new, old) = new_and_old_paths(path);
     let io = |source| StorageError::Io { path: path.to_owned(), source };
     let disk = disk();
-    if disk.exists(&old) && !disk.exists(path) {
-        disk.rename(&new, path).map_err(io)?;
+    if disk.exists(&old) {
+        if !disk.exists(path) {
+            disk.rename(&new, path).map_err(io)?;
+        }
+        // Also sync after a rename by a process that was then killed. Otherwise, a power cut could bring the old log back.
         disk.sync_parent(path)?;
     }
     [new, old].iter().try_for_each(|left| disk.remove_directory(left)).map_err(io)
 }
 
-fn new_and_old_paths(path: &Path) -> (PathBuf, PathBuf) {
+pub(super) fn new_and_old_paths(path: &Path) -> (PathBuf, PathBuf) {
     (path.with_extension("new"), path.with_extension("old"))
 }
 

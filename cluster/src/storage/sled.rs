@@ -56,6 +56,13 @@
 //! segment 1. Without that snapshot, the next open finds a gap before segment 1 and drops it, leaving an
 //! empty store. With all `snap.*` removed, this happened in about one of 100 kills.
 //!
+//! # Memory and disk
+//!
+//! sled hardly enforces its cache size. It sorts pages into 256 shards, and evicts from a shard only after 64 accesses
+//! to that shard. Up to 16,384 pages, or 2 GB, therefore stay in memory if each is used once, as in a log. Reads work
+//! around that (`records`). sled also returns little space to the file system, so a log that has grown is replaced by a
+//! copy of its remaining records (`renewable`), which frees its pages too.
+//!
 //! # Measurements
 //!
 //! On two virtual cores with ext4 on a virtual disk:
@@ -63,10 +70,7 @@
 //!   kernel, because sled wakes all seven threads of its pool. The batcher therefore shares barriers between
 //!   commands.
 //! - Without barriers, the log appends 80,000 records per second.
-//! - With 120,000 records purged 10,000 at a time, `db` stays between 12 and 24 MiB and the process below 80
-//!   MiB.
-//! - Purging 59,000 records at once takes 70 MiB of disk and 250 MiB of memory that glibc does not release,
-//!   so snapshots should be taken every few thousand entries.
+//! - Purging 59,000 records in place takes 70 MiB of disk and 250 MiB of memory.
 //! - `Mode::LowSpace` costs no speed here and lets `db` shrink.
 
 #![expect(clippy::disallowed_methods, reason = "sled needs real files and threads, and is not simulated")]
@@ -386,20 +390,33 @@ impl LogStore for SledLog {
     }
 
     fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, StorageError> {
+        self.read_limited(range, usize::MAX)
+    }
+
+    fn read_limited(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Bytes>, StorageError> {
         // Hold the lock throughout, so that no record is removed during the read.
         let head = self.head.read();
         let range = range.start.max(head.first)..range.end.min(head.next);
         if range.is_empty() {
             return Ok(Vec::new());
         }
-        let mut records = Vec::with_capacity((range.end - range.start) as usize);
         guard::catch_panic(&self.path, || {
-            for_each_record(&self.db, &self.path, range.clone(), |_, _, record| {
+            let mut reader = RecordReader::new(&self.db, &self.path, range.clone());
+            let (mut records, mut bytes) = (Vec::new(), 0);
+            for index in range {
+                let (_, record) = reader.next_verified(index)?;
+                bytes += record.len();
                 records.push(record);
-                Ok(())
-            })
-        })?;
-        Ok(records)
+                if bytes > bytes_max {
+                    break;
+                }
+            }
+            Ok(records)
+        })
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        self.file.metadata().map_or(0, |file| file.len())
     }
 
     fn put(&self, meta: Meta, value: Option<&[u8]>) -> Result<(), StorageError> {

@@ -149,3 +149,31 @@ async fn a_few_large_entries_trigger_log_compaction() {
     let retained = dir.log.indexes();
     assert!(retained.end - retained.start < written / 2, "{retained:?} of {written}");
 }
+
+fn log_file_bytes(data_dir: &Path) -> u64 {
+    std::fs::metadata(data_dir.join("log/db")).map_or(u64::MAX, |file| file.len())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_log_that_was_written_without_a_memory_limit_shrinks_at_the_next_start() {
+    let fixtures = node_fixtures(1);
+    let (data_dir, node) =
+        (fixtures[0].data_dir(), Cluster::start(fixtures[0].config(&fixtures)).await.unwrap());
+    while log_file_bytes(&data_dir) < 8 << 20 {
+        register_large_instance(&node, "a").await;
+    }
+    register_large_instance(&node, "last").await;
+    node.shutdown().await;
+    let mut config = fixtures[0].config(&fixtures);
+    config.timers.memory_bytes = Some(32 << 20);
+    let node = Cluster::start(config).await.unwrap();
+    eventually("the space returns", || (log_file_bytes(&data_dir) < 2 << 20).then_some(())).await;
+    register_large_instance(&node, "later").await;
+    node.shutdown().await;
+    let node = Cluster::start(fixtures[0].config(&fixtures)).await.unwrap();
+    eventually("every write has survived", || {
+        ["a", "last", "later"].iter().all(|id| has_instance(&node, id)).then_some(())
+    })
+    .await;
+    node.shutdown().await;
+}

@@ -183,25 +183,27 @@ fn revocations_survive_the_restore_of_a_backup() {
 
 #[test]
 fn trials_and_canary_steps_have_exactly_one_decision() {
-    let faults = vec![Fault::Kill, Fault::PowerCutOfAll, Fault::Partition, Fault::Pause];
-    let report = simulate(SimulationPlan {
-        voters: 3,
-        learners: 0,
-        faults,
-        operations: Vec::new(),
-        format: FORMAT,
-        features: vec![Feature::Rollouts],
-        step: Duration::from_millis(10),
-        document_bytes: 100,
-        ..SimulationPlan::with_one_operator(2)
-    });
-    assert!(report.timeline.violation.is_none(), "{report}");
-    for decision in ["is accepted", "is reverted", "is promoted", "is failed"] {
-        assert!(
-            report.timeline.lines.iter().any(|line| line.contains(decision)),
-            "nothing {decision}: {report}"
-        );
+    let mut unseen = vec!["is accepted", "is reverted", "is promoted", "is failed"];
+    // The timing of a run decides which decisions occur, so further seeds may be needed to see them all.
+    for seed in 2..10 {
+        let report = simulate(SimulationPlan {
+            voters: 3,
+            learners: 0,
+            faults: vec![Fault::Kill, Fault::PowerCutOfAll, Fault::Partition, Fault::Pause],
+            operations: Vec::new(),
+            format: FORMAT,
+            features: vec![Feature::Rollouts],
+            step: Duration::from_millis(10),
+            document_bytes: 100,
+            ..SimulationPlan::with_one_operator(seed)
+        });
+        assert!(report.timeline.violation.is_none(), "{report}");
+        unseen.retain(|decision| !report.timeline.lines.iter().any(|line| line.contains(decision)));
+        if unseen.is_empty() {
+            return;
+        }
     }
+    panic!("no run has these decisions: {unseen:?}");
 }
 
 #[test]

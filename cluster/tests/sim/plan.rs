@@ -123,6 +123,8 @@ pub struct SimulationPlan {
     /// The newest format that the nodes understand at the start.
     pub format: u8,
     pub snapshot_entries: Option<u64>,
+    /// The number of log bytes between two compactions, if the run is to have any.
+    pub snapshot_bytes: Option<u64>,
     /// The longest pause between two calls of a client.
     pub client_pause: Duration,
     pub document_bytes: usize,
@@ -165,7 +167,7 @@ impl SimulationPlan {
         let rng = &mut StdRng::seed_from_u64(seed);
         let millis = Duration::from_millis;
         let operations = random_subset(rng, OPERATIONS, &[0, 1, 2, 2, 3, 5]);
-        Self {
+        let plan = Self {
             seed,
             duration: Duration::from_secs(60),
             step: millis(choose(rng, &[2, 5, 5, 5, 10, 10])),
@@ -181,6 +183,7 @@ impl SimulationPlan {
                 FORMAT
             },
             snapshot_entries: choose(rng, &[None, Some(10), Some(60)]),
+            snapshot_bytes: None,
             client_pause: millis(choose(rng, &[500, 1000, 2000])),
             document_bytes: choose(rng, &[100, 100, 100, 100, 60_000, 300_000]),
             faults: random_subset(rng, FAULTS, &[1, 2, 3, 5, 8, FAULTS.len()]),
@@ -191,6 +194,11 @@ impl SimulationPlan {
             side_operations: random_subset(rng, SIDE_OPERATIONS, &[0, 0, 1, 2]),
             recovers: rng.random_bool(0.08),
             shows_entries: false,
+        };
+        // As in a real node, the step is a multiple of the state, which has several versions of the document.
+        Self {
+            snapshot_bytes: rng.random_bool(0.5).then_some(8_000.max(4 * plan.document_bytes as u64)),
+            ..plan
         }
     }
 }

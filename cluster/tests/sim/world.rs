@@ -174,6 +174,7 @@ impl World {
             format,
             timers: Timers {
                 snapshot_entries: self.plan.snapshot_entries,
+                snapshot_bytes: self.plan.snapshot_bytes,
                 replacement: Duration::from_secs(3),
                 silence: Duration::from_secs(5),
                 ..Timers::default()

@@ -154,14 +154,14 @@ responses! {
         pub index: u64,
     }
 
-    /// A recent change of the registry, the document, or an endpoint's health on this node.
+    /// A recent change of the registry, the document, or the health of an endpoint or a node as this node sees it.
     pub struct PastEvent {
         /// The index of the change. A change of health has the index of the change before it.
         pub index: u64,
         /// The time at which this node applied the change.
         #[schemars(extend("format" = "date-time"))]
         pub at: String,
-        #[schemars(extend("enum" = ["registered", "updated", "deregistered", "expired", "config", "decision", "down", "up"]))]
+        #[schemars(extend("enum" = ["registered", "updated", "deregistered", "expired", "config", "decision", "down", "up", "unreachable", "reachable"]))]
         pub event: String,
         /// The version of the document, if the event is `config`.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -173,6 +173,9 @@ responses! {
         /// The endpoint, if the event is `down` or `up`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub endpoint: Option<EndpointChange>,
+        /// The name of the other node, if the event is `unreachable` or `reachable`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub node: Option<String>,
     }
 
     #[schemars(inline)]

@@ -343,6 +343,47 @@ fn a_new_node_serves_nothing_until_it_has_caught_up() {
 }
 
 #[test]
+fn a_returning_node_serves_its_own_last_state_and_then_the_current_one() {
+    let mut fixture = Fixture::new();
+    fixture.write("PUT", "/v1/config", &document("keys"));
+    fixture.start(LEARNER);
+    let await_protected_route = |fixture: &Fixture| {
+        eventually(TIMEOUT, "the learner serves", || {
+            let status =
+                get(fixture.cluster.web(LEARNER), "/reports").map_err(|error| error.to_string())?.status;
+            assert_eq!(status, 401);
+            Ok(())
+        });
+    };
+    await_protected_route(&fixture);
+    fixture.cluster.kill(LEARNER);
+    let grants = fixture.join_half_way();
+    eventually(TIMEOUT, "the learner is not ready", || {
+        let report = get(fixture.cluster.admin(LEARNER), "/readyz?verbose&timeout=50ms").unwrap();
+        if report.status == 503 && report.text().contains("behind its cluster") {
+            Ok(())
+        } else {
+            Err(report.text())
+        }
+    });
+    await_protected_route(&fixture);
+    assert_eq!(fixture.statuses(LEARNER, &grants)[..2], [401; 2]);
+
+    fixture.restart_learner_alone();
+    await_protected_route(&fixture);
+    assert_eq!(fixture.statuses(LEARNER, &grants)[..2], [401; 2]);
+    fixture.limit_replication(usize::MAX);
+    fixture.start(VOTER);
+    let current = eventually(TIMEOUT, "the voter runs", || fixture.applied(VOTER));
+    eventually(TIMEOUT, "the learner has caught up", || {
+        assert_eq!(fixture.statuses(LEARNER, &grants)[..2], [401; 2]);
+        fixture
+            .applied(LEARNER)
+            .and_then(|applied| if applied > current { Ok(()) } else { Err(applied.to_string()) })
+    });
+}
+
+#[test]
 fn a_new_node_that_restarts_half_way_without_its_peers_serves_nothing() {
     let mut fixture = Fixture::new();
     let grants = fixture.join_half_way();

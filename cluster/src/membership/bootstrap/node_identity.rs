@@ -17,7 +17,7 @@ use crate::{
     profile::{NodeProfile, NodeSettings, role_name},
     raft::PeerLinks,
     state::NodeId,
-    storage::{DataDir, Identity, codec::NodeRecord},
+    storage::{DataDir, Identity, StorageError, codec::NodeRecord},
 };
 
 const STOPPED_MESSAGE: &str = "this node has stopped";
@@ -150,6 +150,17 @@ impl NodeIdentity {
     pub(crate) fn mark_caught_up(&self) -> Result<(), String> {
         let mut dir = self.dir.lock();
         dir.as_mut().ok_or(STOPPED_MESSAGE)?.mark_caught_up().map_err(|error| error.to_string())
+    }
+
+    /// If this node is behind, persists that it has only replayed the stored state. That is checked under the lock, so that
+    /// [`Self::has_caught_up`] reports the result once the node is no longer behind.
+    pub(crate) fn mark_replayed(&self, is_behind: &watch::Receiver<bool>) -> Result<(), StorageError> {
+        let stopped = || StorageError::Io {
+            path: "catching-up".into(),
+            source: std::io::Error::other(STOPPED_MESSAGE),
+        };
+        let mut dir = self.dir.lock();
+        if *is_behind.borrow() { dir.as_mut().ok_or_else(stopped)?.mark_replayed() } else { Ok(()) }
     }
 
     /// Updates the in-memory copies of the identity that incoming and outgoing peer calls use.

@@ -17,9 +17,8 @@ use crate::{
     },
 };
 
-/// Limits of the in-memory cache of recent entries, which saves replication from reading the disk.
+/// Maximum number of recent entries in memory, which save replication from reading the disk.
 const TAIL_ENTRIES_MAX: usize = 4096;
-const TAIL_BYTES_MAX: usize = 32 << 20;
 
 /// The log state that is shared by openraft, the writer thread and each `LogView`.
 pub(super) struct SharedLogState {
@@ -29,6 +28,7 @@ pub(super) struct SharedLogState {
     pub(super) saved_vote: watch::Sender<Option<Vote>>,
     /// The error of the first write that failed.
     pub(super) failure: watch::Sender<Option<String>>,
+    pub(super) is_behind: watch::Receiver<bool>,
 }
 
 /// The newest log entries and the log's metadata, cached in memory.
@@ -36,6 +36,7 @@ pub(super) struct LogTailCache {
     /// The newest entries with their encoded sizes, without gaps.
     entries: VecDeque<(Entry, usize)>,
     bytes: usize,
+    bytes_max: usize,
     pub(super) last: Option<LogId>,
     pub(super) purged: Option<LogId>,
     pub(super) committed: Option<LogId>,
@@ -48,69 +49,58 @@ impl SharedLogState {
     }
 
     /// Returns the existing entries in `range`, limited to about `bytes_max` bytes but at least one entry.
+    ///
+    /// The cache can evict entries and the log can be purged during each read from the disk, so the state is checked again
+    /// afterwards.
     pub(super) async fn read(
         self: &Arc<Self>,
         range: Range<u64>,
         bytes_max: usize,
     ) -> io::Result<Vec<Entry>> {
-        let on_disk = {
-            let tail = self.tail();
-            let start = range.start.max(tail.purged.map_or(0, |purged| purged.index + 1));
-            let end = range.end.min(tail.next_index());
-            if start >= end {
-                return Ok(Vec::new());
-            }
-            match tail.first_cached_index() {
-                Some(first) if first <= start => return Ok(tail.read(start..end, bytes_max)),
-                first => start..end.min(first.unwrap_or(end)),
-            }
-        };
-        let shared = self.clone();
-        let (range, on_disk_end) = (on_disk.start..range.end, on_disk.end);
-        let mut entries = platform::spawn_blocking(move || shared.read_disk(on_disk, bytes_max))
-            .await?
-            .map_err(io::Error::other)?;
-        // Read the rest of the range from memory, unless those entries were removed during the disk read.
-        let next = entries.last().map_or(range.start, |entry| entry.log_id.index + 1);
-        if entries.is_empty() || (next == on_disk_end && bytes_max == usize::MAX) {
-            let tail = self.tail();
-            let start = next.max(tail.first_cached_index().unwrap_or(u64::MAX));
-            let end = range.end.min(tail.next_index());
-            if start < end && (entries.is_empty() || start == next) {
-                entries.extend(tail.read(start..end, bytes_max));
+        let (mut entries, mut bytes, mut next, mut missing) = (Vec::new(), 0, range.start, None);
+        loop {
+            let on_disk = {
+                let tail = self.tail();
+                let first = tail.purged.map_or(0, |purged| purged.index + 1);
+                if next < first {
+                    (entries, bytes, next) = (Vec::new(), 0, first);
+                }
+                let end = range.end.min(tail.next_index());
+                if next >= end || (bytes >= bytes_max && !entries.is_empty()) {
+                    return Ok(entries);
+                }
+                match tail.first_cached_index() {
+                    Some(first) if first <= next => {
+                        tail.read_into(&mut entries, next..end, bytes_max - bytes);
+                        return Ok(entries);
+                    }
+                    first => next..end.min(first.unwrap_or(end)),
+                }
+            };
+            let (shared, on_disk_end, bytes_left) = (self.clone(), on_disk.end, bytes_max - bytes);
+            let read = platform::spawn_blocking(move || shared.read_disk(on_disk, bytes_left));
+            let (read, size) = read.await?.map_err(io::Error::other)?;
+            if read.first().is_some_and(|entry| entry.log_id.index == next) {
+                (next, bytes) = (next + read.len() as u64, bytes + size);
+                entries.extend(read);
+            } else if missing.replace(next) == Some(next) {
+                // No concurrent change explains the gap, so the log begins later.
+                (entries, bytes, next) =
+                    (Vec::new(), 0, read.first().map_or(on_disk_end, |entry| entry.log_id.index));
             }
         }
-        Ok(entries)
     }
 
-    /// Reads entries from the store in small batches, so that a size-limited read does not load the whole
-    /// range.
-    fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
-        const READ_BATCH_ENTRIES: u64 = 32;
-        let mut entries = Vec::new();
-        let mut bytes = 0;
-        let mut start = range.start;
-        while start < range.end && (entries.is_empty() || bytes < bytes_max) {
-            let end = range.end.min(start.saturating_add(READ_BATCH_ENTRIES));
-            let records = self.store.read(start..end)?;
-            if records.is_empty() {
-                break;
-            }
-            start += records.len() as u64;
-            for record in records {
-                if !entries.is_empty() && bytes >= bytes_max {
-                    break;
-                }
-                bytes += record.len();
-                entries.push(convert::entry_from_record(decode_record(&record)?));
-            }
-        }
-        Ok(entries)
+    /// Returns the first stored entries of `range`, and their size.
+    fn read_disk(&self, range: Range<u64>, bytes_max: usize) -> Result<(Vec<Entry>, usize), StorageError> {
+        let records = self.store.read_limited(range, bytes_max)?;
+        let entries = records.iter().map(|record| decode_record(record).map(convert::entry_from_record));
+        Ok((entries.collect::<Result<_, _>>()?, records.iter().map(bytes::Bytes::len).sum()))
     }
 }
 
 impl LogTailCache {
-    pub(super) fn load(store: &dyn LogStore) -> Result<Self, StorageError> {
+    pub(super) fn load(store: &dyn LogStore, bytes_max: usize) -> Result<Self, StorageError> {
         let position = |meta| -> Result<Option<LogId>, StorageError> {
             let Some(bytes) = store.get(meta)? else { return Ok(None) };
             Ok(Some(convert::log_id_from_position(decode_record::<LogPosition>(&bytes)?)))
@@ -133,7 +123,7 @@ impl LogTailCache {
         };
         let last = last.max(purged);
         let committed = position(Meta::Committed)?.min(last);
-        Ok(Self { entries: VecDeque::new(), bytes: 0, last, purged, committed, vote })
+        Ok(Self { entries: VecDeque::new(), bytes: 0, bytes_max, last, purged, committed, vote })
     }
 
     fn first_cached_index(&self) -> Option<u64> {
@@ -150,26 +140,25 @@ impl LogTailCache {
         self.entries.push_back((entry, bytes));
     }
 
-    fn read(&self, range: Range<u64>, bytes_max: usize) -> Vec<Entry> {
-        let Some(first) = self.first_cached_index() else { return Vec::new() };
+    /// Adds the cached entries in `range` to `entries`, up to `bytes_max` bytes. An empty list receives at least one entry.
+    fn read_into(&self, entries: &mut Vec<Entry>, range: Range<u64>, bytes_max: usize) {
+        let Some(first) = self.first_cached_index() else { return };
         let from = usize::try_from(range.start - first).unwrap_or(usize::MAX);
         let count = usize::try_from(range.end.saturating_sub(range.start)).unwrap_or(usize::MAX);
         let mut bytes = 0;
-        let mut entries = Vec::new();
         for (entry, size) in self.entries.iter().skip(from).take(count) {
-            if !entries.is_empty() && bytes + size > bytes_max {
+            bytes += size;
+            if !entries.is_empty() && bytes > bytes_max {
                 break;
             }
-            bytes += size;
             entries.push(entry.clone());
         }
-        entries
     }
 
     /// Evicts the oldest entries while the cache exceeds its limits. Entries from index `written` on stay,
     /// because the store does not have them yet.
     pub(super) fn evict(&mut self, written: u64) {
-        while self.entries.len() > TAIL_ENTRIES_MAX || self.bytes > TAIL_BYTES_MAX {
+        while self.entries.len() > TAIL_ENTRIES_MAX || self.bytes > self.bytes_max {
             match self.entries.front() {
                 Some((entry, _)) if entry.log_id.index < written => self.pop_front(),
                 _ => return,

@@ -36,6 +36,8 @@ fn open(store: &Arc<MemoryLog>, covered: &watch::Sender<Option<u64>>) -> RaftLog
         Arc::default(),
         Arc::default(),
         covered.subscribe(),
+        LogSpace::default(),
+        watch::channel(false).1,
     );
     log.unwrap().0
 }
@@ -44,12 +46,20 @@ fn open(store: &Arc<MemoryLog>, covered: &watch::Sender<Option<u64>>) -> RaftLog
 struct ManualSyncLogStore {
     log: MemoryLog,
     barriers: Mutex<std::sync::mpsc::Receiver<bool>>,
+    /// If this is set, the next read blocks until the sender is dropped.
+    read_gate: Arc<Mutex<Option<std::sync::mpsc::Receiver<()>>>>,
 }
 
 impl ManualSyncLogStore {
     fn open() -> (RaftLog, std::sync::mpsc::Sender<bool>) {
+        Self::open_with_gate(Arc::default())
+    }
+
+    fn open_with_gate(
+        read_gate: Arc<Mutex<Option<std::sync::mpsc::Receiver<()>>>>,
+    ) -> (RaftLog, std::sync::mpsc::Sender<bool>) {
         let (end, barriers) = std::sync::mpsc::channel();
-        let disk = Self { log: MemoryLog::default(), barriers: Mutex::new(barriers) };
+        let disk = Self { log: MemoryLog::default(), barriers: Mutex::new(barriers), read_gate };
         let covered = watch::channel(Some(u64::MAX)).1;
         let log = RaftLog::open(
             Arc::new(disk),
@@ -57,6 +67,8 @@ impl ManualSyncLogStore {
             Arc::default(),
             Arc::default(),
             covered,
+            LogSpace::default(),
+            watch::channel(false).1,
         );
         (log.unwrap().0, end)
     }
@@ -76,6 +88,8 @@ impl LogStore for ManualSyncLogStore {
         self.log.purge(index)
     }
     fn read(&self, range: Range<u64>) -> Result<Vec<Bytes>, StorageError> {
+        let gate = self.read_gate.lock().take();
+        assert!(gate.is_none_or(|gate| gate.recv().is_err()));
         self.log.read(range)
     }
     fn put(&self, meta: Meta, value: Option<&[u8]>) -> Result<(), StorageError> {
@@ -92,6 +106,20 @@ impl LogStore for ManualSyncLogStore {
             }
         }
     }
+}
+
+#[tokio::test]
+async fn a_read_returns_the_entries_that_leave_the_cache_while_it_reads_the_disk() {
+    let (gate, gated) = std::sync::mpsc::channel();
+    let (mut log, barrier) = ManualSyncLogStore::open_with_gate(Arc::new(Mutex::new(Some(gated))));
+    (0..10).for_each(|_| barrier.send(true).unwrap());
+    log.blocking_append(blank_entries(1, 0..5_000)).await.unwrap();
+    let shared = log.shared.clone();
+    let mut read = std::pin::pin!(shared.read(0..5_000, usize::MAX));
+    assert!(poll!(&mut read).is_pending());
+    log.blocking_append(blank_entries(1, 5_000..6_000)).await.unwrap();
+    drop(gate);
+    assert!(read.await.unwrap().iter().map(|entry| entry.log_id.index).eq(0..5_000));
 }
 
 #[tokio::test]
@@ -199,7 +227,15 @@ async fn an_entry_in_an_unsupported_format_is_not_written() {
     let formats = Arc::new(Formats::open(folder.path(), 5).unwrap());
     let store = Arc::new(MemoryLog::default());
     let (covered, _) = watch::channel(None);
-    let log = RaftLog::open(store.clone(), formats, Arc::default(), Arc::default(), covered.subscribe());
+    let log = RaftLog::open(
+        store.clone(),
+        formats,
+        Arc::default(),
+        Arc::default(),
+        covered.subscribe(),
+        LogSpace::default(),
+        watch::channel(false).1,
+    );
     let (mut log, _) = log.unwrap();
     let entry = |index, format| {
         let batch = codec::encode_in(format, &0_u8);

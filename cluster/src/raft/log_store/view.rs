@@ -102,6 +102,11 @@ impl LogView {
         self.upgrade_shared_state()?.read(range, usize::MAX).await
     }
 
+    /// Returns the first entries of `range` that the log contains, up to a size that is safe to hold in memory.
+    pub(in crate::raft) async fn first_entries(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
+        self.upgrade_shared_state()?.read(range, super::REPLICATION_READ_BYTES_MAX).await
+    }
+
     /// Compares a leader's `AppendEntries` request with this node's log.
     ///
     /// This detects a leader that lacks an entry which this node has committed. openraft assumes that this

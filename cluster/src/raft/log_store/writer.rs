@@ -3,13 +3,17 @@
 use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use openraft::storage::IOFlushed;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::Instant,
 };
 
-use super::tail::SharedLogState;
+use super::{
+    renewer::{LogRenewer, Progress},
+    tail::SharedLogState,
+};
 use crate::{
     bugs,
     metrics::DurationHistogram,
@@ -42,6 +46,8 @@ pub(super) enum WriteRequest {
     },
     Committed {
         position: Bytes,
+        /// Whether the node was behind when it learned of the position.
+        is_replayed: bool,
     },
     /// Writes and syncs the latest commit index.
     SyncCommitIndex {
@@ -76,9 +82,12 @@ pub(super) struct LogWriter {
     appended_bytes: watch::Sender<u64>,
     /// The encoded commit position, if it still has to be written.
     commit_hint: Option<Bytes>,
+    /// A later commit position, which is written only once the node is no longer behind.
+    replayed_hint: Option<Bytes>,
     hint_written_at: Instant,
     /// The index up to which purged entries still have to be deleted from the store.
     pending_purge: Option<u64>,
+    renewer: LogRenewer,
     /// Set after the first disk error. All later writes fail, so that the log gets no gap.
     broken: bool,
 }
@@ -91,9 +100,13 @@ impl LogWriter {
         latency: Arc<LatencyTracker>,
         durable: watch::Sender<Option<u64>>,
         appended_bytes: watch::Sender<u64>,
+        renewer: LogRenewer,
     ) -> Self {
         let end = shared.tail().next_index();
         let hint_written_at = Instant::now();
+        // A crash may have interrupted the deletion.
+        let purged = shared.tail().purged.map(|purged| purged.index);
+        let pending_purge = purged.filter(|purged| shared.store.indexes().contains(purged));
         Self {
             shared,
             formats,
@@ -103,8 +116,10 @@ impl LogWriter {
             durable,
             appended_bytes,
             commit_hint: None,
+            replayed_hint: None,
             hint_written_at,
-            pending_purge: None,
+            pending_purge,
+            renewer,
             broken: false,
         }
     }
@@ -115,7 +130,14 @@ impl LogWriter {
             let write = match writes.try_recv() {
                 Ok(write) => Some(write),
                 Err(mpsc::error::TryRecvError::Empty) if self.purge_next_batch() => continue,
-                Err(_) => writes.recv().await,
+                Err(_) => tokio::select! {
+                    biased;
+                    write = writes.recv() => write,
+                    progress = self.renewer.progress() => {
+                        self.continue_renewal(progress);
+                        continue;
+                    }
+                },
             };
             let Some(write) = write else { break };
             self.handle_request(write, &mut appended).await;
@@ -123,18 +145,47 @@ impl LogWriter {
                 self.handle_request(write, &mut appended).await;
             }
             self.sync_and_complete_appends(&mut appended).await;
+            if let Some(progress) = self.renewer.progress().now_or_never() {
+                self.continue_renewal(progress);
+            }
             self.purge_next_batch();
             if self.hint_written_at.elapsed() >= COMMIT_INDEX_WRITE_PERIOD {
                 self.write_pending_commit_index();
             }
         }
         self.write_pending_commit_index();
+        // The background task must not touch the files after the data directory has been closed.
+        while self.renewer.is_busy() {
+            let progress = self.renewer.progress().await;
+            self.continue_renewal(progress);
+        }
+    }
+
+    /// Switches to a copy of the log if one is ready. Every write must have been synced.
+    fn continue_renewal(&mut self, progress: Progress) {
+        let Progress::Copied(copied) = progress else { return };
+        if self.broken {
+            return;
+        }
+        self.latency.set_disk_write_start(Some(Instant::now()));
+        let result = self.renewer.finish(copied);
+        self.latency.set_disk_write_start(None);
+        match result {
+            // The log may have been purged again during the copy.
+            Ok(true) => {
+                self.pending_purge =
+                    self.pending_purge.filter(|upto| self.shared.store.indexes().contains(upto));
+            }
+            Ok(false) => {}
+            Err(error) => self.record_failure(&error),
+        }
     }
 
     /// Writes the pending commit index without a sync. A disk error is not returned, because it is already
     /// logged and stops Raft.
     fn write_pending_commit_index(&mut self) {
-        if let Some(position) = self.commit_hint.take() {
+        let current = self.replayed_hint.take_if(|_| !*self.shared.is_behind.borrow());
+        if let Some(position) = current.or(self.commit_hint.take()) {
             let _ = self.try_write(|store| store.put(Meta::Committed, Some(&position)));
             self.hint_written_at = Instant::now();
         }
@@ -152,9 +203,10 @@ impl LogWriter {
                     Ok(()) => {
                         self.end = first + records.len() as u64;
                         self.appended_bytes.send_if_modified(|appended_bytes| {
-                            let before = *appended_bytes >> 20;
+                            let interval = self.renewer.limits.check_interval_bytes();
+                            let before = *appended_bytes / interval;
                             *appended_bytes += records.iter().map(|record| record.len() as u64).sum::<u64>();
-                            *appended_bytes >> 20 > before
+                            *appended_bytes / interval > before
                         });
                         self.shared.tail().evict(self.end);
                         appended.push(flushed);
@@ -176,7 +228,10 @@ impl LogWriter {
                 }
                 send_write_result(done, result);
             }
-            WriteRequest::Committed { position } => self.commit_hint = Some(position),
+            WriteRequest::Committed { position, is_replayed: true } => self.replayed_hint = Some(position),
+            WriteRequest::Committed { position, is_replayed: false } => {
+                (self.commit_hint, self.replayed_hint) = (Some(position), None);
+            }
             WriteRequest::SyncCommitIndex { done } => {
                 self.write_pending_commit_index();
                 send_write_result(done, self.sync_to_disk().await);
@@ -191,7 +246,8 @@ impl LogWriter {
                 // Store the last purged index before deleting entries. Otherwise a crash in between would
                 // leave a log that appears to have lost its first entries and cannot be opened.
                 let noted = self.try_write(|store| store.put(Meta::Purged, Some(&position)));
-                self.pending_purge = Some(upto).filter(|_| !all);
+                self.pending_purge = Some(upto);
+                self.renewer.note_purge(all);
                 send_write_result(
                     done,
                     noted.and_then(|()| match all {
@@ -203,13 +259,17 @@ impl LogWriter {
         }
     }
 
-    /// Deletes a few purged entries from the store, and returns false if none were left. Deleting all at once
-    /// could block appends on every node for seconds.
+    /// Begins to replace the log with a copy, or else deletes a few purged entries in place. Deleting all at once could
+    /// block appends on every node for seconds. Returns whether there is more to do right now.
     fn purge_next_batch(&mut self) -> bool {
-        let Some(upto) = self.pending_purge else { return false };
-        let end = upto.min(self.shared.store.indexes().start + PURGE_BATCH_ENTRIES - 1);
-        let purged = self.try_write(|store| store.purge(end));
-        self.pending_purge = Some(upto).filter(|upto| end < *upto && purged.is_ok());
+        let Some(upto) = self.pending_purge.filter(|_| !self.broken) else { return false };
+        if self.renewer.is_busy() || self.renewer.begin(upto) {
+            return false;
+        }
+        let stored = self.shared.store.indexes();
+        let end = upto.min(stored.start + PURGE_BATCH_ENTRIES - 1);
+        let has_deleted = stored.contains(&end) && self.try_write(|store| store.purge(end)).is_ok();
+        self.pending_purge = Some(upto).filter(|upto| has_deleted && end < *upto);
         true
     }
 
@@ -261,13 +321,14 @@ impl LogWriter {
         self.latency.set_disk_write_start(Some(Instant::now()));
         let result = write(self.shared.store.as_ref());
         self.latency.set_disk_write_start(None);
-        if let Err(error) = &result {
-            tracing::error!(%error, "Raft storage failure, the log cannot be written: this node leaves the consensus (no voting or replication) and serves its last known state");
-            self.broken = true;
-            self.shared.failure.send_replace(Some(error.to_string()));
-            self.durable.send_replace(None);
-        }
-        result
+        result.inspect_err(|error| self.record_failure(error))
+    }
+
+    fn record_failure(&mut self, error: &StorageError) {
+        tracing::error!(%error, "Raft storage failure, the log cannot be written: this node leaves the consensus (no voting or replication) and serves its last known state");
+        self.broken = true;
+        self.shared.failure.send_replace(Some(error.to_string()));
+        self.durable.send_replace(None);
     }
 }
 

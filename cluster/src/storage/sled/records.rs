@@ -10,6 +10,10 @@ use crate::storage::{error::StorageError, frame};
 /// segment. sled would move a larger leaf to a separate blob file, which it does not sync.
 pub(super) const CHUNK_BYTES: usize = 6 * 1024;
 
+/// How often each chunk is looked up again after it has been read. sled evicts pages only after 64 accesses, and a leaf
+/// has at least eight chunks. Without these lookups, reading a large log would keep all of it in memory.
+const LOOKUPS_TO_EVICT: usize = 8;
+
 /// Calls `visit` with the index, the frame and the content of each record in `range`, in order. A missing
 /// record is reported as damage.
 pub(super) fn for_each_record(
@@ -20,11 +24,7 @@ pub(super) fn for_each_record(
 ) -> Result<(), StorageError> {
     let mut records = RecordReader::new(db, path, range.clone());
     for index in range {
-        let Some(sealed) = records.next(index)? else {
-            let problem = format!("record {index} is missing");
-            return Err(StorageError::Damaged { path: path.to_owned(), problem });
-        };
-        let record = verify_record(path, index, &sealed)?;
+        let (sealed, record) = records.next_verified(index)?;
         visit(index, &sealed, record)?;
     }
     Ok(())
@@ -46,14 +46,25 @@ pub(super) fn verify_record(path: &Path, index: u64, sealed: &Bytes) -> Result<B
 
 /// Reads framed records in index order, reassembling them from their chunks.
 pub(super) struct RecordReader<'a> {
+    db: &'a sled::Db,
     path: &'a Path,
     chunks: Peekable<sled::Iter>,
 }
 
 impl<'a> RecordReader<'a> {
-    pub(super) fn new(db: &sled::Db, path: &'a Path, range: Range<u64>) -> Self {
+    pub(super) fn new(db: &'a sled::Db, path: &'a Path, range: Range<u64>) -> Self {
         let chunks = db.range(record_key(range.start, 0)..record_key(range.end, 0)).peekable();
-        Self { path, chunks }
+        Self { db, path, chunks }
+    }
+
+    /// Returns the frame and the content of record `index`. A missing record is reported as damage.
+    pub(super) fn next_verified(&mut self, index: u64) -> Result<(Bytes, Bytes), StorageError> {
+        let Some(sealed) = self.next(index)? else {
+            let problem = format!("record {index} is missing");
+            return Err(StorageError::Damaged { path: self.path.to_owned(), problem });
+        };
+        let record = verify_record(self.path, index, &sealed)?;
+        Ok((sealed, record))
     }
 
     /// Concatenates the chunks of record `index` up to the first missing chunk. Returns `None` if the record
@@ -67,7 +78,12 @@ impl<'a> RecordReader<'a> {
                 Err(_) => true,
             });
             match next {
-                Some(Ok((_, part))) => sealed.put_slice(&part),
+                Some(Ok((key, part))) => {
+                    sealed.put_slice(&part);
+                    for _ in 0..LOOKUPS_TO_EVICT {
+                        self.db.contains_key(&key).map_err(|error| sled_error(self.path, error))?;
+                    }
+                }
                 Some(Err(error)) => return Err(sled_error(self.path, error)),
                 None => break,
             }

@@ -187,6 +187,14 @@ impl Files for SimDisk {
             _ => None,
         };
         self.events.lock().unwrap().extend(event);
+        if let Entry::Log(log) = &entry {
+            log.lock().unwrap().is_copy = false;
+        }
+        // A lock belongs to its directory, and not to the name.
+        let mut locks = self.locks.lock().unwrap();
+        if let Some(holder) = locks.remove(from) {
+            locks.insert(to.to_owned(), holder);
+        }
         self.modify_file_tree(to, |tree| {
             tree.remove(from);
             tree.insert(to.to_owned(), entry);
@@ -269,7 +277,7 @@ impl Disk for SimDisk {
         let lock = self.lock(path)?;
         self.begin_operation(path, true).map_err(storage_error(path))?;
         if !self.has_log(path) {
-            self.insert(path, Entry::Log(Arc::default()));
+            self.insert(path, Entry::Log(Arc::new(Mutex::new(LogFile::new(path.extension().is_some())))));
         }
         let Some(Entry::Log(file)) = self.entry(path) else { unreachable!("the log was just created") };
         let device = Some(self.device.clone()).filter(|_| !path.starts_with(IN_MEMORY_DIR));

@@ -59,6 +59,10 @@ pub struct LogFile {
     /// The number of unsynced writes that are in the simulated page cache, and so survive a process crash but
     /// not a power cut.
     in_kernel: usize,
+    /// Whether the log is an unfinished copy of another one, whose writes are not reported again.
+    pub is_copy: bool,
+    /// The size of all records that were ever appended. Like sled, the simulated log returns no space when it is purged.
+    pub disk_bytes: u64,
 }
 
 pub struct SimLog {
@@ -152,6 +156,10 @@ fn decode_vote(bytes: &[u8]) -> VoteRecord {
 }
 
 impl LogFile {
+    pub fn new(is_copy: bool) -> Self {
+        Self { is_copy, ..Self::default() }
+    }
+
     /// Loses a random number of the newest unsynced writes. An append of several records may be torn between two records.
     /// Returns the number of lost writes.
     pub fn crash(&mut self, loses_power: bool, rng: &mut SmallRng) -> usize {
@@ -181,6 +189,12 @@ impl SimLog {
         result.map_err(|source| StorageError::Io { path: "log".into(), source })
     }
 
+    fn report(&self, event: DiskEvent) {
+        if !self.file.lock().unwrap().is_copy {
+            self.events.lock().unwrap().push(event);
+        }
+    }
+
     fn write(&self, write: LogWrite) -> Result<(), StorageError> {
         self.begin_operation(true)?;
         let mut file = self.file.lock().unwrap();
@@ -207,7 +221,8 @@ impl LogStore for SimLog {
         }
         for (index, record) in (first..).zip(records) {
             self.write(LogWrite::Append(index, record.clone()))?;
-            self.events.lock().unwrap().push(DiskEvent::Appended(decode_entry(record)));
+            self.file.lock().unwrap().disk_bytes += record.len() as u64;
+            self.report(DiskEvent::Appended(decode_entry(record)));
         }
         Ok(())
     }
@@ -227,13 +242,14 @@ impl LogStore for SimLog {
         Ok(self.file.lock().unwrap().visible.records.range(range).map(|(_, record)| record.clone()).collect())
     }
 
+    fn disk_bytes(&self) -> u64 {
+        self.file.lock().unwrap().disk_bytes
+    }
+
     fn put(&self, meta: Meta, value: Option<&[u8]>) -> Result<(), StorageError> {
-        // Do not report a vote that is written to an empty log. It is the old vote being copied during a log
-        // rewrite, and not a new vote.
-        let is_copy = self.get(Meta::Vote)?.is_none() && self.indexes().is_empty();
         self.write(LogWrite::Put(meta, value.map(Bytes::copy_from_slice)))?;
-        if let Some(vote) = value.filter(|_| meta == Meta::Vote && !is_copy) {
-            self.events.lock().unwrap().push(DiskEvent::Voted(decode_vote(vote)));
+        if let Some(vote) = value.filter(|_| meta == Meta::Vote) {
+            self.report(DiskEvent::Voted(decode_vote(vote)));
         }
         Ok(())
     }

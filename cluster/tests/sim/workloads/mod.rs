@@ -10,9 +10,11 @@ mod consumers;
 mod documents;
 mod instances;
 mod lifecycles;
+mod log_size;
 mod participation;
 mod progress;
 mod releases;
+mod replays;
 mod replicas;
 mod rollouts;
 mod scripts;
@@ -26,9 +28,9 @@ use std::rc::Rc;
 use self::{
     billing::BillingWorkload, budgets::RateLimitWorkload, catch_up::CatchUpChecker,
     consumers::ConsumerWorkload, documents::DocumentWorkload, instances::InstanceExpiryWorkload,
-    lifecycles::LifecycleWorkload, participation::RaftParticipationChecker, progress::WriteProgressChecker,
-    releases::ReleaseWorkload, replicas::ReplicaEqualityChecker, rollouts::RolloutWorkload,
-    site_contents::SiteContentsWorkload,
+    lifecycles::LifecycleWorkload, log_size::LogSizeChecker, participation::RaftParticipationChecker,
+    progress::WriteProgressChecker, releases::ReleaseWorkload, replays::ReplayChecker,
+    replicas::ReplicaEqualityChecker, rollouts::RolloutWorkload, site_contents::SiteContentsWorkload,
 };
 pub use self::{
     workload::{Client, InvariantExemptions, SimulationView, Workload},
@@ -50,6 +52,7 @@ impl Workloads {
             Rc::new(RaftParticipationChecker::default()),
             Rc::new(ReplicaEqualityChecker::default()),
             Rc::new(CatchUpChecker::default()),
+            Rc::new(ReplayChecker::default()),
             Rc::new(InstanceExpiryWorkload::default()),
             Rc::new(DocumentWorkload::new(
                 (!plan.features.contains(&Feature::Releases)).then_some(plan.document_bytes),
@@ -57,6 +60,9 @@ impl Workloads {
             )),
             Rc::new(RateLimitWorkload::default()),
         ];
+        if let Some(step_bytes) = plan.snapshot_bytes {
+            all.push(Rc::new(LogSizeChecker::new(step_bytes)));
+        }
         for feature in &plan.features {
             let lifecycles = |script| Rc::new(LifecycleWorkload::new(*feature, script));
             all.push(match feature {

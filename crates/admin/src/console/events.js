@@ -1,4 +1,4 @@
-// What has happened in the cluster: instances that came and went, endpoints that failed or recovered, new configurations, and decisions about rollouts.
+// What has happened in the cluster: instances that came and went, endpoints and nodes that failed or recovered, new configurations, and decisions about rollouts.
 
 import { get } from './api.js';
 import { h } from './dom.js';
@@ -7,11 +7,12 @@ import { decisionDetails, verdictState } from './rollouts.js';
 import { table } from './table.js';
 import { time } from './text.js';
 
-const LEVELS = { registered: 'good', deregistered: 'warn', expired: 'bad', down: 'bad', up: 'good' };
+const LEVELS = { registered: 'good', deregistered: 'warn', expired: 'bad', down: 'bad', up: 'good', unreachable: 'bad', reachable: 'good' };
 
 const load = async () => ({ events: await get('/v1/events') });
 
-function what({ version, instance, decision, endpoint }) {
+function what({ version, instance, decision, endpoint, node }) {
+  if (node) return `Node ${node}`;
   if (endpoint) return [`${endpoint.address} of `, link('services', { service: endpoint.service }, endpoint.service), endpoint.reason && `: ${endpoint.reason}`];
   if (decision) return decisionDetails(decision);
   if (!instance) return [link('history', { to: version }, `Version ${version}`), ' of the configuration is current'];
@@ -25,7 +26,7 @@ function view({ events }, context) {
       { name: 'Time', cell: (event) => h('time', { datetime: event.at }, time(event.at)) },
       { name: 'Event', cell: (event) => (event.decision ? verdictState(event.decision) : state(event.event, LEVELS[event.event])) },
       { name: 'Details', cell: what },
-    ], events, { key: (event) => `${event.index} ${event.event} ${event.at} ${event.endpoint?.service} ${event.endpoint?.address}`, empty: 'No events yet.', context }),
+    ], events, { key: (event) => `${event.index} ${event.event} ${event.at} ${event.node} ${event.endpoint?.service} ${event.endpoint?.address}`, empty: 'No events yet.', context }),
   ];
 }
 

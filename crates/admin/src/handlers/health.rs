@@ -56,9 +56,11 @@ struct ReadinessConditions {
     file_error: String,
     /// Whether a component of the document cannot run on this node.
     has_failed_parts: bool,
-    /// Whether another node runs the components that fail on this node.
+    /// Whether another node runs the components that fail on this node, or has a newer state.
     has_better_peer: bool,
     is_loading_sites: bool,
+    /// The reason why this node is behind a cluster that works without it.
+    behind_reason: Option<String>,
 }
 
 /// `GET /readyz`
@@ -83,6 +85,7 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
         has_failed_parts,
         has_better_peer,
         is_loading_sites,
+        behind_reason,
         ..
     } = conditions;
     let mut lines = String::new();
@@ -99,6 +102,11 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
     }
     match &catch_up_reason {
         Some(reason) => line(false, "state", reason),
+        None if behind_reason.is_some() => line(
+            false,
+            "state",
+            &format!("this node is behind its cluster: {}", behind_reason.unwrap_or_default()),
+        ),
         None if has_cluster_state => line(true, "state", "ok"),
         None if !context.published.once() => line(false, "state", "this node is loading its configuration"),
         None => line(false, "state", "this node has not heard from its cluster yet"),
@@ -152,7 +160,8 @@ impl ReadinessConditions {
     async fn from_context(context: &Context) -> Self {
         let has_failed_parts = !context.published.failed_parts().is_empty();
         // Query the peers first, so that the local conditions are not outdated by the wait.
-        let has_better_peer = has_failed_parts && peer_runs_complete_document(context).await;
+        let behind_reason = context.cluster.behind();
+        let has_better_peer = (has_failed_parts || behind_reason.is_some()) && has_better_peer(context).await;
         let (version, error) = (context.published.version(), context.published.error());
         let file_error = context.file_error.as_ref().map(|error| error.borrow().clone());
         Self {
@@ -171,6 +180,7 @@ impl ReadinessConditions {
             has_failed_parts,
             has_better_peer,
             is_loading_sites: context.sites.is_loading(),
+            behind_reason: behind_reason.filter(|_| has_better_peer),
         }
     }
 
@@ -181,18 +191,23 @@ impl ReadinessConditions {
     }
 }
 
-/// Returns whether another reachable node runs this configuration version without any failed component. If
-/// so, that node should receive the traffic instead of this one.
-async fn peer_runs_complete_document(context: &Context) -> bool {
+/// Returns whether another reachable node should receive the traffic instead of this one. That is a node that runs this
+/// configuration version without any failed component, or a leader if this node is behind. Without a leader, no node has a
+/// newer state to offer, so all of them keep serving.
+async fn has_better_peer(context: &Context) -> bool {
     let mut latest = context.peer_comparison.lock().await;
     if let Some((_, result)) = latest.filter(|(at, _)| at.elapsed() < PEER_COMPARISON_TTL) {
         return result;
     }
     let (own, version) = (context.cluster.node_id(), context.published.version());
     let reports = context.cluster.member_reports(QUORUM_TIMEOUT).await;
-    let result = reports.into_iter().any(|(member, report)| {
-        member.id != own
-            && report.is_some_and(|report| report.config_version >= version && report.config_error.is_empty())
+    let is_behind = context.cluster.behind().is_some();
+    let has_failed_parts = !context.published.failed_parts().is_empty();
+    let mut peers =
+        reports.iter().filter(|(member, _)| member.id != own).filter_map(|(_, report)| report.as_ref());
+    let result = peers.any(|report| {
+        (is_behind && report.state == "leader")
+            || (has_failed_parts && report.config_version >= version && report.config_error.is_empty())
     });
     *latest = Some((Instant::now(), result));
     result

@@ -2,10 +2,11 @@
 //!
 //! Both calls work without a quorum. Their data is held in memory and is lost when a node restarts.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::UNIX_EPOCH};
 
 use bytes::Bytes;
 use gogate_api as api;
+use gogate_cluster::MemberEvent;
 use gogate_control::{
     observation::{
         HISTORY,
@@ -84,6 +85,7 @@ pub(crate) async fn list_recent_events(Request { context, .. }: Request<'_>) -> 
         event: event.kind.name().into(),
         decision: None,
         endpoint: None,
+        node: None,
         version: if let EventKind::Config(version) = event.kind { Some(version) } else { None },
         instance: event.instance().map(|instance| api::InstanceSummary {
             id: instance.id.to_string(),
@@ -94,27 +96,35 @@ pub(crate) async fn list_recent_events(Request { context, .. }: Request<'_>) -> 
     let mut events = context.cluster.read(decision_events);
     events.extend(context.watches.latest(EVENTS_MAX).iter().map(describe));
     events.sort_by_key(|event| std::cmp::Reverse(event.index));
-    for change in health_events(&context.proxy) {
-        insert_health_event(&mut events, change);
+    let members = context.cluster.member_events().into_iter().map(describe_member_event);
+    for event in health_events(&context.proxy).into_iter().map(describe_health_event).chain(members) {
+        // These events are no entries of the log, so they are inserted by time. RFC 3339 timestamps in UTC sort chronologically.
+        let position = events.iter().position(|other| other.at <= event.at).unwrap_or(events.len());
+        let index = events.get(position).map_or(0, |earlier| earlier.index);
+        events.insert(position, api::PastEvent { index, ..event });
     }
     events.truncate(EVENTS_MAX);
     Ok(response::json(StatusCode::OK, &events))
 }
 
-/// Inserts a change of health by its time, because it is no entry of the log and has no index. `events` begins with the newest.
-fn insert_health_event(events: &mut Vec<api::PastEvent>, change: HealthEvent) {
-    let at = rfc3339(change.at_ms);
-    // RFC 3339 timestamps in UTC sort chronologically.
-    let position = events.iter().position(|event| event.at <= at).unwrap_or(events.len());
+fn describe_health_event(change: HealthEvent) -> api::PastEvent {
     let mut endpoint = api::EndpointChange::default();
     (endpoint.service, endpoint.address) = (change.service.to_string(), change.address.to_string());
     endpoint.reason = change.problem;
-    let event = api::PastEvent {
-        index: events.get(position).map_or(0, |earlier| earlier.index),
-        at,
+    api::PastEvent {
+        at: rfc3339(change.at_ms),
         event: if endpoint.reason.is_some() { "down" } else { "up" }.into(),
         endpoint: Some(endpoint),
         ..api::PastEvent::default()
-    };
-    events.insert(position, event);
+    }
+}
+
+fn describe_member_event(change: MemberEvent) -> api::PastEvent {
+    let since_epoch = change.at.duration_since(UNIX_EPOCH).unwrap_or_default();
+    api::PastEvent {
+        at: rfc3339(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)),
+        event: if change.is_reachable { "reachable" } else { "unreachable" }.into(),
+        node: Some(change.name),
+        ..api::PastEvent::default()
+    }
 }
