@@ -24,7 +24,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/steps
         with:
-          steps: tools format lint clippy test items smoke compose crashes ingress upgrade rustdoc next_format fuzz
+          steps: tools format lint clippy test items smoke balance compose crashes ingress upgrade rustdoc next_format fuzz
 
   build:
     runs-on: ubuntu-24.04

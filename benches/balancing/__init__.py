@@ -1,0 +1,1 @@
+"""The scenarios of benches/balance.py, with their services, clients and proxies."""
