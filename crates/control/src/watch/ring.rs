@@ -17,6 +17,9 @@ pub(super) const BUFFERED_EVENTS_MAX: usize = 16_384;
 /// Maximum total size of the buffered events, as estimated by [`Event::size`].
 pub(super) const BUFFERED_BYTES_MAX: usize = 32 << 20;
 
+/// On a node with little memory, the buffered events use at most this fraction of it.
+const MEMORY_DIVISOR: usize = 32;
+
 /// Maximum number of events that one read returns.
 const EVENTS_PER_READ_MAX: usize = 128;
 const BYTES_PER_READ_MAX: usize = 16 << 10;
@@ -89,7 +92,8 @@ impl Ring {
             self.bytes += event.size();
             self.events.push_back(Arc::new(event));
         }
-        while self.events.len() > BUFFERED_EVENTS_MAX || self.bytes > BUFFERED_BYTES_MAX {
+        let bytes_max = BUFFERED_BYTES_MAX.min(gogate_http::memory::memory_max() / MEMORY_DIVISOR);
+        while self.events.len() > BUFFERED_EVENTS_MAX || self.bytes > bytes_max {
             let Some(event) = self.events.pop_front() else { break };
             self.first += 1;
             self.bytes -= event.size();
