@@ -1,7 +1,7 @@
 //! Tests the health that requests reveal, and that the balancer, the admin API, metrics, events and the log agree about it.
 
 use std::{
-    net::SocketAddr,
+    net::{SocketAddr, TcpListener},
     thread,
     time::{Duration, Instant},
 };
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::{
     harness::{TestCluster, TestService, free_address, get, has_metric},
     paced::{PacedService, app_document, gateway_with_many_workers, send_get},
-    upstream::{Gateway, Upstream, eventually, yaml},
+    upstream::{Gateway, Peer, Upstream, eventually, yaml},
 };
 
 fn start_node(endpoints: &[SocketAddr]) -> TestCluster {
@@ -281,6 +281,109 @@ fn an_ejected_endpoint_is_used_when_the_other_one_fails() {
     let (mut client, arrival) = service.request(&gateway, "/");
     arrival.respond();
     assert_eq!(client.response().status(), 200);
+}
+
+#[test]
+fn an_endpoint_that_was_ejected_while_it_restarted_is_used_when_the_other_one_stops() {
+    let (restarting, working) = (free_address(), Upstream::echo());
+    let keys = "outlier: { consecutive_errors: 1, eject_for: 1h },";
+    let gateway = gateway_with_many_workers(&app_document(&[restarting, working.address], keys, ""));
+    (0..2).for_each(|_| assert_eq!(gateway.client().get("/").status(), 200));
+    serve_one_request(restarting);
+    gateway.publish(&app_document(&[restarting, free_address()], keys, ""));
+    assert_eq!(gateway.client().get("/").status(), 204);
+}
+
+/// Starts to listen on `address`, and responds to the first request with 204.
+fn serve_one_request(address: SocketAddr) {
+    let listener = TcpListener::bind(address).unwrap();
+    thread::spawn(move || {
+        let mut peer = Peer::new(listener.accept().unwrap().0);
+        peer.request();
+        peer.send("HTTP/1.1 204 No Content\r\n\r\n");
+    });
+}
+
+/// Sends a request that receives 503 from its endpoint, and returns the index of that endpoint.
+fn fail_one_request(service: &PacedService, gateway: &Gateway) -> usize {
+    let (mut client, arrival) = service.request(gateway, "/");
+    let endpoint = arrival.endpoint;
+    arrival.respond_with("503 Service Unavailable");
+    assert_eq!(client.response().status(), 503);
+    endpoint
+}
+
+fn await_half_open(gateway: &Gateway, endpoint: SocketAddr) {
+    gateway
+        .await_metric(&format!("gogate_circuit_breaker_state{{service=\"app\",endpoint=\"{endpoint}\"}} 1"));
+}
+
+#[test]
+fn a_held_request_goes_to_an_ejected_endpoint_before_it_fails() {
+    let service = PacedService::start(2);
+    let keys = "outlier: { consecutive_errors: 1, eject_for: 1h }, timeouts: { hold: 100ms },";
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, keys, ""));
+    let ejected = fail_one_request(&service, &gateway);
+    gateway.publish(&app_document(&[service.addresses[ejected], free_address()], keys, ""));
+    assert_eq!(service.request(&gateway, "/").1.endpoint, ejected);
+}
+
+#[test]
+fn a_held_request_leaves_the_endpoint_of_its_key_if_only_another_one_returns() {
+    let keys = "balance: consistent_hash, hash_on: 'header:X-User', timeouts: { hold: 1h },";
+    // The key belongs to one of the endpoints, and each of them returns once.
+    let endpoints = [free_address(), free_address()];
+    for returning in endpoints {
+        let gateway = gateway_with_many_workers(&app_document(&endpoints, keys, ""));
+        let mut client = send_get(gateway.address(), "/", "X-User: ada\r\n");
+        gateway.await_metric("gogate_held_requests{service=\"app\"} 1");
+        serve_one_request(returning);
+        assert_eq!(client.response().status(), 204);
+    }
+}
+
+#[test]
+fn a_half_open_backup_takes_the_overflow_of_the_primary() {
+    let service = PacedService::start(2);
+    let keys = "pool: { max_requests: 1 }, timeouts: { queue: 1h }, circuit_breaker: { failures: 1, open_for: 1ms },";
+    let mut document = app_document(&service.addresses, keys, "");
+    document.services.get_mut("app").unwrap().endpoints[1].priority = 1;
+    let gateway = gateway_with_many_workers(&document);
+    let _long_request = service.request(&gateway, "/long");
+    assert_eq!(fail_one_request(&service, &gateway), 1);
+    await_half_open(&gateway, service.addresses[1]);
+    assert_eq!(service.request(&gateway, "/").1.endpoint, 1);
+}
+
+#[test]
+fn an_ejected_endpoint_is_used_while_the_other_one_has_its_half_open_trial() {
+    let service = PacedService::start(2);
+    let outlier = "outlier: { consecutive_errors: 1, eject_for: 1h },";
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, outlier, ""));
+    let ejected = fail_one_request(&service, &gateway);
+    let keys = format!("{outlier} circuit_breaker: {{ failures: 1, open_for: 1ms }},");
+    gateway.publish(&app_document(&service.addresses, &keys, ""));
+    await_half_open(&gateway, service.addresses[fail_one_request(&service, &gateway)]);
+    let requests = ["/"; 3].map(|path| service.request(&gateway, path));
+    assert_eq!(requests.iter().filter(|(_, arrival)| arrival.endpoint == ejected).count(), 2);
+}
+
+#[test]
+fn an_open_circuit_breaker_admits_a_trial_when_the_health_check_recovers() {
+    let address = free_address();
+    let breaker = "circuit_breaker: { failures: 1, open_for: 1h },";
+    let gateway = gateway_with_many_workers(&app_document(&[address], breaker, ""));
+    assert_eq!([(); 2].map(|()| gateway.client().get("/").status()), [502, 503]);
+    let check = "health_check: { type: tcp, interval: 100ms, unhealthy_after: 1, healthy_after: 1 },";
+    gateway.publish(&app_document(&[address], &format!("{breaker} {check}"), ""));
+    // The reason changes from `breaker_open` only when the check has failed.
+    eventually("the health check fails", || {
+        gateway.client().get("/");
+        let metrics = gateway.metrics();
+        if metrics.contains("{reason=\"no_healthy_endpoint\"} 1") { Ok(()) } else { Err(metrics) }
+    });
+    let _listener = TcpListener::bind(address).unwrap();
+    await_half_open(&gateway, address);
 }
 
 #[test]

@@ -343,6 +343,29 @@ fn a_new_limit_counts_the_requests_that_are_already_in_flight() {
 }
 
 #[test]
+fn a_session_leaves_an_endpoint_whose_half_open_trial_is_running_although_others_wait() {
+    let service = PacedService::start(2);
+    let keys =
+        "pool: { max_requests: 2 }, timeouts: { queue: 1h }, circuit_breaker: { failures: 1, open_for: 1ms },
+        balance: consistent_hash, hash_on: 'header:X-User',";
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, keys, ""));
+    let key = "X-User: ada\r\n";
+    let send = |path| (send_get(gateway.address(), path, key), service.next());
+    let (mut client, failing) = send("/");
+    let own = failing.endpoint;
+    failing.respond_with("503 Service Unavailable");
+    client.response();
+    let address = service.addresses[own];
+    gateway
+        .await_metric(&format!("gogate_circuit_breaker_state{{service=\"app\",endpoint=\"{address}\"}} 1"));
+    let [(_trial_client, trial), (_first_client, first), _second] = ["/trial", "/first", "/second"].map(send);
+    assert_eq!([trial.endpoint, first.endpoint], [own, 1 - own]);
+    let _clients = enqueue(&gateway, &[("/third", key), ("/fourth", key)]);
+    first.respond();
+    assert_eq!(serve(&service, 2), ["/third", "/fourth"]);
+}
+
+#[test]
 fn a_key_waits_for_its_own_endpoint_without_blocking_other_requests() {
     let (service, key) = (PacedService::start(2), "X-User: ada\r\n");
     let keys = format!("{ONE_AT_A_TIME} balance: consistent_hash, hash_on: 'header:X-User',");

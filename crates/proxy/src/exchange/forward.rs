@@ -407,6 +407,7 @@ impl<'a> RetryState<'a> {
             pinned,
             tried: &self.tried,
             is_exempt_from_limit,
+            is_held: self.is_held(),
             ..EndpointQuery::any(self.now)
         };
         let picked = picked.and_then(|addresses| self.upstream.choose_among(addresses, &query));
@@ -469,7 +470,17 @@ impl<'a> RetryState<'a> {
                     let extended = self.until.map(|until| until + (self.started - begun));
                     self.until = extended.into_iter().chain(self.options.grpc_deadline).min();
                 }
-                result?
+                match result {
+                    // No other endpoint has become available in time, so an ejected one is better than none.
+                    Err(_)
+                        if !is_full
+                            && upstream.plan.end_ejections(self.started)
+                            && until.is_none_or(|until| self.started < until) =>
+                    {
+                        None
+                    }
+                    result => result?,
+                }
             }
         };
         if !is_full {

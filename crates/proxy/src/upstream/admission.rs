@@ -2,7 +2,7 @@
 
 use crate::upstream::{
     balance::EndpointFilter,
-    breaker::BreakerDecision,
+    breaker::{BreakerDecision, BreakerState},
     local_endpoint::{LocalEndpoint, Standing},
     outage::Outage,
     plan::Upstream,
@@ -74,6 +74,15 @@ impl<'a> Admission<'a> {
         if !self.is_healthy_enough(endpoint, needs_trial) {
             return Verdict::Rejected;
         }
+        if endpoint.standing.get() == Standing::HalfOpen
+            && matches!(
+                endpoint.state.breaker.phase(self.now_ms),
+                BreakerState::HalfOpen { probing: true, .. }
+            )
+        {
+            // The endpoint must not count as full, because waiting for its capacity would not help.
+            return Verdict::Rejected;
+        }
         // Check the capacity first, so that no trial is used up by a request that is not sent.
         let has_capacity = self.has_capacity(endpoint) && (needs_trial || !self.is_behind_queue);
         if has_capacity && !self.passes_soft_limits(endpoint, needs_trial) {
@@ -99,6 +108,8 @@ impl<'a> Admission<'a> {
         match (endpoint.standing.get().outage(), self.choice) {
             (None, _) | (Some(Outage::Hanging), Choice::Affinity) => false,
             (Some(_), Choice::Free) => true,
+            // A held request does not fail over, so its attempts must also reach the other endpoints.
+            (Some(_), Choice::Affinity) if self.query.is_held => true,
             (Some(_), Choice::Forced | Choice::Affinity) => !self.is_last_resort,
         }
     }

@@ -21,7 +21,8 @@ pub(super) struct Candidates {
     /// The indexes of the available endpoints that are no candidates only because this node prefers its own zone, in
     /// ascending order. They receive retries and their sticky sessions.
     pub(super) other_zones: Vec<usize>,
-    /// Whether no endpoint is available, so that those with an outage, an ejection or no health check result are better than none.
+    /// Whether no endpoint is up, so that those with an outage, an ejection or no health check result are better than none. A
+    /// half-open circuit breaker does not count as up, because it admits only one request.
     pub(super) is_last_resort: bool,
     /// Whether any endpoint's circuit breaker is open or half-open.
     pub(super) has_tripped_breaker: bool,
@@ -45,8 +46,12 @@ impl Candidates {
                 matches!(availability, Availability::HalfOpen | Availability::Open(_));
             candidates.until_ms = candidates.until_ms.into_iter().chain(availability.expires_at_ms()).min();
             endpoint.standing.set(match availability {
-                Availability::Ejected(_) if state.may_serve_while_ejected(&plan.service, now_ms) => {
-                    Standing::LastResort(None)
+                // A held request waits for another endpoint first.
+                Availability::Ejected(_)
+                    if plan.service.timeouts.hold.is_none()
+                        && state.may_serve_while_ejected(&plan.service, now_ms) =>
+                {
+                    Standing::LastResort(state.outage.current(now_ms).map(|outage| outage.kind))
                 }
                 _ => Standing::of(availability),
             });
@@ -59,7 +64,7 @@ impl Candidates {
         let is_available = |endpoint: &Rc<LocalEndpoint>| {
             matches!(endpoint.standing.get(), Standing::Up | Standing::HalfOpen)
         };
-        candidates.is_last_resort = !endpoints.iter().any(is_available);
+        candidates.is_last_resort = !endpoints.iter().any(|endpoint| endpoint.standing.get() == Standing::Up);
         let has_enough_up = |is_included: &dyn Fn(&PlannedEndpoint) -> bool| {
             let included = all().filter(|(_, planned)| is_included(planned));
             let (count, up) = included.fold((0, 0), |(count, up), (endpoint, _)| {
@@ -75,15 +80,16 @@ impl Candidates {
             && zone.is_some()
             && has_enough_up(&|own| own.priority <= last_level && own.zone.as_ref() == zone);
         let is_spare = |(endpoint, planned): &(&Rc<LocalEndpoint>, &PlannedEndpoint)| {
-            planned.priority > last_level && endpoint.standing.get() == Standing::Up
+            planned.priority > last_level && is_available(endpoint)
         };
         let spare_level = all().filter(is_spare).map(|(_, planned)| planned.priority).min();
         for (index, (endpoint, planned)) in all().enumerate() {
-            let is_up = endpoint.standing.get() == Standing::Up;
             if planned.priority > last_level {
-                candidates.spares.extend((is_up && Some(planned.priority) == spare_level).then_some(index));
+                candidates.spares.extend(
+                    (is_available(endpoint) && Some(planned.priority) == spare_level).then_some(index),
+                );
             } else if stays_in_zone && planned.zone.as_ref() != zone {
-                candidates.other_zones.extend(is_up.then_some(index));
+                candidates.other_zones.extend(is_available(endpoint).then_some(index));
             } else if endpoint.standing.get().is_candidate(candidates.is_last_resort) {
                 endpoint.is_candidate.set(true);
                 candidates

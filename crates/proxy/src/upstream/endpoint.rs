@@ -202,12 +202,10 @@ impl EndpointState {
         }
     }
 
-    /// Returns whether an ejected endpoint is better than none. It is not if it has another fault, if requests can wait for another
-    /// endpoint, or if the service allows ejections to leave it without endpoints.
+    /// Returns whether an ejected endpoint is better than none. It is not if its circuit breaker has tripped, or if the
+    /// service allows ejections to leave it without endpoints.
     pub(super) fn may_serve_while_ejected(&self, settings: &Service, now_ms: u64) -> bool {
         settings.outlier.as_ref().is_some_and(|outlier| outlier.max_ejected_percent < 100)
-            && settings.timeouts.hold.is_none()
-            && self.outage.current(now_ms).is_none()
             && (settings.circuit_breaker.is_none()
                 || matches!(self.breaker.phase(now_ms), BreakerState::Closed))
     }
@@ -299,6 +297,16 @@ impl EndpointState {
         if self.health() == Health::Unhealthy {
             self.registered_again.notify_one();
         }
+    }
+
+    /// Records the result of health checks. An endpoint that recovers has probably restarted, so its ejection and its open circuit
+    /// breaker end. One more failure takes the endpoint out of rotation again.
+    pub(super) fn record_health_check_result(&self, health: Health, now_ms: u64) {
+        if health == Health::Healthy && self.health() == Health::Unhealthy {
+            self.outlier.end_ejection(now_ms);
+            self.breaker.force_half_open();
+        }
+        self.set_health(health);
     }
 
     /// Ends the endpoint's ejection early.

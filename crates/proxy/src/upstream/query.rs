@@ -19,6 +19,8 @@ pub(crate) struct EndpointQuery<'a> {
     pub(crate) is_stream: bool,
     /// Whether the request may exceed `pool.max_requests`.
     pub(crate) is_exempt_from_limit: bool,
+    /// Whether the request has waited because no endpoint was available.
+    pub(crate) is_held: bool,
     pub(crate) now: Instant,
 }
 
@@ -34,7 +36,15 @@ pub(crate) enum Refusal {
 impl EndpointQuery<'_> {
     /// Returns the query for the first attempt of a request that may go to any endpoint.
     pub(crate) fn any(now: Instant) -> Self {
-        Self { hash: None, pinned: None, tried: &[], is_stream: false, is_exempt_from_limit: false, now }
+        Self {
+            hash: None,
+            pinned: None,
+            tried: &[],
+            is_stream: false,
+            is_exempt_from_limit: false,
+            is_held: false,
+            now,
+        }
     }
 }
 
