@@ -319,9 +319,9 @@ fn await_half_open(gateway: &Gateway, endpoint: SocketAddr) {
 }
 
 #[test]
-fn a_held_request_goes_to_an_ejected_endpoint_before_it_fails() {
+fn a_request_goes_to_an_ejected_endpoint_instead_of_being_held() {
     let service = PacedService::start(2);
-    let keys = "outlier: { consecutive_errors: 1, eject_for: 1h }, timeouts: { hold: 100ms },";
+    let keys = "outlier: { consecutive_errors: 1, eject_for: 1h }, timeouts: { hold: 1h },";
     let gateway = gateway_with_many_workers(&app_document(&service.addresses, keys, ""));
     let ejected = fail_one_request(&service, &gateway);
     gateway.publish(&app_document(&[service.addresses[ejected], free_address()], keys, ""));
@@ -340,6 +340,42 @@ fn a_held_request_leaves_the_endpoint_of_its_key_if_only_another_one_returns() {
         serve_one_request(returning);
         assert_eq!(client.response().status(), 204);
     }
+}
+
+#[test]
+fn an_ejected_endpoint_gets_its_half_open_trial_when_the_other_one_fails() {
+    let service = PacedService::start(2);
+    let keys =
+        "outlier: { consecutive_errors: 1, eject_for: 1h }, circuit_breaker: { failures: 1, open_for: 1ms },";
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, keys, ""));
+    let ejected = fail_one_request(&service, &gateway);
+    await_half_open(&gateway, service.addresses[ejected]);
+    gateway.publish(&app_document(&[service.addresses[ejected], free_address()], keys, ""));
+    assert_eq!(service.request(&gateway, "/").1.endpoint, ejected);
+}
+
+#[test]
+fn a_key_moves_to_an_ejected_endpoint_if_its_own_one_drops_requests() {
+    let service = PacedService::start(2);
+    let keys = "outlier: { consecutive_errors: 1, eject_for: 1h }, balance: consistent_hash, hash_on: 'header:X-User',";
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, keys, ""));
+    let ejected = fail_one_request(&service, &gateway);
+    // The endpoint that is not ejected drops every request.
+    let send = |user: usize| {
+        let mut client = send_get(gateway.address(), "/", &format!("X-User: {user}\r\n"));
+        let arrival = service.next();
+        let endpoint = arrival.endpoint;
+        if endpoint == ejected {
+            arrival.respond();
+        } else {
+            drop(arrival);
+        }
+        client.response();
+        endpoint
+    };
+    assert!((0..100).any(|user| send(user) == ejected));
+    // A key's own endpoint still gets an occasional trial.
+    assert!((0..40).filter(|user| send(*user) == ejected).count() > 32);
 }
 
 #[test]

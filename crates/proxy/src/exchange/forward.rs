@@ -470,17 +470,7 @@ impl<'a> RetryState<'a> {
                     let extended = self.until.map(|until| until + (self.started - begun));
                     self.until = extended.into_iter().chain(self.options.grpc_deadline).min();
                 }
-                match result {
-                    // No other endpoint has become available in time, so an ejected one is better than none.
-                    Err(_)
-                        if !is_full
-                            && upstream.plan.end_ejections(self.started)
-                            && until.is_none_or(|until| self.started < until) =>
-                    {
-                        None
-                    }
-                    result => result?,
-                }
+                result?
             }
         };
         if !is_full {

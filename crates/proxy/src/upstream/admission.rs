@@ -35,8 +35,8 @@ pub(super) struct Admission<'a> {
     plan: &'a Upstream,
     query: &'a EndpointQuery<'a>,
     now_ms: u64,
-    /// See [`Candidates::is_last_resort`](super::candidates::Candidates::is_last_resort).
-    is_last_resort: bool,
+    /// See [`Candidates::are_all_down`](super::candidates::Candidates::are_all_down).
+    are_all_down: bool,
     /// Whether every endpoint counts as full, because earlier requests are waiting for capacity.
     pub(super) is_behind_queue: bool,
     pub(super) choice: Choice,
@@ -52,18 +52,18 @@ impl<'a> Admission<'a> {
     pub(super) fn new(
         plan: &'a Upstream,
         query: &'a EndpointQuery<'a>,
-        is_last_resort: bool,
+        are_all_down: bool,
         now_ms: u64,
     ) -> Self {
         Self {
             plan,
             query,
             now_ms,
-            is_last_resort,
+            are_all_down,
             is_behind_queue: false,
             choice: Choice::Free,
             has_met_full_endpoint: false,
-            has_skipped_endpoint: is_last_resort,
+            has_skipped_endpoint: are_all_down,
             is_probe: false,
         }
     }
@@ -79,8 +79,9 @@ impl<'a> Admission<'a> {
                 endpoint.state.breaker.phase(self.now_ms),
                 BreakerState::HalfOpen { probing: true, .. }
             )
+            && self.has_capacity(endpoint)
         {
-            // The endpoint must not count as full, because waiting for its capacity would not help.
+            // The request must not wait behind the queue for this endpoint, which would reject it at once.
             return Verdict::Rejected;
         }
         // Check the capacity first, so that no trial is used up by a request that is not sent.
@@ -110,7 +111,7 @@ impl<'a> Admission<'a> {
             (Some(_), Choice::Free) => true,
             // A held request does not fail over, so its attempts must also reach the other endpoints.
             (Some(_), Choice::Affinity) if self.query.is_held => true,
-            (Some(_), Choice::Forced | Choice::Affinity) => !self.is_last_resort,
+            (Some(_), Choice::Forced | Choice::Affinity) => !self.are_all_down,
         }
     }
 

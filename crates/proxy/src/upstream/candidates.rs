@@ -24,6 +24,8 @@ pub(super) struct Candidates {
     /// Whether no endpoint is up, so that those with an outage, an ejection or no health check result are better than none. A
     /// half-open circuit breaker does not count as up, because it admits only one request.
     pub(super) is_last_resort: bool,
+    /// Whether even the last resort has no endpoint without an outage, so that requests must try the endpoints that are down.
+    pub(super) are_all_down: bool,
     /// Whether any endpoint's circuit breaker is open or half-open.
     pub(super) has_tripped_breaker: bool,
     /// When the snapshot becomes outdated, because an ejection, an outage or an open circuit breaker expires.
@@ -45,16 +47,7 @@ impl Candidates {
             candidates.has_tripped_breaker |=
                 matches!(availability, Availability::HalfOpen | Availability::Open(_));
             candidates.until_ms = candidates.until_ms.into_iter().chain(availability.expires_at_ms()).min();
-            endpoint.standing.set(match availability {
-                // A held request waits for another endpoint first.
-                Availability::Ejected(_)
-                    if plan.service.timeouts.hold.is_none()
-                        && state.may_serve_while_ejected(&plan.service, now_ms) =>
-                {
-                    Standing::LastResort(state.outage.current(now_ms).map(|outage| outage.kind))
-                }
-                _ => Standing::of(availability),
-            });
+            endpoint.standing.set(Standing::of(availability));
             endpoint.is_candidate.set(false);
             endpoint
                 .is_in_other_zone
@@ -64,7 +57,12 @@ impl Candidates {
         let is_available = |endpoint: &Rc<LocalEndpoint>| {
             matches!(endpoint.standing.get(), Standing::Up | Standing::HalfOpen)
         };
-        candidates.is_last_resort = !endpoints.iter().any(|endpoint| endpoint.standing.get() == Standing::Up);
+        let has_standing = |standing| endpoints.iter().any(|endpoint| endpoint.standing.get() == standing);
+        candidates.is_last_resort = !has_standing(Standing::Up);
+        if candidates.is_last_resort {
+            candidates.readmit_ejected_endpoints(plan, endpoints, now_ms);
+            candidates.are_all_down = !has_standing(Standing::LastResort(None));
+        }
         let has_enough_up = |is_included: &dyn Fn(&PlannedEndpoint) -> bool| {
             let included = all().filter(|(_, planned)| is_included(planned));
             let (count, up) = included.fold((0, 0), |(count, up), (endpoint, _)| {
@@ -80,14 +78,15 @@ impl Candidates {
             && zone.is_some()
             && has_enough_up(&|own| own.priority <= last_level && own.zone.as_ref() == zone);
         let is_spare = |(endpoint, planned): &(&Rc<LocalEndpoint>, &PlannedEndpoint)| {
-            planned.priority > last_level && is_available(endpoint)
+            planned.priority > last_level && endpoint.standing.get() == Standing::Up
         };
-        let spare_level = all().filter(is_spare).map(|(_, planned)| planned.priority).min();
+        let spare_level =
+            all().filter(is_spare).map(|(_, planned)| planned.priority).min().unwrap_or(u16::MAX);
         for (index, (endpoint, planned)) in all().enumerate() {
             if planned.priority > last_level {
-                candidates.spares.extend(
-                    (is_available(endpoint) && Some(planned.priority) == spare_level).then_some(index),
-                );
+                candidates
+                    .spares
+                    .extend((is_available(endpoint) && planned.priority <= spare_level).then_some(index));
             } else if stays_in_zone && planned.zone.as_ref() != zone {
                 candidates.other_zones.extend(is_available(endpoint).then_some(index));
             } else if endpoint.standing.get().is_candidate(candidates.is_last_resort) {
@@ -98,5 +97,23 @@ impl Candidates {
             }
         }
         candidates
+    }
+
+    /// Gives each ejected endpoint the standing that its other faults allow, unless the service permits ejecting all endpoints.
+    fn readmit_ejected_endpoints(&mut self, plan: &Upstream, endpoints: &[Rc<LocalEndpoint>], now_ms: u64) {
+        let service = &plan.service;
+        if service.outlier.as_ref().is_none_or(|outlier| outlier.max_ejected_percent == 100) {
+            return;
+        }
+        for endpoint in endpoints {
+            if let Availability::Ejected(_) = endpoint.state.availability(service, now_ms) {
+                let availability = endpoint.state.availability_unless_ejected(service, now_ms);
+                self.until_ms = self.until_ms.into_iter().chain(availability.expires_at_ms()).min();
+                endpoint.standing.set(match availability {
+                    Availability::Up => Standing::LastResort(None),
+                    other => Standing::of(other),
+                });
+            }
+        }
     }
 }

@@ -193,21 +193,21 @@ impl EndpointState {
         {
             return Availability::Ejected(until);
         }
+        self.availability_unless_ejected(settings, now_ms)
+    }
+
+    /// Returns the availability that the circuit breaker and outages leave to a healthy endpoint.
+    pub(super) fn availability_unless_ejected(&self, settings: &Service, now_ms: u64) -> Availability {
         match settings.circuit_breaker.as_ref().map(|_| self.breaker.phase(now_ms)) {
             None | Some(BreakerState::Closed) => {
                 self.outage.current(now_ms).map_or(Availability::Up, Availability::Down)
             }
             Some(BreakerState::Open(until)) => Availability::Open(until),
-            Some(BreakerState::HalfOpen { .. }) => Availability::HalfOpen,
+            // With `timeouts.hold`, failed connections do not open the breaker again, so the outage must keep requests away.
+            Some(BreakerState::HalfOpen { .. }) => (self.outage.current(now_ms))
+                .filter(|outage| outage.kind == Outage::Refusing && settings.timeouts.hold.is_some())
+                .map_or(Availability::HalfOpen, Availability::Down),
         }
-    }
-
-    /// Returns whether an ejected endpoint is better than none. It is not if its circuit breaker has tripped, or if the
-    /// service allows ejections to leave it without endpoints.
-    pub(super) fn may_serve_while_ejected(&self, settings: &Service, now_ms: u64) -> bool {
-        settings.outlier.as_ref().is_some_and(|outlier| outlier.max_ejected_percent < 100)
-            && (settings.circuit_breaker.is_none()
-                || matches!(self.breaker.phase(now_ms), BreakerState::Closed))
     }
 
     /// Returns the condition for this endpoint's `availability`, or `None` while the endpoint only awaits its first health check.

@@ -15,7 +15,7 @@ use tracing::warn;
 use crate::upstream::{
     balance::ring::{HashRing, stable_hash},
     clock::instant_to_ms,
-    endpoint::{Availability, EndpointState, ejected_endpoints_max},
+    endpoint::{EndpointState, ejected_endpoints_max},
     names::Names,
     origins::Origins,
     service_state::ServiceState,
@@ -307,18 +307,6 @@ impl Upstream {
         ejected.sort_by_key(|(until, _)| *until);
         let surplus = ejected.len().saturating_sub(ejected_endpoints_max(outlier, self.endpoints.len()));
         ejected[..surplus].iter().for_each(|(_, state)| state.end_ejection(now_ms));
-    }
-
-    /// Ends the ejections of the endpoints that are better than none. Returns whether there were any.
-    pub(crate) fn end_ejections(&self, now: Instant) -> bool {
-        let now_ms = instant_to_ms(now);
-        let ejected = self.endpoints.iter().map(|endpoint| &endpoint.state).filter(|state| {
-            matches!(state.availability(&self.service, now_ms), Availability::Ejected(_))
-                && state.may_serve_while_ejected(&self.service, now_ms)
-        });
-        let ejected: Vec<_> = ejected.collect();
-        ejected.iter().for_each(|state| state.end_ejection(now_ms));
-        !ejected.is_empty()
     }
 
     /// Returns whether this `Upstream` can be reused for `service`: the settings are equal, and no endpoint

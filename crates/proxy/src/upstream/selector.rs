@@ -162,7 +162,7 @@ impl EndpointSelector {
         self.endpoints.iter().for_each(|endpoint| endpoint.set_counted(is_counted));
         self.candidates = Candidates::new(&self.plan, &self.endpoints, self.zone.as_ref(), now_ms);
         self.balancer = Balancer::new(&self.plan.service.balance, &self.candidates.list);
-        if !self.candidates.is_last_resort {
+        if !self.candidates.are_all_down {
             // A trial must open a new connection. If the endpoint's machine is gone, a request on an idle connection would time
             // out, instead of failing over.
             let refusing =
@@ -197,7 +197,7 @@ impl EndpointSelector {
         now_ms: u64,
     ) -> Result<AdmittedRequest, Refusal> {
         self.refresh_if_outdated(now_ms);
-        let mut admission = Admission::new(&self.plan, query, self.candidates.is_last_resort, now_ms);
+        let mut admission = Admission::new(&self.plan, query, self.candidates.are_all_down, now_ms);
         admission.is_behind_queue = is_behind_queue;
         if (query.pinned.is_some() || query.hash.is_some())
             && let Some(result) = self.choose_by_affinity(query, &mut admission)
@@ -321,12 +321,12 @@ impl EndpointSelector {
                     Some(self.choose(&EndpointQuery { tried: &[*id], ..query }, false, now_ms))
                 }
                 Wanted::Only(address) => {
-                    let is_last_resort = self.candidates.is_last_resort;
+                    let Candidates { is_last_resort, are_all_down, .. } = self.candidates;
                     let endpoint = self
                         .endpoint_at(address)
                         .filter(|own| own.standing.get().is_candidate(is_last_resort));
                     endpoint.and_then(|own| {
-                        offer(own, &mut Admission::new(&self.plan, &query, is_last_resort, now_ms))
+                        offer(own, &mut Admission::new(&self.plan, &query, are_all_down, now_ms))
                     })
                 }
             };
