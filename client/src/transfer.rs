@@ -15,7 +15,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Frame, Incoming};
 use tokio::{sync::mpsc, time::timeout};
 
-use super::{Call, Client, Error, RESPONSE_BYTES_MAX, Reply, connection::Connection};
+use super::{Call, Client, Error, RESPONSE_BYTES_MAX, Reply, connection::Connection, hangs::HANG_MESSAGE};
 
 const TIMEOUT_MESSAGE: &str = "the node did not respond in time";
 
@@ -35,8 +35,11 @@ impl Client {
     /// Returns an error if the status is not 2xx or no node responds.
     pub async fn download(&self, call: &Call) -> Result<Download, Error> {
         let (mut failures, mut refusal) = (Vec::new(), None);
-        for (_, node) in self.nodes_by_preference() {
-            let begun = timeout(self.response_timeout, self.begin_download(node, call)).await;
+        let nodes: Vec<_> = self.nodes_by_preference().collect();
+        for (position, &(_, node)) in nodes.iter().enumerate() {
+            let begin = timeout(self.response_timeout, self.begin_download(node, call));
+            let begun = self.read_unless_hanging(node, &nodes[position + 1..], begin).await;
+            let begun = begun.unwrap_or_else(|| Ok(Err(HANG_MESSAGE.into())));
             match begun.unwrap_or_else(|_| Err(TIMEOUT_MESSAGE.into())) {
                 Ok(Ok(download)) => return Ok(download),
                 Ok(Err(reply)) if reply.status == StatusCode::SERVICE_UNAVAILABLE => refusal = Some(reply),
@@ -67,7 +70,12 @@ impl Client {
         chunks: impl Iterator<Item = io::Result<Bytes>>,
     ) -> Result<Reply, Error> {
         let mut failures = Vec::new();
-        for (index, node) in self.nodes_by_preference() {
+        let nodes: Vec<_> = self.nodes_by_preference().collect();
+        for (position, &(index, node)) in nodes.iter().enumerate() {
+            if self.hangs_before_write(node, &nodes[position + 1..]).await {
+                failures.push((node, HANG_MESSAGE.into()));
+                continue;
+            }
             let mut connection = match Connection::<ChannelBody>::open(node, self.tls.as_ref()).await {
                 Ok(connection) => connection,
                 Err(problem) => {

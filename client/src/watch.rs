@@ -135,9 +135,11 @@ impl Event {
 
 impl Watch {
     pub(super) async fn subscribe(client: &Client, service: Option<&str>) -> Result<Self, Error> {
-        let path = match service {
-            Some(name) => format!("/v1/watch?name={}", encode(name)),
-            None => "/v1/watch".to_owned(),
+        let path = match (service, client.allows_stale_reads) {
+            (Some(name), true) => format!("/v1/watch?name={}&stale", encode(name)),
+            (Some(name), false) => format!("/v1/watch?name={}", encode(name)),
+            (None, true) => "/v1/watch?stale".to_owned(),
+            (None, false) => "/v1/watch".to_owned(),
         };
         let node_index = client.nodes_by_preference().next().map_or(0, |(node_index, _)| node_index);
         let mut watch = Self { client: client.clone(), path, node_index, stream: None, last_index: None };
@@ -194,9 +196,12 @@ impl Watch {
     async fn connect_to_any_node(&mut self) -> Result<EventStream, Error> {
         let mut failures = Vec::new();
         let nodes = self.client.nodes.clone();
-        for _ in 0..nodes.len() {
-            let node = &nodes[self.node_index % nodes.len()];
-            match self.open(node).await {
+        let first = self.node_index % nodes.len();
+        let order: Vec<_> = nodes.iter().enumerate().cycle().skip(first).take(nodes.len()).collect();
+        for (position, &(_, node)) in order.iter().enumerate() {
+            let opened = self.client.read_unless_hanging(node, &order[position + 1..], self.open(node)).await;
+            match opened.unwrap_or_else(|| Err(SubscribeError::Retryable(crate::hangs::HANG_MESSAGE.into())))
+            {
                 Ok(stream) => return Ok(stream),
                 Err(SubscribeError::Fatal(error)) => return Err(error),
                 Err(SubscribeError::Retryable(problem)) => failures.push((node, problem)),

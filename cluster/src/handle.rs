@@ -12,7 +12,10 @@ mod proposals;
 mod reports;
 pub(super) mod subscriptions;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use gogate_proto::v1;
@@ -480,11 +483,18 @@ impl Cluster {
     }
 
     /// Returns why this node's state is known to be older than its cluster's. That is the case while the node replays entries
-    /// that it has missed, and while it has left the consensus. [`Self::read`] then shows the node's own last state.
+    /// that it has missed, while it has left the consensus, and while other voters receive entries that it does not. [`Self::read`]
+    /// then shows the node's own last state.
     pub fn behind(&self) -> Option<String> {
-        let is_replaying = self.node().replica.time_behind().is_some_and(|time| time >= REPLAY_GRACE);
-        self.absence()
-            .or_else(|| is_replaying.then(|| "it is applying the changes that it has missed".to_owned()))
+        let node = self.node();
+        let reason = if node.replica.time_behind().is_some_and(|time| time >= REPLAY_GRACE) {
+            Some("it is applying the changes that it has missed")
+        } else if node.is_overtaken.load(Ordering::Relaxed) && status::commit_stall(&node).is_some() {
+            Some("the changes that other nodes apply do not reach it")
+        } else {
+            None
+        };
+        self.absence().or_else(|| reason.map(str::to_owned))
     }
 
     /// Returns the latest times at which other members became unreachable or reachable again, oldest first. Only voters

@@ -542,9 +542,14 @@ impl Peer for PeerService {
         &self,
         request: Request<v1::EnforcementRequest>,
     ) -> Result<Response<v1::EnforcementReply>, Status> {
-        let topics = self.check_addressed_to_this_node(&request)?.topics.clone();
+        let node = self.check_addressed_to_this_node(&request)?;
         let v1::EnforcementRequest { topic, revision } = request.into_inner();
-        Ok(Response::new(v1::EnforcementReply { enforced: topics.poll_enforced(&topic, revision).await }))
+        let enforced = node.topics.poll_enforced(&topic, revision).await;
+        // The caller does not wait for a node that fails this call, and reports that node as unreached.
+        if !enforced && (node.replica.is_behind() || !self.node_identity.has_caught_up()) {
+            return Err(Status::unavailable("it has not caught up with its cluster"));
+        }
+        Ok(Response::new(v1::EnforcementReply { enforced }))
     }
 
     async fn readiness(

@@ -573,8 +573,13 @@ pub(super) fn print_apply_result(output: Format, value: &Value) -> Result<(), Cl
         (false, true) => format!("version {version} runs\n"),
         (false, false) => format!("no change: identical to version {version}, which runs\n"),
     };
-    for (node, running) in nodes {
+    for (node, running) in &nodes {
         report.push_str(&format!("  {node}: {running}\n"));
+    }
+    let pending = nodes.iter().filter(|(_, running)| running.starts_with("pending"));
+    let pending: Vec<_> = pending.map(|(node, _)| node.as_str()).collect();
+    if !dry_run && !pending.is_empty() {
+        super::output::warn_of_unreached_nodes(&pending.join(", "));
     }
     for host in lost_container_hosts {
         report.push_str(&format!(

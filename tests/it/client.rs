@@ -325,6 +325,9 @@ async fn calls_turn_to_the_next_node_without_sending_a_write_to_one_that_hangs()
     for call in [write, Call::get("/v1/services")] {
         tokio::time::timeout(TIMEOUT, client().call(&call)).await.unwrap().unwrap();
     }
+    let (backup, watching) = (Call::get("/v1/cluster/backup"), client());
+    assert!(tokio::time::timeout(TIMEOUT, client().download(&backup)).await.unwrap().is_ok());
+    assert!(tokio::time::timeout(TIMEOUT, watching.watch(None)).await.unwrap().is_ok());
     let mut first_request = [0; 10];
     hanging.accept().await.unwrap().0.read_exact(&mut first_request).await.unwrap();
     assert_eq!(&first_request, b"GET /livez");

@@ -116,6 +116,27 @@ fn node_with_a_full_disk_keeps_serving_and_recovers_automatically() {
 }
 
 #[test]
+fn a_node_with_a_full_disk_stays_unready_beside_a_newer_node_without_a_majority() {
+    let mut cluster = TestCluster::start(3);
+    cluster.apply(0, DOCUMENT);
+    let leader = cluster.leader();
+    let (full, survivor) = ((leader + 1) % 3, (leader + 2) % 3);
+    cluster.fill_disk(full, true);
+    eventually(DETECTION_TIMEOUT, "it leaves the consensus", || {
+        readyz_contains(&cluster, full, "[-] consensus")
+    });
+    cluster.register(survivor, "missed", "api", crate::harness::free_address());
+    assert!(cluster.instances(survivor).unwrap().contains("missed"));
+    cluster.kill(leader);
+    eventually(DETECTION_TIMEOUT, "the survivor cannot write", || {
+        readyz_contains(&cluster, survivor, "[-] writes")
+    });
+    assert_eq!([full, survivor].map(|node| get(cluster.admin(node), "/readyz").unwrap().status), [503, 200]);
+    cluster.kill(survivor);
+    eventually(DETECTION_TIMEOUT, "the last node is ready", || readyz_contains(&cluster, full, "\nready"));
+}
+
+#[test]
 fn single_node_survives_a_full_disk() {
     let (mut cluster, service) = (TestCluster::start(1), TestService::start("echo"));
     cluster.apply(0, DOCUMENT);

@@ -405,4 +405,8 @@ fn a_lost_node_is_reported_and_reads_can_accept_a_stale_state() {
         assert_eq!(code, Some(0), "{command}: {errors}");
     }
     assert_eq!(cluster.cli(Some(other), &["service", "deregister", "a", "--stale"]).0, Some(2));
+    let client =
+        gogate_client::Client::new(&[cluster.admin(other).to_string()], None).unwrap().with_stale_reads();
+    assert!(tokio::runtime::Runtime::new().unwrap().block_on(client.watch(None)).is_ok());
+    cluster.await_log(other, &["it does not respond to this node"], 1);
 }

@@ -17,7 +17,7 @@ impl Cluster {
     /// Returns a backup of the local state. `made_at_ms` is the caller's wall-clock time.
     pub fn backup(&self, made_at_ms: u64) -> Backup {
         let node = self.node();
-        node.replica.read(|state| Backup::from_state(&node.profile, state, made_at_ms))
+        node.replica.read_served(|state| Backup::from_state(&node.profile, state, made_at_ms))
     }
 
     /// Atomically replaces the cluster's data with a backup. The cluster must be empty unless `force` is set.

@@ -1,8 +1,9 @@
-//! Reports in the log of each voter when another member becomes unreachable, and when it returns.
+//! Reports in the log of each voter when another member becomes unreachable, and when it returns. Also finds out whether a node
+//! that receives no entries has fallen behind other voters.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
-    sync::Arc,
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::{Arc, atomic::Ordering},
     time::{Duration, SystemTime},
 };
 
@@ -13,11 +14,15 @@ use tokio::time::{sleep, timeout};
 use crate::{
     node::{Node, live_members::query_unresponsive_members, status},
     platform,
+    state::NodeId,
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const EVENTS_MAX: usize = 100;
+
+/// Nodes that lose their leader together can differ by this many entries, which does not make one of them outdated.
+const HARMLESS_LAG_ENTRIES: u64 = 3;
 
 /// A member has become unreachable, or has returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,37 +38,42 @@ pub struct MemberEvent {
 
 pub(crate) type MemberEvents = Mutex<VecDeque<MemberEvent>>;
 
-/// Follows the leader's list of unresponsive members. Learners do not, because a cluster may have hundreds of them.
+/// Follows the leader's list of unresponsive members, or queries the voters while this node receives no entries. Learners log
+/// nothing, because a cluster may have hundreds of them.
 pub(crate) async fn run(node: Arc<Node>) {
     let mut unreachable = BTreeSet::new();
     loop {
         sleep(CHECK_INTERVAL).await;
         let membership = node.group.core.state_watcher().membership();
+        let is_stalled = status::commit_stall(&node).is_some();
+        let is_queried = |id: &NodeId| is_stalled && *id != node.id && membership.is_voter(*id);
+        let queried = membership.nodes.keys().copied().filter(is_queried).collect();
+        let applied = query_applied_indexes(&node, queried).await;
+        let own = *node.replica.applied().borrow();
+        let is_overtaken = applied.values().flatten().any(|index| *index > own + HARMLESS_LAG_ENTRIES);
+        node.is_overtaken.store(is_overtaken, Ordering::Relaxed);
         if !membership.is_voter(node.id) {
             continue;
         }
-        let Ok(listed) = timeout(QUERY_TIMEOUT, query_unresponsive_members(&node.group)).await else {
+        let listed = if is_stalled {
+            applied.iter().filter(|(_, index)| index.is_none()).map(|(id, _)| *id).collect()
+        } else if let Ok(listed) = timeout(QUERY_TIMEOUT, query_unresponsive_members(&node.group)).await {
+            listed
+        } else {
             continue;
         };
         unreachable.retain(|id| membership.nodes.contains_key(id));
         // A new leader's list begins empty, so only a response shows that a member has returned.
-        let probes = unreachable.difference(&listed).map(|id| {
-            let (id, link) = (*id, node.group.link_to_member(*id));
-            async move {
-                let link = link?;
-                let query = status::query_status(&link, status::REQUEST_WITHOUT_RATE_LIMITS);
-                timeout(QUERY_TIMEOUT, query).await.ok()?.map(|_| id)
-            }
-        });
-        let returned: BTreeSet<_> = join_all(probes).await.into_iter().flatten().collect();
+        let probed = query_applied_indexes(&node, unreachable.difference(&listed).copied().collect()).await;
         for (id, record) in membership.nodes.iter().filter(|(id, _)| **id != node.id) {
             let (name, peer, voter) = (&record.name, &record.peer, membership.is_voter(*id));
-            let is_reachable = returned.contains(id);
+            let is_reachable = probed.get(id).is_some_and(Option::is_some);
             if is_reachable {
                 unreachable.remove(id);
                 tracing::info!(%name, %peer, voter, "a cluster member is reachable again");
             } else if listed.contains(id) && unreachable.insert(*id) {
-                tracing::warn!(%name, %peer, voter, "a cluster member is unreachable: it does not respond to the leader");
+                let whom = if is_stalled { "this node" } else { "the leader" };
+                tracing::warn!(%name, %peer, voter, "a cluster member is unreachable: it does not respond to {whom}; check its process, network and disk");
             } else {
                 continue;
             }
@@ -74,4 +84,16 @@ pub(crate) async fn run(node: Arc<Node>) {
             events.push_back(MemberEvent { at: platform::wall_clock(), name: name.clone(), is_reachable });
         }
     }
+}
+
+/// Returns the index of the last entry that each of these members has applied, or `None` for a member that does not respond.
+async fn query_applied_indexes(node: &Node, members: Vec<NodeId>) -> BTreeMap<NodeId, Option<u64>> {
+    let indexes = join_all(members.iter().map(|id| query_applied_index(node, *id))).await;
+    members.into_iter().zip(indexes).collect()
+}
+
+async fn query_applied_index(node: &Node, member: NodeId) -> Option<u64> {
+    let link = node.group.link_to_member(member)?;
+    let query = status::query_status(&link, status::REQUEST_WITHOUT_RATE_LIMITS);
+    Some(timeout(QUERY_TIMEOUT, query).await.ok()??.applied)
 }

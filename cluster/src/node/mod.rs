@@ -22,7 +22,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 
@@ -79,6 +79,8 @@ pub(crate) struct Node {
     pub(crate) copied: watch::Sender<Option<String>>,
     pub(crate) differences: Arc<DivergenceStats>,
     pub(crate) member_events: Arc<member_watch::MemberEvents>,
+    /// Whether another voter had applied more entries when this node last checked, because it received none.
+    pub(crate) is_overtaken: AtomicBool,
     /// Set once this node's log is known to have diverged from that of a majority.
     pub(crate) diverged: watch::Sender<Option<Divergence>>,
     /// A larger set of voters that a peer has reported, which suggests that this node runs on an outdated

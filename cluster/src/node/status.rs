@@ -170,9 +170,13 @@ pub(crate) fn write_unavailable_reason(node: &Node) -> Option<String> {
     if node.unreachable_leader.load(Ordering::Acquire) == leader {
         return Some(format!("this node cannot connect to the peer port of the leader, node {leader}"));
     }
-    let idle = node.replica.time_since_last_apply();
-    (idle > node.group.latency().extend_timeout(COMMIT_STALL_THRESHOLD))
-        .then(|| format!("no write was committed for {} s", idle.as_secs()))
+    commit_stall(node).map(|idle| format!("no write was committed for {} s", idle.as_secs()))
+}
+
+/// Returns for how long this node has applied no entry, if that is longer than a working cluster explains.
+pub(crate) fn commit_stall(node: &Node) -> Option<Duration> {
+    Some(node.replica.time_since_last_apply())
+        .filter(|idle| *idle > node.group.latency().extend_timeout(COMMIT_STALL_THRESHOLD))
 }
 
 /// Returns a message with the cause and the remedy if this node cannot vote and may need an operator's help.

@@ -90,6 +90,18 @@ async fn a_cluster_with_round_trips_of_300_ms_writes_reads_and_fails_over() {
     shutdown_all(nodes).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_the_leader_cannot_reach_learns_from_its_peers_that_it_is_behind() {
+    let fixtures = node_fixtures(3);
+    let (nodes, gates) = start_behind_proxies(&fixtures).await;
+    let follower = (wait_for_leader(&nodes).await + 1) % 3;
+    gates[follower].block_traffic();
+    eventually("the follower is behind", || nodes[follower].behind()).await;
+    gates[follower].unblock_traffic();
+    eventually("the follower has caught up", || nodes[follower].behind().is_none().then_some(())).await;
+    shutdown_all(nodes).await;
+}
+
 /// The runtime has one thread, so that all commands are queued in order before the first one is sent.
 #[tokio::test]
 async fn a_small_write_overtakes_bulk_data_on_the_leader_and_on_a_follower() {

@@ -135,11 +135,17 @@ impl State {
     }
 }
 
+/// Unused capacity occupies no memory, whereas a vector that grows leaves its old buffers behind. Those would triple the memory that
+/// encoding needs, which a small node may not have.
+const INITIAL_CAPACITY_BYTES: usize = 32 << 20;
+
 /// Encodes the state for a snapshot, in the storage format that the cluster currently uses.
 #[must_use]
 pub fn encode_state(state: &StateSnapshot) -> Bytes {
     let format = state.format.0;
-    let mut bytes = append_encoded(vec![format], state);
+    let mut bytes = Vec::with_capacity(INITIAL_CAPACITY_BYTES);
+    bytes.push(format);
+    bytes = append_encoded(bytes, state);
     if format >= 4 {
         bytes = append_encoded(bytes, &state.budgets);
     }

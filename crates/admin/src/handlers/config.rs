@@ -64,12 +64,25 @@ pub(crate) struct DocumentText {
     pub(crate) has_secrets: bool,
 }
 
+/// A node counts as behind if it needs longer than this to apply the entries that the queried node already had.
+const APPLY_DELAY_MAX: Duration = Duration::from_secs(2);
+
 /// Whether one node runs a given configuration version, and whether its gateway file has an error.
 struct NodeConfigStatus {
     name: String,
     running: ActivationState,
     /// The reason why the node's gateway file is rejected, or an empty string.
     file_error: String,
+    /// Whether the node is catching up, so that waiting for it is futile.
+    is_behind: bool,
+    /// The index of the last entry that the node has applied, if the node has responded.
+    applied: Option<u64>,
+}
+
+impl NodeConfigStatus {
+    fn is_awaited(&self) -> bool {
+        self.running.is_pending() && !self.is_behind
+    }
 }
 
 /// The activation state of a document version on one node. Each number is the version that the node runs.
@@ -481,7 +494,7 @@ pub(crate) async fn wait_for_activation(
         }
     }
     let nodes = wait_for_nodes(context, version, deadline).await;
-    if nodes.iter().any(|node| node.running.is_pending()) {
+    if nodes.iter().any(NodeConfigStatus::is_awaited) {
         let detail = format!(
             "version {version} is current, but not every node runs it yet; see `gogate config status` or GET /v1/config/status?wait={version}"
         );
@@ -516,13 +529,17 @@ pub(crate) async fn stage_document(
     }
 }
 
-/// Polls the nodes until `version` is no longer pending on any reachable node or the deadline passes, and
-/// returns their states.
+/// Polls the nodes until `version` is no longer pending on any node that is reachable and not behind, or until the
+/// deadline passes. Returns their states.
 async fn wait_for_nodes(context: &Context, version: u64, deadline: Instant) -> Vec<NodeConfigStatus> {
     let mut interval = ACTIVATION_POLL_INTERVAL_MIN;
+    let (own_applied, begun) = (context.cluster.status().applied, Instant::now());
     loop {
-        let nodes = query_node_states(context, version, time_left(deadline)).await;
-        let open = nodes.iter().any(|node| node.running.is_pending());
+        let mut nodes = query_node_states(context, version, time_left(deadline)).await;
+        for node in nodes.iter_mut().filter(|_| begun.elapsed() > APPLY_DELAY_MAX) {
+            node.is_behind = node.applied.is_some_and(|applied| applied < own_applied);
+        }
+        let open = nodes.iter().any(NodeConfigStatus::is_awaited);
         if !open || time_left(deadline) <= ACTIVATION_POLL_INTERVAL_MAX {
             return nodes;
         }
@@ -547,8 +564,9 @@ async fn query_node_states(context: &Context, version: u64, left: Duration) -> V
     let state = |(member, report): (Member, Option<MemberReport>)| {
         let running =
             report.as_ref().map_or_else(no_response, |report| ActivationState::from_report(version, report));
+        let applied = report.as_ref().map(|report| report.applied);
         let file_error = report.map(|report| report.file_error).unwrap_or_default();
-        NodeConfigStatus { name: member.name, running, file_error }
+        NodeConfigStatus { name: member.name, running, file_error, is_behind: false, applied }
     };
     reports.into_iter().map(state).collect()
 }

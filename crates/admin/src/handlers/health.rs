@@ -191,9 +191,9 @@ impl ReadinessConditions {
     }
 }
 
-/// Returns whether another reachable node should receive the traffic instead of this one. That is a node that runs this
-/// configuration version without any failed component, or a leader if this node is behind. Without a leader, no node has a
-/// newer state to offer, so all of them keep serving.
+/// Returns whether another reachable node should receive the traffic instead of this one. Only a node that runs its whole
+/// configuration and is not draining can be better. It is better if this node has a failed component in the same version, or if
+/// this node is behind and has an older state. Nodes therefore cannot defer to each other, and the best node stays ready.
 async fn has_better_peer(context: &Context) -> bool {
     let mut latest = context.peer_comparison.lock().await;
     if let Some((_, result)) = latest.filter(|(at, _)| at.elapsed() < PEER_COMPARISON_TTL) {
@@ -202,12 +202,12 @@ async fn has_better_peer(context: &Context) -> bool {
     let (own, version) = (context.cluster.node_id(), context.published.version());
     let reports = context.cluster.member_reports(QUORUM_TIMEOUT).await;
     let is_behind = context.cluster.behind().is_some();
+    let applied = context.cluster.status().applied;
     let has_failed_parts = !context.published.failed_parts().is_empty();
-    let mut peers =
+    let peers =
         reports.iter().filter(|(member, _)| member.id != own).filter_map(|(_, report)| report.as_ref());
-    let result = peers.any(|report| {
-        (is_behind && report.state == "leader")
-            || (has_failed_parts && report.config_version >= version && report.config_error.is_empty())
+    let result = peers.filter(|report| !report.draining && report.config_error.is_empty()).any(|report| {
+        (is_behind && report.applied > applied) || (has_failed_parts && report.config_version >= version)
     });
     *latest = Some((Instant::now(), result));
     result
