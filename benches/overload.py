@@ -1,25 +1,32 @@
 #!/usr/bin/env python3
-"""Sends a node more slow clients than its memory can hold, while an ordinary client sends small requests.
+"""Sends a node more clients than its memory can hold, and checks that it keeps serving.
 
-    benches/overload.py [--mib 64 128 512] [--load downloads heads hellos cookies cookies-http2 all] [--seconds 7]
+    benches/overload.py [--mib 64 128 512] [--workers 2 16 64] [--load downloads ... all browsers ... long-polls] [--seconds 7]
 
-Each load runs against a new node. It checks that the node lives, that 99 % of the ordinary requests succeed, that the peak of the
-reserved bytes is within a quarter of the peak growth of the process, and that the reservations return to zero. The kind `sockets` is
-not part of the comparison, because it is the kernel's memory. For `all`, the ratio is only reported: when one load displaces another,
-the process retains free pages of the first load's allocation sizes. Needs root, 20,000 open files, nginx and openssl.
+Each load runs against a new node, which must live. Needs root, 20,000 open files, nginx and openssl.
+
+The hostile loads are `downloads`, `heads`, `hellos`, `cookies`, `cookies-http2`, and `all` of these together. Meanwhile, 99 % of an ordinary
+client's small requests must succeed, and afterwards the reservations must return to zero. With two workers and one load, the peak of the
+reserved bytes must also be within a quarter of the peak growth of the process. Otherwise that ratio is only reported, because the process
+also retains free pages for each worker and each allocation size. The kind `sockets` is not compared, because it is the kernel's memory.
+
+The ordinary loads are `browsers`, `websockets`, `event-streams` and `long-polls`. No request may be refused or degraded before the kernel
+charges 80 % of the limit, and the node must serve as usual once the visitors have left.
 """
 
 import argparse
 import concurrent.futures
 import contextlib
+import http.client
+import itertools
 import multiprocessing
-import resource
 import socket
 import time
 
-from harness import AdminError
-from limited_node import MIB, LimitedNode, limited_node
+from harness import AdminError, eventually
+from limited_node import MIB, LimitedNode, limited_node, raise_open_file_limit
 from overload_clients import LOADS, run_ordinary_client
+from visitors import VISITS, DegradedError, Site, browse, count_ended
 
 # Each request makes the node buffer 30 kB or more, so this many do not fit.
 REQUESTS_PER_MIB = 40
@@ -28,6 +35,11 @@ REQUESTS_MAX = 9_000
 SUCCESS_MIN = 0.99
 ERROR_MAX = 0.25
 RELEASE_TIMEOUT_S = 30
+# An ordinary visitor needs more than 14 KiB, so this many do not fit.
+VISITORS_PER_MIB = 70
+VISITORS_AT_ONCE, VISITORS_PER_STEP = 10, 50
+UNHARMED_USAGE_MIN = 0.8
+VISIT_ERRORS = (OSError, http.client.HTTPException, DegradedError)
 
 
 def close_all(clients: list[socket.socket]) -> None:
@@ -64,7 +76,7 @@ def remaining_reservations(node: LimitedNode) -> dict[str, int]:
     return reserved
 
 
-def check(node: LimitedNode, names: list[str], requests: int, seconds: float) -> tuple[bool, str]:
+def check_hostile_loads(node: LimitedNode, names: list[str], requests: int, seconds: float, workers: int) -> tuple[bool, str]:
     # The ordinary client has its own process, so that it does not wait for the loads' threads.
     stop, (receiver, sender) = multiprocessing.Event(), multiprocessing.Pipe(duplex=False)
     client = multiprocessing.Process(target=run_ordinary_client, args=(node, stop.is_set, sender))
@@ -81,31 +93,75 @@ def check(node: LimitedNode, names: list[str], requests: int, seconds: float) ->
         client.join()
     success, remaining = results["200"] / results.total(), remaining_reservations(node)
     report = (
-        f"{success:.2%} of {results.total()} ordinary requests succeeded {dict(results)}; "
+        f"{requests * len(names)} requests; {success:.2%} of {results.total()} ordinary requests succeeded {dict(results)}; "
         f"reserved {reserved / MIB:.1f} MiB, grew by {growth / MIB:.1f} MiB, ratio {reserved / growth:.2f}; "
         f"still reserved {remaining or 0}; refused {node.metric('gogate_rejections_total')}"
     )
-    is_accurate = abs(reserved / growth - 1) <= ERROR_MAX or len(names) > 1
+    is_accurate = abs(reserved / growth - 1) <= ERROR_MAX or len(names) > 1 or workers > 2
     return success >= SUCCESS_MIN and is_accurate and not remaining, report
 
 
+def browsing_error(site: Site) -> str | None:
+    try:
+        with site.connect() as client:
+            browse(client)
+    except VISIT_ERRORS as error:
+        return repr(error)
+    return None
+
+
+def check_ordinary_load(node: LimitedNode, name: str, mib: int) -> tuple[bool, str]:
+    site, total = Site(node.tls_port), min(mib * VISITORS_PER_MIB, REQUESTS_MAX)
+    held: list[socket.socket] = []
+    first_harm, is_good, peak = "nothing was refused or degraded", None, 0.0
+
+    def visit(_: int) -> str | None:
+        try:
+            held.append(client := site.connect())
+            VISITS[name](client)
+        except VISIT_ERRORS as error:
+            return repr(error)
+        return None
+
+    with contextlib.ExitStack() as cleanup, concurrent.futures.ThreadPoolExecutor(VISITORS_AT_ONCE) as threads:
+        cleanup.callback(close_all, held)
+        for visitors in range(VISITORS_PER_STEP, total + 1, VISITORS_PER_STEP):
+            errors = [*threads.map(visit, range(VISITORS_PER_STEP)), browsing_error(site)]
+            if not node.is_alive():
+                return False, f"the node was killed after {visitors} visitors"
+            # Closing the idle connection of a browser does no harm.
+            if name != "browsers" and count_ended(held):
+                errors.append("a stream was closed")
+            usage = node.charged_bytes() / (mib * MIB)
+            peak = max(peak, usage)
+            if is_good is None and (error := next(filter(None, errors), None)):
+                first_harm, is_good = f"the first harm came at {usage:.0%}, with {visitors} visitors: {error}", usage >= UNHARMED_USAGE_MIN
+    eventually("the node serves as usual", lambda: browsing_error(site) is None)
+    return is_good is not False, f"{total} visitors; at most {peak:.0%} were used; {first_harm}"
+
+
+def check(load: str, mib: int, workers: int, seconds: float) -> tuple[bool, str]:
+    with limited_node(mib, workers) as node:
+        if load in VISITS:
+            return check_ordinary_load(node, load, mib)
+        names = list(LOADS) if load == "all" else [load]
+        return check_hostile_loads(node, names, min(mib * REQUESTS_PER_MIB, REQUESTS_MAX // min(len(names), 3)), seconds, workers)
+
+
 def main() -> None:
+    loads = [*LOADS, "all", *VISITS]
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--mib", type=int, nargs="+", default=[64, 128, 512])
-    parser.add_argument("--load", nargs="+", choices=[*LOADS, "all"], default=[*LOADS, "all"])
-    parser.add_argument("--seconds", type=float, default=7, help="how long the clients stay after the last one has connected")
+    parser.add_argument("--workers", type=int, nargs="+", default=[2, 16, 64])
+    parser.add_argument("--load", nargs="+", choices=loads, default=loads)
+    parser.add_argument("--seconds", type=float, default=7, help="how long hostile clients stay after the last one has connected")
     options = parser.parse_args()
-    open_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (open_files, open_files))
+    raise_open_file_limit()
     has_failed = False
-    for mib in options.mib:
-        for load in options.load:
-            names = list(LOADS) if load == "all" else [load]
-            requests = min(mib * REQUESTS_PER_MIB, REQUESTS_MAX // min(len(names), 3))
-            with limited_node(mib) as node:
-                is_good, report = check(node, names, requests, options.seconds)
-            print(f"{'ok' if is_good else 'not ok'} - {mib} MiB, {load}, {requests * len(names)} requests: {report}", flush=True)
-            has_failed |= not is_good
+    for mib, workers, load in itertools.product(options.mib, options.workers, options.load):
+        is_good, report = check(load, mib, workers, options.seconds)
+        print(f"{'ok' if is_good else 'not ok'} - {mib} MiB, {workers} workers, {load}: {report}", flush=True)
+        has_failed |= not is_good
     raise SystemExit(has_failed)
 
 

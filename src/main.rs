@@ -4,9 +4,8 @@
 
 use std::process::ExitCode;
 
-use gogate_allocator as _;
-
 fn main() -> ExitCode {
+    gogate_http::memory::register_allocator(gogate_allocator::release_free_pages);
     // The environment is read only here, so that tests can run several nodes in one process (see
     // .clippy.toml).
     let environment = std::env::vars_os()

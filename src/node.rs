@@ -25,6 +25,7 @@ mod health_file;
 mod listeners;
 mod signals;
 mod systemd;
+pub(crate) mod workers;
 
 use std::{
     fs::File,
@@ -74,6 +75,7 @@ use gogate_control::{
     usage_spool::UsageSpool,
 };
 use gogate_http::{
+    memory::memory_max,
     takeover::{Binary, Handover, Predecessor, Successor},
     worker::descriptors::Descriptors,
 };
@@ -117,6 +119,7 @@ struct Node {
 /// Fails if the node cannot start, or if one of its tasks ends unexpectedly.
 pub fn run(config: NodeConfig, takes_over: bool, binary: Option<Binary>) -> Result<(), NodeError> {
     Descriptors::take_all();
+    workers::log_choice(config.workers);
     // The control plane and consensus get one thread each, so that an expensive admin call cannot delay Raft
     // heartbeats. More threads would cost more in wake-ups than they gain.
     let control =
@@ -458,7 +461,7 @@ fn cluster_config(config: &NodeConfig, cluster_name: String) -> ClusterConfig {
         tls: None,
         build: BUILD.to_owned(),
         format: gogate_cluster::state::FORMAT,
-        timers: Timers { memory_bytes: Some(gogate_http::memory::memory_max() as u64), ..Timers::default() },
+        timers: Timers { memory_bytes: Some(memory_max() as u64), ..Timers::default() },
         waits_for: watch::Sender::default(),
     }
 }

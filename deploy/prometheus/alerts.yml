@@ -100,6 +100,14 @@ groups:
         annotations:
           summary: "node {{ $labels.peer }} is {{ $value }} log entries behind"
           runbook: docs/runbook.md#gogatenodelags
+      # Closing idle connections holds a busy node at 75 %, which does no harm. Above 80 %, the node begins to close transfers.
+      - alert: GogateMemoryLow
+        expr: gogate_memory_used_bytes / gogate_memory_limit_bytes > 0.77
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory limit"
+          runbook: docs/runbook.md#gogatememorylow
       # A snapshot replaces the log after 256 MiB, and has as much at the most.
       - alert: GogateStoreGrows
         expr: gogate_store_bytes > 2 * 1024 ^ 3

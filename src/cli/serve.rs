@@ -52,7 +52,8 @@ pub(super) fn load(
     insecure: bool,
 ) -> Result<NodeConfig, CliError> {
     let shown = file.map_or_else(|| "gogate".to_owned(), |file| file.display().to_string());
-    node_file::load(file, environment, set, insecure).map_err(|problems| {
+    let workers = node::workers::default_count();
+    node_file::load_with_default_workers(file, environment, set, insecure, workers).map_err(|problems| {
         let lines: Vec<String> = problems.iter().map(|problem| problem.in_file(&shown)).collect();
         CliError::Failed(format!("the node cannot start\n{}", lines.join("\n")))
     })

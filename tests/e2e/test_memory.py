@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from .gateway import run_gateway
-from .harness import TIMEOUT
+from .harness import TIMEOUT, cpu_seconds, resident_mib
 from .http3_client import Http3Client
 from .servers import Service
 
@@ -26,7 +26,8 @@ LOADS = {
     "unfinished ClientHellos": ("tls_port", UNFINISHED_HELLO),
     "waiting requests": ("plain_port", b"POST /busy HTTP/1.1\r\nHost: site\r\nContent-Length: 1\r\n" + COOKIE + b"\r\n\r\n"),
 }
-CLIENTS = 2_000
+CLIENTS = 2_500
+HASH_OF_64_MIB = "$argon2id$v=19$m=65536,t=1,p=1$c29tZXNhbHQ$" + "A" * 43
 WEBSOCKET = b"GET / HTTP/1.1\r\nHost: site\r\nConnection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: a2V5\r\n\r\n"
 
 
@@ -39,18 +40,30 @@ def gateway(cleanup, tmp_path, certificate):
     routes = [
         {"name": "files", "match": {"host": "files"}, "files": {"root": str(tmp_path / "site")}},
         {"name": "mirrored", "match": {"host": "mirrored"}, "service": "app", "mirror": {"service": "stalled"}},
+        {"name": "cached", "match": {"host": "cached"}, "service": "app", "policies": ["cache"]},
     ]
     stalled = cleanup.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1024)).getsockname()[1]
-    additions = {"routes": routes, "services": {"stalled": {"endpoints": [f"127.0.0.1:{stalled}"]}}}
+    routes.append({"name": "login", "match": {"host": "login"}, "service": "app", "policies": ["login"]})
+    policies = {"cache": {"cache": {"ttl": "1h"}}, "login": {"basic_auth": {"users": {"ada": HASH_OF_64_MIB}}}}
+    services = {"stalled": {"endpoints": [f"127.0.0.1:{stalled}"]}}
+    additions = {"routes": routes, "services": services, "policies": policies}
     return cleanup.enter_context(run_gateway(tmp_path, certificate, service.port, pool, MEMORY, {"http3": True}, additions=additions))
+
+
+def scrape(gateway):
+    # With `verify`, httpx would load the system's CAs for each call, although this URL has no TLS.
+    return httpx.get(f"http://127.0.0.1:{gateway.admin_port}/metrics", trust_env=False, verify=False, timeout=TIMEOUT).text
 
 
 def metric(gateway, name):
     """Returns the samples above zero of a metric with one label."""
-    # With `verify`, httpx would load the system's CAs for each call, although this URL has no TLS.
-    text = httpx.get(f"http://127.0.0.1:{gateway.admin_port}/metrics", trust_env=False, verify=False, timeout=TIMEOUT).text
-    samples = re.findall(rf'^{name}{{\w+="(\w+)"}} (\S+)$', text, re.MULTILINE)
+    samples = re.findall(rf'^{name}{{\w+="(\w+)"}} (\S+)$', scrape(gateway), re.MULTILINE)
     return {label: float(value) for label, value in samples if float(value) > 0}
+
+
+def sample(gateway, name):
+    """Returns the value of a metric without labels."""
+    return float(re.search(rf"^{name} (\S+)$", scrape(gateway), re.MULTILINE)[1])
 
 
 def wait_until(condition):
@@ -156,3 +169,35 @@ def test_an_unread_http3_upload_is_reserved(gateway, certificate):
         # The kernel's buffers for the connection to the service can take more than 4 MiB before the node has to hold any.
         client.http.send_data(client.begin("POST", "/busy", [("content-length", 1 << 30)]), bytes(32 << 20), end_stream=False)
         client.run_until(lambda: metric(gateway, "gogate_reserved_bytes").get("bodies", 0) > 100_000)
+
+
+def test_websockets_displace_the_cache_and_are_refused_before_pages(gateway):
+    with contextlib.ExitStack() as clients:
+        browser = clients.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{gateway.plain_port}", trust_env=False))
+        for size in range(100_000, 100_080):
+            browser.get(f"/{size}", headers={"Host": "cached"})
+        full_cache = sample(gateway, "gogate_cache_bytes")
+        assert full_cache > MEMORY / 16
+        while (head := (websocket := send(clients, gateway.plain_port, WEBSOCKET)).recv(4096)).startswith(b"HTTP/1.1 101"):
+            # The service never closes its side, so only a reset ends the tunnel.
+            websocket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        assert head.startswith(b"HTTP/1.1 503")
+        assert sample(gateway, "gogate_memory_used_bytes") > 0.8 * MEMORY
+        assert sample(gateway, "gogate_cache_bytes") < full_cache / 8
+        assert len(browser.get("/1000000", headers={"Connection": "close"}).content) == 1_000_000
+    wait_until(lambda: sample(gateway, "gogate_memory_used_bytes") < 0.8 * MEMORY)
+
+
+def test_a_login_whose_hash_does_not_fit_is_refused(gateway):
+    url = f"http://127.0.0.1:{gateway.plain_port}/1"
+    assert httpx.get(url, headers={"Host": "login"}, auth=("ada", "secret"), trust_env=False).status_code == 503
+    assert httpx.get(url, trust_env=False).status_code == 200
+
+
+def test_the_process_metrics_match_the_kernel(gateway):
+    pid = gateway.process.pid
+    assert sample(gateway, "gogate_memory_limit_bytes") == MEMORY
+    assert sample(gateway, "process_resident_memory_bytes") == pytest.approx(resident_mib(pid) * (1 << 20), rel=0.25)
+    assert sample(gateway, "process_open_fds") == pytest.approx(len(os.listdir(f"/proc/{pid}/fd")), abs=10)
+    assert time.time() - 10 * TIMEOUT < sample(gateway, "process_start_time_seconds") < time.time() + 1
+    assert cpu_seconds(pid) <= sample(gateway, "process_cpu_seconds_total") <= cpu_seconds(pid)

@@ -4,12 +4,14 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use gogate_cluster::state::StoredVersion;
+use gogate_http::memory::{memory_max, pressure};
 use tokio::sync::Mutex;
 
 use super::{error::ApiError, work::run_on_blocking_thread};
 
-/// Maximum size of the cached texts, apart from the latest.
+/// Maximum size of the cached texts, apart from the latest. They use at most the node's memory divided by [`MEMORY_DIVISOR`].
 const CACHED_BYTES_MAX: usize = 64 << 20;
+const MEMORY_DIVISOR: usize = 32;
 
 /// Caches the text of configuration versions with their secrets redacted. Each version is redacted only once,
 /// even if the client disconnects, so that repeated reads cannot waste CPU.
@@ -48,7 +50,8 @@ impl RedactedConfigCache {
             let text = Bytes::from(gogate_config::redact(&document.text.render()).into_owned());
             let shown = RedactedDocument { sha256: gogate_config::sha256_hex(&text).into(), text };
             cached.retain(|cached| cached.version.strong_count() > 0);
-            while cached.iter().map(|cached| cached.shown.text.len()).sum::<usize>() > CACHED_BYTES_MAX {
+            let capacity = pressure::cache_capacity(CACHED_BYTES_MAX.min(memory_max() / MEMORY_DIVISOR));
+            while cached.iter().map(|cached| cached.shown.text.len()).sum::<usize>() > capacity {
                 cached.remove(0);
             }
             cached.push(CacheEntry { version: Arc::downgrade(&document), shown: shown.clone() });

@@ -1,6 +1,12 @@
 //! Makes mimalloc the global allocator of a program that links this crate.
 
-#![forbid(unsafe_code)]
-
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Returns the free pages of the calling thread, and those that no thread owns, to the operating system.
+#[doc(hidden)]
+#[expect(unsafe_code, reason = "the `mimalloc` crate has no wrapper for this function")]
+pub fn release_free_pages() {
+    // SAFETY: `mi_collect` takes no pointer and has no precondition. Any thread may call it at any time.
+    unsafe { libmimalloc_sys::mi_collect(true) }
+}

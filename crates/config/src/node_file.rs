@@ -38,6 +38,19 @@ pub fn load(
     set: &[String],
     insecure: bool,
 ) -> Result<NodeConfig, Vec<Problem>> {
+    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    load_with_default_workers(file, environment, set, insecure, cores)
+}
+
+/// Like [`load`], but uses `default_workers` instead of the number of cores if `node.workers` is 0.
+#[doc(hidden)]
+pub fn load_with_default_workers(
+    file: Option<&Path>,
+    environment: impl IntoIterator<Item = (String, String)>,
+    set: &[String],
+    insecure: bool,
+    default_workers: usize,
+) -> Result<NodeConfig, Vec<Problem>> {
     let mut root = match file {
         Some(file) => read_file(file).map_err(|problem| vec![problem])?,
         None => None,
@@ -73,7 +86,8 @@ pub fn load(
             let traces = node
                 .traces
                 .map(|traces| TracesConfig { is_optional: traces.is_optional || is_standard, ..traces });
-            Ok(NodeConfig { traces, ignored_variables, ..node })
+            let workers = if node.workers == 0 { default_workers } else { node.workers };
+            Ok(NodeConfig { workers, traces, ignored_variables, ..node })
         }
         _ => Err(problems),
     }
@@ -205,14 +219,13 @@ fn resolve_node_config(
         }
         cluster
     });
-    let cores = || std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     Some(NodeConfig {
         data_dir: node.data_dir.unwrap_or_else(|| Path::new("./data").join(&name)),
         name,
         is_named,
         zone: node.zone,
         host,
-        workers: if node.workers == 0 { cores() } else { node.workers },
+        workers: node.workers,
         dual_stack: node.dual_stack,
         cache_memory: cache.memory,
         admin_listen: admin.listen,

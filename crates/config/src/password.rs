@@ -127,6 +127,14 @@ impl PasswordHash {
         }
     }
 
+    /// Returns the memory that [`Self::verifies`] allocates, which is negligible except for Argon2.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        let params = phc::PasswordHash::new(&self.0).ok().and_then(|hash| Params::try_from(&hash).ok());
+        params.filter(|_| self.0.starts_with("$argon2")).map_or(0, |params| params.m_cost() as usize * 1024)
+    }
+
     /// Returns a warning and a suggestion if the hash uses a weak algorithm.
     #[must_use]
     pub fn warning(&self) -> Option<Refusal> {

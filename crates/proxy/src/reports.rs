@@ -1,7 +1,7 @@
 //! Collects the workers' counters, and describes the services and routes of the active table.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     time::{Duration, Instant},
 };
@@ -9,13 +9,13 @@ use std::{
 use futures_util::future::join_all;
 use gogate_config::document::{Document, Listener};
 use gogate_http::{
-    memory::Kind,
+    memory::{Kind, memory_max, used_bytes},
     worker::{activity::Activity, gone::RetainedMetrics, samples::RequestSample},
 };
 use gogate_telemetry::{
     access_log,
     failures::FailedRequest,
-    metrics::{RESERVED_BYTES, TASKS, gauge},
+    metrics::{MEMORY_LIMIT_BYTES, MEMORY_USED_BYTES, RESERVED_BYTES, TASKS, gauge},
     outcomes::RouteOutcomes,
     traces,
     traffic::Traffic,
@@ -156,8 +156,15 @@ impl Proxy {
         families.extend(routing.certificates.expiry_metric_family());
         families.extend(self.shared.cache.get().into_iter().flat_map(|cache| cache.metric_families()));
         families.extend(self.shared.sessions.metric_families());
-        let reserved = Kind::ALL.map(|kind| (vec![("kind", kind.label())], kind.reserved_bytes() as f64));
+        let mut reserved = BTreeMap::<_, usize>::new();
+        for kind in Kind::ALL {
+            *reserved.entry(kind.label()).or_default() += kind.reserved_bytes();
+        }
+        let reserved = reserved.into_iter().map(|(label, bytes)| (vec![("kind", label)], bytes as f64));
         families.push(gauge(RESERVED_BYTES, "memory that is reserved for traffic", reserved));
+        let used = [(Vec::new(), used_bytes() as f64)];
+        families.push(gauge(MEMORY_USED_BYTES, "memory that counts against the limit", used));
+        families.push(gauge(MEMORY_LIMIT_BYTES, "the memory limit", [(Vec::new(), memory_max() as f64)]));
         // Count the control plane's tasks, because this method is called on the control plane's runtime.
         let control = tokio::runtime::Handle::current().metrics().num_alive_tasks();
         let tasks = [

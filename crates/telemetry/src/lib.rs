@@ -23,6 +23,7 @@ pub mod log_writer;
 mod loss_reports;
 pub mod metrics;
 pub mod outcomes;
+pub mod process;
 pub mod traces;
 pub mod traffic;
 

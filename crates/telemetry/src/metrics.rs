@@ -88,6 +88,10 @@ pub const CACHE_BYTES: &str = "gogate_cache_bytes";
 pub const CACHE_LIMIT_BYTES: &str = "gogate_cache_limit_bytes";
 /// The memory that the buffers of connections and requests have reserved; by kind.
 pub const RESERVED_BYTES: &str = "gogate_reserved_bytes";
+/// The memory that counts against the node's limit.
+pub const MEMORY_USED_BYTES: &str = "gogate_memory_used_bytes";
+/// The memory limit of the node's machine, container or service.
+pub const MEMORY_LIMIT_BYTES: &str = "gogate_memory_limit_bytes";
 /// Calls of `ext_authz` and `ext_proc` policies; by service and result.
 pub const EXTENSION_CALLS_TOTAL: &str = "gogate_extension_calls_total";
 /// Mirrored requests; by service and result (`sent`, or the reason for skipping).

@@ -224,6 +224,7 @@ fn control_plane_metrics(context: &Context) -> Result<Vec<MetricFamily>, prometh
     registry.register(Box::new(differences))?;
     set(&gauges(metrics::BUILD_INFO, "1; the build is the label.", "version")?, context.build, 1);
     let mut families = registry.gather();
+    families.extend(gogate_telemetry::process::metric_families());
     families.push(histogram(
         metrics::RAFT_COMMIT_SECONDS,
         "From a batch's proposal to its commit; on the leader.",

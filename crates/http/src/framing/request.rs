@@ -156,7 +156,7 @@ impl RequestFraming {
 #[inline]
 pub(super) fn reserve_head(size: usize, headers: &HeaderMap) -> Reservation {
     let unusual_headers = headers.len().saturating_sub(TYPICAL_HEADER_COUNT);
-    Reservation::unless_small(Kind::Heads, size + unusual_headers * HEADER_ENTRY_BYTES)
+    Reservation::for_head(size + unusual_headers * HEADER_ENTRY_BYTES)
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use pin_project_lite::pin_project;
 use super::{
     accounts::{ACCOUNTS, AccountId, RUNNING_TASK, RunningTask},
     ledger::Kind,
-    pressure,
+    pressure::Relief,
     reservation::Reservation,
     worker::{CLOSED_CONNECTIONS, relieve_critical_pressure},
 };
@@ -81,7 +81,7 @@ fn record_poll(id: AccountId, before: usize, cx: &Context<'_>) -> bool {
     ACCOUNTS.with_borrow_mut(|accounts| {
         accounts.get(id).is_none_or(|account| {
             account.waker.get_or_insert_with(|| cx.waker().clone());
-            account.bytes <= before || !pressure::is_exhausted()
+            account.bytes <= before || !Relief::CloseGrowing.is_needed()
         })
     })
 }

@@ -1,18 +1,22 @@
 //! The owner of the node's memory.
 //!
-//! Everything that traffic makes the node allocate holds a [`Reservation`], directly or through a [`ReservedVec`]. A
-//! reservation states what is allocated now, or the best estimate of that, and not what a limit would allow.
-//! A chunk of a body
-//! carries its own reservation ([`reserve_chunk`]), so the chunk stays counted in the queues of `h2` and `quinn-proto`.
+//! The node measures the memory that it uses, and [`pressure`] compares the result with the limit. Everything that traffic
+//! makes the node allocate also holds a [`Reservation`], directly or through a [`ReservedVec`]. Reservations update the
+//! result between two measurements, and show which connection holds the memory.
 //!
-//! [`pressure`] compares the sum with the limit, and decides which new work is refused. If that is not enough,
-//! [`WorkerMemory`] closes the connections whose buffers are largest and oldest. A buffer belongs to the connection whose
-//! task has reserved it, so every client connection must be started with [`spawn_connection`].
+//! A reservation states what is allocated now, or the best estimate of that, and not what a limit would allow. A chunk of a
+//! body carries its own reservation ([`reserve_chunk`]), so the chunk stays counted in the queues of `h2` and `quinn-proto`.
+//!
+//! If cheaper relief is not enough, [`WorkerMemory`] closes the connections whose buffers are largest and oldest. A buffer
+//! belongs to the connection whose task has reserved it, so every client connection must be started with [`spawn_connection`].
 
 mod accounts;
+mod allocator;
 mod connection;
 mod ledger;
 mod limit;
+mod meter;
+mod monitor;
 pub mod pressure;
 mod reservation;
 mod worker;
@@ -20,9 +24,10 @@ mod worker;
 pub(crate) use self::ledger::add as add_to_ledger;
 pub use self::{
     accounts::is_closing_connection,
+    allocator::register_allocator,
     connection::spawn_connection,
-    ledger::Kind,
+    ledger::{Kind, used_bytes},
     limit::memory_max,
     reservation::{Reservation, ReservedVec, SMALL_BUFFER_BYTES, reserve_chunk},
-    worker::{CLOSED_FOR_MEMORY_REASON, WorkerMemory},
+    worker::{CLOSED_FOR_MEMORY_REASON, WorkerMemory, worker_part},
 };

@@ -59,6 +59,14 @@ impl Reservation {
         Self::new(kind, if bytes < SMALL_BUFFER_BYTES { 0 } else { bytes })
     }
 
+    /// Reserves the memory of a complete request head, unless the head is small. Only an unusually large head is a reason to
+    /// close its connection, because an ordinary request may wait for its service for a long time.
+    #[inline]
+    pub fn for_head(bytes: usize) -> Self {
+        let kind = if bytes > pressure::ORDINARY_HEAD_BYTES_MAX { Kind::Heads } else { Kind::Requests };
+        Self::unless_small(kind, bytes)
+    }
+
     /// Returns the reserved bytes.
     #[inline]
     pub fn bytes(&self) -> usize {

@@ -5,30 +5,39 @@
 use std::{
     cell::Cell,
     marker::PhantomData,
-    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
+    sync::{
+        Once,
+        atomic::{AtomicUsize, Ordering},
+    },
     task::Waker,
     time::{Duration, Instant},
 };
 
 use super::{
     accounts::ACCOUNTS,
-    ledger::{self, Kind},
-    limit::memory_max,
-    pressure,
+    allocator::release_free_pages,
+    ledger::{self, Kind, METER, used_bytes},
+    monitor,
+    pressure::{Relief, percent_bytes},
 };
 
 /// The reason in the access log and in `gogate_rejections_total` for a connection that was closed to free its buffers.
 pub const CLOSED_FOR_MEMORY_REASON: &str = "closed_for_memory";
 
-/// While memory is scarce, a connection is closed if its data has waited for this long.
+/// A connection has stalled if its data has waited for this long.
 const STALLED_AGE: Duration = Duration::from_secs(5);
 /// The ranking spares a connection if its data is younger than this, as in any healthy transfer.
 const FLOWING_AGE: Duration = Duration::from_millis(50);
+/// Transfers that still move are closed only if clients' data occupies at least this percentage of the limit. If other things,
+/// such as small requests, use the memory, closing transfers would only make room for more of those.
+const CLIENT_DATA_PERCENT_MIN: usize = 10;
+/// Closing connections frees this percentage of the limit in addition, so that the next connections need no new ranking.
+const EXTRA_FREED_PERCENT: usize = 2;
 
 static WORKERS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
-    /// The reserved bytes above which connections are ranked again before the next tick.
+    /// The used bytes above which connections are ranked again before the next tick.
     static NEXT_RANKING_BYTES: Cell<usize> = const { Cell::new(0) };
     /// The number of connections that were closed since the last tick.
     pub(super) static CLOSED_CONNECTIONS: Cell<usize> = const { Cell::new(0) };
@@ -41,9 +50,16 @@ pub struct WorkerMemory {
     _not_send: PhantomData<*const ()>,
 }
 
+/// Returns one worker's part of an amount that all workers share.
+pub fn worker_part(total: usize) -> usize {
+    total / WORKERS.load(Ordering::Relaxed).max(1)
+}
+
 impl WorkerMemory {
     /// Registers the current thread.
     pub fn new(now: Instant) -> Self {
+        static MONITOR: Once = Once::new();
+        MONITOR.call_once(monitor::start);
         WORKERS.fetch_add(1, Ordering::Relaxed);
         ledger::set_batching(true);
         Self { started: now, _not_send: PhantomData }
@@ -54,17 +70,21 @@ impl WorkerMemory {
         ledger::publish_all();
     }
 
-    /// Advances the age of all buffers, and closes connections if memory is scarce. Returns the number of connections
-    /// that were closed since the last call.
-    pub fn tick(&self, now: Instant) -> usize {
+    /// Advances the age of all buffers, and releases the allocator's free pages if that is needed.
+    pub fn tick(&self, now: Instant) {
         self.publish();
         let now_ms = now.saturating_duration_since(self.started).as_millis() as u64;
         ACCOUNTS.with_borrow_mut(|accounts| accounts.now_ms = accounts.now_ms.max(now_ms));
-        if pressure::is_scarce() {
-            warn_of_scarcity();
+        if Relief::ReleaseFreePages.is_needed() {
+            release_free_pages();
+        }
+    }
+
+    /// Closes stalled or slow connections if that is needed. Returns the number of connections that were closed since the
+    /// last call.
+    pub fn close_stalled_connections(&self) -> usize {
+        if Relief::CloseStalled.is_needed() {
             close_connections();
-        } else if !pressure::is_half_of_limit_used() && HAS_WARNED.load(Ordering::Relaxed) {
-            HAS_WARNED.store(false, Ordering::Relaxed);
         }
         CLOSED_CONNECTIONS.take()
     }
@@ -77,43 +97,32 @@ impl Drop for WorkerMemory {
     }
 }
 
-/// Whether the current shortage has been logged. It ends when half of the limit is free again.
-static HAS_WARNED: AtomicBool = AtomicBool::new(false);
-
-fn warn_of_scarcity() {
-    if !HAS_WARNED.swap(true, Ordering::Relaxed) {
-        tracing::warn!(
-            memory_max = memory_max(),
-            "memory is nearly exhausted: refusing large requests, and closing idle and stalled connections; raise the memory limit of the container or service"
-        );
-    }
-}
-
 /// Closes connections without waiting for the next tick, because a burst can fill a small node in less time.
 #[inline]
 pub(super) fn relieve_critical_pressure() {
-    if pressure::is_critical() && ledger::total_bytes() > NEXT_RANKING_BYTES.get() {
+    if Relief::CloseSlow.is_needed() && used_bytes() > NEXT_RANKING_BYTES.get() {
+        release_free_pages();
         close_connections();
     }
 }
 
 #[cold]
 fn close_connections() {
-    let reserved = ledger::total_bytes();
-    NEXT_RANKING_BYTES.set(reserved + pressure::sixteenths(1) / 4);
-    let client_data = Kind::ALL.into_iter().filter(|kind| kind.is_client_data());
-    let node_bytes = client_data.map(Kind::reserved_bytes).sum();
-    // If the memory is mostly used by other things, such as small requests, closing slow transfers would only make room
-    // for more of those. Both targets free more than is necessary, so that the next connections need no new ranking.
-    let (target, age_min) = if pressure::is_critical() && node_bytes > pressure::sixteenths(4) {
-        (pressure::sixteenths(13), FLOWING_AGE)
-    } else {
-        (pressure::sixteenths(11), STALLED_AGE)
-    };
+    let used = used_bytes();
+    NEXT_RANKING_BYTES.set(used + percent_bytes() / 2);
+    let buffered = ledger::reserved_bytes(Kind::is_client_data);
+    // Closing a connection also frees its socket queues, which are assumed to be in proportion to its buffers.
+    let client_data = buffered + METER.socket_queue_bytes();
+    let (relief, age_min) =
+        if Relief::CloseSlow.is_needed() && client_data > CLIENT_DATA_PERCENT_MIN * percent_bytes() {
+            (Relief::CloseSlow, FLOWING_AGE)
+        } else {
+            (Relief::CloseStalled, STALLED_AGE)
+        };
+    let excess = (used + EXTRA_FREED_PERCENT * percent_bytes()).saturating_sub(relief.threshold_bytes());
+    let excess = (excess as u128 * buffered as u128 / client_data.max(1) as u128) as usize;
     let wakers = ACCOUNTS.with_borrow_mut(|accounts| {
-        let workers = WORKERS.load(Ordering::Relaxed);
-        let bytes =
-            worker_share(reserved.saturating_sub(target), accounts.total_bytes(), node_bytes, workers);
+        let bytes = worker_share(excess, accounts.total_bytes(), buffered, WORKERS.load(Ordering::Relaxed));
         accounts.select_for_closing(bytes, age_min)
     });
     wakers.into_iter().for_each(Waker::wake);

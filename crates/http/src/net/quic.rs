@@ -13,7 +13,11 @@ use hashbrown::HashMap;
 use quinn_proto::{Connection, ConnectionEvent, Event, ReadError, StreamEvent, StreamId, VarInt, WriteError};
 
 use crate::{
-    memory::{Kind, Reservation, pressure, reserve_chunk},
+    memory::{
+        Kind, Reservation,
+        pressure::{self, Relief},
+        reserve_chunk,
+    },
     net::quic_input::BufferedInput,
 };
 
@@ -194,7 +198,7 @@ impl Quic {
         chunks: &mut [Bytes],
         cx: &Context<'_>,
     ) -> Poll<Result<(), StreamClosed>> {
-        let affordable = (pressure::bytes_until_scarce() / SEND_WINDOW_MEMORY_DIVISOR) as u64;
+        let affordable = (Relief::CloseStalled.bytes_until_needed() / SEND_WINDOW_MEMORY_DIVISOR) as u64;
         let wanted = 2 * self.connection.congestion_state().window();
         self.connection.set_send_window(wanted.min(affordable).clamp(SEND_WINDOW_MIN, SEND_WINDOW_MAX));
         self.wake_driver();

@@ -6,7 +6,7 @@
 use hashbrown::HashMap;
 use quinn_proto::StreamId;
 
-use crate::memory::{Kind, Reservation, memory_max, pressure};
+use crate::memory::{Kind, Reservation, memory_max, pressure::Relief};
 
 /// The bounds of a stream's receive window. `quinn-proto` cannot change it after the handshake.
 const STREAM_WINDOW_MIN: usize = 64 << 10;
@@ -22,8 +22,7 @@ const HANDSHAKE_BYTES_MAX: usize = 80 << 10;
 
 /// Returns the receive window for the streams of a new connection.
 pub fn stream_receive_window() -> u32 {
-    let affordable =
-        if pressure::is_half_of_limit_used() { 0 } else { memory_max() / STREAM_WINDOW_MEMORY_DIVISOR };
+    let affordable = if Relief::Shrink.is_needed() { 0 } else { memory_max() / STREAM_WINDOW_MEMORY_DIVISOR };
     affordable.clamp(STREAM_WINDOW_MIN, STREAM_WINDOW_MAX) as u32
 }
 

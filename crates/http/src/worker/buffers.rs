@@ -14,7 +14,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use gogate_telemetry::clock::wall_clock;
 
 use crate::{
-    memory::{Kind, Reservation, pressure, reserve_chunk},
+    memory::{
+        Kind, Reservation,
+        pressure::{self, Relief},
+        reserve_chunk,
+    },
     worker::reuse::SharedBuffer,
 };
 
@@ -91,7 +95,7 @@ impl Buffers {
         let mut block = self.borrow_read_buffer();
         let bytes_max = bytes_max.min(self.read_max).min(pressure::read_bytes_max());
         let taken = ready!(source.poll_read(cx, &mut (&mut *block).limit(bytes_max)))?;
-        *read = if taken >= ZERO_COPY_BYTES_MIN && !pressure::is_half_of_limit_used() {
+        *read = if taken >= ZERO_COPY_BYTES_MIN && !Relief::Shrink.is_needed() {
             let chunk = block.split().freeze();
             // The chunk also retains the rest of the buffer if that is too small for another read.
             let abandoned = if block.capacity() < READ_BUFFER_FREE_BYTES_MIN { block.capacity() } else { 0 };

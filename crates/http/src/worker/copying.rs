@@ -13,7 +13,7 @@ use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_setpipe_size, pipe_with, splice
 use tokio::{io::Interest, net::TcpStream};
 
 use crate::{
-    memory::{Kind, Reservation, pressure},
+    memory::{Kind, Reservation, pressure::Relief},
     worker::{
         descriptors::{Descriptors, UsedDescriptors},
         reuse::Reusable,
@@ -49,7 +49,7 @@ pub(crate) struct Pipe {
 impl Pipe {
     fn open() -> io::Result<Self> {
         let used = UsedDescriptors::new(2);
-        if Descriptors::are_scarce() || pressure::is_half_of_limit_used() {
+        if Descriptors::are_scarce() || Relief::Shrink.is_needed() {
             // Open no pipe while descriptors or memory are scarce. The TCP relay then copies through a buffer
             // instead of using splice(2).
             return Err(ErrorKind::QuotaExceeded.into());
@@ -57,7 +57,7 @@ impl Pipe {
         let (read, write) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
         // Ignore errors, because a smaller pipe only means more splice calls.
         let _ = fcntl_setpipe_size(&write, PIPE_CAPACITY_BYTES);
-        Ok(Self { read, write, buffered: 0, memory: Reservation::empty(Kind::Bodies), _used: used })
+        Ok(Self { read, write, buffered: 0, memory: Reservation::empty(Kind::Pipes), _used: used })
     }
 
     /// Moves the bytes that a socket has received into the pipe, and returns their number. The caller must

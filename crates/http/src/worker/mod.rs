@@ -60,7 +60,7 @@ pub struct Worker {
     pub mirrors: Cell<usize>,
     /// Whether an idle connection has been chosen for eviction but has not closed yet.
     pub is_evicting: Cell<bool>,
-    /// Whether file descriptors or memory were scarce since the last sweep of the connection pools.
+    /// Whether file descriptors were scarce since the last sweep of the connection pools.
     pub is_short: Cell<bool>,
     /// The read and write buffers that all connections share.
     pub buffers: Rc<Buffers>,

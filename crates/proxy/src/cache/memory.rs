@@ -9,7 +9,10 @@ use std::sync::{
 };
 
 use bytes::Bytes;
-use gogate_http::memory::{self, Kind, memory_max, pressure};
+use gogate_http::memory::{
+    self, Kind, memory_max,
+    pressure::{self, Relief},
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const DEFAULT_BYTES_MAX: usize = 256 << 20;
@@ -43,14 +46,14 @@ pub(crate) struct BodyBuffer {
 impl CacheMemory {
     pub(super) fn new(configured: Option<u64>) -> Arc<Self> {
         let share = pressure::share_of(Kind::Cache);
-        let default = DEFAULT_BYTES_MAX.min(memory_max() / DEFAULT_SHARE_DIVISOR).min(share);
+        let default = DEFAULT_BYTES_MAX.min(memory_max() / DEFAULT_SHARE_DIVISOR);
         let requested = configured.map_or(default, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
         let limit = requested.min(share);
         if limit < requested {
             tracing::warn!(
                 requested,
                 limit,
-                "cache.memory exceeds its maximum, which is just under a quarter of the node's memory limit; using the maximum"
+                "cache.memory exceeds its maximum, which is a quarter of the node's memory limit; using the maximum"
             );
         }
         let file_copy_bytes = Arc::new(Semaphore::new(limit / FILE_COPY_SHARE_DIVISOR));
@@ -63,7 +66,7 @@ impl CacheMemory {
 
     /// Returns `None` if the cache or the node does not have that much memory left.
     pub(super) fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
-        if pressure::is_scarce() {
+        if Relief::Degrade.is_needed() {
             return None;
         }
         let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= self.limit);

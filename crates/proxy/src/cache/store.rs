@@ -9,12 +9,13 @@ use std::{
     hash::{BuildHasher, RandomState},
     sync::{
         Arc,
-        atomic::{AtomicU32, Ordering},
+        atomic::{AtomicU32, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use gogate_http::memory::pressure;
 use gogate_telemetry::metrics::{CACHE_BYTES, CACHE_LIMIT_BYTES, gauge};
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
@@ -65,6 +66,8 @@ struct MemoryWeighter;
 
 pub(crate) struct ResponseCache {
     responses: Cache<Arc<str>, Variants, MemoryWeighter, RandomState>,
+    /// The current capacity of `responses`. Reading it from the cache itself would lock every shard.
+    capacity: AtomicUsize,
     /// The hashes of the keys whose latest response could not be shared. Their requests do not wait for each
     /// other.
     unshared_keys: Cache<u64, ()>,
@@ -104,9 +107,10 @@ impl ResponseCache {
     /// Creates a cache of `cache.memory` bytes, or of the default size.
     pub(crate) fn new(memory_bytes: Option<u64>) -> Arc<Self> {
         let memory = CacheMemory::new(memory_bytes);
+        let capacity = full_capacity(&memory);
         let options = OptionsBuilder::new()
             .shards((memory.limit / SHARD_BYTES_MIN).clamp(1, SHARDS_MAX))
-            .weight_capacity((memory.limit / 100 * STORED_PERCENT) as u64)
+            .weight_capacity(capacity as u64)
             .estimated_items_capacity(memory.limit / TYPICAL_RESPONSE_BYTES)
             .hot_allocation(PROTECTED_SHARE)
             .build()
@@ -118,6 +122,7 @@ impl ResponseCache {
                 RandomState::new(),
                 DefaultLifecycle::default(),
             ),
+            capacity: AtomicUsize::new(capacity),
             unshared_keys: Cache::new(UNSHARED_KEYS_MAX),
             completions: Cache::new(UNSHARED_KEYS_MAX),
             hasher: RandomState::new(),
@@ -125,6 +130,17 @@ impl ResponseCache {
             fetch_counts: (0..FETCH_COUNTERS).map(|_| AtomicU32::new(0)).collect(),
             memory,
         })
+    }
+
+    /// Adapts the capacity to the node's free memory, which evicts responses if the capacity shrinks.
+    pub(crate) fn resize(&self) {
+        let capacity = pressure::cache_capacity(full_capacity(&self.memory));
+        if self.capacity.load(Ordering::Relaxed) != capacity
+            && let Some(_exclusive) = self.fetches.try_lock()
+        {
+            self.capacity.store(capacity, Ordering::Relaxed);
+            self.responses.set_capacity(capacity as u64);
+        }
     }
 
     /// Returns the newest response that the request may receive, which may be stale, or the kind of miss. `origins` lists
@@ -317,6 +333,10 @@ impl ResponseCache {
             ),
         ]
     }
+}
+
+fn full_capacity(memory: &CacheMemory) -> usize {
+    memory.limit / 100 * STORED_PERCENT
 }
 
 fn is_current(response: &StoredHead, request: &FetchRequest, now: Instant) -> bool {

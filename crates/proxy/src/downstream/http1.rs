@@ -18,7 +18,7 @@ use gogate_config::document::Limits;
 use gogate_http::{
     framing::{field_lines::FieldLines, proxy_protocol::Addresses, request::RequestHead},
     head::headers::{self, ClientTls},
-    memory::{pressure, spawn_connection},
+    memory::{pressure::Relief, spawn_connection},
     net::{
         io::Io,
         sending::{Framing, MessageWriter, write_field},
@@ -356,7 +356,8 @@ async fn send_error_and_close(client: &Client, io: &Io, refusal: Option<ProxyErr
             return;
         }
     }
-    if pressure::refuses_lingering() {
+    // The rejected clients of a flood would fill the memory while their input is discarded.
+    if Relief::CloseSlow.is_needed() {
         return;
     }
     // Mark the connection as idle while its input is discarded, so that it can be evicted at the connection

@@ -21,7 +21,11 @@ use std::{
 use bytes::Bytes;
 use gogate_http::{
     framing::proxy_protocol::{self, Addresses, Header},
-    memory::{Kind, Reservation, pressure, spawn_connection},
+    memory::{
+        Kind, Reservation,
+        pressure::{self, Relief},
+        spawn_connection,
+    },
     net::{io::Io, socket::KEEPALIVE},
     worker::{Worker, descriptors::Descriptors, error::ProxyError, listener_state::ListenerState},
 };
@@ -256,6 +260,17 @@ impl NewConnection {
         let worker = &server.worker;
         if let Err(error) = node.check_connection_rate(&settings, client.ip(), worker) {
             return reject_connection(worker, &state, &settings, &tcp, client, &error);
+        }
+        // A quiet stream is never closed for memory, so streams would leave no memory for pages.
+        if Relief::Degrade.is_needed() && !settings.destination.is_routes() {
+            return reject_connection(
+                worker,
+                &state,
+                &settings,
+                &tcp,
+                client,
+                &ProxyError::TooManyConnections,
+            );
         }
         // Skip the `getsockname` call unless some service needs the address for a PROXY header.
         let local_address =

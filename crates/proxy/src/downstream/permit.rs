@@ -16,7 +16,10 @@ use std::{
 
 use gogate_http::{
     head::client_address::client_network_key,
-    memory::{Kind, Reservation, pressure},
+    memory::{
+        Kind, Reservation,
+        pressure::{self, Relief},
+    },
     worker::{
         Worker,
         descriptors::{Descriptors, UsedDescriptors},
@@ -133,9 +136,9 @@ impl Permit {
         if of_listener >= listener_max {
             return Err(ProxyError::ListenerFull);
         }
-        if pressure::is_scarce() {
+        if Relief::CloseIdle.is_needed() {
             worker.is_evicting.set(evict_for_memory(worker));
-            if pressure::is_over_limit() {
+            if pressure::refuses_everything() {
                 return Err(ProxyError::TooManyConnections);
             }
         }
@@ -174,8 +177,8 @@ impl Permit {
 
 /// Closes the worker's longest idle connection to free its memory. Returns `false` if no connection has been idle for long.
 pub(super) fn evict_for_memory(worker: &Worker) -> bool {
-    worker.is_short.set(true);
-    let time = if pressure::is_critical() { URGENT_EVICTION_IDLE_TIME } else { MEMORY_EVICTION_IDLE_TIME };
+    let time =
+        if Relief::CloseSlow.is_needed() { URGENT_EVICTION_IDLE_TIME } else { MEMORY_EVICTION_IDLE_TIME };
     let is_evicted = worker.deadlines.evict_idle_for(time);
     if is_evicted {
         worker.metrics.count_rejection(EVICTION_REASON);

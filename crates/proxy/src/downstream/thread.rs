@@ -15,7 +15,7 @@ use std::{
 };
 
 use gogate_http::{
-    memory::{CLOSED_FOR_MEMORY_REASON, WorkerMemory, pressure},
+    memory::{CLOSED_FOR_MEMORY_REASON, WorkerMemory, pressure::Relief},
     worker::{
         Worker, activity::Activity, deadline::TICK, disk::blocking_threads_max, gone::RetainedMetrics,
         listener_state::ListenerState, samples::RequestSample,
@@ -349,28 +349,36 @@ impl WorkerThread {
         self.listeners.borrow().values().all(|listener| listener.state.connection_counts().1 == 0)
     }
 
-    /// Closes idle and stalled connections if memory is scarce.
+    /// Frees as much memory as is needed, in the order of [`Relief`].
     fn free_memory(&self) {
         let worker = &self.server.worker;
-        for _ in 0..self.memory.tick(worker.deadlines.last_tick_time()) {
-            worker.metrics.count_rejection(CLOSED_FOR_MEMORY_REASON);
-        }
+        self.memory.tick(worker.deadlines.last_tick_time());
+        self.server.resize_caches();
         for _ in 0..MEMORY_EVICTIONS_PER_TICK_MAX {
-            if !pressure::is_scarce() || !evict_for_memory(worker) {
+            if !Relief::CloseIdle.is_needed() || !evict_for_memory(worker) {
                 break;
             }
+        }
+        for _ in 0..self.memory.close_stalled_connections() {
+            worker.metrics.count_rejection(CLOSED_FOR_MEMORY_REASON);
         }
     }
 
     /// Closes expired idle upstream connections, and removes closed listeners that have no connections left.
     fn sweep_connections_and_listeners(&self) {
         let now = Instant::now();
-        let is_short = self.server.worker.is_short.take();
+        let idle_time_max = if self.server.worker.is_short.take() {
+            Duration::ZERO
+        } else if Relief::Shrink.is_needed() {
+            IDLE_CONNECTION_SWEEP_PERIOD
+        } else {
+            Duration::MAX
+        };
         self.server.worker.metrics.sweep(now);
         self.server.files.sweep(now);
         for upstream in self.server.view().upstreams.iter() {
             for pool in upstream.endpoints().iter().filter_map(|endpoint| endpoint.pool()) {
-                pool.sweep(&upstream.plan.service.pool, now, is_short);
+                pool.sweep(&upstream.plan.service.pool, now, idle_time_max);
             }
         }
         self.listeners

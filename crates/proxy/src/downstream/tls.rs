@@ -7,7 +7,7 @@ use std::{io, net::IpAddr, rc::Rc, sync::Arc, time::Duration};
 
 use gogate_http::{
     head::headers::{ClientTls, TlsSelection},
-    memory::pressure,
+    memory::pressure::{self, Relief},
     net::{io::Io, postgres, tls::TlsStream},
     worker::{Worker, error::ProxyError, listener_state::ListenerState},
 };
@@ -248,7 +248,7 @@ async fn detect_protocol_and_handshake(
 /// error.
 async fn linger_close(tcp: &TcpStream) -> io::Result<()> {
     shutdown(tcp, Shutdown::Write)?;
-    while !pressure::refuses_lingering() {
+    while !Relief::CloseSlow.is_needed() {
         tcp.readable().await?;
         match tcp.try_read(&mut [0; 4 << 10]) {
             Ok(0) => return Ok(()),

@@ -9,10 +9,9 @@ use gogate_http::{
         loops,
         protocol::Capabilities,
     },
-    memory::pressure,
     worker::{deadline::TimeLimit, error::ProxyError},
 };
-use http::{Method, StatusCode};
+use http::StatusCode;
 
 use crate::{
     exchange::{
@@ -61,12 +60,6 @@ pub(super) async fn perform(exchange: &mut Exchange<'_>) -> Result<Reply, ProxyE
     }
     drop(outgoing);
     let UpstreamResponse { head, exchange: connection } = response?;
-    // Only a GET is refused this late, because the client can repeat that method safely.
-    if connection.pooled.data_left().is_some_and(pressure::refuses_download)
-        && exchange.parts.method == Method::GET
-    {
-        return Err(ProxyError::OutOfMemory);
-    }
     exchange.responding_endpoint = Some(connection.selected.id());
     if head.status != StatusCode::SWITCHING_PROTOCOLS {
         // The route's timeout covers only the response head, but a gRPC deadline also covers the body.

@@ -3,9 +3,12 @@
 use std::{future::poll_fn, pin::pin, rc::Rc, task::Poll};
 
 use gogate_http::{
-    framing::local_body::LocalBody, head::headers, memory::pressure, worker::error::ProxyError,
+    framing::local_body::LocalBody,
+    head::headers,
+    memory::pressure::{self, Relief},
+    worker::error::ProxyError,
 };
-use http::request::Parts;
+use http::{header::ACCEPT, request::Parts};
 
 use crate::{
     exchange::{
@@ -139,6 +142,13 @@ async fn run_request_pipeline(
     if has_stages(exchange) { start(0, exchange).await } else { action::perform(exchange).await }
 }
 
+/// Returns whether the request asks for a WebSocket or an event stream. Such streams are never closed for memory while they
+/// are quiet, so they would leave no memory for pages.
+fn opens_long_lived_stream(parts: &Parts) -> bool {
+    upgrade::requested_upgrade(parts).is_some()
+        || parts.headers.get(ACCEPT).is_some_and(|accepted| accepted == "text/event-stream")
+}
+
 /// Refuses a request that no route may receive.
 fn check_client(
     client: &Client,
@@ -146,7 +156,7 @@ fn check_client(
     parts: &Parts,
     context: &mut RequestContext,
 ) -> Result<(), ProxyError> {
-    if pressure::is_over_limit() {
+    if Relief::Degrade.is_needed() && (pressure::refuses_everything() || opens_long_lived_stream(parts)) {
         return Err(ProxyError::OutOfMemory);
     }
     if bans::is_address_banned(client, view, parts, &mut context.record) {

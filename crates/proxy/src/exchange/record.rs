@@ -18,7 +18,7 @@ use gogate_http::{
         grpc,
         headers::RequestId,
     },
-    memory::{CLOSED_FOR_MEMORY_REASON, Kind, Reservation, is_closing_connection},
+    memory::{CLOSED_FOR_MEMORY_REASON, Reservation, is_closing_connection},
     net::relay::RelayStats,
     worker::{
         Worker,
@@ -503,7 +503,7 @@ impl LogFields {
         let target_bytes = target.path_and_query().map_or(0, |target| target.as_str().len());
         let bytes = target_bytes + user_agent.as_ref().map_or(0, HeaderValue::len);
         Self {
-            _memory: Reservation::unless_small(Kind::Heads, bytes),
+            _memory: Reservation::for_head(bytes),
             method: parts.method.clone(),
             target,
             version: parts.version,

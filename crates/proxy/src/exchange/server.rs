@@ -22,6 +22,7 @@ use crate::{
     policy::{
         PasswordCache, PasswordVerifier,
         oidc::{SessionCache, SessionContext, Sessions},
+        resize_token_cache,
     },
     routing::{table::RoutingTable, view::View},
     upstream::{LocalUpstream, forbidden::ForbiddenAddresses, target::Target},
@@ -80,6 +81,16 @@ impl Server {
             redirects: RecentRedirects::default(),
             view: RefCell::new(Rc::new(view)),
         })
+    }
+
+    /// Adapts the capacities of this worker's caches, and of the node's, to the node's free memory.
+    pub(crate) fn resize_caches(&self) {
+        self.verified.resize();
+        self.verified_sessions.resize();
+        resize_token_cache();
+        if let Some(cache) = self.node.cache.get() {
+            cache.resize();
+        }
     }
 
     pub(crate) fn session_context(&self) -> SessionContext<'_> {

@@ -7,11 +7,15 @@ use std::{
     os::unix::fs::MetadataExt,
 };
 
+use gogate_http::memory::memory_max;
 use gogate_site::manifest::{Content, ContentHash};
 use gogate_telemetry::clock::wall_clock_s;
 use quick_cache::sync::Cache;
 
 const FILES_MAX: usize = 65_536;
+/// The cache holds one file for this much of the node's memory, which keeps the cache below one percent of it. The cache does not
+/// shrink, because its entries are stored in one table whose memory would not be freed.
+const MEMORY_BYTES_PER_FILE: usize = 16 << 10;
 
 /// The coarsest resolution of file times. A file that is younger could change again without getting a new time.
 const TIME_RESOLUTION_S: i64 = 2;
@@ -29,7 +33,7 @@ struct FileStamp {
 
 impl Default for HashCache {
     fn default() -> Self {
-        Self(Cache::new(FILES_MAX))
+        Self(Cache::new(FILES_MAX.min(memory_max() / MEMORY_BYTES_PER_FILE)))
     }
 }
 

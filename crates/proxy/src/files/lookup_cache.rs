@@ -7,7 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gogate_http::{memory::pressure, worker::descriptors::Descriptors};
+use gogate_http::{
+    memory::{memory_max, pressure, worker_part},
+    worker::descriptors::Descriptors,
+};
 use hashbrown::HashMap;
 
 use super::route::Resource;
@@ -18,7 +21,9 @@ const REFRESH_AGE: Duration = Duration::from_millis(500);
 /// The age from which a result is not served.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
+/// Maximum size of one worker's cache. The caches of all workers use at most the node's memory divided by [`MEMORY_DIVISOR`].
 const WEIGHT_MAX: usize = 16 << 20;
+const MEMORY_DIVISOR: usize = 8;
 
 /// The estimated memory of an entry or of a representation's headers.
 const OVERHEAD_BYTES: usize = 1 << 10;
@@ -40,10 +45,6 @@ struct CacheEntry {
     weight: usize,
 }
 
-fn are_resources_scarce() -> bool {
-    Descriptors::are_scarce() || pressure::is_half_of_limit_used()
-}
-
 impl LookupCache {
     /// Returns the last result for `path`, or `None` if the caller must repeat the lookup.
     pub(super) fn get(&self, tree: TreeId, path: &str, now: Instant) -> Option<Arc<Resource>> {
@@ -63,9 +64,10 @@ impl LookupCache {
         let contents: usize = resource.representations.iter().map(|one| one.weight() + OVERHEAD_BYTES).sum();
         // A script has a decoded copy of the path.
         let weight = contents + path.len() * (1 + usize::from(resource.script.is_some())) + OVERHEAD_BYTES;
+        let capacity = pressure::cache_capacity(WEIGHT_MAX.min(worker_part(memory_max() / MEMORY_DIVISOR)));
         // Clients can request any number of missing paths, so those get only a share of the cache.
-        let weight_max = if contents == 0 { WEIGHT_MAX / 4 } else { WEIGHT_MAX };
-        if self.weight.get() + weight <= weight_max && !are_resources_scarce() {
+        let weight_max = if contents == 0 { capacity / 4 } else { capacity };
+        if self.weight.get() + weight <= weight_max && !Descriptors::are_scarce() {
             self.weight.set(self.weight.get() + weight);
             entries.insert(
                 path.into(),

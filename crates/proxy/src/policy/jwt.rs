@@ -33,6 +33,7 @@ use crate::policy::{
 };
 
 pub(super) use self::token::Claims;
+pub(crate) use self::verified::resize_token_cache;
 
 const KEYS_UNAVAILABLE_ERROR: ProxyError =
     ProxyError::AuthUnavailable("the keys to verify tokens are not available yet");

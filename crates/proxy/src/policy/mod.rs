@@ -22,6 +22,7 @@ pub(crate) mod compress;
 mod consumer;
 mod cors;
 mod credential;
+mod credential_cache;
 mod error_pages;
 mod error_service;
 mod explain;
@@ -66,6 +67,7 @@ pub(crate) use self::{
     forward_auth::ForwardAuth,
     headers::ShareEdits,
     https_only::redirect_to_https,
+    jwt::resize_token_cache,
     passwords::{PasswordCache, PasswordVerifier},
     plan::plan_limit_names,
     rate_limit::RateLimit,

@@ -6,9 +6,8 @@
 //! changing or deleting a user takes effect immediately. No single client can fill the queue.
 
 use std::{
-    cell::RefCell,
-    collections::{HashMap, HashSet},
-    mem,
+    cell::{Cell, RefCell},
+    collections::HashMap,
     net::IpAddr,
     sync::{
         Arc, OnceLock,
@@ -19,17 +18,28 @@ use std::{
 
 use aws_lc_rs::digest::{Context, SHA256};
 use gogate_config::password::PasswordHash;
-use gogate_http::{head::client_address::client_network_key, worker::error::ProxyError};
+use gogate_http::{
+    head::client_address::client_network_key,
+    memory::{Kind, Reservation, memory_max, pressure::Relief},
+    worker::error::ProxyError,
+};
 use parking_lot::Mutex;
+use quick_cache::unsync::Cache;
 use tokio::sync::watch;
 
-use crate::policy::recovery;
+use crate::policy::{credential_cache::CredentialCache, recovery};
 
-/// The interval at which the password cache rotates. An unused entry expires after one to two intervals.
-const CACHE_TTL: Duration = Duration::from_secs(300);
-/// Maximum number of entries in each of the password cache's two generations (current and previous), which
-/// together use 2 MiB.
-const CACHE_GENERATION_CAPACITY: usize = 50_000;
+/// A cached password expires when it has not been used for this long.
+const CACHE_TTL: Duration = Duration::from_secs(600);
+/// The estimated memory of a cached password.
+const ENTRY_BYTES: usize = 128;
+/// Maximum size of one worker's cache.
+const WORKER_CACHE_BYTES_MAX: usize = 2 << 20;
+/// Maximum size of the node's cache, which also uses at most the node's memory divided by [`NODE_CACHE_MEMORY_DIVISOR`].
+const NODE_CACHE_BYTES_MAX: usize = 12 << 20;
+const NODE_CACHE_MEMORY_DIVISOR: usize = 64;
+/// The node gets one verification thread for this much memory, because a hash needs 19 MiB with the usual Argon2 settings.
+const MEMORY_BYTES_PER_THREAD: usize = 128 << 20;
 /// Maximum number of queued verifications per thread.
 const QUEUED_JOBS_PER_THREAD_MAX: usize = 16;
 
@@ -44,7 +54,7 @@ pub(crate) struct PasswordVerifier {
 
 /// One worker's cache of verified passwords.
 #[derive(Debug)]
-pub(crate) struct PasswordCache(RefCell<TwoGenerationCache>);
+pub(crate) struct PasswordCache(RefCell<CredentialCache<CacheKey, LastUse>>);
 
 /// A password and the hash to verify it against.
 pub(super) struct PasswordAttempt {
@@ -65,7 +75,8 @@ struct QueueState {
     waiting: Vec<u128>,
     /// The result channel of each queued or running job.
     pending: HashMap<CacheKey, watch::Sender<Option<bool>>>,
-    cache: TwoGenerationCache,
+    /// This cache does not shrink under memory pressure, because computing one hash needs more memory than the whole cache.
+    cache: Cache<CacheKey, LastUse>,
 }
 
 struct VerificationJob {
@@ -74,14 +85,8 @@ struct VerificationJob {
     login: PasswordAttempt,
 }
 
-/// A set of recently used keys, split into a current and a previous generation. Each rotation drops the
-/// previous generation, which expires unused keys.
 #[derive(Debug)]
-struct TwoGenerationCache {
-    young: HashSet<CacheKey>,
-    old: HashSet<CacheKey>,
-    since: Instant,
-}
+struct LastUse(Cell<Instant>);
 
 impl Default for PasswordVerifier {
     fn default() -> Self {
@@ -96,7 +101,8 @@ impl std::fmt::Debug for PasswordVerifier {
 }
 
 impl PasswordVerifier {
-    /// Returns whether the password is correct. Fails if the queue, or this client's share of it, is full.
+    /// Returns whether the password is correct. Fails if the queue, or this client's share of it, is full, or if the hash does
+    /// not fit into the free memory.
     pub(super) async fn verify(
         &self,
         user: &str,
@@ -105,7 +111,7 @@ impl PasswordVerifier {
         verified: &PasswordCache,
     ) -> Result<bool, ProxyError> {
         let key = self.cache_key(user, &login);
-        if verified.0.borrow_mut().renew_if_cached(key, Instant::now()) {
+        if verified.0.borrow().get(&key).is_some_and(|last_use| last_use.renew(Instant::now())) {
             return Ok(true);
         }
         let mut outcome = self.get_or_start_queue()?.submit(VerificationJob {
@@ -113,9 +119,11 @@ impl PasswordVerifier {
             client: client_network_key(client),
             login,
         })?;
-        let is_correct = outcome.wait_for(Option::is_some).await.is_ok_and(|outcome| *outcome == Some(true));
+        // A job ends without a result if the node lacks the memory for its hash.
+        let is_correct =
+            *outcome.wait_for(Option::is_some).await.map_err(|_| ProxyError::OutOfMemory)? == Some(true);
         if is_correct {
-            verified.0.borrow_mut().insert(key, Instant::now());
+            verified.0.borrow_mut().insert(key, LastUse::new(Instant::now()), ENTRY_BYTES);
         }
         Ok(is_correct)
     }
@@ -140,7 +148,12 @@ impl PasswordVerifier {
 
 impl PasswordCache {
     pub(crate) fn new() -> Self {
-        Self(RefCell::new(TwoGenerationCache::new(Instant::now())))
+        Self(RefCell::new(CredentialCache::new(WORKER_CACHE_BYTES_MAX)))
+    }
+
+    /// Adapts the capacity to the node's free memory.
+    pub(crate) fn resize(&self) {
+        self.0.borrow_mut().resize();
     }
 }
 
@@ -148,6 +161,7 @@ impl VerificationQueue {
     /// Starts threads for half of the cores, so that password hashing cannot starve the workers.
     fn start() -> Option<Self> {
         let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2));
+        let threads = threads.min(memory_max() / MEMORY_BYTES_PER_THREAD).max(1);
         let (queue, jobs) = Self::new(QUEUED_JOBS_PER_THREAD_MAX * threads);
         let jobs = Arc::new(Mutex::new(jobs));
         let mut started = 0;
@@ -166,7 +180,8 @@ impl VerificationQueue {
 
     fn new(slots: usize) -> (Self, Receiver<VerificationJob>) {
         let (jobs, receiver) = sync_channel(slots);
-        let cache = TwoGenerationCache::new(Instant::now());
+        let cache =
+            Cache::new(NODE_CACHE_BYTES_MAX.min(memory_max() / NODE_CACHE_MEMORY_DIVISOR) / ENTRY_BYTES);
         let state = QueueState { waiting: Vec::new(), pending: HashMap::new(), cache };
         (Self { jobs, slots, state: Arc::new(Mutex::new(state)) }, receiver)
     }
@@ -177,7 +192,7 @@ impl VerificationQueue {
     /// half of the queue, and two clients a third each.
     fn submit(&self, job: VerificationJob) -> Result<watch::Receiver<Option<bool>>, ProxyError> {
         let mut state = self.state.lock();
-        if state.cache.renew_if_cached(job.key, Instant::now()) {
+        if state.cache.get(&job.key).is_some_and(|last_use| last_use.renew(Instant::now())) {
             return Ok(watch::channel(Some(true)).1);
         }
         if let Some(same) = state.pending.get(&job.key) {
@@ -207,57 +222,45 @@ fn run_jobs(jobs: &Mutex<Receiver<VerificationJob>>, state: &Mutex<QueueState>) 
 }
 
 fn run_verification_job(VerificationJob { key, client, login }: VerificationJob, state: &Mutex<QueueState>) {
-    {
+    let memory = {
         let mut state = state.lock();
         if let Some(index) = state.waiting.iter().position(|other| *other == client) {
             state.waiting.swap_remove(index);
         }
-        // Skip hashing the password if all requests that waited for the result have been cancelled.
-        if state.pending.get(&key).is_none_or(watch::Sender::is_closed) {
+        // Skip hashing the password if all requests that waited for the result have been cancelled, or if the hash does not fit.
+        let bytes = login.hash.memory_bytes();
+        if state.pending.get(&key).is_none_or(watch::Sender::is_closed)
+            || bytes > Relief::Refuse.bytes_until_needed()
+        {
             state.pending.remove(&key);
             return;
         }
-    }
+        Reservation::new(Kind::Tokens, bytes)
+    };
     let is_correct =
         recovery::catch_panic(|| login.hash.verifies(&login.password)) == Some(true) && login.is_known;
+    drop(memory);
     let mut state = state.lock();
     if is_correct {
-        state.cache.insert(key, Instant::now());
+        state.cache.insert(key, LastUse::new(Instant::now()));
     }
     if let Some(outcome) = state.pending.remove(&key) {
         outcome.send_replace(Some(is_correct));
     }
 }
 
-impl TwoGenerationCache {
+impl LastUse {
     fn new(now: Instant) -> Self {
-        Self { young: HashSet::new(), old: HashSet::new(), since: now }
+        Self(Cell::new(now))
     }
 
-    /// Returns whether the key is cached, and extends its lifetime if so.
-    fn renew_if_cached(&mut self, key: CacheKey, now: Instant) -> bool {
-        self.rotate_generations(now);
-        if self.old.remove(&key) {
-            self.insert(key, now);
+    /// Returns whether the entry is still valid, and extends its lifetime if so.
+    fn renew(&self, now: Instant) -> bool {
+        let is_valid = now.saturating_duration_since(self.0.get()) < CACHE_TTL;
+        if is_valid {
+            self.0.set(now);
         }
-        self.young.contains(&key)
-    }
-
-    fn insert(&mut self, key: CacheKey, now: Instant) {
-        self.rotate_generations(now);
-        if self.young.len() >= CACHE_GENERATION_CAPACITY {
-            (self.old, self.since) = (mem::take(&mut self.young), now);
-        }
-        self.young.insert(key);
-    }
-
-    fn rotate_generations(&mut self, now: Instant) {
-        let age = now.saturating_duration_since(self.since);
-        if age >= 2 * CACHE_TTL {
-            *self = Self::new(now);
-        } else if age >= CACHE_TTL {
-            (self.old, self.since) = (mem::take(&mut self.young), self.since + CACHE_TTL);
-        }
+        is_valid
     }
 }
 
@@ -316,7 +319,7 @@ mod tests {
         drop(queue.submit(verification_job(1, 1, "secret")));
         run_verification_job(jobs.try_recv().unwrap(), &queue.state);
         let state = queue.state.lock();
-        assert!(state.pending.is_empty() && state.waiting.is_empty() && state.cache.young.is_empty());
+        assert!(state.pending.is_empty() && state.waiting.is_empty() && state.cache.is_empty());
     }
 
     #[test]
@@ -331,26 +334,12 @@ mod tests {
     #[test]
     fn cache_entries_expire_unless_they_are_used() {
         let start = Instant::now();
-        let mut recent = TwoGenerationCache::new(start);
-        recent.insert(1, start);
-        recent.insert(2, start);
+        let (used, unused) = (LastUse::new(start), LastUse::new(start));
         for step in 1..20 {
-            assert!(recent.renew_if_cached(1, start + CACHE_TTL * step), "{step}");
+            assert!(used.renew(start + CACHE_TTL / 2 * step), "{step}");
         }
-        assert!(!recent.renew_if_cached(2, start + CACHE_TTL * 19));
-        assert!(!recent.renew_if_cached(1, start + CACHE_TTL * 21));
-    }
-
-    #[test]
-    fn a_full_cache_evicts_the_oldest_entries() {
-        let now = Instant::now();
-        let mut recent = TwoGenerationCache::new(now);
-        let last = 3 * CACHE_GENERATION_CAPACITY as u128 + 7;
-        (1..=last).for_each(|key| recent.insert(key, now));
-        assert!(recent.young.len() + recent.old.len() <= 2 * CACHE_GENERATION_CAPACITY);
-        assert!(!recent.renew_if_cached(1, now));
-        assert!(
-            (last - CACHE_GENERATION_CAPACITY as u128..=last).all(|key| recent.renew_if_cached(key, now))
-        );
+        for _ in 0..2 {
+            assert!(!unused.renew(start + CACHE_TTL));
+        }
     }
 }

@@ -19,7 +19,7 @@ use std::{
 use bytes::Bytes;
 use gogate_config::document::Pool as Bounds;
 use gogate_http::{
-    memory::pressure,
+    memory::pressure::Relief,
     net::{io::Io, socket},
     worker::{
         Worker,
@@ -42,6 +42,8 @@ use crate::upstream::{
 
 /// Maximum number of requests that are queued because an endpoint has `max_connections`. Further requests get 503.
 const QUEUED_REQUESTS_MAX: usize = 1024;
+/// The number of requests that may be queued even while memory is scarce, so that ordinary traffic can wait for a new connection.
+const QUEUED_REQUESTS_MIN: usize = 32;
 /// The idle timeout of connections in excess of `max_idle`.
 const SURPLUS_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -285,7 +287,7 @@ impl Pool {
         if queued >= QUEUED_REQUESTS_MAX && !self.is_opening.get() {
             return Err(ProxyError::PoolOverload);
         }
-        if pressure::refuses_queueing(queued) {
+        if queued >= QUEUED_REQUESTS_MIN && Relief::Degrade.is_needed() {
             return Err(ProxyError::OutOfMemory);
         }
         let waiter =
@@ -311,9 +313,10 @@ impl Pool {
         Some(StreamPermit(Rc::clone(self)))
     }
 
-    /// Drops idle connections that are closed, expired or surplus. Drops all idle connections if `is_short`
-    /// reports a shortage of file descriptors.
-    pub(crate) fn sweep(&self, bounds: &Bounds, now: Instant, is_short: bool) {
+    /// Drops idle connections that are closed, expired or surplus. A shortage of memory or file descriptors
+    /// lowers the idle timeout to `idle_time_max`.
+    pub(crate) fn sweep(&self, bounds: &Bounds, now: Instant, idle_time_max: Duration) {
+        let idle_timeout = bounds.idle_timeout.min(idle_time_max);
         let mut idle = self.idle.borrow_mut();
         let before = idle.len();
         // Count the idle connections above `max_idle`. The oldest come first in the list, and get the shorter
@@ -321,9 +324,8 @@ impl Pool {
         let mut surplus = before.saturating_sub(bounds.max_idle);
         idle.retain(|connection| {
             let timeout = match surplus {
-                _ if is_short => Duration::ZERO,
-                0 => bounds.idle_timeout,
-                _ => SURPLUS_IDLE_TIMEOUT.min(bounds.idle_timeout),
+                0 => idle_timeout,
+                _ => SURPLUS_IDLE_TIMEOUT.min(idle_timeout),
             };
             surplus = surplus.saturating_sub(1);
             let idle_for = now.saturating_duration_since(connection.idle_since());
@@ -335,9 +337,8 @@ impl Pool {
         let mut sessions = self.sessions.borrow_mut();
         let before = sessions.len();
         sessions.retain(|session| {
-            let timeout = if is_short { Duration::ZERO } else { bounds.idle_timeout };
             let idle_for = session.idle_since().map(|since| now.saturating_duration_since(since));
-            !session.is_closing() && idle_for.is_none_or(|idle_for| idle_for < timeout)
+            !session.is_closing() && idle_for.is_none_or(|idle_for| idle_for < idle_timeout)
         });
         self.open.remove(before - sessions.len());
     }

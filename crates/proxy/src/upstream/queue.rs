@@ -18,7 +18,7 @@ use std::{
     },
 };
 
-use gogate_http::memory::pressure;
+use gogate_http::memory::pressure::Relief;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -104,7 +104,7 @@ impl WaitQueue {
     /// Adds a request. Returns `None` if the queue is full or memory is scarce, and no other client has more requests in it.
     pub(crate) fn enter(&self, ticket: &Ticket) -> Option<oneshot::Receiver<Wakeup>> {
         let mut requests = self.requests.lock();
-        if requests.len() >= WAITING_REQUESTS_MAX || pressure::is_scarce() {
+        if requests.len() >= WAITING_REQUESTS_MAX || Relief::Degrade.is_needed() {
             let (wanted, displaced) = requests.displace_for(&ticket.lane)?;
             self.wake(&wanted, displaced, Wakeup::Displaced);
         }

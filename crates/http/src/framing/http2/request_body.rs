@@ -11,7 +11,7 @@ use std::{
     time::Instant,
 };
 
-use crate::memory::{Kind, Reservation, pressure};
+use crate::memory::{Kind, Reservation, pressure::Relief};
 
 /// The receive window of a new stream. It exceeds HTTP/2's default window, so a client cannot overrun it
 /// before receiving our SETTINGS.
@@ -33,7 +33,7 @@ static EXTRA_CREDIT_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// Returns the memory that the node has for larger windows, if clients fill the windows that they already have.
 pub(super) fn spare_window_bytes() -> usize {
-    pressure::spare_bytes().saturating_sub(EXTRA_CREDIT_BYTES.load(Ordering::Relaxed))
+    Relief::Shrink.bytes_until_needed().saturating_sub(EXTRA_CREDIT_BYTES.load(Ordering::Relaxed))
 }
 
 #[derive(Debug)]

@@ -11,7 +11,7 @@ use std::{
 use gogate_config::document::Limits;
 use gogate_http::{
     framing::proxy_protocol::Addresses,
-    memory::{pressure, spawn_connection},
+    memory::{pressure::Relief, spawn_connection},
     net::{quic::Quic, quic_input::stream_receive_window},
 };
 use quinn_proto::{DatagramEvent, EcnCodepoint, Incoming, ServerConfig, Transmit, TransportConfig, VarInt};
@@ -197,7 +197,7 @@ impl Receiver {
         // A forged source address must not use up another client's rate, or the listener's connections.
         let has_limits =
             settings.rate.is_some() || settings.budget.is_some() || settings.connections_max < usize::MAX;
-        let is_busy = handshakes.get() >= UNVALIDATED_HANDSHAKES_MAX || pressure::is_half_of_limit_used();
+        let is_busy = handshakes.get() >= UNVALIDATED_HANDSHAKES_MAX || Relief::CloseStalled.is_needed();
         if (has_limits || is_busy) && !incoming.remote_address_validated() {
             return quic.retry(incoming, reply).map_err(|error| quic.ignore(error.into_incoming())).ok();
         }

@@ -2,7 +2,10 @@
 
 use std::{io, net::UdpSocket, pin::pin, rc::Rc, sync::Arc, time::Instant};
 
-use gogate_http::worker::{descriptors::UdpSessionSlot, error::ProxyError};
+use gogate_http::{
+    memory::pressure::Relief,
+    worker::{descriptors::UdpSessionSlot, error::ProxyError},
+};
 use tokio::{io::Interest, sync::oneshot};
 
 use super::{
@@ -79,6 +82,10 @@ fn dispatch(
         None => {
             let (server, listener) = (&sessions.server, &sessions.listener);
             listener.node.check_connection_rate(rules.listener, path.client.ip(), &server.worker)?;
+            // A quiet session is never closed for memory, so sessions would leave no memory for pages.
+            if Relief::Degrade.is_needed() {
+                return Err(ProxyError::TooManyConnections);
+            }
             // The slot comes first, because acquiring a permit may evict an idle HTTP connection.
             let slot = UdpSessionSlot::acquire().ok_or(ProxyError::TooManyConnections)?;
             let node_max = view.table.routing.limits.connections;

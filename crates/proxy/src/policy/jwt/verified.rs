@@ -9,15 +9,14 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use gogate_http::memory::{Kind, Reservation, memory_max};
 use gogate_tls::jose::KeySet;
-use quick_cache::{Equivalent, Weighter, unsync::Cache};
+use quick_cache::Equivalent;
 
 use super::token::Claims;
+use crate::policy::credential_cache::CredentialCache;
 
-/// Maximum size of one worker's cache, and its maximum share of the node's memory.
+/// Maximum size of one worker's cache.
 const CACHE_BYTES_MAX: usize = 64 << 20;
-const MEMORY_DIVISOR: usize = 256;
 
 /// Estimates of an entry's memory, most of which is the parsed claims.
 const ENTRY_OVERHEAD_BYTES: usize = 1024;
@@ -33,17 +32,10 @@ struct Entry {
     claims: Claims,
     /// Prevents another key set from getting the same address.
     _keys: Weak<KeySet>,
-    memory: Reservation,
 }
 
-#[derive(Clone)]
-struct EntrySize;
-
 thread_local! {
-    static CACHE: RefCell<Cache<Key, Entry, EntrySize>> = {
-        let bytes = CACHE_BYTES_MAX.min(memory_max() / MEMORY_DIVISOR);
-        RefCell::new(Cache::with_weighter(bytes / (2 * ENTRY_OVERHEAD_BYTES), bytes as u64, EntrySize))
-    };
+    static CACHE: RefCell<CredentialCache<Key, Entry>> = const { RefCell::new(CredentialCache::new(CACHE_BYTES_MAX)) };
 }
 
 /// Returns the claims of `token` if this worker has verified it with `keys`.
@@ -53,20 +45,19 @@ pub(super) fn get(keys: &Arc<KeySet>, token: &[u8]) -> Option<Claims> {
 
 /// Caches a token. Only an accepted token may be added, so that invalid tokens cannot evict valid ones.
 pub(super) fn insert(keys: &Arc<KeySet>, token: &[u8], claims: &Claims) {
-    let memory = Reservation::new(Kind::Tokens, ENTRY_OVERHEAD_BYTES + BYTES_PER_TOKEN_BYTE * token.len());
-    let entry = Entry { claims: claims.clone(), _keys: Arc::downgrade(keys), memory };
-    CACHE.with_borrow_mut(|cache| cache.insert((Arc::as_ptr(keys).addr(), token.into()), entry));
+    let bytes = ENTRY_OVERHEAD_BYTES + BYTES_PER_TOKEN_BYTE * token.len();
+    let entry = Entry { claims: claims.clone(), _keys: Arc::downgrade(keys) };
+    CACHE.with_borrow_mut(|cache| cache.insert((Arc::as_ptr(keys).addr(), token.into()), entry, bytes));
+}
+
+/// Adapts the capacity of this worker's cache to the node's free memory.
+pub(crate) fn resize_token_cache() {
+    CACHE.with_borrow_mut(CredentialCache::resize);
 }
 
 impl Equivalent<Key> for BorrowedKey<'_> {
     fn equivalent(&self, (keys, token): &Key) -> bool {
         self.0 == *keys && *self.1 == **token
-    }
-}
-
-impl Weighter<Key, Entry> for EntrySize {
-    fn weight(&self, _: &Key, entry: &Entry) -> u64 {
-        entry.memory.bytes() as u64
     }
 }
 

@@ -2,18 +2,16 @@
 
 use std::{
     cell::{Cell, RefCell},
-    fmt,
     rc::Rc,
     sync::Arc,
 };
 
-use hashbrown::HashMap;
 use http::{HeaderName, HeaderValue};
 
 use super::{key::SessionKey, session::SessionId, sessions::Sessions};
-use crate::policy::jwt::Claims;
+use crate::policy::{credential_cache::CredentialCache, jwt::Claims};
 
-/// The estimated size at which the cache is emptied.
+/// Maximum size of one worker's cache.
 const CACHE_BYTES_MAX: usize = 16 << 20;
 /// An entry with its parsed claims takes about this many times the size of its cookie.
 const BYTES_PER_COOKIE_BYTE: usize = 6;
@@ -41,10 +39,9 @@ pub(super) struct CacheKey<'a> {
 
 type Index = (u64, [u8; INDEX_BYTES]);
 
-#[derive(Default)]
+#[derive(Debug)]
 pub(crate) struct SessionCache {
-    entries: RefCell<HashMap<Index, CacheEntry>>,
-    bytes: Cell<usize>,
+    entries: RefCell<CredentialCache<Index, CacheEntry>>,
 }
 
 struct CacheEntry {
@@ -86,25 +83,21 @@ impl SessionCache {
 
     pub(super) fn insert(&self, key: CacheKey<'_>, session_key: Arc<SessionKey>, identity: Rc<Identity>) {
         let Some(index) = key.index() else { return };
-        let mut entries = self.entries.borrow_mut();
-        if self.bytes.get() > CACHE_BYTES_MAX {
-            entries.clear();
-            self.bytes.set(0);
-        }
         let header_bytes: usize = identity.headers.iter().map(|(_, value)| value.len()).sum();
-        self.bytes.set(
-            self.bytes.get() + key.host.len() + key.cookie.len().max(header_bytes) * BYTES_PER_COOKIE_BYTE,
-        );
+        let bytes = key.host.len() + key.cookie.len().max(header_bytes) * BYTES_PER_COOKIE_BYTE;
         let (host, cookie) = (key.host.into(), key.cookie.into());
-        entries.insert(
-            index,
-            CacheEntry { host, cookie, identity, session_key, checked_revision: Cell::new(None) },
-        );
+        let entry = CacheEntry { host, cookie, identity, session_key, checked_revision: Cell::new(None) };
+        self.entries.borrow_mut().insert(index, entry, bytes);
+    }
+
+    /// Adapts the capacity to the node's free memory.
+    pub(crate) fn resize(&self) {
+        self.entries.borrow_mut().resize();
     }
 }
 
-impl fmt::Debug for SessionCache {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("SessionCache").finish_non_exhaustive()
+impl Default for SessionCache {
+    fn default() -> Self {
+        Self { entries: RefCell::new(CredentialCache::new(CACHE_BYTES_MAX)) }
     }
 }

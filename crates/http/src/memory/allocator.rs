@@ -1,0 +1,31 @@
+//! Makes the global allocator return its free pages to the operating system.
+
+use std::{cell::Cell, sync::OnceLock, time::Instant};
+
+use super::ledger;
+
+/// After releasing free pages, a thread waits this many times as long as the release took, which bounds its share of the CPU.
+const PAUSE_FACTOR: u32 = 50;
+
+static RELEASE_FREE_PAGES: OnceLock<fn()> = OnceLock::new();
+
+thread_local! {
+    static NEXT_RELEASE: Cell<Option<Instant>> = const { Cell::new(None) };
+}
+
+/// Sets the function that releases the free pages of the calling thread, and those that no thread owns.
+pub fn register_allocator(release_free_pages: fn()) {
+    RELEASE_FREE_PAGES.get_or_init(|| release_free_pages);
+}
+
+/// Releases free pages and measures the result, unless this thread has just done so.
+pub(super) fn release_free_pages() {
+    let started = Instant::now();
+    if let Some(release) = RELEASE_FREE_PAGES.get()
+        && NEXT_RELEASE.get().is_none_or(|next| started >= next)
+    {
+        release();
+        ledger::measure();
+        NEXT_RELEASE.set(Some(started + started.elapsed() * PAUSE_FACTOR));
+    }
+}
