@@ -22,7 +22,7 @@ pub(super) fn log_choice(workers: usize) {
         workers,
         cores = cores(),
         memory_limit_mib,
-        "starting workers; the default is one for each core, but at most one for each 32 MiB"
+        "chose the number of workers; the default is one for each core, but at most one for each 32 MiB"
     );
     if workers > affordable {
         warn!(

@@ -21,7 +21,8 @@ const METRICS_DOC: &str = include_str!("../../docs/metrics.md");
 /// Returns the labels and type of each metric in docs/metrics.md.
 fn documented_metrics() -> BTreeMap<&'static str, (BTreeSet<&'static str>, &'static str)> {
     let row =
-        Regex::new(r"(?m)^\| `(gogate_\w+)(?:\{([\w,]+)\})?` \| (counter|gauge|histogram) \| .").unwrap();
+        Regex::new(r"(?m)^\| `((?:gogate|process)_\w+)(?:\{([\w,]+)\})?` \| (counter|gauge|histogram) \| .")
+            .unwrap();
     let rows = row.captures_iter(METRICS_DOC).map(|row| {
         let labels = row.get(2).map_or("", |labels| labels.as_str()).split(',');
         let labels = labels.filter(|label| !label.is_empty()).collect();
@@ -53,7 +54,8 @@ fn documented_metrics_and_reasons_match_the_source() {
     let found = |pattern: &str, text: &'static str| -> BTreeSet<&str> {
         Regex::new(pattern).unwrap().captures_iter(text).map(|found| found.extract::<1>().1[0]).collect()
     };
-    let names = found(r#""(gogate_\w+)""#, include_str!("../../crates/telemetry/src/metrics.rs"));
+    let mut names = found(r#""(gogate_\w+)""#, include_str!("../../crates/telemetry/src/metrics.rs"));
+    names.extend(found(r#""(process_\w+)""#, include_str!("../../crates/telemetry/src/process.rs")));
     assert!(names.len() > 30, "{names:?}");
     let documented = documented_metrics().into_keys().collect();
     let missing: Vec<_> = names.difference(&documented).collect();
