@@ -116,7 +116,8 @@ def test_stalled_downloads_of_a_file_are_closed_and_start_few_threads(gateway):
 
     threads = count_threads()
     with contextlib.ExitStack() as clients:
-        for _ in range(CLIENTS):
+        # A stalled download needs less memory than the other loads.
+        for _ in range(2 * CLIENTS):
             client = clients.enter_context(socket.socket())
             client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             with contextlib.suppress(ConnectionError):

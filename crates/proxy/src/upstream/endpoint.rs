@@ -299,11 +299,10 @@ impl EndpointState {
         }
     }
 
-    /// Records the result of health checks. An endpoint that recovers has probably restarted, so its ejection and its open circuit
-    /// breaker end. One more failure takes the endpoint out of rotation again.
-    pub(super) fn record_health_check_result(&self, health: Health, now_ms: u64) {
+    /// Records the result of health checks. An endpoint that recovers has probably restarted, so its open circuit breaker admits a
+    /// trial. An ejection continues, because it keeps requests away from an endpoint that flaps, and cannot cause an outage.
+    pub(super) fn record_health_check_result(&self, health: Health) {
         if health == Health::Healthy && self.health() == Health::Unhealthy {
-            self.outlier.end_ejection(now_ms);
             self.breaker.force_half_open();
         }
         self.set_health(health);

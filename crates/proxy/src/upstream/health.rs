@@ -29,7 +29,6 @@ use self::monitor::{HealthEvents, Monitor};
 use crate::{
     shared::Slots,
     upstream::{
-        clock::instant_to_ms,
         endpoint::{EndpointState, Health},
         fastcgi,
         forbidden::ForbiddenAddresses,
@@ -275,7 +274,7 @@ async fn run_checks(
         if let Some(health) =
             streak.record_probe_result(outcome.is_ok(), &check).or(is_first_good.then_some(Health::Healthy))
         {
-            state.record_health_check_result(health, instant_to_ms(Instant::now().into_std()));
+            state.record_health_check_result(health);
         }
     }
 }
