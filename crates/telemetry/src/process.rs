@@ -23,7 +23,8 @@ static START_TIME_SECONDS: LazyLock<Option<f64>> = LazyLock::new(|| {
     Some(boot_time as f64 + ticks / TICKS_PER_SECOND)
 });
 
-/// Returns a value from a kernel file whose lines have the form `name value` or `Name: value kB`. A size is returned in bytes.
+/// Parses the statistic `name` from the text of a kernel file, such as `anon 4096` in `memory.stat` or `VmRSS: 4 kB` in
+/// `/proc/self/status`. A value in kB is converted to bytes. Returns `None` if the statistic is missing or is not a number.
 pub fn statistic(text: &str, name: &str) -> Option<usize> {
     let rest = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix([':', ' ']))?.trim();
     match rest.strip_suffix(" kB") {

@@ -39,7 +39,8 @@ pub(super) struct Meter {
     kernel_file: Option<File>,
     /// The lowest resident memory so far, which is about what the program needs without traffic.
     program_bytes: AtomicUsize,
-    /// How much of the estimated kernel memory the cgroup is charged for. Some kernels do not charge accepted sockets.
+    /// The percentage of the estimated kernel memory that counts against the limit. It is below 100 if the cgroup reports less
+    /// than the estimate, as on kernels that do not charge accepted sockets to the cgroup.
     charged_kernel_percent: AtomicUsize,
     socket_queue_bytes: AtomicUsize,
     neighbour_bytes: AtomicUsize,
@@ -110,7 +111,7 @@ impl Meter {
         };
         self.neighbour_bytes.store(neighbours, Ordering::Relaxed);
         self.socket_queue_bytes.store(socket_queues, Ordering::Relaxed);
-        // The cgroup's figure can only lower the estimate, because it includes caches that the kernel can reclaim.
+        // The cgroup's figure must not raise the estimate, because that figure includes caches that the kernel can reclaim.
         let percent = kernel.map_or(100, |charged| (charged * 100).div_ceil(own.kernel.max(1)).min(100));
         self.charged_kernel_percent.store(percent, Ordering::Relaxed);
     }

@@ -261,7 +261,7 @@ impl NewConnection {
         if let Err(error) = node.check_connection_rate(&settings, client.ip(), worker) {
             return reject_connection(worker, &state, &settings, &tcp, client, &error);
         }
-        // A quiet stream is never closed for memory, so streams would leave no memory for pages.
+        // TCP streams are refused earlier than HTTP requests, because the node never closes a quiet stream to free memory.
         if Relief::Degrade.is_needed() && !settings.destination.is_routes() {
             return reject_connection(
                 worker,

@@ -142,8 +142,8 @@ async fn run_request_pipeline(
     if has_stages(exchange) { start(0, exchange).await } else { action::perform(exchange).await }
 }
 
-/// Returns whether the request asks for a WebSocket or an event stream. Such streams are never closed for memory while they
-/// are quiet, so they would leave no memory for pages.
+/// Returns whether the request opens a WebSocket or an event stream. The node never closes a quiet stream to free memory, so it
+/// must refuse new streams earlier than other requests. Otherwise streams could take all of its memory.
 fn opens_long_lived_stream(parts: &Parts) -> bool {
     upgrade::requested_upgrade(parts).is_some()
         || parts.headers.get(ACCEPT).is_some_and(|accepted| accepted == "text/event-stream")

@@ -82,7 +82,7 @@ fn dispatch(
         None => {
             let (server, listener) = (&sessions.server, &sessions.listener);
             listener.node.check_connection_rate(rules.listener, path.client.ip(), &server.worker)?;
-            // A quiet session is never closed for memory, so sessions would leave no memory for pages.
+            // Sessions are refused earlier than HTTP requests, because the node never closes a quiet session to free memory.
             if Relief::Degrade.is_needed() {
                 return Err(ProxyError::TooManyConnections);
             }
