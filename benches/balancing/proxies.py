@@ -36,6 +36,11 @@ class Setup:
     slow_start_s: int | None = None
     is_grpc: bool = False
 
+    @property
+    def min_retries(self) -> int:
+        """The minimum of a retry budget. Envoy's default of 3 would refuse the retries after an instance has failed."""
+        return 100 if self.checks_health or not self.retries else 3
+
     def servers(self) -> Iterator[tuple[int, int, bool]]:
         """Yields the port and weight of each instance, and whether it is a backup."""
         for index, port in enumerate(self.ports):
@@ -56,8 +61,9 @@ def gogate(setup: Setup, directory: Path, workers: int) -> Iterator[int]:
         "timeouts": {"connect": f"{CONNECT_TIMEOUT_MS}ms", "request": f"{setup.timeout_s}s"},
         "protocol": "h2c" if setup.is_grpc else "http1",
     }
+    service["pool"] = pool = {"min_retries": setup.min_retries}
     if setup.max_requests:
-        service["pool"] = {"max_requests": setup.max_requests}
+        pool["max_requests"] = setup.max_requests
         service["timeouts"] = {"queue": f"{QUEUE_TIMEOUT_S}s"}
     if setup.checks_health:
         times = {"interval": f"{CHECK_INTERVAL_MS}ms", "timeout": f"{CHECK_TIMEOUT_MS}ms"}
@@ -156,8 +162,7 @@ def envoy_cluster(setup: Setup) -> dict[str, object]:
         )
     ]
     limits = dict.fromkeys(("max_connections", "max_pending_requests", "max_requests"), 100_000)
-    # The retry budget counts concurrent retries. Its default minimum of 3 would refuse the retries after an instance has failed.
-    budget = {"min_retry_concurrency": 100} if setup.checks_health or not setup.retries else {}
+    budget = {"min_retry_concurrency": setup.min_retries}
     cluster: dict[str, Any] = {
         "name": "app",
         "connect_timeout": f"{CONNECT_TIMEOUT_MS / 1000}s",

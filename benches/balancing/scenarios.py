@@ -126,7 +126,7 @@ async def slow_instance(start: StartProxy) -> Score:
     return Score(failures(await clients.arrivals("/", 150, 25)), instances[2].received["/"])
 
 
-@scenario(limit=220)
+@scenario(limit=120)
 async def retry_storm(start: StartProxy) -> Score:
     """All instances respond with 503; 500 requests with retries
 

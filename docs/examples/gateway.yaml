@@ -64,7 +64,7 @@ services:
       - { address: "10.0.9.1:9000", priority: 1 }
     min_healthy_percent: 50
     timeouts: { connect: 2s, request: 60s, idle: 60s, queue: 10s }
-    pool: { max_idle: 128, idle_timeout: 60s, max_connections: 1024, max_requests: 200 }
+    pool: { max_idle: 128, idle_timeout: 60s, max_connections: 1024, max_requests: 200, min_retries: 100 }
     protocol: http1
     health_check:
       { type: http, path: /healthz, expect: [200-299], interval: 5s, timeout: 2s, unhealthy_after: 3, healthy_after: 2 }

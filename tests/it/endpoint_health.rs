@@ -224,12 +224,15 @@ routes: [{{ {route} name: app, service: app }}]",
         let fast = 1 - failing.endpoint;
         failing.respond_with("503 Service Unavailable");
         client.response();
-        client.send("POST / HTTP/1.1\r\nHost: app\r\nContent-Length: 2\r\n\r\na");
-        // This paces the client, and waits for nothing.
-        thread::sleep(Duration::from_millis(1500));
-        client.send("b");
-        service.next().respond();
-        assert_eq!(client.response().text(), fast.to_string());
+        // Only the second slow response in a row raises the latency.
+        for _ in 0..2 {
+            client.send("POST / HTTP/1.1\r\nHost: app\r\nContent-Length: 2\r\n\r\na");
+            // This paces the client, and waits for nothing.
+            thread::sleep(Duration::from_millis(1500));
+            client.send("b");
+            service.next().respond();
+            assert_eq!(client.response().text(), fast.to_string());
+        }
         assert_eq!(service.request(&gateway, "/").1.endpoint, fast, "{route}");
     }
 }
@@ -432,4 +435,107 @@ fn an_ejected_endpoint_with_an_open_circuit_breaker_receives_nothing() {
     let gateway = gateway_with_many_workers(&app_document(&failing, keys, ""));
     (0..5).for_each(|_| assert_eq!(gateway.client().get("/").status(), 503));
     gateway.await_metric("gogate_rejections_total{reason=\"breaker_open\"} 3");
+}
+
+#[test]
+fn an_ejected_endpoint_that_works_replaces_one_that_keeps_responding_with_503() {
+    for balance in ["round_robin", "consistent_hash"] {
+        let service = PacedService::start(2);
+        let keys = &format!("balance: {balance}, outlier: {{ consecutive_errors: 1, eject_for: 1h }},");
+        let gateway = gateway_with_many_workers(&app_document(&service.addresses, keys, ""));
+        let recovered = fail_one_request(&service, &gateway);
+        let statuses = [(); 16].map(|()| {
+            let (mut client, arrival) = service.request(&gateway, "/");
+            let status = if arrival.endpoint == recovered { "200 OK" } else { "503 Service Unavailable" };
+            arrival.respond_with(status);
+            client.response().status()
+        });
+        assert_eq!(statuses[6..], [200; 10], "{balance}");
+    }
+}
+
+#[test]
+fn an_open_circuit_breaker_admits_a_trial_when_its_endpoint_accepts_connections_again() {
+    let (address, keys) = (free_address(), "circuit_breaker: { failures: 1, open_for: 1h },");
+    let gateway = gateway_with_many_workers(&app_document(&[address], keys, ""));
+    assert_eq!([(); 2].map(|()| gateway.client().get("/").status()), [502, 503]);
+    let _listener = TcpListener::bind(address).unwrap();
+    await_half_open(&gateway, address);
+}
+
+#[test]
+fn a_half_open_backup_does_not_hide_the_next_level() {
+    let service = PacedService::start(3);
+    let keys = "pool: { max_requests: 1 }, timeouts: { queue: 1h }, circuit_breaker: { failures: 1, open_for: 1ms },";
+    let mut document = app_document(&service.addresses, keys, "");
+    for (priority, endpoint) in (0..).zip(&mut document.services.get_mut("app").unwrap().endpoints) {
+        endpoint.priority = priority;
+    }
+    let gateway = gateway_with_many_workers(&document);
+    let _long_request = service.request(&gateway, "/long");
+    assert_eq!(fail_one_request(&service, &gateway), 1);
+    await_half_open(&gateway, service.addresses[1]);
+    let requests = ["/"; 2].map(|path| service.request(&gateway, path));
+    assert!(requests.iter().any(|(_, arrival)| arrival.endpoint == 2));
+}
+
+#[test]
+fn a_request_waits_for_a_half_open_endpoint_that_is_at_its_limit() {
+    let service = PacedService::start(1);
+    let keys = "pool: { max_requests: 1 }, timeouts: { queue: 1h }, circuit_breaker: { failures: 1, open_for: 1ms },";
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, keys, ""));
+    fail_one_request(&service, &gateway);
+    await_half_open(&gateway, service.addresses[0]);
+    let (_client, trial) = service.request(&gateway, "/trial");
+    let _waiting = send_get(gateway.address(), "/waiting", "");
+    gateway.await_metric("gogate_queued_requests{service=\"app\"} 1");
+    trial.respond();
+    assert_eq!(service.next().path, "/waiting");
+}
+
+#[test]
+fn a_held_request_marks_a_dead_half_open_endpoint_as_down_and_waits_for_it() {
+    let (address, breaker) = (free_address(), "circuit_breaker: { failures: 1, open_for: 1ms },");
+    let gateway = gateway_with_many_workers(&app_document(&[address], breaker, ""));
+    assert_eq!(gateway.client().get("/").status(), 502);
+    await_half_open(&gateway, address);
+    gateway.publish(&app_document(&[address], &format!("{breaker} timeouts: {{ hold: 1h }},"), ""));
+    let mut client = send_get(gateway.address(), "/", "");
+    gateway.await_metric("gogate_held_requests{service=\"app\"} 1");
+    assert_eq!(health_of(&gateway, 0), "unhealthy");
+    serve_one_request(address);
+    assert_eq!(client.response().status(), 204);
+}
+
+#[test]
+fn a_dead_endpoint_does_not_prevent_the_ejection_of_one_that_responds_with_503() {
+    let failing = Upstream::replying("HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n");
+    let (working, keys) = (Upstream::echo(), "outlier: { consecutive_errors: 1, eject_for: 1h },");
+    let gateway = gateway_with_many_workers(&app_document(
+        &[free_address(), failing.address, working.address],
+        keys,
+        "",
+    ));
+    assert_eq!((0..20).filter(|_| gateway.client().get("/").status() == 503).count(), 1);
+}
+
+#[test]
+fn an_open_circuit_breaker_admits_a_trial_when_the_endpoint_that_replaced_it_fails() {
+    let (service, keys) =
+        (PacedService::start(2), "circuit_breaker: { failures: 1, share: 0%, open_for: 1h },");
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, keys, ""));
+    let restarted = fail_one_request(&service, &gateway);
+    // The gateway notes the time of a request only to the last tick of its timer.
+    let opened = Instant::now();
+    loop {
+        let is_last = opened.elapsed() > 5 * TICK;
+        let (mut client, arrival) = service.request(&gateway, "/");
+        arrival.respond();
+        assert_ne!(client.response().text(), restarted.to_string());
+        if is_last {
+            break;
+        }
+    }
+    assert_eq!([(); 2].map(|()| fail_one_request(&service, &gateway)), [1 - restarted, restarted]);
+    assert_eq!(gateway.client().get("/").status(), 503, "there is only one early trial");
 }

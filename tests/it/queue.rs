@@ -199,16 +199,21 @@ routes: [{{ name: app, service: app, policies: [pages] }}]",
 }
 
 #[test]
-fn a_full_endpoint_fails_its_health_check_if_it_freezes() {
+fn a_full_endpoint_whose_probes_time_out_is_reported_and_keeps_its_queue() {
     let service = PacedService::start(1);
     let gateway = gateway_with_many_workers(&app_document(&service.addresses, ONE_AT_A_TIME, ""));
-    let _stream = service.request(&gateway, "/stream");
+    let (_client, stream) = service.request(&gateway, "/stream");
     let check = "health_check: { path: /health, interval: 100ms, timeout: 50ms, unhealthy_after: 1 },";
     gateway.publish(&app_document(&service.addresses, &format!("{ONE_AT_A_TIME} {check}"), ""));
     gateway.await_metric(&format!(
         "gogate_backend_health{{service=\"app\",endpoint=\"{}\"}} 0",
         service.addresses[0]
     ));
+    let _waiting = enqueue(&gateway, &[("/waiting", "")]);
+    stream.respond();
+    // The probes stay unanswered, because closing their connections would fail them.
+    let _probes: Vec<_> =
+        std::iter::repeat_with(|| service.next()).take_while(|arrival| arrival.path != "/waiting").collect();
 }
 
 #[test]

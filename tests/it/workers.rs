@@ -59,8 +59,8 @@ fn slow_start_gives_a_new_endpoint_one_share_on_the_whole_node() {
     assert!((4..=6).contains(&share), "{share} of 55 with a tenth of the weight");
 }
 
-#[test]
-fn all_workers_share_one_retry_budget() {
+/// Returns how many retries 64 clients cause at a service that always fails.
+fn count_retries(service_keys: &str, budget_percent: u32) -> usize {
     let received = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&received);
     let failing = Upstream::start(move |mut peer| {
@@ -69,14 +69,26 @@ fn all_workers_share_one_retry_budget() {
             peer.send("HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n");
         }
     });
-    let route = "retries: { attempts: 10, on: ['503'], backoff: 0ms, budget_percent: 0 },";
-    let gateway = gateway_with_many_workers(&app_document(&[failing.address], "", route));
+    let route =
+        format!("retries: {{ attempts: 10, on: ['503'], backoff: 0ms, budget_percent: {budget_percent} }},");
+    let gateway = gateway_with_many_workers(&app_document(&[failing.address], service_keys, &route));
     let mut clients: Vec<Peer> = (0..64).map(|_| gateway.client()).collect();
     for client in &mut clients {
         assert_eq!(client.get("/").status(), 503);
     }
+    received.load(Ordering::SeqCst) - clients.len()
+}
+
+#[test]
+fn only_the_percentage_of_the_retry_budget_remains_without_a_minimum() {
+    let retries = count_retries("pool: { min_retries: 0 },", 25);
+    assert!((14..=18).contains(&retries), "{retries}");
+}
+
+#[test]
+fn all_workers_share_one_retry_budget() {
     // On a slow machine, the first 100 retries may leave the budget's window.
-    let retries = received.load(Ordering::SeqCst) - clients.len();
+    let retries = count_retries("", 0);
     assert!((100..=200).contains(&retries), "{retries}");
 }
 

@@ -189,6 +189,7 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 5] = [
             "budgets.*.on_partition.<share>",
             "plans.*.on_partition.<share>",
             "services.*.pool.max_requests",
+            "services.*.pool.min_retries",
             "services.*.timeouts.queue",
         ],
     ),

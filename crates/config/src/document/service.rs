@@ -116,6 +116,8 @@ section! {
         max_connections: usize = open(integer_range(1, 1_000_000)).or("1000000"),
         /// Maximum number of requests that one node has in flight at one endpoint. Further requests wait.
         max_requests: Option<u32> = open(integer_range(1, 1_000_000)),
+        /// The retries that one node allows within ten seconds in addition to a route's `retries.budget_percent`.
+        min_retries: u32 = open(integer_range(0, 1_000_000)).or("100"),
     } also {
         /// Maximum number of proxied TCP streams. It equals the `max_connections` key if that is set, and is
         /// unlimited otherwise.

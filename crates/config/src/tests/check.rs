@@ -83,7 +83,14 @@ forwarded: true
     let idle_timeout = Duration::from_secs(10);
     assert_eq!(
         api.pool,
-        Pool { max_idle: 0, idle_timeout, max_connections: 7, max_requests: None, max_streams: 7 }
+        Pool {
+            max_idle: 0,
+            idle_timeout,
+            max_connections: 7,
+            max_requests: None,
+            min_retries: 100,
+            max_streams: 7
+        }
     );
     assert_eq!(document.services["late"].timeouts, Timeouts::default());
     let one = &document.routes[0];
@@ -283,7 +290,7 @@ fn type_errors_report_the_expected_and_actual_type() {
     check(
         "services: { a: 5, b: { pool: true } }",
         "f:1: services.a: expected a mapping with the keys `balance`, `hash_on`, `endpoints`, `discover`, `min_healthy_percent`, `prefer_zone`, `timeouts`, `pool`, `health_check`, `outlier`, `circuit_breaker`, `slow_start`, `sticky`, `protocol`, `fastcgi`, `tls`, `provider`, `send_proxy_protocol`, `allow_loopback`, `subset`, `part` and `shared`, found a single value
-         f:1: services.b.pool: expected a mapping with the keys `max_idle`, `idle_timeout`, `max_connections` and `max_requests`, found a single value",
+         f:1: services.b.pool: expected a mapping with the keys `max_idle`, `idle_timeout`, `max_connections`, `max_requests` and `min_retries`, found a single value",
     );
     check("routes: { a: b }", "f:1: routes: expected a list of routes, found a mapping");
     check(

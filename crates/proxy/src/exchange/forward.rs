@@ -530,9 +530,9 @@ impl<'a> RetryState<'a> {
                 let now = Instant::now();
                 let pause = retry::backoff_delay(retries, self.retries, self.client.worker.random());
                 let in_time = self.until.is_none_or(|until| now + pause < until);
-                (in_time
-                    && self.upstream.plan.traffic.retry_budget().try_spend_retry(retries.budget_percent, now))
-                .then_some(pause)?
+                let (budget, minimum) =
+                    (self.upstream.plan.traffic.retry_budget(), self.upstream.plan.service.pool.min_retries);
+                (in_time && budget.try_spend_retry(retries.budget_percent, minimum, now)).then_some(pause)?
             }
         };
         self.retries += 1;

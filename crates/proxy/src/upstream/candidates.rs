@@ -22,10 +22,13 @@ pub(super) struct Candidates {
     /// ascending order. They receive retries and their sticky sessions.
     pub(super) other_zones: Vec<usize>,
     /// Whether no endpoint is up, so that those with an outage, an ejection or no health check result are better than none. A
-    /// half-open circuit breaker does not count as up, because it admits only one request.
+    /// half-open circuit breaker does not count as up, because it admits only one request. Neither does an endpoint whose
+    /// ejection is overdue.
     pub(super) is_last_resort: bool,
     /// Whether even the last resort has no endpoint without an outage, so that requests must try the endpoints that are down.
     pub(super) are_all_down: bool,
+    /// Whether the only endpoints that are up keep failing. Sessions and keys then try the ejected endpoints too.
+    pub(super) ignores_affinity: bool,
     /// Whether any endpoint's circuit breaker is open or half-open.
     pub(super) has_tripped_breaker: bool,
     /// When the snapshot becomes outdated, because an ejection, an outage or an open circuit breaker expires.
@@ -58,16 +61,21 @@ impl Candidates {
             matches!(endpoint.standing.get(), Standing::Up | Standing::HalfOpen)
         };
         let has_standing = |standing| endpoints.iter().any(|endpoint| endpoint.standing.get() == standing);
-        candidates.is_last_resort = !has_standing(Standing::Up);
+        let is_working = |endpoint: &Rc<LocalEndpoint>| {
+            endpoint.standing.get() == Standing::Up
+                && !(plan.service.outlier.is_some() && endpoint.state.outlier.is_ejection_overdue())
+        };
+        candidates.is_last_resort = !endpoints.iter().any(is_working);
         if candidates.is_last_resort {
             candidates.readmit_ejected_endpoints(plan, endpoints, now_ms);
-            candidates.are_all_down = !has_standing(Standing::LastResort(None));
+            candidates.ignores_affinity = has_standing(Standing::Up);
+            candidates.are_all_down =
+                !has_standing(Standing::Up) && !has_standing(Standing::LastResort(None));
         }
         let has_enough_up = |is_included: &dyn Fn(&PlannedEndpoint) -> bool| {
             let included = all().filter(|(_, planned)| is_included(planned));
-            let (count, up) = included.fold((0, 0), |(count, up), (endpoint, _)| {
-                (count + 1, up + u64::from(endpoint.standing.get() == Standing::Up))
-            });
+            let (count, up) = included
+                .fold((0, 0), |(count, up), (endpoint, _)| (count + 1, up + u64::from(is_working(endpoint))));
             up > 0 && up * 100 >= count * u64::from(plan.service.min_healthy_percent)
         };
         // Backup levels are added until `min_healthy_percent` of the included endpoints are available.

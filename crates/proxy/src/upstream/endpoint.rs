@@ -39,6 +39,7 @@ const CAUSE_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const HANG_SILENCE_MIN_MS: u64 = 3_000;
 
 const SILENCE_ERROR: &str = "it has not responded to any of its last requests";
+const FULL_ERROR: &str = "it is at pool.max_requests, and does not respond to health checks";
 const HANG_ERROR: &str = "it leaves requests unanswered while other endpoints respond";
 
 /// The state of an endpoint, shared by all workers.
@@ -308,6 +309,13 @@ impl EndpointState {
         self.set_health(health);
     }
 
+    /// Records that an endpoint that refused connections accepts them again, so that its open circuit breaker admits a trial.
+    pub(super) fn record_restart(&self) {
+        if self.outage.record_connection() | self.breaker.force_half_open() {
+            self.service.bump_version();
+        }
+    }
+
     /// Ends the endpoint's ejection early.
     pub(crate) fn end_ejection(&self, now_ms: u64) {
         if self.outlier.end_ejection(now_ms) {
@@ -347,6 +355,12 @@ impl EndpointState {
     /// Records that the endpoint has left its trial requests unanswered while other endpoints responded.
     pub(super) fn record_hang(&self, now_ms: u64) {
         self.record_outage(Outage::Hanging, HANG_ERROR, false, now_ms);
+    }
+
+    /// Records that health probes keep timing out while the endpoint is at `pool.max_requests`.
+    pub(super) fn record_unanswered_probes(&self, now_ms: u64) {
+        let kind = self.outage.current(now_ms).map_or(Outage::Hanging, |outage| outage.kind);
+        self.record_outage(kind, FULL_ERROR, false, now_ms);
     }
 
     #[cold]
@@ -405,8 +419,8 @@ impl EndpointState {
 
     /// Records a successful request. `probe` is true for the probe of a half-open breaker.
     pub(crate) fn record_success(&self, settings: &Service, probe: bool) {
-        if settings.outlier.is_some() {
-            self.outlier.record_success();
+        if settings.outlier.is_some() && self.outlier.record_success() {
+            self.service.bump_version();
         }
         if probe {
             match &settings.circuit_breaker {
@@ -444,10 +458,18 @@ impl EndpointState {
             return false;
         }
         let allowed = ejected_endpoints_max(settings, all.len());
-        let out = all.filter(|state| state.outlier.ejected_until(now_ms).is_some()).count();
-        let ejects = out < allowed && self.outlier.ejected_until(now_ms).is_none();
+        let ejected: Vec<_> = all.filter(|state| state.outlier.ejected_until(now_ms).is_some()).collect();
+        let is_eligible = allowed > 0 && self.outlier.ejected_until(now_ms).is_none();
+        // An endpoint that is down is avoided anyway, so it leaves its share of the ejections to one that responds with errors.
+        let is_down = |state: &Self| state.outage.current(now_ms).is_some();
+        let replaces_down_endpoint = || {
+            !is_down(self) && ejected.iter().any(|state| is_down(state) && state.outlier.end_ejection(now_ms))
+        };
+        let ejects = is_eligible && (ejected.len() < allowed || replaces_down_endpoint());
         if ejects {
             self.outlier.eject(now_ms, settings);
+        }
+        if ejects || (is_eligible && self.outlier.mark_ejection_overdue()) {
             self.service.bump_version();
         }
         self.service.ejecting.store(false, Ordering::Release);
@@ -472,7 +494,9 @@ mod tests {
                 (0..count).map(|_| Arc::new(EndpointState::new(Arc::clone(&service)))).collect();
             let eject = |now| all.iter().filter(|state| state.eject(&settings, all.iter(), now)).count();
             assert_eq!(eject(10), allowed, "of {count}");
-            assert_eq!(service.version(), allowed as u64);
+            let overdue = all.iter().filter(|state| state.outlier.is_ejection_overdue()).count();
+            assert_eq!(overdue, if allowed == 0 { 0 } else { count - allowed });
+            assert_eq!(service.version(), (allowed + overdue) as u64);
             assert_eq!(eject(1_009), 0, "they are still out");
             assert_eq!(eject(1_010), allowed, "they have returned");
         }

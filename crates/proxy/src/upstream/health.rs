@@ -7,6 +7,7 @@
 
 pub(crate) mod http2;
 pub(crate) mod monitor;
+mod restarts;
 pub(crate) mod snapshot;
 
 use std::{collections::HashMap, io, mem, sync::Arc, time::Duration};
@@ -29,12 +30,13 @@ use self::monitor::{HealthEvents, Monitor};
 use crate::{
     shared::Slots,
     upstream::{
+        clock::instant_to_ms,
         endpoint::{EndpointState, Health},
         fastcgi,
         forbidden::ForbiddenAddresses,
         plan::{PlannedEndpoint, Upstream},
         target::Target,
-        transport::Transport,
+        transport::{Transport, probe_proxy_header},
     },
 };
 
@@ -51,10 +53,6 @@ const CONCURRENT_PROBES_PER_SERVICE_MAX: [usize; 2] = [32, CONCURRENT_PROBES_PER
 /// Maximum number of bytes read to find the status line. A short response is read whole, so that closing the
 /// socket does not send a reset.
 const RESPONSE_BYTES_MAX: usize = 8 << 10;
-
-/// The PROXY protocol header of a probe. It names no client (`UNKNOWN` in version 1, `LOCAL` in version 2).
-const PROXY_HEADER_V1: &[u8] = b"PROXY UNKNOWN\r\n";
-const PROXY_HEADER_V2: &[u8] = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 
 /// A handle to the health check thread, which stops when the handle is dropped.
 #[derive(Debug)]
@@ -73,6 +71,7 @@ struct HealthCheckTask {
     check: HealthCheck,
     proxy_protocol: Option<ProxyProtocol>,
     transport: Transport,
+    max_requests: Option<u32>,
     task: AbortHandle,
 }
 
@@ -108,7 +107,7 @@ impl Prober {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let metrics = runtime.metrics();
         let events = HealthEvents::default();
-        runtime.spawn(Monitor::run(updates.clone(), Arc::clone(&events)));
+        runtime.spawn(Monitor::run(updates.clone(), Arc::clone(&events), Arc::clone(&forbidden)));
         std::thread::Builder::new().name("proxy-health".into()).spawn(move || {
             runtime.block_on(async move {
                 let pools = ProbePermits::new_permit_pools();
@@ -159,6 +158,7 @@ impl RunningHealthChecks {
                 let same = before.remove(&key).filter(|same| {
                     same.target == endpoint.target
                         && same.check == *check
+                        && same.max_requests == upstream.service.pool.max_requests
                         && same.proxy_protocol == upstream.service.send_proxy_protocol
                         && same.transport == upstream.transport
                         && same.transport.fastcgi == upstream.transport.fastcgi
@@ -181,16 +181,18 @@ impl RunningHealthChecks {
     ) -> HealthCheckTask {
         let (state, target) = (Arc::clone(&endpoint.state), endpoint.target.clone());
         let (proxy_protocol, transport) = (upstream.service.send_proxy_protocol, upstream.transport.clone());
+        let max_requests = upstream.service.pool.max_requests;
         let work = run_checks(
             Arc::clone(&upstream.name),
             target.clone(),
             (check.clone(), proxy_protocol, transport.clone()),
+            max_requests,
             Arc::clone(&state),
             Arc::clone(permits),
             Arc::clone(&self.forbidden),
         );
         let task = tokio::spawn(work).abort_handle();
-        HealthCheckTask { state, target, check: check.clone(), proxy_protocol, transport, task }
+        HealthCheckTask { state, target, check: check.clone(), proxy_protocol, transport, max_requests, task }
     }
 }
 
@@ -232,6 +234,7 @@ async fn run_checks(
     service: Arc<str>,
     target: Target,
     (check, proxy_protocol, transport): (HealthCheck, Option<ProxyProtocol>, Transport),
+    max_requests: Option<u32>,
     state: Arc<EndpointState>,
     permits: Arc<ProbePermits>,
     forbidden: Arc<ForbiddenAddresses>,
@@ -241,6 +244,8 @@ async fn run_checks(
     // After an unhealthy endpoint registers again, it may have restarted. This counts down the probes during
     // which it is checked more often and one success makes it healthy.
     let mut recovery_probes_left: u32 = 0;
+    let is_full = || max_requests.is_some_and(|limit| state.load.in_flight() >= limit);
+    let mut timeouts_while_full = 0;
     loop {
         tokio::select! {
             () = tokio::time::sleep_until(due) => recovery_probes_left = recovery_probes_left.saturating_sub(1),
@@ -252,13 +257,26 @@ async fn run_checks(
         due = Instant::now() + jittered(interval);
         let outcome = {
             let _permit = permits.acquire().await;
+            let was_full = is_full();
             let probing = probe(&target, &check, proxy_protocol, &transport, &forbidden);
             match tokio::time::timeout(check.timeout, probing).await {
                 Ok(Some(outcome)) => outcome,
                 Ok(None) => continue,
+                // The probe may only be waiting behind long requests. Unlike an unhealthy endpoint, a hanging one keeps its queue,
+                // and returns with its next response.
+                Err(_) if was_full || is_full() => {
+                    timeouts_while_full += 1;
+                    if timeouts_while_full >= check.unhealthy_after {
+                        state.record_unanswered_probes(instant_to_ms(Instant::now().into()));
+                    }
+                    continue;
+                }
                 Err(_) => Err("no response in time".to_owned()),
             }
         };
+        if outcome.is_ok() && mem::take(&mut timeouts_while_full) >= check.unhealthy_after {
+            state.record_response(false, instant_to_ms(Instant::now().into()));
+        }
         let endpoint = &*target.address;
         match &outcome {
             Err(reason) => {
@@ -306,12 +324,7 @@ async fn handshake_and_probe(
     if check.r#type == Probe::Tcp {
         return Ok(());
     }
-    let announced = match proxy_protocol {
-        None => &b""[..],
-        Some(ProxyProtocol::V1) => PROXY_HEADER_V1,
-        Some(ProxyProtocol::V2) => PROXY_HEADER_V2,
-    };
-    tcp.write_all(announced).await.map_err(|error| connection_error(&error))?;
+    tcp.write_all(probe_proxy_header(proxy_protocol)).await.map_err(|error| connection_error(&error))?;
     let Some(tls) = &transport.tls else { return send_probe(tcp, target, check, transport).await };
     let name = tls.server_name(&target.host)?;
     let stream = TlsConnector::from(tls.config()).connect(name, tcp).await;

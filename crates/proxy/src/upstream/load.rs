@@ -37,6 +37,7 @@ pub(crate) struct Load {
     /// The bits of an `f64`. Concurrent samples may overwrite each other, which a moving average tolerates.
     latency_ns: AtomicU64,
     measured_ms: AtomicU64,
+    previous_response_ns: AtomicU64,
 }
 
 /// The progress of an endpoint's slow start.
@@ -84,6 +85,14 @@ impl Load {
 
     pub(super) fn remove_requests(&self, count: u32) {
         self.counter().fetch_sub(count, SeqCst);
+    }
+
+    /// Records the shorter of the last two response times as a latency sample. One slow request, such as a report, would otherwise
+    /// keep all requests away from a fast endpoint for a minute.
+    pub(super) fn record_response_time(&self, time: Duration, now_ms: u64) {
+        let previous_ns = self.previous_response_ns.swap(time.as_nanos() as u64, Relaxed);
+        let sample = if previous_ns == 0 { time } else { time.min(Duration::from_nanos(previous_ns)) };
+        self.record_latency(sample, now_ms);
     }
 
     /// Records a latency sample. The average jumps up to a higher sample, and decays towards a lower one.
@@ -154,6 +163,16 @@ mod tests {
         assert!((30e6..40e6).contains(&mean), "{mean}");
         load.record_latency(Duration::from_millis(50), 10_000);
         assert_eq!(load.latency_ns(), 50e6);
+    }
+
+    #[test]
+    fn peak_ewma_rises_only_with_the_second_slow_response_in_a_row() {
+        let load = Load::default();
+        let latencies = [1, 1, 5_000, 1, 5_000, 4_000].map(|ms| {
+            load.record_response_time(Duration::from_millis(ms), 0);
+            load.latency_ns() / 1e6
+        });
+        assert_eq!(latencies, [1.0, 1.0, 1.0, 1.0, 1.0, 4_000.0]);
     }
 
     #[test]

@@ -79,6 +79,11 @@ impl OutageState {
         CurrentOutage::from_bits(self.word.load(Acquire), now_ms)
     }
 
+    /// Returns the kind of the outage that no success has ended, even if that outage has expired.
+    pub(super) fn latest_kind(&self) -> Option<Outage> {
+        self.current(0).map(|outage| outage.kind)
+    }
+
     /// Begins or continues an outage, and returns whether its kind is new.
     ///
     /// The pause between trials does not grow if the failure `is_harmless`, which means that the request lost no time and can

@@ -6,7 +6,7 @@
 
 use std::{
     sync::atomic::{
-        AtomicU32, AtomicU64,
+        AtomicBool, AtomicU32, AtomicU64,
         Ordering::{Acquire, Relaxed, Release},
     },
     time::Duration,
@@ -27,6 +27,7 @@ pub(crate) struct OutlierState {
     in_a_row: AtomicU32,
     ejections: AtomicU32,
     until_ms: AtomicU64,
+    is_ejection_overdue: AtomicBool,
 }
 
 impl OutlierState {
@@ -35,10 +36,22 @@ impl OutlierState {
         Some(self.until_ms.load(Acquire)).filter(|until| *until > now_ms)
     }
 
-    pub(crate) fn record_success(&self) {
+    /// Returns whether the endpoint keeps failing, and would be ejected if other ejections had not used up `max_ejected_percent`.
+    pub(super) fn is_ejection_overdue(&self) -> bool {
+        self.is_ejection_overdue.load(Relaxed)
+    }
+
+    /// Records that `max_ejected_percent` has prevented an ejection, and returns whether that is new.
+    pub(super) fn mark_ejection_overdue(&self) -> bool {
+        !self.is_ejection_overdue.swap(true, Relaxed)
+    }
+
+    /// Counts a success, and returns whether an ejection was overdue until now.
+    pub(crate) fn record_success(&self) -> bool {
         if self.in_a_row.load(Relaxed) != 0 {
             self.in_a_row.store(0, Relaxed);
         }
+        self.is_ejection_overdue() && self.is_ejection_overdue.swap(false, Relaxed)
     }
 
     /// Counts an error, and returns whether the ejection threshold is reached.
@@ -71,6 +84,7 @@ impl OutlierState {
         let longest = EJECTION_DURATION_MAX.max(settings.eject_for);
         let time = settings.eject_for.saturating_mul(ejections).min(longest);
         self.ejections.store(ejections, Relaxed);
+        self.is_ejection_overdue.store(false, Relaxed);
         self.in_a_row.store(0, Relaxed);
         self.until_ms.store(now_ms + time.as_millis() as u64, Release);
         time

@@ -22,9 +22,6 @@ const FAILOVERS_MAX: u32 = 16;
 const FAILOVERS_DURING_OUTAGE_MAX: u32 = 3;
 /// Maximum back-off, as a multiple of the initial back-off.
 const BACKOFF_MULTIPLIER_MAX: u32 = 10;
-/// Retries per second that the retry budget allows on top of its percentage of requests, so that low-traffic
-/// services can retry too.
-const BASE_RETRIES_PER_SECOND: u64 = 10;
 /// The length of the retry budget's sliding window.
 const RETRY_BUDGET_WINDOW_SECONDS: u64 = 10;
 
@@ -119,11 +116,11 @@ impl Budget {
         self.requests.add(current_bucket(now));
     }
 
-    /// Takes one retry from the retry budget. Returns false if the budget is exhausted.
-    pub(crate) fn try_spend_retry(&self, percent: u32, now: Instant) -> bool {
+    /// Takes one retry from the retry budget, which is `percent` of the requests plus `minimum`. Returns false if the budget
+    /// is exhausted.
+    pub(crate) fn try_spend_retry(&self, percent: u32, minimum: u32, now: Instant) -> bool {
         let bucket = current_bucket(now);
-        let allowed = self.requests.sum(bucket) * u64::from(percent) / 100
-            + BASE_RETRIES_PER_SECOND * RETRY_BUDGET_WINDOW_SECONDS;
+        let allowed = self.requests.sum(bucket) * u64::from(percent) / 100 + u64::from(minimum);
         // Each worker that checks at the same moment can exceed the budget by one retry.
         let is_allowed = self.retries.sum(bucket) < allowed;
         if is_allowed {
@@ -161,8 +158,8 @@ mod tests {
         let budget = Budget::default();
         let now = crate::upstream::clock::instant_from_ms(5_500);
         let at = |seconds| now + Duration::from_secs(seconds);
-        let taken = |now| (0..10_000).take_while(|_| budget.try_spend_retry(20, now)).count();
-        assert_eq!(taken(at(0)), 100, "without requests, ten for each of ten seconds");
+        let taken = |now| (0..10_000).take_while(|_| budget.try_spend_retry(20, 100, now)).count();
+        assert_eq!(taken(at(0)), 100, "without requests, only the minimum is allowed");
         (0..1_000).for_each(|_| budget.count_request(at(1)));
         assert_eq!(taken(at(1)), 200);
         assert_eq!(taken(at(9)), 0);

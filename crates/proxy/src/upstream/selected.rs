@@ -11,7 +11,7 @@ use http::StatusCode;
 
 use crate::upstream::{
     clock::instant_to_ms,
-    local_endpoint::LocalEndpoint,
+    local_endpoint::{LocalEndpoint, Standing},
     pool::Pool,
     retry::RetryReason,
     selector::{AdmittedRequest, EndpointSelector},
@@ -35,8 +35,8 @@ pub(crate) struct SelectedEndpoint {
     since_ms: u64,
     /// Whether this is the one trial request that a half-open circuit breaker admits.
     is_probe: Cell<bool>,
-    /// Whether the endpoint had an outage when it was selected.
-    was_down: bool,
+    /// The endpoint's standing when it was selected.
+    standing: Standing,
     /// Whether the attempt has been counted as a success.
     has_succeeded: Cell<bool>,
     /// When the endpoint last received a part of the request. It is `None` unless the balancer measures latency.
@@ -55,7 +55,7 @@ impl SelectedEndpoint {
     ) -> Self {
         Self {
             selector: Rc::downgrade(selector),
-            was_down: endpoint.standing.get().outage().is_some(),
+            standing: endpoint.standing.get(),
             endpoint,
             since,
             since_ms,
@@ -86,7 +86,7 @@ impl SelectedEndpoint {
 
     /// Returns whether the endpoint had an outage when it was selected, so that the attempt is a trial or a last resort.
     pub(crate) fn was_down(&self) -> bool {
-        self.was_down
+        self.standing.outage().is_some()
     }
 
     /// Returns a value that counts the request as in flight instead of this one, and receives the rest of its outcome.
@@ -145,25 +145,29 @@ impl SelectedEndpoint {
         if is_successful {
             plan.traffic.responses.record_success(&state.stall, self.since_ms, tick_ms);
         }
-        state.record_response(self.was_down, tick_ms);
+        state.record_response(self.was_down(), tick_ms);
         if let Some(breaker) = &plan.service.circuit_breaker {
             self.endpoint.breaker_success_counter().record_success(tick_ms, breaker);
         }
         state.record_success(&plan.service, self.is_probe.take());
+        if is_successful && self.standing != Standing::Up {
+            // A last resort that works returns, so that an endpoint that still fails can be ejected instead.
+            state.end_ejection(tick_ms);
+        }
         if let Some(start) = self.latency_start.get() {
             let now = Instant::now();
-            state.load.record_latency(now.saturating_duration_since(start), instant_to_ms(now));
+            state.load.record_response_time(now.saturating_duration_since(start), instant_to_ms(now));
         }
     }
 
     /// Records the response to a request that has been cancelled. The response shows only that the endpoint works.
     pub(crate) fn record_late_response(&self) {
-        self.endpoint.state.record_response(self.was_down, instant_to_ms(Instant::now()));
+        self.endpoint.state.record_response(self.was_down(), instant_to_ms(Instant::now()));
     }
 
     /// Records a response that reports the endpoint as unavailable, such as 503.
     pub(crate) fn record_unavailable_response(&self, error: &str) {
-        self.endpoint.state.record_response(self.was_down, instant_to_ms(Instant::now()));
+        self.endpoint.state.record_response(self.was_down(), instant_to_ms(Instant::now()));
         self.count_failure(error);
     }
 
@@ -190,7 +194,7 @@ impl SelectedEndpoint {
                 now_ms,
             );
         } else {
-            state.record_unanswered_request(self.was_down, self.since_ms, now_ms);
+            state.record_unanswered_request(self.was_down(), self.since_ms, now_ms);
         }
     }
 

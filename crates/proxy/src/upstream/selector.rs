@@ -149,6 +149,7 @@ impl EndpointSelector {
     #[cold]
     fn refresh_candidates(&mut self, now_ms: u64) {
         self.plan.limit_ejections(now_ms);
+        self.plan.retry_breakers_as_last_resort(now_ms);
         // Read the change counter before the endpoint states, so that a concurrent health change triggers
         // another refresh.
         self.version = self.plan.state.version();
@@ -200,6 +201,7 @@ impl EndpointSelector {
         let mut admission = Admission::new(&self.plan, query, self.candidates.are_all_down, now_ms);
         admission.is_behind_queue = is_behind_queue;
         if (query.pinned.is_some() || query.hash.is_some())
+            && !self.candidates.ignores_affinity
             && let Some(result) = self.choose_by_affinity(query, &mut admission)
         {
             return result;

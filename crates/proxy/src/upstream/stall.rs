@@ -87,6 +87,11 @@ impl UnansweredRequests {
 }
 
 impl ServiceResponses {
+    /// Returns whether a request that was sent after `since_ms` has succeeded at any endpoint.
+    pub(super) fn has_succeeded_since(&self, since_ms: u64) -> bool {
+        self.newest_answered_ms.load(Relaxed) > since_ms
+    }
+
     /// Records a successful response to a request that was sent at `sent_ms`, before `endpoint` records that response. Errors must
     /// not be recorded, because an endpoint that fails quickly would make the working ones look stalled.
     #[inline]

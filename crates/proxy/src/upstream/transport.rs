@@ -8,7 +8,7 @@ use std::{collections::HashSet, io, sync::Arc};
 
 use gogate_config::{
     certificates::ValidatedCertificate,
-    document::{self, ServiceProtocol},
+    document::{self, ProxyProtocol, ServiceProtocol},
 };
 use gogate_http::{
     net::{io::Io, tls::TlsStream},
@@ -178,5 +178,14 @@ impl HandshakeError {
             None => (ProxyError::TlsFailed, error.to_string()),
         };
         Self { error, reason }
+    }
+}
+
+/// Returns the PROXY protocol header of a probe. It names no client (`UNKNOWN` in version 1, `LOCAL` in version 2).
+pub(super) fn probe_proxy_header(version: Option<ProxyProtocol>) -> &'static [u8] {
+    match version {
+        None => b"",
+        Some(ProxyProtocol::V1) => b"PROXY UNKNOWN\r\n",
+        Some(ProxyProtocol::V2) => b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0",
     }
 }

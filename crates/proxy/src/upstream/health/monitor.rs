@@ -18,11 +18,13 @@ use tokio::{
 };
 use tracing::{info, warn};
 
+use super::restarts::RestartWatches;
 use crate::{
     shared::Slots,
     upstream::{
         clock::{instant_from_ms, instant_to_ms},
         endpoint::{Availability, Condition},
+        forbidden::ForbiddenAddresses,
         outage::Outage,
         plan::{PlannedEndpoint, Upstream},
     },
@@ -53,6 +55,7 @@ pub(crate) type HealthEvents = Arc<Mutex<VecDeque<HealthEvent>>>;
 pub(super) struct Monitor {
     services: Slots<Arc<Upstream>>,
     events: HealthEvents,
+    restarts: RestartWatches,
     /// Notified when the state of any service changes.
     changed: Arc<Notify>,
     /// The earliest time at which a condition changes by itself, such as the end of an ejection.
@@ -61,9 +64,18 @@ pub(super) struct Monitor {
 
 impl Monitor {
     /// Reports changes until the sender of `updates` is dropped.
-    pub(super) async fn run(mut updates: watch::Receiver<Slots<Arc<Upstream>>>, events: HealthEvents) {
-        let mut monitor =
-            Self { services: Slots::default(), events, changed: Arc::default(), expires_at_ms: None };
+    pub(super) async fn run(
+        mut updates: watch::Receiver<Slots<Arc<Upstream>>>,
+        events: HealthEvents,
+        forbidden: Arc<ForbiddenAddresses>,
+    ) {
+        let mut monitor = Self {
+            services: Slots::default(),
+            events,
+            restarts: RestartWatches::new(forbidden),
+            changed: Arc::default(),
+            expires_at_ms: None,
+        };
         let mut next_scan = Instant::now();
         loop {
             tokio::select! {
@@ -93,9 +105,11 @@ impl Monitor {
     /// Inspects the services whose settings or endpoints have changed.
     fn follow(&mut self, services: &Slots<Arc<Upstream>>) {
         let previous = mem::replace(&mut self.services, services.clone());
-        for upstream in
-            services.differences(&previous, Arc::ptr_eq).into_iter().filter_map(|index| services.get(index))
-        {
+        let changed = services.differences(&previous, Arc::ptr_eq);
+        for upstream in changed.iter().filter_map(|index| previous.get(*index)) {
+            self.restarts.remove(&upstream.name);
+        }
+        for upstream in changed.into_iter().filter_map(|index| services.get(index)) {
             upstream.state.attach_monitor(&self.changed);
             self.inspect(upstream, instant_to_ms(Instant::now()));
             self.note_expiry(upstream);
@@ -119,7 +133,7 @@ impl Monitor {
             self.expires_at_ms.into_iter().chain(upstream.state.report_expires_at_ms()).min();
     }
 
-    fn inspect(&self, upstream: &Upstream, now_ms: u64) {
+    fn inspect(&mut self, upstream: &Arc<Upstream>, now_ms: u64) {
         let (service, version) = (&*upstream.service, upstream.state.version());
         let mut expires_at_ms = None;
         for endpoint in &upstream.endpoints {
@@ -133,6 +147,7 @@ impl Monitor {
                 self.report(&upstream.name, endpoint, before, condition);
             }
         }
+        self.restarts.update(upstream, now_ms);
         upstream.state.mark_reported(version, expires_at_ms);
     }
 

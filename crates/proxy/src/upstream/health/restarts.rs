@@ -1,0 +1,97 @@
+//! Detects the restart of an endpoint whose circuit breaker opened because it refused connections.
+//!
+//! Such an endpoint receives no requests, and a health check can miss a short restart. A restart of a few seconds would otherwise
+//! keep the endpoint out of use for all of `open_for`.
+
+use std::{
+    collections::HashMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tokio::{
+    io::AsyncWriteExt,
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+use tokio_rustls::TlsConnector;
+
+use crate::upstream::{
+    breaker::BreakerState,
+    clock::instant_to_ms,
+    forbidden::ForbiddenAddresses,
+    outage::Outage,
+    plan::{PlannedEndpoint, Upstream},
+    transport::probe_proxy_header,
+};
+
+const CONNECT_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of endpoints of one service that are watched. The others return after `open_for`.
+const WATCHED_ENDPOINTS_MAX: usize = 32;
+
+/// The tasks that wait for restarts, by service name.
+pub(super) struct RestartWatches {
+    services: HashMap<Arc<str>, JoinSet<()>>,
+    forbidden: Arc<ForbiddenAddresses>,
+}
+
+impl RestartWatches {
+    pub(super) fn new(forbidden: Arc<ForbiddenAddresses>) -> Self {
+        Self { services: HashMap::new(), forbidden }
+    }
+
+    /// Stops connecting to the endpoints of a service.
+    pub(super) fn remove(&mut self, service: &str) {
+        self.services.remove(service);
+    }
+
+    /// Replaces the tasks of a service whose settings or health have changed.
+    pub(super) fn update(&mut self, upstream: &Arc<Upstream>, now_ms: u64) {
+        self.remove(&upstream.name);
+        let service = &upstream.service;
+        if service.circuit_breaker.is_none() {
+            return;
+        }
+        let is_refusing = |endpoint: &&PlannedEndpoint| {
+            is_open(endpoint, now_ms) && endpoint.state.outage.latest_kind() == Some(Outage::Refusing)
+        };
+        for endpoint in upstream.endpoints.iter().filter(is_refusing).take(WATCHED_ENDPOINTS_MAX) {
+            let watch = await_restart(endpoint.clone(), Arc::clone(upstream), Arc::clone(&self.forbidden));
+            self.services.entry(Arc::clone(&upstream.name)).or_default().spawn(watch);
+        }
+    }
+}
+
+fn is_open(endpoint: &PlannedEndpoint, now_ms: u64) -> bool {
+    matches!(endpoint.state.breaker.phase(now_ms), BreakerState::Open(_))
+}
+
+async fn await_restart(
+    endpoint: PlannedEndpoint,
+    upstream: Arc<Upstream>,
+    forbidden: Arc<ForbiddenAddresses>,
+) {
+    while is_open(&endpoint, instant_to_ms(Instant::now())) {
+        let connected =
+            timeout(upstream.service.timeouts.connect, connect(&endpoint, &upstream, &forbidden)).await;
+        if connected == Ok(Some(())) {
+            return endpoint.state.record_restart();
+        }
+        sleep(CONNECT_INTERVAL).await;
+    }
+}
+
+/// Opens and closes a connection. That includes the TLS handshake, because its failure may be what opened the breaker.
+async fn connect(
+    endpoint: &PlannedEndpoint,
+    upstream: &Upstream,
+    forbidden: &ForbiddenAddresses,
+) -> Option<()> {
+    let mut tcp = endpoint.target.connect(forbidden).await.ok()?;
+    tcp.write_all(probe_proxy_header(upstream.service.send_proxy_protocol)).await.ok()?;
+    if let Some(tls) = &upstream.transport.tls {
+        let name = tls.server_name(&endpoint.target.host).ok()?;
+        TlsConnector::from(tls.config()).connect(name, tcp).await.ok()?;
+    }
+    Some(())
+}
