@@ -38,7 +38,6 @@ use crate::{
         leader::LeaderDuties,
         member_watch,
         readiness::ConfigReadiness,
-        topics::Topics,
     },
     platform::ThreadExitReceiver,
     raft::{LogGrowth, LogLimits, LogSpace, RaftHandle, RaftLog, Replica, StateMachineAdapter},
@@ -135,7 +134,7 @@ pub(crate) async fn open_node(
         timers: timers.clone(),
         unreachable: Arc::<Notify>::default(),
     };
-    let topics: Arc<Topics> = before.map_or_else(Arc::default, |before| before.topics.clone());
+    let topics = node_identity.topics.clone();
     let local_topics = topics.clone();
     let local_revision = Box::new(move |topic: &str| local_topics.enforced_revision(topic));
     let admission = NodeAdmission::new(
@@ -254,6 +253,10 @@ impl AssembledNode {
             catch_up::catch_up_whenever_behind(node_identity.clone(), node.clone()),
         ));
         tasks.spawn(run_until_stopped(stop.clone(), member_watch::run(node.clone())));
+        tasks.spawn(run_until_stopped(stop.clone(), {
+            let node = node.clone();
+            async move { node.owners.measure_slow_owners(&node.group).await }
+        }));
         tasks.spawn(run_until_stopped(stop.clone(), heartbeats::resend_to_new_leaders(node.clone())));
         tasks.spawn(run_until_stopped(
             stop.clone(),

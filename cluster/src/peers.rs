@@ -168,19 +168,27 @@ impl PeerService {
         ))))
     }
 
-    /// Returns the running node, after checking that the call names this node's cluster UUID, node id and
-    /// data directory id.
+    /// Returns the running node, after checking that the call is addressed to it.
     fn check_addressed_to_this_node<T>(&self, request: &Request<T>) -> Result<Arc<Node>, Status> {
-        let metadata = request.metadata();
-        let identity = self.node_identity.profile.identity();
-        let text = |name| metadata.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let number = |name| text(name).parse::<u64>().unwrap_or_default();
         let Some(node) = self.node_identity.node() else {
             return Err(Status::unavailable(format!(
                 "node `{}` is not part of a cluster yet",
                 self.node_identity.profile.configured.name
             )));
         };
+        self.check_recipient(request)?;
+        if request.extensions().get::<ConnectionAuth>().is_some_and(|auth| !auth.handshake_done) {
+            node.group.links.record_call_without_handshake();
+        }
+        Ok(node)
+    }
+
+    /// Checks that the call names this node's cluster UUID, node id and data directory id.
+    fn check_recipient<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        let metadata = request.metadata();
+        let identity = self.node_identity.profile.identity();
+        let text = |name| metadata.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let number = |name| text(name).parse::<u64>().unwrap_or_default();
         if text(CLUSTER_UUID_HEADER) != identity.cluster_uuid {
             return Err(self.log_refusal(Status::permission_denied(format!(
                 "node `{}` belongs to cluster {}, not to {}",
@@ -200,10 +208,7 @@ impl PeerService {
                 identity.incarnation
             ))));
         }
-        if request.extensions().get::<ConnectionAuth>().is_some_and(|auth| !auth.handshake_done) {
-            node.group.links.record_call_without_handshake();
-        }
-        Ok(node)
+        Ok(())
     }
 
     /// Checks that a Raft call from a leader or candidate is addressed to this node, and returns the running
@@ -532,7 +537,12 @@ impl Peer for PeerService {
         &self,
         request: Request<v1::TopicRequest>,
     ) -> Result<Response<v1::TopicReply>, Status> {
-        let topics = self.check_addressed_to_this_node(&request)?.topics.clone();
+        let topics = &self.node_identity.topics;
+        if topics.is_permanent(&request.get_ref().topic) {
+            self.check_recipient(&request)?;
+        } else {
+            self.check_addressed_to_this_node(&request)?;
+        }
         let v1::TopicRequest { topic, body } = request.into_inner();
         let body = topics.handle(&topic, body).await.ok_or_else(|| Status::unimplemented("unknown topic"))?;
         Ok(Response::new(v1::TopicReply { body }))

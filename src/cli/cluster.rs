@@ -140,6 +140,12 @@ impl ClusterCommand {
                     if let Some(error) = &node.config_error {
                         eprintln!("{} cannot run all of {error}", node.name);
                     }
+                    if node.state == "stopped" {
+                        let api::ClusterNode { name, admin, .. } = node;
+                        eprintln!(
+                            "{name} has left the consensus, usually because its disk is full or fails: {admin}/readyz?verbose shows the reason"
+                        );
+                    }
                     if let Some(difference) = &node.difference {
                         eprintln!("the state of {} {difference}", node.name);
                     }
@@ -292,11 +298,20 @@ fn nodes_table(cluster: &api::Cluster) -> Table {
 
 /// Explains the effect of having no leader and what the operator can do about it.
 fn no_leader_message(cluster: &api::Cluster) -> String {
+    if let Some(leader) = cluster.nodes.iter().find(|node| node.state == "leader") {
+        return format!(
+            "nothing can be changed through this node, because it has left the consensus: use the leader {} at {}",
+            leader.name, leader.admin
+        );
+    }
     let voters: Vec<_> = cluster.nodes.iter().filter(|node| node.role == "voter").collect();
+    let stopped = voters.iter().filter(|node| node.state == "stopped").count();
     let responding = voters.iter().filter(|node| node.state != "unreachable").count();
     let needed = voters.len() / 2 + 1;
     let next = if responding < needed {
         "start one of the others, or confirm a moved one with `gogate cluster add ADDRESS`; if they are lost for good, see `gogate cluster recover --help`"
+    } else if responding - stopped < needed {
+        "the stopped nodes do not vote until their disks work and have free space"
     } else {
         "an election is in progress; if it lasts, `/readyz?verbose` at each node shows why it does not vote"
     };

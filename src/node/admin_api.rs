@@ -6,6 +6,7 @@ use arc_swap::ArcSwap;
 use gogate_admin::{
     auth::Access,
     context::{Context, SharedStartupState, Start},
+    peer_comparison,
     server::connection::{Serves, serve},
 };
 use gogate_control::watch::Watches;
@@ -55,6 +56,7 @@ impl AdminApi {
     /// components that its handlers use.
     pub(super) fn open(mut self, context: Context, watches: Arc<Watches>, components: &mut Components) {
         let _ = self.start.context.set(context);
+        components.start("peer comparison", peer_comparison::run(self.start.clone()));
         components.on_stop(async move {
             watches.close();
             let _ = self.stop.send(true);

@@ -137,6 +137,36 @@ fn a_node_with_a_full_disk_stays_unready_beside_a_newer_node_without_a_majority(
 }
 
 #[test]
+fn only_the_node_that_has_missed_a_change_is_unready_when_all_disks_are_full() {
+    let mut cluster = TestCluster::start(3);
+    cluster.apply(0, DOCUMENT);
+    let leader = cluster.leader();
+    let [outdated, other] = [1, 2].map(|step| (leader + step) % 3);
+    let await_line = |cluster: &TestCluster, node, line| {
+        eventually(DETECTION_TIMEOUT, line, || readyz_contains(cluster, node, line));
+    };
+    cluster.fill_disk(outdated, true);
+    await_line(&cluster, outdated, "[-] consensus");
+    cluster.apply(leader, &DOCUMENT.replace("name: all", "name: renamed"));
+    cluster.fill_disk(leader, true);
+    await_line(&cluster, leader, "[-] consensus");
+    // The third node would not notice a full disk, because it has nothing to write without a leader.
+    cluster.kill(other);
+    await_line(&cluster, leader, "\nready");
+    eventually(DETECTION_TIMEOUT, "the status names the disks", || {
+        match cluster.cli(Some(leader), &["cluster", "status"]) {
+            (_, table, errors)
+                if table.matches("stopped").count() >= 2 && errors.matches("disk is full").count() == 2 =>
+            {
+                Ok(())
+            }
+            other => Err(format!("{other:?}")),
+        }
+    });
+    assert_eq!(get(cluster.admin(outdated), "/readyz").unwrap().status, 503);
+}
+
+#[test]
 fn single_node_survives_a_full_disk() {
     let (mut cluster, service) = (TestCluster::start(1), TestService::start("echo"));
     cluster.apply(0, DOCUMENT);

@@ -9,12 +9,17 @@
 //! owner is skipped for a while, and its successor counts only the usage reported from then on.
 //! docs/limits.md describes the resulting inaccuracy.
 
-use std::{collections::BTreeMap, fmt, sync::OnceLock, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::OnceLock,
+    time::Duration,
+};
 
 use futures_util::future::{BoxFuture, join_all};
 use gogate_proto::v1;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::{sync::Notify, time::Instant};
 
 use crate::{
     consensus::group::RaftGroup,
@@ -28,6 +33,10 @@ const USAGE_REPORT_TIMEOUT: Duration = Duration::from_millis(200);
 /// Timeout for asking the node that counts a rate limit whether a request is allowed. The client's request
 /// waits meanwhile.
 const ADMISSION_CALL_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The timeouts of calls to an owner are extended by twice its round trip, up to this round trip. Otherwise, each of several distant
+/// nodes would consider the others unresponsive, and admit the whole limit.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(1);
 
 /// Maximum number of nodes that are called to decide whether one request is within its rate limit.
 const OWNER_ATTEMPTS_MAX: usize = 2;
@@ -56,6 +65,9 @@ pub(crate) struct RateLimitOwners {
     count: OnceLock<RecordUsageCallback>,
     admit: OnceLock<AdmitCallback>,
     unresponsive: Mutex<BTreeMap<NodeId, Instant>>,
+    /// The round trips to the owners that have missed a timeout. Consensus does not measure those between two followers.
+    round_trips: Mutex<BTreeMap<NodeId, Duration>>,
+    has_failed_call: Notify,
 }
 
 impl fmt::Debug for RateLimitOwners {
@@ -113,14 +125,42 @@ impl RateLimitOwners {
                 let link = group.links.member(owner, membership.nodes.get(&owner)?);
                 let request = v1::AdmitRequest { budget: budget.to_owned(), requests };
                 let mut client = link.client();
-                let call = client.admit(link.request(request, Some(ADMISSION_CALL_TIMEOUT)));
-                match tokio::time::timeout(ADMISSION_CALL_TIMEOUT, call).await {
+                let timeout = self.extend_timeout(group, owner, ADMISSION_CALL_TIMEOUT);
+                let call = client.admit(link.request(request, Some(timeout)));
+                match tokio::time::timeout(timeout, call).await {
                     Ok(Ok(reply)) => return Some(reply.into_inner().admitted),
-                    Ok(Err(_)) | Err(_) => self.unresponsive.lock().insert(owner, Instant::now()),
-                };
+                    Ok(Err(_)) | Err(_) => self.record_failed_call(owner),
+                }
             }
             None
         })
+    }
+
+    fn extend_timeout(&self, group: &RaftGroup<State>, owner: NodeId, timeout: Duration) -> Duration {
+        let measured = self.round_trips.lock().get(&owner).copied().unwrap_or_default();
+        timeout + 2 * measured.max(group.latency().max_round_trip()).min(ROUND_TRIP_MAX)
+    }
+
+    fn record_failed_call(&self, owner: NodeId) {
+        self.unresponsive.lock().insert(owner, Instant::now());
+        self.has_failed_call.notify_one();
+    }
+
+    /// Measures the round trip to each owner whose call has failed. No client waits for that, so a hanging owner keeps its short timeout.
+    pub(crate) async fn measure_slow_owners(&self, group: &RaftGroup<State>) {
+        loop {
+            self.has_failed_call.notified().await;
+            self.round_trips.lock().retain(|id, _| group.link_to_member(*id).is_some());
+            let owners: BTreeSet<_> =
+                self.unresponsive.lock().keys().copied().filter(|id| *id != group.id()).collect();
+            join_all(owners.into_iter().map(|owner| async move {
+                // The first call may include connecting, or the end of a pause.
+                measure_round_trip(group, owner).await?;
+                let round_trip = measure_round_trip(group, owner).await?;
+                self.round_trips.lock().insert(owner, round_trip)
+            }))
+            .await;
+        }
     }
 
     fn responsive_members(&self, membership: &Membership) -> Vec<NodeId> {
@@ -165,13 +205,14 @@ impl RateLimitOwners {
                     let (keys, requests) = spent.iter().copied().unzip();
                     let request = v1::SpendRequest { budget: budget.to_owned(), keys, requests };
                     let mut client = link.client();
-                    let call = client.spend(link.request(request, Some(USAGE_REPORT_TIMEOUT)));
-                    match tokio::time::timeout(USAGE_REPORT_TIMEOUT, call).await {
+                    let timeout = self.extend_timeout(group, owner, USAGE_REPORT_TIMEOUT);
+                    let call = client.spend(link.request(request, Some(timeout)));
+                    match tokio::time::timeout(timeout, call).await {
                         Ok(Ok(reply)) => {
                             spent.into_iter().map(|(key, _)| key).zip(reply.into_inner().used).collect()
                         }
                         Ok(Err(_)) | Err(_) => {
-                            self.unresponsive.lock().insert(owner, Instant::now());
+                            self.record_failed_call(owner);
                             Vec::new()
                         }
                     }
@@ -180,6 +221,14 @@ impl RateLimitOwners {
             join_all(reports).await.concat()
         })
     }
+}
+
+/// Times an empty usage report. Returns `None` if the owner does not respond.
+async fn measure_round_trip(group: &RaftGroup<State>, owner: NodeId) -> Option<Duration> {
+    let (link, started) = (group.link_to_member(owner)?, Instant::now());
+    let request = link.request(v1::SpendRequest::default(), None);
+    tokio::time::timeout(4 * ROUND_TRIP_MAX, link.client().spend(request)).await.ok()?.ok()?;
+    Some(started.elapsed())
 }
 
 /// Returns the rendezvous score of `node` for `key`, mixed by the finalizer of MurmurHash3.

@@ -56,6 +56,12 @@ impl Cluster {
         self.node().topics.set_handler(topic, Arc::new(move |request| handler(request).boxed()));
     }
 
+    /// Keeps serving the calls of `topic` while this node has left the consensus, for example with a full disk.
+    #[doc(hidden)]
+    pub fn serve_calls_while_absent(&self, topic: &'static str) {
+        self.node().topics.mark_permanent(topic);
+    }
+
     /// Calls the handler of `topic` at the member `id`, which may be this node. Returns `None` if the member
     /// has no such handler or does not reply in time. The handler may have run in the second case.
     pub async fn call_member(

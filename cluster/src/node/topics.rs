@@ -1,7 +1,11 @@
 //! The receiving side of the calls that a feature makes between nodes. A *topic* is the name under which the
 //! feature registers.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -17,12 +21,23 @@ pub(crate) type CallHandler = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Bytes> + S
 #[derive(Default)]
 pub(crate) struct Topics {
     handlers: Mutex<BTreeMap<&'static str, CallHandler>>,
+    /// The topics that are also served while the node has left the consensus.
+    permanent: Mutex<BTreeSet<&'static str>>,
     enforced: watch::Sender<BTreeMap<&'static str, u64>>,
 }
 
 impl Topics {
     pub(crate) fn set_handler(&self, topic: &'static str, handler: CallHandler) {
         self.handlers.lock().insert(topic, handler);
+    }
+
+    pub(crate) fn mark_permanent(&self, topic: &'static str) {
+        self.permanent.lock().insert(topic);
+    }
+
+    /// Returns whether `topic` is also served while the node has left the consensus.
+    pub(crate) fn is_permanent(&self, topic: &str) -> bool {
+        self.permanent.lock().contains(topic)
     }
 
     /// Drops the handlers, which usually hold the cluster's handle and would keep the node alive.

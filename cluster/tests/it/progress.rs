@@ -2,7 +2,11 @@
 
 use std::{net::TcpListener, time::Duration};
 
-use futures_util::{StreamExt, future::try_join_all, stream::FuturesUnordered};
+use futures_util::{
+    StreamExt,
+    future::{join_all, try_join_all},
+    stream::FuturesUnordered,
+};
 use gogate_cluster::{
     Cluster, ClusterConfig,
     state::{Command, PART_BYTES},
@@ -73,16 +77,38 @@ async fn copy_delayed(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite 
     tokio::join!(read, write);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_with_round_trips_of_300_ms_writes_reads_and_fails_over() {
-    let fixtures = node_fixtures(3);
+/// Starts nodes with round trips of 300 ms between them. Also returns the tasks of the links.
+async fn start_far_apart(fixtures: &[NodeFixture]) -> (Vec<Cluster>, JoinSet<()>) {
     let (mut links, mut addresses) = (JoinSet::new(), Vec::new());
-    for fixture in &fixtures {
+    for fixture in fixtures {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         addresses.push(listener.local_addr().unwrap().to_string());
         links.spawn(delaying_proxy(listener, fixture.address.clone(), Duration::from_millis(150)));
     }
-    let mut nodes = start_with_advertised_addresses(&fixtures, &addresses).await;
+    (start_with_advertised_addresses(fixtures, &addresses).await, links)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn distant_nodes_agree_on_the_owner_of_a_small_budget() {
+    let fixtures = node_fixtures(3);
+    let (nodes, _links) = start_far_apart(&fixtures).await;
+    // Each node admits another number of requests, which identifies the node.
+    (0..).zip(&nodes).for_each(|(index, node)| node.admit_with(move |_, _| Some(index)));
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let owners = join_all(nodes.iter().map(|node| node.ask_owner("small", 3))).await;
+        if owners.iter().all(|owner| owner.is_some() && *owner == owners[0]) {
+            break;
+        }
+        assert!(Instant::now() < deadline, "{owners:?}");
+    }
+    shutdown_all(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_with_round_trips_of_300_ms_writes_reads_and_fails_over() {
+    let fixtures = node_fixtures(3);
+    let (mut nodes, _links) = start_far_apart(&fixtures).await;
     nodes.remove(wait_for_leader(&nodes).await).shutdown().await;
     register(&nodes[0], "after").await;
     nodes[1].linearizable(TIMEOUT).await.unwrap();

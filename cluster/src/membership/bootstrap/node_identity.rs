@@ -12,7 +12,7 @@ use tonic::Status;
 
 use crate::{
     error::StartError,
-    node::Node,
+    node::{Node, topics::Topics},
     platform,
     profile::{NodeProfile, NodeSettings, role_name},
     raft::PeerLinks,
@@ -29,6 +29,7 @@ const OPERATOR_CONFIRMATION_TTL: Duration = Duration::from_secs(60);
 pub(crate) struct NodeIdentity {
     pub(crate) profile: Arc<NodeProfile>,
     pub(crate) links: PeerLinks,
+    pub(crate) topics: Arc<Topics>,
     /// The open data directory, or `None` once the node has stopped.
     dir: Mutex<Option<DataDir>>,
     node: RwLock<Option<Arc<Node>>>,
@@ -51,6 +52,7 @@ impl NodeIdentity {
         Self {
             profile,
             links,
+            topics: Arc::default(),
             dir: Mutex::new(Some(dir)),
             node: RwLock::default(),
             inviter_address: Mutex::default(),

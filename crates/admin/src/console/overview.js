@@ -56,6 +56,7 @@ function ofCluster({ leader, nodes, zone_warning: zoneWarning }) {
   if (zoneWarning) found.push({ level: 'warn', text: zoneWarning[0].toUpperCase() + zoneWarning.slice(1) });
   for (const { name, state, lag, draining, config_version: version } of nodes) {
     if (state === 'unreachable') found.push({ level: 'bad', text: `Node ${name} does not respond` });
+    if (state === 'stopped') found.push({ level: 'bad', text: `Node ${name} has left the consensus: check its disk` });
     else if (lag > LAG_MAX) found.push({ level: 'warn', text: `Node ${name} is ${count(lag)} entries behind` });
     else if (version < newest) found.push({ level: 'warn', text: `Node ${name} runs version ${version} of the configuration, others ${newest}`, page: 'history' });
     if (draining) found.push({ level: 'warn', text: `Node ${name} is draining: it is about to stop` });
@@ -86,7 +87,7 @@ function ofContainers({ containers = [] }) {
 /** What a node has not said may be anything. */
 function ofMissing({ nodes }, ...responses) {
   const missing = new Set(responses.flatMap((response) => response.missing));
-  const slow = nodes.filter((node) => missing.has(node.name) && node.state !== 'unreachable');
+  const slow = nodes.filter((node) => missing.has(node.name) && !['unreachable', 'stopped'].includes(node.state));
   return slow.map(({ name }) => ({ level: 'warn', text: `Node ${name} did not report its traffic and endpoints in time, so they are not included` }));
 }
 

@@ -8,7 +8,7 @@ use gogate_api as api;
 use gogate_cluster::{Member, MemberReport};
 use gogate_control::zones::{majority_warning, zones_of_nodes};
 
-use crate::invocation::Invocation;
+use crate::{invocation::Invocation, peer_comparison::query_served_states};
 
 /// Timeout for a node's status report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -17,8 +17,11 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) async fn status(call: Invocation<'_>) -> api::Cluster {
     let (context, timeout) = (call.context, call.timeout());
     let timeout = REPORT_TIMEOUT.min(timeout);
-    let (reports, mut zones) =
-        tokio::join!(context.cluster.member_reports(timeout), zones_of_nodes(&context.cluster, timeout));
+    let (reports, mut zones, served) = tokio::join!(
+        context.cluster.member_reports(timeout),
+        zones_of_nodes(&context.cluster, timeout),
+        query_served_states(&context.cluster, timeout)
+    );
     let status = context.cluster.status();
     // Lag is measured against the highest applied index among the responding nodes, which is usually the
     // leader's.
@@ -30,11 +33,14 @@ pub(crate) async fn status(call: Invocation<'_>) -> api::Cluster {
     let mut nodes: Vec<_> =
         reports.into_iter().map(|(member, report)| describe_node(member, report, furthest)).collect();
     nodes.iter_mut().for_each(|node| node.zone = zones.remove(&node.id));
+    for node in nodes.iter_mut().filter(|node| served.get(&node.id).is_some_and(|own| own.is_absent)) {
+        node.state = "stopped".into();
+    }
     let voters: Vec<_> =
         nodes.iter().filter(|node| node.role == "voter").map(|node| node.zone.as_deref()).collect();
     let zone_warning = majority_warning(&voters);
     let (leader, term, applied, format) = (status.leader, status.term, status.applied, status.format);
-    if leader.is_none() {
+    if leader.is_none() && context.cluster.absence().is_none() {
         // The cluster has no working leader, so show a node that still considers itself the leader as a
         // follower.
         nodes

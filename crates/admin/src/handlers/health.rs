@@ -6,20 +6,17 @@
 use std::{fmt::Write as _, time::Duration};
 
 use http::StatusCode;
-use tokio::time::Instant;
 
 use crate::{
     call::Request,
     context::Context,
     error::ApiError,
+    peer_comparison::has_better_peer,
     response::{Response, text},
 };
 
 /// How long the probe waits before it reports that there is no quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// How long the result of comparing this node with its peers is reused.
-const PEER_COMPARISON_TTL: Duration = Duration::from_millis(250);
 
 /// `GET /livez`
 pub(crate) async fn liveness(_: Request<'_>) -> Result<Response, ApiError> {
@@ -189,26 +186,4 @@ impl ReadinessConditions {
         let has_state = self.catch_up_reason.is_none() && self.has_cluster_state && !self.is_loading_sites;
         has_state && self.is_serving && !self.has_better_peer && !self.is_draining && is_member
     }
-}
-
-/// Returns whether another reachable node should receive the traffic instead of this one. Only a node that runs its whole
-/// configuration and is not draining can be better. It is better if this node has a failed component in the same version, or if
-/// this node is behind and has an older state. Nodes therefore cannot defer to each other, and the best node stays ready.
-async fn has_better_peer(context: &Context) -> bool {
-    let mut latest = context.peer_comparison.lock().await;
-    if let Some((_, result)) = latest.filter(|(at, _)| at.elapsed() < PEER_COMPARISON_TTL) {
-        return result;
-    }
-    let (own, version) = (context.cluster.node_id(), context.published.version());
-    let reports = context.cluster.member_reports(QUORUM_TIMEOUT).await;
-    let is_behind = context.cluster.behind().is_some();
-    let applied = context.cluster.status().applied;
-    let has_failed_parts = !context.published.failed_parts().is_empty();
-    let peers =
-        reports.iter().filter(|(member, _)| member.id != own).filter_map(|(_, report)| report.as_ref());
-    let result = peers.filter(|report| !report.draining && report.config_error.is_empty()).any(|report| {
-        (is_behind && report.applied > applied) || (has_failed_parts && report.config_version >= version)
-    });
-    *latest = Some((Instant::now(), result));
-    result
 }

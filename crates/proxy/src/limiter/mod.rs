@@ -215,15 +215,19 @@ impl Limiter {
     pub(crate) fn spend(&self, key: impl Hash, at: Instant) -> Decision {
         let now = self.nanos_since_epoch(at);
         let Some(schedule) = &self.schedule else {
-            let refill = RefillRate { part: FULL_BUDGET_SHARE, burst: self.burst_ns };
-            return self
-                .try_take_token(key, TokenBucketSnapshot { total: CREDIT_COUNTER_START + now, refill });
+            return self.try_take_token(key, self.whole_bucket_at(now));
         };
         let schedule = schedule.load();
         let mut decision = match self.budget.on_partition {
             OnPartition::Allow if now > schedule.until_ns => Decision::ALLOWED,
             OnPartition::Deny if now > schedule.until_ns => Decision::REFUSED,
-            _ => self.try_take_token(key, schedule.bucket_snapshot_at(now)),
+            _ => match &self.spent {
+                LimiterUsage::ByKey(keys) if now > schedule.until_ns => {
+                    self.spend_without_lease(keys, key, schedule.bucket_snapshot_at(now), now)
+                }
+                LimiterUsage::ByKey(_) => self.try_take_token(key, self.whole_bucket_at(now)),
+                _ => self.try_take_token(key, schedule.bucket_snapshot_at(now)),
+            },
         };
         if !decision.allowed && matches!(self.spent, LimiterUsage::One(_)) {
             // Cap the retry delay reported to the client, because this node's share of the rate limit will
@@ -233,6 +237,36 @@ impl Limiter {
         let counter = if decision.allowed { &self.admitted } else { &self.refused };
         counter.fetch_add(1, Ordering::Relaxed);
         decision
+    }
+
+    fn whole_bucket_at(&self, now_ns: u64) -> TokenBucketSnapshot {
+        let refill = RefillRate { part: FULL_BUDGET_SHARE, burst: self.burst_ns };
+        TokenBucketSnapshot { total: CREDIT_COUNTER_START + now_ns, refill }
+    }
+
+    /// Admits a request that fits both into its key's whole bucket and into this node's `share` of that bucket. The share has a counter
+    /// of its own. Otherwise the rest of the burst would count as spent, on all nodes and long after the lease has returned.
+    #[cold]
+    fn spend_without_lease(
+        &self,
+        keys: &KeyedBuckets,
+        key: impl Hash,
+        share: TokenBucketSnapshot,
+        now_ns: u64,
+    ) -> Decision {
+        let whole = self.whole_bucket_at(now_ns);
+        let preview =
+            keys.update_counter(keys.hash(&key), |spent| (None, self.check_token_bucket(spent, whole).1));
+        if !preview.allowed {
+            return preview;
+        }
+        let of_share =
+            keys.update_counter(keys.hash((&key, "share")), |spent| self.check_token_bucket(spent, share));
+        if !of_share.allowed {
+            return of_share;
+        }
+        let of_whole = self.try_take_token(key, whole);
+        Decision { remaining: of_whole.remaining.min(of_share.remaining), ..of_whole }
     }
 
     /// Requests admission from the node that enforces this rate limit for the whole cluster. If that node
@@ -327,9 +361,8 @@ impl Limiter {
 
     /// Applies `change` to the amount that a key has used of its token bucket, and returns the new amount.
     fn update_key_usage(&self, key: u64, now: Instant, change: impl Fn(u64) -> u64) -> u64 {
-        let (Some(schedule), LimiterUsage::ByKey(keys)) = (&self.schedule, &self.spent) else { return 0 };
-        let TokenBucketSnapshot { total, refill } =
-            schedule.load().bucket_snapshot_at(self.nanos_since_epoch(now));
+        let LimiterUsage::ByKey(keys) = &self.spent else { return 0 };
+        let TokenBucketSnapshot { total, refill } = self.whole_bucket_at(self.nanos_since_epoch(now));
         let full = total - refill.burst.min(total);
         keys.update_counter(key, |spent| {
             let used = change(spent.max(full) - full)

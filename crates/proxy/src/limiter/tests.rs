@@ -297,3 +297,24 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_client_keeps_its_unused_budget_when_the_lease_returns() {
+    for (on_partition, share) in [(OnPartition::Share, 300), (OnPartition::Floor, 1)] {
+        let hourly = budget(900, Duration::from_secs(3_600), 900);
+        let limiter =
+            Arc::new(Limiter::keyed(Budget { scope: BudgetScope::Cluster, on_partition, ..hourly }));
+        let (handle, at) =
+            (ClusterBudget::new("hourly", None, &limiter), |ms| instant_after_ms(&limiter, ms));
+        let lease =
+            |ms| handle.share(BudgetShare { part: 1, until: Some(at(ms + 10)), floor: 1, places: 4 }, at(ms));
+        let admitted = |key: &str, ms| (0..2_000).filter(|_| limiter.spend(key, at(ms)).allowed).count();
+        handle.set_node_count(3);
+        lease(0);
+        assert_eq!(admitted("early", 1), 900);
+        assert!(limiter.spend("modest", at(20)).allowed);
+        assert_eq!(["early", "greedy"].map(|key| admitted(key, 20)), [0, share]);
+        lease(30);
+        assert_eq!(["modest", "greedy"].map(|key| admitted(key, 30)), [899, 900 - share]);
+    }
+}

@@ -1,0 +1,193 @@
+//! Decides whether a node with a fault should leave its traffic to another node.
+//!
+//! Nodes must never defer to each other, so that the best node stays ready. They are ordered first by the withdrawals of access
+//! that they know, and then by whether they run their whole document and by the entries that they have applied.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use gogate_cluster::{Cluster, MemberReport, state::NodeId};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use crate::context::{Context, SharedStartupState};
+
+const TOPIC: &str = "served state";
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+/// The queries in the background can wait for distant peers, which a readiness probe cannot.
+const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(4);
+const BACKGROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the result of a comparison is reused.
+const RESULT_TTL: Duration = Duration::from_millis(250);
+
+/// What a node serves. Unlike its status, a node also reports this while it has left the consensus.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct ServedState {
+    /// Whether the node has left the consensus.
+    pub(crate) is_absent: bool,
+    /// Whether the node can take over the traffic of another one.
+    accepts_traffic: bool,
+    /// A number that grows with each change that can withdraw access. The index of the log does not suit, because it also grows
+    /// with each tick, so that nodes whose disks fail together would all defer to one of them.
+    access_revision: u64,
+}
+
+/// This node's side of a comparison.
+#[derive(Debug, Clone, Copy)]
+struct LocalNode {
+    is_behind: bool,
+    has_failed_parts: bool,
+    access_revision: u64,
+    config_version: u64,
+    applied: u64,
+}
+
+impl ServedState {
+    fn of(context: &Context) -> Self {
+        let Context { cluster, published, .. } = context;
+        let is_draining = context.proxy.is_draining() || context.drain.has_begun();
+        let is_member = !cluster.is_removed() && cluster.copied().is_none() && !cluster.is_outdated();
+        let has_state = context.catch_up.reason_to_wait().is_none() && !context.sites.is_loading();
+        let revisions =
+            cluster.read(|state| state.consumers().restriction_revision() + state.sealed().revision());
+        let runs_document =
+            published.version() > 0 || cluster.read(|state| state.documents().current_version() == 0);
+        Self {
+            is_absent: cluster.absence().is_some(),
+            accepts_traffic: is_member && has_state && runs_document && !is_draining,
+            access_revision: published.version() + revisions,
+        }
+    }
+}
+
+impl LocalNode {
+    /// `served` is `None` for a peer of an earlier release, and `report` for a peer that has left the consensus.
+    fn defers_to(self, served: Option<ServedState>, report: Option<&MemberReport>) -> bool {
+        match served {
+            Some(peer) if !peer.accepts_traffic || peer.access_revision < self.access_revision => false,
+            Some(peer) if self.is_behind && peer.access_revision > self.access_revision => true,
+            _ => report.filter(|peer| !peer.draining && peer.config_error.is_empty()).is_some_and(|peer| {
+                (self.is_behind && peer.applied > self.applied)
+                    || (self.has_failed_parts && peer.config_version >= self.config_version)
+            }),
+        }
+    }
+}
+
+/// Lets the other nodes compare themselves with this one, and follows their states while this node is behind.
+pub async fn run(start: SharedStartupState) {
+    let (context, weak_start) = (start.context.wait().await, Arc::downgrade(&start));
+    let cluster = &context.cluster;
+    cluster.serve_calls_while_absent(TOPIC);
+    cluster.serve_calls(TOPIC, move |_| {
+        let served = weak_start.upgrade().and_then(|start| start.context.get().map(ServedState::of));
+        std::future::ready(Bytes::from(serde_json::to_vec(&served).unwrap_or_default()))
+    });
+    loop {
+        tokio::time::sleep(BACKGROUND_INTERVAL).await;
+        let served = match cluster.behind() {
+            Some(_) => query_served_states(cluster, BACKGROUND_TIMEOUT).await,
+            None => BTreeMap::new(),
+        };
+        let newest =
+            served.values().filter(|peer| peer.accepts_traffic).map(|peer| peer.access_revision).max();
+        context.peers_access_revision.store(newest.unwrap_or(0), Relaxed);
+    }
+}
+
+/// Returns the states of the members that respond within `timeout`.
+pub(crate) async fn query_served_states(
+    cluster: &Cluster,
+    timeout: Duration,
+) -> BTreeMap<NodeId, ServedState> {
+    let replies = cluster.call_live_members(TOPIC, Bytes::new(), timeout).await.into_iter();
+    replies.filter_map(|(member, reply)| Some((member.id, serde_json::from_slice(&reply?).ok()?))).collect()
+}
+
+/// Returns whether another reachable node should receive the traffic instead of this one.
+pub(crate) async fn has_better_peer(context: &Context) -> bool {
+    let mut latest = context.peer_comparison.lock().await;
+    if let Some((_, result)) = latest.filter(|(at, _)| at.elapsed() < RESULT_TTL) {
+        return result;
+    }
+    let cluster = &context.cluster;
+    let (reports, served) =
+        tokio::join!(cluster.member_reports(QUERY_TIMEOUT), query_served_states(cluster, QUERY_TIMEOUT));
+    let local = LocalNode {
+        is_behind: cluster.behind().is_some(),
+        has_failed_parts: !context.published.failed_parts().is_empty(),
+        access_revision: ServedState::of(context).access_revision,
+        config_version: context.published.version(),
+        applied: cluster.status().applied,
+    };
+    let mut peers = reports.iter().filter(|(member, _)| member.id != cluster.node_id());
+    let has_missed_withdrawal =
+        local.is_behind && context.peers_access_revision.load(Relaxed) > local.access_revision;
+    let result = has_missed_withdrawal
+        || peers.any(|(member, report)| local.defers_to(served.get(&member.id).copied(), report.as_ref()));
+    *latest = Some((Instant::now(), result));
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a node in every combination of faults and progress.
+    fn all_nodes() -> Vec<LocalNode> {
+        let node = |bits: u64| LocalNode {
+            is_behind: bits & 1 != 0,
+            has_failed_parts: bits & 2 != 0,
+            access_revision: bits >> 2 & 1,
+            config_version: bits >> 3 & 1,
+            applied: bits >> 4,
+        };
+        (0..32).map(node).collect()
+    }
+
+    fn defers(node: LocalNode, peer: LocalNode, draining: bool) -> bool {
+        let report = MemberReport {
+            config_version: peer.config_version,
+            config_error: if peer.has_failed_parts { "a file is missing" } else { "" }.to_owned(),
+            applied: peer.applied,
+            draining,
+            build: String::new(),
+            file_error: String::new(),
+            state: String::new(),
+            format: 0,
+            budgets: Vec::new(),
+            difference: String::new(),
+        };
+        node.defers_to(
+            Some(ServedState {
+                is_absent: false,
+                accepts_traffic: !draining,
+                access_revision: peer.access_revision,
+            }),
+            Some(&report),
+        )
+    }
+
+    #[test]
+    fn nodes_never_defer_to_each_other_in_a_cycle() {
+        let mut remaining = all_nodes();
+        while !remaining.is_empty() {
+            let ready =
+                remaining.iter().position(|node| !remaining.iter().any(|peer| defers(*node, *peer, false)));
+            remaining.remove(ready.expect("one node stays ready"));
+        }
+    }
+
+    #[test]
+    fn a_node_that_has_missed_a_withdrawal_defers_to_any_peer_that_is_not_draining() {
+        for node in all_nodes().into_iter().filter(|node| node.is_behind && node.access_revision == 0) {
+            for peer in all_nodes().into_iter().filter(|peer| peer.access_revision == 1) {
+                assert!(defers(node, peer, false) && !defers(node, peer, true), "{node:?} {peer:?}");
+            }
+        }
+    }
+}
