@@ -191,6 +191,13 @@ impl Client {
         self.put_document(node, &format!("{}{body}", " ".repeat(spaces)), marker, if_match, None)
     }
 
+    /// Appends an entry of about `bytes` that changes nothing, because its precondition fails. Returns whether that has happened.
+    pub fn pad_log(&mut self, node: usize, bytes: usize) -> bool {
+        let body = format!("# {}\nservices: {{ padding: {{}} }}", "x".repeat(bytes));
+        self.exchange(node, "PUT", "/v1/config", Some(&body), Some(u32::MAX.into()))
+            .is_ok_and(|response| response.status == 412)
+    }
+
     /// Replaces the gateway document with `body`, which contains `marker`, if the current version is
     /// `if_match`.
     pub fn put_document(

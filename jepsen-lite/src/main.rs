@@ -82,6 +82,9 @@ struct Arguments {
     /// Number of simultaneous faults in the faults scenario
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=3))]
     at_once: u8,
+    /// Make the nodes compact their logs all the time, so that faults hit compactions
+    #[arg(long)]
+    compact: bool,
     /// Duration of the faults scenario [default: 60], or minimum duration of each impairment in the progress
     /// scenario [default: 3]
     #[arg(
@@ -199,6 +202,7 @@ fn settings(arguments: &Arguments) -> io::Result<Settings> {
         impairments,
         time: Duration::from_secs(arguments.seconds),
         at_once: arguments.at_once.into(),
+        compacts: arguments.compact,
     };
     let seed = arguments.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
     let parent = arguments.dir.clone().unwrap_or_else(std::env::temp_dir);

@@ -303,6 +303,7 @@ fn reproduction_command(settings: &Settings) -> String {
     let Settings { program, scenario, rounds, clients, parallel, nodes, faults, seed, .. } = settings;
     let scenario = name(scenario);
     let nemeses: Vec<String> = faults.nemeses.iter().map(name).collect();
+    let compact = if faults.compacts { " --compact" } else { "" };
     let faults = match settings.scenario {
         Scenario::Restarts | Scenario::Restores | Scenario::Clones => {
             format!(" --nemesis {} --nodes {nodes}", nemeses.join(","))
@@ -327,7 +328,7 @@ fn reproduction_command(settings: &Settings) -> String {
         Scenario::Kill | Scenario::ReturningFollower | Scenario::Failover => format!(" --nodes {nodes}"),
     };
     format!(
-        "cargo run --release -p jepsen-lite -- --bin {} --scenario {scenario} --rounds {rounds} --clients {clients} --parallel {parallel}{faults} --seed {seed}",
+        "cargo run --release -p jepsen-lite -- --bin {} --scenario {scenario} --rounds {rounds} --clients {clients} --parallel {parallel}{faults}{compact} --seed {seed}",
         program.display()
     )
 }

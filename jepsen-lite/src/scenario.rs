@@ -3,6 +3,7 @@
 //!
 //! Every run ends by reading all running nodes. The verdict is computed from the recorded history alone.
 
+mod compaction;
 mod failover;
 mod faults;
 mod kill;
@@ -110,6 +111,8 @@ pub struct FaultSettings {
     pub time: Duration,
     /// The number of simultaneous faults.
     pub at_once: usize,
+    /// Whether the nodes compact their logs all the time.
+    pub compacts: bool,
 }
 
 /// The result of running a scenario on one cluster.
@@ -260,7 +263,8 @@ fn run_cluster(settings: &Settings, cluster: usize, clusters: usize, rounds: usi
     let Settings { scenario, clients, faults, .. } = settings;
     let links = !matches!(scenario, Scenario::Kill | Scenario::Failover);
     let testbed = Testbed::create(settings, &dir, format!("cluster {cluster}"), links)?;
-    let events = match scenario {
+    let compactor = testbed.client("compactor", PROBE_TIMEOUTS);
+    let run_scenario = || match scenario {
         Scenario::Kill => kill::run(testbed, *clients, seed, rounds),
         Scenario::ReturningFollower => returning_follower::run(testbed, *clients, seed, rounds),
         Scenario::Failover => failover::run(testbed, seed, rounds),
@@ -278,8 +282,15 @@ fn run_cluster(settings: &Settings, cluster: usize, clusters: usize, rounds: usi
             let old = settings.old_program.as_ref().expect("the command line requires --old-bin");
             upgrade::run(testbed, old, *clients, seed, rounds)
         }
-    }?;
-    Ok(check_history(settings, rounds, dir, events))
+    };
+    if !faults.compacts {
+        return Ok(check_history(settings, rounds, dir, run_scenario()?));
+    }
+    let (events, compactions) = compaction::run_beside(compactor, settings.nodes.into(), run_scenario);
+    println!("cluster {cluster}: the log was compacted {compactions} times");
+    let mut run = check_history(settings, rounds, dir, events?);
+    run.judgement.doubts.extend((compactions == 0).then(|| "the log was never compacted".to_owned()));
+    Ok(run)
 }
 
 /// Checks the history of the current run or of an earlier run.
