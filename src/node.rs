@@ -24,6 +24,7 @@ mod error;
 mod health_file;
 mod listeners;
 mod signals;
+mod startup_memory;
 mod systemd;
 pub(crate) mod workers;
 
@@ -152,14 +153,15 @@ async fn run_lifecycle(
     let mut signals = Signals::new()?;
     let mut hangup = signal(SignalKind::hangup())?;
     let is_temporary = config.cluster.as_ref().is_some_and(|cluster| cluster.is_temporary);
-    let (wait, deadline) = (config.drain_wait, config.drain_deadline);
+    let (wait, deadline, workers) = (config.drain_wait, config.drain_deadline, config.workers);
     let Some(mut node) = Node::start(config, takes_over, consensus, &mut signals).await? else {
         info!("node stopped by a signal before the cluster was formed");
         return Ok(());
     };
+    let needed_bytes = || startup_memory::estimate(&node.cluster, workers);
     let result = tokio::select! {
         () = signals.stop() => Ok(None),
-        successor = Successor::replaces(&mut hangup, binary.as_ref()) => Ok(Some(successor)),
+        successor = Successor::replaces_if_it_fits(&mut hangup, binary.as_ref(), needed_bytes) => Ok(Some(successor)),
         name = node.control.wait_for_task_exit() => Err(NodeError::TaskEnded(name)),
         () = node.cluster.removed(), if is_temporary => Err(NodeError::Removed),
     };

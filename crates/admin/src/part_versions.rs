@@ -12,10 +12,13 @@ use std::{
 
 use gogate_cluster::state::{HISTORY, StoredVersion};
 use gogate_config::named_parts::{DEFAULT_PART, Entries, has_named_parts, redacted_part, text_of_part};
-use gogate_control::running_index::IndexGuard;
+use gogate_control::{document_memory, running_index::IndexGuard};
 use tokio::sync::Mutex;
 
-use super::{error::ApiError, work::run_on_blocking_thread};
+use super::{
+    error::ApiError,
+    work::{claim_memory, run_on_blocking_thread},
+};
 
 /// Computes the history of each named part from the stored document versions.
 #[derive(Default)]
@@ -89,6 +92,11 @@ impl PartVersions {
             return Ok(None);
         }
         let excerpt = indexed.and_then(|indexed| indexed.index.text_without_other_parts(&part));
+        let bytes = match &excerpt {
+            Some(excerpt) => document_memory::for_parsing(excerpt),
+            None => stored.first().map_or(0, |newest| document_memory::for_parsing(&newest.text.render())),
+        };
+        let _memory = claim_memory("the part could not be read", bytes).await?;
         self.with_cache(move |cache| {
             let newest = stored.first()?;
             let read = |whole: &str| match secrets {

@@ -4,10 +4,11 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use gogate_cluster::state::StoredVersion;
+use gogate_control::document_memory;
 use gogate_http::memory::{memory_max, pressure};
 use tokio::sync::Mutex;
 
-use super::{error::ApiError, work::run_on_blocking_thread};
+use super::{error::ApiError, work::run_with_memory};
 
 /// Maximum size of the cached texts, apart from the latest. They use at most the node's memory divided by [`MEMORY_DIVISOR`].
 const CACHED_BYTES_MAX: usize = 64 << 20;
@@ -46,17 +47,21 @@ impl RedactedConfigCache {
         if let Some(cached) = cached.iter().find(is_same_version) {
             return Ok(cached.shown.clone());
         }
-        run_on_blocking_thread("the document could not be redacted", move || {
-            let text = Bytes::from(gogate_config::redact(&document.text.render()).into_owned());
-            let shown = RedactedDocument { sha256: gogate_config::sha256_hex(&text).into(), text };
-            cached.retain(|cached| cached.version.strong_count() > 0);
-            let capacity = pressure::cache_capacity(CACHED_BYTES_MAX.min(memory_max() / MEMORY_DIVISOR));
-            while cached.iter().map(|cached| cached.shown.text.len()).sum::<usize>() > capacity {
-                cached.remove(0);
-            }
-            cached.push(CacheEntry { version: Arc::downgrade(&document), shown: shown.clone() });
-            shown
-        })
+        run_with_memory(
+            "the document could not be redacted",
+            document_memory::for_parsing(&document.text.render()),
+            move || {
+                let text = Bytes::from(gogate_config::redact(&document.text.render()).into_owned());
+                let shown = RedactedDocument { sha256: gogate_config::sha256_hex(&text).into(), text };
+                cached.retain(|cached| cached.version.strong_count() > 0);
+                let capacity = pressure::cache_capacity(CACHED_BYTES_MAX.min(memory_max() / MEMORY_DIVISOR));
+                while cached.iter().map(|cached| cached.shown.text.len()).sum::<usize>() > capacity {
+                    cached.remove(0);
+                }
+                cached.push(CacheEntry { version: Arc::downgrade(&document), shown: shown.clone() });
+                shown
+            },
+        )
         .await
     }
 }

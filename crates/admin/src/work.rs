@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use gogate_http::memory::Claim;
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::Instant,
@@ -26,6 +27,25 @@ pub(crate) async fn run_on_blocking_thread<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     let done = tokio::task::spawn_blocking(work).await;
     done.map_err(|error| ApiError::Unavailable(format!("{failed}: {error}; nothing was written")))
+}
+
+/// Makes room for `bytes`. `failed` begins the error message if they do not fit.
+pub(crate) async fn claim_memory(failed: &str, bytes: usize) -> Result<Claim, ApiError> {
+    Claim::new(bytes).await.map_err(|error| ApiError::Unavailable(format!("{failed}: {error}")))
+}
+
+/// Like [`run_on_blocking_thread`], but fails if the node cannot make room for the `bytes` that `work` allocates.
+pub(crate) async fn run_with_memory<T: Send + 'static>(
+    failed: &str,
+    bytes: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, ApiError> {
+    let memory = claim_memory(failed, bytes).await?;
+    run_on_blocking_thread(failed, move || {
+        let _memory = memory;
+        work()
+    })
+    .await
 }
 
 /// Returns an error if the validation that started at `begun` used up the call's time, so that the timeout is

@@ -27,6 +27,7 @@ pub mod catch_up;
 pub mod certificates;
 pub mod compile;
 mod degraded_config;
+pub mod document_memory;
 pub mod drain;
 pub mod endpoint_use;
 pub mod heartbeats;

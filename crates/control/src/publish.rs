@@ -33,6 +33,7 @@ use gogate_config::{
     document::{Document, SecretReferences},
     references::escape,
 };
+use gogate_http::memory::Claim;
 use gogate_proxy::{Proxy, Reserved, RoutingTable};
 
 use self::{
@@ -49,6 +50,7 @@ use self::{
 use super::{
     certificates::Certificates,
     degraded_config::{self, FailedPart, PrepareError},
+    document_memory,
     limits::leases::FirstLeases,
     published::ActiveConfigStatus,
     secrets::stored::{ENFORCEMENT_TOPIC, StoredSecrets},
@@ -349,10 +351,25 @@ impl Publisher {
         text: &SharedText,
         parsed: Option<Document>,
     ) -> Result<PreparedDocument, PrepareError> {
+        let claim =
+            async |bytes| Claim::new(bytes).await.map_err(|error| PrepareError::Whole(error.to_string()));
+        let current_bytes = self
+            .cluster
+            .read(|state| state.documents().stored_current().map_or(0, |current| current.text.len()));
+        if text.len() > current_bytes {
+            document_memory::check_fits_at_startup(text).map_err(PrepareError::Whole)?;
+        }
+        // A document that is already parsed occupies a part of the estimate.
+        let divisor = if parsed.is_some() { 2 } else { 1 };
+        let change_bytes =
+            self.published.index.get().await.map_or(0, |indexed| indexed.memory_for_change(text));
+        let change_memory = claim(change_bytes / divisor).await?;
         if let Some(prepared) = self.prepare_change(version, text).await {
             return Ok(prepared);
         }
+        drop(change_memory);
         let (content, is_literal) = (text.render(), self.cluster.read(State::has_literal_references));
+        let _memory = claim(document_memory::for_compiling(&content) / divisor).await?;
         reject_settings_newer_than_storage_format(&self.cluster, content.clone()).await?;
         let (escaped, parsed) =
             if is_literal { (Arc::from(escape(&content)), None) } else { (content.clone(), parsed) };

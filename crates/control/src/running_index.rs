@@ -12,6 +12,8 @@ use gogate_config::{
 };
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, watch};
 
+use crate::document_memory;
+
 /// How long a reader waits for the index to reach a version that has been activated.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -48,6 +50,11 @@ impl IndexedVersion {
             text.splices_from(&self.text).into_iter().map(|own| (own.range, own.text)).collect();
         let change = self.index.change(Some(&splices).filter(|splices| !splices.is_empty())?, validation)?;
         Some((splices, change))
+    }
+
+    /// Returns the memory for validating and compiling the change to `text`.
+    pub fn memory_for_change(&self, text: &SharedText) -> usize {
+        text.splices_from(&self.text).iter().map(|splice| document_memory::for_compiling(&splice.text)).sum()
     }
 
     /// Returns the indexed text after `splices`.

@@ -37,6 +37,8 @@ use rustix::{
 use tokio::{io::AsyncReadExt, signal};
 use tracing::{error, info};
 
+use crate::memory::Claim;
+
 /// The flag that makes a new process receive listening sockets over its standard input.
 const TAKE_OVER_FLAG: &str = "--take-over";
 
@@ -71,6 +73,8 @@ pub struct Predecessor(UnixStream);
 #[derive(Debug)]
 pub struct Successor {
     process: Child,
+    /// The memory that is kept free until the new process serves.
+    memory: Option<Claim>,
     link: UnixStream,
 }
 
@@ -180,6 +184,16 @@ fn receive_listener(link: &UnixStream) -> io::Result<TcpListener> {
 impl Successor {
     /// Waits for a SIGHUP after the binary was replaced, and returns the new process once it has started.
     pub async fn replaces(hangup: &mut signal::unix::Signal, binary: Option<&Binary>) -> Self {
+        Self::replaces_if_it_fits(hangup, binary, || 0).await
+    }
+
+    /// Like [`Self::replaces`], but starts the new process only if the memory limit leaves room for its `needed_bytes`.
+    #[doc(hidden)]
+    pub async fn replaces_if_it_fits(
+        hangup: &mut signal::unix::Signal,
+        binary: Option<&Binary>,
+        needed_bytes: impl Fn() -> usize,
+    ) -> Self {
         while hangup.recv().await.is_some() {
             let Some(binary) = binary.filter(|binary| binary.is_replaced()) else { continue };
             if !binary.is_followed {
@@ -190,7 +204,13 @@ impl Successor {
                 );
                 continue;
             }
-            match Self::start(&binary.file, &binary.file).await {
+            let started = async {
+                let memory = Claim::new(needed_bytes()).await.map_err(io::Error::other)?;
+                let mut successor = Self::start(&binary.file, &binary.file).await?;
+                successor.memory = Some(memory);
+                io::Result::Ok(successor)
+            };
+            match started.await {
                 Ok(successor) => return successor,
                 Err(error) => {
                     let binary = binary.file.display();
@@ -212,7 +232,7 @@ impl Successor {
             .arg(TAKE_OVER_FLAG)
             .stdin(Stdio::from(std::os::fd::OwnedFd::from(theirs)))
             .spawn()?;
-        let mut successor = Self { process, link };
+        let mut successor = Self { process, link, memory: None };
         match successor.wait_for_startup_step(START_TIMEOUT).await {
             Ok(()) => Ok(successor),
             Err(error) => Err(successor.kill_after_error(error)),
@@ -232,6 +252,7 @@ impl Successor {
             Ok(()) => self.wait_for_startup_step(READY_TIMEOUT).await,
             Err(error) => Err(error),
         };
+        drop(self.memory.take());
         served.map_err(|error| self.kill_after_error(error))
     }
 

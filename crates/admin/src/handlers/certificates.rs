@@ -14,6 +14,7 @@ use gogate_config::{
 };
 use gogate_control::{
     certificates::{self, ImportError, Progress, Renewing},
+    document_memory,
     secrets::SecretError,
 };
 use gogate_telemetry::clock::wall_clock_s;
@@ -31,7 +32,7 @@ use crate::{
     invocation::Invocation,
     response::{Response, json, text},
     time::rfc3339,
-    work::run_on_blocking_thread,
+    work::run_with_memory,
 };
 
 /// Timeout for a node's report of its certificates.
@@ -244,10 +245,14 @@ async fn declared_certificates(context: &Context) -> Result<BTreeMap<String, Cer
         return Ok(BTreeMap::new());
     };
     let permit = CONCURRENCY_LIMIT.acquire().await.expect("the semaphore is never closed");
-    let read = run_on_blocking_thread("the document could not be read", move || {
-        let _permit = permit;
-        check::stored_document(&current.content)
-    });
+    let read = run_with_memory(
+        "the document could not be read",
+        document_memory::for_parsing(&current.content),
+        move || {
+            let _permit = permit;
+            check::stored_document(&current.content)
+        },
+    );
     let (mut document, _) = read.await?.map_err(ApiError::Invalid)?;
     context.published.generated().add_to(&mut document);
     let table = context.proxy.table();

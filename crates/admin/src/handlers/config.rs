@@ -14,7 +14,8 @@ use gogate_cluster::{
 };
 use gogate_config::{Problem, incremental::PartUpdate, named_parts::keep_parts};
 use gogate_control::{
-    compile, named_parts::MergeBase, publish::refusal_of, rollouts::past_canaries::extend_rollback,
+    compile, document_memory, named_parts::MergeBase, publish::refusal_of,
+    rollouts::past_canaries::extend_rollback,
 };
 use gogate_telemetry::clock::wall_clock_ms;
 use http::{HeaderValue, StatusCode, header};
@@ -44,7 +45,7 @@ use crate::{
     reload_problems,
     response::{Response, json, with_version_headers},
     time::rfc3339,
-    work::{check_validation_deadline, run_on_blocking_thread},
+    work::{check_validation_deadline, run_with_memory},
 };
 
 /// Maximum size of a gateway document in bytes.
@@ -181,21 +182,26 @@ async fn put_document(
     // without a quorum.
     let (submitted, first) = (content.clone(), check.clone());
     let begun = Instant::now();
-    let document = run_on_blocking_thread(VALIDATION_PANIC_MESSAGE, move || first(&submitted))
+    let document =
+        run_with_memory(VALIDATION_PANIC_MESSAGE, document_memory::for_compiling(&content), move || {
+            first(&submitted)
+        })
         .await?
         .map_err(ApiError::Invalid)?;
     check_validation_deadline(begun, deadline)?;
     context.cluster.linearizable(time_left(deadline)).await?;
     let current = context.cluster.read(|state| state.documents().current().cloned());
-    let with_parts = run_on_blocking_thread(VALIDATION_PANIC_MESSAGE, move || {
-        match current.and_then(|current| match keep_parts(&content, &current.content) {
+    let with_parts = run_with_memory(
+        VALIDATION_PANIC_MESSAGE,
+        current.as_ref().map_or(0, |current| document_memory::for_parsing(&current.content)),
+        move || match current.and_then(|current| match keep_parts(&content, &current.content) {
             Cow::Owned(whole) => Some(whole),
             Cow::Borrowed(_) => None,
         }) {
             Some(whole) => check(&whole).map(|document| (whole.into(), document)),
             None => Ok((content, document)),
-        }
-    });
+        },
+    );
     let (content, document): (Arc<str>, _) = with_parts.await?.map_err(ApiError::Invalid)?;
     secret_use::check(context, caller, &content).await?;
     file_access::check(context, caller, &content).await?;
@@ -259,7 +265,8 @@ pub(crate) async fn patch(
         return review(call, Proposal::Patch, body, dry_run).await;
     }
     let given = call.expected_version()?;
-    let patch = parse(body)?;
+    let (bytes, owned) = (document_memory::for_compiling(&String::from_utf8_lossy(body)), body.to_vec());
+    let patch = run_with_memory("the patch could not be read", bytes, move || parse(&owned)).await??;
     let once = call.idempotency_key(body)?;
     let merged = move |current: &str| {
         let merged = gogate_config::patch_document(current, &patch)?;
@@ -290,9 +297,11 @@ async fn update_document(
             return Err(Refusal::StaleDocument { current: version, expected }.into());
         }
         let (make, changes) = (make.clone(), current.clone());
-        let made = run_on_blocking_thread("the current version could not be changed", move || {
-            make(current.as_ref().map_or("", |current| &*current.content))
-        });
+        let made = run_with_memory(
+            "the current version could not be changed",
+            current.as_ref().map_or(0, |current| document_memory::for_parsing(&current.content)),
+            move || make(current.as_ref().map_or("", |current| &*current.content)),
+        );
         let made = made.await?.map_err(|problem| ApiError::Invalid(vec![problem]))?;
         let expected = Some(given.unwrap_or(version));
         let new = DocumentUpdate { content: made.into(), expected, once: once.take(), changes };
@@ -335,10 +344,14 @@ pub(crate) async fn diff(
     let new = (name(&to), to.text.clone());
     let permit = tokio::time::timeout_at(deadline, CONCURRENCY_LIMIT.acquire()).await;
     let permit = permit.map_err(|_| ApiError::Unavailable("another diff is being made: try again".into()))?;
-    let diff = run_on_blocking_thread("the versions could not be compared", move || {
-        let _permit = permit.expect("the semaphore is never closed");
-        gogate_config::diff_documents((&old.0, &old.1.render()), (&new.0, &new.1.render()))
-    });
+    let diff = run_with_memory(
+        "the versions could not be compared",
+        document_memory::for_parsing(&old.1.render()) + document_memory::for_parsing(&new.1.render()),
+        move || {
+            let _permit = permit.expect("the semaphore is never closed");
+            gogate_config::diff_documents((&old.0, &old.1.render()), (&new.0, &new.1.render()))
+        },
+    );
     diff.await?.map_err(|problem| ApiError::Invalid(vec![problem]))
 }
 

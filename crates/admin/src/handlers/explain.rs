@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use gogate_api as api;
 use gogate_config::{check, document::Document, problem::shown};
+use gogate_control::document_memory;
 use gogate_proxy::{Explanation, RoutingTable};
 use http::{HeaderName, HeaderValue, Method, StatusCode, Uri, request::Parts};
 use tokio::sync::Semaphore;
@@ -18,7 +19,7 @@ use crate::{
     error::ApiError,
     query::Query,
     response::{Response, json},
-    work::run_on_blocking_thread,
+    work::run_with_memory,
 };
 
 /// Handles `GET /v1/explain`, which shows how a given request would be routed.
@@ -41,25 +42,28 @@ pub(crate) async fn explain(Request { context, query, .. }: Request<'_>) -> Resu
         permit.map_err(|_| ApiError::Unavailable("another request is being explained: try again".into()))?;
     let (proxy, secrets) = (context.proxy.clone(), context.stored_secrets());
     let generated = context.published.generated();
-    let explained = run_on_blocking_thread("the request could not be explained", move || {
-        let _permit = permit.expect("the semaphore is never closed");
-        let content = stored.text.render();
-        let (mut document, _) = check::stored_document(&content).map_err(ApiError::Invalid)?;
-        generated.add_to(&mut document);
-        // The routes of containers may have changed since the running table was read.
-        let names = document.routes.iter().map(|route| route.name.as_str());
-        let has_same_routes = names.eq(running.routing.routes.iter().map(|route| &*route.name));
-        let is_running = version == running.version() && (has_same_routes || generated.is_empty());
-        let table = if is_running {
-            running
-        } else {
-            // Only the table gets the stored secrets, so that the explanation cannot quote one.
-            let (mut resolved, _) = secrets.resolve(&content).map_err(ApiError::Invalid)?;
-            generated.add_to(&mut resolved);
-            compile_table(version, &resolved)?
-        };
-        proxy.explain(&document, &table, &request, listener.as_deref()).map_err(ApiError::Malformed)
-    });
+    let is_running = proxy.table().version() == stored.version;
+    let estimate = if is_running { document_memory::for_parsing } else { document_memory::for_compiling };
+    let explained =
+        run_with_memory("the request could not be explained", estimate(&stored.text.render()), move || {
+            let _permit = permit.expect("the semaphore is never closed");
+            let content = stored.text.render();
+            let (mut document, _) = check::stored_document(&content).map_err(ApiError::Invalid)?;
+            generated.add_to(&mut document);
+            // The routes of containers may have changed since the running table was read.
+            let names = document.routes.iter().map(|route| route.name.as_str());
+            let has_same_routes = names.eq(running.routing.routes.iter().map(|route| &*route.name));
+            let is_running = version == running.version() && (has_same_routes || generated.is_empty());
+            let table = if is_running {
+                running
+            } else {
+                // Only the table gets the stored secrets, so that the explanation cannot quote one.
+                let (mut resolved, _) = secrets.resolve(&content).map_err(ApiError::Invalid)?;
+                generated.add_to(&mut resolved);
+                compile_table(version, &resolved)?
+            };
+            proxy.explain(&document, &table, &request, listener.as_deref()).map_err(ApiError::Malformed)
+        });
     Ok(json(StatusCode::OK, &to_api_explanation(explained.await??)))
 }
 

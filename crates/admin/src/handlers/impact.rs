@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use gogate_api as api;
 use gogate_config::{check, named_parts::Entries, tokens::Role};
-use gogate_control::rollouts::impact::ClusterSamples;
+use gogate_control::{document_memory, rollouts::impact::ClusterSamples};
+use gogate_http::memory::Claim;
 use tokio::sync::Semaphore;
 
 use super::new_text::NewText;
@@ -29,9 +30,12 @@ pub(super) async fn preview(call: Invocation<'_>, new: &NewText) -> Option<api::
     let (samples, NewText { text, update }) = (ClusterSamples::gather(&context.cluster).await, new.clone());
     let (may_write, team) =
         (caller.role() >= Role::Write, caller.part_grant().map(|grant| grant.name.clone()));
+    let whole_texts = [&current.text, &text].into_iter().filter(|_| update.is_none());
+    let bytes = whole_texts.map(|text| document_memory::for_compiling(&text.render())).sum();
+    let memory = Claim::new(bytes).await.ok()?;
     let (generated, indexed) = (context.published.generated(), context.published.index.get().await);
     let preview = tokio::task::spawn_blocking(move || {
-        let _permit = permit;
+        let _guards = (permit, memory);
         let excerpts = indexed.zip(update).filter(|(indexed, (base, _))| indexed.version == *base);
         let excerpts = excerpts.and_then(|(indexed, (_, update))| {
             indexed.index.excerpts_around(

@@ -12,6 +12,7 @@ use gogate_config::{
     named_parts::{DEFAULT_PART, PartPatch},
     problem::shown,
 };
+use gogate_control::document_memory;
 use gogate_control::running_index::IndexGuard;
 use serde::Deserialize;
 
@@ -119,7 +120,11 @@ pub(crate) async fn patch(
     })?;
     let set = serde_json::Value::Object(set).to_string();
     let patch = PartPatch::new(&set, remove, before).map_err(|problem| ApiError::Invalid(vec![problem]))?;
-    let text = PartSource::Patch { patch: Arc::new(patch), has_marks: set.contains(gogate_config::MARK) };
+    let text = PartSource::Patch {
+        patch: Arc::new(patch),
+        memory_bytes: document_memory::for_compiling(&set),
+        has_marks: set.contains(gogate_config::MARK),
+    };
     let (if_match, once) = (call.expected_version()?, call.idempotency_key(body)?);
     let mut result =
         PartChange { part, text, if_match, once, is_dry_run, deadline: call.deadline }.apply(call).await;

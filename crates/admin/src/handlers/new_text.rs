@@ -17,7 +17,12 @@ use gogate_control::{
 };
 
 use super::{file_access, secret_use};
-use crate::{auth::Caller, context::Context, error::ApiError, work::run_on_blocking_thread};
+use crate::{
+    auth::Caller,
+    context::Context,
+    error::ApiError,
+    work::{run_on_blocking_thread, run_with_memory},
+};
 
 /// A smaller document is validated as a whole, which takes about a millisecond.
 const INDEXED_DOCUMENT_BYTES_MIN: usize = 32 << 10;
@@ -56,9 +61,10 @@ pub(super) async fn change_part(
     base: &MergeBase,
     (part, new): (Arc<str>, NewPart),
     rights: Arc<Rights>,
+    memory_bytes: usize,
 ) -> Option<Result<Option<NewText>, ApiError>> {
     let indexed = index_of(context, base).await?;
-    let changed = run_on_blocking_thread(PANIC_MESSAGE, move || {
+    let changed = run_with_memory(PANIC_MESSAGE, memory_bytes, move || {
         let content = match &new {
             NewPart::Text(text) => PartContent::Text(text),
             NewPart::Patch(patch) => PartContent::Patch(patch),
@@ -87,8 +93,10 @@ pub(super) async fn replace_document(
 ) -> Option<Result<NewText, ApiError>> {
     let content = Arc::clone(Some(content).filter(|content| content.len() >= INDEXED_DOCUMENT_BYTES_MIN)?);
     let indexed = index_of(context, base).await?;
-    let changed = run_on_blocking_thread(PANIC_MESSAGE, move || {
-        let text = SharedText::new(&content, &indexed.text);
+    let shared =
+        run_on_blocking_thread(PANIC_MESSAGE, move || (SharedText::new(&content, &indexed.text), indexed));
+    let (text, indexed) = shared.await.ok()?;
+    let changed = run_with_memory(PANIC_MESSAGE, indexed.memory_for_change(&text), move || {
         let (splices, change) = indexed.change_to(&text, Validation::Submitted)?;
         let update = Some(PartUpdate { splices, change }).filter(|update| accepts(&indexed, update))?;
         Some((indexed, text, update))

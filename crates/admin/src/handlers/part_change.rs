@@ -13,6 +13,7 @@ use gogate_config::{
     references::SecretLookup,
 };
 use gogate_control::{
+    document_memory,
     named_parts::{CONTENTION_TIMEOUT_MESSAGE, MergeBase, MergedDocument, ReplaceError, merged_on_node},
     rollouts::past_canaries::extend_rollback,
     running_index::IndexedVersion,
@@ -32,7 +33,7 @@ use crate::{
     error::ApiError,
     invocation::Invocation,
     once::IdempotencyKey,
-    work::{check_validation_deadline, run_on_blocking_thread},
+    work::{check_validation_deadline, run_on_blocking_thread, run_with_memory},
 };
 
 /// A configuration version that never exists. A write with this precondition cannot change anything, so it
@@ -58,6 +59,8 @@ pub(super) enum PartSource {
         patch: Arc<PartPatch>,
         /// Whether the patch has placeholders of redacted secrets.
         has_marks: bool,
+        /// The memory for compiling the entries that the patch sets.
+        memory_bytes: usize,
     },
     FromVersion(Arc<StoredVersion>),
     Removed,
@@ -238,17 +241,27 @@ impl PartChange {
             }
             PartSource::Submitted(text) => {
                 let submitted = Arc::clone(text);
-                let checked =
-                    run_on_blocking_thread("the part could not be read", move || refuse_if_empty(&submitted));
+                let checked = run_with_memory(
+                    "the part could not be read",
+                    document_memory::for_parsing(text),
+                    move || refuse_if_empty(&submitted),
+                );
                 checked.await.ok()?.ok()?;
                 NewPart::Text(Arc::clone(text))
             }
-            PartSource::Patch { patch, has_marks: false } => NewPart::Patch(Arc::clone(patch)),
+            PartSource::Patch { patch, has_marks: false, .. } => NewPart::Patch(Arc::clone(patch)),
             PartSource::Removed => NewPart::Text("".into()),
             PartSource::Patch { .. } | PartSource::FromVersion(_) => return None,
         };
-        let new = new_text::change_part(context, caller, base, (self.part.clone(), new), Arc::clone(rights))
-            .await?;
+        let new = new_text::change_part(
+            context,
+            caller,
+            base,
+            (self.part.clone(), new),
+            Arc::clone(rights),
+            self.text.memory_bytes(),
+        )
+        .await?;
         Some(new.map(|new| new.map(|new| Merged { new, is_whole: false })))
     }
 
@@ -263,7 +276,14 @@ impl PartChange {
         let (current, part, text) = (base.text(), self.part.clone(), self.text.clone());
         let (running, store, may_use_secrets) =
             (context.proxy.table(), context.stored_secrets(), secret_use::is_unrestricted(caller));
-        let made = run_on_blocking_thread("the part could not be checked", move || {
+        // The default part is usually the whole document, which must be replaceable by a smaller one on a node that it fills.
+        let estimate = if &*part == DEFAULT_PART {
+            document_memory::for_parsing
+        } else {
+            document_memory::for_compiling
+        };
+        let bytes = estimate(&current.render()).max(text.memory_bytes());
+        let made = run_with_memory("the part could not be checked", bytes, move || {
             let whole = current.render();
             let text = text.resolve_part_text(&whole, &part).map_err(|problem| vec![problem])?;
             let lookup: SecretLookup<'_> = &|name| store.value(name);
@@ -325,6 +345,16 @@ fn refuse_if_empty(text: &str) -> Result<(), Problem> {
 }
 
 impl PartSource {
+    /// Returns the memory for compiling the new content.
+    fn memory_bytes(&self) -> usize {
+        match self {
+            Self::Submitted(text) => document_memory::for_compiling(text),
+            Self::Patch { memory_bytes, .. } => *memory_bytes,
+            Self::FromVersion(old) => document_memory::for_compiling(&old.text.render()),
+            Self::Removed => 0,
+        }
+    }
+
     fn resolve_part_text(&self, current: &str, part: &str) -> Result<String, Problem> {
         let text = match self {
             Self::Submitted(text) => refuse_if_empty(text).map(|()| text.to_string())?,

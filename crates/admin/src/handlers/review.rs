@@ -12,10 +12,12 @@ use gogate_config::{
     problem::PROBLEMS_MAX,
     tokens::Role,
 };
-use gogate_control::{rollouts::impact::ClusterSamples, secrets::stored::missing_secret_message};
+use gogate_control::{
+    document_memory, rollouts::impact::ClusterSamples, secrets::stored::missing_secret_message,
+};
 use tokio::{sync::Mutex, time::timeout_at};
 
-use crate::{body::parse, error::ApiError, invocation::Invocation, work::run_on_blocking_thread};
+use crate::{body::parse, error::ApiError, invocation::Invocation, work::run_with_memory};
 
 /// The meaning of the request's body.
 pub(super) enum Proposal {
@@ -54,8 +56,11 @@ pub(super) async fn review(
         permit.map_err(|_| ApiError::Unavailable("another dry run is in progress: try again".into()))?;
     let samples = ClusterSamples::gather(&context.cluster).await;
     let generated = context.published.generated();
-    let reviewed =
-        run_on_blocking_thread("the document could not be checked", move || -> Result<_, ApiError> {
+    let reviewed = run_with_memory(
+        "the document could not be checked",
+        document_memory::for_compiling(&text)
+            + current.as_ref().map_or(0, |current| document_memory::for_compiling(&current.content)),
+        move || -> Result<_, ApiError> {
             let _permit = permit;
             let current = &*gogate_config::redact(current.as_ref().map_or("", |current| &*current.content));
             let (part, text) = match &proposal {
@@ -74,7 +79,8 @@ pub(super) async fn review(
                     .preview([before.clone(), if changed { document } else { before }], &generated, |_| false)
             });
             Ok((changed, impact))
-        });
+        },
+    );
     let (changed, impact) = reviewed.await??;
     Ok(api::Applied { version, dry_run: true, changed, impact, ..api::Applied::default() })
 }

@@ -11,13 +11,14 @@ use gogate_config::{
     check,
     document::{Action, Document, HostPattern, Listener, ModelTarget, PathPattern, Protocol, Route, Wanted},
 };
+use gogate_control::document_memory;
 use gogate_proxy::{split_shares, steps_in_execution_order};
 
 use crate::{
     call::Request,
     error::ApiError,
     response::{self, Response},
-    work::run_on_blocking_thread,
+    work::run_with_memory,
 };
 
 /// `GET /v1/routes`
@@ -33,13 +34,17 @@ pub(crate) async fn list(Request { context, .. }: Request<'_>) -> Result<Respons
     if let Some((_, json)) = cache.as_ref().filter(|(key, _)| *key == identity) {
         return Ok(response::json_text(json.clone()));
     }
-    let read = run_on_blocking_thread("the routes could not be read", move || -> Result<Bytes, ApiError> {
-        let (mut document, _) = check::stored_document(&current.content).map_err(ApiError::Invalid)?;
-        generated.add_to(&mut document);
-        let json = routes_json(current.version, &document);
-        *cache = Some((identity, json.clone()));
-        Ok(json)
-    });
+    let read = run_with_memory(
+        "the routes could not be read",
+        document_memory::for_parsing(&current.content),
+        move || -> Result<Bytes, ApiError> {
+            let (mut document, _) = check::stored_document(&current.content).map_err(ApiError::Invalid)?;
+            generated.add_to(&mut document);
+            let json = routes_json(current.version, &document);
+            *cache = Some((identity, json.clone()));
+            Ok(json)
+        },
+    );
     Ok(response::json_text(read.await??))
 }
 

@@ -10,18 +10,22 @@ use gogate_config::{
     problem::shown,
     references::{SECRET_BYTES_MAX, parse_secret_value},
 };
-use gogate_control::rollouts::secret_watches;
 use gogate_control::secrets::{
     SecretError,
     stored::{ENFORCEMENT_TOPIC, STORED_SECRETS_SINCE, SecretDescription, StoredSecret, StoredSecrets},
 };
+use gogate_control::{document_memory, rollouts::secret_watches};
 use gogate_telemetry::clock::wall_clock_ms;
 use tokio::time::{Instant, timeout_at};
 
 use super::{required_format::require_format, secret_use, services::outcome_to_error};
 use crate::{
-    context::Context, error::ApiError, invocation::Invocation, query::time_left, time::rfc3339,
-    work::run_on_blocking_thread,
+    context::Context,
+    error::ApiError,
+    invocation::Invocation,
+    query::time_left,
+    time::rfc3339,
+    work::{run_on_blocking_thread, run_with_memory},
 };
 
 /// Leaves room for carriage returns, which are not stored.
@@ -175,14 +179,17 @@ fn next_version(store: &StoredSecrets, name: &str, value: Secret) -> Result<Stor
 async fn check_value(context: &Context, name: &str, value: &Secret) -> Result<(), ApiError> {
     let (store, documents) = (context.stored_secrets(), documents_in_use(context));
     let (name, value) = (name.to_owned(), value.clone());
-    let checked =
-        run_on_blocking_thread("the value could not be checked", move || -> Result<(), Vec<Problem>> {
+    let checked = run_with_memory(
+        "the value could not be checked",
+        documents.iter().map(|text| document_memory::for_compiling(text)).max().unwrap_or(0),
+        move || -> Result<(), Vec<Problem>> {
             let lookup = |wanted: &str| if wanted == name { Ok(value.clone()) } else { store.value(wanted) };
             for content in documents {
                 secret_use::check_users_of(check::resolved_document(&content, &lookup)?.0, &name, &store)?;
             }
             Ok(())
-        });
+        },
+    );
     checked.await?.map_err(ApiError::Invalid)
 }
 
@@ -201,11 +208,15 @@ async fn references_in_use(context: &Context) -> Result<Vec<SecretReference>, Ap
     static CONCURRENCY_LIMIT: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let permit = CONCURRENCY_LIMIT.lock().await;
     let documents = documents_in_use(context);
-    run_on_blocking_thread("the document could not be read", move || {
-        let _permit = permit;
-        let parsed = documents.iter().filter_map(|content| check::stored_document(content).ok());
-        parsed.flat_map(|(document, _)| document.secrets.0).collect()
-    })
+    run_with_memory(
+        "the document could not be read",
+        documents.iter().map(|text| document_memory::for_parsing(text)).max().unwrap_or(0),
+        move || {
+            let _permit = permit;
+            let parsed = documents.iter().filter_map(|content| check::stored_document(content).ok());
+            parsed.flat_map(|(document, _)| document.secrets.0).collect()
+        },
+    )
     .await
 }
 

@@ -9,9 +9,12 @@ use gogate_config::{
     document::{DEFAULT_PART, FileSource, Files},
     problem::shown,
 };
-use gogate_control::sites::{
-    record::{Publication, SiteRecord},
-    switch::SwitchOutcome,
+use gogate_control::{
+    document_memory,
+    sites::{
+        record::{Publication, SiteRecord},
+        switch::SwitchOutcome,
+    },
 };
 use gogate_site::{
     manifest::{Manifest, decode_submitted},
@@ -33,7 +36,7 @@ use crate::{
     query::time_left,
     response::{Response, json, no_content, with_unreached_header},
     time::rfc3339,
-    work::run_on_blocking_thread,
+    work::{run_on_blocking_thread, run_with_memory},
 };
 
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
@@ -220,9 +223,12 @@ async fn routes_serving(call: Invocation<'_>, site: &str) -> Result<Vec<(String,
     let Some(current) = call.context.cluster.read(|state| state.documents().current().cloned()) else {
         return Ok(Vec::new());
     };
-    let routes =
-        run_on_blocking_thread("the routes could not be read", move || file_routes(&current.content))
-            .await??;
+    let routes = run_with_memory(
+        "the routes could not be read",
+        document_memory::for_parsing(&current.content),
+        move || file_routes(&current.content),
+    )
+    .await??;
     let source = FileSource::Site(site.into());
     Ok(routes.into_iter().filter(|(_, files)| files.source == source).collect())
 }

@@ -92,6 +92,15 @@ impl Source for GatewayFile {
     }
 }
 
+/// Decides when the gateway file is read again without having changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ReloadOutcome {
+    Settled,
+    /// The cluster could not be reached.
+    Unsubmitted,
+    OutOfMemory,
+}
+
 impl Reload {
     /// Proposes the file at startup and after changes, until the task is dropped.
     pub async fn run(self) {
@@ -100,17 +109,17 @@ impl Reload {
         let mut changed = Box::pin(reader::wait_for_file_change(&self.file, first));
         let mut saved = self.load_state().await;
         let mut secret_changes = self.cluster.sealed_changes();
-        let (mut why, mut is_settled) = (STARTUP_RELOAD_REASON, true);
+        let (mut why, mut outcome) = (STARTUP_RELOAD_REASON, ReloadOutcome::Settled);
         loop {
-            let was_settled = is_settled;
-            is_settled = if Stamp::lost_its_name(first, reader::read_file_metadata(&self.file).await) {
+            let previous = outcome;
+            outcome = if Stamp::lost_its_name(first, reader::read_file_metadata(&self.file).await) {
                 error!(file = %self.file.display(), why, "cannot reload the gateway file: {LOST_ITS_NAME}");
                 self.report_error(format!("{}: {LOST_ITS_NAME}", self.file.display()));
-                true
+                ReloadOutcome::Settled
             } else {
                 self.reload(&mut saved, why).await
             };
-            if was_settled && !is_settled {
+            if outcome == ReloadOutcome::Unsubmitted && previous != outcome {
                 info!(file = %self.file.display(), why, "cannot submit the gateway file to the cluster yet; retrying");
             }
             why = tokio::select! {
@@ -119,7 +128,8 @@ impl Reload {
                     changed.set(reader::wait_for_file_change(&self.file, seen));
                     "the file changed"
                 }
-                () = tokio::time::sleep(RETRY_INTERVAL), if !is_settled => why,
+                () = tokio::time::sleep(RETRY_INTERVAL), if outcome == ReloadOutcome::Unsubmitted => why,
+                () = tokio::time::sleep(REJECTED_FILE_RETRY_INTERVAL), if outcome == ReloadOutcome::OutOfMemory => why,
                 () = self.wait_until_active(&saved.sha256), if !saved.refused.is_empty() => {
                     saved.refused.clear();
                     "the file was applied elsewhere"
@@ -136,15 +146,19 @@ impl Reload {
         if let Some(saved) = ReloadState::load(&self.memory).await {
             return saved;
         }
-        let content = tokio::fs::read(&self.file).await.unwrap_or_default();
         let saved = ReloadState {
-            sha256: reader::fill_in(&content, &self.variables)
-                .map_or_else(|_| sha256_hex(&content), |text| sha256_hex(text.as_bytes())),
+            sha256: self.file_hash().await,
             version: self.current_version(),
             ..ReloadState::default()
         };
         saved.save(&self.memory).await;
         saved
+    }
+
+    async fn file_hash(&self) -> String {
+        let content = tokio::fs::read(&self.file).await.unwrap_or_default();
+        reader::fill_in(&content, &self.variables)
+            .map_or_else(|_| sha256_hex(&content), |text| sha256_hex(text.as_bytes()))
     }
 
     fn current_version(&self) -> u64 {
@@ -167,14 +181,29 @@ impl Reload {
         }
     }
 
-    /// Reads the file and proposes it if necessary. Returns `false` if the attempt must be retried.
-    async fn reload(&self, saved: &mut ReloadState, why: &str) -> bool {
+    /// Reads the file and proposes it if necessary.
+    async fn reload(&self, saved: &mut ReloadState, why: &str) -> ReloadOutcome {
         let file = self.file.display();
-        let content = match reader::read_and_validate(&self.file, self.variables.clone(), why).await {
+        let memory = match reader::claim_memory(&self.file).await {
+            Ok(memory) => memory,
+            // A node may have room for its document, but not for checking a second copy after a restart.
+            Err(_)
+                if self.latest_version_with_hash(&self.file_hash().await) == Some(self.current_version()) =>
+            {
+                self.report_error(String::new());
+                return ReloadOutcome::Settled;
+            }
+            Err(error) => {
+                error!(%file, why, %error, "the gateway file cannot be checked; keeping the current configuration and retrying");
+                self.report_error(format!("{file} cannot be checked: {error}"));
+                return ReloadOutcome::OutOfMemory;
+            }
+        };
+        let content = match reader::read_and_validate(&self.file, self.variables.clone(), why, memory).await {
             Ok(content) => content,
             Err(refused) => {
                 self.report_error(refused);
-                return true;
+                return ReloadOutcome::Settled;
             }
         };
         let sha256 = sha256_hex(content.as_bytes());
@@ -185,7 +214,7 @@ impl Reload {
             // Catch up with the leader and then check again whether the file must be submitted, because the
             // local replica may be stale.
             if self.cluster.linearizable(CLUSTER_CALL_TIMEOUT).await.is_err() {
-                return false;
+                return ReloadOutcome::Unsubmitted;
             }
             step = next_action(&self.cluster, saved, &content, &sha256).await;
         }
@@ -194,11 +223,11 @@ impl Reload {
                 if current > 0 && why == STARTUP_RELOAD_REASON && !self.watch && saved.sha256 != sha256 =>
             {
                 info!(%file, "the gateway file changed while this node was stopped, and is not applied because the file is not watched; send SIGHUP to apply it");
-                return true;
+                return ReloadOutcome::Settled;
             }
             FileAction::Propose(current) => match self.propose(content, current, why).await {
                 Some(refused) => refused,
-                None => return false,
+                None => return ReloadOutcome::Unsubmitted,
             },
             FileAction::AlreadyActive => {
                 info!(%file, why, "the gateway file matches the active configuration; nothing to do");
@@ -228,7 +257,7 @@ impl Reload {
             now.save(&self.memory).await;
             *saved = now;
         }
-        true
+        ReloadOutcome::Settled
     }
 
     /// Reports why the file is rejected. An empty string clears the error.

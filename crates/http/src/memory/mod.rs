@@ -12,6 +12,7 @@
 
 mod accounts;
 mod allocator;
+mod claim;
 mod connection;
 mod ledger;
 mod limit;
@@ -25,6 +26,7 @@ pub(crate) use self::ledger::add as add_to_ledger;
 pub use self::{
     accounts::is_closing_connection,
     allocator::register_allocator,
+    claim::{Claim, MemoryShortage},
     connection::spawn_connection,
     ledger::{Kind, used_bytes},
     limit::memory_max,

@@ -1,5 +1,7 @@
 //! The order in which the node gives things up as its memory fills.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use super::{
     ledger::{self, Kind, used_bytes},
     limit::memory_max,
@@ -20,6 +22,9 @@ const CACHE_HALVINGS_MAX: usize = 4;
 /// Traffic may always reserve the limit divided by this number. If the replicated state fills the node, refusing the last
 /// requests would free nothing.
 const GUARANTEED_TRAFFIC_DIVISOR: usize = 64;
+
+/// The memory that [claims](super::Claim) hold or wait for.
+pub(super) static CLAIMED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// A way to free or save memory. Its value is the percentage of the limit above which the node uses it.
 ///
@@ -48,13 +53,24 @@ impl Relief {
     /// Returns whether the node uses so much memory that it needs this relief.
     #[inline]
     pub fn is_needed(self) -> bool {
-        used_bytes() > self.threshold_bytes()
+        self.counted_bytes() > self.threshold_bytes()
     }
 
     /// Returns how many more bytes the node can use before it needs this relief.
     #[inline]
     pub fn bytes_until_needed(self) -> usize {
-        self.threshold_bytes().saturating_sub(used_bytes())
+        self.threshold_bytes().saturating_sub(self.counted_bytes())
+    }
+
+    /// Returns the memory that is compared with the threshold. Claims are estimates, so they cause only relief that harms no client.
+    #[inline]
+    fn counted_bytes(self) -> usize {
+        match self {
+            Self::ReleaseFreePages | Self::Shrink | Self::CloseIdle => {
+                used_bytes() + CLAIMED_BYTES.load(Ordering::Relaxed)
+            }
+            _ => used_bytes(),
+        }
     }
 
     #[inline]
@@ -80,7 +96,7 @@ pub fn share_of(kind: Kind) -> usize {
 
 /// Returns the capacity that a cache may have now, if it has `full` on a node with ample memory.
 pub fn cache_capacity(full: usize) -> usize {
-    let excess = used_bytes().saturating_sub(Relief::Shrink.threshold_bytes());
+    let excess = Relief::Shrink.counted_bytes().saturating_sub(Relief::Shrink.threshold_bytes());
     full >> excess.div_ceil((CACHE_STEP_PERCENT * percent_bytes()).max(1)).min(CACHE_HALVINGS_MAX)
 }
 

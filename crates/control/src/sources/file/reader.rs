@@ -7,9 +7,10 @@ use gogate_config::{
     named_file::{self, FileChangeDebouncer, LOOK, Stamp},
     variables::{Variables, substitute},
 };
+use gogate_http::memory::{Claim, MemoryShortage};
 use tracing::error;
 
-use crate::compile;
+use crate::{compile, document_memory};
 
 /// Waits until the file's metadata differs from `seen` and has stopped changing, and returns the new
 /// metadata.
@@ -40,6 +41,7 @@ pub(super) async fn read_and_validate(
     path: &Path,
     variables: Variables,
     why: &str,
+    memory: Claim,
 ) -> Result<Arc<str>, String> {
     let file = path.display().to_string();
     let read = tokio::fs::read(path).await;
@@ -48,6 +50,7 @@ pub(super) async fn read_and_validate(
         format!("{file} cannot be read: {error}")
     })?;
     let checked = tokio::task::spawn_blocking(move || {
+        let _memory = memory;
         let text = fill_in(&bytes, &variables)?;
         let document = gogate_config::check::document(&text)?;
         Ok((text, compile::ensure_document_compiles(document).err().unwrap_or_default()))
@@ -65,4 +68,10 @@ pub(super) async fn read_and_validate(
     let Some(reason) = compile_errors.first().map(Problem::message) else { return Ok(text) };
     error!(%file, why, %reason, "configuration reload failed: the gateway file cannot run on this node; keeping the current configuration");
     Err(format!("{file} cannot run on this node: {reason}; correct that, and send SIGHUP"))
+}
+
+/// Makes room for [`read_and_validate`], which also reports a file that cannot be read.
+pub(super) async fn claim_memory(path: &Path) -> Result<Claim, MemoryShortage> {
+    let bytes = tokio::fs::read(path).await.unwrap_or_default();
+    Claim::new(document_memory::for_compiling(&String::from_utf8_lossy(&bytes))).await
 }

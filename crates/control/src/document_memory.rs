@@ -1,0 +1,112 @@
+//! Estimates the memory that work on a gateway document needs, for a [`Claim`](gogate_http::memory::Claim).
+//!
+//! The estimates come from the peak growth of a node that applies documents of thousands of routes and services.
+
+use std::collections::HashSet;
+
+use gogate_cluster::state::SharedText;
+use gogate_http::memory::memory_max;
+
+/// The memory for each key with its value, from the syntax tree to the routing table.
+const BYTES_PER_KEY: usize = 1_300;
+/// The memory for each value in a list, such as an address.
+const BYTES_PER_LIST_ITEM: usize = 300;
+/// The additional memory for a compiled regular expression of ordinary size.
+const BYTES_PER_REGEX: usize = 8 << 10;
+/// The regexes that rewrite paths and headers match Unicode, in which the class `\w` is very large.
+const BYTES_PER_UNICODE_CLASS: usize = 450 << 10;
+/// How many copies of the text exist at a time.
+const TEXT_COPIES: usize = 6;
+/// No ordinary document needs more memory than this for each byte of its text.
+const BYTES_PER_TEXT_BYTE_MAX: usize = 150;
+/// The memory of a node without a document.
+const PROGRAM_BYTES: usize = 12 << 20;
+
+/// Returns the memory for parsing, validating and compiling `text`.
+#[must_use]
+pub fn for_compiling(text: &str) -> usize {
+    text.lines().map(for_line).sum::<usize>() + for_regexes(text) + text.len() * TEXT_COPIES
+}
+
+/// Returns the memory for only parsing `text`.
+#[must_use]
+pub fn for_parsing(text: &str) -> usize {
+    for_compiling(text) / 2
+}
+
+/// Checks that this node could start with `text`. Small changes need little memory, but a restart compiles the whole document.
+pub(crate) fn check_fits_at_startup(text: &SharedText) -> Result<(), String> {
+    let available = memory_max().saturating_sub(PROGRAM_BYTES);
+    // The length decides on most nodes, so that a small change does not scan a large document.
+    if text.len() <= available / BYTES_PER_TEXT_BYTE_MAX || for_compiling(&text.render()) <= available {
+        return Ok(());
+    }
+    Err(format!(
+        "not enough memory: the node could not restart with this document within its {} MiB; raise its memory limit",
+        memory_max() >> 20
+    ))
+}
+
+fn for_regexes(text: &str) -> usize {
+    // Equal regexes share their compiled form.
+    let mut seen = HashSet::new();
+    let estimate = |(start, key): (usize, &str)| {
+        let value = text[start + key.len()..].trim_start_matches(['"', '\'', ':', ' ']);
+        let value = value.split(['"', '\'', ' ', '\n']).next().unwrap_or_default();
+        // The keys `path_regex` and `host_regex` match only ASCII.
+        let classes = if text[..start].ends_with('_') { 0 } else { value.matches("\\w").count() };
+        usize::from(seen.insert(value)) * (BYTES_PER_REGEX + classes * BYTES_PER_UNICODE_CLASS)
+    };
+    let keys = text.match_indices("regex").filter(|(start, key)| {
+        text[start + key.len()..].starts_with("\":") || text[start + key.len()..].starts_with(": ")
+    });
+    keys.map(estimate).sum()
+}
+
+/// Counts the keys and list items outside of quotes and comments. The parser cannot do that, because it needs the memory in question.
+fn for_line(line: &str) -> usize {
+    let (mut total, mut quote, mut previous, mut has_key) = (0, None, b' ', false);
+    let mut bytes = line.bytes().chain([b',']).peekable();
+    while let Some(byte) = bytes.next() {
+        match (quote, byte) {
+            (Some(b'"'), b'\\') => drop(bytes.next()),
+            (Some(_), _) => quote = quote.filter(|end| *end != byte),
+            (None, b'"' | b'\'') => quote = Some(byte),
+            (None, b'#') if previous == b' ' => break,
+            (None, b':') if previous == b'"' || matches!(bytes.peek(), Some(b' ' | b',')) => {
+                (total, has_key) = (total + BYTES_PER_KEY, true);
+            }
+            (None, b',') => {
+                let is_item = !std::mem::take(&mut has_key) && !b" ,{}".contains(&previous);
+                total += usize::from(is_item) * BYTES_PER_LIST_ITEM;
+            }
+            _ => {}
+        }
+        previous = byte;
+    }
+    total
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unicode_classes_count_once_for_each_distinct_rewriting_regex() {
+        let text = r"[{ regex: '(\w+)/(\w+)' }, { regex: '(\w+)/(\w+)' }, { path_regex: /\w }]";
+        assert_eq!(for_regexes(text), 2 * BYTES_PER_REGEX + 2 * BYTES_PER_UNICODE_CLASS);
+    }
+
+    #[test]
+    fn only_keys_and_list_items_count() {
+        for (line, keys, items) in [
+            ("routes:", 1, 0),
+            ("  - 10.0.0.1:80", 0, 1),
+            ("  # a: b, c", 0, 0),
+            (r#"{"a":{"b":"{\"c\": 1, \"d\": 2}"},"e":1},"#, 3, 0),
+            ("allow: ['::1', a, b]", 1, 2),
+        ] {
+            assert_eq!(for_line(line), keys * BYTES_PER_KEY + items * BYTES_PER_LIST_ITEM, "{line}");
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Makes room for work that allocates much memory at once and cannot be stopped halfway, such as compiling a document.
+
+use std::{
+    fmt,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
+
+use tokio::time::{Instant, sleep};
+
+use super::{
+    allocator::release_free_pages,
+    ledger,
+    limit::memory_max,
+    pressure::{CLAIMED_BYTES, Relief, percent_bytes},
+};
+
+/// How long a claim waits while caches shrink, idle connections close and other claims end.
+const RELIEF_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A claim of up to this percentage of the limit always succeeds, so that an operator can reconfigure an overloaded node.
+const GUARANTEED_PERCENT: usize = 2;
+
+/// The sum of the claims that have succeeded.
+static GRANTED_BYTES: AtomicUsize = AtomicUsize::new(0);
+
+/// Keeps caches, idle connections and other claims from using some memory, until it is dropped.
+#[derive(Debug)]
+pub struct Claim {
+    bytes: usize,
+    is_granted: bool,
+}
+
+/// The error of a [`Claim`] that does not fit.
+#[derive(Debug, Clone, Copy)]
+pub struct MemoryShortage {
+    needed_mib: usize,
+    free_mib: usize,
+    limit_mib: usize,
+}
+
+impl fmt::Display for MemoryShortage {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { needed_mib, free_mib, limit_mib } = self;
+        write!(
+            formatter,
+            "not enough memory: about {needed_mib} MiB are needed, but only {free_mib} of the node's {limit_mib} MiB are \
+             available; raise its memory limit, or try again when it has less traffic"
+        )
+    }
+}
+
+impl std::error::Error for MemoryShortage {}
+
+impl Claim {
+    /// Waits briefly until `bytes` can be allocated without making the node refuse requests.
+    pub async fn new(bytes: usize) -> Result<Self, MemoryShortage> {
+        // A claim that can never fit must not empty the caches.
+        let is_possible = bytes < Relief::Refuse.threshold_bytes();
+        let mut claim = Self { bytes: if is_possible { bytes } else { 0 }, is_granted: false };
+        CLAIMED_BYTES.fetch_add(claim.bytes, Relaxed);
+        let deadline = Instant::now() + RELIEF_TIMEOUT;
+        loop {
+            let is_small = bytes <= GUARANTEED_PERCENT * percent_bytes();
+            if !is_small {
+                ledger::measure();
+            }
+            let free = Relief::Refuse.bytes_until_needed();
+            let grant = |granted| {
+                (is_small || (is_possible && granted + bytes <= free)).then_some(granted + claim.bytes)
+            };
+            let Err(granted) = GRANTED_BYTES.fetch_update(Relaxed, Relaxed, grant) else {
+                claim.is_granted = true;
+                return Ok(claim);
+            };
+            if !is_possible || Instant::now() >= deadline {
+                let (needed_mib, free_mib) = (bytes.div_ceil(1 << 20), free.saturating_sub(granted) >> 20);
+                return Err(MemoryShortage { needed_mib, free_mib, limit_mib: memory_max() >> 20 });
+            }
+            release_free_pages();
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        // Only the thread that did the work can return its free pages.
+        if Relief::ReleaseFreePages.is_needed() {
+            release_free_pages();
+        }
+        CLAIMED_BYTES.fetch_sub(self.bytes, Relaxed);
+        GRANTED_BYTES.fetch_sub(if self.is_granted { self.bytes } else { 0 }, Relaxed);
+    }
+}

@@ -1,0 +1,55 @@
+"""A node refuses a document or a binary upgrade that does not fit into its memory, instead of being killed."""
+
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+
+from .harness import BINARY, ENVIRONMENT, AdminError, Node, eventually, memory_group
+
+
+def document(name, routes):
+    match = [{"host": f"{name}{number}.example.com", "path_prefix": "/api"} for number in range(routes)]
+    return {"routes": [{"name": f"{name}{number}", "match": own, "respond": {}} for number, own in enumerate(match)]}
+
+
+@pytest.fixture
+def node(cleanup, tmp_path):
+    try:
+        prefix = cleanup.enter_context(memory_group(64 << 20))
+    except OSError as error:
+        pytest.skip(f"cannot create a control group with a memory limit: {error}")
+    (binary := tmp_path / "gogate").symlink_to(Path(BINARY).resolve())
+    # A node upgrades in place only under a supervisor.
+    environment = {**ENVIRONMENT, "NOTIFY_SOCKET": str(tmp_path / "notify")}
+    return cleanup.enter_context(Node(tmp_path, binary=binary, prefix=prefix, environment=environment, is_quiet=True))
+
+
+@pytest.mark.parametrize("path", ["/v1/config", "/v1/config?dry_run=true", "/v1/config/parts/default", "/v1/config/parts/team"])
+def test_a_document_that_does_not_fit_is_refused_and_a_smaller_one_is_applied(node, path):
+    with pytest.raises(AdminError, match=r"503.*not enough memory"):
+        node.call("PUT", path, document("large", 15_000))
+    assert node.call("PUT", path, document("small", 1_000))["changed"]
+
+
+def test_an_upgrade_is_refused_if_a_second_process_does_not_fit(node):
+    node.call("PUT", "/v1/config?timeout=60s", document("large", 4_500))
+    node.binary.unlink()
+    shutil.copy(shutil.which("false"), node.binary)
+    node.process.send_signal(signal.SIGHUP)
+    eventually("the upgrade is refused", lambda: "not enough memory" in node.log.read_text())
+    assert node.call("PUT", "/v1/config/parts/default?timeout=60s", document("small", 1))["changed"]
+
+
+def test_a_node_restarts_with_the_largest_document_that_it_accepts(node):
+    def add_parts():
+        for team in range(40):
+            node.call("PUT", f"/v1/config/parts/team{team}?timeout=60s", document(f"team{team}-", 500))
+
+    with pytest.raises(AdminError, match="not enough memory"):
+        add_parts()
+    node.kill()
+    node.start()
+    node.wait_until_ready()
+    assert node.call("DELETE", "/v1/config/parts/team0?timeout=60s")["changed"]
