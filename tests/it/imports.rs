@@ -29,7 +29,7 @@ struct ModuleImports {
 
 /// The source directories of the data plane, each with its layers, lowest first.
 const LAYERS: [(&str, &[&str]); 2] = [
-    ("crates/http/src", &["takeover", "memory", "worker", "net", "framing", "head"]),
+    ("crates/http/src", &["memory", "takeover", "worker", "net", "framing", "head"]),
     (
         "crates/proxy/src",
         &[

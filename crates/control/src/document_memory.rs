@@ -15,6 +15,8 @@ const BYTES_PER_LIST_ITEM: usize = 300;
 const BYTES_PER_REGEX: usize = 8 << 10;
 /// The regexes that rewrite paths and headers match Unicode, in which the class `\w` is very large.
 const BYTES_PER_UNICODE_CLASS: usize = 450 << 10;
+/// The additional memory of a service with `consistent_hash` and about ten endpoints.
+const BYTES_PER_HASH_RING: usize = 32 << 10;
 /// How many copies of the text exist at a time.
 const TEXT_COPIES: usize = 6;
 /// No ordinary document needs more memory than this for each byte of its text.
@@ -25,7 +27,10 @@ const PROGRAM_BYTES: usize = 12 << 20;
 /// Returns the memory for parsing, validating and compiling `text`.
 #[must_use]
 pub fn for_compiling(text: &str) -> usize {
-    text.lines().map(for_line).sum::<usize>() + for_regexes(text) + text.len() * TEXT_COPIES
+    text.lines().map(for_line).sum::<usize>()
+        + for_regexes(text)
+        + text.matches("consistent_hash").count() * BYTES_PER_HASH_RING
+        + text.len() * TEXT_COPIES
 }
 
 /// Returns the memory for only parsing `text`.

@@ -263,14 +263,7 @@ impl NewConnection {
         }
         // TCP streams are refused earlier than HTTP requests, because the node never closes a quiet stream to free memory.
         if Relief::Degrade.is_needed() && !settings.destination.is_routes() {
-            return reject_connection(
-                worker,
-                &state,
-                &settings,
-                &tcp,
-                client,
-                &ProxyError::TooManyConnections,
-            );
+            return reject_connection(worker, &state, &settings, &tcp, client, &ProxyError::OutOfMemory);
         }
         // Skip the `getsockname` call unless some service needs the address for a PROXY header.
         let local_address =

@@ -84,7 +84,7 @@ fn dispatch(
             listener.node.check_connection_rate(rules.listener, path.client.ip(), &server.worker)?;
             // Sessions are refused earlier than HTTP requests, because the node never closes a quiet session to free memory.
             if Relief::Degrade.is_needed() {
-                return Err(ProxyError::TooManyConnections);
+                return Err(ProxyError::OutOfMemory);
             }
             // The slot comes first, because acquiring a permit may evict an idle HTTP connection.
             let slot = UdpSessionSlot::acquire().ok_or(ProxyError::TooManyConnections)?;
