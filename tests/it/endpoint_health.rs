@@ -444,13 +444,17 @@ fn an_ejected_endpoint_that_works_replaces_one_that_keeps_responding_with_503() 
         let keys = &format!("balance: {balance}, outlier: {{ consecutive_errors: 1, eject_for: 1h }},");
         let gateway = gateway_with_many_workers(&app_document(&service.addresses, keys, ""));
         let recovered = fail_one_request(&service, &gateway);
-        let statuses = [(); 16].map(|()| {
+        let send = |()| {
             let (mut client, arrival) = service.request(&gateway, "/");
             let status = if arrival.endpoint == recovered { "200 OK" } else { "503 Service Unavailable" };
             arrival.respond_with(status);
             client.response().status()
+        };
+        eventually(balance, || {
+            Some([(); 10].map(send))
+                .filter(|statuses| *statuses != [200; 10])
+                .map_or(Ok(()), |statuses| Err(format!("{statuses:?}")))
         });
-        assert_eq!(statuses[6..], [200; 10], "{balance}");
     }
 }
 
@@ -538,4 +542,23 @@ fn an_open_circuit_breaker_admits_a_trial_when_the_endpoint_that_replaced_it_fai
     }
     assert_eq!([(); 2].map(|()| fail_one_request(&service, &gateway)), [1 - restarted, restarted]);
     assert_eq!(gateway.client().get("/").status(), 503, "there is only one early trial");
+}
+
+#[test]
+fn an_open_circuit_breaker_admits_a_trial_after_a_crash_with_requests_in_flight() {
+    let address = free_address();
+    let listener = TcpListener::bind(address).unwrap();
+    let gateway =
+        gateway_with_many_workers(&app_document(&[address], "circuit_breaker: { open_for: 1h },", ""));
+    let clients = [(); 5].map(|()| send_get(gateway.address(), "/", ""));
+    let mut accepted = [(); 5].map(|()| Peer::new(listener.accept().unwrap().0));
+    assert!(accepted.iter_mut().all(|peer| peer.request().is_some()));
+    drop((listener, accepted));
+    assert_eq!(clients.map(|mut client| client.response().status()), [502; 5]);
+    eventually("the closed port is noticed", || {
+        let backends = format!("{:?}", gateway.proxy.backends());
+        if backends.contains("no longer accepts") { Ok(()) } else { Err(backends) }
+    });
+    let _listener = TcpListener::bind(address).unwrap();
+    await_half_open(&gateway, address);
 }

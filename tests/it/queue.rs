@@ -434,3 +434,34 @@ services: {{ app: {{ {ONE_AT_A_TIME} endpoints: ['{}'] }} }}",
     drop(first);
     assert_eq!(service.next().path, "/second");
 }
+
+#[test]
+fn a_waiting_key_leaves_a_full_endpoint_whose_probes_time_out() {
+    let service = PacedService::start(2);
+    let keys = format!("{ONE_AT_A_TIME} balance: consistent_hash,");
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, &keys, ""));
+    let (_client, frozen) = service.request(&gateway, "/stream");
+    let _waiting = enqueue(&gateway, &[("/waiting", "")]);
+    let check = "health_check: { path: /health, interval: 100ms, timeout: 1s, unhealthy_after: 2 },";
+    gateway.publish(&app_document(&service.addresses, &format!("{keys} {check}"), ""));
+    let mut unanswered = Vec::new();
+    for arrival in std::iter::repeat_with(|| service.next()).take_while(|arrival| arrival.path != "/waiting")
+    {
+        if arrival.endpoint == frozen.endpoint {
+            unanswered.push(arrival);
+        } else {
+            arrival.respond();
+        }
+        assert!(unanswered.len() < 20, "the request still waits");
+    }
+}
+
+#[test]
+fn a_full_endpoint_fails_its_health_check_once_a_request_has_timed_out_too() {
+    let service = PacedService::start(1);
+    let keys = "pool: { max_requests: 1 }, timeouts: { queue: 1h, request: 1s }, health_check: { interval: 100ms, timeout: 200ms },";
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, keys, ""));
+    let clients = [(); 8].map(|()| send_get(gateway.address(), "/", ""));
+    let statuses = clients.map(|mut client| client.response().status());
+    assert!(statuses.iter().filter(|status| **status == 503).count() >= 4, "{statuses:?}");
+}

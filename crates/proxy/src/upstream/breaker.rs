@@ -26,6 +26,10 @@ use crate::upstream::window::{Bucket, SlidingWindowCounter};
 #[derive(Debug, Default)]
 pub(crate) struct Breaker {
     word: AtomicU64,
+    /// When the breaker last opened.
+    opened_ms: AtomicU64,
+    /// The end of the open phase that an early trial has interrupted. If the trial fails, that phase continues instead of a new one.
+    interrupted_until_ms: AtomicU64,
     failures: SlidingWindowCounter,
     /// The success counters of the workers that have used this endpoint.
     successes: ArcSwapOption<Vec<Weak<SuccessCounter>>>,
@@ -140,8 +144,11 @@ impl Breaker {
 
     /// Records a failure, and returns whether the breaker opened. `probe` is true for the half-open probe.
     pub(crate) fn record_failure(&self, probe: bool, now_ms: u64, settings: &CircuitBreaker) -> bool {
-        let open = BreakerState::Open(now_ms + as_ms(settings.open_for)).to_bits();
+        let interrupted =
+            Some(self.interrupted_until_ms.load(Acquire)).filter(|until| probe && *until > now_ms);
+        let open = BreakerState::Open(interrupted.unwrap_or(now_ms + as_ms(settings.open_for))).to_bits();
         if probe {
+            self.opened_ms.store(now_ms, Release);
             let word = self.word.load(Acquire);
             let probing =
                 matches!(BreakerState::from_bits(word), BreakerState::HalfOpen { probing: true, .. });
@@ -153,7 +160,13 @@ impl Breaker {
         if self.word.load(Acquire) != closed || !self.count_failure(now_ms, settings) {
             return false;
         }
+        self.opened_ms.store(now_ms, Release);
         self.word.compare_exchange(closed, open, AcqRel, Acquire).is_ok()
+    }
+
+    /// Returns when the breaker opened, or `None` unless it is open.
+    pub(super) fn open_since_ms(&self, now_ms: u64) -> Option<u64> {
+        matches!(self.phase(now_ms), BreakerState::Open(_)).then(|| self.opened_ms.load(Acquire))
     }
 
     /// Opens the breaker, because it was open in the previous process.
@@ -165,8 +178,9 @@ impl Breaker {
     pub(crate) fn force_half_open(&self) -> bool {
         let word = self.word.load(Acquire);
         let idle = BreakerState::HalfOpen { successes: 0, probing: false }.to_bits();
-        matches!(BreakerState::from_bits(word), BreakerState::Open(_))
-            && self.word.compare_exchange(word, idle, AcqRel, Acquire).is_ok()
+        let BreakerState::Open(until_ms) = BreakerState::from_bits(word) else { return false };
+        self.interrupted_until_ms.store(until_ms, Release);
+        self.word.compare_exchange(word, idle, AcqRel, Acquire).is_ok()
     }
 
     /// Registers a worker and returns its own success counter. The breaker reads the counter until the worker
@@ -293,6 +307,18 @@ mod tests {
             [BreakerDecision::Allowed, BreakerDecision::Allowed]
         );
         assert!(!record_failure(&breaker, now), "what was counted before is forgotten");
+    }
+
+    #[test]
+    fn a_failed_early_trial_does_not_extend_the_open_phase() {
+        let breaker = Breaker::default();
+        breaker.open_until(30_000);
+        assert!(breaker.force_half_open());
+        for (now, until) in [(20_000, 30_000), (30_000, 60_000)] {
+            assert_eq!(breaker.try_admit_request(now), BreakerDecision::Probe);
+            assert!(breaker.record_failure(true, now, &SETTINGS));
+            assert_eq!(breaker.phase(now), BreakerState::Open(until));
+        }
     }
 
     #[test]

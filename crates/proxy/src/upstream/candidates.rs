@@ -27,8 +27,9 @@ pub(super) struct Candidates {
     pub(super) is_last_resort: bool,
     /// Whether even the last resort has no endpoint without an outage, so that requests must try the endpoints that are down.
     pub(super) are_all_down: bool,
-    /// Whether the only endpoints that are up keep failing. Sessions and keys then try the ejected endpoints too.
-    pub(super) ignores_affinity: bool,
+    /// Whether the only endpoints that are up keep failing. An occasional request then ignores its session or key, to try the
+    /// ejected endpoints too.
+    pub(super) needs_ejected_endpoints: bool,
     /// Whether any endpoint's circuit breaker is open or half-open.
     pub(super) has_tripped_breaker: bool,
     /// When the snapshot becomes outdated, because an ejection, an outage or an open circuit breaker expires.
@@ -68,7 +69,7 @@ impl Candidates {
         candidates.is_last_resort = !endpoints.iter().any(is_working);
         if candidates.is_last_resort {
             candidates.readmit_ejected_endpoints(plan, endpoints, now_ms);
-            candidates.ignores_affinity = has_standing(Standing::Up);
+            candidates.needs_ejected_endpoints = has_standing(Standing::Up);
             candidates.are_all_down =
                 !has_standing(Standing::Up) && !has_standing(Standing::LastResort(None));
         }

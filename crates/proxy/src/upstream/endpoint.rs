@@ -52,6 +52,9 @@ pub(crate) struct EndpointState {
     pub(super) outlier: OutlierState,
     pub(super) breaker: Breaker,
     pub(super) idle_time: ObservedIdleTime,
+    /// Whether a restart has made the breaker half-open since its last successful trial. That happens only once, because a probe may
+    /// succeed where requests cannot connect.
+    has_restart_trial: AtomicBool,
     health: AtomicU8,
     /// Whether the endpoint must pass a health check before it receives requests.
     require_health_check: AtomicBool,
@@ -164,6 +167,7 @@ impl EndpointState {
             outlier: OutlierState::default(),
             breaker: Breaker::default(),
             idle_time: ObservedIdleTime::default(),
+            has_restart_trial: AtomicBool::new(false),
             health: AtomicU8::new(Health::Unknown as u8),
             require_health_check: AtomicBool::new(false),
             reported: AtomicU8::new(0),
@@ -309,9 +313,12 @@ impl EndpointState {
         self.set_health(health);
     }
 
-    /// Records that an endpoint that refused connections accepts them again, so that its open circuit breaker admits a trial.
-    pub(super) fn record_restart(&self) {
-        if self.outage.record_connection() | self.breaker.force_half_open() {
+    /// Records a successful probe. If the endpoint refused connections until now, it has restarted, so its open circuit breaker admits a trial.
+    pub(super) fn record_successful_probe(&self) {
+        if self.outage.record_connection() {
+            if !self.has_restart_trial.load(Ordering::Relaxed) && self.breaker.force_half_open() {
+                self.has_restart_trial.store(true, Ordering::Relaxed);
+            }
             self.service.bump_version();
         }
     }
@@ -357,10 +364,12 @@ impl EndpointState {
         self.record_outage(Outage::Hanging, HANG_ERROR, false, now_ms);
     }
 
-    /// Records that health probes keep timing out while the endpoint is at `pool.max_requests`.
+    /// Records that health probes keep timing out while the endpoint is at `pool.max_requests`. That is more than a suspected hang, so
+    /// sessions leave the endpoint too.
     pub(super) fn record_unanswered_probes(&self, now_ms: u64) {
-        let kind = self.outage.current(now_ms).map_or(Outage::Hanging, |outage| outage.kind);
-        self.record_outage(kind, FULL_ERROR, false, now_ms);
+        let kind =
+            self.outage.current(now_ms).map(|outage| outage.kind).filter(|kind| *kind == Outage::Refusing);
+        self.record_outage(kind.unwrap_or(Outage::Dropping), FULL_ERROR, false, now_ms);
     }
 
     #[cold]
@@ -423,6 +432,7 @@ impl EndpointState {
             self.service.bump_version();
         }
         if probe {
+            self.has_restart_trial.store(false, Ordering::Relaxed);
             match &settings.circuit_breaker {
                 Some(breaker) if self.breaker.probe_succeeded(breaker) => self.service.bump_version(),
                 Some(_) => {}
@@ -480,6 +490,20 @@ impl EndpointState {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_restart_gives_an_open_breaker_only_one_trial_until_a_trial_succeeds() {
+        let state = EndpointState::new(Arc::default());
+        let gets_trial = || {
+            state.record_connect_failure("refused", true, 0);
+            state.breaker.open_until(30_000);
+            state.record_successful_probe();
+            state.breaker.phase(0) != BreakerState::Open(30_000)
+        };
+        assert_eq!([gets_trial(), gets_trial()], [true, false]);
+        state.record_success(&Service::default(), true);
+        assert!(gets_trial());
+    }
 
     #[test]
     fn ejections_respect_max_ejected_percent() {

@@ -262,9 +262,10 @@ async fn run_checks(
             match tokio::time::timeout(check.timeout, probing).await {
                 Ok(Some(outcome)) => outcome,
                 Ok(None) => continue,
-                // The probe may only be waiting behind long requests. Unlike an unhealthy endpoint, a hanging one keeps its queue,
+                // The probe may only be waiting behind long requests. Unlike an unhealthy endpoint, one with an outage keeps its queue,
                 // and returns with its next response.
-                Err(_) if was_full || is_full() => {
+                Err(_) if (was_full || is_full()) && !state.outage.has_failure_without_response() => {
+                    streak.record_probe_result(false, &check);
                     timeouts_while_full += 1;
                     if timeouts_while_full >= check.unhealthy_after {
                         state.record_unanswered_probes(instant_to_ms(Instant::now().into()));
@@ -285,7 +286,7 @@ async fn run_checks(
             }
             // A TCP probe does not show that the TLS handshake succeeds.
             Ok(()) if check.r#type == Probe::Tcp && transport.tls.is_some() => {}
-            Ok(()) => state.record_connection(),
+            Ok(()) => state.record_successful_probe(),
         }
         // A new endpoint becomes healthy after a single successful probe.
         let is_first_good = outcome.is_ok() && is_new;

@@ -105,6 +105,11 @@ impl OutageState {
         self.failures_without_response.fetch_add(1, Relaxed) >= FAILURES_WITHOUT_RESPONSE_MAX - 1
     }
 
+    /// Returns whether a request has failed without a response since the last response.
+    pub(super) fn has_failure_without_response(&self) -> bool {
+        self.failures_without_response.load(Relaxed) > 0
+    }
+
     /// Returns whether a request may be sent as a trial now.
     pub(crate) fn is_trial_due(&self, now_ms: u64) -> bool {
         self.current(now_ms).is_none_or(|outage| outage.next_trial_ms <= now_ms)

@@ -14,7 +14,6 @@ use tracing::warn;
 
 use crate::upstream::{
     balance::ring::{HashRing, stable_hash},
-    breaker::BreakerState,
     clock::instant_to_ms,
     endpoint::{Availability, EndpointState, ejected_endpoints_max},
     names::Names,
@@ -302,17 +301,17 @@ impl Upstream {
     /// If no endpoint is up, makes each open circuit breaker half-open whose requests other endpoints have served meanwhile. That is
     /// the pattern of a rolling restart. A service that fails as a whole is still spared for all of `open_for`.
     pub(super) fn retry_breakers_as_last_resort(&self, now_ms: u64) {
-        let Some(settings) = &self.service.circuit_breaker else { return };
         let states = || self.endpoints.iter().map(|endpoint| &endpoint.state);
-        if states().any(|state| state.availability(&self.service, now_ms) == Availability::Up) {
+        if self.service.circuit_breaker.is_none()
+            || states().any(|state| state.availability(&self.service, now_ms) == Availability::Up)
+        {
             return;
         }
         for state in states() {
-            if let BreakerState::Open(until_ms) = state.breaker.phase(now_ms)
-                && self
-                    .traffic
-                    .responses
-                    .has_succeeded_since(until_ms.saturating_sub(settings.open_for.as_millis() as u64))
+            if state
+                .breaker
+                .open_since_ms(now_ms)
+                .is_some_and(|since| self.traffic.responses.has_succeeded_since(since))
                 && state.breaker.force_half_open()
             {
                 self.state.bump_version();

@@ -201,7 +201,7 @@ impl EndpointSelector {
         let mut admission = Admission::new(&self.plan, query, self.candidates.are_all_down, now_ms);
         admission.is_behind_queue = is_behind_queue;
         if (query.pinned.is_some() || query.hash.is_some())
-            && !self.candidates.ignores_affinity
+            && !(self.candidates.needs_ejected_endpoints && self.plan.traffic.queue.claim_attempt(now_ms))
             && let Some(result) = self.choose_by_affinity(query, &mut admission)
         {
             return result;

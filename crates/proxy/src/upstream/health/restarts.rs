@@ -1,6 +1,6 @@
-//! Detects the restart of an endpoint whose circuit breaker opened because it refused connections.
+//! Detects the restart of an endpoint whose circuit breaker opened because its process stopped.
 //!
-//! Such an endpoint receives no requests, and a health check can miss a short restart. A restart of a few seconds would otherwise
+//! Such an endpoint receives no requests, so without a health check nothing else shows its return. A restart of a few seconds would then
 //! keep the endpoint out of use for all of `open_for`.
 
 use std::{
@@ -17,7 +17,6 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 
 use crate::upstream::{
-    breaker::BreakerState,
     clock::instant_to_ms,
     forbidden::ForbiddenAddresses,
     outage::Outage,
@@ -52,10 +51,17 @@ impl RestartWatches {
         if service.circuit_breaker.is_none() {
             return;
         }
-        let is_refusing = |endpoint: &&PlannedEndpoint| {
-            is_open(endpoint, now_ms) && endpoint.state.outage.latest_kind() == Some(Outage::Refusing)
+        let may_have_stopped = |endpoint: &&PlannedEndpoint| {
+            is_open(endpoint, now_ms)
+                && match endpoint.state.outage.latest_kind() {
+                    // A health check knows better when a new process is ready.
+                    Some(Outage::Refusing) => service.health_check.is_none(),
+                    // The resets of a crash can open the breaker before any connection is refused.
+                    Some(Outage::Dropping) => true,
+                    Some(Outage::Hanging) | None => false,
+                }
         };
-        for endpoint in upstream.endpoints.iter().filter(is_refusing).take(WATCHED_ENDPOINTS_MAX) {
+        for endpoint in upstream.endpoints.iter().filter(may_have_stopped).take(WATCHED_ENDPOINTS_MAX) {
             let watch = await_restart(endpoint.clone(), Arc::clone(upstream), Arc::clone(&self.forbidden));
             self.services.entry(Arc::clone(&upstream.name)).or_default().spawn(watch);
         }
@@ -63,7 +69,7 @@ impl RestartWatches {
 }
 
 fn is_open(endpoint: &PlannedEndpoint, now_ms: u64) -> bool {
-    matches!(endpoint.state.breaker.phase(now_ms), BreakerState::Open(_))
+    endpoint.state.breaker.open_since_ms(now_ms).is_some()
 }
 
 async fn await_restart(
@@ -75,7 +81,14 @@ async fn await_restart(
         let connected =
             timeout(upstream.service.timeouts.connect, connect(&endpoint, &upstream, &forbidden)).await;
         if connected == Ok(Some(())) {
-            return endpoint.state.record_restart();
+            return endpoint.state.record_successful_probe();
+        }
+        if endpoint.state.outage.latest_kind() == Some(Outage::Dropping) {
+            endpoint.state.record_connect_failure(
+                "it no longer accepts connections",
+                true,
+                instant_to_ms(Instant::now()),
+            );
         }
         sleep(CONNECT_INTERVAL).await;
     }
