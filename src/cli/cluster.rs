@@ -313,7 +313,8 @@ fn no_leader_message(cluster: &api::Cluster) -> String {
     } else if responding - stopped < needed {
         "the stopped nodes do not vote until their disks work and have free space"
     } else {
-        "an election is in progress; if it lasts, `/readyz?verbose` at each node shows why it does not vote"
+        "an election is in progress, or only this node cannot reach the leader, in which case the other nodes accept changes; if that \
+         lasts, compare `gogate cluster status` and `/readyz?verbose` at each node"
     };
     format!(
         "no leader: traffic is served, but nothing can be changed. {responding} of {} voters respond, {needed} are required: {next}",

@@ -202,7 +202,7 @@ impl ControlPlane {
             drain,
             caught_up: has_caught_up,
             catch_up,
-            peers_access_revision: 0.into(),
+            peers_revision: 0.into(),
             peer_comparison: tokio::sync::Mutex::default(),
             file_error,
             reload_problems,

@@ -410,3 +410,32 @@ fn a_lost_node_is_reported_and_reads_can_accept_a_stale_state() {
     assert!(tokio::runtime::Runtime::new().unwrap().block_on(client.watch(None)).is_ok());
     cluster.await_log(other, &["it does not respond to this node"], 1);
 }
+
+#[test]
+fn a_learner_that_has_missed_one_revocation_is_not_ready_beside_the_last_voter() {
+    let mut cluster = TestCluster::start(2);
+    let learner = cluster.prepare_joining_node("learner");
+    cluster.start_node(learner);
+    cluster.await_log(learner, &["waiting to be added"], 1);
+    assert_eq!(cluster.cli(Some(0), &["cluster", "add", "--learner", cluster.peer(learner)]).0, Some(0));
+    cluster.wait_until_ready();
+    let leader = cluster.leader();
+    cluster.apply(leader, "plans: { free: { rate: 100 } }");
+    cluster.write_once(leader, "PUT", "/v1/consumers/ada", r#"{"plan": "free"}"#, &[200, 201]);
+    cluster.instances(learner).unwrap();
+    cluster.stop(learner);
+    cluster.write_once(leader, "DELETE", "/v1/consumers/ada", "", &[200, 204]);
+    cluster.instances(1 - leader).unwrap();
+    cluster.kill(leader);
+    cluster.start_node(learner);
+    eventually(Duration::from_secs(60), "the learner knows that it is behind", || {
+        let report =
+            get(cluster.admin(learner), "/readyz?verbose").map_err(|error| error.to_string())?.text();
+        if report.contains("is behind its cluster") && report.contains("not ready") {
+            Ok(())
+        } else {
+            Err(report)
+        }
+    });
+    assert_eq!(get(cluster.admin(1 - leader), "/readyz").unwrap().status, 200);
+}

@@ -1,6 +1,6 @@
 //! Decides whether a node with a fault should leave its traffic to another node.
 //!
-//! Nodes must never defer to each other, so that the best node stays ready. They are ordered first by the withdrawals of access
+//! Nodes must never defer to each other, so that the best node stays ready. They are ordered first by the changes
 //! that they know, and then by whether they run their whole document and by the entries that they have applied.
 
 use std::{
@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use gogate_cluster::{Cluster, MemberReport, state::NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -31,9 +32,11 @@ pub(crate) struct ServedState {
     pub(crate) is_absent: bool,
     /// Whether the node can take over the traffic of another one.
     accepts_traffic: bool,
-    /// A number that grows with each change that can withdraw access. The index of the log does not suit, because it also grows
-    /// with each tick, so that nodes whose disks fail together would all defer to one of them.
-    access_revision: u64,
+    /// If this is false, a lower revision is only a brief lag.
+    may_miss_changes: bool,
+    /// A number that grows with each change of the document, the registry or the secrets, and with each revocation. The index of the
+    /// log does not suit, because it also grows with each tick, so that nodes whose disks fail together would all defer to one of them.
+    revision: u64,
 }
 
 /// This node's side of a comparison.
@@ -41,7 +44,7 @@ pub(crate) struct ServedState {
 struct LocalNode {
     is_behind: bool,
     has_failed_parts: bool,
-    access_revision: u64,
+    revision: u64,
     config_version: u64,
     applied: u64,
 }
@@ -52,14 +55,16 @@ impl ServedState {
         let is_draining = context.proxy.is_draining() || context.drain.has_begun();
         let is_member = !cluster.is_removed() && cluster.copied().is_none() && !cluster.is_outdated();
         let has_state = context.catch_up.reason_to_wait().is_none() && !context.sites.is_loading();
-        let revisions =
-            cluster.read(|state| state.consumers().restriction_revision() + state.sealed().revision());
+        let revisions = cluster.read(|state| {
+            state.index() + state.consumers().restriction_revision() + state.sealed().revision()
+        });
         let runs_document =
             published.version() > 0 || cluster.read(|state| state.documents().current_version() == 0);
         Self {
             is_absent: cluster.absence().is_some(),
+            may_miss_changes: may_miss_changes(cluster),
             accepts_traffic: is_member && has_state && runs_document && !is_draining,
-            access_revision: published.version() + revisions,
+            revision: published.version() + revisions,
         }
     }
 }
@@ -68,8 +73,12 @@ impl LocalNode {
     /// `served` is `None` for a peer of an earlier release, and `report` for a peer that has left the consensus.
     fn defers_to(self, served: Option<ServedState>, report: Option<&MemberReport>) -> bool {
         match served {
-            Some(peer) if !peer.accepts_traffic || peer.access_revision < self.access_revision => false,
-            Some(peer) if self.is_behind && peer.access_revision > self.access_revision => true,
+            Some(peer)
+                if !peer.accepts_traffic || (peer.may_miss_changes && peer.revision < self.revision) =>
+            {
+                false
+            }
+            Some(peer) if self.is_behind && peer.revision > self.revision => true,
             _ => report.filter(|peer| !peer.draining && peer.config_error.is_empty()).is_some_and(|peer| {
                 (self.is_behind && peer.applied > self.applied)
                     || (self.has_failed_parts && peer.config_version >= self.config_version)
@@ -78,7 +87,7 @@ impl LocalNode {
     }
 }
 
-/// Lets the other nodes compare themselves with this one, and follows their states while this node is behind.
+/// Lets the other nodes compare themselves with this one, and follows their states while changes may not reach this node.
 pub async fn run(start: SharedStartupState) {
     let (context, weak_start) = (start.context.wait().await, Arc::downgrade(&start));
     let cluster = &context.cluster;
@@ -88,15 +97,31 @@ pub async fn run(start: SharedStartupState) {
         std::future::ready(Bytes::from(serde_json::to_vec(&served).unwrap_or_default()))
     });
     loop {
+        let members = if may_miss_changes(cluster) { cluster.status().members } else { Vec::new() };
+        // Learners do not query each other, because hundreds of them can lose the leader at once.
+        let is_voter = members.iter().any(|member| member.id == cluster.node_id() && member.voter);
+        let queries = members.iter().filter(|member| is_voter || member.voter).map(|member| async {
+            let reply = cluster.call_member(member.id, TOPIC, Bytes::new(), BACKGROUND_TIMEOUT).await?;
+            let peer =
+                serde_json::from_slice::<ServedState>(&reply).ok().filter(|peer| peer.accepts_traffic)?;
+            // A newer state counts at once, although other peers may hang.
+            context.peers_revision.fetch_max(peer.revision, Relaxed);
+            Some(peer.revision)
+        });
+        let newest = join_all(queries).await.into_iter().flatten().max();
+        context.peers_revision.store(newest.unwrap_or(0), Relaxed);
         tokio::time::sleep(BACKGROUND_INTERVAL).await;
-        let served = match cluster.behind() {
-            Some(_) => query_served_states(cluster, BACKGROUND_TIMEOUT).await,
-            None => BTreeMap::new(),
-        };
-        let newest =
-            served.values().filter(|peer| peer.accepts_traffic).map(|peer| peer.access_revision).max();
-        context.peers_access_revision.store(newest.unwrap_or(0), Relaxed);
     }
+}
+
+fn may_miss_changes(cluster: &Cluster) -> bool {
+    cluster.behind().is_some() || cluster.write_problem().is_some()
+}
+
+/// Returns whether a reachable peer serves a change that does not reach this node, however small the lag is.
+pub(crate) fn has_missed_change(context: &Context) -> bool {
+    let newest = context.peers_revision.load(Relaxed);
+    newest > 0 && newest > ServedState::of(context).revision && may_miss_changes(&context.cluster)
 }
 
 /// Returns the states of the members that respond within `timeout`.
@@ -120,15 +145,13 @@ pub(crate) async fn has_better_peer(context: &Context) -> bool {
     let local = LocalNode {
         is_behind: cluster.behind().is_some(),
         has_failed_parts: !context.published.failed_parts().is_empty(),
-        access_revision: ServedState::of(context).access_revision,
+        revision: ServedState::of(context).revision,
         config_version: context.published.version(),
         applied: cluster.status().applied,
     };
     let mut peers = reports.iter().filter(|(member, _)| member.id != cluster.node_id());
-    let has_missed_withdrawal =
-        local.is_behind && context.peers_access_revision.load(Relaxed) > local.access_revision;
-    let result = has_missed_withdrawal
-        || peers.any(|(member, report)| local.defers_to(served.get(&member.id).copied(), report.as_ref()));
+    let result =
+        peers.any(|(member, report)| local.defers_to(served.get(&member.id).copied(), report.as_ref()));
     *latest = Some((Instant::now(), result));
     result
 }
@@ -142,7 +165,7 @@ mod tests {
         let node = |bits: u64| LocalNode {
             is_behind: bits & 1 != 0,
             has_failed_parts: bits & 2 != 0,
-            access_revision: bits >> 2 & 1,
+            revision: bits >> 2 & 1,
             config_version: bits >> 3 & 1,
             applied: bits >> 4,
         };
@@ -165,8 +188,9 @@ mod tests {
         node.defers_to(
             Some(ServedState {
                 is_absent: false,
+                may_miss_changes: peer.is_behind,
                 accepts_traffic: !draining,
-                access_revision: peer.access_revision,
+                revision: peer.revision,
             }),
             Some(&report),
         )
@@ -184,8 +208,8 @@ mod tests {
 
     #[test]
     fn a_node_that_has_missed_a_withdrawal_defers_to_any_peer_that_is_not_draining() {
-        for node in all_nodes().into_iter().filter(|node| node.is_behind && node.access_revision == 0) {
-            for peer in all_nodes().into_iter().filter(|peer| peer.access_revision == 1) {
+        for node in all_nodes().into_iter().filter(|node| node.is_behind && node.revision == 0) {
+            for peer in all_nodes().into_iter().filter(|peer| peer.revision == 1) {
                 assert!(defers(node, peer, false) && !defers(node, peer, true), "{node:?} {peer:?}");
             }
         }

@@ -11,7 +11,7 @@ use crate::{
     call::Request,
     context::Context,
     error::ApiError,
-    peer_comparison::has_better_peer,
+    peer_comparison::{has_better_peer, has_missed_change},
     response::{Response, text},
 };
 
@@ -157,8 +157,12 @@ impl ReadinessConditions {
     async fn from_context(context: &Context) -> Self {
         let has_failed_parts = !context.published.failed_parts().is_empty();
         // Query the peers first, so that the local conditions are not outdated by the wait.
-        let behind_reason = context.cluster.behind();
-        let has_better_peer = (has_failed_parts || behind_reason.is_some()) && has_better_peer(context).await;
+        let has_missed_change = has_missed_change(context);
+        let missed =
+            || has_missed_change.then(|| "another node serves changes that have not reached it".to_owned());
+        let behind_reason = context.cluster.behind().or_else(missed);
+        let has_better_peer = has_missed_change
+            || ((has_failed_parts || behind_reason.is_some()) && has_better_peer(context).await);
         let (version, error) = (context.published.version(), context.published.error());
         let file_error = context.file_error.as_ref().map(|error| error.borrow().clone());
         Self {

@@ -153,6 +153,9 @@ impl ClusterBudget {
     /// with a full token bucket.
     pub fn set_unspent(&self, is_unspent: bool) {
         self.limiter.is_unspent.store(is_unspent, Ordering::Relaxed);
+        if is_unspent {
+            self.limiter.spent_without_owner.store(0, Ordering::Release);
+        }
     }
 
     /// Returns whether this node has ever been granted a share of this cluster-wide limit.

@@ -318,3 +318,13 @@ fn a_client_keeps_its_unused_budget_when_the_lease_returns() {
         assert_eq!(["modest", "greedy"].map(|key| admitted(key, 30)), [899, 900 - share]);
     }
 }
+
+#[test]
+fn a_new_small_budget_has_its_share_of_the_burst_without_an_owner() {
+    let daily = budget(900, Duration::from_secs(86_400), 900);
+    let limiter = Arc::new(Limiter::single(Budget { on_partition: OnPartition::Share, ..daily }));
+    let handle = ClusterBudget::new("daily", None, &limiter);
+    handle.set_unspent(true);
+    handle.set_node_count(3);
+    assert_eq!((0..900).filter(|_| limiter.admits_without_owner(limiter.epoch)).count(), 300);
+}
