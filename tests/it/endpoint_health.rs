@@ -562,3 +562,25 @@ fn an_open_circuit_breaker_admits_a_trial_after_a_crash_with_requests_in_flight(
     let _listener = TcpListener::bind(address).unwrap();
     await_half_open(&gateway, address);
 }
+
+#[test]
+fn requests_that_find_no_healthy_endpoint_cause_an_early_probe_of_a_closed_port() {
+    let (address, keys) =
+        (free_address(), "health_check: { interval: 1h, unhealthy_after: 1, healthy_after: 1 },");
+    let gateway = gateway_with_many_workers(&app_document(&[address], keys, ""));
+    let await_status = |status| {
+        eventually("the status changes", || {
+            Some(gateway.client().get("/").status())
+                .filter(|own| *own != status)
+                .map_or(Ok(()), |own| Err(own.to_string()))
+        });
+    };
+    await_status(503);
+    // The next regular probe is an hour away once the one that follows a second after the start has failed.
+    let unhealthy = Instant::now();
+    while unhealthy.elapsed() < Duration::from_millis(1_200) {
+        await_status(503);
+    }
+    let _service = TestService::start_at(address, "back");
+    await_status(200);
+}

@@ -72,7 +72,7 @@ pub(crate) struct EndpointState {
     epoch: AtomicU64,
     /// Wakes the health checker when an unhealthy endpoint registers again.
     pub(crate) registered_again: Notify,
-    service: Arc<ServiceState>,
+    pub(super) service: Arc<ServiceState>,
 }
 
 /// The result of active health checks.

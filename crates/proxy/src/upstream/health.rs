@@ -245,11 +245,13 @@ async fn run_checks(
     // which it is checked more often and one success makes it healthy.
     let mut recovery_probes_left: u32 = 0;
     let is_full = || max_requests.is_some_and(|limit| state.load.in_flight() >= limit);
-    let mut timeouts_while_full = 0;
+    let (mut timeouts_while_full, mut is_port_closed) = (0, false);
     loop {
         tokio::select! {
             () = tokio::time::sleep_until(due) => recovery_probes_left = recovery_probes_left.saturating_sub(1),
             () = state.registered_again.notified() => recovery_probes_left = check.unhealthy_after,
+            // A probe of a closed port costs the endpoint nothing, so it need not wait while clients get errors.
+            () = state.service.probes_wanted.notified(), if is_port_closed && state.health() == Health::Unhealthy => {}
         }
         let is_new = recovery_probes_left > 0 || state.health() == Health::Unknown;
         // Probe new endpoints more often, because they may get no traffic before their first success.
@@ -258,7 +260,18 @@ async fn run_checks(
         let outcome = {
             let _permit = permits.acquire().await;
             let was_full = is_full();
-            let probing = probe(&target, &check, proxy_protocol, &transport, &forbidden);
+            let probing = async {
+                let connected = target.connect(&forbidden).await;
+                is_port_closed = connected.is_err();
+                match connected {
+                    Ok(tcp) => {
+                        Some(handshake_and_probe(tcp, &target, &check, proxy_protocol, &transport).await)
+                    }
+                    // It is not the endpoint's fault if this node has run out of file descriptors or ports.
+                    Err(error) if error.is_local_resource_exhaustion() => None,
+                    Err(error) => Some(Err(error.to_string())),
+                }
+            };
             match tokio::time::timeout(check.timeout, probing).await {
                 Ok(Some(outcome)) => outcome,
                 Ok(None) => continue,
@@ -295,22 +308,6 @@ async fn run_checks(
         {
             state.record_health_check_result(health);
         }
-    }
-}
-
-/// Sends one probe. Returns `None` if this node has run out of file descriptors or ports, which is not the
-/// endpoint's fault.
-async fn probe(
-    target: &Target,
-    check: &HealthCheck,
-    proxy_protocol: Option<ProxyProtocol>,
-    transport: &Transport,
-    forbidden: &ForbiddenAddresses,
-) -> Option<Result<(), String>> {
-    match target.connect(forbidden).await {
-        Ok(tcp) => Some(handshake_and_probe(tcp, target, check, proxy_protocol, transport).await),
-        Err(error) if error.is_local_resource_exhaustion() => None,
-        Err(error) => Some(Err(error.to_string())),
     }
 }
 

@@ -237,7 +237,10 @@ impl EndpointSelector {
             }
             None if self.endpoints.is_empty() => Err(Refusal::Unavailable(ProxyError::NoEndpoint)),
             None if self.candidates.has_tripped_breaker => Err(Refusal::Unavailable(ProxyError::BreakerOpen)),
-            None => Err(Refusal::Unavailable(ProxyError::NoHealthyEndpoint)),
+            None => {
+                self.plan.state.request_early_probes(self.endpoints.len(), now_ms);
+                Err(Refusal::Unavailable(ProxyError::NoHealthyEndpoint))
+            }
         }
     }
 

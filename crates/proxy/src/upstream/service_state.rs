@@ -10,6 +10,9 @@ use tokio::sync::Notify;
 /// The state shared by all endpoints of a service.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceState {
+    /// Notified while requests find no healthy endpoint.
+    pub(super) probes_wanted: Notify,
+    next_probes_ms: AtomicU64,
     version: AtomicU64,
     /// A lock held while outlier detection ejects an endpoint, so that concurrent ejections cannot exceed
     /// `max_ejected_percent`.
@@ -24,7 +27,19 @@ pub(crate) struct ServiceState {
     report_expires_at_ms: AtomicU64,
 }
 
+/// The time that each endpoint adds to the pause between two rounds of early probes, which limits a service to 200 a second.
+const EARLY_PROBE_PAUSE_MS: u64 = 5;
+
 impl ServiceState {
+    /// Requests early probes of the endpoints whose ports are closed, because a request has found no healthy one among `endpoints`.
+    #[cold]
+    pub(super) fn request_early_probes(&self, endpoints: usize, now_ms: u64) {
+        let next = |due_ms| (now_ms >= due_ms).then_some(now_ms + EARLY_PROBE_PAUSE_MS * endpoints as u64);
+        if self.next_probes_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok() {
+            self.probes_wanted.notify_waiters();
+        }
+    }
+
     /// Returns a counter that increases whenever an event may have changed an endpoint's availability.
     pub(crate) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
