@@ -202,7 +202,6 @@ impl ControlPlane {
             drain,
             caught_up: has_caught_up,
             catch_up,
-            peers_revision: 0.into(),
             peer_comparison: tokio::sync::Mutex::default(),
             file_error,
             reload_problems,

@@ -1,10 +1,6 @@
 //! The state that the handlers of the admin API share.
 
-use std::{
-    path::PathBuf,
-    sync::{Arc, atomic::AtomicU64},
-    time::Duration,
-};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use gogate_cluster::Cluster;
 use gogate_control::{
@@ -71,8 +67,6 @@ pub struct Context {
     /// The time and result of the latest check whether another node runs the whole document. Health checks share
     /// it, because their callers need no token and must not cause a call to every node each.
     pub peer_comparison: Mutex<Option<(Instant, bool)>>,
-    /// The newest revision of the state that a reachable peer serves, or 0 while changes reach this node.
-    pub peers_revision: AtomicU64,
     /// The reason why this node's gateway file is rejected, or an empty string if the file is accepted.
     /// `None` if the node has no gateway file.
     pub file_error: Option<Receiver<String>>,

@@ -105,11 +105,11 @@ pub async fn run(start: SharedStartupState) {
             let peer =
                 serde_json::from_slice::<ServedState>(&reply).ok().filter(|peer| peer.accepts_traffic)?;
             // A newer state counts at once, although other peers may hang.
-            context.peers_revision.fetch_max(peer.revision, Relaxed);
+            context.views.peers_revision.fetch_max(peer.revision, Relaxed);
             Some(peer.revision)
         });
         let newest = join_all(queries).await.into_iter().flatten().max();
-        context.peers_revision.store(newest.unwrap_or(0), Relaxed);
+        context.views.peers_revision.store(newest.unwrap_or(0), Relaxed);
         tokio::time::sleep(BACKGROUND_INTERVAL).await;
     }
 }
@@ -120,7 +120,7 @@ fn may_miss_changes(cluster: &Cluster) -> bool {
 
 /// Returns whether a reachable peer serves a change that does not reach this node, however small the lag is.
 pub(crate) fn has_missed_change(context: &Context) -> bool {
-    let newest = context.peers_revision.load(Relaxed);
+    let newest = context.views.peers_revision.load(Relaxed);
     newest > 0 && newest > ServedState::of(context).revision && may_miss_changes(&context.cluster)
 }
 

@@ -3,7 +3,11 @@
 //! Each result is shared by all callers for half a second. Parsing and merging run on blocking threads, so
 //! that they do not delay other calls.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::VecDeque,
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use gogate_cluster::{Cluster, Member};
@@ -30,6 +34,8 @@ type CachedRoutes = ((u64, String, u64), Bytes);
 /// Caches of the nodes' latest reports. The `Bytes` values are serialized response bodies.
 #[derive(Debug, Default)]
 pub struct Views {
+    /// The newest revision of the state that a reachable peer serves, or 0 while changes reach this node.
+    pub(crate) peers_revision: AtomicU64,
     failures: Fresh<NodeReports<Vec<FailedRequest>>>,
     backends: Mutex<VecDeque<(Selection, Arc<Fresh<Bytes>>)>>,
     pub(crate) traffic: Fresh<Bytes>,
