@@ -22,10 +22,10 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The queries in the background can wait for distant peers, which a readiness probe cannot.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(4);
 const BACKGROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the result of a comparison is reused.
+/// How long readiness probes reuse the result of comparing this node with its peers.
 const RESULT_TTL: Duration = Duration::from_millis(250);
 
-/// What a node serves. Unlike its status, a node also reports this while it has left the consensus.
+/// A summary of the state from which a node serves requests. The node sends this summary to its peers even while it has left the consensus.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct ServedState {
     /// Whether the node has left the consensus.

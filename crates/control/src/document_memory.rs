@@ -17,7 +17,7 @@ const BYTES_PER_REGEX: usize = 8 << 10;
 const BYTES_PER_UNICODE_CLASS: usize = 450 << 10;
 /// The additional memory of a service with `consistent_hash` and about ten endpoints.
 const BYTES_PER_HASH_RING: usize = 32 << 10;
-/// How many copies of the text exist at a time.
+/// The estimated number of copies of a document's text that a node holds while it applies the document.
 const TEXT_COPIES: usize = 6;
 /// No ordinary document needs more memory than this for each byte of its text.
 const BYTES_PER_TEXT_BYTE_MAX: usize = 150;

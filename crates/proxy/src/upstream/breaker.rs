@@ -26,7 +26,7 @@ use crate::upstream::window::{Bucket, SlidingWindowCounter};
 #[derive(Debug, Default)]
 pub(crate) struct Breaker {
     word: AtomicU64,
-    /// When the breaker last opened.
+    /// The time at which the breaker last opened, in milliseconds.
     opened_ms: AtomicU64,
     /// The end of the open phase that an early trial has interrupted. If the trial fails, that phase continues instead of a new one.
     interrupted_until_ms: AtomicU64,
