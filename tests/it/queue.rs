@@ -465,3 +465,17 @@ fn a_full_endpoint_fails_its_health_check_once_a_request_has_timed_out_too() {
     let statuses = clients.map(|mut client| client.response().status());
     assert!(statuses.iter().filter(|status| **status == 503).count() >= 4, "{statuses:?}");
 }
+
+#[test]
+fn a_frozen_endpoint_whose_probes_time_out_receives_nothing_from_the_queue() {
+    let service = PacedService::start(1);
+    let gateway = gateway_with_many_workers(&app_document(&service.addresses, ONE_AT_A_TIME, ""));
+    let (_client, frozen) = service.request(&gateway, "/");
+    let mut waiting = enqueue(&gateway, &[("/waiting", "")]);
+    let check = "health_check: { interval: 1h, timeout: 50ms, unhealthy_after: 1 },";
+    gateway.publish(&app_document(&service.addresses, &format!("{ONE_AT_A_TIME} {check}"), ""));
+    let endpoint = service.addresses[0];
+    gateway.await_metric(&format!("gogate_backend_health{{service=\"app\",endpoint=\"{endpoint}\"}} 0"));
+    drop(frozen);
+    assert_eq!(waiting[0].response().status(), 503);
+}

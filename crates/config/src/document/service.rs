@@ -381,7 +381,23 @@ fn parse_service(field: &Field<'_>) -> Option<Service> {
         // The PROXY header names one client, so the connection must not be reused for another.
         service.pool.max_idle = 0;
     }
+    if let Some((field, outlier)) = section.get("outlier").zip(service.outlier.as_ref()) {
+        warn_of_partial_failover(field, outlier, &service.endpoints);
+    }
     Some(service)
+}
+
+/// Warns if some preferred endpoints would keep receiving requests when all of them fail, although there is a backup.
+fn warn_of_partial_failover(field: &Field<'_>, outlier: &Outlier, endpoints: &[Endpoint]) {
+    let first = endpoints.iter().map(|endpoint| endpoint.priority).min();
+    let preferred = endpoints.iter().filter(|endpoint| Some(endpoint.priority) == first).count();
+    let needed_percent = (preferred * 100).div_ceil(endpoints.len().max(1));
+    if preferred < endpoints.len() && (outlier.max_ejected_percent as usize) < needed_percent {
+        field.warning(
+            "`max_ejected_percent` does not allow ejecting all preferred endpoints, so if they all respond with errors, some keep their requests although a backup works",
+            Some(format!("write max_ejected_percent: {needed_percent} if the backups can take all requests")),
+        );
+    }
 }
 
 /// Suggests the gogate equivalent of a protocol name that other gateways use. The usual spelling suggestion

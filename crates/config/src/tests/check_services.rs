@@ -237,3 +237,17 @@ fn retry_settings_are_parsed_and_validated() {
         );
     }
 }
+
+#[test]
+fn an_ejection_limit_that_prevents_a_full_failover_causes_a_warning() {
+    let suggestions = |percent: u32, priority: u16| {
+        let endpoints = format!("[a:1, b:1, {{ address: c:1, priority: {priority} }}]");
+        let text = format!(
+            "services: {{ a: {{ outlier: {{ max_ejected_percent: {percent} }}, endpoints: {endpoints} }} }}"
+        );
+        let (_, warnings) = crate::check::document_and_warnings(&text).unwrap();
+        warnings.into_iter().filter_map(|warning| warning.suggestion).collect::<Vec<_>>()
+    };
+    assert_eq!(suggestions(66, 1), ["write max_ejected_percent: 67 if the backups can take all requests"]);
+    assert!(suggestions(67, 1).is_empty() && suggestions(50, 0).is_empty());
+}

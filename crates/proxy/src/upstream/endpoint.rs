@@ -55,6 +55,8 @@ pub(crate) struct EndpointState {
     /// Whether a restart has made the breaker half-open since its last successful trial. That happens only once, because a probe may
     /// succeed where requests cannot connect.
     has_restart_trial: AtomicBool,
+    /// Whether the health check would have failed by now if the endpoint were not at `pool.max_requests`.
+    has_unanswered_probes: AtomicBool,
     health: AtomicU8,
     /// Whether the endpoint must pass a health check before it receives requests.
     require_health_check: AtomicBool,
@@ -168,6 +170,7 @@ impl EndpointState {
             breaker: Breaker::default(),
             idle_time: ObservedIdleTime::default(),
             has_restart_trial: AtomicBool::new(false),
+            has_unanswered_probes: AtomicBool::new(false),
             health: AtomicU8::new(Health::Unknown as u8),
             require_health_check: AtomicBool::new(false),
             reported: AtomicU8::new(0),
@@ -338,7 +341,14 @@ impl EndpointState {
     /// Records a request that failed on an open connection, before any response. The failure concerns only that request if the
     /// endpoint has responded to others since `sent_ms`.
     pub(super) fn record_failure_without_response(&self, error: &str, sent_ms: u64, now_ms: u64) {
-        if !self.stall.has_responded_since(sent_ms) && self.outage.count_failure_without_response() {
+        if self.stall.has_responded_since(sent_ms) {
+            return;
+        }
+        // The endpoint is not merely busy. It must be unhealthy before this request's capacity goes to the next one in the queue.
+        if self.has_unanswered_probes.load(Ordering::Relaxed) {
+            self.set_health(Health::Unhealthy);
+        }
+        if self.outage.count_failure_without_response() {
             self.record_outage(Outage::Dropping, error, false, now_ms);
         }
     }
@@ -367,9 +377,17 @@ impl EndpointState {
     /// Records that health probes keep timing out while the endpoint is at `pool.max_requests`. That is more than a suspected hang, so
     /// sessions leave the endpoint too.
     pub(super) fn record_unanswered_probes(&self, now_ms: u64) {
+        self.has_unanswered_probes.store(true, Ordering::Relaxed);
         let kind =
             self.outage.current(now_ms).map(|outage| outage.kind).filter(|kind| *kind == Outage::Refusing);
         self.record_outage(kind.unwrap_or(Outage::Dropping), FULL_ERROR, false, now_ms);
+    }
+
+    /// Ends the outage that [`Self::record_unanswered_probes`] has begun, if any.
+    pub(super) fn record_answered_probe(&self, now_ms: u64) {
+        if self.has_unanswered_probes.swap(false, Ordering::Relaxed) {
+            self.record_response(false, now_ms);
+        }
     }
 
     #[cold]
@@ -405,6 +423,9 @@ impl EndpointState {
     }
 
     pub(crate) fn set_health(&self, health: Health) {
+        if health == Health::Unknown {
+            self.has_unanswered_probes.store(false, Ordering::Relaxed);
+        }
         if self.health.swap(health as u8, Ordering::AcqRel) != health as u8 {
             self.service.bump_version();
         }

@@ -5,6 +5,7 @@
 //! with hanging endpoints from starving the probes of other services. An endpoint that a reload does not
 //! change keeps its task, counts and schedule.
 
+mod handshake;
 pub(crate) mod http2;
 pub(crate) mod monitor;
 mod restarts;
@@ -23,10 +24,12 @@ use tokio::{
     task::AbortHandle,
     time::Instant,
 };
-use tokio_rustls::TlsConnector;
 use tracing::debug;
 
-use self::monitor::{HealthEvents, Monitor};
+use self::{
+    handshake::{ProbeConnection, connection_error, covers_handshake, handshake},
+    monitor::{HealthEvents, Monitor},
+};
 use crate::{
     shared::Slots,
     upstream::{
@@ -36,7 +39,7 @@ use crate::{
         forbidden::ForbiddenAddresses,
         plan::{PlannedEndpoint, Upstream},
         target::Target,
-        transport::{Transport, probe_proxy_header},
+        transport::Transport,
     },
 };
 
@@ -288,8 +291,9 @@ async fn run_checks(
                 Err(_) => Err("no response in time".to_owned()),
             }
         };
-        if outcome.is_ok() && mem::take(&mut timeouts_while_full) >= check.unhealthy_after {
-            state.record_response(false, instant_to_ms(Instant::now().into()));
+        if outcome.is_ok() {
+            timeouts_while_full = 0;
+            state.record_answered_probe(instant_to_ms(Instant::now().into()));
         }
         let endpoint = &*target.address;
         match &outcome {
@@ -297,9 +301,8 @@ async fn run_checks(
                 debug!(%service, endpoint, %reason, "a health check failed");
                 state.record_last_error(reason);
             }
-            // A TCP probe does not show that the TLS handshake succeeds.
-            Ok(()) if check.r#type == Probe::Tcp && transport.tls.is_some() => {}
-            Ok(()) => state.record_successful_probe(),
+            Ok(()) if covers_handshake(&check, &transport) => state.record_successful_probe(),
+            Ok(()) => {}
         }
         // A new endpoint becomes healthy after a single successful probe.
         let is_first_good = outcome.is_ok() && is_new;
@@ -313,7 +316,7 @@ async fn run_checks(
 
 /// Sends the PROXY header and performs the TLS handshake, if configured, and then sends the probe.
 async fn handshake_and_probe(
-    mut tcp: TcpStream,
+    tcp: TcpStream,
     target: &Target,
     check: &HealthCheck,
     proxy_protocol: Option<ProxyProtocol>,
@@ -322,11 +325,10 @@ async fn handshake_and_probe(
     if check.r#type == Probe::Tcp {
         return Ok(());
     }
-    tcp.write_all(probe_proxy_header(proxy_protocol)).await.map_err(|error| connection_error(&error))?;
-    let Some(tls) = &transport.tls else { return send_probe(tcp, target, check, transport).await };
-    let name = tls.server_name(&target.host)?;
-    let stream = TlsConnector::from(tls.config()).connect(name, tcp).await;
-    send_probe(stream.map_err(|error| format!("no TLS connection: {error}"))?, target, check, transport).await
+    match handshake(tcp, target, proxy_protocol, transport).await? {
+        ProbeConnection::Plain(stream) => send_probe(stream, target, check, transport).await,
+        ProbeConnection::Tls(stream) => send_probe(stream, target, check, transport).await,
+    }
 }
 
 async fn send_probe(
@@ -403,10 +405,6 @@ async fn fetch_http1_status(
             Err(error) => return Err(connection_error(&error)),
         }
     }
-}
-
-fn connection_error(error: &io::Error) -> String {
-    format!("the connection failed: {error}")
 }
 
 /// Parses the status code from an HTTP/1 status line.

@@ -13,7 +13,7 @@ const QUIET_AFTER_MS: u64 = 50;
 
 /// Pairs of `(requests, milliseconds)`. An endpoint is stalled if it has left that many requests unanswered, and another
 /// endpoint has answered a request that was sent that much later than the first of them.
-const STALL_THRESHOLDS: [(u32, u64); 2] = [(2, 750), (8, 50)];
+const STALL_THRESHOLDS: [(u32, u64); 3] = [(2, 750), (4, 200), (8, 50)];
 
 /// No endpoint is stalled while the whole service has left this many requests unanswered, as when all clients begin to poll.
 const SERVICE_UNANSWERED_MAX: u32 = 8;
@@ -201,9 +201,15 @@ mod tests {
 
     #[test]
     fn more_unanswered_requests_make_an_endpoint_stalled_sooner() {
-        for (count, ms, expected) in
-            [(1, 60_000, Admit), (2, 700, Admit), (2, 800, Skip), (8, 60, Skip), (500, 40, Admit)]
-        {
+        for (count, ms, expected) in [
+            (1, 60_000, Admit),
+            (2, 700, Admit),
+            (2, 800, Skip),
+            (4, 190, Admit),
+            (4, 210, Skip),
+            (8, 60, Skip),
+            (500, 40, Admit),
+        ] {
             let (endpoint, service) = endpoint_with_requests(count);
             answer_elsewhere(&service, ms);
             let verdicts = [endpoint.check(&service, ms), endpoint.check(&service, ms)];

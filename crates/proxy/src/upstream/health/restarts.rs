@@ -10,18 +10,16 @@ use std::{
 };
 
 use tokio::{
-    io::AsyncWriteExt,
     task::JoinSet,
     time::{sleep, timeout},
 };
-use tokio_rustls::TlsConnector;
 
 use crate::upstream::{
     clock::instant_to_ms,
     forbidden::ForbiddenAddresses,
+    health::handshake::{covers_handshake, handshake},
     outage::Outage,
     plan::{PlannedEndpoint, Upstream},
-    transport::probe_proxy_header,
 };
 
 const CONNECT_INTERVAL: Duration = Duration::from_millis(500);
@@ -55,7 +53,10 @@ impl RestartWatches {
             is_open(endpoint, now_ms)
                 && match endpoint.state.outage.latest_kind() {
                     // A health check knows better when a new process is ready.
-                    Some(Outage::Refusing) => service.health_check.is_none(),
+                    Some(Outage::Refusing) => service
+                        .health_check
+                        .as_ref()
+                        .is_none_or(|check| !covers_handshake(check, &upstream.transport)),
                     // The resets of a crash can open the breaker before any connection is refused.
                     Some(Outage::Dropping) => true,
                     Some(Outage::Hanging) | None => false,
@@ -80,31 +81,29 @@ async fn await_restart(
     while is_open(&endpoint, instant_to_ms(Instant::now())) {
         let connected =
             timeout(upstream.service.timeouts.connect, connect(&endpoint, &upstream, &forbidden)).await;
-        if connected == Ok(Some(())) {
-            return endpoint.state.record_successful_probe();
-        }
-        if endpoint.state.outage.latest_kind() == Some(Outage::Dropping) {
-            endpoint.state.record_connect_failure(
-                "it no longer accepts connections",
-                true,
-                instant_to_ms(Instant::now()),
-            );
+        match connected {
+            Ok(Some(true)) => return endpoint.state.record_successful_probe(),
+            Ok(Some(false)) | Err(_) if endpoint.state.outage.latest_kind() == Some(Outage::Dropping) => {
+                let now_ms = instant_to_ms(Instant::now());
+                endpoint.state.record_connect_failure("it no longer accepts connections", true, now_ms);
+            }
+            _ => {}
         }
         sleep(CONNECT_INTERVAL).await;
     }
 }
 
 /// Opens and closes a connection. That includes the TLS handshake, because its failure may be what opened the breaker.
+/// Returns whether that has succeeded, or `None` if this node has run out of file descriptors or ports.
 async fn connect(
     endpoint: &PlannedEndpoint,
     upstream: &Upstream,
     forbidden: &ForbiddenAddresses,
-) -> Option<()> {
-    let mut tcp = endpoint.target.connect(forbidden).await.ok()?;
-    tcp.write_all(probe_proxy_header(upstream.service.send_proxy_protocol)).await.ok()?;
-    if let Some(tls) = &upstream.transport.tls {
-        let name = tls.server_name(&endpoint.target.host).ok()?;
-        TlsConnector::from(tls.config()).connect(name, tcp).await.ok()?;
+) -> Option<bool> {
+    let (target, proxy_protocol) = (&endpoint.target, upstream.service.send_proxy_protocol);
+    match target.connect(forbidden).await {
+        Ok(tcp) => Some(handshake(tcp, target, proxy_protocol, &upstream.transport).await.is_ok()),
+        Err(error) if error.is_local_resource_exhaustion() => None,
+        Err(_) => Some(false),
     }
-    Some(())
 }
