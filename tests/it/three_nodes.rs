@@ -411,14 +411,31 @@ fn a_lost_node_is_reported_and_reads_can_accept_a_stale_state() {
     cluster.await_log(other, &["it does not respond to this node"], 1);
 }
 
-#[test]
-fn a_learner_that_has_missed_one_revocation_is_not_ready_beside_the_last_voter() {
-    let mut cluster = TestCluster::start(2);
+/// Starts a cluster with a learner, which is the last node.
+fn start_with_learner(voters: usize) -> TestCluster {
+    let mut cluster = TestCluster::start(voters);
     let learner = cluster.prepare_joining_node("learner");
     cluster.start_node(learner);
     cluster.await_log(learner, &["waiting to be added"], 1);
     assert_eq!(cluster.cli(Some(0), &["cluster", "add", "--learner", cluster.peer(learner)]).0, Some(0));
     cluster.wait_until_ready();
+    cluster
+}
+
+fn await_behind(cluster: &TestCluster, node: usize) {
+    eventually(CATCH_UP_TIMEOUT, "the node knows that it is behind", || {
+        let report = get(cluster.admin(node), "/readyz?verbose").map_err(|error| error.to_string())?.text();
+        if report.contains("is behind its cluster") && report.contains("not ready") {
+            Ok(())
+        } else {
+            Err(report)
+        }
+    });
+}
+
+#[test]
+fn a_learner_that_has_missed_one_revocation_is_not_ready_beside_the_last_voter() {
+    let (mut cluster, learner) = (start_with_learner(2), 2);
     let leader = cluster.leader();
     cluster.apply(leader, "plans: { free: { rate: 100 } }");
     cluster.write_once(leader, "PUT", "/v1/consumers/ada", r#"{"plan": "free"}"#, &[200, 201]);
@@ -428,14 +445,22 @@ fn a_learner_that_has_missed_one_revocation_is_not_ready_beside_the_last_voter()
     cluster.instances(1 - leader).unwrap();
     cluster.kill(leader);
     cluster.start_node(learner);
-    eventually(Duration::from_secs(60), "the learner knows that it is behind", || {
-        let report =
-            get(cluster.admin(learner), "/readyz?verbose").map_err(|error| error.to_string())?.text();
-        if report.contains("is behind its cluster") && report.contains("not ready") {
-            Ok(())
-        } else {
-            Err(report)
-        }
-    });
+    await_behind(&cluster, learner);
     assert_eq!(get(cluster.admin(1 - leader), "/readyz").unwrap().status, 200);
+}
+
+#[test]
+fn a_voter_that_has_missed_one_registration_is_not_ready_beside_a_newer_learner() {
+    let (mut cluster, learner) = (start_with_learner(3), 3);
+    let leader = cluster.leader();
+    let [outdated, other] = [1, 2].map(|step| (leader + step) % 3);
+    cluster.instances(outdated).unwrap();
+    cluster.stop(outdated);
+    cluster.register(leader, "missed", "api", crate::harness::free_address());
+    assert!(cluster.instances(learner).unwrap().contains("missed"));
+    cluster.kill(leader);
+    cluster.kill(other);
+    cluster.start_node(outdated);
+    await_behind(&cluster, outdated);
+    assert_eq!(get(cluster.admin(learner), "/readyz").unwrap().status, 200);
 }

@@ -39,6 +39,34 @@ pub(crate) struct ServedState {
     revision: u64,
 }
 
+/// This node's position among its reachable peers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Standing {
+    /// No peer would serve the traffic better, even if this node has a fault.
+    Best,
+    /// A peer has a newer state. The text explains why changes do not reach this node.
+    Behind(String),
+    /// A peer runs the components of the document that fail on this node.
+    Degraded,
+}
+
+impl Standing {
+    pub(crate) async fn of(context: &Context) -> Self {
+        let reason = context.cluster.behind();
+        if has_missed_change(context) {
+            return Self::Behind(
+                reason.unwrap_or_else(|| "another node serves changes that have not reached it".to_owned()),
+            );
+        }
+        let has_fault = reason.is_some() || !context.published.failed_parts().is_empty();
+        if has_fault && has_better_peer(context).await {
+            reason.map_or(Self::Degraded, Self::Behind)
+        } else {
+            Self::Best
+        }
+    }
+}
+
 /// This node's side of a comparison.
 #[derive(Debug, Clone, Copy)]
 struct LocalNode {
@@ -119,7 +147,7 @@ fn may_miss_changes(cluster: &Cluster) -> bool {
 }
 
 /// Returns whether a reachable peer serves a change that does not reach this node, however small the lag is.
-pub(crate) fn has_missed_change(context: &Context) -> bool {
+fn has_missed_change(context: &Context) -> bool {
     let newest = context.views.peers_revision.load(Relaxed);
     newest > 0 && newest > ServedState::of(context).revision && may_miss_changes(&context.cluster)
 }
@@ -134,7 +162,7 @@ pub(crate) async fn query_served_states(
 }
 
 /// Returns whether another reachable node should receive the traffic instead of this one.
-pub(crate) async fn has_better_peer(context: &Context) -> bool {
+async fn has_better_peer(context: &Context) -> bool {
     let mut latest = context.peer_comparison.lock().await;
     if let Some((_, result)) = latest.filter(|(at, _)| at.elapsed() < RESULT_TTL) {
         return result;

@@ -11,7 +11,7 @@ use crate::{
     call::Request,
     context::Context,
     error::ApiError,
-    peer_comparison::{has_better_peer, has_missed_change},
+    peer_comparison::Standing,
     response::{Response, text},
 };
 
@@ -53,11 +53,8 @@ struct ReadinessConditions {
     file_error: String,
     /// Whether a component of the document cannot run on this node.
     has_failed_parts: bool,
-    /// Whether another node runs the components that fail on this node, or has a newer state.
-    has_better_peer: bool,
+    standing: Standing,
     is_loading_sites: bool,
-    /// The reason why this node is behind a cluster that works without it.
-    behind_reason: Option<String>,
 }
 
 /// `GET /readyz`
@@ -80,9 +77,8 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
         error,
         file_error,
         has_failed_parts,
-        has_better_peer,
+        standing,
         is_loading_sites,
-        behind_reason,
         ..
     } = conditions;
     let mut lines = String::new();
@@ -97,16 +93,14 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
     if let Some(reason) = copied.or_else(|| context.cluster.vote_problem()) {
         line(false, "member", &reason);
     }
-    match &catch_up_reason {
-        Some(reason) => line(false, "state", reason),
-        None if behind_reason.is_some() => line(
-            false,
-            "state",
-            &format!("this node is behind its cluster: {}", behind_reason.unwrap_or_default()),
-        ),
-        None if has_cluster_state => line(true, "state", "ok"),
-        None if !context.published.once() => line(false, "state", "this node is loading its configuration"),
-        None => line(false, "state", "this node has not heard from its cluster yet"),
+    match (&catch_up_reason, &standing) {
+        (Some(reason), _) => line(false, "state", reason),
+        (None, Standing::Behind(reason)) => {
+            line(false, "state", &format!("this node is behind its cluster: {reason}"));
+        }
+        _ if has_cluster_state => line(true, "state", "ok"),
+        _ if !context.published.once() => line(false, "state", "this node is loading its configuration"),
+        _ => line(false, "state", "this node has not heard from its cluster yet"),
     }
     let is_document_pending =
         version == 0 && context.cluster.read(|state| state.documents().current_version() > 0);
@@ -119,8 +113,11 @@ pub(crate) async fn readiness(Request { context, query, .. }: Request<'_>) -> Re
             (_, "") => format!("version {version} runs"),
             (0, error) => format!("nothing runs: {error}"),
             (_, error) if has_failed_parts => {
-                let advice =
-                    if has_better_peer { "another node runs all of it" } else { "the rest is served" };
+                let advice = if standing == Standing::Best {
+                    "the rest is served"
+                } else {
+                    "another node runs all of it"
+                };
                 format!("not all can run on this node, {advice}; {error}")
             }
             (_, error) => format!("version {version} runs, not {error}"),
@@ -157,12 +154,7 @@ impl ReadinessConditions {
     async fn from_context(context: &Context) -> Self {
         let has_failed_parts = !context.published.failed_parts().is_empty();
         // Query the peers first, so that the local conditions are not outdated by the wait.
-        let has_missed_change = has_missed_change(context);
-        let missed =
-            || has_missed_change.then(|| "another node serves changes that have not reached it".to_owned());
-        let behind_reason = context.cluster.behind().or_else(missed);
-        let has_better_peer = has_missed_change
-            || ((has_failed_parts || behind_reason.is_some()) && has_better_peer(context).await);
+        let standing = Standing::of(context).await;
         let (version, error) = (context.published.version(), context.published.error());
         let file_error = context.file_error.as_ref().map(|error| error.borrow().clone());
         Self {
@@ -179,15 +171,14 @@ impl ReadinessConditions {
             error,
             file_error: file_error.unwrap_or_default(),
             has_failed_parts,
-            has_better_peer,
+            standing,
             is_loading_sites: context.sites.is_loading(),
-            behind_reason: behind_reason.filter(|_| has_better_peer),
         }
     }
 
     fn are_met(&self) -> bool {
         let is_member = !self.is_removed && self.copied.is_none() && !self.is_outdated;
         let has_state = self.catch_up_reason.is_none() && self.has_cluster_state && !self.is_loading_sites;
-        has_state && self.is_serving && !self.has_better_peer && !self.is_draining && is_member
+        has_state && self.is_serving && self.standing == Standing::Best && !self.is_draining && is_member
     }
 }

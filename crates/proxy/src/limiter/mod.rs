@@ -277,6 +277,12 @@ impl Limiter {
             owner.try_send(OwnerQuestion { budget: Arc::clone(name), reply }).is_ok()
         });
         let admitted = if asked { replied.await.ok().flatten() } else { None };
+        if admitted == Some(true) {
+            // The share of a restarted node is empty until the owner has shown that the budget is not used up.
+            update_atomically(&self.spent_without_owner, |spent| {
+                ((spent == CREDIT_COUNTER_START).then_some(0), ())
+            });
+        }
         let allowed = admitted.unwrap_or_else(|| self.admits_without_owner(Instant::now()));
         let counter = if allowed { &self.admitted } else { &self.refused };
         counter.fetch_add(1, Ordering::Relaxed);

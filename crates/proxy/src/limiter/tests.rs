@@ -328,3 +328,21 @@ fn a_new_small_budget_has_its_share_of_the_burst_without_an_owner() {
     handle.set_node_count(3);
     assert_eq!((0..900).filter(|_| limiter.admits_without_owner(limiter.epoch)).count(), 300);
 }
+
+#[tokio::test]
+async fn a_restarted_node_gets_its_share_of_a_small_budget_once_the_owner_has_admitted_a_request() {
+    let daily = budget(900, Duration::from_secs(86_400), 900);
+    let limiter = Arc::new(Limiter::single(Budget {
+        on_partition: OnPartition::Share,
+        scope: BudgetScope::Cluster,
+        ..daily
+    }));
+    let (handle, (owner, mut questions)) = (ClusterBudget::new("daily", None, &limiter), mpsc::channel(1));
+    handle.set_node_count(3);
+    handle.ask_at(&owner);
+    for (is_admitted, share) in [(false, 0), (true, 300), (true, 0)] {
+        let answer = async { questions.recv().await.unwrap().reply.send(Some(is_admitted)).unwrap() };
+        tokio::join!(limiter.request_admission_from_owner(), answer);
+        assert_eq!((0..900).filter(|_| limiter.admits_without_owner(limiter.epoch)).count(), share);
+    }
+}
