@@ -53,3 +53,35 @@ def test_a_node_restarts_with_the_largest_document_that_it_accepts(node):
     node.start()
     node.wait_until_ready()
     assert node.call("DELETE", "/v1/config/parts/team0?timeout=60s")["changed"]
+
+
+def document_with_aliases():
+    addresses = ", ".join(f"10.0.{number // 250}.{number % 250 + 1}:80" for number in range(900))
+    return f"services:\n  first: &same {{ endpoints: [{addresses}] }}\n" + "".join(f"  s{number}: *same\n" for number in range(1_000))
+
+
+def document_with_large_regexes():
+    route = "  - {{ name: r{0}, match: {{ host_regex: '([a-z0-9]{{1,60}}[.]){{1,20}}h{0}' }}, respond: {{}} }}\n"
+    return "routes:\n" + "".join(map(route.format, range(1_000)))
+
+
+@pytest.mark.parametrize("make_text", [document_with_aliases, document_with_large_regexes])
+def test_a_short_document_that_expands_beyond_the_memory_is_refused(node, make_text):
+    with pytest.raises(AdminError, match="not enough memory"):
+        node.call("PUT", "/v1/config?timeout=60s", make_text().encode())
+    assert node.call("PUT", "/v1/config", document("small", 1_000))["changed"]
+
+
+def test_instances_that_do_not_fit_are_refused_and_the_node_restarts(node):
+    instances = {"instances": [{"address": f"192.0.2.1:{port}"} for port in range(1, 2_001)]}
+
+    def add_services():
+        for number in range(100):
+            node.call("PUT", f"/v1/services/s{number}/instances?timeout=60s", instances)
+
+    with pytest.raises(AdminError, match="not enough memory"):
+        add_services()
+    node.kill()
+    node.start()
+    node.wait_until_ready()
+    assert node.call("PUT", "/v1/services/s0/instances?timeout=60s", {"instances": []})["removed"] == len(instances["instances"])

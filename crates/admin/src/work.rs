@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use gogate_http::memory::Claim;
+use gogate_cluster::{Cluster, state::State};
+use gogate_control::record_memory;
+use gogate_http::memory::{Ceiling, Claim};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::Instant,
@@ -20,18 +22,26 @@ pub(crate) async fn acquire_full_scan_permit() -> SemaphorePermit<'static> {
     CONCURRENCY_LIMIT.acquire().await.expect("the semaphore is never closed")
 }
 
-/// Runs `work` on a blocking thread. `failed` begins the error message if the task panics.
+/// Runs `work` on a blocking thread. `failed` begins the error message if the task panics, or if a document exhausts the memory.
 pub(crate) async fn run_on_blocking_thread<T: Send + 'static>(
     failed: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = Ceiling::Optional.run_blocking(work).await;
     done.map_err(|error| ApiError::Unavailable(format!("{failed}: {error}; nothing was written")))
 }
 
 /// Makes room for `bytes`. `failed` begins the error message if they do not fit.
 pub(crate) async fn claim_memory(failed: &str, bytes: usize) -> Result<Claim, ApiError> {
     Claim::new(bytes).await.map_err(|error| ApiError::Unavailable(format!("{failed}: {error}")))
+}
+
+/// Refuses a change if the instances or consumers that it adds do not fit into the memory. `added` counts them.
+pub(crate) fn check_room_for_records(
+    cluster: &Cluster,
+    added: impl FnOnce(&State) -> usize,
+) -> Result<(), ApiError> {
+    cluster.read(|state| record_memory::check_room(state, added(state))).map_err(ApiError::Unavailable)
 }
 
 /// Like [`run_on_blocking_thread`], but fails if the node cannot make room for the `bytes` that `work` allocates.

@@ -10,11 +10,15 @@ use std::{
 };
 
 use super::{
+    interruption::checkpoint,
     key::Key,
     problem::{Place, Report, shown, shown_or_borrowed},
     reference_syntax::secret_name,
     yaml::{Node, Style, Value},
 };
+
+/// The typical memory for the parsed form of one entry of a mapping or list.
+const BYTES_PER_ENTRY: usize = 256;
 
 /// Maps other proxies' key names (without `_` and `-`) to gogate's, for suggestions.
 const FOREIGN_KEY_NAMES: &[(&str, &str)] = &[
@@ -211,6 +215,7 @@ impl<'a> Field<'a> {
             self.report_unexpected_value(expected);
             return None;
         };
+        checkpoint(pairs.len() * BYTES_PER_ENTRY);
         let mut first: HashMap<&str, Place> = HashMap::new();
         let mut read: Vec<(&str, Place, Field<'_>)> = Vec::with_capacity(pairs.len());
         for (key, value) in pairs {
@@ -260,6 +265,7 @@ impl<'a> Field<'a> {
             self.problem(format!("expected a list of {of}, found {}", describe_value(self.node)), suggestion);
             return None;
         };
+        checkpoint(items.len() * BYTES_PER_ENTRY);
         let field =
             |(index, node)| Field { node, path: format!("{}[{index}]", self.path), report: self.report };
         Some(items.iter().enumerate().map(field).collect())

@@ -18,6 +18,8 @@ pub mod check;
 pub mod docker;
 pub mod document;
 pub mod incremental;
+#[doc(hidden)]
+pub mod interruption;
 pub mod jose;
 pub mod named_file;
 pub mod named_parts;

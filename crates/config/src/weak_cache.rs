@@ -8,7 +8,10 @@ use std::{
 
 use parking_lot::Mutex;
 
-use crate::sha256::sha256;
+use crate::{interruption::checkpoint, sha256::sha256};
+
+/// The memory of a large value.
+const BYTES_PER_VALUE: usize = 128 << 10;
 
 /// The SHA-256 hash of the texts from which a value is built.
 pub(crate) type SourceHash = [u8; 32];
@@ -46,6 +49,7 @@ impl<T> WeakCache<T> {
         if let Some(cached) = self.0.lock().by_source.get(&source).and_then(Weak::upgrade) {
             return Ok(cached);
         }
+        checkpoint(BYTES_PER_VALUE);
         let value = Arc::new(build()?);
         let mut entries = self.0.lock();
         if entries.by_source.len() >= entries.prune_at {

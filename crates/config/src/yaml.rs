@@ -20,6 +20,7 @@ use std::{
 use saphyr_parser::{Event, Parser, ScalarStyle, Span};
 
 use super::{
+    interruption::checkpoint,
     permissions::explain,
     problem::{Place, Problem},
     saved_text,
@@ -337,6 +338,7 @@ impl TreeBuilder {
                 None,
             ));
         }
+        checkpoint(weight * size_of::<Node>());
         Ok(())
     }
 }

@@ -36,6 +36,7 @@ pub mod named_parts;
 pub mod observation;
 pub mod publish;
 pub mod published;
+pub mod record_memory;
 pub mod resolver;
 pub mod rollouts;
 pub mod running_index;

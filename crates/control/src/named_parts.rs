@@ -20,6 +20,7 @@ use gogate_config::{
     named_parts::{DEFAULT_PART, Rights, has_named_parts, replace_part_with_secrets},
     references::SecretLookup,
 };
+use gogate_http::memory::Ceiling;
 use gogate_proxy::RoutingTable;
 use gogate_telemetry::clock::wall_clock_ms;
 use tokio::time::Instant;
@@ -135,7 +136,7 @@ pub async fn replace(
     loop {
         let base = MergeBase::read(cluster, part, deadline).await?;
         let (make, current, name) = (make.clone(), base.text(), part.to_owned());
-        let made = tokio::task::spawn_blocking(move || {
+        let made = Ceiling::Optional.run_blocking(move || {
             let current = &*current.render();
             merged(current, &name, &make(current), &Rights::All)
         });

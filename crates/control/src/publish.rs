@@ -33,7 +33,7 @@ use gogate_config::{
     document::{Document, SecretReferences},
     references::escape,
 };
-use gogate_http::memory::Claim;
+use gogate_http::memory::{Ceiling, Claim};
 use gogate_proxy::{Proxy, Reserved, RoutingTable};
 
 use self::{
@@ -326,22 +326,28 @@ impl Publisher {
         self.cluster.ready(staged.version, report);
     }
 
-    fn preparer(&self) -> Preparer<'_> {
+    fn preparer(&self, ceiling: Ceiling) -> Preparer<'_> {
         Preparer {
             cluster: &self.cluster,
             proxy: &self.proxy,
             discovery: &self.discovery,
             secrets: &self.secrets,
+            ceiling,
         }
     }
 
     /// Prepares `text` as a change of the running document, if that is possible.
-    async fn prepare_change(&mut self, version: u64, text: &SharedText) -> Option<PreparedDocument> {
+    async fn prepare_change(
+        &mut self,
+        version: u64,
+        text: &SharedText,
+        ceiling: Ceiling,
+    ) -> Option<PreparedDocument> {
         // The routes of containers depend on the whole document.
         if self.containers.as_mut().is_some_and(|containers| containers.routes.has_containers()) {
             return None;
         }
-        self.preparer().prepare_change(self.published.index.get().await?, version, text).await
+        self.preparer(ceiling).prepare_change(self.published.index.get().await?, version, text).await
     }
 
     /// Validates and compiles a document that is not active yet.
@@ -364,7 +370,7 @@ impl Publisher {
         let change_bytes =
             self.published.index.get().await.map_or(0, |indexed| indexed.memory_for_change(text));
         let change_memory = claim(change_bytes / divisor).await?;
-        if let Some(prepared) = self.prepare_change(version, text).await {
+        if let Some(prepared) = self.prepare_change(version, text, Ceiling::Optional).await {
             return Ok(prepared);
         }
         drop(change_memory);
@@ -373,7 +379,7 @@ impl Publisher {
         reject_settings_newer_than_storage_format(&self.cluster, content.clone()).await?;
         let (escaped, parsed) =
             if is_literal { (Arc::from(escape(&content)), None) } else { (content.clone(), parsed) };
-        let prepared = self.preparer().prepare(version, &escaped, parsed).await?;
+        let prepared = self.preparer(Ceiling::Optional).prepare(version, &escaped, parsed).await?;
         let document = prepared.parsed.document();
         reject_removal_of_plans_in_use(&self.cluster, document)?;
         check_container_references(document, self.cluster.read(State::format))
@@ -457,7 +463,7 @@ impl Publisher {
     /// already running without the same components.
     async fn run_without_failed_components(&mut self, current: &StoredVersion) -> Result<(), PrepareError> {
         let (ready, failed) =
-            self.preparer().prepare_degraded(current.version, current.text.render()).await?;
+            self.preparer(Ceiling::Required).prepare_degraded(current.version, current.text.render()).await?;
         let has_new_labels = self.containers.as_mut().is_some_and(|containers| containers.routes.refresh());
         if self.published.version() == current.version
             && self.published.failed_parts() == failed
@@ -484,10 +490,14 @@ impl Publisher {
             matches!(ready.parsed, Parsed::Whole(_)) || !ready.is_stale(&self.proxy)
         };
         let ready = match self.ready.take_if(|ready| ready.version == version.version).filter(is_usable) {
-            Some(ready) => self.preparer().recompile_if_stale(ready).await?,
-            None => match self.prepare_change(version.version, &version.text).await {
+            Some(ready) => self.preparer(Ceiling::Required).recompile_if_stale(ready).await?,
+            None => match self.prepare_change(version.version, &version.text, Ceiling::Required).await {
                 Some(ready) => ready,
-                None => self.preparer().prepare(version.version, &version.text.render(), None).await?,
+                None => {
+                    self.preparer(Ceiling::Required)
+                        .prepare(version.version, &version.text.render(), None)
+                        .await?
+                }
             },
         };
         self.activate(ready, version, true).await

@@ -10,6 +10,7 @@ use gogate_config::{
     document::Document,
     incremental::{DocumentChange, DocumentIndex, IndexUpdate, TextSplice, Validation},
 };
+use gogate_http::memory::Ceiling;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, watch};
 
 use crate::document_memory;
@@ -97,11 +98,8 @@ impl RunningIndex {
         // The lock owns the task, because the next writer waits until the task has ended.
         tokio::task::spawn_blocking(move || {
             *indexed = None;
-            *indexed = DocumentIndex::new(&text.render(), &document).map(|index| IndexedVersion {
-                version,
-                text,
-                index,
-            });
+            let index = Ceiling::Required.run(|| DocumentIndex::new(&text.render(), &document));
+            *indexed = index.ok().flatten().map(|index| IndexedVersion { version, text, index });
         });
     }
 

@@ -205,13 +205,18 @@ impl Successor {
                 continue;
             }
             let started = async {
-                let memory = Claim::new(needed_bytes()).await.map_err(io::Error::other)?;
+                let memory = Claim::new(needed_bytes())
+                    .await
+                    .map_err(|error| io::Error::new(io::ErrorKind::OutOfMemory, error))?;
                 let mut successor = Self::start(&binary.file, &binary.file).await?;
                 successor.memory = Some(memory);
                 io::Result::Ok(successor)
             };
             match started.await {
                 Ok(successor) => return successor,
+                Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {
+                    error!(%error, "the upgrade is refused, because a second process does not fit; restart the node to run the new binary");
+                }
                 Err(error) => {
                     let binary = binary.file.display();
                     error!(%binary, %error, "the new binary does not start; the old process keeps serving");

@@ -112,7 +112,7 @@ class Node:
     def call(self, method: str, path: str, body: object = None) -> Any:
         """Makes an admin call. Returns the response as parsed JSON, or as text if it has another type."""
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.admin_port, timeout=TIMEOUT)) as connection:
-            connection.request(method, path, None if body is None else json.dumps(body))
+            connection.request(method, path, body if body is None or isinstance(body, bytes) else json.dumps(body))
             response = connection.getresponse()
             text = response.read().decode()
         if response.status >= 300:

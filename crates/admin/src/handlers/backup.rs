@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use gogate_api as api;
 use gogate_cluster::{Backup, ManageError, RestoreOptions, RestoreProgress, RestoreTimeout, state::State};
-use gogate_control::backup;
+use gogate_control::{backup, document_memory, record_memory};
+use gogate_http::memory::Ceiling;
 use gogate_site::backup_header::BackupHeader;
 use gogate_telemetry::clock::wall_clock_ms;
 use http::{HeaderValue, StatusCode, header};
@@ -26,7 +27,7 @@ use crate::{
     invocation::Invocation,
     query::time_left,
     response::{CHANGE_INDEX_HEADER, Response, json},
-    work::run_on_blocking_thread,
+    work::{claim_memory, run_on_blocking_thread},
 };
 
 /// How long a completed restore waits for the nodes to activate the restored document.
@@ -35,6 +36,9 @@ const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The first storage format in which a backup is portable by default. In an older format, a backup must remain
 /// restorable by the nodes of the release that has this format, and they refuse a portable file.
 const PORTABLE_SINCE: u8 = 8;
+
+/// A decoded backup needs about this many times the size of its file.
+const DECODED_SIZE_FACTOR: usize = 4;
 
 /// `GET /v1/cluster/backup`
 pub(crate) async fn backup(
@@ -57,6 +61,12 @@ pub(crate) async fn backup(
     Ok(response)
 }
 
+fn memory_for_restoring(backup: &Backup) -> usize {
+    let document =
+        backup.versions.last().map_or(0, |current| document_memory::for_compiling(&current.content));
+    document + backup.instances.len() * record_memory::BYTES_PER_RECORD
+}
+
 /// `POST /v1/cluster/restore`
 pub(crate) async fn restore(
     Request { context, head, query, mut body, .. }: Request<'_>,
@@ -74,6 +84,8 @@ pub(crate) async fn restore(
         Some((header, state, pack)) => (start.slice_ref(state), Some((header, start.slice_ref(pack)))),
         None => (start, None),
     };
+    let decoding_memory =
+        claim_memory("the backup cannot be restored", bytes.len() * DECODED_SIZE_FACTOR).await?;
     let decoded = run_on_blocking_thread("the backup could not be read", move || {
         let (mut backup, attachment) = Backup::decode_with_attachment(&bytes)?;
         escape_literal_references(&mut backup);
@@ -84,6 +96,8 @@ pub(crate) async fn restore(
         ApiError::Malformed(format!("the body is not a valid backup: {problem}; nothing was changed"))
     };
     let (mut contents, attached_sites) = decoded.map_err(invalid)?;
+    drop(decoding_memory);
+    let _memory = claim_memory("the backup cannot be restored", memory_for_restoring(&contents)).await?;
     let has_sites = sites.is_some() || attached_sites.is_some();
     if let Some(pack) = attached_sites {
         site_contents::store_attached_pack(context, pack).await?;
@@ -122,7 +136,7 @@ pub(crate) async fn restore(
         context.cluster.read(|state| (state.restore_report(index).cloned(), current_document(state)));
     let finished = FinishedRestore { previous, is_own_backup, revives_withdrawn, report, document };
     let kept = finished.kept();
-    let warnings = tokio::task::spawn_blocking(move || finished.warnings()).await;
+    let warnings = Ceiling::Optional.run_blocking(move || finished.warnings()).await;
     let warnings =
         warnings.unwrap_or_else(|error| vec![format!("cannot list the access that was given back: {error}")]);
     // Log the warnings too, because the commands of earlier releases do not print them.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use gogate_api as api;
 use gogate_config::{check, named_parts::Entries, tokens::Role};
 use gogate_control::{document_memory, rollouts::impact::ClusterSamples};
-use gogate_http::memory::Claim;
+use gogate_http::memory::{Ceiling, Claim};
 use tokio::sync::Semaphore;
 
 use super::new_text::NewText;
@@ -34,7 +34,7 @@ pub(super) async fn preview(call: Invocation<'_>, new: &NewText) -> Option<api::
     let bytes = whole_texts.map(|text| document_memory::for_compiling(&text.render())).sum();
     let memory = Claim::new(bytes).await.ok()?;
     let (generated, indexed) = (context.published.generated(), context.published.index.get().await);
-    let preview = tokio::task::spawn_blocking(move || {
+    let preview = Ceiling::Optional.run_blocking(move || {
         let _guards = (permit, memory);
         let excerpts = indexed.zip(update).filter(|(indexed, (base, _))| indexed.version == *base);
         let excerpts = excerpts.and_then(|(indexed, (_, update))| {

@@ -21,6 +21,7 @@ use crate::{
     once::IdempotencyKey,
     query::time_left,
     response::{Response, with_index_header},
+    work::check_room_for_records,
 };
 
 pub(crate) const PATH: &str = "/v1/services/{name}/instances";
@@ -47,6 +48,9 @@ pub(crate) async fn replace(
     if context.cluster.read(State::format) < INSTANCE_SETS_SINCE {
         require_format(call, INSTANCE_SETS_SINCE, "instance sets").await?;
     }
+    check_room_for_records(&context.cluster, |state| {
+        set.members.len() - state.registry().of_service(name).take(set.members.len()).count()
+    })?;
     // Propose even a set that equals the stored set. An earlier call that timed out may still be in the log, and would
     // otherwise overwrite this one.
     let command = Command::ReplaceInstances { set, registrar: caller.registration_quota(true) };

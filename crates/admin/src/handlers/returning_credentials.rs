@@ -7,6 +7,7 @@ use gogate_config::{
     check,
     document::{Document, PolicyKind, Route},
 };
+use gogate_http::memory::Ceiling;
 
 use crate::context::Context;
 
@@ -41,12 +42,15 @@ pub(super) async fn trial_warning(context: &Context, version: u64) -> Option<Str
 
 /// Lists the credentials that `accepting` has and `refusing` lacks, or returns `None` if there are none.
 async fn describe_difference(accepting: SharedText, refusing: SharedText) -> Option<String> {
-    let compared = tokio::task::spawn_blocking(move || {
+    let compared = Ceiling::Optional.run_blocking(move || {
         let parse =
             |text: &SharedText| check::stored_document(&text.render()).ok().map(|(document, _)| document);
         Some(credentials_only_in(&parse(&accepting)?, &parse(&refusing)?))
     });
-    let mut credentials = compared.await.ok()?.filter(|credentials| !credentials.is_empty())?;
+    let mut credentials = compared
+        .await
+        .unwrap_or_else(|error| Some(vec![format!("possibly some, but they cannot be listed ({error})")]))
+        .filter(|credentials| !credentials.is_empty())?;
     if credentials.len() > NAMED_MAX {
         let others = credentials.split_off(NAMED_MAX).len();
         credentials.push(format!("{others} more"));

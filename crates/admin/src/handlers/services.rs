@@ -34,6 +34,7 @@ use crate::{
     query::time_left,
     response::{Response, json, with_index_header},
     work::acquire_full_scan_permit,
+    work::check_room_for_records,
 };
 
 /// Maximum size of a registration body in bytes.
@@ -124,6 +125,9 @@ pub(crate) fn registration_command(
     registration: Registration,
     was: Option<OwnedInstance>,
 ) -> Result<Command, ApiError> {
+    check_room_for_records(&context.cluster, |state| {
+        usize::from(state.registry().get(&registration.id).is_none())
+    })?;
     if !caller.is_limited() {
         return Ok(Command::Register(registration));
     }

@@ -68,6 +68,7 @@ impl<'a> FlowParser<'a> {
 
     /// Parses a value with at most `levels` levels of collections.
     fn value(&mut self, levels: usize) -> Option<Node> {
+        crate::interruption::checkpoint(2 * size_of::<Node>());
         let first = self.skip_spaces()?;
         let place = Place { line: self.line, column: self.offset - self.column_origin + 1 };
         let value = match first {

@@ -15,6 +15,7 @@ use gogate_config::{
     document::Document,
     incremental::{DocumentChange, DocumentIndex, Validation},
 };
+use gogate_http::memory::Ceiling;
 use gogate_proxy::{Proxy, Reserved, RoutingTable};
 
 use crate::{
@@ -52,6 +53,7 @@ pub(super) struct Preparer<'a> {
     pub(super) proxy: &'a Proxy,
     pub(super) discovery: &'a Discovery,
     pub(super) secrets: &'a StoredSecrets,
+    pub(super) ceiling: Ceiling,
 }
 
 impl Parsed {
@@ -85,7 +87,7 @@ impl Preparer<'_> {
             return None;
         }
         let (text, secrets, running) = (text.clone(), self.secrets.clone(), self.proxy.table());
-        let validated = tokio::task::spawn_blocking(move || {
+        let validated = self.ceiling.run_blocking(move || {
             let (_, change) = indexed.change_to(&text, Validation::Stored(&|name| secrets.value(name)))?;
             let is_usable =
                 change.check_sizes().is_ok() && change.document.secrets.unresolved().next().is_none();
@@ -113,7 +115,7 @@ impl Preparer<'_> {
             // An already parsed document was submitted through this node. Omit its validation warnings,
             // because the submitting client has received them.
             Some(document) => (document, Vec::new()),
-            None => parse_stored_document(content.clone(), self.secrets.clone())
+            None => parse_stored_document(content.clone(), self.secrets.clone(), self.ceiling)
                 .await
                 .map_err(PrepareError::Whole)?,
         };
@@ -131,8 +133,9 @@ impl Preparer<'_> {
         version: u64,
         content: Arc<str>,
     ) -> Result<(PreparedDocument, Vec<FailedPart>), PrepareError> {
-        let (mut document, warnings) =
-            parse_stored_document(content, self.secrets.clone()).await.map_err(PrepareError::Whole)?;
+        let (mut document, warnings) = parse_stored_document(content, self.secrets.clone(), self.ceiling)
+            .await
+            .map_err(PrepareError::Whole)?;
         let mut failed = degraded_config::remove_entries_without_secrets(&mut document);
         loop {
             match self.compile_and_reserve_ports(version, Parsed::Whole(Box::new(document.clone()))).await {
@@ -152,8 +155,15 @@ impl Preparer<'_> {
         parsed: Parsed,
     ) -> Result<PreparedDocument, PrepareError> {
         let base = self.proxy.table();
-        let (parsed, table) =
-            compile_and_resolve_hosts(self.cluster, self.discovery, version, parsed, base.clone()).await?;
+        let (parsed, table) = compile_and_resolve_hosts(
+            self.cluster,
+            self.discovery,
+            version,
+            parsed,
+            base.clone(),
+            self.ceiling,
+        )
+        .await?;
         let reserved = self.proxy.reserve(&table).await.map_err(PrepareError::Listener)?;
         Ok(PreparedDocument { version, parsed, warnings: Vec::new(), table, reserved, base })
     }
@@ -171,6 +181,7 @@ impl Preparer<'_> {
                 ready.version,
                 ready.parsed,
                 ready.base.clone(),
+                self.ceiling,
             );
             (ready.parsed, ready.table) = recompiled.await?;
         }
@@ -195,7 +206,7 @@ pub(super) async fn reject_oversized_parts(
              `gogate cluster upgrade --finish`"
         )));
     }
-    let checked = tokio::task::spawn_blocking(move || {
+    let checked = Ceiling::Optional.run_blocking(move || {
         let index = DocumentIndex::new(&content, ready.parsed.document()).ok_or(too_large)?;
         index.check_sizes().map(|()| ready.parsed).map_err(|problem| problem.message())
     });
@@ -216,7 +227,7 @@ pub(super) async fn reject_settings_newer_than_storage_format(
     if format >= FORMAT {
         return Ok(());
     }
-    let checked = tokio::task::spawn_blocking(move || {
+    let checked = Ceiling::Optional.run_blocking(move || {
         let current = &*current.map(|current| current.text.render()).unwrap_or_default();
         check_key_formats(&content, current, format)?;
         if is_literal { reject_new_secret_references(&content, current) } else { Ok(()) }
@@ -263,8 +274,9 @@ pub(super) fn reject_removal_of_plans_in_use(
 async fn parse_stored_document(
     content: Arc<str>,
     secrets: StoredSecrets,
+    ceiling: Ceiling,
 ) -> Result<(Document, Vec<Problem>), String> {
-    let read = tokio::task::spawn_blocking(move || {
+    let read = ceiling.run_blocking(move || {
         secrets
             .resolve(&content)
             .map_err(|problems| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
@@ -279,9 +291,10 @@ pub(super) async fn compile_and_resolve_hosts(
     version: u64,
     parsed: Parsed,
     base: Arc<RoutingTable>,
+    ceiling: Ceiling,
 ) -> Result<(Parsed, RoutingTable), PrepareError> {
     let (cluster, names) = (cluster.clone(), discovery.names());
-    let compiled = tokio::task::spawn_blocking(move || {
+    let compiled = ceiling.run_blocking(move || {
         let document = parsed.document();
         let services = match &parsed {
             Parsed::Whole(document) => &compile::services(document),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use gogate_cluster::{Cluster, state::SharedText};
 use gogate_config::document::{Document, generated::GeneratedPart};
+use gogate_http::memory::Ceiling;
 use gogate_proxy::{Proxy, RoutingTable};
 
 use super::activation::{Parsed, PreparedDocument, compile_and_resolve_hosts};
@@ -94,6 +95,7 @@ impl ContainerRoutes {
                 base.version,
                 Parsed::Whole(Box::new(document)),
                 self.proxy.table(),
+                Ceiling::Required,
             )
             .await
             {

@@ -15,6 +15,7 @@ use gogate_cluster::{
     Cluster,
     state::{ActivationStatus, Command, NewDocument, Outcome, Refusal},
 };
+use gogate_http::memory::Ceiling;
 use tokio::sync::{Notify, watch};
 use tracing::{error, info, warn};
 
@@ -271,7 +272,7 @@ impl Reload {
     async fn propose(&self, content: Arc<str>, current: u64, why: &str) -> Option<String> {
         let file = self.file.display();
         let stored = self.cluster.read(|state| state.documents().stored(current).cloned());
-        let checked = tokio::task::spawn_blocking(move || {
+        let checked = Ceiling::Required.run_blocking(move || {
             let whole = stored.map(|stored| stored.text.render()).unwrap_or_default();
             let cut_off = truncation(&content).filter(|_| current > 0);
             let merged = default_part::merge_file_into_document(&whole, content);

@@ -20,10 +20,15 @@ pub fn register_allocator(release_free_pages: fn()) {
 
 /// Releases free pages and measures the result, unless this thread has just done so.
 pub(super) fn release_free_pages() {
+    if NEXT_RELEASE.get().is_none_or(|next| Instant::now() >= next) {
+        release_free_pages_now();
+    }
+}
+
+/// Releases free pages and measures the result. A thread that is about to become idle has no later chance to do so.
+pub(super) fn release_free_pages_now() {
     let started = Instant::now();
-    if let Some(release) = RELEASE_FREE_PAGES.get()
-        && NEXT_RELEASE.get().is_none_or(|next| started >= next)
-    {
+    if let Some(release) = RELEASE_FREE_PAGES.get() {
         release();
         ledger::measure();
         NEXT_RELEASE.set(Some(started + started.elapsed() * PAUSE_FACTOR));

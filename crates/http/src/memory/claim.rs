@@ -1,4 +1,4 @@
-//! Makes room for work that allocates much memory at once and cannot be stopped halfway, such as compiling a document.
+//! Makes room for work that allocates much memory at once, such as compiling a document.
 
 use std::{
     fmt,
@@ -19,7 +19,7 @@ use super::{
 const RELIEF_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A claim of up to this percentage of the limit always succeeds, so that an operator can reconfigure an overloaded node.
-const GUARANTEED_PERCENT: usize = 2;
+pub(super) const GUARANTEED_PERCENT: usize = 2;
 
 /// The sum of the claims that have succeeded.
 static GRANTED_BYTES: AtomicUsize = AtomicUsize::new(0);

@@ -12,6 +12,7 @@
 
 mod accounts;
 mod allocator;
+mod ceiling;
 mod claim;
 mod connection;
 mod ledger;
@@ -26,6 +27,7 @@ pub(crate) use self::ledger::add as add_to_ledger;
 pub use self::{
     accounts::is_closing_connection,
     allocator::register_allocator,
+    ceiling::{Ceiling, WorkError},
     claim::{Claim, MemoryShortage},
     connection::spawn_connection,
     ledger::{Kind, used_bytes},

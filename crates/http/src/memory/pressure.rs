@@ -120,6 +120,16 @@ pub fn refuses_everything() -> bool {
         && ledger::reserved_bytes(is_traffic) > memory_max() / GUARANTEED_TRAFFIC_DIVISOR
 }
 
+/// Returns whether `bytes` of new state would leave too little memory for traffic. Reserved memory does not count, because the
+/// node can free it.
+pub fn is_full_without_traffic(bytes: usize) -> bool {
+    if Relief::ReleaseFreePages.is_needed() {
+        ledger::measure();
+    }
+    used_bytes().saturating_sub(ledger::reserved_bytes(|_| true)) + bytes
+        > Relief::CloseStalled.threshold_bytes()
+}
+
 /// Returns whether a listener that has accepted this many connections in a row must let other tasks run. Otherwise a flood
 /// is accepted faster than it is served, and its waiting requests fill the memory.
 #[inline]

@@ -18,6 +18,7 @@ use crate::{
     once::IdempotencyKey,
     query::time_left,
     response::{Response, json_bytes, with_unreached_header},
+    work::check_room_for_records,
 };
 
 /// The result of a committed change.
@@ -86,6 +87,7 @@ pub(super) async fn commit(
             "consumers and bans require the storage format {CONSUMERS_SINCE}: upgrade every node and run `gogate cluster upgrade --finish`"
         )));
     }
+    check_room_for_records(cluster, |state| count_new_consumers(state, &change))?;
     let command =
         IdempotencyKey::wrap_command(call.idempotency_key(&json_bytes(request))?, Command::Consumers(change));
     match cluster.propose(command, time_left(call.deadline)).await? {
@@ -94,5 +96,18 @@ pub(super) async fn commit(
             Ok(ChangeResult { value: receipt, unreached, subject: None })
         }
         outcome => Err(outcome_to_error(outcome)),
+    }
+}
+
+fn count_new_consumers(state: &State, change: &ConsumerChange) -> usize {
+    let directory = &state.consumers().catalog().directory;
+    match change {
+        ConsumerChange::Put { updates, .. } => {
+            updates.iter().filter(|update| directory.get(&update.name).is_none()).count()
+        }
+        ConsumerChange::Dated(_, changes) => {
+            changes.iter().map(|change| count_new_consumers(state, change)).sum()
+        }
+        _ => 0,
     }
 }

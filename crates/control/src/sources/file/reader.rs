@@ -7,7 +7,7 @@ use gogate_config::{
     named_file::{self, FileChangeDebouncer, LOOK, Stamp},
     variables::{Variables, substitute},
 };
-use gogate_http::memory::{Claim, MemoryShortage};
+use gogate_http::memory::{Ceiling, Claim, MemoryShortage};
 use tracing::error;
 
 use crate::{compile, document_memory};
@@ -49,16 +49,17 @@ pub(super) async fn read_and_validate(
         error!(%file, why, %error, "the gateway file cannot be read; keeping the current configuration");
         format!("{file} cannot be read: {error}")
     })?;
-    let checked = tokio::task::spawn_blocking(move || {
+    let checked = Ceiling::Optional.run_blocking(move || {
         let _memory = memory;
         let text = fill_in(&bytes, &variables)?;
         let document = gogate_config::check::document(&text)?;
         Ok((text, compile::ensure_document_compiles(document).err().unwrap_or_default()))
     });
-    let checked = checked.await.unwrap_or_else(|error| {
-        Err(vec![Problem::general(format!("the gateway file could not be checked: {error}"), None)])
-    });
-    let (text, compile_errors) = checked.map_err(|problems| {
+    let checked = checked.await.map_err(|error| {
+        error!(%file, why, %error, "the gateway file cannot be checked; keeping the current configuration");
+        format!("{file} cannot be checked: {error}")
+    })?;
+    let (text, compile_errors) = checked.map_err(|problems: Vec<Problem>| {
         for problem in &problems {
             error!("{}", problem.in_file(&file));
         }

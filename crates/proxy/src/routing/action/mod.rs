@@ -98,6 +98,7 @@ impl CompiledRoute {
 
 impl RouteCompiler<'_> {
     pub(crate) fn compile(&mut self, route: &Route, previous: Option<&CompiledRoute>) -> CompiledRoute {
+        gogate_config::interruption::checkpoint(size_of::<Route>() + size_of::<CompiledRoute>());
         let name: Arc<str> = route.name.as_str().into();
         let previous_split = previous.and_then(|previous| match &previous.action {
             Action::Split(split) => Some(&split.round_robin),

@@ -13,6 +13,9 @@ use crate::{
     upstream::{names::Names, plan::Upstream},
 };
 
+/// The typical memory of a compiled service with a few endpoints.
+const BYTES_PER_SERVICE: usize = 8 << 10;
+
 /// Adds and removes the services of a table that is being compiled.
 pub(super) struct ServiceCompiler<'a> {
     pub(super) routing: &'a mut Routing,
@@ -90,6 +93,7 @@ impl ServiceCompiler<'_> {
     }
 
     fn compile(&mut self, name: &String) -> Result<Arc<Upstream>, CompileError> {
+        gogate_config::interruption::checkpoint(BYTES_PER_SERVICE);
         let (undeclared, previous) = (Service::default(), self.previous);
         let service = self.document.services.get(name).unwrap_or(&undeclared);
         let before = previous.upstream(name);

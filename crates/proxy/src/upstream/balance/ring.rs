@@ -38,6 +38,7 @@ impl HashRing {
                 (1..=count).map(|point| (splitmix64_finalize(id ^ splitmix64_finalize(point)), index as u32)),
             );
         }
+        gogate_config::interruption::checkpoint(size_of_val(&*points));
         points.sort_unstable();
         let bits = points.len().max(2).next_power_of_two().trailing_zeros();
         let shift = 64 - bits;
