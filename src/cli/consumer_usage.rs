@@ -128,8 +128,13 @@ impl UsageOptions {
         columns.extend((!self.metadata.is_empty()).then_some("METADATA"));
         let mut table = Table::new(&columns);
         for usage in all {
-            let total = [api::PlanUsage { plan: usage.plan.clone(), used: usage.used, tokens: usage.tokens }];
-            for api::PlanUsage { plan, used, tokens } in
+            let total = [api::PlanUsage {
+                plan: usage.plan.clone(),
+                used: usage.used,
+                tokens: usage.tokens,
+                ..Default::default()
+            }];
+            for api::PlanUsage { plan, used, tokens, overage, token_overage } in
                 if self.by_plan { &usage.plans[..] } else { &total[..] }
             {
                 let of_last_plan = |figure: Option<u64>| figure.filter(|_| *plan == usage.plan);
@@ -146,13 +151,19 @@ impl UsageOptions {
                 );
                 row.extend([usage.period_start.clone(), usage.period_end.clone()]);
                 if self.by_plan {
-                    let mut figures = vec![usage.credited, usage.overage];
-                    figures.extend(
-                        [usage.credited_tokens.total(), usage.token_overage]
-                            .into_iter()
-                            .filter(|_| shows_tokens),
-                    );
-                    row.extend(figures.into_iter().map(|figure| or_dash(&of_last_plan(Some(figure)))));
+                    // Nodes of release 0.5.0 report only the overage of the whole period.
+                    let is_divided = usage.plans.iter().any(|own| own.overage > 0 || own.token_overage > 0);
+                    let cells = |credited, own, total| {
+                        [
+                            of_last_plan(Some(credited)),
+                            if is_divided { Some(own) } else { of_last_plan(Some(total)) },
+                        ]
+                        .map(|figure| or_dash(&figure))
+                    };
+                    row.extend(cells(usage.credited, *overage, usage.overage));
+                    if shows_tokens {
+                        row.extend(cells(usage.credited_tokens.total(), *token_overage, usage.token_overage));
+                    }
                     row.push(if usage.r#final { "yes" } else { "no" }.to_owned());
                 }
                 row.extend(self.metadata_cell(usage));

@@ -204,3 +204,16 @@ fn an_ambiguous_table_names_its_cause_and_changes_nothing() {
     }
     assert_eq!(json(cluster.admin(0), "GET", "/v1/consumers", "").1, json!([]));
 }
+
+#[test]
+fn the_overage_stays_with_its_plan_after_a_downgrade() {
+    let cluster = start();
+    cluster.apply(0, &DOCUMENT.replace("quota: 3", "quota: 1"));
+    assert_eq!(statuses(&cluster, &new_key(&cluster, "acme", "soft")), [200; 5]);
+    await_usage(&cluster, "acme", 5);
+    cli(&cluster, "consumer set acme --plan free");
+    assert_eq!(
+        invoice_rows(&cluster)[1..],
+        [r#""acme","soft",5,,0,3,false,false,"#, r#""acme","free",0,1,0,0,false,false,"#]
+    );
+}

@@ -2,6 +2,7 @@
 //!
 //! Routes are generated from the [`samples`]. Two users and a stranger [`visit`] each route over all three protocols, and
 //! check the [`rules`]. [`comparison`] then compares routes with each other, and [`accounting`] checks the node's bookkeeping.
+//! [`failures`] interrupts requests in each of their phases.
 //!
 //! `cargo test` runs every pair. This command runs random sets, and prints the seed that repeats them:
 //!
@@ -16,11 +17,13 @@ mod answer;
 mod client;
 mod comparison;
 mod extensions;
+mod failures;
 mod rules;
 mod samples;
 mod service;
 mod site;
 mod visit;
+mod wire;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

@@ -353,3 +353,16 @@ fn unsafe_settings_are_refused() {
     let node = "admin: { oidc: { issuer: 'https://id.test', client_id: c, console_url: 'https://a.test/', roles: { read: [a] } } }";
     assert!(format!("{:?}", node_file::check(node).unwrap_err()).contains("tokens_file"));
 }
+
+#[test]
+fn a_watch_reverts_a_wrong_client_secret() {
+    let (cluster, provider, node) = start(1);
+    Browser::logged_in(node, &provider);
+    let version = crate::rollouts::put(&cluster, "?watch=1h", &document(&provider).replace("hush", "wrong"));
+    for _ in 0..8 {
+        let mut browser = Browser::default();
+        let callback = browser.begin_login(node, &provider, "/app");
+        browser.open(node, &callback);
+    }
+    assert_eq!(crate::rollouts::await_verdict(&cluster, version), "reverted");
+}

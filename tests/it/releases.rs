@@ -322,3 +322,14 @@ fn rollback_previous_does_not_restore_a_reverted_version() {
         );
     }
 }
+
+#[test]
+fn a_promotion_reports_a_canary_whose_process_has_never_started() {
+    let (cluster, one) = (TestCluster::start(1), TestService::start("1"));
+    let mut document = with_addresses(&one, &[], &["shop"]);
+    document["services"]["next"]["endpoints"] = json!([free_address()]);
+    cluster.apply(0, &document.to_string());
+    let canary = cluster.write_once(0, "POST", "/v1/canaries/shop/promote", "", &[200]);
+    assert!(canary["reason"].as_str().unwrap().contains("has no healthy endpoints"), "{canary}");
+    assert_eq!(responders(&cluster), "1");
+}

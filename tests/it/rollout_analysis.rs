@@ -243,3 +243,68 @@ fn invalid_canary_settings_are_rejected() {
     }
     assert_eq!(parse_canary("service: a, subset: { tag: v2 }, steps: [5, 100]").unwrap().steps, [5]);
 }
+
+/// Returns requests that take 0.3 s on average, and of which the share `hanging` gets no response. The share `hasty` of the clients
+/// leaves at a random time before the response, and the others leave after 2 s.
+fn visits(rng: &mut StdRng, total: u64, hasty: f64, hanging: f64) -> ResponseCounts {
+    let mut counts = ResponseCounts::default();
+    for _ in 0..total {
+        let latency = Duration::from_secs_f64(-0.3 * rng.random_range(0.002..1.0_f64).ln());
+        if rng.random_bool(hasty) {
+            counts.waits.record_abandoned(latency.mul_f64(rng.random()));
+        } else if rng.random_bool(hanging) {
+            counts.waits.record_abandoned(Duration::from_secs(2));
+        } else {
+            counts.record(if rng.random_bool(0.01) { 500 } else { 200 }, 1);
+            counts.waits.record_answered(latency);
+        }
+    }
+    counts
+}
+
+#[test]
+fn clients_that_leave_early_raise_no_false_alarms_and_do_not_hide_a_hang() {
+    let settings = parse_canary("service: b, steps: [20], interval: 10s").unwrap();
+    let canary_passes = |rng: &mut StdRng, hasty, hanging| {
+        let mut measured = StepMeasurements { has_endpoints: true, ..Default::default() };
+        let mut rounds = (0..1200).map(|_| {
+            measured.canary.counts.add(&visits(rng, 20, hasty, hanging));
+            measured.stable.counts.add(&visits(rng, 80, 0.05, 0.0));
+            measured.elapsed += ROUND;
+            measured.judge(&settings, 0).0
+        });
+        rounds.find(|result| *result != StepResult::Pending) == Some(StepResult::Passed)
+    };
+    let watch_accepts = |rng: &mut StdRng, hasty, hanging| {
+        let (baseline, mut since) = (traffic("r", &visits(rng, 3000, 0.05, 0.0)), TrafficCounts::default());
+        (0..40).all(|_| {
+            since.add(&traffic("r", &visits(rng, REQUESTS_PER_ROUND, hasty, hanging)));
+            ChangeScope::default().find_jumps(&baseline, &since).is_empty()
+        })
+    };
+    for (hasty, hanging, expected) in [(0.05, 0.0, 99..=100), (0.5, 0.0, 99..=100), (0.05, 0.125, 0..=0)] {
+        let accepted = [
+            count_of_100_runs(|rng| canary_passes(rng, hasty, hanging)),
+            count_of_100_runs(|rng| watch_accepts(rng, hasty, hanging)),
+        ];
+        println!(
+            "{hasty} of the clients leave early, {hanging} of the requests hang: {accepted:?} of 100 canaries and watches pass"
+        );
+        assert!(accepted.iter().all(|count| expected.contains(count)));
+    }
+}
+
+#[test]
+fn a_canary_does_not_pass_while_many_of_its_requests_have_no_response() {
+    let settings = parse_canary("service: b, steps: [50], interval: 1s").unwrap();
+    let judge = |open: [i32; 2]| {
+        let mut measured =
+            StepMeasurements { has_endpoints: true, elapsed: Duration::from_secs(1), ..Default::default() };
+        for (side, open) in [&mut measured.stable, &mut measured.canary].into_iter().zip(open) {
+            side.counts.record(200, 200);
+            side.counts.waits.add_open(open);
+        }
+        measured.judge(&settings, 0).0
+    };
+    assert_eq!([judge([0, 20]), judge([20, 20])], [StepResult::Pending, StepResult::Passed]);
+}

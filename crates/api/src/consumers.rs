@@ -111,6 +111,10 @@ responses! {
         pub plan: String,
         pub used: u64,
         pub tokens: Tokens,
+        /// This plan's part of the period's `overage`.
+        pub overage: u64,
+        /// This plan's part of the period's `token_overage`.
+        pub token_overage: u64,
     }
 
     /// The result of a credit.

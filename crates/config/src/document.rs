@@ -78,7 +78,7 @@ pub use self::{
     balance::{Balance, HashOn},
     budget::{Budget, BudgetKey, BudgetScope, OnPartition},
     cache::Cache,
-    canary::{Canary, LatencyIncrease, Percentage, is_last_good_service},
+    canary::{Canary, LatencyIncrease, Percentage, is_last_good_service, last_good_settings},
     compress::{Coding, Compress},
     consumer_access::ConsumerAccess,
     cors::Cors,

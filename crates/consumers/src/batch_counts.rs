@@ -124,10 +124,10 @@ impl BatchCounts {
         self.entries().next().is_none()
     }
 
-    /// Returns the consumers that have used requests or tokens. A consumer may appear twice.
+    /// Returns the consumers that have requests, refunds or tokens. A consumer may appear several times.
     pub(crate) fn billed_consumers(&self) -> impl Iterator<Item = ConsumerId> {
-        let entries = self.column_entries(Column::Requests).chain(self.column_entries(Column::UsedTokens));
-        entries.map(|(consumer, _)| consumer)
+        let columns = [Column::Requests, Column::Refunds, Column::LateRefunds, Column::UsedTokens];
+        columns.into_iter().flat_map(|column| self.column_entries(column)).map(|(consumer, _)| consumer)
     }
 
     /// Adds the batch's reservations to `reserved`, and subtracts its releases.

@@ -5,6 +5,7 @@
 //! with an unknown outcome can be sent again without being counted twice.
 
 use std::{
+    collections::BTreeMap,
     net::IpAddr,
     ops::Deref,
     sync::{
@@ -26,6 +27,7 @@ use crate::{
     state::{
         ConsumerState,
         catalog::Catalog,
+        consumer::ConsumerId,
         reservations::RENEWAL_INTERVAL_MS,
         token_report::TokenReport,
         usage::{BatchDetails, Reporter, UsageBatch, UsageReport},
@@ -51,6 +53,9 @@ pub struct Enforcer {
     ban_revision: AtomicU64,
     /// The sequence number of the oldest closed batch. The lock also serializes updates of the view. Requests never take it.
     sequence: Mutex<u64>,
+    /// The refunds of requests that have outlasted a change of their plan or a reset, by the revision at their admission. Each is
+    /// from a request that was in flight at such a transition, so they are few.
+    overtaken_refunds: Mutex<BTreeMap<u64, Vec<(ConsumerId, Hour)>>>,
     pub(crate) model_names: ModelNames,
     /// The cluster's Unix time at the last call of [`Self::tick`].
     time_ms: AtomicU64,
@@ -83,6 +88,7 @@ impl Enforcer {
             view: ArcSwap::from_pointee(view),
             ban_revision: AtomicU64::new(0),
             sequence: Mutex::new(1),
+            overtaken_refunds: Mutex::default(),
             model_names: ModelNames::default(),
             time_ms: AtomicU64::new(clock.unix_ms),
             reservations_reported_ms: AtomicU64::new(0),
@@ -121,6 +127,17 @@ impl Enforcer {
         }
     }
 
+    /// Takes back the count of a request that a view with this `revision` has admitted in `hour`.
+    #[doc(hidden)]
+    pub fn refund(&self, consumer: ConsumerId, hour: Hour, revision: u64) {
+        let view = self.view();
+        if view.catalog.ledger.transitions.has_any_since(consumer, revision) {
+            self.overtaken_refunds.lock().entry(revision).or_default().push((consumer, hour));
+        } else {
+            view.refund(consumer, hour);
+        }
+    }
+
     fn update<T>(&self, change: impl FnOnce(&mut EnforcerView, &mut u64) -> T) -> T {
         let mut sequence = self.sequence.lock();
         let mut view = EnforcerView::clone(&self.view.load());
@@ -137,15 +154,16 @@ impl Enforcer {
                 view.closed.remove(0).counts.apply_reservations(&mut view.recorded_reservations);
                 *sequence += 1;
             }
-            // A batch ends when one of its consumers changes plans, so that its requests are billed under the plan that admitted
+            // A batch ends when one of its consumers changes plans or is reset, so that its requests are billed under the plan that admitted
             // them. Other changes leave it open, because each closed batch delays the next report by one write.
+            let ledger = &view.catalog.ledger;
             if view.has_ledger
                 && view.revision != state.restriction_revision()
                 && view.closed.len() < BATCHES_CLOSED_BY_CHANGES_MAX
-                && view
-                    .open
-                    .billed_consumers()
-                    .any(|id| view.catalog.ledger.has_changed_plan_since(id, view.revision))
+                && view.open.billed_consumers().any(|id| {
+                    ledger.has_changed_plan_since(id, view.revision)
+                        || ledger.transitions.has_any_since(id, view.revision)
+                })
             {
                 close_open_batch(view);
             }
@@ -211,6 +229,15 @@ impl Enforcer {
             && !self.has_closed_batch();
         if is_renewal_due || !self.view().open.is_empty() {
             self.update(|view, _| close_open_batch(view));
+        }
+        let overtaken = std::mem::take(&mut *self.overtaken_refunds.lock());
+        for (revision, refunds) in overtaken {
+            self.update(|view, _| {
+                let column = |hour| if hour == view.hour { Column::Refunds } else { Column::LateRefunds };
+                let entries: Vec<_> = refunds.into_iter().map(|(id, hour)| (column(hour), id, 1)).collect();
+                let counts = Arc::new(BatchCounts::from_entries(&entries));
+                view.closed.push(ClosedBatch { hour: view.hour, revision, counts, writers: Weak::new() });
+            });
         }
     }
 

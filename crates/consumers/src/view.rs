@@ -142,6 +142,13 @@ impl EnforcerView {
         Some((consumer, key.id))
     }
 
+    /// Returns the revision that a refund needs for a request that this view admits.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
     /// Counts a request without checking a quota.
     pub fn count(&self, consumer: ConsumerId) {
         if self.has_ledger || !self.credits.try_decrement(consumer) {

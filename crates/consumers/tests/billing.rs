@@ -380,3 +380,42 @@ fn a_comparison_of_two_catalogs_finds_exactly_the_active_consumers() {
         books.state.catalog().with_usage_since(&earlier).map(|consumer| &*consumer.name).collect();
     assert_eq!(active, ["acme", "c150", "c299"]);
 }
+
+/// A node admits and refunds requests and reports them late, while the plan changes and the usage is reset.
+#[test]
+fn late_reports_and_refunds_count_under_the_plan_and_before_the_reset_of_their_admission() {
+    for seed in 0..300 {
+        let (mut books, mut rng) = (Books::with_acme(), StdRng::seed_from_u64(seed));
+        books.state.enable_transitions();
+        let (id, enforcer, mut plan) = (books.id("acme"), books.enforcer(), "free");
+        // Each request has its revision and its plan, which a reset removes.
+        let mut requests: Vec<(u64, Option<&str>)> = Vec::new();
+        for round in 0..6 {
+            for _ in 0..rng.random_range(0..4) {
+                enforcer.view().count(id);
+                requests.push((enforcer.view().revision(), Some(plan)));
+            }
+            if !requests.is_empty() && rng.random_bool(0.7) {
+                enforcer.refund(id, hour(0), requests.remove(rng.random_range(0..requests.len())).0);
+            }
+            if round == 2 || rng.random_bool(0.3) {
+                books.flush(&enforcer);
+            }
+            if rng.random_bool(0.2) {
+                books.credit(&round.to_string(), None).unwrap();
+                requests.iter_mut().for_each(|(_, plan)| *plan = None);
+            } else {
+                plan = ["free", "pro", "team"].choose(&mut rng).unwrap();
+                books.put("acme", plan);
+            }
+            enforcer.publish(&books.state, REPORTER);
+        }
+        books.flush(&enforcer);
+        let statement = books.acme(february());
+        let expected = |plan: Option<&str>| requests.iter().filter(|(_, own)| *own == plan).count() as u64;
+        assert_eq!(statement.credited.requests, expected(None), "seed {seed}");
+        for (plan, used) in by_plan(&statement) {
+            assert_eq!(used, expected(Some(plan)), "seed {seed}, plan {plan}");
+        }
+    }
+}

@@ -120,9 +120,15 @@ impl Publisher {
         discovery: Discovery,
         certificates: Certificates,
     ) -> Self {
+        let secrets = StoredSecrets(certificates.secrets().clone());
         Self {
-            endpoints: Arc::new(Endpoints::new(cluster.clone(), proxy.clone(), discovery.clone())),
-            secrets: StoredSecrets(certificates.secrets().clone()),
+            endpoints: Arc::new(Endpoints::new(
+                cluster.clone(),
+                proxy.clone(),
+                discovery.clone(),
+                secrets.clone(),
+            )),
+            secrets,
             secrets_in_use: SecretReferences::default(),
             cluster,
             proxy,

@@ -31,7 +31,7 @@ use super::{
         find_listener::{BoundListener, find_listener_for_url},
     },
     listeners::listener_key,
-    upstream::backends,
+    upstream::{backends, health::usability::check_connections},
 };
 
 /// Timeout for a query whose result is still useful without the reply of a stalled worker.
@@ -91,6 +91,15 @@ impl Proxy {
         let mut outcomes = Vec::new();
         self.query_responsive_workers(Command::Outcomes, |own| outcomes.extend(own)).await;
         outcomes
+    }
+
+    /// Connects to the endpoints of a route's canary, so that this node knows whether they are running.
+    #[doc(hidden)]
+    pub async fn check_canary(&self, route: &str) {
+        let table = self.table();
+        if let Some(split) = table.canaries().iter().find(|split| *split.route == *route) {
+            check_connections(&table.upstreams[split.canary.upstream], self.forbidden()).await;
+        }
     }
 
     /// Returns the workers' samples of recent requests.

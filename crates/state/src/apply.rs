@@ -181,6 +181,9 @@ impl State {
                 if self.format() >= LEDGER_SINCE {
                     self.consumers.enable_ledger();
                 }
+                if self.format() >= 9 {
+                    self.consumers.enable_transitions();
+                }
                 if self.format() >= 6 {
                     // Start the change counter at 1, because clients treat 0 as "no index" and would not wait
                     // for the first change.

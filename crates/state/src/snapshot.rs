@@ -177,6 +177,9 @@ pub fn encode_state(state: &StateSnapshot) -> Bytes {
         bytes = append_encoded(bytes, &TaggedAddresses::extract(&state.registry.consul_details()));
         bytes = append_encoded(bytes, &TaggedAddresses::extract(&state.restores.consul_details()));
     }
+    if format >= 9 {
+        bytes = append_encoded(bytes, state.consumers.transitions());
+    }
     #[cfg(feature = "next-format")]
     if format >= 10 {
         bytes = append_encoded(bytes, &state.counted);
@@ -225,6 +228,9 @@ pub fn decode_state(bytes: &[u8]) -> Result<State, CodecError> {
         state.consumers.load_ledgers(take_section(bytes)?);
         TaggedAddresses::attach(take_section(bytes)?, &mut consul);
         TaggedAddresses::attach(take_section(bytes)?, &mut restored_consul);
+    }
+    if format >= 9 {
+        state.consumers.load_transitions(take_section(bytes)?);
     }
     state.registry.set_consul_details(consul);
     state.restores.set_consul_details(restored_consul);

@@ -26,6 +26,7 @@ pub mod outcomes;
 pub mod process;
 pub mod traces;
 pub mod traffic;
+pub mod waits;
 
 use std::io::IsTerminal;
 

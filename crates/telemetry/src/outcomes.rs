@@ -1,10 +1,14 @@
 //! Response counts by class of error, from which the cluster judges changes and canaries.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::histogram::Histogram;
+use super::{histogram::Histogram, waits::WaitCounts};
+
+/// Follows the name of a route in [`RouteOutcomes::route`] to name its logins. They are judged separately, because the requests of
+/// users who are already logged in would hide that all logins fail.
+pub const LOGINS_SUFFIX: &str = " (logins)";
 
 /// A class of responses that can indicate a wrong configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +31,15 @@ pub enum ErrorClass {
     RedirectLoop,
 }
 
+/// The meaning of one request for the analysis of changes and canaries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Evidence {
+    /// The request has ended with a success, or with an error of this class.
+    Response(Option<ErrorClass>),
+    /// The client has left while it waited.
+    Abandonment,
+}
+
 /// The number of classes that release 0.4.0 counts. They are serialized separately, because that release must be able to
 /// parse the counts during a rolling upgrade.
 const FIRST_CLASSES: usize = 4;
@@ -42,6 +55,10 @@ pub struct ResponseCounts {
     /// The number of responses that were checked for `later_errors`.
     #[serde(default)]
     later_total: u64,
+    /// The waiting times, which also count the requests that have received no response.
+    #[doc(hidden)]
+    #[serde(default)]
+    pub waits: WaitCounts,
 }
 
 /// The statuses and durations of a set of requests.
@@ -189,6 +206,7 @@ impl ResponseCounts {
     /// Adds the counts of other responses.
     pub fn add(&mut self, other: &Self) {
         self.total += other.total;
+        self.waits = self.waits.plus(&other.waits);
         self.errors.iter_mut().zip(other.errors).for_each(|(sum, more)| *sum += more);
         self.later_total += other.later_total;
         self.later_errors.iter_mut().zip(other.later_errors).for_each(|(sum, more)| *sum += more);
@@ -198,6 +216,7 @@ impl ResponseCounts {
     #[must_use]
     pub fn without(&self, subset: &Self) -> Self {
         Self {
+            waits: self.waits.minus(&subset.waits),
             total: self.total.saturating_sub(subset.total),
             errors: std::array::from_fn(|class| self.errors[class].saturating_sub(subset.errors[class])),
             later_total: self.later_total.saturating_sub(subset.later_total),
@@ -217,6 +236,16 @@ impl<'a> std::iter::Sum<&'a Self> for ResponseCounts {
 }
 
 impl Outcomes {
+    /// Counts a request. For an abandoned request, `duration` is the time for which its client has waited.
+    #[doc(hidden)]
+    #[inline]
+    pub fn record(&mut self, evidence: Evidence, duration: Duration) {
+        let Evidence::Response(error) = evidence else { return self.counts.waits.record_abandoned(duration) };
+        self.counts.record_class(error, 1);
+        self.counts.waits.record_answered(duration);
+        self.durations.observe(duration);
+    }
+
     /// Adds the outcomes of other requests.
     pub fn add(&mut self, other: &Self) {
         self.counts.add(&other.counts);

@@ -45,7 +45,7 @@ fn metrics(site: &Site) -> String {
 }
 
 /// Returns the labels and the value of each series of a metric.
-fn series<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
+pub fn series<'a>(metrics: &'a str, name: &'a str) -> impl Iterator<Item = (&'a str, u64)> {
     metrics.lines().filter_map(move |line| {
         let (labels, value) = line.strip_prefix(name)?.rsplit_once(' ')?;
         (labels.is_empty() || labels.starts_with('{')).then(|| (labels, value.parse().unwrap()))

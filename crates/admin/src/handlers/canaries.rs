@@ -61,6 +61,9 @@ pub(crate) async fn set_phase(
         let canaries = active_canaries(call).await?;
         let canary = canaries.active.iter().find(|canary| canary.route == route).ok_or_else(not_found)?;
         caller.check_may_change_part(canary.part.as_deref())?;
+        if phase == Phase::Promoted {
+            context.proxy.check_canary(route).await;
+        }
         check_new_side_can_serve(context, canary, phase)?;
         let others = canaries
             .active
@@ -107,7 +110,7 @@ fn lacks_endpoints(canary: &ActiveCanary, table: &RoutingTable) -> bool {
     table
         .canaries()
         .iter()
-        .any(|split| *split.route == *canary.route && !split.has_endpoints(&table.upstreams))
+        .any(|split| *split.route == *canary.route && !split.can_canary_serve(&table.upstreams))
 }
 
 async fn active_canaries(call: Invocation<'_>) -> Result<Canaries, ApiError> {
@@ -124,7 +127,14 @@ fn to_api_canary(
 ) -> api::Canary {
     let (definition, settings) = (&canary.definition, &canary.definition.settings);
     let is_unserved = phase == Phase::Promoted && lacks_endpoints(canary, table);
-    if is_unserved {
+    let split = table.canaries().iter().find(|split| *split.route == *canary.route);
+    let replaces_stable_side = phase != Phase::Promoted
+        && split.is_some_and(|split| !split.is_promoted() && split.percent(&table.upstreams) == 100);
+    if replaces_stable_side {
+        reason = format!(
+            "the stable side has no usable endpoint, so the canary receives all requests: start the stable side, or promote the canary; {reason}"
+        );
+    } else if is_unserved {
         reason =
             format!("`{}` has no healthy endpoints, so it serves no requests; {reason}", settings.service);
     }
@@ -140,7 +150,13 @@ fn to_api_canary(
         last_good_release: last_good.map(ToString::to_string),
         release: definition.release.to_string(),
         state: phase.name().into(),
-        percent: if is_unserved { 0 } else { phase.percent(settings) },
+        percent: if is_unserved {
+            0
+        } else if replaces_stable_side {
+            100
+        } else {
+            phase.percent(settings)
+        },
         steps: settings.steps.clone(),
         reason,
     }

@@ -8,6 +8,7 @@ pub(crate) mod export;
 mod input;
 pub(crate) mod keys;
 pub(crate) mod metrics;
+mod overage;
 pub(crate) mod snapshot;
 pub(crate) mod usage;
 pub(crate) mod usage_watch;

@@ -102,8 +102,8 @@ impl Canary {
     }
 
     /// Returns the name of the generated service that replaces `stable` once a release has been promoted, such as
-    /// `shop[promoted@shop:version=1]`. That service has the settings of the canary's service, and the cluster supplies
-    /// the endpoints of the last good release.
+    /// `shop[promoted@shop:version=1]`. The cluster supplies that service with the endpoints and the settings of the
+    /// last good release.
     #[must_use]
     pub fn last_good_service(&self, stable: &str) -> String {
         format!(
@@ -212,8 +212,13 @@ pub(super) fn add_canary_services<'a>(
     }
     for (stable, canary) in canaries {
         let settings = services.get(&canary.service).cloned().unwrap_or_default();
-        let generated =
-            Service { subset: Some(Subset::empty()), endpoints: Vec::new(), discover: None, ..settings };
-        services.entry(canary.last_good_service(stable)).or_insert(generated);
+        services.entry(canary.last_good_service(stable)).or_insert_with(|| last_good_settings(settings));
     }
+}
+
+/// Returns the settings of a canary's service without those that select its endpoints.
+#[doc(hidden)]
+#[must_use]
+pub fn last_good_settings(canary: Service) -> Service {
+    Service { subset: Some(Subset::empty()), endpoints: Vec::new(), discover: None, ..canary }
 }

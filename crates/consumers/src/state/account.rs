@@ -128,16 +128,27 @@ impl Account {
         self.last_plan_change.as_ref().is_some_and(|change| revision < change.revision)
     }
 
-    /// Assigns usage to the former plan, because a node admitted it under that plan and reported it after the change.
-    pub(super) fn add_to_former_plan(&mut self, hour: Hour, amounts: Amounts) {
-        let Some(change) = &self.last_plan_change else { return };
-        for unit in PeriodUnit::ALL {
-            let Some(record) = self.periods.get_mut(hour.period(unit)) else { continue };
-            if let Some((_, used)) =
-                record.former_plans.iter_mut().find(|(plan, _)| *plan == change.former_plan)
-            {
-                *used = used.plus(amounts);
-            }
+    pub(super) fn last_former_plan(&self) -> Option<Arc<str>> {
+        self.last_plan_change.as_ref().map(|change| Arc::clone(&change.former_plan))
+    }
+
+    /// Corrects the usage under a former plan, because a node admitted requests under that plan and reported them after the change.
+    pub(super) fn correct_former_plan(
+        &mut self,
+        plan: &str,
+        period: Period,
+        correct: impl FnOnce(Amounts) -> Amounts,
+    ) {
+        let mut former = self.periods.get_mut(period).into_iter().flat_map(|record| &mut record.former_plans);
+        if let Some((_, used)) = former.find(|(own, _)| **own == *plan) {
+            *used = correct(*used);
+        }
+    }
+
+    /// Corrects the credited usage of a period that has had a credit.
+    pub(super) fn correct_credited(&mut self, period: Period, correct: impl FnOnce(Amounts) -> Amounts) {
+        if let Some(record) = self.periods.get_mut(period) {
+            record.credited = correct(record.credited);
         }
     }
 

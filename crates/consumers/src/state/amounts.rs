@@ -31,7 +31,9 @@ impl Amounts {
     }
 
     /// Subtracts `other`, and stops at 0 in each unit.
-    pub(super) fn minus(self, other: Self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn minus(self, other: Self) -> Self {
         self.combine(other, u64::saturating_sub)
     }
 

@@ -79,7 +79,10 @@ impl Catalog {
         self.usage.add(hour, &report.counts, exists);
         let Some(details) = details else { return };
         let requests = report.counts.iter().map(|&(id, requests)| (id, Amounts::of_requests(requests)));
-        self.assign_to_former_plans(hour, details.revision, requests);
+        self.assign_to_former_plans(hour, details.revision, requests.clone());
+        for (consumer, amounts) in requests {
+            self.credit_if_reset(consumer, (details.revision, hour), amounts);
+        }
         if let Some(tokens) = &details.tokens {
             self.add_tokens(hour, details.revision, tokens);
             self.ledger.reservations.replace(report.reporter, tokens);
@@ -88,9 +91,7 @@ impl Catalog {
             [(hour, &details.refunds), (report.hour.previous().max(first_open), &details.late_refunds)]
         {
             for (consumer, requests) in refunds {
-                for unit in PeriodUnit::ALL {
-                    self.subtract(*consumer, hour.period(unit), Amounts::of_requests(*requests));
-                }
+                self.refund(*consumer, (details.revision, hour), Amounts::of_requests(*requests));
             }
         }
         for (key, used_s) in details.key_uses.iter().filter(|(key, _)| self.directory.has_key(*key)) {
@@ -128,9 +129,59 @@ impl Catalog {
     ) {
         for (id, amounts) in usage {
             if self.ledger.has_changed_plan_since(id, revision) {
-                self.ledger.change_account(id, |account| account.add_to_former_plan(hour, amounts));
+                let plan = self.ledger.transitions.former_plan_at(id, revision);
+                self.ledger.change_account(id, |account| {
+                    let Some(plan) = plan.or_else(|| account.last_former_plan()) else { return };
+                    for unit in PeriodUnit::ALL {
+                        account.correct_former_plan(&plan, hour.period(unit), |used| used.plus(amounts));
+                    }
+                });
             }
         }
+    }
+
+    /// Credits requests that were admitted before a reset, but reported after it.
+    fn credit_if_reset(&mut self, consumer: ConsumerId, (revision, hour): (u64, Hour), amounts: Amounts) {
+        if !self.ledger.transitions.has_any_since(consumer, revision) {
+            return;
+        }
+        for period in PeriodUnit::ALL.map(|unit| hour.period(unit)) {
+            if self.ledger.transitions.is_reset(consumer, (revision, hour), period) {
+                self.subtract_as_admitted(consumer, revision, period, amounts);
+                self.ledger.change_account(consumer, |account| {
+                    account.correct_credited(period, |sum| sum.plus(amounts));
+                });
+            }
+        }
+    }
+
+    /// Takes back requests that were admitted at `revision` in `hour`. If a reset has done so already, only its credit shrinks.
+    fn refund(&mut self, consumer: ConsumerId, (revision, hour): (u64, Hour), amounts: Amounts) {
+        for period in PeriodUnit::ALL.map(|unit| hour.period(unit)) {
+            if self.ledger.transitions.is_reset(consumer, (revision, hour), period) {
+                self.ledger.change_account(consumer, |account| {
+                    account.correct_credited(period, |sum| sum.minus(amounts));
+                });
+            } else {
+                self.subtract_as_admitted(consumer, revision, period, amounts);
+            }
+        }
+    }
+
+    /// Subtracts usage from the plan that the consumer had at `revision`.
+    fn subtract_as_admitted(
+        &mut self,
+        consumer: ConsumerId,
+        revision: u64,
+        period: Period,
+        amounts: Amounts,
+    ) {
+        if let Some(plan) = self.ledger.transitions.former_plan_at(consumer, revision) {
+            self.ledger.change_account(consumer, |account| {
+                account.correct_former_plan(&plan, period, |used| used.minus(amounts));
+            });
+        }
+        self.subtract(consumer, period, amounts);
     }
 
     /// Subtracts usage from one period, and returns the amounts that were really subtracted.

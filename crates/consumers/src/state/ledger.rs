@@ -15,6 +15,7 @@ use super::{
     directory::index_key,
     model_usage::{ExportedModels, ModelUsage},
     reservations::Reservations,
+    transitions::Transitions,
     usage::{ConsumerUsage, Usage},
 };
 use crate::{
@@ -43,6 +44,8 @@ pub struct Ledger {
     pub(super) key_labels: SharedMap<u64, Arc<str>>,
     /// The Unix time in seconds of each key's last use, by its shortened hash.
     pub(super) key_uses: SharedMap<u64, u32>,
+    #[serde(skip)]
+    pub(crate) transitions: Transitions,
 }
 
 /// The first and the last hour in which a consumer existed.
@@ -155,6 +158,7 @@ impl Ledger {
         self.lifetimes.remove(&consumer.id);
         self.accounts.remove(&consumer.id);
         self.quotas.remove(&consumer.id);
+        self.transitions.remove(consumer.id);
         self.input_tokens.remove(consumer.id);
         self.output_tokens.remove(consumer.id);
         self.models.remove(consumer.id);

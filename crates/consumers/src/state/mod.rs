@@ -21,6 +21,7 @@ pub(crate) mod reservations;
 pub(crate) mod restore_merge;
 pub(crate) mod statement;
 pub(crate) mod token_report;
+mod transitions;
 pub(crate) mod usage;
 
 use std::sync::Arc;
@@ -35,6 +36,7 @@ use self::{
     directory::index_key,
     ledger::Ledger,
     refusal::ConsumerRefusal,
+    transitions::{Reset, Transitions},
     usage::{BatchDetails, Reporter, UsageReport},
 };
 use crate::{period::Hour, shared_map::SharedMap};
@@ -59,6 +61,9 @@ pub struct ConsumerState {
     /// Whether the storage format includes the catalog's ledger. Otherwise the ledger must stay empty.
     #[serde(skip)]
     has_ledger: bool,
+    /// Whether the storage format includes the ledger's transitions. Otherwise they must stay empty.
+    #[serde(skip)]
+    has_transitions: bool,
 }
 
 /// The circumstances in which a change is applied.
@@ -101,6 +106,25 @@ impl ConsumerState {
         if let Some((catalog, ledger)) = self.restored.as_mut().zip(restored) {
             catalog.ledger = ledger;
         }
+    }
+
+    /// Makes all further changes record their transitions.
+    #[doc(hidden)]
+    pub fn enable_transitions(&mut self) {
+        self.has_transitions = true;
+    }
+
+    /// Returns the transitions, which the serialization of the ledger leaves out.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn transitions(&self) -> &Transitions {
+        &self.catalog.ledger.transitions
+    }
+
+    /// Completes a state that has its ledgers with the result of [`Self::transitions`].
+    #[doc(hidden)]
+    pub fn load_transitions(&mut self, transitions: Transitions) {
+        (self.has_transitions, self.catalog.ledger.transitions) = (true, transitions);
     }
 
     /// Returns a number that increases with every change.
@@ -191,7 +215,15 @@ impl ConsumerState {
             ConsumerChange::SetQuota(name, quota) => self.set_quota(&name, quota, context.hour)?,
             ConsumerChange::Credit(name, unit, credit) => {
                 let consumer = self.copy_of(&name)?;
+                let is_reset = credit.amounts.is_none();
                 let (subtracted, is_new) = self.catalog.credit(&consumer, credit, unit, context.hour)?;
+                if is_reset && is_new && self.has_transitions {
+                    let (ledger, revision) = (&mut self.catalog.ledger, self.revision);
+                    let hour = ledger.effective_hour(consumer.id, context.hour);
+                    ledger.transitions.record_reset(consumer.id, Reset { revision, hour, unit });
+                    // Reports name this revision, so it must distinguish the requests before and after the reset.
+                    self.restriction_revision = revision;
+                }
                 (receipt.created, receipt.id) = (is_new.into(), subtracted.requests);
             }
             ConsumerChange::LabelKey(sha256, label) => self.label_key(index_key(&sha256), label),
@@ -244,6 +276,13 @@ impl ConsumerState {
             && (consumer.plan != previous.plan || consumer.metadata != previous.metadata)
         {
             self.catalog.save_settings(&previous, &consumer.plan, hour, self.revision);
+            if self.has_transitions && consumer.plan != previous.plan {
+                self.catalog.ledger.transitions.record_plan_change(
+                    consumer.id,
+                    &previous.plan,
+                    self.revision,
+                );
+            }
         }
         for key in keys {
             if consumer.key(&key.sha256).is_none()

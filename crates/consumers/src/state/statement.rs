@@ -37,7 +37,7 @@ impl Catalog {
         let earlier = account.and_then(|account| account.settings_at_end_of(period));
         let settings = earlier.cloned().unwrap_or_else(|| self.billing_settings(consumer));
         let used = self.amounts_used(consumer.id, period);
-        let mut by_plan = account.map(|account| account.former_plans(period).to_vec()).unwrap_or_default();
+        let mut by_plan = self.former_plans(consumer.id, period).to_vec();
         by_plan.retain(|(plan, _)| *plan != settings.plan);
         let remainder = by_plan.iter().fold(used, |remainder, (_, former)| remainder.minus(*former));
         by_plan.push((settings.plan.clone(), remainder));
@@ -49,6 +49,13 @@ impl Catalog {
             by_plan,
             is_deleted: last != Hour::MAX && last.period(period.unit) <= period,
         }
+    }
+
+    /// Returns the usage under each plan that the consumer has left during `period`, in the order in which it first left them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn former_plans(&self, consumer: ConsumerId, period: Period) -> &[(Arc<str>, Amounts)] {
+        self.ledger.accounts.get(&consumer).map_or(&[], |account| account.former_plans(period))
     }
 
     /// Returns whether a consumer belongs in the export of `period`. A consumer that was deleted during the period belongs

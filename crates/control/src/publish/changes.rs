@@ -72,7 +72,10 @@ pub(super) async fn follow_state_changes(
                     next = changes.next().now_or_never().flatten();
                 }
             }
-            _ = retry.tick() => endpoints.refresh_dns_of_failed_endpoints(2 * RETRY_INTERVAL).await,
+            _ = retry.tick() => {
+                endpoints.refresh_dns_of_failed_endpoints(2 * RETRY_INTERVAL).await;
+                changed.canaries = endpoints.has_outdated_fallbacks();
+            }
             // The DNS channel closes only when the node shuts down.
             Ok(()) = names.changed() => changed.named = true,
         }

@@ -21,6 +21,7 @@ use tokio::sync::Mutex;
 use crate::{
     compile,
     rollouts::{canaries::ENFORCEMENT_TOPIC, canary_targets::CanaryTargets},
+    secrets::stored::StoredSecrets,
     sources::{dns::Discovery, docker::derived::Machine},
 };
 
@@ -28,6 +29,7 @@ pub(super) struct Endpoints {
     cluster: Cluster,
     proxy: Arc<Proxy>,
     discovery: Discovery,
+    secrets: StoredSecrets,
     machine: OnceLock<Machine>,
     /// Held from reading the registry until the table is swapped, so that older endpoints cannot overwrite newer ones.
     publishing: Mutex<()>,
@@ -41,7 +43,7 @@ pub(super) struct ChangedServices {
     /// Whether to refresh the services that have endpoints with DNS names.
     pub(super) named: bool,
     /// Whether to refresh the percentages and the last good releases of all canaries.
-    canaries: bool,
+    pub(super) canaries: bool,
     services: BTreeSet<String>,
     /// Instances that were registered again without changes, which some clients do instead of sending
     /// heartbeats.
@@ -80,8 +82,13 @@ fn is_same_endpoint(was: &Instance, now: &Instance) -> bool {
 }
 
 impl Endpoints {
-    pub(super) fn new(cluster: Cluster, proxy: Arc<Proxy>, discovery: Discovery) -> Self {
-        Self { cluster, proxy, discovery, machine: OnceLock::new(), publishing: Mutex::default() }
+    pub(super) fn new(
+        cluster: Cluster,
+        proxy: Arc<Proxy>,
+        discovery: Discovery,
+        secrets: StoredSecrets,
+    ) -> Self {
+        Self { cluster, proxy, discovery, secrets, machine: OnceLock::new(), publishing: Mutex::default() }
     }
 
     /// Excludes the instances whose addresses are not valid on `machine`.
@@ -145,7 +152,7 @@ impl Endpoints {
             )
         });
         let change = |table: RoutingTable| {
-            let table = canaries.add_releases_to(table.with_names(self.discovery.names()));
+            let table = canaries.add_releases_to(table.with_names(self.discovery.names()), &self.secrets);
             registered
                 .into_iter()
                 .fold(table, |table, (service, endpoints)| table.with_endpoints(&service, endpoints))
@@ -176,9 +183,18 @@ impl Endpoints {
         canaries.replace_in(&mut registered);
         let table = table.with_names(self.discovery.names()).following(&before, &registered);
         canaries.set_percentages();
-        self.proxy.publish_reserved(canaries.add_releases_to(table), reserved).await?;
+        self.proxy.publish_reserved(canaries.add_releases_to(table, &self.secrets), reserved).await?;
         self.discovery.follow(self.proxy.table().names()).await;
         Ok(())
+    }
+
+    /// Returns whether a promoted release has gone down or has recovered, so that the release before it must be added or removed.
+    pub(super) fn has_outdated_fallbacks(&self) -> bool {
+        let table = self.proxy.table();
+        let mut promoted = table.canaries().iter().filter(|split| split.is_promoted());
+        promoted.any(|split| {
+            split.needs_fallback(&table.upstreams) != split.has_last_good_release(&table.upstreams)
+        })
     }
 
     /// Triggers new DNS lookups for the endpoints that failed within the last `time`.

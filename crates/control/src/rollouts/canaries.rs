@@ -42,6 +42,8 @@ pub struct ActiveCanary {
     /// The release that replaces the route's own service as the stable side, if there is one.
     pub last_good: Option<Release>,
     pub(crate) step_id: StepId,
+    /// Whether the route's own service has no endpoints at all.
+    is_own_service_gone: bool,
 }
 
 /// The canaries of the active document.
@@ -91,6 +93,10 @@ impl Canaries {
                 definition: definition.clone(),
                 progress,
                 step_id,
+                is_own_service_gone: definition
+                    .stable_release
+                    .as_ref()
+                    .is_some_and(|own| !cluster.read(|state| own.has_endpoints(state.registry()))),
             }
         });
         Some(Self {
@@ -178,9 +184,18 @@ impl Canaries {
         }
         // The removals come first, because they can concern the same routes.
         if writes.is_empty() && self.has_releases {
+            let orphans = self.active.iter().filter(|canary| canary.is_own_service_gone);
+            let services: BTreeSet<_> = orphans.map(|canary| canary.definition.last_good_service()).collect();
+            writes.extend(
+                services
+                    .iter()
+                    .filter_map(|service| past_canaries::revive_promotions(&self.records, service)),
+            );
+        }
+        if writes.is_empty() && self.has_releases {
             let lacks_record = |canary: &&ActiveCanary| match canary.step_id.revision {
                 0 => canary.progress.phase == Phase::Promoted,
-                _ => canary.progress.release.is_none(),
+                _ => canary.progress.release.as_ref().is_none_or(Release::is_incomplete),
             };
             let incomplete = self.active.iter().filter(lacks_record);
             writes.extend(

@@ -10,7 +10,10 @@ use gogate_config::{
 use gogate_telemetry::outcomes::{ErrorClass, Outcomes};
 use serde::{Deserialize, Serialize};
 
-use super::statistics::{is_clearly_worse, share_of_total, tolerance};
+use super::{
+    hangs::{Hang, suspicious_backlog},
+    statistics::{is_clearly_worse, share_of_total, tolerance},
+};
 
 /// The number of requests that each service needs before a step can pass or latencies are compared.
 const STEP_REQUESTS_MIN: u64 = 30;
@@ -79,12 +82,12 @@ impl StepMeasurements {
         }
     }
 
-    /// Returns whether the canary has more server errors than `settings` allow, even if they are too few to prove it.
+    /// Returns whether the canary has more server errors or unanswered requests than `settings` allow, even if they are too few to prove it.
     pub(super) fn has_suspicious_errors(&self, settings: &Canary) -> bool {
         let (stable, canary, class) = (&self.stable.counts, &self.canary.counts, ErrorClass::Server);
-        canary.errors(class) > 1
-            && canary.share(class)
-                > stable.share(class) + SUSPICIOUS_ERROR_INCREASE.max(settings.max_error_increase.fraction())
+        let allowed = SUSPICIOUS_ERROR_INCREASE.max(settings.max_error_increase.fraction());
+        (canary.errors(class) > 1 && canary.share(class) > stable.share(class) + allowed)
+            || Hang::find(stable, canary, |new, old, _| new.count > 1 && new.exceeds(old, allowed)).is_some()
     }
 
     pub(super) fn judge_without_deadline(&self, settings: &Canary, step: usize) -> (StepResult, String) {
@@ -94,6 +97,12 @@ impl StepMeasurements {
         if let Some(class) = classes().find(|class| is_clearly_worse(stable, canary, *class, allowed(*class)))
         {
             return (StepResult::Failed(Cause::Errors), format!("more errors: {}", self.figures(class)));
+        }
+        let increase = settings.max_error_increase.fraction();
+        if let Some(hang) = Hang::find(stable, canary, |new, old, _| new.clearly_exceeds(old, increase)) {
+            let reason =
+                format!("more errors: {}: canary {} requests; stable {}", hang.name(), hang.new, hang.old);
+            return (StepResult::Failed(Cause::Errors), reason);
         }
         let suspect = classes().find(|class| canary.share(*class) > stable.share(*class) + allowed(*class));
         let figures = self.figures(suspect.unwrap_or(ErrorClass::Server));
@@ -116,7 +125,12 @@ impl StepMeasurements {
             )
         } else if self.elapsed < settings.interval {
             format!("{} s left in this step", (settings.interval - self.elapsed).as_secs() + 1)
-        } else if suspect.is_some() || excess > 0.0 {
+        } else if let Some(count) = suspicious_backlog(stable, canary, increase) {
+            format!("waiting for {count} requests that the canary has not answered yet")
+        } else if suspect.is_some()
+            || excess > 0.0
+            || Hang::find(stable, canary, |new, old, _| new.exceeds(old, increase)).is_some()
+        {
             "waiting, because the canary may be worse".to_owned()
         } else {
             return (StepResult::Passed, figures);

@@ -7,18 +7,31 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
+    time::Duration,
 };
 
-use gogate_telemetry::outcomes::{ErrorClass, ResponseCounts};
+use gogate_telemetry::outcomes::{ErrorClass, LOGINS_SUFFIX, ResponseCounts};
 use serde::{Deserialize, Serialize};
 
-use super::statistics::{
-    CLIENT_ERROR_TOLERANCE, SIGNIFICANT_EVIDENCE, evidence_of_difference, is_clearly_worse, percent,
-    share_of_total, tolerance,
+use super::{
+    hangs::{Hang, suspicious_backlog},
+    statistics::{
+        CLIENT_ERROR_TOLERANCE, Proportion, SIGNIFICANT_EVIDENCE, evidence_of_difference, is_clearly_worse,
+        percent, share_of_total, tolerance,
+    },
 };
 
 /// The tolerated increase of a route's share of 5xx.
 const SERVER_ERROR_TOLERANCE: f64 = 0.01;
+
+/// The tolerated increase of the share of requests whose client gives up after at least [`PATIENT_WAIT`].
+const UNANSWERED_TOLERANCE: f64 = 0.05;
+/// The same for shorter waits. It is large, because one new client that cancels requests for a slow page causes these too.
+const QUICKLY_ABANDONED_TOLERANCE: f64 = 0.8;
+const PATIENT_WAIT: Duration = Duration::from_millis(900);
+
+/// A watch lasts up to this much longer while many requests wait for a response. That exceeds the default of `timeouts.request`.
+pub(super) const WATCH_EXTENSION_MAX: Duration = Duration::from_secs(70);
 
 /// The tolerated share of errors on a route that had no requests before the change.
 const NEW_TRAFFIC_TOLERANCE: f64 = 0.5;
@@ -88,10 +101,13 @@ impl TrafficCounts {
         self.retain_busiest();
     }
 
-    /// Returns whether any response is in an [`ErrorClass`].
+    /// Returns whether any response is in an [`ErrorClass`], or any request has stayed unanswered.
     pub fn has_errors(&self) -> bool {
         let mut all = self.routes.values().chain([&self.routing]);
-        all.any(|counts| ErrorClass::BY_SEVERITY.into_iter().any(|class| counts.errors(class) > 0))
+        all.any(|counts| {
+            unanswered_share(counts) > 0.0
+                || ErrorClass::BY_SEVERITY.into_iter().any(|class| counts.errors(class) > 0)
+        })
     }
 
     fn retain_busiest(&mut self) {
@@ -108,7 +124,7 @@ impl RecentTraffic {
     pub fn push(&mut self, mut interval: TrafficCounts) {
         self.count += 1;
         self.intervals.retain(|(number, _)| self.count - number < BASELINE_AGE_MAX);
-        if interval.routing.total > 0 {
+        if interval.routing.total > 0 || !interval.routes.is_empty() {
             interval.retain_busiest();
             self.intervals.push_back((self.count, interval));
         }
@@ -159,17 +175,31 @@ impl ChangeScope {
             self.rematched.iter().filter_map(|route| before.routes.get(route.as_str())).sum();
         let of_route = |(route, new): (&Arc<str>, &ResponseCounts)| {
             let figures = match before.routes.get(route) {
+                // Logins are rare, so a few successful ones are a weaker baseline than the assumption that logins work.
+                Some(old) if route.ends_with(LOGINS_SUFFIX) && old.errors(ErrorClass::Server) == 0 => {
+                    describe_jump(old, new).or_else(|| describe_failing_logins(new))
+                }
                 Some(old) => describe_jump(old, new),
                 // The route may have been dropped from the baseline, so its earlier errors are unknown.
                 None if before.routes.len() >= ROUTES_MAX => None,
                 // A new route probably receives the requests of the routes that it replaces.
-                None if rematched.total > 0 => describe_jump(&rematched, new),
-                None => describe_failing_new_traffic(new),
+                None if rematched.total > 0 && !route.ends_with(LOGINS_SUFFIX) => {
+                    describe_jump(&rematched, new)
+                }
+                None => describe_failing_new_traffic(new)
+                    .or_else(|| describe_jump(&ResponseCounts::default(), new)),
             }?;
             Some(ErrorJump { route: Some(route.clone()), reason: format!("route `{route}`: {figures}") })
         };
         let lost = lost_requests(&rematched, &before.routing, &after.routing);
         self.routes_in(after).filter_map(of_route).chain(lost).collect()
+    }
+
+    /// Returns whether a watch should last longer, because many of a route's requests have no response yet.
+    pub(super) fn awaits_responses(&self, after: &TrafficCounts) -> bool {
+        let has_backlog =
+            |counts| suspicious_backlog(&ResponseCounts::default(), counts, UNANSWERED_TOLERANCE).is_some();
+        self.routes_in(after).any(|(_, counts)| has_backlog(counts))
     }
 
     /// Describes the responses of all judged routes together, before and after the change.
@@ -182,7 +212,13 @@ impl ChangeScope {
         let describe = |class: ErrorClass| {
             format!("{} {} → {}", class.name(), percent(old.share(class)), percent(new.share(class)))
         };
-        let shares: Vec<_> = ErrorClass::BY_SEVERITY.into_iter().filter(is_shown).map(describe).collect();
+        let mut shares: Vec<_> = ErrorClass::BY_SEVERITY.into_iter().filter(is_shown).map(describe).collect();
+        let [was_unanswered, is_unanswered] = [&old, &new].map(unanswered_share);
+        if was_unanswered + is_unanswered > 0.0 {
+            shares.push(format!("unanswered {} → {}", percent(was_unanswered), percent(is_unanswered)));
+        }
+        let backlog = suspicious_backlog(&ResponseCounts::default(), &new, UNANSWERED_TOLERANCE);
+        shares.extend(backlog.map(|count| format!("{count} requests still wait for a response")));
         format!("{} requests before, {} after: {}", old.total, new.total, shares.join(", "))
     }
 
@@ -191,13 +227,38 @@ impl ChangeScope {
         traffic: &'a TrafficCounts,
     ) -> impl Iterator<Item = (&'a Arc<str>, &'a ResponseCounts)> {
         traffic.routes.iter().filter(|(route, _)| {
-            self.routes.as_ref().is_none_or(|own| own.contains(&***route))
-                && !self.ignored.contains(&***route)
+            let route = route.strip_suffix(LOGINS_SUFFIX).unwrap_or(route);
+            self.routes.as_ref().is_none_or(|own| own.contains(route)) && !self.ignored.contains(route)
         })
     }
 }
 
+fn unanswered_share(counts: &ResponseCounts) -> f64 {
+    let waits = counts.waits.beyond(PATIENT_WAIT);
+    Proportion { count: waits.unanswered, total: waits.sample_size }.share()
+}
+
 fn describe_jump(old: &ResponseCounts, new: &ResponseCounts) -> Option<String> {
+    describe_more_errors(old, new).or_else(|| {
+        // Quick server errors may have hidden that a route's requests are long.
+        let hang = find_hang(old, new, UNANSWERED_TOLERANCE + old.share(ErrorClass::Server))?;
+        Some(format!("{} rose from {} requests to {}", hang.name(), hang.old, hang.new))
+    })
+}
+
+fn find_hang(old: &ResponseCounts, new: &ResponseCounts, tolerance: f64) -> Option<Hang> {
+    Hang::find(old, new, |new, old, wait| {
+        // A baseline has no waiting times if the route had no requests, or if the cache answered them all.
+        let (old, tolerance) = if old.total > 0 {
+            (old, tolerance)
+        } else {
+            (Proportion { count: 0, total: ASSUMED_REQUESTS }, NEW_TRAFFIC_TOLERANCE)
+        };
+        new.clearly_exceeds(old, if wait < PATIENT_WAIT { QUICKLY_ABANDONED_TOLERANCE } else { tolerance })
+    })
+}
+
+fn describe_more_errors(old: &ResponseCounts, new: &ResponseCounts) -> Option<String> {
     let has_jumped =
         |class: &ErrorClass| is_clearly_worse(old, new, *class, tolerance(*class, SERVER_ERROR_TOLERANCE));
     let class = ErrorClass::BY_SEVERITY.into_iter().find(has_jumped)?;
@@ -214,6 +275,13 @@ fn describe_jump(old: &ResponseCounts, new: &ResponseCounts) -> Option<String> {
         share_of_total(old, class),
         share_of_total(new, class)
     ))
+}
+
+fn describe_failing_logins(new: &ResponseCounts) -> Option<String> {
+    let failed = Proportion { count: new.errors(ErrorClass::Server), total: new.total };
+    let is_failing =
+        failed.clearly_exceeds(Proportion { count: 0, total: ASSUMED_REQUESTS }, NEW_TRAFFIC_TOLERANCE);
+    is_failing.then(|| format!("5xx in {failed} requests, and in none before"))
 }
 
 fn describe_failing_new_traffic(new: &ResponseCounts) -> Option<String> {

@@ -118,7 +118,7 @@ impl ClusterSamples {
     /// Returns the services or releases that receive the requests of each route with a canary, by route.
     fn canary_destinations<'a>(&self, document: &'a Document) -> BTreeMap<&'a str, String> {
         let destinations = document.routes.iter().filter_map(|route| {
-            let canary = CanaryDefinition::of_route(route, document)?;
+            let canary = CanaryDefinition::of_route(route, document, &serde_json::Map::new())?;
             let promotions = Promotions::read(&self.records, &canary);
             let stable =
                 promotions.last_good(&canary).map_or_else(|| canary.stable.clone(), ToString::to_string);

@@ -55,8 +55,11 @@ impl Outline {
     /// Parses a valid document. Call it on a blocking thread, because a large document is slow to parse.
     pub fn parse(content: &str) -> Self {
         let (entries, mut outline) = (Entries::parse(content).unwrap_or_default(), Self::default());
+        let (has_canaries, mut services) = (may_have_canaries(content), serde_json::Map::new());
         for part in entries.parts().into_keys() {
             let own = entries.json_of(part);
+            services
+                .extend(own["services"].as_object().filter(|_| has_canaries).cloned().unwrap_or_default());
             outline.parts.insert(part.to_owned(), gogate_config::sha256(own.to_string()));
             for route in own["routes"].as_array().into_iter().flatten() {
                 let name = route["name"].as_str().map_or_else(|| route["name"].to_string(), str::to_owned);
@@ -65,10 +68,11 @@ impl Outline {
                 outline.routes.insert(name, RouteOutline { part: part.to_owned(), conditions });
             }
         }
-        let parsed = may_have_canaries(content).then(|| check::stored_document(content).ok()).flatten();
+        let parsed = has_canaries.then(|| check::stored_document(content).ok()).flatten();
         if let Some((document, _)) = &parsed {
-            let canary_of =
-                |route: &Route| Some((route.name.clone(), CanaryDefinition::of_route(route, document)?));
+            let canary_of = |route: &Route| {
+                Some((route.name.clone(), CanaryDefinition::of_route(route, document, &services)?))
+            };
             outline.canaries = document.routes.iter().filter_map(canary_of).collect();
         }
         outline

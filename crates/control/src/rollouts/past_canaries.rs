@@ -53,6 +53,15 @@ pub(super) fn retain_promotions(service: &str, record: &Record) -> RecordWrite {
     RecordWrite::put(Table::PastCanaries, service, record.value.clone()).expiring_in(RETENTION)
 }
 
+/// Returns the write that brings back the promoted releases of a canary that had left the document, for example for a maintenance
+/// page. Use it if the route's own service is gone, because the canary would otherwise have no stable side.
+pub(super) fn revive_promotions(records: &Records, service: &str) -> Option<RecordWrite> {
+    let past = records
+        .get(Table::PastCanaries, service)
+        .filter(|_| records.get(Table::Canaries, service).is_none())?;
+    Some(RecordWrite::put(Table::Canaries, service, past.value.clone()).if_revision(0))
+}
+
 /// Returns the result that the `canary` of `route` had when `version` of the document was replaced.
 fn retained_progress(
     records: &Records,

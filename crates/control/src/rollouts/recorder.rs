@@ -129,10 +129,14 @@ impl Recording {
                 continue;
             }
             step.elapsed += elapsed;
+            // The errors of a stable side that is down must not excuse those of the canary.
+            let is_stable_up = split.can_stable_side_serve(&table.upstreams);
             for row in outcomes.iter().filter(|row| row.route == split.route && !row.service.is_empty()) {
-                let side =
-                    if *row.service == *split.settings.service { &mut step.canary } else { &mut step.stable };
-                side.add(&row.outcomes);
+                if *row.service == *split.settings.service {
+                    step.canary.add(&row.outcomes);
+                } else if is_stable_up {
+                    step.stable.add(&row.outcomes);
+                }
             }
         }
     }

@@ -8,7 +8,10 @@ use std::collections::BTreeSet;
 use gogate_cluster::state::{RecordWrite, Records, Registry, Table};
 use serde::{Deserialize, Serialize};
 
-use super::definition::{CanaryDefinition, Release};
+use super::{
+    definition::{CanaryDefinition, Release},
+    release_settings::ReleaseSettings,
+};
 
 /// The release before the last one is retained, because an operator can abort the last one after its promotion.
 const PROMOTIONS_MAX: usize = 2;
@@ -28,6 +31,9 @@ struct Promotion {
     release: Release,
     /// The fingerprints of the settings with which canaries have promoted the release.
     fingerprints: BTreeSet<String>,
+    /// The settings that the release had when the document last named it. Records from gogate 0.5.0 lack them.
+    #[serde(default)]
+    settings: Option<ReleaseSettings>,
 }
 
 impl Promotions {
@@ -43,7 +49,7 @@ impl Promotions {
     /// Other settings start a canary again, because its service may run another program at the same addresses. That is not so
     /// for labelled instances or after a succession of releases, where the route's own service has probably been shut down.
     pub(super) fn has_promoted(&self, canary: &CanaryDefinition) -> bool {
-        self.newest_first.first().is_some_and(|Promotion { release, fingerprints }| {
+        self.newest_first.first().is_some_and(|Promotion { release, fingerprints, .. }| {
             release.includes(&canary.release)
                 && (self.has_successions
                     || release.subset.is_some()
@@ -71,6 +77,10 @@ impl Promotions {
             .or_else(|| self.last_good(canary))
     }
 
+    pub(super) fn settings_of(&self, release: &Release) -> Option<&ReleaseSettings> {
+        self.newest_first.iter().find(|promotion| promotion.release == *release)?.settings.as_ref()
+    }
+
     /// Returns the write that makes the record agree with all its `canaries`, or `None` if it does already. Each canary comes
     /// with whether it is promoted.
     pub(super) fn update(&self, canaries: &[(&CanaryDefinition, bool)]) -> Option<RecordWrite> {
@@ -85,13 +95,16 @@ impl Promotions {
         if is_newest_in_use {
             next.newest_first.remove(0);
         }
-        if let Some(CanaryDefinition { release, .. }) =
+        if let Some(CanaryDefinition { release, service_settings, .. }) =
             promoted.iter().find(|canary| is_newest(canary)).or(promoted.first())
         {
             let same = promoted.iter().filter(|canary| canary.release == *release);
             let fingerprints = same.map(|canary| canary.fingerprint.clone()).collect();
             next.newest_first.retain(|older| !older.release.includes(release));
-            next.newest_first.insert(0, Promotion { release: release.clone(), fingerprints });
+            next.newest_first.insert(
+                0,
+                Promotion { release: release.clone(), fingerprints, settings: service_settings.clone() },
+            );
             next.newest_first.truncate(PROMOTIONS_MAX);
             next.has_successions |= next.newest_first.len() > 1;
         }

@@ -1,13 +1,16 @@
 //! The statistical tests that compare two sets of responses.
 
-use gogate_telemetry::outcomes::{ErrorClass, ResponseCounts};
+use gogate_telemetry::{
+    outcomes::{ErrorClass, ResponseCounts},
+    waits::WAIT_THRESHOLDS,
+};
 
 /// The log-likelihood ratio above which a difference is significant. It equals about 3.5 standard deviations,
 /// which is stricter than usual because the tests are repeated every second.
 pub(super) const SIGNIFICANT_EVIDENCE: f64 = 6.0;
 
 /// Fewer errors than this never cause a decision.
-const ERRORS_MIN: u64 = 5;
+pub(super) const ERRORS_MIN: u64 = 5;
 
 /// The tolerated increase of the share of each class other than server errors. It is large, because clients cause these too.
 pub(super) const CLIENT_ERROR_TOLERANCE: f64 = 0.1;
@@ -24,19 +27,55 @@ pub(super) fn is_clearly_worse(
     class: ErrorClass,
     tolerance: f64,
 ) -> bool {
-    let reduced = new.share(class) - tolerance;
-    new.errors(class) >= ERRORS_MIN
-        && reduced > old.share(class)
-        && log_likelihood_ratio([
-            (old.share(class), old.sample_size(class)),
-            (reduced, new.sample_size(class)),
-        ]) >= SIGNIFICANT_EVIDENCE
+    let [old, new] =
+        [old, new].map(|counts| Proportion { count: counts.errors(class), total: counts.sample_size(class) });
+    new.clearly_exceeds(old, tolerance)
 }
 
-/// Returns the evidence that the two sets differ in the share of any class, in either direction.
+/// A number of requests among all requests of a sample.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Proportion {
+    pub(super) count: u64,
+    pub(super) total: u64,
+}
+
+impl Proportion {
+    pub(super) fn share(self) -> f64 {
+        self.count as f64 / self.total.max(1) as f64
+    }
+
+    /// Returns whether this share exceeds `old` plus `tolerance`, even if that may be chance.
+    pub(super) fn exceeds(self, old: Self, tolerance: f64) -> bool {
+        self.share() - tolerance > old.share()
+    }
+
+    /// Returns whether this share significantly exceeds `old` plus `tolerance`.
+    pub(super) fn clearly_exceeds(self, old: Self, tolerance: f64) -> bool {
+        self.count >= ERRORS_MIN
+            && self.exceeds(old, tolerance)
+            && log_likelihood_ratio([(old.share(), old.total), (self.share() - tolerance, self.total)])
+                >= SIGNIFICANT_EVIDENCE
+    }
+}
+
+/// Formats the share with its sample size, such as `31 % of 420`.
+impl std::fmt::Display for Proportion {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "{} of {}", percent(self.share()), self.total)
+    }
+}
+
+/// Returns the evidence that the two sets differ in the share of any class or of abandoned requests, in either direction.
 pub(super) fn evidence_of_difference(a: &ResponseCounts, b: &ResponseCounts) -> f64 {
     let evidence = |class| log_likelihood_ratio([a, b].map(|set| (set.share(class), set.sample_size(class))));
-    ErrorClass::BY_SEVERITY.into_iter().map(evidence).fold(0.0, f64::max)
+    let of_abandonment = log_likelihood_ratio([a, b].map(|set| {
+        let abandoned = set.waits.beyond(WAIT_THRESHOLDS[0]);
+        (
+            Proportion { count: abandoned.unanswered, total: abandoned.sample_size }.share(),
+            abandoned.sample_size,
+        )
+    }));
+    ErrorClass::BY_SEVERITY.into_iter().map(evidence).fold(of_abandonment, f64::max)
 }
 
 /// Returns half the statistic of a G-test for two groups, each given as a share and a size. Unlike the normal
@@ -57,5 +96,5 @@ pub(super) fn percent(share: f64) -> String {
 
 /// Formats the share of `class` with its sample size, such as `31 % of 420`.
 pub(super) fn share_of_total(counts: &ResponseCounts, class: ErrorClass) -> String {
-    format!("{} of {}", percent(counts.share(class)), counts.sample_size(class))
+    Proportion { count: counts.errors(class), total: counts.sample_size(class) }.to_string()
 }

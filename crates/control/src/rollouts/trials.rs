@@ -16,7 +16,7 @@ use gogate_config::{
 use gogate_telemetry::clock::wall_clock_ms;
 
 use super::{
-    change_analysis::{ChangeScope, TrafficCounts},
+    change_analysis::{ChangeScope, TrafficCounts, WATCH_EXTENSION_MAX},
     measurements::Measurements,
     outline::{Outline, OutlineCache},
     past_canaries::{restored_progress, with_restored_progress},
@@ -118,11 +118,15 @@ impl ActiveTrial {
         if is_over && self.trial.terms.confirm_within_ms.is_some() {
             return None;
         }
-        let jumps =
-            self.scope().find_jumps(&self.baseline(), &measurements.since_watched(self.trial.version));
-        match jumps.into_iter().next() {
+        let (scope, since) = (self.scope(), measurements.since_watched(self.trial.version));
+        let is_extended = || {
+            let extension_ms = WATCH_EXTENSION_MAX.as_millis() as u64;
+            self.trial.watch_left_ms(self.now_ms.saturating_sub(extension_ms)) > Some(0)
+                && scope.awaits_responses(&since)
+        };
+        match scope.find_jumps(&self.baseline(), &since).into_iter().next() {
             Some(jump) => Some(self.decision(Verdict::Reverted, Cause::Errors, jump.reason)),
-            None => is_over
+            None => (is_over && !is_extended())
                 .then(|| self.decision(Verdict::Accepted, Cause::Healthy, self.comparison(measurements))),
         }
     }

@@ -14,7 +14,7 @@ use std::{
 use gogate_telemetry::{
     histogram::{Histogram, StreamDurations},
     metrics::OTHER,
-    outcomes::{ErrorClass, Outcomes, ResponseCounts, RouteOutcomes},
+    outcomes::{ErrorClass, Evidence, LOGINS_SUFFIX, Outcomes, ResponseCounts, RouteOutcomes},
     traffic::{Bytes, RequestLabels, RequestTotals, Traffic},
 };
 use http::Method;
@@ -124,6 +124,7 @@ struct PendingOutcomes {
     uncached: Outcomes,
     /// The cache hits. They are counted separately, because a canary must be judged only by the requests that it handled.
     cached: ResponseCounts,
+    logins: Option<Box<Outcomes>>,
 }
 
 impl Counter {
@@ -248,11 +249,25 @@ impl WorkerMetrics {
         self.routes_with_outcomes.borrow_mut().retain(|route| route.strong_count() > 0);
     }
 
-    /// Counts the result of a request for the analysis of changes and canaries. `error` is `None` for a success.
-    pub fn count_outcome(&self, route: &Rc<RouteMetrics>, error: Option<ErrorClass>, duration: Duration) {
-        let uncached = &mut self.pending_outcomes(route).uncached;
-        uncached.counts.record_class(error, 1);
-        uncached.durations.observe(duration);
+    /// Counts the result of a request for the analysis of changes and canaries.
+    pub fn count_outcome(&self, route: &Rc<RouteMetrics>, evidence: Evidence, duration: Duration) {
+        self.pending_outcomes(route).uncached.record(evidence, duration);
+    }
+
+    /// Like [`Self::count_outcome`], for the callback that completes a login to the route.
+    pub fn count_login_outcome(&self, route: &Rc<RouteMetrics>, evidence: Evidence, duration: Duration) {
+        self.pending_outcomes(route).logins.get_or_insert_default().record(evidence, duration);
+    }
+
+    /// Counts the failure of a long-lived stream, which was counted as a success when it began.
+    pub fn count_broken_stream(&self, route: &Rc<RouteMetrics>) {
+        self.pending_outcomes(route).uncached.counts.add_truncated(1);
+    }
+
+    /// Changes the number of the route's requests that wait for a response from their service.
+    #[inline]
+    pub fn count_open_requests(&self, route: &Rc<RouteMetrics>, change: i32) {
+        self.pending_outcomes(route).uncached.counts.waits.add_open(change);
     }
 
     /// Like [`Self::count_outcome`], for a response that the cache produced without the service.
@@ -289,10 +304,15 @@ impl WorkerMetrics {
             for (service, outcomes) in
                 [(Arc::clone(&route.service), pending.uncached), (Arc::default(), cached)]
             {
-                if outcomes.counts.total > 0 {
+                if outcomes.counts != ResponseCounts::default() {
                     rows.push(RouteOutcomes { route: Arc::clone(&route.route), service, outcomes });
                 }
             }
+            rows.extend(pending.logins.map(|logins| RouteOutcomes {
+                route: format!("{}{LOGINS_SUFFIX}", route.route).into(),
+                service: Arc::default(),
+                outcomes: *logins,
+            }));
         }
         rows
     }

@@ -28,8 +28,8 @@ use crate::{
         view::View,
     },
     upstream::{
-        EndpointQuery, LocalUpstream, Refusal, SelectedEndpoint, balance::hash_client, pool::StreamPermit,
-        retry::may_fail_over,
+        EndpointQuery, LocalUpstream, Refusal, SelectedEndpoint, balance::hash_client, outcome::Outcome,
+        pool::StreamPermit, retry::may_fail_over,
     },
 };
 
@@ -231,7 +231,7 @@ impl UnroutedConnection {
                     ProxyError::ConnectFailed
                 }
                 Some(Ok(endpoint)) => {
-                    selected.record_success(self.worker.deadlines.last_tick_time());
+                    selected.record_accepted_stream(self.worker.deadlines.last_tick_time());
                     return Ok(Some((endpoint, slot, selected)));
                 }
                 Some(Err(error @ ProxyError::TooManyConnections)) => return Err(error),
@@ -245,7 +245,7 @@ impl UnroutedConnection {
                 None => ProxyError::ConnectTimeout,
             };
             last_address = Some(Arc::clone(&pool.target.address));
-            selected.record_connect_failure(error.operator_detail());
+            selected.settle(Outcome::Unreachable, error.operator_detail());
             failure = Some(error);
         }
         let error = failure.unwrap_or(ProxyError::NoEndpoint);

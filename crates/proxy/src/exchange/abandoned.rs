@@ -4,12 +4,15 @@
 //! its connection has closed, so impatient clients could otherwise fill them with any number of requests. The connection stays
 //! fully open, because Node.js and uvicorn close a half-closed one and keep working.
 
-use std::{future::poll_fn, time::Instant};
+use std::{cell::Cell, future::poll_fn, time::Instant};
 
 use gogate_config::document::Service;
-use gogate_http::worker::deadline::TimeLimit;
+use gogate_http::worker::{deadline::TimeLimit, error::ProxyError};
 
-use crate::upstream::{SelectedEndpoint, pool::PooledConnection};
+use crate::{
+    exchange::record::Record,
+    upstream::{SelectedEndpoint, pool::PooledConnection},
+};
 
 /// An attempt that waits for its response head. Dropping the value before [`Self::has_ended`] is set cancels the attempt.
 pub(super) struct PendingAttempt<'a> {
@@ -18,12 +21,25 @@ pub(super) struct PendingAttempt<'a> {
     pub(super) service: &'a Service,
     /// The timeout for the response head.
     pub(super) limit: TimeLimit,
+    /// The client's request, or `None` if the gateway sends a request of its own.
+    pub(super) record: Option<&'a Record>,
+    /// Whether the cancellation is a timeout of the caller.
+    pub(super) has_timed_out: Option<&'a Cell<bool>>,
     pub(super) has_ended: bool,
 }
 
 impl PendingAttempt<'_> {
     #[cold]
     fn cancel(&mut self) {
+        if self.has_timed_out.is_some_and(Cell::get) {
+            self.selected.record_timeout(self.service.timeouts.request);
+            return self.selected.settle_error(&ProxyError::UpstreamTimeout);
+        }
+        if let Some(record) = self.record
+            && self.pooled.connection().is_some_and(|own| own.was_sent())
+        {
+            record.mark_sent();
+        }
         if self.service.pool.max_requests.is_none()
             || !self.pooled.connection().is_some_and(|own| own.outlives_cancellation())
         {

@@ -39,7 +39,9 @@ pub(super) async fn perform(exchange: &mut Exchange<'_>) -> Result<Reply, ProxyE
     };
     let mut outgoing = build_upstream_request(exchange, upstream);
     outgoing.set_cgi_context(|| exchange.cgi_context());
+    let mut original = None;
     if exchange.is_rewritten() {
+        original = Some(Box::new((exchange.request.host.clone(), exchange.parts.uri.clone())));
         exchange.context.url =
             Some(UrlHash::of_request(&client.peer, exchange.parts, exchange.request.host.as_ref()));
     }
@@ -49,12 +51,14 @@ pub(super) async fn perform(exchange: &mut Exchange<'_>) -> Result<Reply, ProxyE
         response.as_ref().map_or_else(|error| error.report_info().status, |response| response.head.status);
     match &response {
         Ok(response) => exchange.context.record.record_service_response(&response.exchange.selected, status),
-        Err(_) => exchange.context.record.record_service_failure(status),
+        Err(error) => exchange.context.record.record_service_failure(error),
     }
     if response.is_err() || status.is_server_error() {
-        exchange
-            .context
-            .mark_for_failure_log(Target { host: outgoing.host(), path: outgoing.path() }, status);
+        let target = match original.as_deref() {
+            Some((host, uri)) => Target::of_client(host.as_ref(), uri),
+            None => Target { host: outgoing.host(), path: outgoing.path() },
+        };
+        exchange.context.mark_for_failure_log(target, status);
     } else if status.is_redirection() {
         exchange.context.url.get_or_insert_with(|| UrlHash::of_forwarded(&client.peer, &outgoing));
     }

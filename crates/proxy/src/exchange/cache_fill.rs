@@ -24,6 +24,7 @@ use http_body::Frame;
 use crate::{
     cache::{memory::BodyBuffer, response::StoredHead, store::Fetch},
     exchange::forward::UpstreamExchange,
+    upstream::outcome::Outcome,
 };
 
 /// How long other requests wait for a body. A slower body may be an endless stream.
@@ -113,7 +114,7 @@ impl Fill {
                 FillStep::Handover(frame, Box::new(exchange))
             }
             Err(Interruption::Failure(kind)) => {
-                exchange.selected.record_failed_attempt("it did not end its response");
+                exchange.selected.settle(Outcome::FailedAfterOutput, "it did not end its response");
                 fetch.fail();
                 FillStep::Failure(kind)
             }

@@ -52,7 +52,27 @@ pub(crate) struct Client {
     pub(crate) is_waiting: Cell<bool>,
     /// Whether the current request is a gRPC call with a deadline.
     pub(crate) has_grpc_deadline: Cell<bool>,
+    pub(super) upload_pause: Cell<UploadPause>,
     protocol: ProtocolState,
+}
+
+/// The latest time for which the gateway had to wait for a request body from the client.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum UploadPause {
+    None,
+    Ongoing,
+    EndedAt(Instant),
+}
+
+impl UploadPause {
+    /// Returns the part of a request's `duration` in which the client has waited for the gateway.
+    pub(super) fn limit_wait(self, duration: Duration) -> Duration {
+        match self {
+            Self::None => duration,
+            Self::Ongoing => Duration::ZERO,
+            Self::EndedAt(end) => duration.min(end.elapsed()),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -88,6 +108,7 @@ impl Client {
             batches_writes: Cell::new(false),
             is_yielding: Cell::new(false),
             is_waiting: Cell::new(false),
+            upload_pause: Cell::new(UploadPause::None),
             has_grpc_deadline: Cell::new(false),
             protocol: ProtocolState::Connections(PrivateConnections::default()),
             listener,
@@ -113,6 +134,7 @@ impl Client {
             batches_writes: Cell::new(false),
             is_yielding: Cell::new(false),
             is_waiting: Cell::new(false),
+            upload_pause: Cell::new(UploadPause::None),
             has_grpc_deadline: Cell::new(false),
             protocol: ProtocolState::Hints(RefCell::default()),
         })

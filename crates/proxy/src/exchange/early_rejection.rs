@@ -14,7 +14,7 @@ use gogate_telemetry::{
     clock::wall_clock_ms,
     failures::FailedRequest,
     metrics::OTHER,
-    outcomes::ErrorClass,
+    outcomes::{ErrorClass, Evidence},
 };
 use http::{HeaderMap, HeaderValue, Response, Version};
 
@@ -69,7 +69,11 @@ pub(crate) fn reject_stream(
 pub(crate) fn count_as_request(worker: &Worker, refusal: &ProxyError) {
     let status = refusal.report_info().status.as_u16();
     worker.unrouted.count(OTHER, status, Duration::ZERO);
-    worker.metrics.count_outcome(&worker.unrouted, ErrorClass::of_status(status), Duration::ZERO);
+    worker.metrics.count_outcome(
+        &worker.unrouted,
+        Evidence::Response(ErrorClass::of_status(status)),
+        Duration::ZERO,
+    );
 }
 
 fn new_request_id(worker: &Worker) -> HeaderValue {

@@ -29,7 +29,12 @@ use crate::{
         call::{CallFailure, Extension},
         framing::MessageSplitter,
     },
-    upstream::{LocalUpstream, body::RequestBody, outgoing::OutgoingRequest},
+    upstream::{
+        LocalUpstream,
+        body::RequestBody,
+        outcome::{Outcome, Status},
+        outgoing::OutgoingRequest,
+    },
 };
 
 const GRPC_CONTENT_TYPE: &str = "application/grpc";
@@ -103,6 +108,7 @@ impl ExtensionCall {
         }
         let content_type = head.headers.get(header::CONTENT_TYPE);
         if !content_type.is_some_and(|value| value.as_bytes().starts_with(GRPC_CONTENT_TYPE.as_bytes())) {
+            exchange.selected.settle_error(&ProxyError::UpstreamMalformed);
             return Err(CallFailure::invalid("the service's response is not gRPC"));
         }
         // A call without messages has its status in the head.
@@ -145,9 +151,12 @@ impl ExtensionCall {
         }
     }
 
-    /// Cancels the call, and reports the failure to the endpoint's passive health check.
-    pub(super) fn fail(self, record: Option<&Record>) {
-        self.exchange.selected.record_failed_attempt("it failed as an extension");
+    /// Cancels the call, and settles its attempt with the outcome of `failure`.
+    pub(super) fn fail(self, failure: &CallFailure, record: Option<&Record>) {
+        let outcome = failure
+            .grpc_status
+            .map_or(Outcome::FailedAfterOutput, |status| Outcome::of_status(Status::Grpc(status)));
+        self.exchange.selected.settle(outcome, "it failed as an extension");
         record.inspect(|record| record.record_failed_endpoint(&self.exchange.selected.pool().target.address));
     }
 
@@ -176,7 +185,8 @@ fn check_status(headers: &HeaderMap) -> Result<(), CallFailure> {
             let message = headers.get("grpc-message").map_or(&[][..], HeaderValue::as_bytes);
             let message = percent_encoding::percent_decode(message).decode_utf8_lossy();
             let message: String = message.chars().take(LOGGED_MESSAGE_CHARS_MAX).collect();
-            Err(CallFailure::unavailable(format!("the call ended with gRPC status {status}: {message}")))
+            let cause = format!("the call ended with gRPC status {status}: {message}");
+            Err(CallFailure { grpc_status: Some(status), ..CallFailure::unavailable(cause) })
         }
         None => Err(CallFailure::invalid("the call ended without a gRPC status")),
     }

@@ -6,6 +6,7 @@
 //! endpoint takes a request, it may wait for the service's `timeouts.queue` or `timeouts.hold`.
 
 use std::{
+    cell::Cell,
     future::poll_fn,
     rc::Rc,
     task::Poll,
@@ -34,6 +35,7 @@ use crate::{
     },
     upstream::{
         EndpointQuery, LocalUpstream, Refusal, SelectedEndpoint,
+        outcome::{Outcome, Status},
         outgoing::{OutgoingRequest, ResponseError},
         pool::{Pool, PooledConnection},
         retry::{self, RetryReason},
@@ -52,6 +54,9 @@ const GRPC_OVER_HTTP1_MESSAGE: &str = "the endpoint ended a gRPC call over HTTP/
 /// The initial and maximum backoff after an endpoint has refused an HTTP/2 stream.
 const REFUSED_STREAM_BACKOFF_MIN: Duration = Duration::from_millis(5);
 const REFUSED_STREAM_BACKOFF_MAX: Duration = Duration::from_millis(100);
+
+/// An endpoint is not blamed for closing a connection on which the client has paused its body for this long.
+const STALLED_UPLOAD_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(crate) struct ForwardOptions<'a> {
@@ -79,6 +84,8 @@ pub(crate) struct ForwardOptions<'a> {
     /// requests that all hold capacity and wait for more would block each other.
     pub(crate) is_exempt_from_limit: bool,
     pub(crate) upload: Option<&'a Upload>,
+    /// The flag that a caller with a timeout of its own sets before it cancels the request, so that the attempt counts as unanswered.
+    pub(crate) has_timed_out: Option<&'a Cell<bool>>,
 }
 
 impl ForwardOptions<'_> {
@@ -103,6 +110,7 @@ impl ForwardOptions<'_> {
             is_subrequest: true,
             is_exempt_from_limit: false,
             upload: None,
+            has_timed_out: None,
         }
     }
 }
@@ -175,6 +183,7 @@ pub(crate) async fn forward(
     let began = record.started.max(client.worker.deadlines.last_tick_time());
     let mut retry = RetryState::new(client, upstream, options, began);
     let mut unsent = 0;
+    let _open = (!options.is_subrequest).then(|| record.count_as_open());
     loop {
         let (selected, private) = match retry.select_endpoint() {
             Ok(selected) => selected,
@@ -225,6 +234,8 @@ pub(crate) async fn forward(
                     selected: &selected,
                     service,
                     limit: TimeLimit { time: options.response_timeout, until: retry.until },
+                    record: (!options.is_subrequest).then_some(record),
+                    has_timed_out: options.has_timed_out,
                     has_ended: false,
                 };
                 let attempt = send_attempt(client, attempt, outgoing, options).await;
@@ -252,8 +263,9 @@ pub(crate) async fn forward(
         let pause = match (attempt, pooled) {
             (AttemptResult::Responded(head), Some(pooled)) => {
                 let status = if options.is_grpc { grpc::parse_status(&head.headers) } else { None };
-                let reason = status.map_or(RetryReason::Status(head.status), RetryReason::Grpc);
-                report_passive_health(&selected, reason, client.worker.deadlines.last_tick_time());
+                let status = status.map_or(Status::Http(head.status), Status::Grpc);
+                selected.record_response_head(status, client.worker.deadlines.last_tick_time());
+                let reason = status.retry_reason();
                 if head.status.is_server_error() {
                     record.record_failed_endpoint(address);
                 }
@@ -304,7 +316,8 @@ pub(crate) async fn forward(
                         selected.count(error.report_info().status);
                     }
                 } else {
-                    selected.failed_before_response(&error);
+                    selected.settle_error(&error);
+                    selected.count(error.report_info().status);
                 }
                 if pooled.is_some() && !retry.may_replay_request(reason, outgoing) {
                     return Err(error);
@@ -500,7 +513,7 @@ impl<'a> RetryState<'a> {
     /// Returns the retry reason for an error, or `None` if the endpoint is not at fault. For a gRPC call, the
     /// reason is the gRPC status if the route retries that status.
     fn retry_reason(&self, error: &ProxyError) -> Option<RetryReason> {
-        let reason = RetryReason::from_error(error)?;
+        let reason = Outcome::of_error(error).consequences().retry?;
         let status = RetryReason::Grpc(error.grpc_status());
         let is_listed = self.options.retries.is_some_and(|retries| status.is_in(retries.on));
         Some(if self.options.is_grpc && is_listed { status } else { reason })
@@ -549,7 +562,7 @@ impl<'a> RetryState<'a> {
         error: &ProxyError,
         reason: RetryReason,
     ) -> Option<Duration> {
-        let may_go = RetryReason::from_error(error) == Some(RetryReason::Connect)
+        let may_go = Outcome::of_error(error) == Outcome::Unreachable
             && retry::may_fail_over(self.unreachable, selected.was_down())
             && self.upstream.plan.endpoints.len() > self.tried.len() + 1
             && Instant::now() < self.deadline();
@@ -591,23 +604,6 @@ fn is_cut_short(since: Instant, timeout: Duration, until: Option<Instant>) -> bo
     until.is_some_and(|until| {
         until <= Instant::now() + TICK && until.saturating_duration_since(since) < timeout / 4 * 3
     })
-}
-
-/// Reports a response to passive health checking. Only HTTP 502 to 504 and gRPC UNAVAILABLE count as
-/// failures.
-fn report_passive_health(selected: &SelectedEndpoint, status: RetryReason, last_tick_time: Instant) {
-    let error = match status {
-        RetryReason::Status(StatusCode::BAD_GATEWAY) => "it responded with 502",
-        RetryReason::Status(StatusCode::SERVICE_UNAVAILABLE) => "it responded with 503",
-        RetryReason::Status(StatusCode::GATEWAY_TIMEOUT) => "it responded with 504",
-        RetryReason::Grpc(grpc::UNAVAILABLE) => "it responded with grpc-status 14",
-        RetryReason::Status(status) if status >= StatusCode::BAD_REQUEST => {
-            return selected.record_application_error(last_tick_time);
-        }
-        RetryReason::Grpc(1..) => return selected.record_application_error(last_tick_time),
-        _ => return selected.record_success(last_tick_time),
-    };
-    selected.record_unavailable_response(error);
 }
 
 /// Opens a connection, or takes one that another request has just returned to the pool.
@@ -722,6 +718,12 @@ async fn send_attempt(
                 return AttemptResult::Unsent;
             }
             match error {
+                // The endpoint has given up on a client that stopped sending its body.
+                _ if upload.is_some_and(Upload::waits_for_client)
+                    && waits_since.elapsed() >= STALLED_UPLOAD_TIME =>
+                {
+                    ProxyError::RequestTimeout
+                }
                 ResponseError::TooLarge => ProxyError::UpstreamHeadTooLarge,
                 ResponseError::Malformed(cause) => ProxyError::UpstreamUnparsable(cause),
                 _ if grpc::is_deadline_expired(options.grpc_deadline) => ProxyError::UpstreamTimeout,

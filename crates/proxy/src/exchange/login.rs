@@ -43,6 +43,8 @@ pub(super) fn serve_endpoint(
     parts: &mut Parts,
     context: &mut RequestContext,
 ) -> Pin<Box<impl Future<Output = Result<Reply, ProxyError>>>> {
+    context.record.settlement.login_route =
+        endpoint.route.map(|index| Rc::clone(&view.metrics[view.table.routing.routes[index].counted]));
     Box::pin(async move {
         let (host, trusted_proxies) = (request_host(parts), &view.table.routing.trusted_proxies);
         let is_proxied = view.table.is_trusted_proxy(client.address);

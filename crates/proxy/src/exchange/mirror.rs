@@ -19,8 +19,8 @@ use crate::{
     exchange::{client::Client, server::Server},
     policy::CredentialRedactor,
     upstream::{
-        EndpointQuery, LocalUpstream, body::RequestBody, outgoing::OutgoingRequest, pool::PooledConnection,
-        retry::RetryReason,
+        EndpointQuery, LocalUpstream, SelectedEndpoint, body::RequestBody, outcome::Status,
+        outgoing::OutgoingRequest, pool::PooledConnection,
     },
 };
 
@@ -148,10 +148,7 @@ impl MirroredRequest {
         // Try an idle pooled connection first. If it turns out to be closed, only an idempotent request is
         // retried on a new connection.
         if let Some(pooled) = selected.pool().take_idle(bounds, Instant::now(), self.method.is_idempotent()) {
-            let sent = self.send(pooled, request).await;
-            if sent.is_ok() {
-                selected.record_success(Instant::now());
-            }
+            let sent = self.send(&selected, pooled, request).await;
             if sent.is_ok() || !self.method.is_idempotent() {
                 return sent;
             }
@@ -162,24 +159,23 @@ impl MirroredRequest {
                 .connect(self.proxy_header.as_deref(), &self.server.worker, &self.server.node.forbidden)
                 .await
         {
-            if RetryReason::from_error(&error).is_some() {
-                selected.record_connect_failure(error.operator_detail());
-            }
+            selected.settle_error(&error);
             return Err(error);
         }
-        let sent = self.send(pooled, request).await;
-        match &sent {
-            Ok(()) => selected.record_success(Instant::now()),
-            Err(error) => selected.record_failed_attempt(error.report_info().detail),
-        }
-        sent
+        self.send(&selected, pooled, request).await.inspect_err(|error| selected.settle_error(error))
     }
 
-    async fn send(&self, mut pooled: PooledConnection, request: &OutgoingRequest) -> Result<(), ProxyError> {
+    async fn send(
+        &self,
+        selected: &SelectedEndpoint,
+        mut pooled: PooledConnection,
+        request: &OutgoingRequest,
+    ) -> Result<(), ProxyError> {
         let connection = pooled.connection().ok_or(ProxyError::ConnectFailed)?;
         connection.begin(request);
         let head = poll_fn(|cx| connection.poll_head(cx, drop)).await;
-        head.map_err(|_| ProxyError::UpstreamReset)?;
+        let status = head.map_err(|_| ProxyError::UpstreamReset)?.status;
+        selected.record_response_head(Status::Http(status), Instant::now());
         let mut bytes = 0;
         while !connection.has_ended() {
             let part = poll_fn(|cx| connection.poll_part(cx)).await;

@@ -38,6 +38,7 @@ pub(super) mod response;
 pub(super) mod response_body;
 pub(super) mod routed;
 pub(super) mod server;
+mod settlement;
 mod stage;
 pub(super) mod stages;
 mod state;

@@ -15,7 +15,6 @@ use gogate_http::{
         error::{ProxyError, TokenExcess},
     },
 };
-use gogate_telemetry::outcomes::ErrorClass;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 
 use crate::{
@@ -36,7 +35,7 @@ use crate::{
     },
     policy::TokenAccount,
     routing::action::models::{ModelRoute, ModelTarget},
-    upstream::{LocalUpstream, body::RequestBody, outgoing::OutgoingRequest},
+    upstream::{LocalUpstream, body::RequestBody, outcome::Outcome, outgoing::OutgoingRequest},
 };
 
 const BODY_BYTES_MAX: u64 = 32 << 20;
@@ -81,10 +80,10 @@ pub(super) async fn respond(exchange: &mut Exchange<'_>, route: &ModelRoute) -> 
 /// Takes a request that the action refuses out of the consumer's count of requests. A body that is too large counts, as it
 /// does on other routes.
 fn refund_request(exchange: &mut Exchange<'_>, error: &ProxyError) {
-    if let Some(policies) = &mut exchange.context.policies
-        && *error != ProxyError::BodyTooLarge
+    if let Some(bill) =
+        exchange.context.record.settlement.bill.take_if(|_| *error != ProxyError::BodyTooLarge)
     {
-        policies.refund_failure(&exchange.client.server.node.enforcer, false);
+        bill.refund(&exchange.client.server.node.enforcer);
     }
 }
 
@@ -230,8 +229,12 @@ impl AdmittedRequest<'_> {
             }
             upstream.metrics.count_retry(FALLBACK_LABEL);
             // A fallback must not hide a failing service from the analysis of changes.
-            let (metrics, error) = (&exchange.context.record.metrics, ErrorClass::of_status(status.as_u16()));
-            exchange.client.worker.metrics.count_outcome(metrics, error, now - begun);
+            let evidence = Outcome::of_http_status(status).consequences().rollouts;
+            exchange.client.worker.metrics.count_outcome(
+                &exchange.context.record.metrics,
+                evidence,
+                now - begun,
+            );
             target = next;
         }
     }
@@ -270,13 +273,12 @@ impl AdmittedRequest<'_> {
         status: StatusCode,
         result: Result<UpstreamResponse, ProxyError>,
     ) -> Result<Reply, ProxyError> {
-        let Exchange { context, request, .. } = exchange;
+        let Exchange { context, request, parts, .. } = exchange;
         if status.is_server_error() {
-            let host = request.host.as_ref().and_then(|host| host.to_str().ok()).unwrap_or_default();
-            context.mark_for_failure_log(Target { host, path: request.uri.path() }, status);
+            context.mark_for_failure_log(Target::of_client(request.host.as_ref(), &parts.uri), status);
         }
         let UpstreamResponse { mut head, exchange: connection } =
-            result.inspect_err(|_| context.record.record_service_failure(status))?;
+            result.inspect_err(|error| context.record.record_service_failure(error))?;
         context.record.record_service_response(&connection.selected, status);
         exchange.free_head();
         if !self.request.is_stream && !is_streamed(&head.headers) {

@@ -22,7 +22,7 @@ use gogate_http::{
     net::relay::RelayStats,
     worker::{
         Worker,
-        error::{ErrorInfo, ProxyError},
+        error::ProxyError,
         metrics::{RouteMetrics, method_label},
     },
 };
@@ -30,7 +30,6 @@ use gogate_telemetry::{
     access_log::{Entry, Lines, LoggedHeaders},
     clock::wall_clock_ms,
     failures::{FailedRequest, UPSTREAM_STATUS},
-    outcomes::ErrorClass,
 };
 use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, Version, header, request::Parts};
 
@@ -39,16 +38,20 @@ use crate::{
         client::Client,
         logged_headers,
         model_call::ModelCall,
-        provenance::{Responder, ServiceResult},
+        provenance::Responder,
+        settlement::{OpenRequest, Settlement},
         trace::{self, PolicySpan, Trace},
     },
     policy::CredentialRedactor,
     routing::view::View,
-    upstream::{SelectedEndpoint, local_endpoint::LocalEndpoint},
+    upstream::{SelectedEndpoint, local_endpoint::LocalEndpoint, outcome::Outcome},
 };
 
 /// Maximum number of characters stored of a failed request's host and path.
 const STORED_PATH_CHARS_MAX: usize = 256;
+
+/// The failure of an older stream does not count against a change, because the stream may have begun long before that change.
+const JUDGED_STREAM_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// The status recorded if the client disconnects before the response, as in nginx.
 const CLIENT_DISCONNECTED_STATUS: u16 = 499;
@@ -80,13 +83,9 @@ pub(crate) struct Record {
     /// The status of a gRPC call, once the endpoint or the gateway has sent it.
     grpc_status: Option<u8>,
     responder: Responder,
-    /// Whether the cache has responded, even if an error page has since replaced that response.
-    has_cache_responded: bool,
-    service_result: ServiceResult,
-    /// Whether any attempt may have delivered the request to the route's service.
-    was_sent: Cell<bool>,
-    /// Whether the source of the response body failed.
-    is_truncated: bool,
+    /// The status that the route's service has sent.
+    service_status: Option<u16>,
+    pub(super) settlement: Settlement,
     /// The endpoint whose response the client receives, and the start of that attempt.
     served: Option<(Rc<LocalEndpoint>, Instant)>,
     /// The client's IP address, resolved on first use from the forwarding headers of trusted proxies.
@@ -106,6 +105,16 @@ pub(crate) struct Record {
 pub(crate) struct Target<'a> {
     pub(crate) host: &'a str,
     pub(crate) path: &'a str,
+}
+
+impl<'a> Target<'a> {
+    /// Returns the target as the client has sent it.
+    pub(super) fn of_client(host: Option<&'a HeaderValue>, uri: &'a Uri) -> Self {
+        Self {
+            host: host.and_then(|host| host.to_str().ok()).or_else(|| uri.host()).unwrap_or_default(),
+            path: uri.path(),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -184,10 +193,8 @@ impl Record {
             is_stream: false,
             grpc_status: None,
             responder: Responder::default(),
-            has_cache_responded: false,
-            service_result: ServiceResult::default(),
-            was_sent: Cell::new(false),
-            is_truncated: false,
+            service_status: None,
+            settlement: Settlement::new(),
             served: None,
             client_address: None,
             log: None,
@@ -246,24 +253,30 @@ impl Record {
 
     /// Records that an attempt may have delivered the request to the route's service.
     pub(crate) fn mark_sent(&self) {
-        self.was_sent.set(true);
+        self.settlement.was_sent.set(true);
+    }
+
+    #[inline]
+    pub(crate) fn count_as_open(&self) -> OpenRequest<'_> {
+        OpenRequest::new(&self.client, &self.metrics)
     }
 
     /// Records that the route's service has responded.
     pub(crate) fn record_service_response(&mut self, selected: &SelectedEndpoint, status: StatusCode) {
-        (self.responder, self.service_result) = (Responder::Service, ServiceResult::Responded(status));
+        (self.responder, self.service_status) = (Responder::Service, Some(status.as_u16()));
+        self.settlement.last_attempt = Some(Outcome::of_http_status(status));
         self.served = Some((Rc::clone(selected.endpoint()), selected.selected_at()));
     }
 
-    /// Records that the route's service has not responded. `status` is that of the gateway's error.
-    pub(crate) fn record_service_failure(&mut self, status: StatusCode) {
-        self.service_result = ServiceResult::Failed(status);
+    /// Records that the route's service has not responded.
+    pub(crate) fn record_service_failure(&mut self, error: &ProxyError) {
+        (self.service_status, self.settlement.last_attempt) = (None, Some(Outcome::of_error(error)));
     }
 
     /// Records that the client receives another response than the service's, and counts the endpoint's response now.
     pub(crate) fn set_responder(&mut self, responder: Responder) {
         self.responder = responder;
-        self.has_cache_responded |= matches!(responder, Responder::Cache | Responder::StaleCache);
+        self.settlement.has_cache_responded |= matches!(responder, Responder::Cache | Responder::StaleCache);
         if self.served.is_some() {
             self.count_for_endpoint(Instant::now());
             self.served = None;
@@ -272,18 +285,20 @@ impl Record {
 
     /// Returns whether the cache has produced the response without calling the service.
     pub(crate) fn is_cache_hit(&self) -> bool {
-        self.has_cache_responded && self.service_result == ServiceResult::NotCalled
+        self.settlement.has_cache_responded && self.settlement.last_attempt.is_none()
     }
 
-    /// Returns `None` unless the client receives `status` because of a failure. Otherwise returns whether the route's
-    /// service may have received the request.
-    pub(crate) fn failure_has_reached_service(&self, status: StatusCode) -> Option<bool> {
-        (status.is_server_error() && !self.has_cache_responded).then(|| self.was_sent.get())
+    /// Records the response head. A free request is refunded before the client can react to it with another request.
+    #[inline]
+    fn record_status(&mut self, status: StatusCode, outcome: Outcome) {
+        self.status = status.as_u16();
+        self.settlement.set_outcome(outcome);
+        self.settlement.refund_if_free(&self.client);
     }
 
     /// Records the status and arrival time of the endpoint's response head.
     pub(crate) fn record_endpoint_response(&mut self, status: StatusCode) {
-        self.status = status.as_u16();
+        self.record_status(status, Outcome::of_http_status(status));
         if let Some(log) = &self.log {
             log.first_byte.set(Some(Instant::now()));
         }
@@ -299,30 +314,13 @@ impl Record {
         let duration = now.saturating_duration_since(self.started);
         self.metrics.count(self.method, self.status, duration);
         self.count_for_endpoint(now);
-        self.count_outcome(duration);
+        self.settlement.count_for_rollouts(&self.client, &self.metrics, self.status, duration);
     }
 
     fn count_for_endpoint(&self, now: Instant) {
-        if let Some(((endpoint, since), status)) = self.served.as_ref().zip(self.service_result.own_status())
-        {
+        if let Some(((endpoint, since), status)) = self.served.as_ref().zip(self.service_status) {
             endpoint.metrics().count(status, now.saturating_duration_since(*since));
         }
-    }
-
-    /// Counts the request for the analysis of changes and canaries, from which the cache must not hide a failing service.
-    fn count_outcome(&self, duration: Duration) {
-        let counters = &self.client.worker.metrics;
-        let status = match self.service_result {
-            _ if !self.has_cache_responded => self.status,
-            ServiceResult::NotCalled => return counters.count_cached_outcome(&self.metrics, self.status),
-            ServiceResult::Failed(status) | ServiceResult::Responded(status) => status.as_u16(),
-        };
-        let error = match ErrorClass::of_status(status) {
-            None if self.is_grpc => ErrorClass::of_grpc_status(self.final_grpc_status()),
-            _ if self.is_truncated => Some(ErrorClass::Server),
-            error => error,
-        };
-        counters.count_outcome(&self.metrics, error, duration);
     }
 
     fn final_grpc_status(&self) -> u8 {
@@ -344,20 +342,24 @@ impl Record {
 
     /// Records the `grpc-status` from response headers or trailers, if there is one.
     pub(crate) fn record_grpc_status(&mut self, fields: &HeaderMap) {
-        if self.is_grpc {
-            self.grpc_status = grpc::parse_status(fields).or(self.grpc_status);
+        if self.is_grpc
+            && let Some(status) = grpc::parse_status(fields)
+        {
+            self.grpc_status = Some(status);
+            self.settlement.set_grpc_status(status);
         }
     }
 
     /// Records a response that a route action or a policy has generated.
     pub(crate) fn record_local_response(&mut self, status: StatusCode) {
-        self.status = status.as_u16();
+        self.record_status(status, Outcome::of_http_status(status));
         self.reason = COMPLETE_REASON;
     }
 
     /// Records an error response of the gateway.
-    pub(crate) fn record_error(&mut self, row: &ErrorInfo) {
-        self.status = row.status.as_u16();
+    pub(crate) fn record_error(&mut self, error: &ProxyError) {
+        let row = error.report_info();
+        self.record_status(row.status, Outcome::of_error(error));
         self.reason = row.reason;
         self.set_responder(Responder::Gateway);
     }
@@ -367,8 +369,8 @@ impl Record {
         *self.failed_at.borrow_mut() = Some(Arc::clone(endpoint));
     }
 
-    /// Marks the request for the list of recent failures. The first call wins, so that a forwarded request is
-    /// listed with the path that the endpoint received.
+    /// Marks the request for the list of recent failures. The first call wins, because a forwarded request has
+    /// freed its head by the time of later calls.
     pub(crate) fn mark_for_failure_log(
         &mut self,
         request_id: &HeaderValue,
@@ -421,9 +423,15 @@ impl Record {
         }
     }
 
-    /// Records that the source of the response body failed.
-    pub(crate) fn record_truncation(&mut self) {
-        (self.reason, self.is_truncated) = (UPSTREAM_ABORTED_REASON, true);
+    /// Records that the source of the response body has failed. A long-lived stream that `has_timed_out` may simply have had
+    /// nothing to send.
+    pub(crate) fn record_truncation(&mut self, has_timed_out: bool) {
+        self.reason = UPSTREAM_ABORTED_REASON;
+        if !self.is_stream {
+            self.settlement.set_outcome(Outcome::FailedAfterOutput);
+        } else if !has_timed_out && self.started.elapsed() < JUDGED_STREAM_AGE_MAX {
+            self.client.worker.metrics.count_broken_stream(&self.metrics);
+        }
     }
 
     /// Records how the response body ended. If the response is a rejection from an authorization service,
@@ -443,6 +451,7 @@ impl Drop for Record {
             self.metrics.count_stream(total);
         } else {
             self.update_request_metrics(now);
+            self.settlement.refund_if_free(&self.client);
         }
         if let Some(call) = &self.model_call {
             call.settle(false);
@@ -612,7 +621,7 @@ impl LogFields {
             responder: (record.status != CLIENT_DISCONNECTED_STATUS
                 || record.responder != Responder::Gateway)
                 .then(|| record.responder.name()),
-            service_status: record.service_result.own_status(),
+            service_status: record.service_status,
             key_id: key_id.as_deref(),
             model: record.model_call.as_deref().map(ModelCall::log_fields),
         };

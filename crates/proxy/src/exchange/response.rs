@@ -23,7 +23,7 @@ use crate::{
         context::RequestContext,
         record::Target,
         redirect_loops::{self, UrlHash},
-        reply::{self, BodyOrigin, EndpointBody, Reply, ReplyBody, TransformedBody},
+        reply::{BodyOrigin, EndpointBody, Reply, ReplyBody, TransformedBody},
         response_body::ResponseBody,
         upgrade::{self, Tunnel},
     },
@@ -64,12 +64,6 @@ impl RequestContext {
         result: Result<Reply, ProxyError>,
         request: &request::Parts,
     ) -> ClientResponse {
-        if let Some(policies) = &mut self.policies
-            && let Some(has_reached_service) =
-                self.record.failure_has_reached_service(reply::status_of(&result))
-        {
-            policies.refund_failure(&client.server.node.enforcer, has_reached_service);
-        }
         let (is_error, log) = (result.is_err(), self.record.log_fields().cloned());
         let Reply { mut head, body, filters } =
             result.unwrap_or_else(|error| self.error_reply(client, &error, request));
@@ -262,10 +256,11 @@ impl RequestContext {
     /// Records a failed or rejected request, including one whose response a stage has fetched from another service.
     pub(super) fn count_failure(&mut self, client: &Client, error: &ProxyError, request: &request::Parts) {
         let row = error.report_info();
-        self.record.record_error(&row);
-        let host = request.headers.get(header::HOST).and_then(|host| host.to_str().ok());
-        let host = host.or_else(|| request.uri.host()).unwrap_or_default();
-        self.mark_for_failure_log(Target { host, path: request.uri.path() }, row.status);
+        self.record.record_error(error);
+        self.mark_for_failure_log(
+            Target::of_client(request.headers.get(header::HOST), &request.uri),
+            row.status,
+        );
         client.worker.metrics.count_rejection(row.reason);
         if row.blame == ErrorOrigin::Upstream {
             tracing::debug!(reason = row.reason, service = %self.record.metrics.route_and_service_names().1, "request failed");

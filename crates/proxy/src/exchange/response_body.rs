@@ -37,7 +37,10 @@ use crate::{
         upload::Upload,
     },
     policy::{ResponsePolicies, recovery},
-    upstream::outgoing::ResponseError,
+    upstream::{
+        outcome::{Outcome, Status},
+        outgoing::ResponseError,
+    },
 };
 
 /// The body of a response. It is always boxed, because it is large and is moved often.
@@ -224,7 +227,7 @@ impl ResponseBody {
     /// Aborts the response because its source failed or timed out.
     fn abort_on_source_error<T>(&mut self, cx: &Context<'_>, kind: ErrorKind) -> Poll<T> {
         if let Some(record) = &mut self.record {
-            record.record_truncation();
+            record.record_truncation(kind == ErrorKind::TimedOut);
         }
         if let BodySource::Endpoint { exchange: Some(exchange), limit, .. } = &self.content {
             // An expired gRPC deadline is the client's choice, so it does not count as an endpoint failure.
@@ -233,7 +236,7 @@ impl ResponseBody {
             }
             // A stream without a length, such as one of events, may simply have nothing to send.
             if kind != ErrorKind::TimedOut || exchange.pooled.data_left().is_some() {
-                exchange.selected.record_failed_attempt("it did not end its response");
+                exchange.selected.settle(Outcome::FailedAfterOutput, "it did not end its response");
             }
         }
         self.abort(cx, kind)
@@ -424,6 +427,10 @@ impl ResponseBody {
         };
         let has_ended = connection.has_ended();
         if has_ended {
+            let status = frame.as_ref().and_then(Frame::trailers_ref).and_then(grpc::parse_status);
+            if let Some((status, exchange)) = status.zip(exchange.as_ref()) {
+                exchange.selected.settle_status(Status::Grpc(status));
+            }
             this.finish_upstream_exchange(frame.as_ref().is_some_and(Frame::is_trailers));
         }
         match (frame, &mut this.content) {
@@ -502,6 +509,9 @@ impl Body for ResponseBody {
             this.content = BodySource::Broken(ErrorKind::Other);
             return Poll::Ready(Some(Err(ErrorKind::Other.into())));
         };
+        if let Some(record) = &mut this.record {
+            record.settlement.awaits_body = polled.is_pending();
+        }
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let Some(record) = &mut this.record
         {

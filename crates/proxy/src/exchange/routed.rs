@@ -93,7 +93,9 @@ impl<'a> RoutedRequest<'a> {
             context.translate_grpc_web(&mut parts.headers);
         }
         let call_time = if context.is_grpc { grpc::parse_timeout(&parts.headers) } else { None };
-        let after = |time| context.record.started + time;
+        let started = context.record.started;
+        let after = |time| started + time;
+        context.record.settlement.grpc_deadline = call_time.map(after);
         client.has_grpc_deadline.set(call_time.is_some());
         Ok(Self {
             route,

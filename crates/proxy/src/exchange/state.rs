@@ -283,6 +283,7 @@ impl<'a> Exchange<'a> {
             is_subrequest: false,
             is_exempt_from_limit: false,
             upload: None,
+            has_timed_out: None,
         }
     }
 

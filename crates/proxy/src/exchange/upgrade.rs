@@ -129,9 +129,10 @@ pub(crate) fn take_upgraded_connection(
     let protocols = requested.and_then(|requested| accepted_protocols(response, &requested));
     let opened = protocols.and_then(|protocols| Some((protocols, pooled.into_stream()?)));
     let Some((protocols, (endpoint, early, slot))) = opened else {
-        selected.failed_before_response(&ProxyError::UpstreamMalformed);
+        selected.settle_error(&ProxyError::UpstreamMalformed);
         return None;
     };
+    selected.settle_as_announced();
     Some(UpgradedConnection { protocols, endpoint, early, exchange: (slot, selected), idle })
 }
 

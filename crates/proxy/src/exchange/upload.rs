@@ -21,7 +21,7 @@ use http_body::Frame;
 
 use crate::{
     exchange::{
-        client::Client,
+        client::{Client, UploadPause},
         grpc_web::Base64Decoder,
         mirror::MirroredRequest,
         reader::ClientBody,
@@ -238,8 +238,12 @@ impl StreamingBody for Upload {
         }
         let Poll::Ready(frame) = self.incoming.poll_frame(cx) else {
             self.begin_waiting_for_client();
+            self.client.upload_pause.set(UploadPause::Ongoing);
             return Poll::Pending;
         };
+        if self.waits.get() {
+            self.client.upload_pause.set(UploadPause::EndedAt(Instant::now()));
+        }
         self.has_progressed.set(true);
         if self.waits.replace(false)
             && let Some(min_rate) = self.min_rate()

@@ -45,6 +45,8 @@ pub(crate) struct CallFailure {
     pub(crate) fault: ExtensionFault,
     /// The explanation for the operator. Clients never see it.
     pub(crate) cause: Cow<'static, str>,
+    /// The status with which the extension itself has ended the call, if it has done so.
+    pub(crate) grpc_status: Option<u8>,
 }
 
 /// The result of one request's call of an extension, as `gogate_extension_calls_total` reports it.
@@ -117,14 +119,15 @@ impl CallFailure {
     pub(crate) const TIMEOUT: Self = Self {
         fault: ExtensionFault::Timeout,
         cause: Cow::Borrowed("no response within the policy's timeout"),
+        grpc_status: None,
     };
 
     pub(crate) fn unavailable(cause: impl Into<Cow<'static, str>>) -> Self {
-        Self { fault: ExtensionFault::Unavailable, cause: cause.into() }
+        Self { fault: ExtensionFault::Unavailable, cause: cause.into(), grpc_status: None }
     }
 
     pub(crate) fn invalid(cause: impl Into<Cow<'static, str>>) -> Self {
-        Self { fault: ExtensionFault::Invalid, cause: cause.into() }
+        Self { fault: ExtensionFault::Invalid, cause: cause.into(), grpc_status: None }
     }
 }
 

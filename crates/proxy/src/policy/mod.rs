@@ -74,7 +74,7 @@ pub(crate) use self::{
     redaction::CredentialRedactor,
     resources::{PolicyLoadError, PolicyResources},
     route_policies::{ResponsePolicies, RoutePolicies},
-    step::{Caller, PolicyInput},
+    step::{BilledRequest, Caller, PolicyInput},
     tokens::{TokenAccount, TokenPlans},
     usage::{Dependency, PolicyUsage},
 };

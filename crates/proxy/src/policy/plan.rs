@@ -92,8 +92,12 @@ impl Plans {
             let (plan, view) = (&self.0[index], request.sender.enforcer.view());
             plan.admit(consumer, &view, request, decisions)?;
             let counts_server_errors = plan.counts_server_errors;
-            decisions.billed =
-                Some(BilledRequest { consumer: consumer.id, hour: view.hour, counts_server_errors });
+            decisions.billed = Some(BilledRequest {
+                consumer: consumer.id,
+                hour: view.hour,
+                revision: view.revision(),
+                counts_server_errors,
+            });
             Ok(None)
         })
     }

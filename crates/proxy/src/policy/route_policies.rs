@@ -4,7 +4,6 @@ use std::{fmt, net::IpAddr, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use gogate_config::document::{BudgetKey, Compress, RequestIdPolicy};
-use gogate_consumers::Enforcer;
 use gogate_http::{
     framing::local_body::LocalResponse,
     head::{cache_control::forbid_caching, origin, path::PathInterpretations},
@@ -26,7 +25,7 @@ use crate::policy::{
     rate_limit::{self, RateLimit},
     request_id,
     rewrite::Rewrite,
-    step::{PolicyInput, PolicyState, RequestStep, ResponseStep, StepResult},
+    step::{BilledRequest, PolicyInput, PolicyState, RequestStep, ResponseStep, StepResult},
     usage::Dependency,
 };
 
@@ -345,13 +344,9 @@ impl ResponsePolicies {
         }
     }
 
-    /// Takes a failed request out of its consumer's usage, unless the plan counts it.
-    pub(crate) fn refund_failure(&mut self, enforcer: &Enforcer, has_reached_service: bool) {
-        if let Some(billed) = self.state.plan.as_mut().and_then(|plan| plan.billed.take())
-            && !(has_reached_service && billed.counts_server_errors)
-        {
-            enforcer.view().refund(billed.consumer, billed.hour);
-        }
+    /// Returns the usage that the request has added to its consumer. The caller must refund it if the request turns out to be free.
+    pub(crate) fn take_bill(&mut self) -> Option<BilledRequest> {
+        self.state.plan.as_mut()?.billed.take()
     }
 
     /// Applies the response policies to the headers of an endpoint's or the gateway's response.

@@ -9,7 +9,7 @@ use std::{
     time::Instant,
 };
 
-use gogate_consumers::{Consumer, ConsumerId, Hour, QuotaDecision};
+use gogate_consumers::{Consumer, ConsumerId, Enforcer, Hour, QuotaDecision};
 use gogate_http::{
     framing::local_body::LocalResponse,
     head::path::PathInterpretations,
@@ -110,10 +110,17 @@ pub(super) struct QuotaStatus {
 
 /// A request that is counted as usage, with what a refund needs.
 #[derive(Debug)]
-pub(super) struct BilledRequest {
+pub(crate) struct BilledRequest {
     pub(super) consumer: ConsumerId,
     pub(super) hour: Hour,
-    pub(super) counts_server_errors: bool,
+    pub(super) revision: u64,
+    pub(crate) counts_server_errors: bool,
+}
+
+impl BilledRequest {
+    pub(crate) fn refund(&self, enforcer: &Enforcer) {
+        enforcer.refund(self.consumer, self.hour, self.revision);
+    }
 }
 
 impl Caller {

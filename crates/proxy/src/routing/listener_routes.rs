@@ -70,7 +70,7 @@ impl ListenerRoutes {
         if std::mem::take(&mut self.is_login_outdated) {
             let mut login = LoginEndpoints::default();
             for (index, policies) in self.policies.indexed() {
-                policies.oidc.iter().for_each(|policy| login.add(host_of(index), policy));
+                policies.oidc.iter().for_each(|policy| login.add(index, host_of(index), policy));
             }
             self.login = Arc::new(login);
         }

@@ -144,6 +144,36 @@ impl RoutingTable {
         self.with_rebuilt_upstream(service, endpoints, |upstream| upstream.set_release(release))
     }
 
+    /// Gives a canary's last good service the settings with which its release was promoted. Fails without a change if the files
+    /// of its TLS settings cannot be read.
+    #[doc(hidden)]
+    pub fn set_release_settings(
+        &mut self,
+        service: &str,
+        settings: Service,
+        endpoints: &[Endpoint],
+    ) -> Result<(), String> {
+        let index = self.routing.services.get(service).copied();
+        let Some(index) = index.filter(|index| *self.upstreams[*index].service != settings) else {
+            return Ok(());
+        };
+        let mut service_tls = self.routing.service_tls.clone();
+        let transport = service_tls.transport(&settings, &self.routing.service_tls)?;
+        let is_tls_new =
+            service_tls.reloadable_configs().count() > self.routing.service_tls.reloadable_configs().count();
+        let sends_proxy_protocol =
+            self.routing.sends_proxy_protocol || settings.send_proxy_protocol.is_some();
+        if is_tls_new || sends_proxy_protocol != self.routing.sends_proxy_protocol {
+            let routing = Arc::make_mut(&mut self.routing);
+            (routing.service_tls, routing.sends_proxy_protocol) = (service_tls, sends_proxy_protocol);
+        }
+        let before = &self.upstreams[index];
+        let upstream =
+            Upstream::new(&before.name, &Arc::new(settings), transport, endpoints, &self.names, Some(before));
+        self.upstreams.set(index, Some(Arc::new(upstream)));
+        Ok(())
+    }
+
     fn with_rebuilt_upstream(
         mut self,
         service: &str,

@@ -108,7 +108,7 @@ mod tests {
                 crate::cost::print(&format!("{balance} among {endpoints}"), || {
                     hash = hash.wrapping_add(0x9e37_79b9_7f4a_7c15);
                     let query = EndpointQuery { hash: Some(hash), ..EndpointQuery::any(now) };
-                    view.upstreams[0].choose(&query).unwrap().record_success(now);
+                    view.upstreams[0].choose(&query).unwrap().record_accepted_stream(now);
                 });
             }
         }

@@ -447,18 +447,21 @@ impl EndpointState {
         self.last_error.load_full()
     }
 
-    /// Records a successful request. `probe` is true for the probe of a half-open breaker.
-    pub(crate) fn record_success(&self, settings: &Service, probe: bool) {
-        if settings.outlier.is_some() && self.outlier.record_success() {
+    /// Ends the endpoint's series of consecutive errors.
+    #[inline]
+    pub(super) fn record_success(&self) {
+        if self.outlier.record_success() {
             self.service.bump_version();
         }
-        if probe {
-            self.has_restart_trial.store(false, Ordering::Relaxed);
-            match &settings.circuit_breaker {
-                Some(breaker) if self.breaker.probe_succeeded(breaker) => self.service.bump_version(),
-                Some(_) => {}
-                None => self.breaker.release_probe_slot(),
-            }
+    }
+
+    /// Records that the endpoint has responded to the trial request of its half-open circuit breaker.
+    pub(super) fn record_successful_trial(&self, settings: &Service) {
+        self.has_restart_trial.store(false, Ordering::Relaxed);
+        match &settings.circuit_breaker {
+            Some(breaker) if self.breaker.probe_succeeded(breaker) => self.service.bump_version(),
+            Some(_) => {}
+            None => self.breaker.release_probe_slot(),
         }
     }
 
@@ -522,7 +525,7 @@ mod tests {
             state.breaker.phase(0) != BreakerState::Open(30_000)
         };
         assert_eq!([gets_trial(), gets_trial()], [true, false]);
-        state.record_success(&Service::default(), true);
+        state.record_successful_trial(&Service::default());
         assert!(gets_trial());
     }
 

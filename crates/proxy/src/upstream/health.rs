@@ -10,6 +10,7 @@ pub(crate) mod http2;
 pub(crate) mod monitor;
 mod restarts;
 pub(crate) mod snapshot;
+pub(crate) mod usability;
 
 use std::{collections::HashMap, io, mem, sync::Arc, time::Duration};
 

@@ -31,6 +31,7 @@ pub(super) mod local_endpoint;
 pub(super) mod names;
 mod origins;
 mod outage;
+pub(super) mod outcome;
 pub(super) mod outgoing;
 mod outlier;
 pub(super) mod plan;

@@ -8,7 +8,6 @@
 use std::time::{Duration, Instant};
 
 use gogate_config::document::{Retries, RetryOn};
-use gogate_http::worker::error::ProxyError;
 use http::StatusCode;
 
 use crate::upstream::{
@@ -48,25 +47,6 @@ pub(crate) enum RetryReason {
 }
 
 impl RetryReason {
-    /// Classifies an error. Returns `None` if the endpoint did not cause it.
-    pub(crate) fn from_error(error: &ProxyError) -> Option<RetryReason> {
-        match error {
-            ProxyError::DnsError
-            | ProxyError::ConnectFailed
-            | ProxyError::SocketFailed(_)
-            | ProxyError::ConnectTimeout
-            | ProxyError::TlsCertificate
-            | ProxyError::TlsFailed => Some(Self::Connect),
-            ProxyError::UpstreamReset
-            | ProxyError::UpstreamMalformed
-            | ProxyError::UpstreamUnparsable(_)
-            | ProxyError::UpstreamHeadTooLarge
-            | ProxyError::UpstreamProtocol(_) => Some(Self::Reset),
-            ProxyError::UpstreamTimeout => Some(Self::Timeout),
-            _ => None,
-        }
-    }
-
     /// Returns this reason as a label value of the `gogate_retries_total` metric.
     pub(crate) fn label(self) -> &'static str {
         match self {
@@ -136,7 +116,10 @@ fn current_bucket(now: Instant) -> Bucket {
 
 #[cfg(test)]
 mod tests {
+    use gogate_http::worker::error::ProxyError;
+
     use super::*;
+    use crate::upstream::outcome::Outcome;
 
     #[test]
     fn backoff_is_exponential_with_full_jitter() {
@@ -182,11 +165,11 @@ mod tests {
             (ProxyError::UpstreamMalformed, only(|on| on.reset = true)),
             (ProxyError::UpstreamTimeout, only(|on| on.timeout = true)),
         ] {
-            let failure = RetryReason::from_error(&error).unwrap();
+            let failure = Outcome::of_error(&error).consequences().retry.unwrap();
             assert!(failure.is_in(on) && !failure.is_in(RetryOn::default()), "{error:?}");
         }
         for error in [ProxyError::PoolOverload, ProxyError::RequestTimeout, ProxyError::BodyTooLarge] {
-            assert_eq!(RetryReason::from_error(&error), None);
+            assert_eq!(Outcome::of_error(&error).consequences().retry, None);
         }
         let all = RetryOn {
             connect: true,

@@ -12,8 +12,8 @@ use http::StatusCode;
 use crate::upstream::{
     clock::instant_to_ms,
     local_endpoint::{LocalEndpoint, Standing},
+    outcome::{HealthEffect, Outcome, Status},
     pool::Pool,
-    retry::RetryReason,
     selector::{AdmittedRequest, EndpointSelector},
 };
 
@@ -22,8 +22,8 @@ const HARMLESS_FAILURE_TIME: Duration = Duration::from_millis(250);
 
 /// The endpoint chosen for a request, which counts as in flight until this value is dropped.
 ///
-/// Report the outcome with one of the `record` methods. Dropping the value without that, as when the client disconnects, does
-/// not affect the endpoint's health.
+/// Each attempt is [settled](Self::settle) once. If the value is dropped before that, an attempt with a response counts by the status
+/// of that response, and any other attempt counts as abandoned.
 #[derive(Debug)]
 pub(crate) struct SelectedEndpoint {
     /// The service's load-balancing state, which receives the request's outcome. The reference is weak, so
@@ -37,8 +37,9 @@ pub(crate) struct SelectedEndpoint {
     is_probe: Cell<bool>,
     /// The endpoint's standing when it was selected.
     standing: Standing,
-    /// Whether the attempt has been counted as a success.
-    has_succeeded: Cell<bool>,
+    /// The outcome that the response head announces, or `None` before the response.
+    announced: Cell<Option<Outcome>>,
+    is_settled: Cell<bool>,
     /// When the endpoint last received a part of the request. It is `None` unless the balancer measures latency.
     latency_start: Cell<Option<Instant>>,
     /// Whether the request counts as in flight through this value, which ends with [`Self::take_over`].
@@ -60,7 +61,8 @@ impl SelectedEndpoint {
             since,
             since_ms,
             is_probe: Cell::new(is_probe),
-            has_succeeded: Cell::new(false),
+            announced: Cell::new(None),
+            is_settled: Cell::new(false),
             latency_start: Cell::new(measures_latency.then(Instant::now)),
             is_in_flight: Cell::new(true),
         }
@@ -95,7 +97,8 @@ impl SelectedEndpoint {
             selector: Weak::clone(&self.selector),
             endpoint: Rc::clone(&self.endpoint),
             is_probe: Cell::new(false),
-            has_succeeded: self.has_succeeded.clone(),
+            announced: self.announced.clone(),
+            is_settled: Cell::new(self.is_settled.replace(true)),
             latency_start: self.latency_start.clone(),
             is_in_flight: Cell::new(self.is_in_flight.take()),
             ..*self
@@ -125,34 +128,36 @@ impl SelectedEndpoint {
         }
     }
 
-    /// Records that the endpoint accepted the connection (TCP) or sent a response head without an error status (HTTP).
-    /// `last_tick_time` is the worker's cached time.
+    /// Records that the endpoint has accepted a TCP stream or a UDP session. `last_tick_time` is the worker's cached time.
+    pub(crate) fn record_accepted_stream(&self, last_tick_time: Instant) {
+        self.record_response_head(Status::Http(StatusCode::OK), last_tick_time);
+        // The attempt stays open, because an endpoint can still refuse the later datagrams of a session. Any other end is neutral.
+        self.count_success(true);
+        self.announced.set(Some(Outcome::Abandoned));
+    }
+
+    /// Records that the endpoint is alive, and how long it took to respond. The circuit breaker also counts the response at once,
+    /// because a long stream must not keep a half-open breaker from admitting other requests.
     #[inline]
-    pub(crate) fn record_success(&self, last_tick_time: Instant) {
-        self.record_response(last_tick_time, true);
-    }
-
-    /// Records a response with an error that concerns the request and not the endpoint, such as 404 or 500.
-    pub(crate) fn record_application_error(&self, last_tick_time: Instant) {
-        self.record_response(last_tick_time, false);
-    }
-
-    fn record_response(&self, last_tick_time: Instant, is_successful: bool) {
-        let (state, tick_ms) = (&self.endpoint.state, instant_to_ms(last_tick_time));
-        self.has_succeeded.set(true);
+    pub(crate) fn record_response_head(&self, status: Status, last_tick_time: Instant) {
+        let (state, tick_ms, outcome) =
+            (&self.endpoint.state, instant_to_ms(last_tick_time), Outcome::of_status(status));
+        if let Some(error) = status.unavailability() {
+            state.record_response(self.was_down(), instant_to_ms(Instant::now()));
+            return self.settle(outcome, error);
+        }
+        self.announced.set(Some(outcome));
         let Some(selector) = self.selector.upgrade() else { return };
         let plan = &selector.borrow().plan;
-        if is_successful {
+        if matches!(outcome, Outcome::Completed(_)) {
             plan.traffic.responses.record_success(&state.stall, self.since_ms, tick_ms);
         }
         state.record_response(self.was_down(), tick_ms);
         if let Some(breaker) = &plan.service.circuit_breaker {
             self.endpoint.breaker_success_counter().record_success(tick_ms, breaker);
         }
-        state.record_success(&plan.service, self.is_probe.take());
-        if is_successful && self.standing != Standing::Up {
-            // A last resort that works returns, so that an endpoint that still fails can be ejected instead.
-            state.end_ejection(tick_ms);
+        if self.is_probe.take() {
+            state.record_successful_trial(&plan.service);
         }
         if let Some(start) = self.latency_start.get() {
             let now = Instant::now();
@@ -165,22 +170,43 @@ impl SelectedEndpoint {
         self.endpoint.state.record_response(self.was_down(), instant_to_ms(Instant::now()));
     }
 
-    /// Records a response that reports the endpoint as unavailable, such as 503.
-    pub(crate) fn record_unavailable_response(&self, error: &str) {
-        self.endpoint.state.record_response(self.was_down(), instant_to_ms(Instant::now()));
-        self.count_failure(error);
+    /// Ends the attempt, unless it has ended before. `error` is the endpoint's last error if the outcome counts against the endpoint.
+    #[inline]
+    pub(crate) fn settle(&self, outcome: Outcome, error: &str) {
+        if self.is_settled.replace(true) {
+            return;
+        }
+        match outcome.consequences().health {
+            HealthEffect::Neutral => {}
+            HealthEffect::Failure => self.count_failure(outcome, error),
+            HealthEffect::Success => self.count_success(matches!(outcome, Outcome::Completed(_))),
+        }
     }
 
-    /// Records a failure before the response head, counted under the status that the client would receive.
-    pub(crate) fn failed_before_response(&self, error: &ProxyError) {
-        let detail = error.operator_detail();
-        match RetryReason::from_error(error) {
-            Some(RetryReason::Connect) => self.record_connect_failure(detail),
-            // `record_timeout` has already received this outcome.
-            _ if matches!(error, ProxyError::UpstreamTimeout) => self.count_failure(detail),
-            _ => self.record_failed_attempt(detail),
+    #[inline]
+    fn count_success(&self, is_completed: bool) {
+        self.endpoint.state.record_success();
+        if is_completed && self.standing != Standing::Up {
+            // A last resort that works returns, so that an endpoint that still fails can be ejected instead.
+            self.endpoint.state.end_ejection(instant_to_ms(Instant::now()));
         }
-        self.count(error.report_info().status);
+    }
+
+    /// Ends the attempt with the outcome of an error.
+    #[cold]
+    pub(crate) fn settle_error(&self, error: &ProxyError) {
+        self.settle(Outcome::of_error(error), error.operator_detail());
+    }
+
+    /// Ends the attempt with the status in the trailers of its response.
+    pub(crate) fn settle_status(&self, status: Status) {
+        self.settle(Outcome::of_status(status), status.unavailability().unwrap_or_default());
+    }
+
+    /// Ends an attempt whose response has not failed. A tunnel does that when it opens, because either side may end it in any way.
+    #[inline]
+    pub(crate) fn settle_as_announced(&self) {
+        self.settle(self.announced.get().unwrap_or(Outcome::Abandoned), "");
     }
 
     /// Records that the request has timed out without a response. `request_timeout` is the service's `timeouts.request`.
@@ -198,14 +224,6 @@ impl SelectedEndpoint {
         }
     }
 
-    /// Records a connect failure.
-    pub(crate) fn record_connect_failure(&self, error: &str) {
-        self.record_outage(error);
-        // The outage keeps requests away. A high latency would also withhold its trials, and outlast the recovery.
-        self.latency_start.take();
-        self.count_failure(error);
-    }
-
     /// Records a connect failure without counting it towards ejections and circuit breakers. A service with `timeouts.hold` uses
     /// this, because those would outlast a restart.
     pub(crate) fn record_outage(&self, error: &str) {
@@ -214,24 +232,29 @@ impl SelectedEndpoint {
         self.endpoint.state.record_connect_failure(error, is_harmless, instant_to_ms(now));
     }
 
-    /// Records a reset, a timeout or a malformed response, before or after the response head.
-    pub(crate) fn record_failed_attempt(&self, error: &str) {
-        if !self.has_succeeded.get() {
-            self.endpoint.state.record_failure_without_response(
-                error,
-                self.since_ms,
-                instant_to_ms(Instant::now()),
-            );
+    /// Counts a failure for outages, outlier detection, the circuit breaker and `peak_ewma`.
+    #[cold]
+    fn count_failure(&self, outcome: Outcome, error: &str) {
+        let has_responded = self.announced.get().is_some();
+        match outcome {
+            Outcome::Unreachable => {
+                self.record_outage(error);
+                // The outage keeps requests away. A high latency would also withhold its trials, and outlast the recovery.
+                self.latency_start.take();
+            }
+            Outcome::FailedBeforeOutput if !has_responded => {
+                self.endpoint.state.record_failure_without_response(
+                    error,
+                    self.since_ms,
+                    instant_to_ms(Instant::now()),
+                );
+            }
+            _ => {}
         }
-        self.count_failure(error);
-    }
-
-    /// Counts a failure for outlier detection, the circuit breaker and `peak_ewma`.
-    fn count_failure(&self, error: &str) {
         let Some(selector) = self.selector.upgrade() else { return };
         let plan = &selector.borrow().plan;
         let (service, state) = (&*plan.service, &self.endpoint.state);
-        if self.has_succeeded.get() && service.circuit_breaker.is_some() {
+        if has_responded && service.circuit_breaker.is_some() {
             self.endpoint.breaker_success_counter().retract_success();
         }
         state.record_last_error(error);
@@ -252,6 +275,7 @@ impl SelectedEndpoint {
 
 impl Drop for SelectedEndpoint {
     fn drop(&mut self) {
+        self.settle_as_announced();
         if self.is_probe.get() {
             self.endpoint.state.breaker.release_probe_slot();
         }

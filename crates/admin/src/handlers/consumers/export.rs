@@ -142,12 +142,12 @@ fn plan_cells(usage: &api::Usage, plan: &api::PlanUsage, has_tokens: bool) -> St
     let period = if plan.plan == usage.plan { usage } else { &empty };
     let requests = request_cells(usage, &plan.plan, plan.used, period.quota);
     let cells =
-        format!("{requests},{},{},{},{}", period.credited, period.overage, usage.r#final, usage.deleted);
+        format!("{requests},{},{},{},{}", period.credited, plan.overage, usage.r#final, usage.deleted);
     if !has_tokens {
         return cells;
     }
     let tokens = token_cells(plan.tokens, period.token_quota);
-    format!("{cells}{tokens},{},{}", period.credited_tokens.total(), period.token_overage)
+    format!("{cells}{tokens},{},{}", period.credited_tokens.total(), plan.token_overage)
 }
 
 fn model_cells(usage: &api::Usage, api::ModelUsage { model, requests, tokens }: &api::ModelUsage) -> String {

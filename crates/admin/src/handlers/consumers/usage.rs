@@ -4,11 +4,14 @@ use std::sync::Arc;
 
 use gogate_api as api;
 use gogate_config::{check_name, problem::shown};
-use gogate_consumers::{BillingSettings, Consumer, PAST_PERIODS_MAX, Period, PeriodUnit};
+use gogate_consumers::{
+    BillingSettings, Consumer, PAST_PERIODS_MAX, Period, PeriodUnit, PlanQuota, Statement,
+};
 use gogate_proxy::plan_quota;
 
 use super::{
     input::METADATA_ENTRIES_MAX,
+    overage::{PlanTerm, overage_by_term},
     snapshot::{ConsumerSnapshot, UNIT_NAMES, describe_tokens},
 };
 use crate::{
@@ -65,13 +68,63 @@ impl ConsumerSnapshot {
     /// Returns the quotas of requests and of tokens that `settings` gave a consumer in `period`. Both are `None` if its plan
     /// had periods of another length.
     fn quotas_in(&self, settings: &BillingSettings, period: Period) -> [Option<u64>; 2] {
+        self.plan_in(&settings.plan, period)
+            .map_or([None; 2], |plan| [settings.quota.or(plan.requests), plan.tokens])
+    }
+
+    /// Returns the quotas of a plan at the end of `period`, or `None` if the plan had periods of another length.
+    fn plan_in(&self, name: &str, period: Period) -> Option<PlanQuota> {
         let has_ended = period < self.hour.period(period.unit());
         let plan = match self.catalog.ledger.calendar().quotas_at_end_of(period).filter(|_| has_ended) {
-            Some(recorded) => recorded.get(&*settings.plan).copied(),
-            None => self.table.routing.plans.get(&*settings.plan).map(plan_quota),
+            Some(recorded) => recorded.get(name).copied(),
+            None => self.table.routing.plans.get(name).map(plan_quota),
         };
-        let plan = plan.filter(|plan| plan.unit == period.unit());
-        plan.map_or([None; 2], |plan| [settings.quota.or(plan.requests), plan.tokens])
+        plan.filter(|plan| plan.unit == period.unit())
+    }
+
+    fn usage_by_plan(
+        &self,
+        consumer: &Consumer,
+        statement: &Statement,
+        period: Period,
+    ) -> Vec<api::PlanUsage> {
+        let mut terms = self.catalog.former_plans(consumer.id, period).to_vec();
+        let remainder = terms.iter().fold(statement.used, |rest, (_, used)| rest.minus(*used));
+        terms.push((statement.settings.plan.clone(), remainder));
+        let (of_requests, of_tokens): (Vec<_>, Vec<_>) = terms
+            .iter()
+            .map(|(name, used)| {
+                let plan = self.plan_in(name, period);
+                (
+                    PlanTerm {
+                        used: used.requests,
+                        quota: plan
+                            .map(|plan| statement.settings.quota.or(plan.requests).unwrap_or(u64::MAX)),
+                    },
+                    PlanTerm { used: used.tokens(), quota: plan.map(|plan| plan.tokens.unwrap_or(u64::MAX)) },
+                )
+            })
+            .unzip();
+        let overages = [of_requests, of_tokens].map(|terms| overage_by_term(&terms));
+        let plans = statement.by_plan.iter().map(|(plan, used)| {
+            // A consumer that has returned to a plan has two terms with it.
+            let [overage, token_overage] = overages.each_ref().map(|by_term| {
+                terms
+                    .iter()
+                    .zip(by_term)
+                    .filter(|((name, _), _)| name == plan)
+                    .map(|(_, overage)| overage)
+                    .sum()
+            });
+            api::PlanUsage {
+                plan: plan.to_string(),
+                used: used.requests,
+                tokens: describe_tokens(*used),
+                overage,
+                token_overage,
+            }
+        });
+        plans.collect()
     }
 
     /// Returns whether a consumer belongs in the result of `query`.
@@ -130,13 +183,7 @@ impl ConsumerSnapshot {
                 tokens: describe_tokens(used),
             }
         });
-        // After a downgrade, the usage under earlier plans can exceed a quota that did not apply to it.
-        let under_last_plan = statement.by_plan.last().map(|(_, used)| *used).unwrap_or_default();
-        let plans = statement.by_plan.iter().map(|(plan, used)| api::PlanUsage {
-            plan: plan.to_string(),
-            used: used.requests,
-            tokens: describe_tokens(*used),
-        });
+        let plans = self.usage_by_plan(consumer, &statement, period);
         let models = self.catalog.usage_by_model(consumer.id, period).into_iter().map(|(model, used)| {
             api::ModelUsage {
                 model: model.to_string(),
@@ -154,18 +201,16 @@ impl ConsumerSnapshot {
             period_start: rfc3339(period.start_ms()),
             period_end: rfc3339(period.end_ms()),
             previous: previous.collect(),
-            plans: plans.collect(),
             credited: statement.credited.requests,
-            overage: quota
-                .map_or(0, |quota| used.requests.saturating_sub(quota).min(under_last_plan.requests)),
+            overage: plans.iter().map(|plan| plan.overage).sum(),
             r#final: self.catalog.ledger.calendar().is_final(period),
             deleted: statement.is_deleted,
             metadata: metadata.filter(|(name, _)| query.metadata.contains(name)).collect(),
             tokens: describe_tokens(used),
             token_quota,
             credited_tokens: describe_tokens(statement.credited),
-            token_overage: token_quota
-                .map_or(0, |quota| used.tokens().saturating_sub(quota).min(under_last_plan.tokens())),
+            token_overage: plans.iter().map(|plan| plan.token_overage).sum(),
+            plans,
             models: models.collect(),
         }
     }

@@ -16,7 +16,7 @@ use crate::{
     routing::{listener::StreamSplit, view::View},
     upstream::{
         LocalUpstream, SelectedEndpoint, clock::instant_to_ms, endpoint::Availability,
-        forbidden::ForbiddenAddresses, pool::StreamPermit,
+        forbidden::ForbiddenAddresses, outcome::Outcome, pool::StreamPermit,
     },
 };
 
@@ -52,7 +52,7 @@ impl Link {
             pool.try_acquire_relay_permit(&upstream.plan.service.pool).ok_or(ProxyError::PoolOverload)?;
         let socket = pool.target.open_datagram_socket(forbidden).await.inspect_err(|error| {
             if matches!(error, ProxyError::DnsError | ProxyError::ConnectFailed) {
-                endpoint.record_connect_failure(error.report_info().detail);
+                endpoint.settle(Outcome::Unreachable, error.report_info().detail);
             }
         })?;
         Ok(Self {
@@ -91,7 +91,7 @@ impl Link {
     pub(super) fn confirm(&self, now: Instant) {
         if !self.is_confirmed.replace(true) {
             self.only_datagram.take();
-            self.endpoint.record_success(now);
+            self.endpoint.record_accepted_stream(now);
         }
     }
 }

@@ -34,7 +34,7 @@ use crate::{
         listener::{CompiledListener, Destination, StreamSplit},
         view::View,
     },
-    upstream::{EndpointQuery, balance::hash_client},
+    upstream::{EndpointQuery, balance::hash_client, outcome::Outcome},
 };
 
 /// The most endpoints that a session tries in a row without receiving a response.
@@ -232,7 +232,7 @@ impl Session {
                 Interruption::Unusable => {}
                 Interruption::Refused => {
                     let error = ProxyError::ConnectFailed.report_info();
-                    link.endpoint.record_connect_failure(error.detail);
+                    link.endpoint.settle(Outcome::Unreachable, error.detail);
                     tried.push(link.endpoint.id());
                     match link.only_datagram.take() {
                         Some(datagram) => self.backlog.borrow_mut().push_front(datagram),
@@ -356,7 +356,8 @@ impl Session {
             Interruption::Ended(Ok(()))
         } else if deadline.is_reached(self.last_active.get() + rules.datagrams.idle_timeout, cx) {
             if rules.datagrams.responses.is_some() && !link.is_confirmed.get() {
-                link.endpoint.record_failed_attempt(ProxyError::UpstreamTimeout.report_info().detail);
+                link.endpoint
+                    .settle(Outcome::FailedBeforeOutput, ProxyError::UpstreamTimeout.report_info().detail);
             }
             Interruption::Ended(Err(ProxyError::StreamIdle))
         } else {

@@ -134,7 +134,7 @@ impl RequestAuthorizer<'_> {
         let decision = decision.unwrap_or(Err(CallFailure::TIMEOUT));
         match &decision {
             Ok(_) => call.close(),
-            Err(_) => call.fail(Some(self.record)),
+            Err(failure) => call.fail(failure, Some(self.record)),
         }
         decision
     }

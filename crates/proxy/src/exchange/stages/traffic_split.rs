@@ -1,6 +1,6 @@
 //! The stage that selects the service of a route with `split` or `canary`.
 
-use std::{rc::Rc, sync::Arc};
+use std::{rc::Rc, sync::Arc, time::Duration};
 
 use gogate_http::worker::error::ProxyError;
 
@@ -14,8 +14,10 @@ use crate::{
         Action,
         canary::CanarySplit,
         local::empty_response,
+        service::ServiceTarget,
         split::{Branch, Split},
     },
+    upstream::{health::usability::look_for_recovery, outcome::Outcome},
 };
 
 pub(in crate::exchange) enum TrafficSplit<'a> {
@@ -33,16 +35,16 @@ impl<'a> Stage<'a> for TrafficSplit<'a> {
     }
 
     async fn run(self, exchange: &mut Exchange<'a>, next: Next) -> Result<Reply, ProxyError> {
-        let (view, headers) = (exchange.view, &mut exchange.parts.headers);
+        let view = exchange.view;
         let (target, edits) = match self {
-            Self::Canary(split) => (split.select(&view.table.upstreams, headers), None),
-            Self::Weights(split) => match split.select(&view.table.upstreams, headers) {
+            Self::Canary(split) => (select_side(split, exchange), None),
+            Self::Weights(split) => match split.select(&view.table.upstreams, &exchange.parts.headers) {
                 Branch::Service(target, edits) => (target, edits.as_ref()),
                 Branch::Status(status) => return Ok(Reply::generated(empty_response(*status))),
             },
         };
         if let Some(edits) = edits {
-            let request = &mut exchange.request;
+            let (request, headers) = (&mut exchange.request, &mut exchange.parts.headers);
             request.mirrored_headers = (!request.route.mirrors.is_empty()).then(|| Box::new(headers.clone()));
             edits.edit_request(headers);
             exchange.context.share_edits = Some(Arc::clone(edits));
@@ -51,4 +53,22 @@ impl<'a> Stage<'a> for TrafficSplit<'a> {
         exchange.upstream = Some(&view.upstreams[target.upstream]);
         next.run(exchange).await
     }
+}
+
+fn select_side<'a>(
+    split: &'a CanarySplit,
+    Exchange { client, view, parts, .. }: &Exchange<'_>,
+) -> &'a ServiceTarget {
+    let upstreams = &view.table.upstreams;
+    let choice = split.select(upstreams, &parts.headers);
+    if choice.avoids_broken_canary {
+        let evidence = Outcome::Unreachable.consequences().rollouts;
+        client.worker.metrics.count_outcome(&view.metrics[split.canary.counted], evidence, Duration::ZERO);
+    }
+    for other in
+        split.wanted_services(upstreams).filter(|own| !Arc::ptr_eq(own, &upstreams[choice.target.upstream]))
+    {
+        look_for_recovery(other, &client.server.node.forbidden);
+    }
+    choice.target
 }

@@ -18,19 +18,26 @@ use super::{
 
 /// The callback and logout paths of one listener.
 #[derive(Debug, Default)]
-pub(crate) struct LoginEndpoints(BTreeMap<String, Vec<(HostPattern, Arc<OidcPolicy>)>>);
+pub(crate) struct LoginEndpoints {
+    by_path: BTreeMap<String, Vec<(HostPattern, Arc<OidcPolicy>)>>,
+    /// The index of the first route that uses a login, by the prefix of that login's states.
+    first_routes: BTreeMap<String, usize>,
+}
 
 /// The policies that serve the host and path of one request.
 pub(crate) struct LoginEndpoint<'a> {
     policies: Vec<&'a OidcPolicy>,
     /// Whether the host and path are the redirect URI of more than one provider.
     has_several_issuers: bool,
+    /// The index of the route whose login the request completes.
+    pub(crate) route: Option<usize>,
 }
 
 impl LoginEndpoints {
-    pub(crate) fn add(&mut self, host: &HostPattern, policy: &Arc<OidcPolicy>) {
+    pub(crate) fn add(&mut self, route: usize, host: &HostPattern, policy: &Arc<OidcPolicy>) {
+        self.first_routes.entry(policy.party.state_prefix.clone()).or_insert(route);
         for path in [&policy.settings.callback_path, &policy.settings.logout_path] {
-            let entries = self.0.entry(path.clone()).or_default();
+            let entries = self.by_path.entry(path.clone()).or_default();
             if !entries.last().is_some_and(|(last_host, last)| last_host == host && Arc::ptr_eq(last, policy))
             {
                 entries.push((host.clone(), Arc::clone(policy)));
@@ -39,7 +46,7 @@ impl LoginEndpoints {
     }
 
     pub(crate) fn has_path(&self, path: &str) -> bool {
-        self.0.contains_key(path)
+        self.by_path.contains_key(path)
     }
 
     /// Returns `None` if the request should be routed. `host` must be in lower case and have no port.
@@ -61,7 +68,7 @@ impl LoginEndpoints {
             let is_logout = parts.uri.path() == policy.settings.logout_path;
             !has_own_routes || if is_logout { has_session(true) || has_session(false) } else { has_state() }
         };
-        let entries = self.0.get(parts.uri.path())?.iter().filter(|(pattern, _)| match pattern {
+        let entries = self.by_path.get(parts.uri.path())?.iter().filter(|(pattern, _)| match pattern {
             HostPattern::Exact(name) => name == host,
             HostPattern::Wildcard(parent) => {
                 host.strip_suffix(parent.as_str()).is_some_and(|rest| rest.ends_with('.'))
@@ -82,7 +89,11 @@ impl LoginEndpoints {
             .filter(|(_, policy)| policy.settings.callback_path == parts.uri.path())
             .map(|(_, policy)| &policy.settings.issuer);
         let has_several_issuers = issuers.next().is_some_and(|first| issuers.any(|other| other != first));
-        (!policies.is_empty()).then_some(LoginEndpoint { policies, has_several_issuers })
+        let endpoint = LoginEndpoint { policies, has_several_issuers, route: None };
+        let route = endpoint
+            .policy_of_callback(parts)
+            .and_then(|policy| self.first_routes.get(&policy.party.state_prefix).copied());
+        (!endpoint.policies.is_empty()).then_some(LoginEndpoint { route, ..endpoint })
     }
 
     /// Returns the policies on any host that have the client and the `cookie_domain` of one of `policies`. A logout ends their
@@ -103,7 +114,7 @@ impl LoginEndpoints {
                         == (&other.cookie_domain, &other.issuer, &other.client_id)
                 })
         };
-        let all = self.0.values().flatten().map(|(_, policy)| &**policy);
+        let all = self.by_path.values().flatten().map(|(_, policy)| &**policy);
         let by_scope: BTreeMap<_, _> = all
             .filter(|policy| is_related(policy))
             .map(|policy| (&policy.party.session_scope, policy))
@@ -113,6 +124,15 @@ impl LoginEndpoints {
 }
 
 impl LoginEndpoint<'_> {
+    /// Returns the policy whose login a callback completes, or `None` for a logout and for an unknown state.
+    fn policy_of_callback(&self, parts: &Parts) -> Option<&OidcPolicy> {
+        let query = parts.uri.query()?;
+        let is_own = |policy: &&OidcPolicy| {
+            policy.settings.callback_path == parts.uri.path() && query.contains(&policy.party.state_prefix)
+        };
+        self.policies.iter().copied().find(is_own)
+    }
+
     pub(crate) async fn respond(self, request: BrowserRequest<'_>) -> Result<Response<Bytes>, ProxyError> {
         let is_callback = |policy: &&OidcPolicy| policy.settings.callback_path == request.parts.uri.path();
         let (callbacks, logouts): (Vec<_>, Vec<_>) = self.policies.into_iter().partition(is_callback);

@@ -1,13 +1,11 @@
 //! Divides a route's requests between its stable side and its canary.
 //!
-//! The stable side is the last good release while that has usable endpoints, and otherwise the route's own service.
+//! The stable side is the last good release while that has usable endpoints, and otherwise the route's own service. No request
+//! goes to a side without a usable endpoint while the other side has one.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
-    },
-    time::Instant,
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU32, Ordering},
 };
 
 use gogate_config::document::{Canary, Service};
@@ -17,8 +15,8 @@ use super::service::ServiceTarget;
 use crate::{
     shared::Slots,
     upstream::{
-        clock::instant_to_ms,
         endpoint::{Availability, Health},
+        health::usability::has_usable_endpoint,
         plan::Upstream,
         sticky,
     },
@@ -46,6 +44,14 @@ pub struct CanarySplit {
     percent: AtomicU32,
     has_percent: AtomicBool,
     sequence: AtomicU32,
+}
+
+/// The side that receives a request.
+pub(crate) struct SideChoice<'a> {
+    pub(crate) target: &'a ServiceTarget,
+    /// Whether the request would have failed at the canary, for which it was meant. That must count against the canary, which would
+    /// otherwise wait forever instead of failing.
+    pub(crate) avoids_broken_canary: bool,
 }
 
 impl CanarySplit {
@@ -87,7 +93,47 @@ impl CanarySplit {
 
     /// Returns the percentage of requests that the canary receives now.
     pub fn percent(&self, upstreams: &Slots<Arc<Upstream>>) -> u32 {
-        if self.has_endpoints(upstreams) { self.percent.load(Ordering::Relaxed) } else { 0 }
+        match self.forced_side(upstreams) {
+            None => self.percent.load(Ordering::Relaxed),
+            Some(side) if side.upstream == self.canary.upstream => 100,
+            Some(_) => 0,
+        }
+    }
+
+    /// Returns whether the canary is likely to serve a request.
+    pub fn can_canary_serve(&self, upstreams: &Slots<Arc<Upstream>>) -> bool {
+        self.has_endpoints(upstreams) && has_usable_endpoint(&upstreams[self.canary.upstream])
+    }
+
+    /// Returns whether the stable side is likely to serve a request.
+    pub fn can_stable_side_serve(&self, upstreams: &Slots<Arc<Upstream>>) -> bool {
+        let side = self.stable_side(upstreams);
+        side.upstream != self.canary.upstream && has_usable_endpoint(&upstreams[side.upstream])
+    }
+
+    /// Returns whether the canary is promoted but down, and does not make its requests wait for its return.
+    pub fn needs_fallback(&self, upstreams: &Slots<Arc<Upstream>>) -> bool {
+        self.is_promoted() && !self.can_canary_serve(upstreams) && !holds_requests(&self.canary, upstreams)
+    }
+
+    /// Returns whether the control plane has supplied a last good release.
+    pub fn has_last_good_release(&self, upstreams: &Slots<Arc<Upstream>>) -> bool {
+        upstreams[self.last_good.upstream].has_release()
+    }
+
+    /// Returns the services that are meant to receive requests, or that must replace those.
+    pub(crate) fn wanted_services<'a>(
+        &self,
+        upstreams: &'a Slots<Arc<Upstream>>,
+    ) -> impl Iterator<Item = &'a Arc<Upstream>> {
+        let percent = self.percent.load(Ordering::Relaxed);
+        let needs_stable_side = percent < 100 || !self.can_canary_serve(upstreams);
+        let sides = [
+            (&self.canary, percent > 0 || !self.can_stable_side_serve(upstreams)),
+            (&self.last_good, needs_stable_side),
+            (&self.stable, needs_stable_side && !has_usable_endpoint(&upstreams[self.last_good.upstream])),
+        ];
+        sides.into_iter().filter(|(_, is_wanted)| *is_wanted).map(|(side, _)| &upstreams[side.upstream])
     }
 
     /// Returns whether the canary has an endpoint that passes its health check. Ejected endpoints count,
@@ -95,11 +141,13 @@ impl CanarySplit {
     /// not wait for its first probe after a restart, because the stable service may be gone.
     pub fn has_endpoints(&self, upstreams: &Slots<Arc<Upstream>>) -> bool {
         let upstream = &upstreams[self.canary.upstream];
-        let needs_probe = upstream.service.health_check.is_some() && !self.is_promoted();
+        let has_check = upstream.service.health_check.is_some();
         upstream.endpoints.iter().any(|endpoint| {
             let availability = endpoint.state.availability(&upstream.service, 0);
             !matches!(availability, Availability::Unhealthy | Availability::Unproven(_))
-                && (!needs_probe || endpoint.state.health() == Health::Healthy)
+                && (endpoint.state.health() == Health::Healthy
+                    || !has_check
+                    || (self.is_promoted() && endpoint.state.last_error_ms().is_none()))
         })
     }
 
@@ -111,17 +159,7 @@ impl CanarySplit {
     /// Returns the service that receives the requests that the canary's percentage leaves.
     pub(crate) fn stable_side(&self, upstreams: &Slots<Arc<Upstream>>) -> &ServiceTarget {
         let last_good = &*upstreams[self.last_good.upstream];
-        // The last good release has proved itself, so it need not wait for a health check.
-        let is_usable = last_good.endpoints.iter().any(|endpoint| {
-            let now_ms = instant_to_ms(Instant::now());
-            match endpoint.state.availability(&last_good.service, now_ms) {
-                Availability::Unhealthy => false,
-                // Only a trial request can end the outage.
-                Availability::Down(outage) => outage.next_trial_ms <= now_ms,
-                _ => true,
-            }
-        });
-        let promoted = match (is_usable, self.is_promoted()) {
+        let promoted = match (has_usable_endpoint(last_good), self.is_promoted()) {
             (true, _) => return &self.last_good,
             (false, true) => &self.canary,
             (false, false) if last_good.has_release() => &self.last_good,
@@ -129,7 +167,7 @@ impl CanarySplit {
         };
         // The promoted release may be restarting. Its requests wait for it, unless the route's own service can take them.
         let waits =
-            last_good.service.timeouts.hold.is_some() || upstreams[self.stable.upstream].endpoints.is_empty();
+            holds_requests(promoted, upstreams) || !has_usable_endpoint(&upstreams[self.stable.upstream]);
         if waits { promoted } else { &self.stable }
     }
 
@@ -138,9 +176,27 @@ impl CanarySplit {
         &self,
         upstreams: &'a Slots<Arc<Upstream>>,
     ) -> impl Iterator<Item = &'a str> {
-        let is_replaced = self.is_promoted() || upstreams[self.last_good.upstream].has_release();
+        let is_replaced = self.is_promoted() || self.has_last_good_release(upstreams);
         let sides = [(&self.stable, is_replaced), (&self.canary, self.percent.load(Ordering::Relaxed) == 0)];
         sides.into_iter().filter(|(_, is_idle)| *is_idle).map(|(side, _)| &*upstreams[side.upstream].name)
+    }
+
+    /// Returns the side that receives all requests, or `None` if both sides receive their shares.
+    fn forced_side(&self, upstreams: &Slots<Arc<Upstream>>) -> Option<&ServiceTarget> {
+        if !self.can_canary_serve(upstreams) {
+            return Some(self.stable_side(upstreams));
+        }
+        let percent = self.percent.load(Ordering::Relaxed);
+        if percent == 100 {
+            return Some(&self.canary);
+        }
+        let stable = self.stable_side(upstreams);
+        match (percent, has_usable_endpoint(&upstreams[stable.upstream])) {
+            // Waiting for a restart is better than a release that has failed or was aborted.
+            (0, is_usable) if is_usable || holds_requests(stable, upstreams) => Some(stable),
+            (_, true) => None,
+            (_, false) => Some(&self.canary),
+        }
     }
 
     /// Returns the service of a request, unless the choice is left to the percentage.
@@ -149,28 +205,33 @@ impl CanarySplit {
         upstreams: &Slots<Arc<Upstream>>,
         headers: &HeaderMap,
     ) -> Option<&ServiceTarget> {
-        match self.percent(upstreams) {
-            0 => Some(self.stable_side(upstreams)),
-            100 => Some(&self.canary),
-            _ => {
-                let sides = [self.stable_side(upstreams), &self.canary];
-                let pinned = sticky::pinned_service_index(
-                    sides.iter().map(|side| &*upstreams[side.upstream]),
-                    headers,
-                );
-                pinned.map(|index| sides[index])
-            }
-        }
-    }
-
-    pub(crate) fn select(&self, upstreams: &Slots<Arc<Upstream>>, headers: &HeaderMap) -> &ServiceTarget {
-        self.fixed_service(upstreams, headers).unwrap_or_else(|| {
-            let position = self.sequence.fetch_add(SEQUENCE_STEP, Ordering::Relaxed) / (u32::MAX / 100);
-            if position < self.percent.load(Ordering::Relaxed) {
-                &self.canary
-            } else {
-                self.stable_side(upstreams)
-            }
+        self.forced_side(upstreams).or_else(|| {
+            let sides = [self.stable_side(upstreams), &self.canary];
+            let pinned =
+                sticky::pinned_service_index(sides.iter().map(|side| &*upstreams[side.upstream]), headers);
+            pinned.map(|index| sides[index])
         })
     }
+
+    pub(crate) fn select(&self, upstreams: &Slots<Arc<Upstream>>, headers: &HeaderMap) -> SideChoice<'_> {
+        let target = self.fixed_service(upstreams, headers).unwrap_or_else(|| {
+            if self.is_canarys_turn() { &self.canary } else { self.stable_side(upstreams) }
+        });
+        // A canary that fails its health check or holds requests may still be starting.
+        let avoids_broken_canary = target.upstream != self.canary.upstream
+            && !has_usable_endpoint(&upstreams[self.canary.upstream])
+            && self.has_endpoints(upstreams)
+            && !holds_requests(&self.canary, upstreams)
+            && self.is_canarys_turn();
+        SideChoice { target, avoids_broken_canary }
+    }
+
+    fn is_canarys_turn(&self) -> bool {
+        self.sequence.fetch_add(SEQUENCE_STEP, Ordering::Relaxed) / (u32::MAX / 100)
+            < self.percent.load(Ordering::Relaxed)
+    }
+}
+
+fn holds_requests(side: &ServiceTarget, upstreams: &Slots<Arc<Upstream>>) -> bool {
+    upstreams[side.upstream].service.timeouts.hold.is_some()
 }

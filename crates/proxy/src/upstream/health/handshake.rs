@@ -7,6 +7,8 @@ use tokio::{io::AsyncWriteExt, net::TcpStream};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::upstream::{
+    forbidden::ForbiddenAddresses,
+    plan::{PlannedEndpoint, Upstream},
     target::Target,
     transport::{Transport, probe_proxy_header},
 };
@@ -39,4 +41,19 @@ pub(super) fn covers_handshake(check: &HealthCheck, transport: &Transport) -> bo
 
 pub(super) fn connection_error(error: &io::Error) -> String {
     format!("the connection failed: {error}")
+}
+
+/// Opens and closes a connection. That includes the TLS handshake, because its failure may be the cause of the outage.
+/// Returns whether that has succeeded, or `None` if this node has run out of file descriptors or ports.
+pub(super) async fn try_connect(
+    endpoint: &PlannedEndpoint,
+    upstream: &Upstream,
+    forbidden: &ForbiddenAddresses,
+) -> Option<bool> {
+    let (target, proxy_protocol) = (&endpoint.target, upstream.service.send_proxy_protocol);
+    match target.connect(forbidden).await {
+        Ok(tcp) => Some(handshake(tcp, target, proxy_protocol, &upstream.transport).await.is_ok()),
+        Err(error) if error.is_local_resource_exhaustion() => None,
+        Err(_) => Some(false),
+    }
 }

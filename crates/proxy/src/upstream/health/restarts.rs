@@ -17,7 +17,7 @@ use tokio::{
 use crate::upstream::{
     clock::instant_to_ms,
     forbidden::ForbiddenAddresses,
-    health::handshake::{covers_handshake, handshake},
+    health::handshake::{covers_handshake, try_connect},
     outage::Outage,
     plan::{PlannedEndpoint, Upstream},
 };
@@ -80,7 +80,7 @@ async fn await_restart(
 ) {
     while is_open(&endpoint, instant_to_ms(Instant::now())) {
         let connected =
-            timeout(upstream.service.timeouts.connect, connect(&endpoint, &upstream, &forbidden)).await;
+            timeout(upstream.service.timeouts.connect, try_connect(&endpoint, &upstream, &forbidden)).await;
         match connected {
             Ok(Some(true)) => return endpoint.state.record_successful_probe(),
             Ok(Some(false)) | Err(_) if endpoint.state.outage.latest_kind() == Some(Outage::Dropping) => {
@@ -90,20 +90,5 @@ async fn await_restart(
             _ => {}
         }
         sleep(CONNECT_INTERVAL).await;
-    }
-}
-
-/// Opens and closes a connection. That includes the TLS handshake, because its failure may be what opened the breaker.
-/// Returns whether that has succeeded, or `None` if this node has run out of file descriptors or ports.
-async fn connect(
-    endpoint: &PlannedEndpoint,
-    upstream: &Upstream,
-    forbidden: &ForbiddenAddresses,
-) -> Option<bool> {
-    let (target, proxy_protocol) = (&endpoint.target, upstream.service.send_proxy_protocol);
-    match target.connect(forbidden).await {
-        Ok(tcp) => Some(handshake(tcp, target, proxy_protocol, &upstream.transport).await.is_ok()),
-        Err(error) if error.is_local_resource_exhaustion() => None,
-        Err(_) => Some(false),
     }
 }

@@ -4,7 +4,6 @@ use std::{rc::Rc, sync::Arc, time::Duration};
 
 use gogate_config::document::Retries;
 use gogate_http::worker::metrics::RouteMetrics;
-use gogate_telemetry::outcomes::ErrorClass;
 use http::{HeaderMap, Method, StatusCode, Uri};
 
 use super::storing::{self, FetchedBody};
@@ -16,7 +15,10 @@ use crate::{
         record::Record,
         state::Exchange,
     },
-    upstream::{LocalUpstream, body::RequestBody, fastcgi::variables::CgiContext, outgoing::OutgoingRequest},
+    upstream::{
+        LocalUpstream, body::RequestBody, fastcgi::variables::CgiContext, outcome::Outcome,
+        outgoing::OutgoingRequest,
+    },
 };
 
 /// The parts of a client's request from which the background request is made.
@@ -87,23 +89,27 @@ impl Refresh {
                 until: self.route_timeout.map(|timeout| record.started + timeout),
                 ..ForwardOptions::for_subrequest(&self.upstream, self.response_timeout, None)
             };
-            let error = match forward(record.client(), &self.upstream, &mut request, &options, &record).await
-            {
-                Ok(response) => {
-                    let error = ErrorClass::of_status(response.head.status.as_u16());
-                    let is_truncated = match self.update_cache(fetch, response) {
-                        Some(FetchedBody::Filling(body)) => body.is_truncated().await,
-                        _ => false,
-                    };
-                    if is_truncated { Some(ErrorClass::Server) } else { error }
-                }
-                Err(error) => {
-                    fetch.fail();
-                    ErrorClass::of_status(error.report_info().status.as_u16())
-                }
-            };
+            let outcome =
+                match forward(record.client(), &self.upstream, &mut request, &options, &record).await {
+                    Ok(response) => {
+                        let announced = Outcome::of_http_status(response.head.status);
+                        let is_truncated = match self.update_cache(fetch, response) {
+                            Some(FetchedBody::Filling(body)) => body.is_truncated().await,
+                            _ => false,
+                        };
+                        if is_truncated { Outcome::FailedAfterOutput } else { announced }
+                    }
+                    Err(error) => {
+                        fetch.fail();
+                        Outcome::of_error(&error)
+                    }
+                };
             if let Some(metrics) = &self.metrics {
-                record.client().worker.metrics.count_outcome(metrics, error, record.started.elapsed());
+                record.client().worker.metrics.count_outcome(
+                    metrics,
+                    outcome.consequences().rollouts,
+                    record.started.elapsed(),
+                );
             }
         });
     }

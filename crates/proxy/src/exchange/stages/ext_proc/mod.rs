@@ -9,7 +9,7 @@ mod messages;
 mod outbox;
 mod session;
 
-use std::{future::poll_fn, mem, pin::pin, rc::Rc, sync::Arc, task::Poll, time::Duration};
+use std::{cell::Cell, future::poll_fn, mem, pin::pin, rc::Rc, sync::Arc, task::Poll, time::Duration};
 
 use gogate_config::document::BodyMode;
 use gogate_http::{framing::bodiless, worker::error::ProxyError};
@@ -132,7 +132,9 @@ impl Processor<'_> {
             );
             let timeout =
                 if mode == BodyMode::FullDuplex { FULL_DUPLEX_OPEN_TIMEOUT } else { extension.timeout };
+            let has_timed_out = Cell::new(false);
             let options = ForwardOptions {
+                has_timed_out: Some(&has_timed_out),
                 is_exempt_from_limit: self.follows_call_to_same_service(exchange),
                 ..ForwardOptions::for_subrequest(upstream, timeout, None)
             };
@@ -144,7 +146,10 @@ impl Processor<'_> {
                 {
                     session.attach(call);
                 }
-                session.poll_until(Direction::Request, Flow::is_head_ready, &mut reader, cx)
+                let polled = session.poll_until(Direction::Request, Flow::is_head_ready, &mut reader, cx);
+                // Only the session's timeout closes a call that is still being opened.
+                has_timed_out.set(session.is_closed());
+                polled
             })
             .await?;
         }

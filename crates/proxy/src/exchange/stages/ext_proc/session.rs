@@ -325,7 +325,7 @@ impl SessionState {
 
     fn fail(&mut self, failure: &CallFailure) {
         if let CallState::Open(call) = mem::replace(&mut self.call, CallState::Closed) {
-            call.fail(None);
+            call.fail(failure, None);
         }
         let extension = &self.policy.extension;
         let error = extension.report(failure);

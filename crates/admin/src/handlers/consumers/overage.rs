@@ -1,0 +1,38 @@
+//! Divides the overage of a period among the plans that a consumer had in it.
+
+/// A time in which a consumer had one plan.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PlanTerm {
+    pub(super) used: u64,
+    /// The quota, which is `u64::MAX` for an unlimited plan. It is `None` if the plan has periods of another length.
+    pub(super) quota: Option<u64>,
+}
+
+/// Returns the usage of each term that took the period's total beyond the term's quota. A later upgrade raises that quota, but a
+/// downgrade neither lowers it nor removes its overage.
+pub(super) fn overage_by_term(terms: &[PlanTerm]) -> Vec<u64> {
+    let mut total: u64 = 0;
+    let overage = |(index, term): (usize, &PlanTerm)| {
+        total = total.saturating_add(term.used);
+        let largest_quota = term.quota.and(terms[index..].iter().filter_map(|later| later.quota).max());
+        largest_quota.map_or(0, |quota| total.saturating_sub(quota).min(term.used))
+    };
+    terms.iter().enumerate().map(overage).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upgrade_reduces_the_overage_and_a_downgrade_does_not() {
+        let overage = |terms: &[(u64, Option<u64>)]| {
+            overage_by_term(&terms.iter().map(|&(used, quota)| PlanTerm { used, quota }).collect::<Vec<_>>())
+        };
+        assert_eq!(overage(&[(30, Some(10)), (2, Some(5))]), [20, 2]);
+        assert_eq!(overage(&[(30, Some(10)), (2, None)]), [20, 0]);
+        assert_eq!(overage(&[(30, Some(10)), (2, Some(25))]), [5, 2]);
+        assert_eq!(overage(&[(30, Some(10)), (2, Some(u64::MAX))]), [0, 0]);
+        assert_eq!(overage(&[(3, Some(5)), (30, Some(100)), (0, Some(5))]), [0, 0, 0]);
+    }
+}

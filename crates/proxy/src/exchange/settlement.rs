@@ -1,0 +1,146 @@
+//! Follows a request to its one [`Outcome`], and passes that outcome on to billing and to the analysis of rollouts.
+
+use std::{
+    cell::Cell,
+    rc::Rc,
+    time::{Duration, Instant},
+};
+
+use gogate_http::{head::grpc, worker::metrics::RouteMetrics};
+use gogate_telemetry::outcomes::{ErrorClass, Evidence};
+use http::StatusCode;
+
+use crate::{
+    exchange::client::Client,
+    policy::BilledRequest,
+    upstream::outcome::{Billing, Outcome, Status},
+};
+
+/// The facts that decide how a request ends.
+#[derive(Debug)]
+pub(super) struct Settlement {
+    /// The outcome for the client if the request ended now.
+    outcome: Outcome,
+    /// The outcome of the last attempt at the route's service, or `None` if there was no attempt.
+    pub(super) last_attempt: Option<Outcome>,
+    /// Whether any attempt may have delivered the request to the route's service.
+    pub(super) was_sent: Cell<bool>,
+    /// Whether the cache has responded, even if an error page has since replaced that response.
+    pub(super) has_cache_responded: bool,
+    /// Whether the client is waiting for the next part of the response body.
+    pub(super) awaits_body: bool,
+    /// The deadline that the client has set with `grpc-timeout`.
+    pub(super) grpc_deadline: Option<Instant>,
+    /// The usage that the request has added, until it is refunded.
+    pub(super) bill: Option<BilledRequest>,
+    /// The route whose login this request completes.
+    pub(super) login_route: Option<Rc<RouteMetrics>>,
+}
+
+/// Counts a request as waiting for its service until the value is dropped.
+pub(crate) struct OpenRequest<'a> {
+    client: &'a Client,
+    route: &'a Rc<RouteMetrics>,
+}
+
+impl Settlement {
+    #[inline]
+    pub(super) fn new() -> Self {
+        Self {
+            outcome: Outcome::Abandoned,
+            last_attempt: None,
+            was_sent: Cell::new(false),
+            has_cache_responded: false,
+            awaits_body: false,
+            grpc_deadline: None,
+            bill: None,
+            login_route: None,
+        }
+    }
+
+    /// Records how the request ends unless something else happens. A failure at the client's own deadline is the client's doing.
+    #[inline]
+    pub(super) fn set_outcome(&mut self, outcome: Outcome) {
+        let is_too_late = grpc::is_deadline_expired(self.grpc_deadline)
+            && outcome.consequences().rollouts == Evidence::Response(Some(ErrorClass::Server));
+        self.outcome = if is_too_late { Outcome::Abandoned } else { outcome };
+    }
+
+    /// Records the result of a gRPC call, unless the call has already failed in another way.
+    pub(super) fn set_grpc_status(&mut self, status: u8) {
+        if matches!(self.outcome, Outcome::Completed(_)) {
+            self.set_outcome(Outcome::of_status(Status::Grpc(status)));
+        }
+    }
+
+    #[inline]
+    fn outcome(&self) -> Outcome {
+        match self.outcome {
+            Outcome::Completed(_) if self.awaits_body && self.was_sent.get() => Outcome::Abandoned,
+            outcome => outcome,
+        }
+    }
+
+    /// Takes the request out of its consumer's usage if its outcome is free.
+    #[inline]
+    pub(super) fn refund_if_free(&mut self, client: &Client) {
+        let Some(bill) = &self.bill else { return };
+        let is_billed = match self.outcome().consequences().billing {
+            Billing::Always => true,
+            Billing::IfSent => self.was_sent.get(),
+            Billing::IfSentAndErrorsCount => self.was_sent.get() && bill.counts_server_errors,
+        };
+        if !is_billed && !self.has_cache_responded {
+            bill.refund(&client.server.node.enforcer);
+            self.bill = None;
+        }
+    }
+
+    /// Counts the request for the analysis of changes and canaries, from which the cache must not hide a failing service.
+    #[inline]
+    pub(super) fn count_for_rollouts(
+        &self,
+        client: &Client,
+        route: &Rc<RouteMetrics>,
+        status: u16,
+        duration: Duration,
+    ) {
+        let counters = &client.worker.metrics;
+        let outcome = match self.last_attempt {
+            _ if !self.has_cache_responded => self.outcome(),
+            Some(outcome) => outcome,
+            None => return counters.count_cached_outcome(route, status),
+        };
+        let evidence = outcome.consequences().rollouts;
+        let duration = if evidence == Evidence::Abandonment {
+            client.upload_pause.get().limit_wait(duration)
+        } else {
+            duration
+        };
+        match &self.login_route {
+            None => counters.count_outcome(route, evidence, duration),
+            // Anybody can request a callback without having begun a login.
+            Some(_)
+                if matches!(
+                    outcome,
+                    Outcome::NotSent(StatusCode::BAD_REQUEST | StatusCode::METHOD_NOT_ALLOWED)
+                ) => {}
+            Some(route) => counters.count_login_outcome(route, evidence, duration),
+        }
+    }
+}
+
+impl<'a> OpenRequest<'a> {
+    #[inline]
+    pub(super) fn new(client: &'a Client, route: &'a Rc<RouteMetrics>) -> Self {
+        client.worker.metrics.count_open_requests(route, 1);
+        Self { client, route }
+    }
+}
+
+impl Drop for OpenRequest<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        self.client.worker.metrics.count_open_requests(self.route, -1);
+    }
+}

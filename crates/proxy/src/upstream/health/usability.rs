@@ -1,0 +1,75 @@
+//! Decides whether a service as a whole can take a request, for routes that can choose another service.
+
+use std::{sync::Arc, time::Instant};
+
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use crate::upstream::{
+    clock::instant_to_ms,
+    endpoint::Availability,
+    forbidden::ForbiddenAddresses,
+    health::handshake::try_connect,
+    outage::Outage,
+    plan::{PlannedEndpoint, Upstream},
+};
+
+/// Maximum number of endpoints to which one check connects.
+const CHECKED_ENDPOINTS_MAX: usize = 32;
+const REFUSED_ERROR: &str = "it does not accept connections";
+
+fn refuses_connections(endpoint: &PlannedEndpoint) -> bool {
+    endpoint.state.outage.latest_kind() == Some(Outage::Refusing)
+}
+
+/// Returns whether an endpoint is likely to serve a request. An endpoint that refuses connections is unusable until
+/// [`look_for_recovery`] or a health check has reached it, so that no client's request has to serve as its trial.
+pub(crate) fn has_usable_endpoint(upstream: &Upstream) -> bool {
+    upstream.endpoints.iter().filter(|endpoint| !refuses_connections(endpoint)).any(|endpoint| {
+        let now_ms = instant_to_ms(Instant::now());
+        match endpoint.state.availability(&upstream.service, now_ms) {
+            Availability::Unhealthy | Availability::Open(_) => false,
+            // Only a trial request can end the outage.
+            Availability::Down(outage) => outage.next_trial_ms <= now_ms,
+            _ => true,
+        }
+    })
+}
+
+/// Connects in the background to the endpoints that refuse connections and whose next trial is due. Call it on a worker.
+pub(crate) fn look_for_recovery(upstream: &Arc<Upstream>, forbidden: &Arc<ForbiddenAddresses>) {
+    for endpoint in
+        upstream.endpoints.iter().take(CHECKED_ENDPOINTS_MAX).filter(|own| refuses_connections(own))
+    {
+        let now_ms = instant_to_ms(Instant::now());
+        if endpoint.state.outage.claim_trial(now_ms) {
+            // Renewing the outage bounds these tasks to one per second, even if the outage had expired.
+            endpoint.state.record_connect_failure(REFUSED_ERROR, true, now_ms);
+            let (endpoint, upstream, forbidden) =
+                (endpoint.clone(), Arc::clone(upstream), Arc::clone(forbidden));
+            tokio::task::spawn_local(async move { check_endpoint(&endpoint, &upstream, &forbidden).await });
+        }
+    }
+}
+
+/// Finds out now which endpoints accept connections, because nothing is known about a service without requests or a health check.
+pub(crate) async fn check_connections(upstream: &Upstream, forbidden: &ForbiddenAddresses) {
+    join_all(
+        upstream
+            .endpoints
+            .iter()
+            .take(CHECKED_ENDPOINTS_MAX)
+            .map(|own| check_endpoint(own, upstream, forbidden)),
+    )
+    .await;
+}
+
+async fn check_endpoint(endpoint: &PlannedEndpoint, upstream: &Upstream, forbidden: &ForbiddenAddresses) {
+    match timeout(upstream.service.timeouts.connect, try_connect(endpoint, upstream, forbidden)).await {
+        Ok(Some(true)) => endpoint.state.record_successful_probe(),
+        Ok(None) => {}
+        Ok(Some(false)) | Err(_) => {
+            endpoint.state.record_connect_failure(REFUSED_ERROR, true, instant_to_ms(Instant::now()));
+        }
+    }
+}
