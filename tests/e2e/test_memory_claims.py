@@ -1,12 +1,14 @@
-"""A node refuses a document or a binary upgrade that does not fit into its memory, instead of being killed."""
+"""A node refuses a document, further state or a binary upgrade that does not fit into its memory, instead of being killed."""
 
+import itertools
 import shutil
 import signal
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from .harness import BINARY, ENVIRONMENT, AdminError, Node, eventually, memory_group
+from .harness import BINARY, ENVIRONMENT, AdminError, Node, cli_command, eventually, memory_group
 
 
 def document(name, routes):
@@ -85,3 +87,38 @@ def test_instances_that_do_not_fit_are_refused_and_the_node_restarts(node):
     node.start()
     node.wait_until_ready()
     assert node.call("PUT", "/v1/services/s0/instances?timeout=60s", {"instances": []})["removed"] == len(instances["instances"])
+
+
+def pages(release):
+    body = f"{'lorem ipsum ' * 400} release {release}"
+    return {"routes": [{"name": f"p{number}", "match": {"path": f"/p{number}"}, "respond": {"body": body}} for number in range(100)]}
+
+
+def test_a_long_history_neither_fills_the_node_nor_prevents_a_backup(node, tmp_path):
+    for release in range(70):
+        node.call("PUT", "/v1/config/parts/site?timeout=60s", pages(release))
+    for release in range(70):
+        node.call("PUT", "/v1/config/parts/team?timeout=60s", document(f"team{release}-", 1))
+    for command in [("backup",), ("restore", "--force")]:
+        subprocess.run(cli_command([node], "cluster", *command, tmp_path / "backup"), env=ENVIRONMENT, check=True)
+    assert node.is_ready()
+
+
+def add_secrets(node):
+    for number in range(600):
+        node.call("PUT", f"/v1/secrets/s{number}?timeout=60s", b"x" * 50_000)
+
+
+def add_labels_to_instances(node):
+    for count, number in itertools.product([0, 20], range(40)):
+        labels = {f"label{index}": "x" * 40 for index in range(count)}
+        instances = [{"address": f"192.0.2.1:{port}", "metadata": labels} for port in range(1, 501)]
+        node.call("PUT", f"/v1/services/s{number}/instances?timeout=60s", {"instances": instances})
+
+
+@pytest.mark.parametrize("fill", [add_secrets, add_labels_to_instances])
+def test_a_node_that_refuses_further_state_can_still_make_a_backup(node, tmp_path, fill):
+    with pytest.raises(AdminError, match="not enough memory"):
+        fill(node)
+    subprocess.run(cli_command([node], "cluster", "backup", tmp_path / "backup"), env=ENVIRONMENT, check=True)
+    assert node.is_ready()

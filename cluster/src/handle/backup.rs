@@ -1,6 +1,6 @@
 //! Takes and restores backups.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use futures_util::future::BoxFuture;
 
@@ -16,8 +16,20 @@ use crate::{
 impl Cluster {
     /// Returns a backup of the local state. `made_at_ms` is the caller's wall-clock time.
     pub fn backup(&self, made_at_ms: u64) -> Backup {
+        self.backup_with_versions(made_at_ms, usize::MAX)
+    }
+
+    /// Like [`Self::backup`], with only the newest `versions_max` versions of the document.
+    #[doc(hidden)]
+    pub fn backup_with_versions(&self, made_at_ms: u64, versions_max: usize) -> Backup {
         let node = self.node();
-        node.replica.read_served(|state| Backup::from_state(&node.profile, state, made_at_ms))
+        node.replica.read_served(|state| Backup::from_state(&node.profile, state, made_at_ms, versions_max))
+    }
+
+    /// Returns the size of the encoded state in the newest snapshot.
+    #[doc(hidden)]
+    pub fn snapshot_bytes(&self) -> u64 {
+        self.node().replica.snapshot_bytes.load(Relaxed)
     }
 
     /// Atomically replaces the cluster's data with a backup. The cluster must be empty unless `force` is set.

@@ -12,7 +12,7 @@
 
 use std::sync::Arc;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 use gogate_consumers::{Catalog, Ledger};
 use serde::{Deserialize, Serialize};
 
@@ -85,9 +85,20 @@ pub(super) fn file_header(version: u8, body_bytes: u64) -> Vec<u8> {
     [&MAGIC[..], &[version], &body_bytes.to_le_bytes()].concat()
 }
 
+/// Encodes the body of a file, with space for its header and its checksum.
+fn encode_body(body: &impl Serialize) -> Vec<u8> {
+    codec::encode_after(vec![0; HEADER_BYTES], body, CHECKSUM_BYTES)
+}
+
 impl Backup {
-    /// Returns a backup of `state`. `made_at_ms` is the caller's wall clock.
-    pub(crate) fn from_state(profile: &NodeProfile, state: &State, made_at_ms: u64) -> Self {
+    /// Returns a backup of `state`. `made_at_ms` is the caller's wall clock. The backup has at most `versions_max` versions of the document.
+    pub(crate) fn from_state(
+        profile: &NodeProfile,
+        state: &State,
+        made_at_ms: u64,
+        versions_max: usize,
+    ) -> Self {
+        let omitted = state.documents().stored_recent().count().saturating_sub(versions_max);
         let configured = &profile.configured;
         Self {
             cluster: configured.cluster_name.clone(),
@@ -97,7 +108,7 @@ impl Backup {
             index: state.index(),
             instances: state.registry().iter().cloned().collect(),
             consul: state.registry().consul_details(),
-            versions: state.documents().stored_recent().map(|stored| stored.render()).collect(),
+            versions: state.documents().stored_recent().skip(omitted).map(|stored| stored.render()).collect(),
             sealed: state.sealed().backup(),
             records: state.records_for_backup(),
             consumers: state.consumers().catalog().clone(),
@@ -127,15 +138,15 @@ impl Backup {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let version = self.file_version();
-        let body = match (version, &self.sealed) {
-            (VERSION, _) => codec::encode(self),
-            (VERSION_WITH_SECRETS, Some(sealed)) => codec::encode(&(self, sealed)),
-            (VERSION_WITH_HEALTH_CHECKS, sealed) => codec::encode(&(self, sealed, &self.checks)),
+        let mut bytes = match (version, &self.sealed) {
+            (VERSION, _) => encode_body(self),
+            (VERSION_WITH_SECRETS, Some(sealed)) => encode_body(&(self, sealed)),
+            (VERSION_WITH_HEALTH_CHECKS, sealed) => encode_body(&(self, sealed, &self.checks)),
             (_, sealed) => {
                 let with_records = (self, sealed, &self.checks, &self.consul, &self.records, &self.consumers);
                 match version {
-                    VERSION_WITH_RECORDS => codec::encode(&with_records),
-                    _ => codec::encode(&(
+                    VERSION_WITH_RECORDS => encode_body(&with_records),
+                    _ => encode_body(&(
                         with_records,
                         &self.consumers.ledger,
                         TaggedAddresses::extract(&self.consul),
@@ -143,12 +154,10 @@ impl Backup {
                 }
             }
         };
-        let mut bytes = BytesMut::with_capacity(HEADER_BYTES + body.len() + CHECKSUM_BYTES);
-        bytes.put_slice(&file_header(version, body.len() as u64));
-        bytes.put_slice(&body);
-        let checksum = crc32c::crc32c(&bytes);
-        bytes.put_u32_le(checksum);
-        bytes.freeze()
+        let header = file_header(version, (bytes.len() - HEADER_BYTES) as u64);
+        bytes[..HEADER_BYTES].copy_from_slice(&header);
+        bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
+        bytes.into()
     }
 
     /// Validates and parses a binary file.

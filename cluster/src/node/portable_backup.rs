@@ -37,7 +37,7 @@ const ATTACHMENT_CHUNK_BYTES: usize = 256 << 10;
 pub struct PortableBackup<A> {
     file_bytes: u64,
     /// The bytes before the attachment, until they were yielded.
-    head: Option<Bytes>,
+    head: std::array::IntoIter<Bytes, 3>,
     attachment: A,
     /// The last bytes of the attachment so far, which do not fill a group of three.
     unencoded: Vec<u8>,
@@ -53,9 +53,10 @@ impl<A: Iterator<Item = io::Result<Bytes>>> PortableBackup<A> {
         let is_extended = attachment_bytes > 0 || backup.file_version() > backup::VERSION;
         let (mut text, mut versions) = (backup.cluster_uuid.clone(), backup.versions.clone());
         if is_extended {
-            let inner = Backup { instances: Vec::new(), versions: Vec::new(), ..backup.clone() };
+            let inner = Backup { instances: Vec::new(), versions: Vec::new(), ..backup.clone() }.encode();
+            text.reserve_exact(inner.len().div_ceil(3) * 4 + 2 * SEPARATOR.len_utf8());
             text.push(SEPARATOR);
-            BASE64.encode_string(inner.encode(), &mut text);
+            BASE64.encode_string(inner, &mut text);
             text.push(SEPARATOR);
             append_markers(&mut versions);
         }
@@ -63,15 +64,14 @@ impl<A: Iterator<Item = io::Result<Bytes>>> PortableBackup<A> {
         // A string is encoded as its length and its bytes, so the attachment can continue the text.
         let start = codec::encode(&(&backup.cluster, text.len() as u64 + encoded_attachment_bytes));
         let other_fields = (&backup.node, backup.made_at_ms, backup.index, &backup.instances, versions);
-        let tail = codec::encode(&other_fields).slice(1..);
+        let tail = Bytes::from(codec::encode_after(Vec::new(), &other_fields, 0)).slice(1..);
         let body_bytes = (start.len() + text.len() + tail.len()) as u64 + encoded_attachment_bytes;
         let file_bytes = body_bytes + (HEADER_BYTES + CHECKSUM_BYTES) as u64;
         if file_bytes > FILE_BYTES_MAX {
             return Err(attachment);
         }
-        let head =
-            [&backup::file_header(backup::VERSION, body_bytes)[..], &start[..], text.as_bytes()].concat();
-        let (head, tail) = (Some(head.into()), Some(tail));
+        let head = [backup::file_header(backup::VERSION, body_bytes).into(), start, text.into()].into_iter();
+        let tail = Some(tail);
         Ok(Self { file_bytes, head, attachment, unencoded: Vec::new(), tail, checksum: 0 })
     }
 
@@ -90,7 +90,7 @@ impl<A: Iterator<Item = io::Result<Bytes>>> Iterator for PortableBackup<A> {
     type Item = io::Result<Bytes>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if let Some(head) = self.head.take() {
+        if let Some(head) = self.head.next() {
             return Some(Ok(self.add_to_checksum(head)));
         }
         let tail = self.tail.take()?;
@@ -105,9 +105,10 @@ impl<A: Iterator<Item = io::Result<Bytes>>> Iterator for PortableBackup<A> {
             }
             Some(Err(error)) => Err(error),
             None => {
-                let mut end = [BASE64.encode(&self.unencoded).as_bytes(), &tail[..]].concat();
-                end.extend(crc32c::crc32c_append(self.checksum, &end).to_le_bytes());
-                Ok(end.into())
+                let rest = BASE64.encode(&self.unencoded);
+                let checksum =
+                    crc32c::crc32c_append(crc32c::crc32c_append(self.checksum, rest.as_bytes()), &tail);
+                Ok([rest.as_bytes(), &tail[..], &checksum.to_le_bytes()].concat().into())
             }
         })
     }

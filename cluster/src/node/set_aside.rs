@@ -15,7 +15,13 @@ use crate::{
 
 pub(crate) fn encode_state_as_backup(node: &Node, state: &State) -> Bytes {
     let made_at = platform::wall_clock().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Backup::from_state(&node.profile, state, u64::try_from(made_at.as_millis()).unwrap_or(u64::MAX)).encode()
+    Backup::from_state(
+        &node.profile,
+        state,
+        u64::try_from(made_at.as_millis()).unwrap_or(u64::MAX),
+        usize::MAX,
+    )
+    .encode()
 }
 
 /// Saves a backup of the state including uncommitted writes, before a leader overwrites those writes.

@@ -47,7 +47,7 @@ pub(crate) struct Replica<M: StateMachine> {
     /// The time until which no periodic snapshot is taken, because a peer is receiving the current snapshot.
     pub(super) snapshots_deferred_until: Mutex<Option<Instant>>,
     /// The size of the state in the newest snapshot.
-    pub(super) snapshot_bytes: AtomicU64,
+    pub(crate) snapshot_bytes: AtomicU64,
     /// The index up to which the compaction before the last one was to purge the log.
     pub(super) overdue_purge: AtomicU64,
 }

@@ -10,7 +10,11 @@ pub use gogate_state::{
     codec::{Batch, CodecError, decode, encode, encode_in, format_of},
     decode_state, encode_state,
 };
-pub(crate) use gogate_state::{HashCheckpoints, NodeId, codec::decode_start, digest, truncate_digest};
+pub(crate) use gogate_state::{
+    HashCheckpoints, NodeId,
+    codec::{decode_start, encode_after},
+    digest, truncate_digest,
+};
 use serde::{Deserialize, Serialize};
 
 /// The position of an entry in the Raft log.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use gogate_cluster::{Cluster, state::State};
-use gogate_control::record_memory;
+use gogate_control::state_memory;
 use gogate_http::memory::{Ceiling, Claim};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
@@ -36,12 +36,12 @@ pub(crate) async fn claim_memory(failed: &str, bytes: usize) -> Result<Claim, Ap
     Claim::new(bytes).await.map_err(|error| ApiError::Unavailable(format!("{failed}: {error}")))
 }
 
-/// Refuses a change if the instances or consumers that it adds do not fit into the memory. `added` counts them.
-pub(crate) fn check_room_for_records(
+/// Refuses a change that does not fit into the memory. `growth` returns by how many bytes the change enlarges the state.
+pub(crate) fn check_state_growth(
     cluster: &Cluster,
-    added: impl FnOnce(&State) -> usize,
+    growth: impl FnOnce(&State) -> usize,
 ) -> Result<(), ApiError> {
-    cluster.read(|state| record_memory::check_room(state, added(state))).map_err(ApiError::Unavailable)
+    state_memory::check_growth(cluster, cluster.read(growth)).map_err(ApiError::Unavailable)
 }
 
 /// Like [`run_on_blocking_thread`], but fails if the node cannot make room for the `bytes` that `work` allocates.

@@ -55,6 +55,7 @@ use super::{
     published::ActiveConfigStatus,
     secrets::stored::{ENFORCEMENT_TOPIC, StoredSecrets},
     sources::{dns::Discovery, docker::derived::DerivedRoutes},
+    state_memory,
 };
 
 /// Maximum delay before retrying a configuration that failed to load. The delay grows with the compile time,
@@ -323,6 +324,7 @@ impl Publisher {
         // configuration may need.
         self.ready = None;
         self.set_placeholder_listener(false).await;
+        state_memory::trim_history(&self.cluster).await;
         let parsed = self.published.take_parsed_document(&staged.text);
         let prepared = self.validate_and_compile(staged.version, &staged.text, parsed).await;
         if let Ok(ready) = &prepared {

@@ -142,6 +142,10 @@ impl State {
             Command::Rollout { step, command } => {
                 self.apply_rollout_step(step, *command, since_tick_ms, changes)
             }
+            Command::TrimHistory { bytes_max } => {
+                self.documents.trim_history(usize::try_from(bytes_max).unwrap_or(usize::MAX));
+                Outcome::Stored
+            }
             Command::EndTrial(decision) => self.end_trial(decision),
             Command::Once { key, fingerprint, command } => {
                 if let Some(cached) = self.outcomes.get(&key, fingerprint) {

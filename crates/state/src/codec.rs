@@ -59,6 +59,16 @@ pub fn encode_in<T: Serialize>(format: u8, value: &T) -> Bytes {
     Bytes::from(append_encoded(vec![format], value))
 }
 
+/// Appends the result of [`encode`] to `bytes`. The vector grows only once, with `spare` bytes of further capacity, because each
+/// growth of a large vector needs memory for a second copy.
+#[doc(hidden)]
+pub fn encode_after<T: Serialize>(mut bytes: Vec<u8>, value: &T, spare: usize) -> Vec<u8> {
+    let size = postcard::serialize_with_flavor(value, postcard::ser_flavors::Size::default());
+    bytes.reserve_exact(1 + size.unwrap_or(0) + spare);
+    bytes.push(OLDEST);
+    append_encoded(bytes, value)
+}
+
 pub(crate) fn append_encoded<T: Serialize>(bytes: Vec<u8>, value: &T) -> Vec<u8> {
     postcard::to_extend(value, bytes).expect("serializing these types into a Vec cannot fail")
 }

@@ -191,6 +191,11 @@ pub enum Command {
         /// The document's metadata. Its `content` holds the replacements, unless they were uploaded.
         document: NewDocument,
     },
+    /// Drops old versions of the document, because they take too much of the leader's memory.
+    TrimHistory {
+        /// The size of the changed text that may remain. The newest two versions always remain.
+        bytes_max: u64,
+    },
     /// Like `Deregister`, but also increments a counter. Upgrade tests use it as a command of a future
     /// release.
     #[cfg(feature = "next-format")]
@@ -481,7 +486,7 @@ pub enum Outcome {
         /// The id of the removed node.
         node: NodeId,
     },
-    /// The chunk of an upload was stored.
+    /// The chunk of an upload was stored, or the history was trimmed.
     Stored,
     /// A chunk of a backup was accepted, and is buffered until the restore finishes.
     Gathered,

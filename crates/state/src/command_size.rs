@@ -37,7 +37,7 @@ pub fn estimated_size(command: &Command) -> usize {
             Command::StorePart { bytes, .. } => bytes.len(),
             Command::RollbackDocument { by, .. } => by.len(),
             Command::AdmitNode(node) => node.name.len(),
-            Command::ActivateDocument { .. } => 0,
+            Command::ActivateDocument { .. } | Command::TrimHistory { .. } => 0,
             Command::RefuseDocument { reason, .. } => reason.len(),
             Command::Once { key, command, .. } => key.len() + estimated_size(command),
             Command::Rollout { step, command } => codec::encode(step).len() + estimated_size(command),

@@ -251,6 +251,17 @@ impl Documents {
         Ok(())
     }
 
+    /// Returns whether a history of at most `bytes_max` would have fewer versions.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn can_trim_history(&self, bytes_max: usize) -> bool {
+        self.history.next_to_drop(bytes_max).is_some()
+    }
+
+    pub(super) fn trim_history(&mut self, bytes_max: usize) {
+        self.history.trim(bytes_max);
+    }
+
     pub(super) fn last_assigned_version(&self) -> u64 {
         self.last
     }

@@ -115,14 +115,19 @@ impl History {
         if format < EDITS_SINCE {
             return self.truncate(self.recent_count());
         }
-        while let Some(position) = self.next_to_drop() {
+        self.trim(BYTES_MAX);
+    }
+
+    /// Drops versions until their changed text fits into `bytes_max`.
+    pub(super) fn trim(&mut self, bytes_max: usize) {
+        while let Some(position) = self.next_to_drop(bytes_max) {
             self.remove(position);
         }
     }
 
     /// Replacements of the whole document count as the versions of one more part. If the history is full, the part with
     /// the most versions loses its oldest, so that a busy part cannot displace the versions of the others.
-    fn next_to_drop(&self) -> Option<usize> {
+    pub(super) fn next_to_drop(&self, bytes_max: usize) -> Option<usize> {
         let parts = || self.iter().map(|version| version.stored.part.as_deref());
         let mut counts: BTreeMap<Option<&str>, usize> = BTreeMap::new();
         parts().for_each(|part| *counts.entry(part).or_default() += 1);
@@ -131,7 +136,7 @@ impl History {
         };
         // The oldest version is not counted, because a history of a single version would need as much.
         let bytes: usize = self.0.iter().skip(1).map(|retained| retained.own_bytes).sum();
-        let dropped = if bytes > BYTES_MAX || self.0.len() > VERSIONS_MAX {
+        let dropped = if bytes > bytes_max || self.0.len() > VERSIONS_MAX {
             older_than(2).max_by_key(|(position, count)| (*count, Reverse(*position)))
         } else {
             older_than(HISTORY).find(|(_, count)| *count > PART_HISTORY)

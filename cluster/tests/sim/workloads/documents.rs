@@ -84,6 +84,12 @@ impl DocumentWorkload {
             // Ignore the proposal's result, because every node separately records whether the configuration
             // is activated or rejected.
             let _ = client.cluster.propose(Command::PutDocument(document), CALL_TIMEOUT).await;
+            if length.is_multiple_of(8) {
+                let _ = client
+                    .cluster
+                    .propose(Command::TrimHistory { bytes_max: bytes_max as u64 * 2 }, CALL_TIMEOUT)
+                    .await;
+            }
         }
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use gogate_api as api;
 use gogate_cluster::{Backup, ManageError, RestoreOptions, RestoreProgress, RestoreTimeout, state::State};
-use gogate_control::{backup, document_memory, record_memory};
+use gogate_control::{backup, state_memory};
 use gogate_http::memory::Ceiling;
 use gogate_site::backup_header::BackupHeader;
 use gogate_telemetry::clock::wall_clock_ms;
@@ -45,7 +45,9 @@ pub(crate) async fn backup(
     Request { context, head, invocation, .. }: Request<'_>,
 ) -> Result<Response, ApiError> {
     invocation.ensure_consistent().await?;
-    let (contents, sites) = site_contents::back_up(context, invocation.deadline).await?;
+    let (versions, bytes) = state_memory::plan_backup(&context.cluster);
+    let _memory = claim_memory("the backup cannot be made", bytes).await?;
+    let (contents, sites) = site_contents::back_up(context, versions, invocation.deadline).await?;
     let index = contents.index;
     let name = format!("{}-{index}.gogate-backup", context.cluster_name);
     let accepts_compact = head.headers.get(api::COMPACT_BACKUP_HEADER).is_some_and(|value| value == "true");
@@ -59,12 +61,6 @@ pub(crate) async fn backup(
         headers.insert(header::CONTENT_DISPOSITION, disposition);
     }
     Ok(response)
-}
-
-fn memory_for_restoring(backup: &Backup) -> usize {
-    let document =
-        backup.versions.last().map_or(0, |current| document_memory::for_compiling(&current.content));
-    document + backup.instances.len() * record_memory::BYTES_PER_RECORD
 }
 
 /// `POST /v1/cluster/restore`
@@ -84,8 +80,9 @@ pub(crate) async fn restore(
         Some((header, state, pack)) => (start.slice_ref(state), Some((header, start.slice_ref(pack)))),
         None => (start, None),
     };
+    let encoded_bytes = bytes.len();
     let decoding_memory =
-        claim_memory("the backup cannot be restored", bytes.len() * DECODED_SIZE_FACTOR).await?;
+        claim_memory("the backup cannot be restored", encoded_bytes * DECODED_SIZE_FACTOR).await?;
     let decoded = run_on_blocking_thread("the backup could not be read", move || {
         let (mut backup, attachment) = Backup::decode_with_attachment(&bytes)?;
         escape_literal_references(&mut backup);
@@ -97,7 +94,9 @@ pub(crate) async fn restore(
     };
     let (mut contents, attached_sites) = decoded.map_err(invalid)?;
     drop(decoding_memory);
-    let _memory = claim_memory("the backup cannot be restored", memory_for_restoring(&contents)).await?;
+    let _memory =
+        claim_memory("the backup cannot be restored", state_memory::for_restoring(&contents, encoded_bytes))
+            .await?;
     let has_sites = sites.is_some() || attached_sites.is_some();
     if let Some(pack) = attached_sites {
         site_contents::store_attached_pack(context, pack).await?;

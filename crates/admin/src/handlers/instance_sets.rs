@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use gogate_api::{self as api, SET_INSTANCES_MAX};
 use gogate_cluster::state::{Command, INSTANCE_SETS_SINCE, InstanceSet, Outcome, SetMember, State};
+use gogate_control::state_memory::{for_instance, for_record};
 
 use super::{
     required_format::require_format,
@@ -21,7 +22,7 @@ use crate::{
     once::IdempotencyKey,
     query::time_left,
     response::{Response, with_index_header},
-    work::check_room_for_records,
+    work::check_state_growth,
 };
 
 pub(crate) const PATH: &str = "/v1/services/{name}/instances";
@@ -48,8 +49,14 @@ pub(crate) async fn replace(
     if context.cluster.read(State::format) < INSTANCE_SETS_SINCE {
         require_format(call, INSTANCE_SETS_SINCE, "instance sets").await?;
     }
-    check_room_for_records(&context.cluster, |state| {
-        set.members.len() - state.registry().of_service(name).take(set.members.len()).count()
+    check_state_growth(&context.cluster, |state| {
+        let before =
+            state.registry().of_service(name).take(SET_INSTANCES_MAX).map(|own| for_instance(own)).sum();
+        set.members
+            .values()
+            .map(|member| for_record(&member.metadata, &member.tags))
+            .sum::<usize>()
+            .saturating_sub(before)
     })?;
     // Propose even a set that equals the stored set. An earlier call that timed out may still be in the log, and would
     // otherwise overwrite this one.

@@ -25,7 +25,7 @@ use crate::{
     invocation::Invocation,
     query::time_left,
     time::rfc3339,
-    work::{run_on_blocking_thread, run_with_memory},
+    work::{check_state_growth, run_on_blocking_thread, run_with_memory},
 };
 
 /// Leaves room for carriage returns, which are not stored.
@@ -62,6 +62,8 @@ pub(crate) async fn put(
     require_format(call, STORED_SECRETS_SINCE, "stored secrets").await?;
     let (store, references) = (context.stored_secrets(), references_in_use(context).await?);
     let is_in_use = references.iter().any(|reference| reference.name == name);
+    let replaced_bytes = store.value(name).map_or(0, |replaced| replaced.0.len());
+    check_state_growth(&context.cluster, |_| value.0.len().saturating_sub(replaced_bytes))?;
     if is_in_use {
         check_value(context, name, &value).await?;
     }

@@ -14,6 +14,7 @@ use gogate_config::{
 };
 use gogate_control::{
     heartbeats::Renewal,
+    state_memory::{for_instance, for_record},
     watch::{Event, Form, Notification, Watcher},
 };
 use http::{HeaderValue, StatusCode};
@@ -34,7 +35,7 @@ use crate::{
     query::time_left,
     response::{Response, json, with_index_header},
     work::acquire_full_scan_permit,
-    work::check_room_for_records,
+    work::check_state_growth,
 };
 
 /// Maximum size of a registration body in bytes.
@@ -125,8 +126,9 @@ pub(crate) fn registration_command(
     registration: Registration,
     was: Option<OwnedInstance>,
 ) -> Result<Command, ApiError> {
-    check_room_for_records(&context.cluster, |state| {
-        usize::from(state.registry().get(&registration.id).is_none())
+    check_state_growth(&context.cluster, |state| {
+        let before = state.registry().get(&registration.id).map_or(0, |own| for_instance(own));
+        for_record(&registration.metadata, &registration.tags).saturating_sub(before)
     })?;
     if !caller.is_limited() {
         return Ok(Command::Register(registration));

@@ -73,11 +73,15 @@ pub(super) async fn receive_pack(
 }
 
 /// Returns a backup of the replicated state, and the contents of its sites.
-pub(super) async fn back_up(context: &Context, deadline: Instant) -> Result<(Backup, BackupPack), ApiError> {
+pub(super) async fn back_up(
+    context: &Context,
+    versions_max: usize,
+    deadline: Instant,
+) -> Result<(Backup, BackupPack), ApiError> {
     let (backup, sites) = loop {
         let (revision, sites) =
             context.cluster.read(|state| (sites_revision(state), SiteRecord::read_all(state)));
-        let backup = context.cluster.backup(wall_clock_ms());
+        let backup = context.cluster.backup_with_versions(wall_clock_ms(), versions_max);
         if context.cluster.read(sites_revision) == revision {
             break (backup, sites);
         }

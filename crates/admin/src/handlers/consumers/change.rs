@@ -7,6 +7,7 @@ use gogate_cluster::{
     state::{CONSUMERS_SINCE, Command, LEDGER_SINCE, Outcome, State},
 };
 use gogate_consumers::{ConsumerChange, Hour, Receipt};
+use gogate_control::state_memory::for_record;
 use serde::Serialize;
 
 use crate::{
@@ -18,7 +19,7 @@ use crate::{
     once::IdempotencyKey,
     query::time_left,
     response::{Response, json_bytes, with_unreached_header},
-    work::check_room_for_records,
+    work::check_state_growth,
 };
 
 /// The result of a committed change.
@@ -87,7 +88,7 @@ pub(super) async fn commit(
             "consumers and bans require the storage format {CONSUMERS_SINCE}: upgrade every node and run `gogate cluster upgrade --finish`"
         )));
     }
-    check_room_for_records(cluster, |state| count_new_consumers(state, &change))?;
+    check_state_growth(cluster, |state| added_bytes(state, &change))?;
     let command =
         IdempotencyKey::wrap_command(call.idempotency_key(&json_bytes(request))?, Command::Consumers(change));
     match cluster.propose(command, time_left(call.deadline)).await? {
@@ -99,15 +100,25 @@ pub(super) async fn commit(
     }
 }
 
-fn count_new_consumers(state: &State, change: &ConsumerChange) -> usize {
-    let directory = &state.consumers().catalog().directory;
+/// Returns the memory of the consumers, keys and metadata that `change` adds. A change that withdraws access is never refused.
+fn added_bytes(state: &State, change: &ConsumerChange) -> usize {
+    let with_metadata = |metadata: &[(Box<str>, Box<str>)]| {
+        for_record(metadata.iter().map(|(name, value)| (name, value)), &[])
+    };
     match change {
-        ConsumerChange::Put { updates, .. } => {
-            updates.iter().filter(|update| directory.get(&update.name).is_none()).count()
-        }
-        ConsumerChange::Dated(_, changes) => {
-            changes.iter().map(|change| count_new_consumers(state, change)).sum()
-        }
+        ConsumerChange::Put { updates, .. } => updates
+            .iter()
+            .map(|update| {
+                let before = state.consumers().catalog().directory.get(&update.name);
+                if before.is_some() && update.is_disabled == Some(true) {
+                    return 0;
+                }
+                let after = with_metadata(update.metadata.as_deref().unwrap_or_default());
+                after.saturating_sub(before.map_or(0, |own| with_metadata(&own.metadata)))
+                    + size_of_val(&*update.keys)
+            })
+            .sum(),
+        ConsumerChange::Dated(_, changes) => changes.iter().map(|change| added_bytes(state, change)).sum(),
         _ => 0,
     }
 }
