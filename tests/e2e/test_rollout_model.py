@@ -112,13 +112,12 @@ class Pipeline:
         return self.call("GET", "/v1/canaries?wait_for_nodes")[0]
 
     def settle(self):
-        """Sends requests until the canary is decided, or serves alone. Returns its state."""
+        """Sends requests until the canary is decided, and returns its state."""
 
         def decided():
             for node in self.nodes * 10:
                 visit(node)
-            canary = self.canary()
-            return (canary["state"] != "running" or "the stable side has no usable endpoint" in canary["reason"]) and canary["state"]
+            return (state := self.canary()["state"]) != "running" and state
 
         return eventually("the canary is decided", decided)
 
@@ -152,8 +151,7 @@ class Pipeline:
 
     def apply_again(self):
         self.apply()
-        state = self.settle()
-        assert state == "promoted" if self.deployed.quality == "good" else state == "failed"
+        assert self.settle() == ("promoted" if self.deployed.quality == "good" else "failed")
 
     def edit_interval(self):
         self.interval_ms += 1

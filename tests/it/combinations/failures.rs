@@ -120,7 +120,7 @@ impl Case {
         match self.feature {
             Feature::Plain => {}
             Feature::Hold if self.fault == Fault::ServiceBreaks(Phase::Waiting) => {
-                service["timeouts"]["hold"] = json!("200ms")
+                service["timeouts"]["hold"] = json!("200ms");
             }
             Feature::Hold => service["timeouts"]["hold"] = json!("1h"),
             Feature::Queue => service["pool"] = json!({ "max_requests": 1 }),

@@ -95,7 +95,7 @@ impl ClientEnd {
         match self {
             Self::Http1(stream) => drop(read_through(stream, HALF_BODY).await.unwrap()),
             Self::Grpc { response, body, .. } => {
-                drop(body.insert(response.await.unwrap().into_body()).data().await.unwrap())
+                drop(body.insert(response.await.unwrap().into_body()).data().await.unwrap());
             }
         }
     }

@@ -245,7 +245,7 @@ fn an_ejection_limit_that_prevents_a_full_failover_causes_a_warning() {
         let text = format!(
             "services: {{ a: {{ outlier: {{ max_ejected_percent: {percent} }}, endpoints: {endpoints} }} }}"
         );
-        let (_, warnings) = crate::check::document_and_warnings(&text).unwrap();
+        let (_, warnings) = document_and_warnings(&text).unwrap();
         warnings.into_iter().filter_map(|warning| warning.suggestion).collect::<Vec<_>>()
     };
     assert_eq!(suggestions(66, 1), ["write max_ejected_percent: 67 if the backups can take all requests"]);

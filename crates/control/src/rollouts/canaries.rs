@@ -42,8 +42,8 @@ pub struct ActiveCanary {
     /// The release that replaces the route's own service as the stable side, if there is one.
     pub last_good: Option<Release>,
     pub(crate) step_id: StepId,
-    /// Whether the route's own service has no endpoints at all.
-    is_own_service_gone: bool,
+    /// Whether the release is among those that have been promoted last.
+    pub(super) was_promoted: bool,
 }
 
 /// The canaries of the active document.
@@ -93,10 +93,7 @@ impl Canaries {
                 definition: definition.clone(),
                 progress,
                 step_id,
-                is_own_service_gone: definition
-                    .stable_release
-                    .as_ref()
-                    .is_some_and(|own| !cluster.read(|state| own.has_endpoints(state.registry()))),
+                was_promoted: promotions.contains(&definition.release),
             }
         });
         Some(Self {
@@ -141,6 +138,12 @@ impl Canaries {
         })
     }
 
+    /// Returns the command that makes the releases that were promoted before `canary` left the document its stable side again.
+    pub(super) fn revive_promotions(&self, canary: &ActiveCanary) -> Option<Command> {
+        let write = past_canaries::revive_promotions(&self.records, &canary.definition.last_good_service())?;
+        Some(Command::WriteRecords(vec![write]))
+    }
+
     fn write_progress(&self, canary: &ActiveCanary, phase: Phase, reason: String) -> RecordWrite {
         let revision = self.records.get(Table::Canaries, &canary.route).map_or(0, |record| record.revision);
         Progress::new(&canary.definition, self.has_releases, phase, reason)
@@ -183,15 +186,6 @@ impl Canaries {
             });
         }
         // The removals come first, because they can concern the same routes.
-        if writes.is_empty() && self.has_releases {
-            let orphans = self.active.iter().filter(|canary| canary.is_own_service_gone);
-            let services: BTreeSet<_> = orphans.map(|canary| canary.definition.last_good_service()).collect();
-            writes.extend(
-                services
-                    .iter()
-                    .filter_map(|service| past_canaries::revive_promotions(&self.records, service)),
-            );
-        }
         if writes.is_empty() && self.has_releases {
             let lacks_record = |canary: &&ActiveCanary| match canary.step_id.revision {
                 0 => canary.progress.phase == Phase::Promoted,

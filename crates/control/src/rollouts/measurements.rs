@@ -1,6 +1,10 @@
 //! The measurements that nodes report to each other, and their sum over the cluster.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use gogate_cluster::Cluster;
@@ -30,6 +34,9 @@ pub(super) struct NodeMeasurements {
     pub(super) changes: BTreeMap<u64, ChangeMeasurements>,
     /// The current step of each running canary, by route.
     pub(super) steps: BTreeMap<Arc<str>, (StepId, StepMeasurements)>,
+    /// The routes in `steps` whose stable side has no usable endpoint.
+    #[serde(default)]
+    pub(super) without_stable_side: BTreeSet<Arc<str>>,
 }
 
 /// The responses shortly before and after the activation of a version.
@@ -82,6 +89,12 @@ impl Measurements {
             sum.after.add(&change.after);
         }
         changes
+    }
+
+    /// Returns whether the canary's stable side is down, and has served no request in the current step.
+    pub(super) fn is_stable_side_gone(&self, canary: &ActiveCanary) -> bool {
+        self.0.iter().any(|node| node.without_stable_side.contains(canary.route.as_str()))
+            && self.current_step(canary).stable.counts.total == 0
     }
 
     /// Returns the summed measurements of the canary's current step.

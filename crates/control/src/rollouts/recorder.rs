@@ -121,20 +121,24 @@ impl Recording {
             change.age += elapsed;
             change.age < CHANGE_AGE_MAX
         });
+        self.measurements.without_stable_side.clear();
         for split in table.canaries() {
             let Some((_, step)) = self.measurements.steps.get_mut(&split.route) else { continue };
             step.age += elapsed;
+            let is_stable_up = split.can_stable_side_serve(&table.upstreams);
+            if !is_stable_up {
+                self.measurements.without_stable_side.insert(Arc::clone(&split.route));
+            }
             step.has_endpoints = split.has_endpoints(&table.upstreams);
             if !step.has_endpoints {
                 continue;
             }
             step.elapsed += elapsed;
-            // The errors of a stable side that is down must not excuse those of the canary.
-            let is_stable_up = split.can_stable_side_serve(&table.upstreams);
             for row in outcomes.iter().filter(|row| row.route == split.route && !row.service.is_empty()) {
                 if *row.service == *split.settings.service {
                     step.canary.add(&row.outcomes);
                 } else if is_stable_up {
+                    // The errors of a stable side that is down must not excuse those of the canary.
                     step.stable.add(&row.outcomes);
                 }
             }

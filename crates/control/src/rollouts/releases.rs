@@ -77,6 +77,10 @@ impl Promotions {
             .or_else(|| self.last_good(canary))
     }
 
+    pub(super) fn contains(&self, release: &Release) -> bool {
+        self.newest_first.iter().any(|promotion| promotion.release.includes(release))
+    }
+
     pub(super) fn settings_of(&self, release: &Release) -> Option<&ReleaseSettings> {
         self.newest_first.iter().find(|promotion| promotion.release == *release)?.settings.as_ref()
     }

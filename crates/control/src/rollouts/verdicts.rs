@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use gogate_cluster::state::{Cause, Command};
+use gogate_telemetry::outcomes::ErrorClass;
 
 use super::{
     canaries::{ActiveCanary, Canaries},
@@ -60,6 +61,25 @@ impl<'a> Cohort<'a> {
         Self { members, step, result, reason }
     }
 
+    /// Ends the wait of a canary that has nothing to be compared with, because an edit or a rollback has started it again after the
+    /// earlier releases were stopped. A release that was never promoted keeps waiting.
+    fn decision_without_stable_side(
+        &self,
+        canaries: &Canaries,
+        measurements: &Measurements,
+    ) -> Option<Command> {
+        let first = self.members.iter().find(|member| measurements.is_stable_side_gone(member))?;
+        let (step, settings) = (measurements.current_step(first), &first.definition.settings);
+        let is_working = step.elapsed >= settings.interval
+            && step.canary.counts.total > 0
+            && step.canary.counts.share(ErrorClass::Server) <= settings.max_error_increase.fraction();
+        if first.was_promoted && is_working {
+            let reason = "it has been promoted before, and the stable side is not running".to_owned();
+            return canaries.transition(&self.members, Phase::Promoted, Cause::Healthy, reason);
+        }
+        canaries.revive_promotions(first)
+    }
+
     fn decision(mut self, canaries: &'a Canaries) -> Option<Command> {
         let first = self.members[0];
         let (settings, step) = (&first.definition.settings, self.step);
@@ -88,5 +108,9 @@ impl<'a> Cohort<'a> {
 pub(super) fn due_decisions(canaries: &Canaries, measurements: &Measurements) -> Vec<Command> {
     let mut cohorts = judge_cohorts(canaries, measurements);
     cohorts.sort_by_key(|cohort| !matches!(cohort.result, StepResult::Failed(_)));
-    cohorts.into_iter().filter_map(|cohort| cohort.decision(canaries)).collect()
+    let decide = |cohort: Cohort<'_>| match cohort.result {
+        StepResult::Pending => cohort.decision_without_stable_side(canaries, measurements),
+        StepResult::Passed | StepResult::Failed(_) => cohort.decision(canaries),
+    };
+    cohorts.into_iter().filter_map(decide).collect()
 }
