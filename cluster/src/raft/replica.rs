@@ -7,7 +7,7 @@ use std::{
 };
 
 use gogate_proto::v1;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use tokio::{sync::watch, time::Instant};
 
 use super::{
@@ -134,7 +134,7 @@ impl<M: StateMachine> Replica<M> {
         if self.is_behind() {
             let mut held = self.held.write();
             held.note_commit(index, at);
-            self.update_served(&mut held);
+            self.update_served(held);
         }
     }
 
@@ -148,14 +148,16 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Makes the applied state the served one, unless this node is still behind.
-    fn update_served(&self, held: &mut HeldState<M>) {
+    fn update_served(&self, mut held: RwLockWriteGuard<'_, HeldState<M>>) {
         let applied = *self.applied.borrow();
         if held.release_if_caught_up(applied) {
             self.is_behind.send_replace(false);
             M::publish(&self.subscriptions, self.read(M::replacement_changes));
         }
         if held.state().is_none() {
-            self.served.send_replace(applied);
+            // A watcher may read the state while it borrows the index, so sending under the lock could deadlock.
+            drop(held);
+            self.served.send_modify(|served| *served = applied.max(*served));
         }
     }
 
@@ -175,7 +177,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Announces `changes`, after which the state contains the entry `index`.
-    fn publish(&self, held: &mut HeldState<M>, changes: M::Changes, index: u64) {
+    fn publish(&self, mut held: RwLockWriteGuard<'_, HeldState<M>>, changes: M::Changes, index: u64) {
         if held.state().is_none() {
             M::publish(&self.subscriptions, changes);
         }
@@ -258,7 +260,7 @@ impl<M: StateMachine> Replica<M> {
         let mut changes = M::Changes::default();
         let mut outcomes = Vec::with_capacity(entries.len());
         let (mut checkpoint, last) = (None, entries.last().map_or(0, |entry| entry.position.index));
-        let mut held = self.held.write();
+        let held = self.held.write();
         {
             let mut state = self.state.write();
             let mut recent_hashes = self.recent_hashes.lock();
@@ -271,8 +273,7 @@ impl<M: StateMachine> Replica<M> {
                 }
             }
         }
-        self.publish(&mut held, changes, last);
-        drop(held);
+        self.publish(held, changes, last);
         if let Some((index, state)) = checkpoint {
             let replica = self.clone();
             // Hash the state in the background. Until that finishes, divergence checks use the previous state
@@ -294,13 +295,13 @@ impl<M: StateMachine> Replica<M> {
         if let Some(applied) = applied {
             recent_hashes.push(rolling_log_hash(&state, applied));
         }
-        let (changes, mut held) = (state.replacement_changes(), self.held.write());
+        let (changes, held) = (state.replacement_changes(), self.held.write());
         {
             let mut current = self.state.write();
             *self.recent_hashes.lock() = recent_hashes;
             *current = state;
         }
-        self.publish(&mut held, changes, applied.map_or(0, |applied| applied.index));
+        self.publish(held, changes, applied.map_or(0, |applied| applied.index));
     }
 }
 

@@ -73,3 +73,20 @@ async fn the_memory_log_passes_the_openraft_storage_suite() {
 async fn the_sled_log_passes_the_openraft_storage_suite() {
     Suite::test_all(TestStoreBuilder { sled: true }).await.unwrap();
 }
+
+#[test]
+fn a_watcher_can_read_the_state_while_it_borrows_the_served_index() {
+    let replica = Arc::new(Replica::<State>::new(Subscriptions::new(Default::default())));
+    let (served, applied, (sender, result)) =
+        (replica.served(), replica.applied(), std::sync::mpsc::channel());
+    let _borrowed = served.borrow();
+    let writer = Arc::clone(&replica);
+    std::thread::spawn(move || writer.replace_state(State::default(), None));
+    std::thread::spawn(move || {
+        while !applied.has_changed().unwrap() {
+            std::thread::yield_now();
+        }
+        sender.send(replica.read_served(State::index))
+    });
+    assert_eq!(result.recv_timeout(std::time::Duration::from_secs(60)), Ok(0));
+}
