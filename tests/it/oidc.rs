@@ -359,6 +359,7 @@ fn a_watch_reverts_a_wrong_client_secret() {
     let (cluster, provider, node) = start(1);
     Browser::logged_in(node, &provider);
     let version = crate::rollouts::put(&cluster, "?watch=1h", &document(&provider).replace("hush", "wrong"));
+    provider.state.lock().refusal = Some((401, "invalid_client"));
     for _ in 0..8 {
         let mut browser = Browser::default();
         let callback = browser.begin_login(node, &provider, "/app");

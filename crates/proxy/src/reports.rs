@@ -93,12 +93,19 @@ impl Proxy {
         outcomes
     }
 
-    /// Connects to the endpoints of a route's canary, so that this node knows whether they are running.
+    /// Connects to the endpoints of a route's canary, and if necessary of its stable side, so that this node knows whether they are running.
     #[doc(hidden)]
     pub async fn check_canary(&self, route: &str) {
         let table = self.table();
         if let Some(split) = table.canaries().iter().find(|split| *split.route == *route) {
             check_connections(&table.upstreams[split.canary.upstream], self.forbidden()).await;
+            if !split.can_canary_serve(&table.upstreams) {
+                check_connections(
+                    &table.upstreams[split.stable_side(&table.upstreams).upstream],
+                    self.forbidden(),
+                )
+                .await;
+            }
         }
     }
 

@@ -11,7 +11,7 @@ use tokio::{
     task::JoinSet,
 };
 
-/// Each body consists of two of these.
+/// The first half of each body.
 const HALF_BODY: &str = "half";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,7 +64,7 @@ impl ClientEnd {
         let mut stream = TcpStream::connect(gateway).await.unwrap();
         let (method, rest) = match kind {
             Kind::Get => ("GET", "Connection: close\r\n\r\n"),
-            Kind::Post => ("POST", "Connection: close\r\nContent-Length: 8\r\n\r\nhalf"),
+            Kind::Post => ("POST", "Connection: close\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n"),
             Kind::WebSocket => ("GET", "Connection: close, upgrade\r\nUpgrade: websocket\r\n\r\n"),
             Kind::Grpc => {
                 let (mut sender, connection) = h2::client::handshake(stream).await.unwrap();
@@ -86,7 +86,7 @@ impl ClientEnd {
     /// Sends the rest of the body. That fails harmlessly if the gateway has already responded.
     pub async fn finish_upload(&mut self) {
         match self {
-            Self::Http1(stream) => drop(stream.write_all(HALF_BODY.as_bytes()).await),
+            Self::Http1(stream) => drop(stream.write_all(b"4\r\nrest\r\n0\r\n\r\n").await),
             Self::Grpc { upload, .. } => drop(upload.send_data(HALF_BODY.into(), true)),
         }
     }
@@ -135,7 +135,7 @@ impl ServiceEnd {
 
     pub async fn read_upload(&mut self) {
         match self {
-            Self::Http1(stream) => drop(read_through(stream, &HALF_BODY.repeat(2)).await.unwrap()),
+            Self::Http1(stream) => drop(read_through(stream, "rest").await.unwrap()),
             Self::Grpc { upload, .. } => while upload.data().await.transpose().unwrap().is_some() {},
         }
     }

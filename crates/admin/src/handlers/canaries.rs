@@ -1,7 +1,8 @@
 //! `/v1/canaries`: lists the canaries, and lets an operator overrule the cluster's judgement.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use futures_util::future::join_all;
 use gogate_api as api;
 use gogate_cluster::state::{Cause, Outcome, RecordRefusal, Refusal, Table};
 use gogate_config::problem::shown;
@@ -10,13 +11,17 @@ use gogate_control::rollouts::{
     progress::Phase,
     verdicts::judge_cohorts,
 };
-use gogate_proxy::RoutingTable;
+use gogate_proxy::{CanarySplit, RoutingTable};
 use tokio::time::Instant;
 
 use super::{rollouts::cached_measurements, services::outcome_to_error};
 use crate::{
     context::Context, error::ApiError, invocation::Invocation, once::IdempotencyKey, query::time_left,
 };
+
+/// A listing tries to connect to at most this many promoted canaries that are down, for at most this long.
+const RECHECKS_MAX: usize = 8;
+const RECHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// `GET /v1/canaries`
 pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::Canary>, ApiError> {
@@ -27,6 +32,12 @@ pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::Canary>, ApiEr
         }
     }
     let table = call.context.proxy.table();
+    // Without requests or a health check, nothing else shows that a promoted canary has been started.
+    let stopped =
+        canaries.active.iter().filter(|own| own.progress.phase == Phase::Promoted && is_down(own, &table));
+    let checks =
+        join_all(stopped.take(RECHECKS_MAX).map(|canary| call.context.proxy.check_canary(&canary.route)));
+    drop(tokio::time::timeout(RECHECK_TIMEOUT, checks).await);
     let describe = |canary: &ActiveCanary| {
         let reason = figures.get(&canary.route).unwrap_or(&canary.progress.reason);
         to_api_canary(canary, canary.progress.phase, reason.clone(), &table)
@@ -92,7 +103,7 @@ pub(crate) async fn set_phase(
 fn check_new_side_can_serve(context: &Context, canary: &ActiveCanary, phase: Phase) -> Result<(), ApiError> {
     let (Some(last_good), release) = (&canary.last_good, &canary.definition.release) else { return Ok(()) };
     let problem = match (canary.progress.phase == Phase::Promoted, phase == Phase::Promoted) {
-        (false, true) if lacks_endpoints(canary, &context.proxy.table()) => {
+        (false, true) if leaves_requests_to_stable_side(canary, &context.proxy.table()) => {
             format!(
                 "`{release}` has no healthy endpoints, so it cannot replace `{last_good}`: see `gogate backends`"
             )
@@ -105,12 +116,21 @@ fn check_new_side_can_serve(context: &Context, canary: &ActiveCanary, phase: Pha
     Err(ApiError::Refused(format!("{problem}; nothing was changed")))
 }
 
-/// Returns whether the canary has no healthy endpoints on this node.
-fn lacks_endpoints(canary: &ActiveCanary, table: &RoutingTable) -> bool {
-    table
-        .canaries()
-        .iter()
-        .any(|split| *split.route == *canary.route && !split.can_canary_serve(&table.upstreams))
+fn split_of<'a>(canary: &ActiveCanary, table: &'a RoutingTable) -> Option<&'a Arc<CanarySplit>> {
+    table.canaries().iter().find(|split| *split.route == *canary.route)
+}
+
+/// Returns whether the canary has no usable endpoint on this node.
+fn is_down(canary: &ActiveCanary, table: &RoutingTable) -> bool {
+    split_of(canary, table).is_some_and(|split| !split.can_canary_serve(&table.upstreams))
+}
+
+/// Returns whether the canary has no healthy endpoint, or is down while the stable side works.
+fn leaves_requests_to_stable_side(canary: &ActiveCanary, table: &RoutingTable) -> bool {
+    let upstreams = &table.upstreams;
+    is_down(canary, table)
+        && split_of(canary, table)
+            .is_some_and(|split| !split.has_endpoints(upstreams) || split.can_stable_side_serve(upstreams))
 }
 
 async fn active_canaries(call: Invocation<'_>) -> Result<Canaries, ApiError> {
@@ -126,8 +146,8 @@ fn to_api_canary(
     table: &RoutingTable,
 ) -> api::Canary {
     let (definition, settings) = (&canary.definition, &canary.definition.settings);
-    let is_unserved = phase == Phase::Promoted && lacks_endpoints(canary, table);
-    let split = table.canaries().iter().find(|split| *split.route == *canary.route);
+    let is_unserved = phase == Phase::Promoted && is_down(canary, table);
+    let split = split_of(canary, table);
     let replaces_stable_side = phase != Phase::Promoted
         && split.is_some_and(|split| !split.is_promoted() && split.percent(&table.upstreams) == 100);
     if replaces_stable_side {
@@ -150,7 +170,7 @@ fn to_api_canary(
         last_good_release: last_good.map(ToString::to_string),
         release: definition.release.to_string(),
         state: phase.name().into(),
-        percent: if is_unserved {
+        percent: if is_unserved && leaves_requests_to_stable_side(canary, table) {
             0
         } else if replaces_stable_side {
             100

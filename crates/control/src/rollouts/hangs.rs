@@ -22,11 +22,14 @@ impl Hang {
         new: &ResponseCounts,
         has_risen: impl Fn(Proportion, Proportion, Duration) -> bool,
     ) -> Option<Self> {
+        let all_new = new.waits.beyond(Duration::ZERO).sample_size;
         WAIT_THRESHOLDS.into_iter().rev().find_map(|threshold| {
             let [[old_long, old], [new_long, new]] = [old, new].map(|counts| {
                 let waits = counts.waits.beyond(threshold);
                 [waits.long, waits.unanswered].map(|count| Proportion { count, total: waits.sample_size })
             });
+            // A request whose client left early counts as short here, so that leaving cannot raise the share of long requests.
+            let new_long = Proportion { total: all_new, ..new_long };
             (has_risen(new_long, old_long, threshold) && has_risen(new, old, threshold)).then_some(Self {
                 threshold,
                 old,

@@ -112,7 +112,8 @@ impl Http3Request {
             let mut quic = self.quic.borrow_mut();
             let read = quic.read(self.id);
             self.is_reset = read.is_err();
-            (self.input, self.is_finished) = read.map_err(|_| ParseError::Request(BROKEN_REQUEST))?;
+            (self.input, self.is_finished) =
+                read.map_err(|_| ParseError::Request(ProxyError::BROKEN_REQUEST_BODY))?;
             if self.input.is_empty() && !self.is_finished {
                 quic.wake_on(self.id, Interest::Read, cx);
                 return Poll::Pending;
@@ -134,9 +135,9 @@ impl Http3Request {
             None => Some(None),
         };
         if frame.is_none() {
-            self.peeked = Some(Err(BROKEN_REQUEST));
+            self.peeked = Some(Err(ProxyError::BROKEN_REQUEST_BODY));
         }
-        Poll::Ready(frame.ok_or(BROKEN_REQUEST).transpose())
+        Poll::Ready(frame.ok_or(ProxyError::BROKEN_REQUEST_BODY).transpose())
     }
 
     /// Counts body bytes. Returns `None` if the body is known to exceed its `Content-Length`.

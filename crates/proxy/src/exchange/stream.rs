@@ -96,8 +96,6 @@ impl ClientStream {
 
     /// Polls for the next frame of the request body.
     pub(crate) fn poll_frame(&self, cx: &Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ProxyError>>> {
-        const BROKEN_BODY_ERROR: ProxyError =
-            ProxyError::Malformed("the request body is broken or ended early");
         if self.awaits_continue.replace(false) {
             self.send_informational(StatusCode::CONTINUE, &HeaderMap::new());
         }
@@ -105,7 +103,8 @@ impl ClientStream {
             return Poll::Ready(None);
         }
         let mut session = self.session.borrow_mut();
-        let frame = ready!(session.poll_body(self.id, cx)).map_err(|StreamResetError| BROKEN_BODY_ERROR)?;
+        let frame = ready!(session.poll_body(self.id, cx))
+            .map_err(|StreamResetError| ProxyError::BROKEN_REQUEST_BODY)?;
         let bytes = frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len);
         self.left.set(self.left.get().map(|left| left.saturating_sub(bytes as u64)));
         self.has_ended.set(session.is_read(self.id));
