@@ -77,6 +77,7 @@ mod oidc;
 mod oidc_provider;
 mod open_ports;
 mod openapi;
+mod outcomes;
 mod paced;
 mod pages;
 mod part_changes;

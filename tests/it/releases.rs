@@ -333,3 +333,25 @@ fn a_promotion_reports_a_canary_whose_process_has_never_started() {
     assert!(canary["reason"].as_str().unwrap().contains("has no healthy endpoints"), "{canary}");
     assert_eq!(responders(&cluster), "1");
 }
+
+#[test]
+fn an_aborted_release_stays_out_after_two_rollbacks_and_while_the_stable_side_drops_requests() {
+    let (cluster, [one, three]) = (TestCluster::start(1), ["1", "3"].map(TestService::start));
+    let two = TestService::with_raw_response("");
+    let versions = [(&two, "promote"), (&three, "abort")].map(|(release, action)| {
+        let version = put(&cluster, "", &with_addresses(&one, &[release], &["shop"]).to_string());
+        decide(&cluster, action);
+        version
+    });
+    for version in versions {
+        cluster.write_once(
+            0,
+            "POST",
+            "/v1/config/rollback",
+            &json!({ "version": version }).to_string(),
+            &[200],
+        );
+    }
+    assert_eq!(states(&cluster), ["aborted"]);
+    assert!((0..20).all(|_| get(cluster.web(0), "/shop").unwrap().status == 502));
+}

@@ -8,7 +8,7 @@ use std::{net::SocketAddr, process::Command, time::Duration};
 use futures_util::{StreamExt, stream};
 use gogate::config::sha256_hex;
 use serde_json::{Value, json};
-use tokio::{net::TcpListener, sync::watch, time::timeout};
+use tokio::{io::AsyncReadExt, net::TcpListener, sync::watch, time::timeout};
 
 use super::{
     accounting::series,
@@ -80,7 +80,7 @@ fn all_cases() -> Vec<Case> {
         [Fault::ClientLeaves, Fault::ServiceBreaks, Fault::ServiceHangs].map(|fault| phases.map(fault));
     let mut cases = Vec::new();
     for feature in [Plain, Hold, Queue, Sticky, Buffer, Cache, Retries, Processor] {
-        for kind in [Kind::Get, Kind::Post, Kind::WebSocket, Kind::Grpc] {
+        for kind in [Kind::Get, Kind::Post, Kind::EventStream, Kind::WebSocket, Kind::Grpc] {
             let is_possible = |fault: &Fault| match fault {
                 _ if feature == Buffer && kind == Kind::Grpc => false,
                 Fault::ClientLeaves(Phase::Waiting) => matches!(feature, Hold | Queue),
@@ -145,7 +145,8 @@ impl Case {
             {
                 (true, false)
             }
-            // A gRPC stream may simply have nothing to send.
+            // A stream may simply have nothing to send.
+            Fault::ServiceHangs(Phase::ResponseBody) if self.kind == Kind::EventStream => (true, false),
             Fault::ServiceHangs(Phase::ResponseBody) if self.kind == Kind::Grpc => (false, false),
             Fault::ServiceBreaks(_) | Fault::ServiceHangs(_) => (false, true),
         }
@@ -177,8 +178,12 @@ impl Case {
             .filter(|_| self.fault != Fault::ServiceBreaks(Phase::Waiting));
         for count in 1..=REPETITIONS {
             // The service's end stays open until the request is counted, because closing it would be another fault.
-            let _service = self.send_request(node, listener.as_ref()).await;
+            let service = self.send_request(node, listener.as_ref()).await;
             self.await_metric(node, "gogate_requests_total", count).await;
+            // An event stream is counted when it opens, so only the end of its connection shows that it is settled.
+            if let Some(ServiceEnd::Http1(mut stream)) = service.filter(|_| self.kind == Kind::EventStream) {
+                drop(stream.read_to_end(&mut Vec::new()).await);
+            }
         }
         REPETITIONS
     }
@@ -208,7 +213,7 @@ impl Case {
                 client.read_first_half().await;
             }
             if phase.is_none() {
-                service.finish_response().await;
+                service.finish_response(self.kind).await;
             }
         }
         service.take_if(|_| matches!(self.fault, Fault::ServiceBreaks(_)));
@@ -264,7 +269,7 @@ impl Case {
 
     async fn finish_bystander(&self, (client, mut service): (ClientEnd, ServiceEnd)) {
         service.begin_response(self.kind).await;
-        service.finish_response().await;
+        service.finish_response(self.kind).await;
         client.read_to_end().await;
     }
 }

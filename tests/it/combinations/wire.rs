@@ -18,6 +18,7 @@ const HALF_BODY: &str = "half";
 pub enum Kind {
     Get,
     Post,
+    EventStream,
     WebSocket,
     Grpc,
 }
@@ -63,7 +64,7 @@ impl ClientEnd {
     pub async fn begin(kind: Kind, gateway: SocketAddr, path: &str, key: &str) -> Self {
         let mut stream = TcpStream::connect(gateway).await.unwrap();
         let (method, rest) = match kind {
-            Kind::Get => ("GET", "Connection: close\r\n\r\n"),
+            Kind::Get | Kind::EventStream => ("GET", "Connection: close\r\n\r\n"),
             Kind::Post => ("POST", "Connection: close\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n"),
             Kind::WebSocket => ("GET", "Connection: close, upgrade\r\nUpgrade: websocket\r\n\r\n"),
             Kind::Grpc => {
@@ -145,11 +146,13 @@ impl ServiceEnd {
         match self {
             Self::Http1(stream) => {
                 let head = if kind == Kind::WebSocket {
-                    "101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket"
+                    "101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n"
+                } else if kind == Kind::EventStream {
+                    "200 OK\r\nConnection: close\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n8"
                 } else {
-                    "200 OK\r\nConnection: close\r\nContent-Length: 8"
+                    "200 OK\r\nConnection: close\r\nContent-Length: 8\r\n"
                 };
-                stream.write_all(format!("HTTP/1.1 {head}\r\n\r\n{HALF_BODY}").as_bytes()).await.unwrap();
+                stream.write_all(format!("HTTP/1.1 {head}\r\n{HALF_BODY}").as_bytes()).await.unwrap();
             }
             Self::Grpc { respond, body, .. } => {
                 let head = Response::builder().header("content-type", "application/grpc").body(()).unwrap();
@@ -160,10 +163,11 @@ impl ServiceEnd {
         }
     }
 
-    pub async fn finish_response(&mut self) {
+    pub async fn finish_response(&mut self, kind: Kind) {
         match self {
             Self::Http1(stream) => {
-                stream.write_all(HALF_BODY.as_bytes()).await.unwrap();
+                let end = if kind == Kind::EventStream { "rest\r\n0\r\n\r\n" } else { "rest" };
+                stream.write_all(end.as_bytes()).await.unwrap();
                 // The gateway may have closed the connection already.
                 let _ = stream.shutdown().await;
             }

@@ -154,7 +154,12 @@ impl Canaries {
     fn update_promotions(&self, phase_of: impl Fn(&ActiveCanary) -> Phase) -> Vec<RecordWrite> {
         let mut groups: BTreeMap<String, Vec<_>> = BTreeMap::new();
         for canary in self.active.iter().filter(|_| self.has_releases) {
-            let member = (&canary.definition, phase_of(canary) == Phase::Promoted);
+            // A release that new settings have started again stays the last good one, unless it fails or is aborted.
+            let (phase, promotions) = (phase_of(canary), Promotions::read(&self.records, &canary.definition));
+            if matches!(phase, Phase::Running(_)) && !promotions.has_promoted(&canary.definition) {
+                continue;
+            }
+            let member = (&canary.definition, phase == Phase::Promoted);
             groups.entry(canary.definition.last_good_service()).or_default().push(member);
         }
         groups

@@ -11,7 +11,7 @@ use gogate_telemetry::outcomes::{ErrorClass, Outcomes};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    hangs::{Hang, suspicious_backlog},
+    hangs::{BACKLOG_DELAY_MAX, Hang, suspicious_backlog},
     statistics::{is_clearly_worse, share_of_total, tolerance},
 };
 
@@ -125,7 +125,9 @@ impl StepMeasurements {
             )
         } else if self.elapsed < settings.interval {
             format!("{} s left in this step", (settings.interval - self.elapsed).as_secs() + 1)
-        } else if let Some(count) = suspicious_backlog(stable, canary, increase) {
+        } else if let Some(count) = suspicious_backlog(stable, canary, increase)
+            && self.elapsed < settings.interval + BACKLOG_DELAY_MAX
+        {
             format!("waiting for {count} requests that the canary has not answered yet")
         } else if suspect.is_some()
             || excess > 0.0

@@ -30,9 +30,6 @@ const UNANSWERED_TOLERANCE: f64 = 0.05;
 const QUICKLY_ABANDONED_TOLERANCE: f64 = 0.8;
 const PATIENT_WAIT: Duration = Duration::from_millis(900);
 
-/// A watch lasts up to this much longer while many requests wait for a response. That exceeds the default of `timeouts.request`.
-pub(super) const WATCH_EXTENSION_MAX: Duration = Duration::from_secs(70);
-
 /// The tolerated share of errors on a route that had no requests before the change.
 const NEW_TRAFFIC_TOLERANCE: f64 = 0.5;
 

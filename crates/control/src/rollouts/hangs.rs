@@ -7,6 +7,10 @@ use gogate_telemetry::{outcomes::ResponseCounts, waits::WAIT_THRESHOLDS};
 
 use super::statistics::{ERRORS_MIN, Proportion};
 
+/// A watch or a step lasts up to this much longer while many requests wait for a response. That exceeds the default timeouts, so
+/// requests that still wait then are long polls or streams.
+pub(super) const BACKLOG_DELAY_MAX: Duration = Duration::from_secs(70);
+
 /// The requests that were abandoned after a long wait, in a baseline and in the sample that is judged.
 pub(super) struct Hang {
     threshold: Duration,

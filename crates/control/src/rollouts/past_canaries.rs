@@ -99,9 +99,13 @@ pub(super) fn restored_progress(
         // The leader moves a record to the other table only in its next round after the change.
         let unmoved = Progress::stored(records, route).filter(|progress| progress.belongs_to(canary));
         let progress = unmoved.or_else(|| retained_progress(records, route, canary, version));
-        writes.extend(
-            progress.filter(|own| !matches!(own.phase, Phase::Running(_))).map(|own| own.to_write(route)),
-        );
+        if let Some(result) = progress.filter(|own| !matches!(own.phase, Phase::Running(_))) {
+            // The leader cannot retain the result that this write replaces, and a second rollback needs it.
+            let replaced = Progress::stored(records, route).filter(|own| !own.belongs_to(canary));
+            writes
+                .extend(replaced.and_then(|own| retain(route, own, state.documents().current_version() + 1)));
+            writes.push(result.to_write(route));
+        }
         services.insert(canary.last_good_service());
     }
     let in_use: BTreeSet<_> = current.canaries.values().map(CanaryDefinition::last_good_service).collect();

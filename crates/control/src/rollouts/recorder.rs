@@ -10,7 +10,7 @@ use gogate_cluster::{
     state::{State, Table},
 };
 use gogate_proxy::{Proxy, RoutingTable};
-use gogate_telemetry::outcomes::RouteOutcomes;
+use gogate_telemetry::outcomes::{ErrorClass, RouteOutcomes};
 use parking_lot::Mutex;
 use tokio::{
     task::spawn_blocking,
@@ -137,7 +137,9 @@ impl Recording {
             for row in outcomes.iter().filter(|row| row.route == split.route && !row.service.is_empty()) {
                 if *row.service == *split.settings.service {
                     step.canary.add(&row.outcomes);
-                } else if is_stable_up {
+                } else if is_stable_up
+                    || row.outcomes.counts.errors(ErrorClass::Server) < row.outcomes.counts.total
+                {
                     // The errors of a stable side that is down must not excuse those of the canary.
                     step.stable.add(&row.outcomes);
                 }

@@ -16,7 +16,8 @@ use gogate_config::{
 use gogate_telemetry::clock::wall_clock_ms;
 
 use super::{
-    change_analysis::{ChangeScope, TrafficCounts, WATCH_EXTENSION_MAX},
+    change_analysis::{ChangeScope, TrafficCounts},
+    hangs::BACKLOG_DELAY_MAX,
     measurements::Measurements,
     outline::{Outline, OutlineCache},
     past_canaries::{restored_progress, with_restored_progress},
@@ -120,7 +121,7 @@ impl ActiveTrial {
         }
         let (scope, since) = (self.scope(), measurements.since_watched(self.trial.version));
         let is_extended = || {
-            let extension_ms = WATCH_EXTENSION_MAX.as_millis() as u64;
+            let extension_ms = BACKLOG_DELAY_MAX.as_millis() as u64;
             self.trial.watch_left_ms(self.now_ms.saturating_sub(extension_ms)) > Some(0)
                 && scope.awaits_responses(&since)
         };

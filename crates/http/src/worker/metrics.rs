@@ -259,9 +259,14 @@ impl WorkerMetrics {
         self.pending_outcomes(route).logins.get_or_insert_default().record(evidence, duration);
     }
 
-    /// Counts the failure of a long-lived stream, which was counted as a success when it began.
-    pub fn count_broken_stream(&self, route: &Rc<RouteMetrics>) {
-        self.pending_outcomes(route).uncached.counts.add_truncated(1);
+    /// Counts the end of a stream, which has already been counted as a response.
+    pub fn count_stream_end(&self, route: &Rc<RouteMetrics>, evidence: Evidence, duration: Duration) {
+        let counts = &mut self.pending_outcomes(route).uncached.counts;
+        match evidence {
+            Evidence::Abandonment => counts.waits.record_abandoned(duration),
+            Evidence::Response(Some(ErrorClass::Server)) => counts.add_truncated(1),
+            Evidence::Response(_) => counts.waits.record_answered(duration),
+        }
     }
 
     /// Changes the number of the route's requests that wait for a response from their service.

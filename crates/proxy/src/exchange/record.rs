@@ -50,9 +50,6 @@ use crate::{
 /// Maximum number of characters stored of a failed request's host and path.
 const STORED_PATH_CHARS_MAX: usize = 256;
 
-/// The failure of an older stream does not count against a change, because the stream may have begun long before that change.
-const JUDGED_STREAM_AGE_MAX: Duration = Duration::from_secs(30);
-
 /// The status recorded if the client disconnects before the response, as in nginx.
 const CLIENT_DISCONNECTED_STATUS: u16 = 499;
 
@@ -427,11 +424,20 @@ impl Record {
     /// nothing to send.
     pub(crate) fn record_truncation(&mut self, has_timed_out: bool) {
         self.reason = UPSTREAM_ABORTED_REASON;
-        if !self.is_stream {
+        if !(self.is_stream && has_timed_out) {
             self.settlement.set_outcome(Outcome::FailedAfterOutput);
-        } else if !has_timed_out && self.started.elapsed() < JUDGED_STREAM_AGE_MAX {
-            self.client.worker.metrics.count_broken_stream(&self.metrics);
         }
+    }
+
+    /// Records that the response body has no data for the client yet.
+    pub(super) fn begin_body_wait(&mut self, has_length: bool) {
+        let may_be_endless = self.is_stream || (!has_length && self.response_bytes > 0);
+        self.settlement.begin_body_wait(&self.client, &self.metrics, may_be_endless);
+    }
+
+    #[inline]
+    pub(super) fn end_body_wait(&mut self) {
+        self.settlement.end_body_wait(&self.client, &self.metrics);
     }
 
     /// Records how the response body ended. If the response is a rejection from an authorization service,
@@ -451,8 +457,8 @@ impl Drop for Record {
             self.metrics.count_stream(total);
         } else {
             self.update_request_metrics(now);
-            self.settlement.refund_if_free(&self.client);
         }
+        self.settlement.finish(&self.client, &self.metrics, self.is_stream.then_some(total));
         if let Some(call) = &self.model_call {
             call.settle(false);
         }

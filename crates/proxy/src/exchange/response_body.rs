@@ -509,8 +509,11 @@ impl Body for ResponseBody {
             this.content = BodySource::Broken(ErrorKind::Other);
             return Poll::Ready(Some(Err(ErrorKind::Other.into())));
         };
-        if let Some(record) = &mut this.record {
-            record.settlement.awaits_body = polled.is_pending();
+        if polled.is_ready() {
+            this.record.iter_mut().for_each(Record::end_body_wait);
+        } else {
+            let has_length = this.size_hint().exact().is_some();
+            this.record.iter_mut().for_each(|record| record.begin_body_wait(has_length));
         }
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let Some(record) = &mut this.record

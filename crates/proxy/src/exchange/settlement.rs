@@ -16,6 +16,9 @@ use crate::{
     upstream::outcome::{Billing, Outcome, Status},
 };
 
+/// The end of an older stream does not count against a change, because the stream may have begun long before that change.
+const JUDGED_STREAM_AGE_MAX: Duration = Duration::from_secs(30);
+
 /// The facts that decide how a request ends.
 #[derive(Debug)]
 pub(super) struct Settlement {
@@ -27,14 +30,21 @@ pub(super) struct Settlement {
     pub(super) was_sent: Cell<bool>,
     /// Whether the cache has responded, even if an error page has since replaced that response.
     pub(super) has_cache_responded: bool,
-    /// Whether the client is waiting for the next part of the response body.
-    pub(super) awaits_body: bool,
+    /// Set while the client waits for the next part of the service's response body.
+    body_wait: Option<BodyWait>,
     /// The deadline that the client has set with `grpc-timeout`.
     pub(super) grpc_deadline: Option<Instant>,
     /// The usage that the request has added, until it is refunded.
     pub(super) bill: Option<BilledRequest>,
     /// The route whose login this request completes.
     pub(super) login_route: Option<Rc<RouteMetrics>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct BodyWait {
+    since: Instant,
+    /// Whether the body may be a feed without an end, which every client leaves at some time.
+    may_be_endless: bool,
 }
 
 /// Counts a request as waiting for its service until the value is dropped.
@@ -51,7 +61,7 @@ impl Settlement {
             last_attempt: None,
             was_sent: Cell::new(false),
             has_cache_responded: false,
-            awaits_body: false,
+            body_wait: None,
             grpc_deadline: None,
             bill: None,
             login_route: None,
@@ -76,9 +86,55 @@ impl Settlement {
     #[inline]
     fn outcome(&self) -> Outcome {
         match self.outcome {
-            Outcome::Completed(_) if self.awaits_body && self.was_sent.get() => Outcome::Abandoned,
+            Outcome::Completed(_) if self.body_wait.is_some_and(|wait| !wait.may_be_endless) => {
+                Outcome::Abandoned
+            }
             outcome => outcome,
         }
+    }
+
+    /// Records that the service has not sent the next part of its body yet.
+    pub(super) fn begin_body_wait(
+        &mut self,
+        client: &Client,
+        route: &Rc<RouteMetrics>,
+        may_be_endless: bool,
+    ) {
+        if self.body_wait.is_none() && self.was_sent.get() {
+            self.body_wait = Some(BodyWait { since: Instant::now(), may_be_endless });
+            client.worker.metrics.count_open_requests(route, 1);
+        }
+    }
+
+    #[inline]
+    pub(super) fn end_body_wait(&mut self, client: &Client, route: &Rc<RouteMetrics>) {
+        if self.body_wait.take().is_some() {
+            client.worker.metrics.count_open_requests(route, -1);
+        }
+    }
+
+    /// Ends a request that has been counted. `stream_duration` is set if that happened when the request opened a long-lived stream.
+    #[inline]
+    pub(super) fn finish(
+        &mut self,
+        client: &Client,
+        route: &Rc<RouteMetrics>,
+        stream_duration: Option<Duration>,
+    ) {
+        self.refund_if_free(client);
+        // A feed has counted as a success, but the silence after which its clients leave can still show that it hangs.
+        let end = match self.body_wait.filter(|wait| wait.may_be_endless) {
+            Some(wait) => {
+                Some((Evidence::Abandonment, client.upload_pause.get().limit_wait(wait.since.elapsed())))
+            }
+            None => stream_duration
+                .filter(|age| *age < JUDGED_STREAM_AGE_MAX)
+                .map(|age| (self.outcome.consequences().rollouts, age)),
+        };
+        if let Some((evidence, duration)) = end {
+            client.worker.metrics.count_stream_end(route, evidence, duration);
+        }
+        self.end_body_wait(client, route);
     }
 
     /// Takes the request out of its consumer's usage if its outcome is free.
@@ -113,7 +169,7 @@ impl Settlement {
         };
         let evidence = outcome.consequences().rollouts;
         let duration = if evidence == Evidence::Abandonment {
-            client.upload_pause.get().limit_wait(duration)
+            client.upload_pause.get().limit_wait(self.body_wait.map_or(duration, |wait| wait.since.elapsed()))
         } else {
             duration
         };

@@ -14,7 +14,9 @@ pub(super) fn overage_by_term(terms: &[PlanTerm]) -> Vec<u64> {
     let mut total: u64 = 0;
     let overage = |(index, term): (usize, &PlanTerm)| {
         total = total.saturating_add(term.used);
-        let largest_quota = term.quota.and(terms[index..].iter().filter_map(|later| later.quota).max());
+        // An upgrade that was undone before its first use has probably been a mistake.
+        let in_effect = terms[index..].iter().filter(|own| own.used > 0).chain(terms.last());
+        let largest_quota = term.quota.and(in_effect.filter_map(|own| own.quota).max());
         largest_quota.map_or(0, |quota| total.saturating_sub(quota).min(term.used))
     };
     terms.iter().enumerate().map(overage).collect()
@@ -34,5 +36,6 @@ mod tests {
         assert_eq!(overage(&[(30, Some(10)), (2, Some(25))]), [5, 2]);
         assert_eq!(overage(&[(30, Some(10)), (2, Some(u64::MAX))]), [0, 0]);
         assert_eq!(overage(&[(3, Some(5)), (30, Some(100)), (0, Some(5))]), [0, 0, 0]);
+        assert_eq!(overage(&[(30, Some(10)), (0, Some(100)), (0, Some(10))]), [20, 0, 0]);
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     shared::Slots,
     upstream::{
         endpoint::{Availability, Health},
-        health::usability::has_usable_endpoint,
+        health::usability::{has_usable_endpoint, is_running},
         plan::Upstream,
         sticky,
     },
@@ -102,7 +102,7 @@ impl CanarySplit {
 
     /// Returns whether the canary is likely to serve a request.
     pub fn can_canary_serve(&self, upstreams: &Slots<Arc<Upstream>>) -> bool {
-        self.has_endpoints(upstreams) && has_usable_endpoint(&upstreams[self.canary.upstream])
+        self.has_endpoints(upstreams) && is_running(&upstreams[self.canary.upstream])
     }
 
     /// Returns whether the stable side is likely to serve a request.
@@ -131,7 +131,7 @@ impl CanarySplit {
         let sides = [
             (&self.canary, percent > 0 || !self.can_stable_side_serve(upstreams)),
             (&self.last_good, needs_stable_side),
-            (&self.stable, needs_stable_side && !has_usable_endpoint(&upstreams[self.last_good.upstream])),
+            (&self.stable, needs_stable_side && !is_running(&upstreams[self.last_good.upstream])),
         ];
         sides.into_iter().filter(|(_, is_wanted)| *is_wanted).map(|(side, _)| &upstreams[side.upstream])
     }
@@ -159,7 +159,7 @@ impl CanarySplit {
     /// Returns the service that receives the requests that the canary's percentage leaves.
     pub(crate) fn stable_side(&self, upstreams: &Slots<Arc<Upstream>>) -> &ServiceTarget {
         let last_good = &*upstreams[self.last_good.upstream];
-        let promoted = match (has_usable_endpoint(last_good), self.is_promoted()) {
+        let promoted = match (is_running(last_good), self.is_promoted()) {
             (true, _) => return &self.last_good,
             (false, true) => &self.canary,
             (false, false) if last_good.has_release() => &self.last_good,
@@ -193,7 +193,9 @@ impl CanarySplit {
         let stable = self.stable_side(upstreams);
         match (percent, has_usable_endpoint(&upstreams[stable.upstream])) {
             // Waiting for a restart is better than a release that has failed or was aborted.
-            (0, is_usable) if is_usable || holds_requests(stable, upstreams) => Some(stable),
+            (0, _) if is_running(&upstreams[stable.upstream]) || holds_requests(stable, upstreams) => {
+                Some(stable)
+            }
             (_, true) => None,
             (_, false) => Some(&self.canary),
         }
@@ -219,7 +221,7 @@ impl CanarySplit {
         });
         // A canary that fails its health check or holds requests may still be starting.
         let avoids_broken_canary = target.upstream != self.canary.upstream
-            && !has_usable_endpoint(&upstreams[self.canary.upstream])
+            && !is_running(&upstreams[self.canary.upstream])
             && self.has_endpoints(upstreams)
             && !holds_requests(&self.canary, upstreams)
             && self.is_canarys_turn();

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use crate::upstream::{
     clock::instant_to_ms,
-    endpoint::Availability,
+    endpoint::{Availability, Health},
     forbidden::ForbiddenAddresses,
     health::handshake::try_connect,
     outage::Outage,
@@ -20,6 +20,15 @@ const REFUSED_ERROR: &str = "it does not accept connections";
 
 fn refuses_connections(endpoint: &PlannedEndpoint) -> bool {
     endpoint.state.outage.latest_kind() == Some(Outage::Refusing)
+}
+
+/// Returns whether an endpoint accepts connections and does not fail its health check. One client's failing requests cannot change
+/// that, so it decides whether requests go to a release that has been replaced or rejected.
+pub(crate) fn is_running(upstream: &Upstream) -> bool {
+    upstream
+        .endpoints
+        .iter()
+        .any(|endpoint| !refuses_connections(endpoint) && endpoint.state.health() != Health::Unhealthy)
 }
 
 /// Returns whether an endpoint is likely to serve a request. An endpoint that refuses connections is unusable until
