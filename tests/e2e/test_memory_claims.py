@@ -54,6 +54,7 @@ def test_a_node_restarts_with_the_largest_document_that_it_accepts(node):
     node.kill()
     node.start()
     node.wait_until_ready()
+    assert "team0-0" in str(node.call("GET", "/v1/config?timeout=60s"))
     assert node.call("DELETE", "/v1/config/parts/team0?timeout=60s")["changed"]
 
 
@@ -122,3 +123,11 @@ def test_a_node_that_refuses_further_state_can_still_make_a_backup(node, tmp_pat
         fill(node)
     subprocess.run(cli_command([node], "cluster", "backup", tmp_path / "backup"), env=ENVIRONMENT, check=True)
     assert node.is_ready()
+
+
+def test_a_listing_of_endpoints_shrinks_to_the_free_memory(node):
+    services = {f"s{number}": {} for number in range(5)}
+    node.call("PUT", "/v1/config", {"services": services, "routes": [{"name": name, "match": {"path": f"/{name}"}, "service": name} for name in services]})
+    for name in services:
+        node.call("PUT", f"/v1/services/{name}/instances", {"instances": [{"address": f"192.0.2.1:{port}"} for port in range(1, 2_001)]})
+    eventually("endpoints are omitted", lambda: node.call("GET", "/v1/backends")["omitted"])

@@ -5,7 +5,7 @@
 use std::collections::HashSet;
 
 use gogate_cluster::state::SharedText;
-use gogate_http::memory::memory_max;
+use gogate_http::memory::{memory_max, pressure::is_full_without_traffic};
 
 /// The memory for each key with its value, from the syntax tree to the routing table.
 const BYTES_PER_KEY: usize = 1_300;
@@ -21,6 +21,8 @@ const BYTES_PER_HASH_RING: usize = 32 << 10;
 const TEXT_COPIES: usize = 6;
 /// No ordinary document needs more memory than this for each byte of its text.
 const BYTES_PER_TEXT_BYTE_MAX: usize = 150;
+/// Parsing alone needs the memory for compiling divided by this number.
+const PARSING_DIVISOR: usize = 2;
 /// The memory of a node without a document.
 const PROGRAM_BYTES: usize = 12 << 20;
 
@@ -36,18 +38,24 @@ pub fn for_compiling(text: &str) -> usize {
 /// Returns the memory for only parsing `text`.
 #[must_use]
 pub fn for_parsing(text: &str) -> usize {
-    for_compiling(text) / 2
+    for_compiling(text) / PARSING_DIVISOR
 }
 
-/// Checks that this node could start with `text`. Small changes need little memory, but a restart compiles the whole document.
-pub(crate) fn check_fits_at_startup(text: &SharedText) -> Result<(), String> {
+/// Checks that this node could start with `text`, and could read it while it runs. Small changes need little memory, but a restart
+/// compiles the whole document, and calls such as `config get` parse it.
+pub(crate) fn check_fits_as_a_whole(text: &SharedText) -> Result<(), String> {
     let available = memory_max().saturating_sub(PROGRAM_BYTES);
+    let fits = |compiling: usize| {
+        let parsing = compiling / PARSING_DIVISOR;
+        // The estimates are generous, so the measured memory decides near the limit.
+        compiling + parsing <= available || (compiling <= available && !is_full_without_traffic(parsing))
+    };
     // The length decides on most nodes, so that a small change does not scan a large document.
-    if text.len() <= available / BYTES_PER_TEXT_BYTE_MAX || for_compiling(&text.render()) <= available {
+    if text.len() <= available / BYTES_PER_TEXT_BYTE_MAX || fits(for_compiling(&text.render())) {
         return Ok(());
     }
     Err(format!(
-        "not enough memory: the node could not restart with this document within its {} MiB; raise its memory limit",
+        "not enough memory: the node could not read this document, or restart with it, within its {} MiB; raise its memory limit",
         memory_max() >> 20
     ))
 }

@@ -371,7 +371,7 @@ impl Publisher {
             .cluster
             .read(|state| state.documents().stored_current().map_or(0, |current| current.text.len()));
         if text.len() > current_bytes {
-            document_memory::check_fits_at_startup(text).map_err(PrepareError::Whole)?;
+            document_memory::check_fits_as_a_whole(text).map_err(PrepareError::Whole)?;
         }
         // A document that is already parsed occupies a part of the estimate.
         let divisor = if parsed.is_some() { 2 } else { 1 };

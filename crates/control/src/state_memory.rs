@@ -11,10 +11,12 @@ use gogate_cluster::{
 use gogate_http::memory::{memory_max, pressure::is_full_without_traffic};
 use tracing::warn;
 
-use crate::document_memory;
+use crate::{document_memory, sites::record::SiteRecord};
 
 /// An instance or a consumer, with its indexes and its share of the snapshot.
 const BYTES_PER_RECORD: usize = 1 << 10;
+/// The entry of a file in its site's manifest.
+const BYTES_PER_SITE_FILE: usize = 128;
 /// The allocation of one tag, or of one name or value of metadata.
 const BYTES_PER_TEXT: usize = 48;
 /// The state may always use the limit divided by this number, so that a deployment can register at a node that something else fills.
@@ -25,10 +27,22 @@ const HISTORY_DIVISOR: usize = 16;
 const ENCODED_COPIES: usize = 2;
 const TRIM_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the memory of all instances and consumers, without their metadata.
+/// Returns the memory of all instances, consumers and sites, without metadata.
 #[must_use]
 pub fn estimate(state: &State) -> usize {
-    (state.registry().len() + state.consumers().catalog().directory.count()) * BYTES_PER_RECORD
+    let sites: usize = SiteRecord::read_all(state).values().map(for_current_version).sum();
+    sites + (state.registry().len() + state.consumers().catalog().directory.count()) * BYTES_PER_RECORD
+}
+
+fn for_current_version(site: &SiteRecord) -> usize {
+    let current = site.current.and_then(|number| site.versions.get(&number));
+    current.map_or(0, |version| version.publication.files as usize * BYTES_PER_SITE_FILE)
+}
+
+/// Returns how much more memory a site needs with a new version of `files`.
+#[must_use]
+pub fn for_publishing(site: &SiteRecord, files: usize) -> usize {
+    (files * BYTES_PER_SITE_FILE).saturating_sub(for_current_version(site))
 }
 
 /// Returns the memory of an instance or a consumer.
@@ -54,13 +68,13 @@ fn for_encoding(cluster: &Cluster) -> usize {
 pub fn check_growth(cluster: &Cluster, bytes: usize) -> Result<(), String> {
     let needed = for_encoding(cluster) + bytes;
     if bytes == 0
-        || cluster.read(estimate) + needed <= memory_max() / GUARANTEED_DIVISOR
         || !is_full_without_traffic(needed)
+        || cluster.read(estimate) + needed <= memory_max() / GUARANTEED_DIVISOR
     {
         return Ok(());
     }
     Err(format!(
-        "not enough memory: the cluster's instances, consumers, secrets and documents fill the node's {} MiB; remove some, or raise \
+        "not enough memory: the cluster's instances, consumers, secrets, sites and documents fill the node's {} MiB; remove some, or raise \
          the memory limit of all nodes; nothing was changed",
         memory_max() >> 20
     ))

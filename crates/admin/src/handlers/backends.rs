@@ -19,6 +19,7 @@ use gogate_control::{
         endpoints::{Addresses, AllEndpoints, ENDPOINTS_MAX, SeenBackend, SelectedEndpoints, Selection},
     },
 };
+use gogate_http::memory::pressure::Relief;
 use serde_json::json;
 use tokio::sync::Semaphore;
 
@@ -33,10 +34,23 @@ use crate::{
 /// The first storage format version that guarantees that all nodes support filtered endpoint queries.
 const ENDPOINT_FILTER_MIN_FORMAT: u8 = 6;
 
+/// The memory for listing one endpoint, and the further memory for each node's report about it.
+const BYTES_PER_LISTED_ENDPOINT: usize = 3 << 10;
+const BYTES_PER_REPORT: usize = 1 << 10;
+const LISTED_ENDPOINTS_MIN: usize = 128;
+
 /// An endpoint, and its state as reported by each node.
 struct EndpointReports<'a> {
     backend: &'a SeenBackend,
     nodes: Vec<(&'a String, &'a SeenBackend)>,
+}
+
+/// Returns how many endpoints a listing can have in half of the free memory. The steps are coarse, so that concurrent calls still
+/// share their result.
+fn affordable_endpoints(cluster: &Cluster) -> usize {
+    let bytes = BYTES_PER_LISTED_ENDPOINT + cluster.read(|state| state.members().count()) * BYTES_PER_REPORT;
+    let count = (Relief::Refuse.bytes_until_needed() / 2 / bytes).max(LISTED_ENDPOINTS_MIN);
+    (1 << count.ilog2()).min(ENDPOINTS_MAX)
 }
 
 /// `GET /v1/backends`
@@ -53,7 +67,7 @@ pub(crate) async fn list(Request { context, query, .. }: Request<'_>) -> Result<
     let selection = Selection {
         service,
         search: query.text("search")?.unwrap_or_default().to_lowercase(),
-        limit: limit.map_or(ENDPOINTS_MAX, |limit| limit.min(ENDPOINTS_MAX)),
+        limit: limit.unwrap_or(usize::MAX).min(affordable_endpoints(&context.cluster)),
         first: Addresses::new(),
     };
     let shared = context.views.backends(&selection);

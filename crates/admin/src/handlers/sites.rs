@@ -15,6 +15,7 @@ use gogate_control::{
         record::{Publication, SiteRecord},
         switch::SwitchOutcome,
     },
+    state_memory,
 };
 use gogate_site::{
     manifest::{Manifest, decode_submitted},
@@ -36,10 +37,12 @@ use crate::{
     query::time_left,
     response::{Response, json, no_content, with_unreached_header},
     time::rfc3339,
-    work::{run_on_blocking_thread, run_with_memory},
+    work::{check_state_growth, run_with_memory},
 };
 
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
+/// Parsing a manifest needs about this many times the size of its JSON.
+const PARSED_MANIFEST_FACTOR: usize = 4;
 const SITES_MAX: usize = 256;
 
 /// `GET /v1/sites`
@@ -108,6 +111,7 @@ pub(crate) async fn publish(request: Request<'_>) -> Result<Response, ApiError> 
     let Invocation { context, caller, deadline, .. } = call;
     let mut record = record_to_publish(call, &name, request.query.text("part")?.as_deref()).await?;
     let manifest = read_manifest(request).await?;
+    check_state_growth(&context.cluster, |_| state_memory::for_publishing(&record, manifest.files().len()))?;
     let (files, size) = (manifest.files().len() as u64, manifest.size());
     let stored = context.sites.store.run(move |store| {
         store.reserve(&manifest.contents()).is_empty().then(|| store.write_manifest(&manifest)).transpose()
@@ -235,13 +239,14 @@ async fn routes_serving(call: Invocation<'_>, site: &str) -> Result<Vec<(String,
 
 async fn read_manifest(request: Request<'_>) -> Result<Manifest, ApiError> {
     let body = read_body(request.body, MANIFEST_BYTES_MAX, request.invocation.deadline).await?;
-    let parsed = run_on_blocking_thread("the manifest could not be read", move || {
-        let submitted = decode_submitted(&body)
-            .map_err(|error| ApiError::Malformed(format!("the body is not a manifest: {error}")))?;
-        Manifest::new(submitted).map_err(|problem| {
-            ApiError::Invalid(vec![Problem { path: "files".into(), ..Problem::general(problem, None) }])
-        })
-    });
+    let parsed =
+        run_with_memory("the manifest could not be read", body.len() * PARSED_MANIFEST_FACTOR, move || {
+            let submitted = decode_submitted(&body)
+                .map_err(|error| ApiError::Malformed(format!("the body is not a manifest: {error}")))?;
+            Manifest::new(submitted).map_err(|problem| {
+                ApiError::Invalid(vec![Problem { path: "files".into(), ..Problem::general(problem, None) }])
+            })
+        });
     parsed.await?
 }
 
