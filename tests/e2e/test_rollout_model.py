@@ -94,9 +94,7 @@ class Pipeline:
 
     def apply(self):
         first, release = self.releases[0], self.deployed
-        # The route's own service shares the settings of a labelled canary, so the path can change only after the first promotion.
-        path = "/page-health" if self.uses_labels and self.serving is first else release.health_path
-        settings = {"health_check": {"path": path, "interval": "200ms", "timeout": "30s"}} if self.has_health_checks else {}
+        settings = {"health_check": {"path": release.health_path, "interval": "200ms", "timeout": "30s"}} if self.has_health_checks else {}
         if self.uses_labels:
             services, sides = {"shop": settings}, [{"service": "shop", "subset": {"tag": own.name}} for own in (first, release)]
         else:

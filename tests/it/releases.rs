@@ -355,3 +355,18 @@ fn an_aborted_release_stays_out_after_two_rollbacks_and_while_the_stable_side_dr
     assert_eq!(states(&cluster), ["aborted"]);
     assert!((0..20).all(|_| get(cluster.web(0), "/shop").unwrap().status == 502));
 }
+
+#[test]
+fn the_first_release_keeps_its_settings_when_its_canary_changes_their_common_service() {
+    let (cluster, one) = (TestCluster::start(1), TestService::start("1"));
+    cluster.register_from_json(
+        0,
+        &json!({ "name": "shop", "address": one.address, "ttl": "0s", "tags": ["r1"] }).to_string(),
+    );
+    cluster.apply(0, &format!("{LISTENERS}services: {{ shop: {{}} }}"));
+    let sides = ["r1", "r2"].map(|tag| json!({ "service": "shop", "subset": { "tag": tag } }));
+    cluster.apply(0, &document(&json!({ "shop": { "protocol": "h2c" } }), &["shop"], sides).to_string());
+    eventually(TIMEOUT, "release 1 is reached by HTTP/1.1", || {
+        Some(responders(&cluster)).filter(|names| names != "1").map_or(Ok(()), Err)
+    });
+}

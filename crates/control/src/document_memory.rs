@@ -22,7 +22,9 @@ const TEXT_COPIES: usize = 6;
 /// No ordinary document needs more memory than this for each byte of its text.
 const BYTES_PER_TEXT_BYTE_MAX: usize = 150;
 /// Parsing alone needs the memory for compiling divided by this number.
-const PARSING_DIVISOR: usize = 2;
+const PARSING_DIVISOR: usize = 3;
+/// A running document must leave the memory for compiling it divided by this number, which is enough for parsing it.
+const HEADROOM_DIVISOR: usize = 2;
 /// The memory of a node without a document.
 const PROGRAM_BYTES: usize = 12 << 20;
 
@@ -46,9 +48,9 @@ pub fn for_parsing(text: &str) -> usize {
 pub(crate) fn check_fits_as_a_whole(text: &SharedText) -> Result<(), String> {
     let available = memory_max().saturating_sub(PROGRAM_BYTES);
     let fits = |compiling: usize| {
-        let parsing = compiling / PARSING_DIVISOR;
+        let headroom = compiling / HEADROOM_DIVISOR;
         // The estimates are generous, so the measured memory decides near the limit.
-        compiling + parsing <= available || (compiling <= available && !is_full_without_traffic(parsing))
+        compiling + headroom <= available || (compiling <= available && !is_full_without_traffic(headroom))
     };
     // The length decides on most nodes, so that a small change does not scan a large document.
     if text.len() <= available / BYTES_PER_TEXT_BYTE_MAX || fits(for_compiling(&text.render())) {

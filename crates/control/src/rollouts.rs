@@ -13,6 +13,7 @@ pub mod change_analysis;
 pub mod controller;
 pub mod definition;
 pub mod executor;
+mod first_releases;
 mod hangs;
 pub mod impact;
 pub mod measurements;

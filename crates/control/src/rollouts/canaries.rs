@@ -51,7 +51,7 @@ pub struct ActiveCanary {
 pub struct Canaries {
     /// The canaries, sorted by route.
     pub active: Vec<ActiveCanary>,
-    version: u64,
+    pub(super) version: u64,
     /// Whether `version` was still the active version when the records were read.
     is_current: bool,
     records: Records,

@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use gogate_telemetry::outcomes::{ErrorClass, LOGINS_SUFFIX, ResponseCounts};
+use gogate_telemetry::{
+    outcomes::{ErrorClass, LOGINS_SUFFIX, ResponseCounts},
+    waits::WAIT_THRESHOLDS,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -24,11 +27,12 @@ use super::{
 /// The tolerated increase of a route's share of 5xx.
 const SERVER_ERROR_TOLERANCE: f64 = 0.01;
 
-/// The tolerated increase of the share of requests whose client gives up after at least [`PATIENT_WAIT`].
+/// The tolerated increase of the share of requests that stay unanswered.
 const UNANSWERED_TOLERANCE: f64 = 0.05;
-/// The same for shorter waits. It is large, because one new client that cancels requests for a slow page causes these too.
-const QUICKLY_ABANDONED_TOLERANCE: f64 = 0.8;
-const PATIENT_WAIT: Duration = Duration::from_millis(900);
+/// Pairs of a waiting time and a larger tolerance for requests that are abandoned before that time. One new client that cancels
+/// requests for a slow page causes these too.
+const IMPATIENCE_TOLERANCES: [(Duration, f64); 2] =
+    [(Duration::from_millis(450), 0.8), (Duration::from_millis(900), 0.3)];
 
 /// The tolerated share of errors on a route that had no requests before the change.
 const NEW_TRAFFIC_TOLERANCE: f64 = 0.5;
@@ -231,7 +235,7 @@ impl ChangeScope {
 }
 
 fn unanswered_share(counts: &ResponseCounts) -> f64 {
-    let waits = counts.waits.beyond(PATIENT_WAIT);
+    let waits = counts.waits.beyond(WAIT_THRESHOLDS[0]);
     Proportion { count: waits.unanswered, total: waits.sample_size }.share()
 }
 
@@ -251,7 +255,8 @@ fn find_hang(old: &ResponseCounts, new: &ResponseCounts, tolerance: f64) -> Opti
         } else {
             (Proportion { count: 0, total: ASSUMED_REQUESTS }, NEW_TRAFFIC_TOLERANCE)
         };
-        new.clearly_exceeds(old, if wait < PATIENT_WAIT { QUICKLY_ABANDONED_TOLERANCE } else { tolerance })
+        let larger = IMPATIENCE_TOLERANCES.iter().find(|(limit, _)| wait < *limit);
+        new.clearly_exceeds(old, larger.map_or(tolerance, |(_, larger)| larger.max(tolerance)))
     })
 }
 

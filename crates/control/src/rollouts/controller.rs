@@ -9,7 +9,7 @@ use gogate_cluster::{
 use tracing::{debug, info, warn};
 
 use super::{
-    canaries::Canaries, measurements::Measurements, outline::OutlineCache, progress::Phase,
+    canaries::Canaries, first_releases, measurements::Measurements, outline::OutlineCache, progress::Phase,
     trials::active_trials, verdicts::due_decisions,
 };
 use crate::running_index::RunningIndex;
@@ -19,7 +19,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Makes the decisions that are due while this node is the leader. Never returns.
 pub async fn run(cluster: Cluster, outlines: Arc<OutlineCache>, index: RunningIndex) {
-    let (mut changes, mut idle_at) = (cluster.changes(), None);
+    let (mut changes, mut idle_at, mut seen_version) = (cluster.changes(), None, 0);
     loop {
         // The timeout is the usual way for a round to begin.
         let _ = tokio::time::timeout(ROUND_INTERVAL, next_activation(&mut changes)).await;
@@ -33,7 +33,7 @@ pub async fn run(cluster: Cluster, outlines: Arc<OutlineCache>, index: RunningIn
             )
         });
         if cluster.leads() && idle_at != Some(position) {
-            idle_at = (!decide(&cluster, &outlines, &index).await).then_some(position);
+            idle_at = (!decide(&cluster, &outlines, &index, &mut seen_version).await).then_some(position);
         }
     }
 }
@@ -47,9 +47,21 @@ async fn next_activation(changes: &mut Changes) {
     std::future::pending::<()>().await;
 }
 
-/// Proposes the decisions that are due, and returns whether anything was in progress.
-async fn decide(cluster: &Cluster, outlines: &OutlineCache, index: &RunningIndex) -> bool {
+/// Proposes the decisions that are due, and returns whether anything was in progress. `seen_version` is the version of the
+/// document in the previous round.
+async fn decide(
+    cluster: &Cluster,
+    outlines: &OutlineCache,
+    index: &RunningIndex,
+    seen_version: &mut u64,
+) -> bool {
     let canaries = Canaries::read(cluster, outlines, index).await.unwrap_or_default();
+    if std::mem::replace(seen_version, canaries.version) != canaries.version
+        && let Some(writes) = first_releases::preserve(cluster, &canaries, outlines, index).await
+        && !writes.is_empty()
+    {
+        propose(cluster, Command::WriteRecords(writes)).await;
+    }
     let is_running = canaries.active.iter().any(|canary| matches!(canary.progress.phase, Phase::Running(_)));
     let (trials, [past, writes]) = (active_trials(cluster, outlines).await, canaries.reconcile());
     let is_busy = is_running || !writes.is_empty() || !trials.is_empty();

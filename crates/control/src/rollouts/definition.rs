@@ -24,6 +24,8 @@ pub struct CanaryDefinition {
     pub(crate) fingerprint: String,
     /// The settings of the canary's service. A routing table does not have them in this form.
     pub(super) service_settings: Option<ReleaseSettings>,
+    /// The release of the route's own service. Only a definition from the document has it.
+    pub(super) stable_release: Option<Release>,
 }
 
 /// The settings that select the endpoints of a canary's service. Registered instances come and go within one release.
@@ -57,6 +59,7 @@ impl CanaryDefinition {
             service_settings: entry.map(|entry| ReleaseSettings::new(entry, service)),
             settings: settings.clone(),
             stable: stable.clone(),
+            stable_release: document.services.get(stable).map(|own| Release::new(stable, own)),
             release: Release::new(&settings.service, service),
             fingerprint: settings.fingerprint(stable),
         })
@@ -69,6 +72,7 @@ impl CanaryDefinition {
             release: Release::new(&split.settings.service, split.canary_service(&table.upstreams)),
             fingerprint: split.fingerprint.clone(),
             service_settings: None,
+            stable_release: None,
         }
     }
 

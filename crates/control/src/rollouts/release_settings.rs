@@ -28,6 +28,11 @@ impl ReleaseSettings {
         Self { keys, probe_host: parsed.health_check.as_ref().and_then(|check| check.host.clone()) }
     }
 
+    /// Returns the settings of the same service in another version of the document.
+    pub(super) fn with_entry(&self, entry: &Value) -> Self {
+        Self { probe_host: self.probe_host.clone(), ..Self::new(entry, &Service::default()) }
+    }
+
     /// Returns the service with these settings. `current` supplies the keys that are not stored.
     pub(super) fn resolve(&self, current: &Service, secrets: &StoredSecrets) -> Result<Service, String> {
         let text = json!({ "services": { "release": self.keys } }).to_string();

@@ -77,6 +77,20 @@ impl Promotions {
             .or_else(|| self.last_good(canary))
     }
 
+    /// Returns the write that creates the record, with the route's own service as its only release.
+    pub(super) fn begin_with_stable_release(
+        canary: &CanaryDefinition,
+        settings: ReleaseSettings,
+    ) -> Option<RecordWrite> {
+        let first = Promotion {
+            release: canary.stable_release.clone()?,
+            fingerprints: BTreeSet::new(),
+            settings: Some(settings),
+        };
+        let value = serde_json::to_vec(&Self { newest_first: vec![first], ..Self::default() }).ok()?;
+        Some(RecordWrite::put(Table::Canaries, canary.last_good_service(), value).if_revision(0))
+    }
+
     pub(super) fn contains(&self, release: &Release) -> bool {
         self.newest_first.iter().any(|promotion| promotion.release.includes(release))
     }

@@ -421,10 +421,14 @@ impl Record {
     }
 
     /// Records that the source of the response body has failed. A long-lived stream that `has_timed_out` may simply have had
-    /// nothing to send.
+    /// nothing more to send.
     pub(crate) fn record_truncation(&mut self, has_timed_out: bool) {
         self.reason = UPSTREAM_ABORTED_REASON;
-        if !(self.is_stream && has_timed_out) {
+        let is_quiet_stream = self.is_stream && has_timed_out;
+        if is_quiet_stream {
+            self.settlement.count_silence(&self.client, &self.metrics);
+        }
+        if !is_quiet_stream || self.response_bytes == 0 {
             self.settlement.set_outcome(Outcome::FailedAfterOutput);
         }
     }

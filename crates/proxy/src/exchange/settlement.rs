@@ -122,19 +122,20 @@ impl Settlement {
         stream_duration: Option<Duration>,
     ) {
         self.refund_if_free(client);
-        // A feed has counted as a success, but the silence after which its clients leave can still show that it hangs.
-        let end = match self.body_wait.filter(|wait| wait.may_be_endless) {
-            Some(wait) => {
-                Some((Evidence::Abandonment, client.upload_pause.get().limit_wait(wait.since.elapsed())))
-            }
-            None => stream_duration
-                .filter(|age| *age < JUDGED_STREAM_AGE_MAX)
-                .map(|age| (self.outcome.consequences().rollouts, age)),
-        };
-        if let Some((evidence, duration)) = end {
-            client.worker.metrics.count_stream_end(route, evidence, duration);
+        if self.body_wait.is_some_and(|wait| wait.may_be_endless) {
+            self.count_silence(client, route);
+        } else if let Some(age) = stream_duration.filter(|age| *age < JUDGED_STREAM_AGE_MAX) {
+            client.worker.metrics.count_stream_end(route, self.outcome.consequences().rollouts, age);
         }
         self.end_body_wait(client, route);
+    }
+
+    /// Counts how long a feed has been silent at its end. The feed has counted as a success, but long silences can show that it hangs.
+    pub(super) fn count_silence(&self, client: &Client, route: &Rc<RouteMetrics>) {
+        if let Some(wait) = self.body_wait {
+            let silence = client.upload_pause.get().limit_wait(wait.since.elapsed());
+            client.worker.metrics.count_stream_end(route, Evidence::Abandonment, silence);
+        }
     }
 
     /// Takes the request out of its consumer's usage if its outcome is free.
