@@ -5,7 +5,10 @@
 
 use gogate_proto::v1::{self, append_reply::Result as Reply};
 use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
-use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit};
+use tokio::{
+    sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit},
+    time::Instant,
+};
 use tonic::Status;
 
 use super::{
@@ -93,6 +96,7 @@ impl<M: StateMachine> RaftHandle<M> {
 
     /// Compares a leader's entries with this node's log, and refuses them if they contradict it.
     pub(crate) async fn check_append(&self, message: v1::AppendRequest) -> Result<CheckedAppend, Status> {
+        let arrived_at = Instant::now();
         let entries =
             message.entries.iter().map(|bytes| decode("an entry", bytes).map(convert::entry_from_record));
         let mut request = AppendEntriesRequest {
@@ -129,7 +133,11 @@ impl<M: StateMachine> RaftHandle<M> {
             LogMatch::Replaces(from) => self.has_client_writes_from_index(from).await?,
             LogMatch::Contradicts(index) => return Err(self.refuse_diverged_leader(&request.vote, index)),
         };
-        self.replica.note_append(request.leader_commit.map_or(0, |id| id.index), current.map(|id| id.index));
+        self.replica.note_append(
+            request.leader_commit.map_or(0, |id| id.index),
+            current.map(|id| id.index),
+            arrived_at,
+        );
         Ok(CheckedAppend { request: Ok(request), replaces_writes, guard })
     }
 

@@ -23,8 +23,10 @@ pub(super) struct HeldState<M> {
     held: Option<Held<M>>,
     /// When the node last applied an entry after its start.
     applied_at: Option<Instant>,
-    /// When a leader's message last found the node in a gap.
+    /// When a leader's message or an applied entry last found the node in a gap.
     returned_at: Option<Instant>,
+    /// When the message arrived whose entries a returning node is about to apply without holding its state.
+    single_step_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -37,7 +39,7 @@ struct Held<M> {
 
 impl<M> HeldState<M> {
     pub(super) fn new() -> Self {
-        Self { held: None, applied_at: None, returned_at: None }
+        Self { held: None, applied_at: None, returned_at: None, single_step_at: None }
     }
 
     pub(super) fn state(&self) -> Option<&Arc<M>> {
@@ -54,14 +56,30 @@ impl<M> HeldState<M> {
     }
 
     pub(super) fn note_applied(&mut self) {
-        self.applied_at = Some(Instant::now());
+        // Entries that have waited for a stalled disk end the gap before the next message arrives.
+        self.note_gap();
+        (self.applied_at, self.single_step_at) = (Some(Instant::now()), None);
+    }
+
+    fn note_gap(&mut self) {
+        if self.applied_at.is_none_or(|at| at.elapsed() >= GAP_MIN) {
+            self.returned_at = Some(Instant::now());
+        }
+    }
+
+    /// Records that a message which arrived at the time `at` leads to the current state in a single batch.
+    pub(super) fn note_single_step(&mut self, at: Instant) {
+        self.single_step_at.get_or_insert(at);
+    }
+
+    /// Returns whether that batch has waited so long that its state is no longer current.
+    pub(super) fn is_single_step_outdated(&self) -> bool {
+        self.single_step_at.is_some_and(|at| at.elapsed() > COMMIT_AGE_MAX)
     }
 
     /// Records a leader's message, and returns whether the node has only just returned from a gap.
     pub(super) fn note_message(&mut self) -> bool {
-        if self.applied_at.is_none_or(|at| at.elapsed() >= GAP_MIN) {
-            self.returned_at = Some(Instant::now());
-        }
+        self.note_gap();
         self.returned_at.is_some_and(|at| at.elapsed() < RETURN_PERIOD)
     }
 
@@ -111,6 +129,17 @@ mod tests {
         state.note_commit(110, Instant::now());
         state.note_commit(111, Instant::now());
         assert!(state.release_if_caught_up(110) && state.state().is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn entries_that_waited_for_the_disk_are_outdated_and_do_not_hide_the_gap() {
+        let mut state = HeldState::<()>::new();
+        state.note_single_step(Instant::now());
+        assert!(!state.is_single_step_outdated());
+        advance(2 * COMMIT_AGE_MAX).await;
+        assert!(state.is_single_step_outdated());
+        state.note_applied();
+        assert!(state.note_message() && !state.is_single_step_outdated());
     }
 
     #[tokio::test(start_paused = true)]

@@ -115,17 +115,21 @@ impl<M: StateMachine> Replica<M> {
 
     /// Records a leader's message that commits the entries up to `committed`. `current` is the cluster's commit index, if the
     /// leader knows it.
-    pub(super) fn note_append(&self, committed: u64, current: Option<u64>) {
+    pub(super) fn note_append(&self, committed: u64, current: Option<u64>, arrived_at: Instant) {
         let is_returning = self.held.write().note_message();
         let missing = committed.saturating_sub(*self.applied.borrow());
         // Readers see no state in between if the node reaches the current one in a single batch.
         let is_one_step =
             current.is_some_and(|current| current <= committed) && missing <= APPLY_BATCH_ENTRIES_MAX as u64;
-        if is_returning && missing > 0 && !is_one_step {
-            self.hold();
+        if is_returning && missing > 0 {
+            if is_one_step {
+                self.held.write().note_single_step(arrived_at);
+            } else {
+                self.hold();
+            }
         }
         if let Some(current) = current {
-            self.note_commit(current, Instant::now());
+            self.note_commit(current, arrived_at);
         }
     }
 
@@ -260,6 +264,10 @@ impl<M: StateMachine> Replica<M> {
         let mut changes = M::Changes::default();
         let mut outcomes = Vec::with_capacity(entries.len());
         let (mut checkpoint, last) = (None, entries.last().map_or(0, |entry| entry.position.index));
+        let is_outdated = self.held.read().is_single_step_outdated();
+        if is_outdated {
+            self.hold();
+        }
         let held = self.held.write();
         {
             let mut state = self.state.write();

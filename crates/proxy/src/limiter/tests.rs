@@ -335,8 +335,10 @@ async fn a_restarted_node_gets_its_share_of_a_small_budget_once_the_owner_has_ad
     let limiter = Arc::new(Limiter::single(Budget {
         on_partition: OnPartition::Share,
         scope: BudgetScope::Cluster,
+        key: BudgetKey::Global,
         ..daily
     }));
+    assert!(limiter.budget.is_small());
     let (handle, (owner, mut questions)) = (ClusterBudget::new("daily", None, &limiter), mpsc::channel(1));
     handle.set_node_count(3);
     handle.ask_at(&owner);
