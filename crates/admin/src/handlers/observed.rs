@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use gogate_api as api;
+use gogate_config::document::declared_name;
 use gogate_control::observation::{BudgetRefusals, NodeTraffic, RequestStatistics, TRAFFIC};
 use gogate_telemetry::failures::FailedRequest;
 use http::StatusCode;
@@ -178,7 +179,7 @@ pub(crate) async fn list_failed_requests(
         };
         is(&node, name)
             && is(&route, &request.route)
-            && is(&service, &request.service)
+            && (is(&service, &request.service) || is(&service, declared_name(&request.service)))
             && is(&reason, &request.reason)
             && is(&id, &request.request_id)
             && status.is_none_or(|status| status == u64::from(request.status))
