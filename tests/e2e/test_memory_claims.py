@@ -1,5 +1,7 @@
 """A node refuses a document, further state or a binary upgrade that does not fit into its memory, instead of being killed."""
 
+import contextlib
+import http.client
 import itertools
 import shutil
 import signal
@@ -8,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from .harness import BINARY, ENVIRONMENT, AdminError, Node, cli_command, eventually, memory_group
+from .harness import BINARY, ENVIRONMENT, AdminError, Node, cli_command, eventually, free_ports, memory_group
 
 
 def document(name, routes):
@@ -131,3 +133,24 @@ def test_a_listing_of_endpoints_shrinks_to_the_free_memory(node):
     for name in services:
         node.call("PUT", f"/v1/services/{name}/instances", {"instances": [{"address": f"192.0.2.1:{port}"} for port in range(1, 2_001)]})
     eventually("endpoints are omitted", lambda: node.call("GET", "/v1/backends")["omitted"])
+
+
+def test_a_backup_that_is_larger_than_the_free_memory_does_not_kill_the_node(node):
+    # The node can close the connection before the client has sent everything.
+    with pytest.raises((AdminError, OSError), match=r"not enough memory|Broken pipe|reset"):
+        node.call("POST", "/v1/cluster/restore?timeout=60s", bytes(60 << 20))
+    assert node.is_ready()
+
+
+def test_a_scrape_of_thousands_of_busy_services_does_not_kill_the_node(node):
+    names = [f"s{number}" for number in range(2_700)]
+    [closed_port] = free_ports(1)
+    services = {name: {"endpoints": [f"127.0.0.1:{closed_port}"]} for name in names}
+    node.call("PUT", "/v1/config?timeout=60s", {"services": services, "routes": [{"name": name, "match": {"host": name}, "service": name} for name in names]})
+    for name in names:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", node.web_port, timeout=60)) as connection:
+            connection.request("GET", "/", headers={"Host": name})
+            connection.getresponse().read()
+    with pytest.raises(AdminError, match="not enough memory"):
+        node.call("GET", "/metrics")
+    assert node.is_ready()

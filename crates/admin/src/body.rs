@@ -18,7 +18,7 @@ use serde_json::{Map, Value};
 use tokio::{sync::Semaphore, time::Instant};
 
 use super::error::ApiError;
-use crate::auth::RevocationWatch;
+use crate::{auth::RevocationWatch, work::claim_memory};
 
 /// The body of an admin API request. Reading fails once the caller's credential is revoked.
 pub(crate) struct Incoming {
@@ -65,7 +65,7 @@ fn memory_limit_kib() -> u32 {
 }
 
 /// Reads a body of at most `limit` bytes before `deadline`. Fails if concurrent bodies exhaust their shared
-/// memory limit. A single body may exceed the shared limit, but then no other body can be read.
+/// memory limit. A single body may exceed the shared limit if the node has room, but then no other body can be read.
 pub(crate) async fn read_body(
     mut body: Incoming,
     limit: usize,
@@ -88,6 +88,7 @@ pub(crate) async fn read_body_until(
         |_| ApiError::Unavailable("the request bodies being read use all of their memory: try again".into());
     let (mut body, mut read) = (Limited::new(body, limit), ReservedVec::new(Kind::Admin));
     let mut reserved = BODY_MEMORY_KIB_PERMITS.try_acquire_many(0).map_err(full)?;
+    let mut allowed_bytes = memory_limit_kib() as usize * 1024;
     loop {
         let frame = match tokio::time::timeout_at(deadline(), body.frame()).await {
             Ok(None) => return Ok(read.freeze()),
@@ -111,6 +112,11 @@ pub(crate) async fn read_body_until(
         reserved.merge(BODY_MEMORY_KIB_PERMITS.try_acquire_many(more).map_err(full)?);
         if is_enough(&read) {
             return Ok(read.freeze());
+        }
+        if read.len() > allowed_bytes {
+            // The buffer doubles when it grows.
+            allowed_bytes = read.len() * 2;
+            claim_memory("the body is too large for this node", allowed_bytes).await?;
         }
     }
 }

@@ -36,6 +36,7 @@ mod returning_credentials;
 mod review;
 pub(crate) mod rollouts;
 pub(crate) mod routes;
+mod scrape_size;
 mod secret_use;
 pub(crate) mod secrets;
 pub(crate) mod services;

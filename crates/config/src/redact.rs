@@ -104,6 +104,11 @@ pub(crate) fn redact_secrets_in_comments<'a>(text: &'a str, root: Option<&Node>)
 fn redact_preprocessed_text(text: &str) -> Cow<'_, str> {
     let Ok(Some(root)) = yaml::parse(text) else { return Cow::Borrowed("") };
     let secrets = DocumentSecrets::find_in(&root);
+    // The scanner below needs about as much memory as the syntax tree.
+    drop(root);
+    if secrets.shown.is_empty() && !text.contains('#') {
+        return Cow::Borrowed(text);
+    }
     let redacted = secrets.redact_text(text);
     if secrets.shown.is_empty() && redacted == text {
         return Cow::Borrowed(text);

@@ -147,6 +147,11 @@ impl Proxy {
     /// Returns the Prometheus metrics, including the counters of recently removed routes and services. Waits
     /// while a worker is stalled.
     pub async fn gather(&self) -> Vec<prometheus::proto::MetricFamily> {
+        self.metric_families(&self.scrape().await)
+    }
+
+    /// Returns the counters for [`Self::metric_families`]. Waits while a worker is stalled.
+    pub async fn scrape(&self) -> Traffic {
         let (mut sum, mut gone) = (self.dropped_telemetry_counts(), RetainedMetrics::default());
         let add = |(own, own_gone): (Traffic, _)| {
             sum.add(&own);
@@ -154,6 +159,12 @@ impl Proxy {
         };
         self.query_all_workers(Command::Scrape, add).await;
         gone.merge_into(&mut sum, Instant::now());
+        sum
+    }
+
+    /// Converts the workers' counters to Prometheus metrics, and adds the gauges of the whole proxy.
+    #[must_use]
+    pub fn metric_families(&self, sum: &Traffic) -> Vec<prometheus::proto::MetricFamily> {
         let mut families = sum.families();
         let table = self.table();
         let routing = &table.routing;

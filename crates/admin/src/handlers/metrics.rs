@@ -2,12 +2,13 @@
 
 use std::{
     collections::BTreeMap,
-    io::Write as _,
+    io::{BufWriter, IntoInnerError},
     time::{Duration, Instant},
 };
 
 use flate2::{Compression, write::GzEncoder};
 use gogate_cluster::{BUCKETS, DurationTotals};
+use gogate_http::memory::reserve_chunk;
 use gogate_telemetry::metrics;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use prometheus::{
@@ -16,13 +17,13 @@ use prometheus::{
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::{consumers, store_size::store_size};
+use super::{consumers, scrape_size::ScrapeSize, store_size::store_size};
 use crate::{
     call::Request,
     context::Context,
     error::ApiError,
     response::{Response, text},
-    work::run_on_blocking_thread,
+    work::{claim_memory, run_on_blocking_thread},
 };
 
 /// Timeout for collecting the counters of the proxy's workers.
@@ -50,7 +51,13 @@ pub(crate) async fn gather_from_workers<T>(
 
 /// `GET /metrics`
 pub(crate) async fn metrics(Request { context, head, .. }: Request<'_>) -> Result<Response, ApiError> {
-    let (mut families, _permit) = gather_from_workers(context.proxy.gather()).await?;
+    let (traffic, _permit) = gather_from_workers(context.proxy.scrape()).await?;
+    let is_gzip = accepts_gzip(&head.headers);
+    let size = ScrapeSize::estimate(&traffic, context.published.services().len(), is_gzip);
+    let _memory =
+        claim_memory("the metrics could not be gathered", size.family_bytes + size.body_bytes).await?;
+    let mut families = context.proxy.metric_families(&traffic);
+    drop(traffic);
     match control_plane_metrics(context) {
         Ok(own) => families.extend(own),
         Err(error) => {
@@ -67,14 +74,13 @@ pub(crate) async fn metrics(Request { context, head, .. }: Request<'_>) -> Resul
         families.push(metrics::gauge(metrics::STORE_BYTES, help, [(vec![], bytes as f64)]));
     }
     families.sort_by(|a, b| a.name().cmp(b.name()));
-    let is_gzip = accepts_gzip(&head.headers);
     let encoded = run_on_blocking_thread("the metrics could not be written", move || {
-        encode_metrics(&families, is_gzip)
+        encode_metrics(&families, is_gzip, Vec::with_capacity(size.body_bytes))
     })
     .await?;
     let body = encoded
         .map_err(|error| ApiError::Unavailable(format!("the metrics could not be written: {error}")))?;
-    let mut response = text(StatusCode::OK, body);
+    let mut response = text(StatusCode::OK, reserve_chunk(body));
     let headers = response.headers_mut();
     let kind = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
     headers.insert(header::CONTENT_TYPE, kind);
@@ -93,15 +99,18 @@ fn accepts_gzip(headers: &HeaderMap) -> bool {
     })
 }
 
-fn encode_metrics(families: &[MetricFamily], is_gzip: bool) -> Result<Vec<u8>, prometheus::Error> {
-    let mut text = Vec::new();
-    TextEncoder::new().encode(families, &mut text)?;
+fn encode_metrics(
+    families: &[MetricFamily],
+    is_gzip: bool,
+    mut body: Vec<u8>,
+) -> Result<Vec<u8>, prometheus::Error> {
     if !is_gzip {
-        return Ok(text);
+        TextEncoder::new().encode(families, &mut body)?;
+        return Ok(body);
     }
-    let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
-    gzip.write_all(&text)?;
-    Ok(gzip.finish()?)
+    let mut gzip = BufWriter::new(GzEncoder::new(body, Compression::fast()));
+    TextEncoder::new().encode(families, &mut gzip)?;
+    Ok(gzip.into_inner().map_err(IntoInnerError::into_error)?.finish()?)
 }
 
 /// Builds the control plane's metric families from the current state.

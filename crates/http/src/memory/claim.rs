@@ -37,15 +37,18 @@ pub struct MemoryShortage {
     needed_mib: usize,
     free_mib: usize,
     limit_mib: usize,
+    /// Whether the claim could fit on an idle node.
+    is_possible: bool,
 }
 
 impl fmt::Display for MemoryShortage {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { needed_mib, free_mib, limit_mib } = self;
+        let Self { needed_mib, free_mib, limit_mib, is_possible } = self;
+        let alternative = if *is_possible { ", or try again when it has less traffic" } else { "" };
         write!(
             formatter,
             "not enough memory: about {needed_mib} MiB are needed, but only {free_mib} of the node's {limit_mib} MiB are \
-             available; raise its memory limit, or try again when it has less traffic"
+             available; raise its memory limit{alternative}"
         )
     }
 }
@@ -75,7 +78,12 @@ impl Claim {
             };
             if !is_possible || Instant::now() >= deadline {
                 let (needed_mib, free_mib) = (bytes.div_ceil(1 << 20), free.saturating_sub(granted) >> 20);
-                return Err(MemoryShortage { needed_mib, free_mib, limit_mib: memory_max() >> 20 });
+                return Err(MemoryShortage {
+                    needed_mib,
+                    free_mib,
+                    limit_mib: memory_max() >> 20,
+                    is_possible,
+                });
             }
             release_free_pages();
             sleep(POLL_INTERVAL).await;
