@@ -58,8 +58,10 @@ pub(super) fn is_valid_host(host: &[u8]) -> bool {
     let port = match rest {
         [] => true,
         [b':', digits @ ..] => {
-            let number = std::str::from_utf8(digits).ok().and_then(|text| text.parse::<u16>().ok());
-            digits.iter().all(u8::is_ascii_digit) && number.is_some()
+            let append = |number: u16, digit: &u8| {
+                number.checked_mul(10)?.checked_add(digit.is_ascii_digit().then(|| u16::from(digit - b'0'))?)
+            };
+            !digits.is_empty() && digits.iter().try_fold(0, append).is_some()
         }
         _ => false,
     };

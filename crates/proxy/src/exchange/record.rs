@@ -303,12 +303,12 @@ impl Record {
 
     /// Counts the request now, so that the duration of a long-lived stream does not distort latency metrics.
     pub(crate) fn count_as_long_lived_stream(&mut self) {
-        self.update_request_metrics(Instant::now());
+        let now = Instant::now();
+        self.update_request_metrics(now, now.saturating_duration_since(self.started));
         self.is_stream = true;
     }
 
-    fn update_request_metrics(&self, now: Instant) {
-        let duration = now.saturating_duration_since(self.started);
+    fn update_request_metrics(&self, now: Instant, duration: Duration) {
         self.metrics.count(self.method, self.status, duration);
         self.count_for_endpoint(now);
         self.settlement.count_for_rollouts(&self.client, &self.metrics, self.status, duration);
@@ -460,7 +460,7 @@ impl Drop for Record {
         if self.is_stream {
             self.metrics.count_stream(total);
         } else {
-            self.update_request_metrics(now);
+            self.update_request_metrics(now, total);
         }
         self.settlement.finish(&self.client, &self.metrics, self.is_stream.then_some(total));
         if let Some(call) = &self.model_call {

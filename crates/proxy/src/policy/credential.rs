@@ -6,6 +6,7 @@ use std::borrow::Cow;
 
 use gogate_config::document::CredentialPlace;
 use gogate_http::{
+    head::headers::has_underscored_name,
     head::{
         cookie,
         query::{decoded, parameters, remove_parameters},
@@ -112,6 +113,9 @@ pub(crate) fn remove_underscore_aliases<'a, I: Iterator<Item = &'a HeaderName>>(
     headers: &mut HeaderMap,
     names: impl Fn() -> I,
 ) {
+    if !has_underscored_name(headers) {
+        return;
+    }
     let is_alias = |name: &HeaderName| {
         let same = |candidate: &HeaderName| {
             let dash = |byte: u8| if byte == b'_' { b'-' } else { byte };

@@ -19,6 +19,9 @@ pub const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 /// Removes headers such as `X_Forwarded_For`, which a CGI-style endpoint would confuse with a protected
 /// header or another header of the request, because it treats `_` as `-`.
 pub fn remove_underscore_aliases(headers: &mut HeaderMap) {
+    if !has_underscored_name(headers) {
+        return;
+    }
     let underscored = headers.keys().filter(|name| name.as_str().contains('_'));
     let aliases = underscored.filter(|name| {
         let name = name.as_str().replace('_', "-");
@@ -28,6 +31,17 @@ pub fn remove_underscore_aliases(headers: &mut HeaderMap) {
     for name in aliases {
         headers.remove(name);
     }
+}
+
+/// Returns whether the name of any header contains `_`.
+#[must_use]
+pub fn has_underscored_name(headers: &HeaderMap) -> bool {
+    // Without an early exit, the compiler compares all eight bytes with one instruction.
+    let is_in = |word: &[u8; 8]| word.iter().fold(false, |is_found, byte| is_found | (*byte == b'_'));
+    headers.keys().map(|name| name.as_str().as_bytes()).any(|name| match name.last_chunk() {
+        Some(last) => is_in(last) || name.as_chunks().0.iter().any(is_in),
+        None => name.contains(&b'_'),
+    })
 }
 
 /// Returns whether `name` is a protected header spelled with underscores.
@@ -96,5 +110,17 @@ mod tests {
         let mut left: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
         left.sort_unstable();
         assert_eq!(left, ["api_key", "x-user"]);
+    }
+
+    #[test]
+    fn an_underscore_is_found_at_every_position_of_a_name() {
+        for length in 1..30 {
+            for position in 0..=length {
+                let name: Vec<u8> =
+                    (0..length).map(|index| if index == position { b'_' } else { b'a' }).collect();
+                let header = (HeaderName::from_bytes(&name).unwrap(), HeaderValue::from(1));
+                assert_eq!(has_underscored_name(&HeaderMap::from_iter([header])), position < length);
+            }
+        }
     }
 }
