@@ -129,7 +129,11 @@ def test_a_node_that_refuses_further_state_can_still_make_a_backup(node, tmp_pat
 
 def test_a_listing_of_endpoints_shrinks_to_the_free_memory(node):
     services = {f"s{number}": {} for number in range(5)}
-    node.call("PUT", "/v1/config", {"services": services, "routes": [{"name": name, "match": {"path": f"/{name}"}, "service": name} for name in services]})
+    node.call(
+        "PUT",
+        "/v1/config",
+        {"services": services, "routes": [{"name": name, "match": {"path": f"/{name}"}, "service": name} for name in services]},
+    )
     for name in services:
         node.call("PUT", f"/v1/services/{name}/instances", {"instances": [{"address": f"192.0.2.1:{port}"} for port in range(1, 2_001)]})
     eventually("endpoints are omitted", lambda: node.call("GET", "/v1/backends")["omitted"])
@@ -146,7 +150,11 @@ def test_a_scrape_of_thousands_of_busy_services_does_not_kill_the_node(node):
     names = [f"s{number}" for number in range(2_700)]
     [closed_port] = free_ports(1)
     services = {name: {"endpoints": [f"127.0.0.1:{closed_port}"]} for name in names}
-    node.call("PUT", "/v1/config?timeout=60s", {"services": services, "routes": [{"name": name, "match": {"host": name}, "service": name} for name in names]})
+    node.call(
+        "PUT",
+        "/v1/config?timeout=60s",
+        {"services": services, "routes": [{"name": name, "match": {"host": name}, "service": name} for name in names]},
+    )
     for name in names:
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", node.web_port, timeout=60)) as connection:
             connection.request("GET", "/", headers={"Host": name})

@@ -89,7 +89,11 @@ class Pipeline:
     def start(self, quality):
         self.releases.append(release := Release(len(self.releases), quality))
         if self.uses_labels:
-            self.call("POST", "/v1/services", {"id": release.name, "name": "shop", "address": release.address, "tags": [release.name], "ttl": "0s"})
+            self.call(
+                "POST",
+                "/v1/services",
+                {"id": release.name, "name": "shop", "address": release.address, "tags": [release.name], "ttl": "0s"},
+            )
         return release
 
     def apply(self):
@@ -175,7 +179,9 @@ class Pipeline:
                 release.stop()
 
     def restart_leader(self):
-        name, *_ = eventually("a node leads", lambda: [own["name"] for own in self.call("GET", "/v1/cluster")["nodes"] if own["state"] == "leader"])
+        name, *_ = eventually(
+            "a node leads", lambda: [own["name"] for own in self.call("GET", "/v1/cluster")["nodes"] if own["state"] == "leader"]
+        )
         [leader] = [node for node in self.nodes if node.name == name]
         leader.kill()
         leader.start()

@@ -181,7 +181,9 @@ impl Case {
             let service = self.send_request(node, listener.as_ref()).await;
             self.await_metric(node, "gogate_requests_total", count).await;
             // An event stream is counted when it opens, so only the end of its connection shows that it is settled.
-            if let Some(ServiceEnd::Http1(mut stream)) = service.filter(|_| self.kind == Kind::EventStream) {
+            let is_open_stream =
+                self.kind == Kind::EventStream && self.fault != Fault::ClientLeaves(Phase::ResponseHead);
+            if let Some(ServiceEnd::Http1(mut stream)) = service.filter(|_| is_open_stream) {
                 drop(stream.read_to_end(&mut Vec::new()).await);
             }
         }

@@ -345,6 +345,7 @@ async fn a_restarted_node_gets_its_share_of_a_small_budget_once_the_owner_has_ad
     for (is_admitted, share) in [(false, 0), (true, 300), (true, 0)] {
         let answer = async { questions.recv().await.unwrap().reply.send(Some(is_admitted)).unwrap() };
         tokio::join!(limiter.request_admission_from_owner(), answer);
-        assert_eq!((0..900).filter(|_| limiter.admits_without_owner(limiter.epoch)).count(), share);
+        let now = limiter.epoch + Duration::from_secs(1);
+        assert_eq!((0..900).filter(|_| limiter.admits_without_owner(now)).count(), share);
     }
 }
