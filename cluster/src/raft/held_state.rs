@@ -23,9 +23,9 @@ pub(super) struct HeldState<M> {
     held: Option<Held<M>>,
     /// When the node last applied an entry after its start.
     applied_at: Option<Instant>,
-    /// When a leader's message or an applied entry last found the node in a gap.
+    /// The last time at which the node noticed that it had applied no entry for [`GAP_MIN`].
     returned_at: Option<Instant>,
-    /// When the message arrived whose entries a returning node is about to apply without holding its state.
+    /// The arrival time of a message that brings the node up to date in one batch, until that batch is applied.
     single_step_at: Option<Instant>,
 }
 

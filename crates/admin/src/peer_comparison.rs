@@ -22,7 +22,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// The queries in the background can wait for distant peers, which a readiness probe cannot.
 const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(4);
 const BACKGROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// How long readiness probes reuse the result of comparing this node with its peers.
+/// Readiness probes cache the comparison of this node with its peers for this long.
 const RESULT_TTL: Duration = Duration::from_millis(250);
 
 /// A summary of the state from which a node serves requests. The node sends this summary to its peers even while it has left the consensus.

@@ -1,7 +1,7 @@
-//! Counts how long clients wait, so that a release that hangs can be told from clients that are impatient.
+//! Counts how long clients wait, to distinguish a hanging release from impatient clients.
 //!
-//! An impatient client can make requests end without a response, but it cannot make them last longer. A release therefore hangs
-//! only if both have become more frequent.
+//! Impatient clients cause more abandoned requests, but not more slow ones. A release therefore counts as hanging only if both
+//! abandoned and slow requests have become more frequent.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Passes the progress of canaries on to a routing table: their percentages, and the endpoints and settings of their last good releases.
+//! Updates a routing table with each canary's share of the traffic, and with the endpoints and settings of its promoted releases.
 
 use std::{collections::BTreeMap, sync::Arc};
 
