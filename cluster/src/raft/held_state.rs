@@ -15,7 +15,7 @@ const GAP_MIN: Duration = Duration::from_secs(3);
 const RETURN_PERIOD: Duration = Duration::from_secs(5);
 
 /// A commit index that took longer to reach is outdated, and the node must reach a newer one.
-const COMMIT_AGE_MAX: Duration = Duration::from_secs(5);
+pub(super) const COMMIT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Decides whether a node is behind, and holds the state that its readers see meanwhile.
 #[derive(Debug)]

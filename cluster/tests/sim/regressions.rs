@@ -125,3 +125,8 @@ fn token_limits_keep_their_bound_while_several_reports_in_a_row_are_slow() {
         ..short_plan(1, &[Fault::SlowDisks], &[])
     });
 }
+
+#[test]
+fn a_leader_whose_disk_was_stalled_does_not_serve_its_old_commits() {
+    assert_no_violation(SimulationPlan::from_seed(94));
+}
