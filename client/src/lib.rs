@@ -76,6 +76,7 @@ pub struct Client {
     has_response: Arc<AtomicBool>,
     allows_stale_reads: bool,
     on_unreached_nodes: fn(&str),
+    on_warning: fn(&str),
 }
 
 /// A bearer token that is redacted in `Debug` output.
@@ -264,6 +265,7 @@ impl Client {
             has_response: Arc::default(),
             allows_stale_reads: false,
             on_unreached_nodes: |_| {},
+            on_warning: |_| {},
         })
     }
 
@@ -299,6 +301,12 @@ impl Client {
     #[must_use]
     pub fn on_unreached_nodes(self, on_unreached_nodes: fn(&str)) -> Self {
         Self { on_unreached_nodes, ..self }
+    }
+
+    /// Sets a callback that receives each warning of a node about a change that has succeeded.
+    #[must_use]
+    pub fn on_warning(self, on_warning: fn(&str)) -> Self {
+        Self { on_warning, ..self }
     }
 
     /// Sends a call, failing over between nodes, and returns the successful response.
@@ -434,6 +442,9 @@ impl Client {
             let (head, body) = connection.send(request).await?.into_parts();
             if let Some(Ok(names)) = head.headers.get("x-gogate-unreached").map(|names| names.to_str()) {
                 (self.on_unreached_nodes)(names);
+            }
+            for warning in head.headers.get_all("x-gogate-warning") {
+                (self.on_warning)(&String::from_utf8_lossy(warning.as_bytes()));
             }
             let body = connection.drive_until(Limited::new(body, RESPONSE_BYTES_MAX).collect()).await;
             Ok::<_, String>(Reply {

@@ -232,5 +232,7 @@ pub(super) fn connect(context: &Context) -> Result<Client, CliError> {
         }
         None => Client::new(addresses, token)?,
     };
-    Ok(client.on_unreached_nodes(warn_of_unreached_nodes))
+    Ok(client
+        .on_unreached_nodes(warn_of_unreached_nodes)
+        .on_warning(|text| eprintln!("warning: {}", printable(text))))
 }

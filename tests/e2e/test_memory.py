@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import selectors
 import socket
 import ssl
 import struct
@@ -42,8 +43,9 @@ def gateway(cleanup, tmp_path, certificate):
         {"name": "mirrored", "match": {"host": "mirrored"}, "service": "app", "mirror": {"service": "stalled"}},
         {"name": "cached", "match": {"host": "cached"}, "service": "app", "policies": ["cache"]},
     ]
-    stalled = cleanup.enter_context(socket.create_server(("127.0.0.1", 0), backlog=1024)).getsockname()[1]
+    stalled = cleanup.enter_context(socket.create_server(("127.0.0.1", 0), backlog=4096)).getsockname()[1]
     routes.append({"name": "login", "match": {"host": "login"}, "service": "app", "policies": ["login"]})
+    routes.append({"name": "polls", "match": {"host": "polls"}, "service": "stalled", "policies": ["cache"]})
     policies = {"cache": {"cache": {"ttl": "1h"}}, "login": {"basic_auth": {"users": {"ada": HASH_OF_64_MIB}}}}
     services = {"stalled": {"endpoints": [f"127.0.0.1:{stalled}"]}}
     additions = {"routes": routes, "services": services, "policies": policies}
@@ -187,6 +189,23 @@ def test_websockets_displace_the_cache_and_are_refused_before_pages(gateway):
         assert sample(gateway, "gogate_cache_bytes") < full_cache / 8
         assert len(browser.get("/1000000", headers={"Connection": "close"}).content) == 1_000_000
     wait_until(lambda: sample(gateway, "gogate_memory_used_bytes") < 0.8 * MEMORY)
+
+
+def test_long_polls_that_have_waited_for_the_cache_do_not_exhaust_the_memory(gateway):
+    poll = b"GET / HTTP/1.1\r\nHost: polls\r\nX-Token: " + b"t" * 7_000 + b"\r\n\r\n"
+    with contextlib.ExitStack() as clients:
+        sockets = [send(clients, gateway.plain_port, poll) for _ in range(CLIENTS)]
+
+        def has_no_waiting_poll():
+            with selectors.DefaultSelector() as selector:
+                for client in sockets:
+                    selector.register(client, selectors.EVENT_READ)
+                refused = len(selector.select(0))
+            forwarded = re.findall(r'upstream_connections{service="stalled",state="active"} (\d+)', scrape(gateway))
+            return refused + sum(map(int, forwarded)) >= CLIENTS
+
+        wait_until(has_no_waiting_poll)
+        assert sample(gateway, "gogate_memory_used_bytes") < MEMORY
 
 
 def test_a_login_whose_hash_does_not_fit_is_refused(gateway):

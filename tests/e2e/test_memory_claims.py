@@ -3,6 +3,7 @@
 import contextlib
 import http.client
 import itertools
+import json
 import shutil
 import signal
 import subprocess
@@ -10,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from .harness import BINARY, ENVIRONMENT, AdminError, Node, cli_command, eventually, free_ports, memory_group
+from .harness import BINARY, ENVIRONMENT, AdminError, Node, cli_command, eventually, free_ports, memory_group, run_cluster
 
 
 def document(name, routes):
@@ -19,11 +20,15 @@ def document(name, routes):
 
 
 @pytest.fixture
-def node(cleanup, tmp_path):
+def prefix(cleanup):
     try:
-        prefix = cleanup.enter_context(memory_group(64 << 20))
+        return cleanup.enter_context(memory_group(64 << 20))
     except OSError as error:
         pytest.skip(f"cannot create a control group with a memory limit: {error}")
+
+
+@pytest.fixture
+def node(cleanup, tmp_path, prefix):
     (binary := tmp_path / "gogate").symlink_to(Path(BINARY).resolve())
     # A node upgrades in place only under a supervisor.
     environment = {**ENVIRONMENT, "NOTIFY_SOCKET": str(tmp_path / "notify")}
@@ -58,6 +63,13 @@ def test_a_node_restarts_with_the_largest_document_that_it_accepts(node):
     node.wait_until_ready()
     assert "team0-0" in str(node.call("GET", "/v1/config?timeout=60s"))
     assert node.call("DELETE", "/v1/config/parts/team0?timeout=60s")["changed"]
+
+
+@pytest.mark.parametrize(("routes", "warns"), [(100, False), (3_500, True)])
+def test_apply_warns_if_the_next_rewrite_of_the_document_may_not_fit(node, tmp_path, routes, warns):
+    (file := tmp_path / "document.json").write_text(json.dumps(document("r", routes)))
+    result = subprocess.run(cli_command([node], "config", "apply", file), env=ENVIRONMENT, check=True, capture_output=True, text=True)
+    assert ("64 MiB are nearly full" in result.stderr) == warns
 
 
 def document_with_aliases():
@@ -125,6 +137,14 @@ def test_a_node_that_refuses_further_state_can_still_make_a_backup(node, tmp_pat
         fill(node)
     subprocess.run(cli_command([node], "cluster", "backup", tmp_path / "backup"), env=ENVIRONMENT, check=True)
     assert node.is_ready()
+
+
+def test_a_large_node_refuses_state_that_would_kill_a_smaller_peer(tmp_path, prefix):
+    large, small = Node(tmp_path, name="large", is_quiet=True), Node(tmp_path, name="small", prefix=prefix, is_quiet=True)
+    with run_cluster([large, small]):
+        with pytest.raises(AdminError, match="fills the 64 MiB of node `small`"):
+            add_labels_to_instances(large)
+        assert small.is_ready()
 
 
 def test_a_listing_of_endpoints_shrinks_to_the_free_memory(node):

@@ -33,6 +33,7 @@ mod invocation;
 pub mod login;
 mod once;
 pub mod part_versions;
+mod peer_capacity;
 pub mod peer_comparison;
 mod query;
 mod rate;

@@ -15,7 +15,10 @@ use gogate_cluster::{Cluster, MemberReport, state::NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::context::{Context, SharedStartupState};
+use crate::{
+    context::{Context, SharedStartupState},
+    peer_capacity,
+};
 
 const TOPIC: &str = "served state";
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -115,7 +118,7 @@ impl LocalNode {
     }
 }
 
-/// Lets the other nodes compare themselves with this one, and follows their states while changes may not reach this node.
+/// Lets the other nodes compare themselves with this one, and follows their states and their free memory.
 pub async fn run(start: SharedStartupState) {
     let (context, weak_start) = (start.context.wait().await, Arc::downgrade(&start));
     let cluster = &context.cluster;
@@ -124,6 +127,18 @@ pub async fn run(start: SharedStartupState) {
         let served = weak_start.upgrade().and_then(|start| start.context.get().map(ServedState::of));
         std::future::ready(Bytes::from(serde_json::to_vec(&served).unwrap_or_default()))
     });
+    let weak_start = Arc::downgrade(&start);
+    cluster.serve_calls(peer_capacity::TOPIC, move |_| {
+        let report =
+            weak_start.upgrade().and_then(|start| Some(peer_capacity::report(&start.context.get()?.cluster)));
+        std::future::ready(report.unwrap_or_default())
+    });
+    tokio::join!(follow_peers_revision(context), context.views.peer_capacity.run(cluster));
+}
+
+/// Follows the states of the other nodes while changes may not reach this node.
+async fn follow_peers_revision(context: &Context) {
+    let cluster = &context.cluster;
     loop {
         let members = if may_miss_changes(cluster) { cluster.status().members } else { Vec::new() };
         // Learners do not query each other, because hundreds of them can lose the leader at once.

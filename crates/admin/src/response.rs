@@ -29,6 +29,7 @@ pub(crate) const CHANGE_INDEX_HEADER: HeaderName = HeaderName::from_static("x-go
 pub(crate) const CONFIG_VERSION_HEADER: HeaderName = HeaderName::from_static("x-gogate-version");
 
 /// The header with the names of the nodes that did not confirm a change.
+const WARNING_HEADER: HeaderName = HeaderName::from_static("x-gogate-warning");
 const UNREACHED_HEADER: HeaderName = HeaderName::from_static("x-gogate-unreached");
 
 /// A response extension that marks a watch stream.
@@ -116,6 +117,17 @@ pub(crate) fn no_content() -> Response {
 /// Adds the index of the last change that the response includes.
 pub(crate) fn with_index_header(mut response: Response, index: u64) -> Response {
     response.headers_mut().insert(CHANGE_INDEX_HEADER, HeaderValue::from(index));
+    response
+}
+
+/// Adds a warning about a change that has succeeded, and logs that warning.
+pub(crate) fn with_warning(mut response: Response, warning: Option<String>) -> Response {
+    if let Some(warning) = warning {
+        tracing::warn!("{warning}");
+        if let Ok(value) = HeaderValue::try_from(warning) {
+            response.headers_mut().append(WARNING_HEADER, value);
+        }
+    }
     response
 }
 

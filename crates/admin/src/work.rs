@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gogate_cluster::{Cluster, state::State};
+use gogate_cluster::state::State;
 use gogate_control::state_memory;
 use gogate_http::memory::{Ceiling, Claim};
 use tokio::{
@@ -10,7 +10,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::error::ApiError;
+use super::{context::Context, error::ApiError};
 
 /// If a call times out after validation took at least this long, the error names validation as the cause.
 const SLOW_VALIDATION_THRESHOLD: Duration = Duration::from_secs(1);
@@ -36,12 +36,17 @@ pub(crate) async fn claim_memory(failed: &str, bytes: usize) -> Result<Claim, Ap
     Claim::new(bytes).await.map_err(|error| ApiError::Unavailable(format!("{failed}: {error}")))
 }
 
-/// Refuses a change that does not fit into the memory. `growth` returns by how many bytes the change enlarges the state.
+/// Refuses a change that does not fit into the memory of every node. `growth` returns by how many bytes the change enlarges the state.
 pub(crate) fn check_state_growth(
-    cluster: &Cluster,
+    context: &Context,
     growth: impl FnOnce(&State) -> usize,
 ) -> Result<(), ApiError> {
-    state_memory::check_growth(cluster, cluster.read(growth)).map_err(ApiError::Unavailable)
+    match context.cluster.read(growth) {
+        0 => Ok(()),
+        bytes => state_memory::check_growth(&context.cluster, bytes)
+            .and_then(|()| context.views.peer_capacity.reserve(bytes))
+            .map_err(ApiError::Unavailable),
+    }
 }
 
 /// Like [`run_on_blocking_thread`], but fails if the node cannot make room for the `bytes` that `work` allocates.

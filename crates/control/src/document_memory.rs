@@ -1,11 +1,11 @@
-//! Estimates the memory that work on a gateway document needs, for a [`Claim`](gogate_http::memory::Claim).
+//! Estimates the memory that work on a gateway document needs, for a [`Claim`].
 //!
 //! The estimates come from the peak growth of a node that applies documents of thousands of routes and services.
 
 use std::collections::HashSet;
 
 use gogate_cluster::state::SharedText;
-use gogate_http::memory::{memory_max, pressure::is_full_without_traffic};
+use gogate_http::memory::{Claim, memory_max, pressure::free_bytes_without_traffic};
 
 /// The memory for each key with its value, from the syntax tree to the routing table.
 const BYTES_PER_KEY: usize = 1_300;
@@ -25,6 +25,8 @@ const BYTES_PER_TEXT_BYTE_MAX: usize = 150;
 const PARSING_DIVISOR: usize = 3;
 /// A running document must leave the memory for compiling it divided by this number, which is enough for parsing it.
 const HEADROOM_DIVISOR: usize = 2;
+/// With further versions, the history and the cached log grow by the limit divided by this number.
+const LATER_GROWTH_DIVISOR: usize = 8;
 /// The memory of a node without a document.
 const PROGRAM_BYTES: usize = 12 << 20;
 
@@ -50,7 +52,8 @@ pub(crate) fn check_fits_as_a_whole(text: &SharedText) -> Result<(), String> {
     let fits = |compiling: usize| {
         let headroom = compiling / HEADROOM_DIVISOR;
         // The estimates are generous, so the measured memory decides near the limit.
-        compiling + headroom <= available || (compiling <= available && !is_full_without_traffic(headroom))
+        compiling + headroom <= available
+            || (compiling <= available && headroom <= free_bytes_without_traffic())
     };
     // The length decides on most nodes, so that a small change does not scan a large document.
     if text.len() <= available / BYTES_PER_TEXT_BYTE_MAX || fits(for_compiling(&text.render())) {
@@ -60,6 +63,23 @@ pub(crate) fn check_fits_as_a_whole(text: &SharedText) -> Result<(), String> {
         "not enough memory: the node could not read this document, or restart with it, within its {} MiB; raise its memory limit",
         memory_max() >> 20
     ))
+}
+
+/// Returns a warning if this node, which has just applied `submitted`, may lack the memory for a later rewrite of that text.
+#[must_use]
+pub fn headroom_warning(submitted: &[u8]) -> Option<String> {
+    let free = free_bytes_without_traffic().saturating_sub(memory_max() / LATER_GROWTH_DIVISOR);
+    if submitted.len() <= free / BYTES_PER_TEXT_BYTE_MAX {
+        return None;
+    }
+    let needed = for_compiling(&String::from_utf8_lossy(submitted));
+    (needed > free && !Claim::is_guaranteed(needed)).then(|| {
+        format!(
+            "the node's {} MiB are nearly full, so a later change of many entries may be refused; raise its memory limit by at least {} MiB",
+            memory_max() >> 20,
+            needed.div_ceil(1 << 20)
+        )
+    })
 }
 
 fn for_regexes(text: &str) -> usize {

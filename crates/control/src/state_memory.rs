@@ -8,7 +8,7 @@ use gogate_cluster::{
     Backup, Cluster,
     state::{Command, Instance, State},
 };
-use gogate_http::memory::{memory_max, pressure::is_full_without_traffic};
+use gogate_http::memory::{memory_max, pressure::free_bytes_without_traffic};
 use tracing::warn;
 
 use crate::{document_memory, sites::record::SiteRecord};
@@ -64,13 +64,19 @@ fn for_encoding(cluster: &Cluster) -> usize {
     cluster.snapshot_bytes() as usize * ENCODED_COPIES
 }
 
-/// Checks that the state can grow by `bytes` on this node, and still leaves room for snapshots and traffic.
+/// Returns by how many bytes the state can grow on this node, and still leave room for snapshots and traffic.
+#[must_use]
+pub fn free_capacity(cluster: &Cluster) -> usize {
+    let (mut free, guaranteed) = (free_bytes_without_traffic(), memory_max() / GUARANTEED_DIVISOR);
+    if free < guaranteed {
+        free = free.max(guaranteed.saturating_sub(cluster.read(estimate)));
+    }
+    free.saturating_sub(for_encoding(cluster))
+}
+
+/// Checks that `bytes` are within this node's [`free_capacity`].
 pub fn check_growth(cluster: &Cluster, bytes: usize) -> Result<(), String> {
-    let needed = for_encoding(cluster) + bytes;
-    if bytes == 0
-        || !is_full_without_traffic(needed)
-        || cluster.read(estimate) + needed <= memory_max() / GUARANTEED_DIVISOR
-    {
+    if bytes <= free_capacity(cluster) {
         return Ok(());
     }
     Err(format!(

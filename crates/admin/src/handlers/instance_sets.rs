@@ -49,7 +49,7 @@ pub(crate) async fn replace(
     if context.cluster.read(State::format) < INSTANCE_SETS_SINCE {
         require_format(call, INSTANCE_SETS_SINCE, "instance sets").await?;
     }
-    check_state_growth(&context.cluster, |state| {
+    check_state_growth(context, |state| {
         let before =
             state.registry().of_service(name).take(SET_INSTANCES_MAX).map(|own| for_instance(own)).sum();
         set.members

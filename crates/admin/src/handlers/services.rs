@@ -126,7 +126,7 @@ pub(crate) fn registration_command(
     registration: Registration,
     was: Option<OwnedInstance>,
 ) -> Result<Command, ApiError> {
-    check_state_growth(&context.cluster, |state| {
+    check_state_growth(context, |state| {
         let before = state.registry().get(&registration.id).map_or(0, |own| for_instance(own));
         for_record(&registration.metadata, &registration.tags).saturating_sub(before)
     })?;

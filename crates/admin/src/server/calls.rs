@@ -81,6 +81,8 @@ const PART_PATCH_BODY: RequestBody = RequestBody {
 const INDEX_HEADERS: &[(&str, &str)] = &[("X-Gogate-Index", "Index")];
 const UNREACHED_HEADERS: &[(&str, &str)] = &[("X-Gogate-Unreached", "Unreached")];
 const VERSION_HEADERS: &[(&str, &str)] = &[("ETag", "ETag"), ("X-Gogate-Version", "Version")];
+const APPLY_HEADERS: &[(&str, &str)] =
+    &[("ETag", "ETag"), ("X-Gogate-Version", "Version"), ("X-Gogate-Warning", "Warning")];
 
 pub(crate) const READINESS_PARAMETERS: &[Parameter] =
     &[boolean_parameter("verbose", "List each readiness condition."), TIMEOUT_PARAMETER];
@@ -290,7 +292,7 @@ pub static CALLS: &[Call] = &[
         ])
         .with_body(DOCUMENT_BODY)
         .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
-            .with_headers(VERSION_HEADERS)])
+            .with_headers(APPLY_HEADERS)])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Config/Apply"], |call| Box::pin(grpc_adapters::apply_document(call))),
     patch("/v1/config", Some(Write), |call| Box::pin(http_adapters::patch_document(call)))
@@ -351,7 +353,7 @@ pub static CALLS: &[Call] = &[
         ])
         .with_body(DOCUMENT_BODY)
         .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
-            .with_headers(VERSION_HEADERS)])
+            .with_headers(APPLY_HEADERS)])
         .with_error_statuses(&[409, 422, 504])
         .grpc(&["Config/ApplyPart"], |call| Box::pin(grpc_adapters::apply_config_part(call))),
     patch("/v1/config/parts/{part}", Some(Write), |call| Box::pin(http_adapters::patch_config_part(call)))

@@ -3,6 +3,7 @@
 
 use gogate_api as api;
 use gogate_cluster::state::NodeId;
+use gogate_control::document_memory::headroom_warning;
 use gogate_control::watch::Form;
 use http::{HeaderValue, StatusCode, header};
 use serde::Serialize;
@@ -24,7 +25,7 @@ use crate::{
     },
     invocation::Invocation,
     query::Query,
-    response::{Response, json, no_content, text, with_index_header, with_version_headers},
+    response::{Response, json, no_content, text, with_index_header, with_version_headers, with_warning},
 };
 
 pub(super) async fn register_instance(request: Request<'_>) -> Result<Response, ApiError> {
@@ -107,7 +108,8 @@ pub(super) async fn get_document(request: Request<'_>) -> Result<Response, ApiEr
 pub(super) async fn apply_document(request: Request<'_>) -> Result<Response, ApiError> {
     let content = read_body(request.body, config::BODY_BYTES_MAX, request.invocation.deadline).await?;
     let change = config::put(request.invocation, &content, request.query.flag("dry_run")?);
-    run_config_change(request.invocation, &request.query, change).await
+    let response = run_config_change(request.invocation, &request.query, change).await?;
+    Ok(with_warning(response, headroom_warning(&content)))
 }
 
 pub(super) async fn patch_document(request: Request<'_>) -> Result<Response, ApiError> {
@@ -131,7 +133,8 @@ pub(super) async fn apply_config_part(request: Request<'_>) -> Result<Response, 
     let part = WritablePart::new(request.caller, &request.path_parameter()?)?;
     let content = read_body(request.body, config::BODY_BYTES_MAX, request.invocation.deadline).await?;
     let change = named_parts::put(request.invocation, part, &content, request.query.flag("dry_run")?);
-    run_config_change(request.invocation, &request.query, change).await
+    let response = run_config_change(request.invocation, &request.query, change).await?;
+    Ok(with_warning(response, headroom_warning(&content)))
 }
 
 pub(super) async fn patch_config_part(request: Request<'_>) -> Result<Response, ApiError> {

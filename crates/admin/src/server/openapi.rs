@@ -109,6 +109,7 @@ fn openapi_components(mut generator: SchemaGenerator) -> Value {
         "headers": {
             "Index": { "description": "The index of the last change that the response includes.", "schema": integer, "required": true },
             "Total": { "description": "The number of matches, ignoring `limit` and `after`.", "schema": integer },
+            "Warning": { "description": "A problem that the change may cause later.", "schema": string },
             "Unreached": { "description": "The nodes that did not confirm the change. They apply it when they return.", "schema": string },
             "ETag": { "description": "The version of the document, in quotes; not with `dry_run`.", "schema": string },
             "Version": { "description": "The version of the document; not with `dry_run`.", "schema": integer },

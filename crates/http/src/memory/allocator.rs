@@ -1,10 +1,16 @@
 //! Makes the global allocator return its free pages to the operating system.
 
-use std::{cell::Cell, sync::OnceLock, time::Instant};
+use std::{
+    cell::Cell,
+    sync::OnceLock,
+    time::{Duration, Instant},
+};
+
+use rustix::time::{ClockId, clock_gettime};
 
 use super::ledger;
 
-/// After releasing free pages, a thread waits this many times as long as the release took, which bounds its share of the CPU.
+/// After releasing free pages, a thread waits this many times the CPU time of that release, which bounds its share of the CPU.
 const PAUSE_FACTOR: u32 = 50;
 
 static RELEASE_FREE_PAGES: OnceLock<fn()> = OnceLock::new();
@@ -27,10 +33,16 @@ pub(super) fn release_free_pages() {
 
 /// Releases free pages and measures the result. A thread that is about to become idle has no later chance to do so.
 pub(super) fn release_free_pages_now() {
-    let started = Instant::now();
+    let cpu_time_before = thread_cpu_time();
     if let Some(release) = RELEASE_FREE_PAGES.get() {
         release();
         ledger::measure();
-        NEXT_RELEASE.set(Some(started + started.elapsed() * PAUSE_FACTOR));
+        NEXT_RELEASE
+            .set(Some(Instant::now() + thread_cpu_time().saturating_sub(cpu_time_before) * PAUSE_FACTOR));
     }
+}
+
+/// On an overloaded machine, a thread spends most of the wall time waiting for a core, which must not lengthen its pause.
+fn thread_cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default()
 }

@@ -56,6 +56,11 @@ impl fmt::Display for MemoryShortage {
 impl std::error::Error for MemoryShortage {}
 
 impl Claim {
+    /// Returns whether a claim of `bytes` succeeds however full the memory is.
+    pub fn is_guaranteed(bytes: usize) -> bool {
+        bytes <= GUARANTEED_PERCENT * percent_bytes()
+    }
+
     /// Waits briefly until `bytes` can be allocated without making the node refuse requests.
     pub async fn new(bytes: usize) -> Result<Self, MemoryShortage> {
         // A claim that can never fit must not empty the caches.
@@ -64,7 +69,7 @@ impl Claim {
         CLAIMED_BYTES.fetch_add(claim.bytes, Relaxed);
         let deadline = Instant::now() + RELIEF_TIMEOUT;
         loop {
-            let is_small = bytes <= GUARANTEED_PERCENT * percent_bytes();
+            let is_small = Self::is_guaranteed(bytes);
             if !is_small {
                 ledger::measure();
             }

@@ -45,7 +45,7 @@ pub enum Relief {
     CloseSlow = 87,
     /// All new connections and requests are refused.
     Refuse = 91,
-    /// A connection that buffers more is closed at once.
+    /// A connection that buffers more is closed at once, and requests that have waited are refused.
     CloseGrowing = 94,
 }
 
@@ -116,18 +116,28 @@ pub fn refuses_head(bytes: usize) -> bool {
 #[inline]
 pub fn refuses_everything() -> bool {
     let is_traffic = |kind| !matches!(kind, Kind::Cache | Kind::RateLimits | Kind::Tokens | Kind::Admin);
-    Relief::Refuse.is_needed()
-        && ledger::reserved_bytes(is_traffic) > memory_max() / GUARANTEED_TRAFFIC_DIVISOR
+    Relief::Refuse.is_needed() && ledger::reserved_bytes(is_traffic) > guaranteed_traffic_bytes()
 }
 
-/// Returns whether `bytes` of new state would leave too little memory for traffic. Reserved memory does not count, because the
-/// node can free it.
-pub fn is_full_without_traffic(bytes: usize) -> bool {
+pub(super) fn guaranteed_traffic_bytes() -> usize {
+    memory_max() / GUARANTEED_TRAFFIC_DIVISOR
+}
+
+/// Returns whether an admitted request must not go on to its service. Thousands of requests can have waited for the cache or for an
+/// endpoint, and each needs more memory when it goes on.
+#[inline]
+pub fn refuses_attempt() -> bool {
+    Relief::CloseGrowing.is_needed() && refuses_everything()
+}
+
+/// Returns how much new state still leaves enough memory for traffic. Reserved memory does not count, because the node can free it.
+pub fn free_bytes_without_traffic() -> usize {
     if Relief::ReleaseFreePages.is_needed() {
         ledger::measure();
     }
-    used_bytes().saturating_sub(ledger::reserved_bytes(|_| true)) + bytes
-        > Relief::CloseStalled.threshold_bytes()
+    Relief::CloseStalled
+        .threshold_bytes()
+        .saturating_sub(used_bytes().saturating_sub(ledger::reserved_bytes(|_| true)))
 }
 
 /// Returns whether a listener that has accepted this many connections in a row must let other tasks run. Otherwise a flood

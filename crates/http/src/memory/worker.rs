@@ -18,7 +18,7 @@ use super::{
     allocator::release_free_pages,
     ledger::{self, Kind, METER, used_bytes},
     monitor,
-    pressure::{Relief, percent_bytes},
+    pressure::{Relief, guaranteed_traffic_bytes, percent_bytes},
 };
 
 /// The reason in the access log and in `gogate_rejections_total` for a connection that was closed to free its buffers.
@@ -28,8 +28,9 @@ pub const CLOSED_FOR_MEMORY_REASON: &str = "closed_for_memory";
 const STALLED_AGE: Duration = Duration::from_secs(5);
 /// The ranking spares a connection if its data is younger than this, as in any healthy transfer.
 const FLOWING_AGE: Duration = Duration::from_millis(50);
-/// Transfers that still move are closed only if clients' data occupies at least this percentage of the limit. If other things,
-/// such as small requests, use the memory, closing transfers would only make room for more of those.
+/// Transfers that still move are closed only if clients' data occupies at least this percentage of the limit, or more than all
+/// other traffic. If other things, such as small requests, use the memory,
+/// closing transfers would only make room for more of those.
 const CLIENT_DATA_PERCENT_MIN: usize = 10;
 /// Closing connections frees this percentage of the limit in addition, so that the next connections need no new ranking.
 const EXTRA_FREED_PERCENT: usize = 2;
@@ -113,12 +114,14 @@ fn close_connections() {
     let buffered = ledger::reserved_bytes(Kind::is_client_data);
     // Closing a connection also frees its socket queues, which are assumed to be in proportion to its buffers.
     let client_data = buffered + METER.socket_queue_bytes();
-    let (relief, age_min) =
-        if Relief::CloseSlow.is_needed() && client_data > CLIENT_DATA_PERCENT_MIN * percent_bytes() {
-            (Relief::CloseSlow, FLOWING_AGE)
-        } else {
-            (Relief::CloseStalled, STALLED_AGE)
-        };
+    let other_traffic = ledger::reserved_bytes(|kind| matches!(kind, Kind::Requests | Kind::Connections));
+    let client_data_min =
+        other_traffic.min(CLIENT_DATA_PERCENT_MIN * percent_bytes()).max(guaranteed_traffic_bytes());
+    let (relief, age_min) = if Relief::CloseSlow.is_needed() && client_data > client_data_min {
+        (Relief::CloseSlow, FLOWING_AGE)
+    } else {
+        (Relief::CloseStalled, STALLED_AGE)
+    };
     let excess = (used + EXTRA_FREED_PERCENT * percent_bytes()).saturating_sub(relief.threshold_bytes());
     let excess = (excess as u128 * buffered as u128 / client_data.max(1) as u128) as usize;
     let wakers = ACCOUNTS.with_borrow_mut(|accounts| {

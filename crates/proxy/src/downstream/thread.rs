@@ -48,6 +48,8 @@ use crate::{
 const COMMAND_QUEUE_CAPACITY: usize = 16;
 /// Interval between checks for expired idle upstream connections.
 const IDLE_CONNECTION_SWEEP_PERIOD: Duration = Duration::from_secs(1);
+/// An idle HTTP/2 connection retains the memory of its busiest moment, so it must close before the node refuses requests.
+const URGENT_SWEEP_PERIOD: Duration = Duration::from_millis(50);
 /// Maximum number of idle connections that one tick closes while memory is scarce.
 const MEMORY_EVICTIONS_PER_TICK_MAX: usize = 32;
 
@@ -197,12 +199,12 @@ fn run(
                     if let Some(spans) = &worker.spans {
                         spans.flush();
                     }
-                    if worker.deadlines.last_tick_time() >= swept + IDLE_CONNECTION_SWEEP_PERIOD {
+                    if worker.deadlines.last_tick_time() >= swept + sweep_period() {
                         swept = worker.deadlines.last_tick_time();
                         thread.sweep_connections_and_listeners();
                     }
                     if deadline.is_none() && thread.is_idle() && worker.deadlines.pause() {
-                        ticks.reset_at((swept + IDLE_CONNECTION_SWEEP_PERIOD).into());
+                        ticks.reset_at((swept + sweep_period()).into());
                     }
                     if deadline.is_some_and(|deadline| thread.is_idle() || Instant::now() >= deadline) {
                         worker.mark_drain_deadline_passed();
@@ -212,6 +214,11 @@ fn run(
             }
         }
     });
+}
+
+/// Returns how often idle connections to services are checked. Under memory pressure, this is also how long they may stay idle.
+fn sweep_period() -> Duration {
+    if Relief::CloseSlow.is_needed() { URGENT_SWEEP_PERIOD } else { IDLE_CONNECTION_SWEEP_PERIOD }
 }
 
 impl WorkerThread {
@@ -370,7 +377,7 @@ impl WorkerThread {
         let idle_time_max = if self.server.worker.is_short.take() {
             Duration::ZERO
         } else if Relief::Shrink.is_needed() {
-            IDLE_CONNECTION_SWEEP_PERIOD
+            sweep_period()
         } else {
             Duration::MAX
         };

@@ -17,6 +17,7 @@ use gogate_config::document::Retries;
 use gogate_http::{
     framing::proxy_protocol,
     head::grpc,
+    memory::pressure,
     worker::{
         deadline::{TICK, TimeLimit, WaitTimer},
         error::ProxyError,
@@ -194,6 +195,9 @@ pub(crate) async fn forward(
                 (selected, private)
             }
         };
+        if pressure::refuses_attempt() {
+            return Err(ProxyError::OutOfMemory);
+        }
         let address = &selected.pool().target.address;
         if let Some(log) = log {
             log.record_attempt(address);

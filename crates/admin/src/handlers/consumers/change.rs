@@ -88,7 +88,7 @@ pub(super) async fn commit(
             "consumers and bans require the storage format {CONSUMERS_SINCE}: upgrade every node and run `gogate cluster upgrade --finish`"
         )));
     }
-    check_state_growth(cluster, |state| added_bytes(state, &change))?;
+    check_state_growth(call.context, |state| added_bytes(state, &change))?;
     let command =
         IdempotencyKey::wrap_command(call.idempotency_key(&json_bytes(request))?, Command::Consumers(change));
     match cluster.propose(command, time_left(call.deadline)).await? {
