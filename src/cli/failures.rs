@@ -51,7 +51,15 @@ impl Failures {
         let (response, value) = fetch::<api::Failures>(client, &Call::get(path)).await?;
         show(output, &value, || failures_table(&response))?;
         if response.failures.is_empty() {
-            eprintln!("no such request among the recent failures");
+            let is_filtered = filters.iter().any(|(_, value)| value.is_some());
+            eprintln!(
+                "{}",
+                if is_filtered {
+                    "no such request among the recent failures"
+                } else {
+                    "no request has failed recently"
+                }
+            );
         }
         if !response.missing.is_empty() {
             eprintln!(

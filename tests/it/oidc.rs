@@ -17,6 +17,7 @@ use self::console::Console;
 use crate::{
     harness::{TestCluster, call, eventually},
     oidc_provider::{Browser, Provider, SITE, now},
+    rollouts::{await_verdict, put},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -358,12 +359,23 @@ fn unsafe_settings_are_refused() {
 fn a_watch_reverts_a_wrong_client_secret() {
     let (cluster, provider, node) = start(1);
     Browser::logged_in(node, &provider);
-    let version = crate::rollouts::put(&cluster, "?watch=1h", &document(&provider).replace("hush", "wrong"));
+    let version = put(&cluster, "?watch=1h", &document(&provider).replace("hush", "wrong"));
     provider.state.lock().refusal = Some((401, "invalid_client"));
     for _ in 0..8 {
         let mut browser = Browser::default();
         let callback = browser.begin_login(node, &provider, "/app");
         browser.open(node, &callback);
     }
-    assert_eq!(crate::rollouts::await_verdict(&cluster, version), "reverted");
+    assert_eq!(await_verdict(&cluster, version), "reverted");
+}
+
+#[test]
+fn a_watch_accepts_new_scopes_although_they_end_all_sessions() {
+    let (cluster, provider, node) = start(1);
+    let mut browser = Browser::logged_in(node, &provider);
+    (0..30).for_each(|_| assert_eq!(browser.fetch(node, "/app").status, 200));
+    let version = put(&cluster, "?watch=5s", &document_with(&provider, "scopes: [email, groups]"));
+    (0..30).for_each(|_| assert_eq!(browser.fetch(node, "/app").status, 401));
+    browser.log_in(node, &provider, "/app");
+    assert_eq!(await_verdict(&cluster, version), "accepted");
 }

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::{
     harness::{TestCluster, TestService, call, eventually, free_address, get, has_metric},
     rollouts::{LISTENERS, TIMEOUT, await_verdict, bodies, page, put, read, restart},
+    upstream::Upstream,
 };
 
 const SERVER_ERROR: &str = "HTTP/1.1 500 Error\r\ncontent-length: 6\r\nconnection: close\r\n\r\nbroken";
@@ -369,4 +370,53 @@ fn the_first_release_keeps_its_settings_when_its_canary_changes_their_common_ser
     eventually(TIMEOUT, "release 1 is reached by HTTP/1.1", || {
         Some(responders(&cluster)).filter(|names| names != "1").map_or(Ok(()), Err)
     });
+}
+
+#[test]
+fn a_cookie_from_a_replaced_release_does_not_lead_to_a_later_canary_at_its_address() {
+    let (cluster, [blue, green]) = (TestCluster::start(1), ["blue", "green"].map(TestService::start));
+    let sticky =
+        |service: &TestService| json!({ "endpoints": [service.address], "sticky": { "cookie": "side" } });
+    let services = json!({ "blue": sticky(&blue), "green": sticky(&green) });
+    let release = |sides: [&str; 2]| {
+        document(&services, &["shop"], sides.map(|name| json!({ "service": name }))).to_string()
+    };
+    cluster.apply(0, &release(["blue", "green"]));
+    let cookie = cookie_of(&cluster, "blue");
+    decide(&cluster, "promote");
+    let moved = call(cluster.web(0), "GET", "/shop", &[("cookie", &cookie)], "").unwrap();
+    let cookie = moved.header("set-cookie").unwrap().split(';').next().unwrap();
+    cluster.apply(0, &release(["green", "blue"]));
+    assert_eq!(responders(&cluster), "blue green");
+    assert_eq!(bodies(cluster.web(0), "/shop", &[("cookie", cookie)]), BTreeSet::from(["green".to_owned()]));
+}
+
+#[test]
+fn a_sticky_canary_is_not_blamed_for_the_401_with_which_every_session_begins() {
+    let [first, next] = [(); 2].map(|()| {
+        let service = Upstream::start(|mut peer| {
+            while let Some(request) = peer.request() {
+                let status = if request.field("cookie").is_some() { 200 } else { 401 };
+                peer.send(&format!("HTTP/1.1 {status} Status\r\nContent-Length: 0\r\n\r\n"));
+            }
+        });
+        (json!({ "endpoints": [service.address], "sticky": { "cookie": "side" } }), service)
+    });
+    let (cluster, services) = (TestCluster::start(1), json!({ "first": first.0, "next": next.0 }));
+    let mut release =
+        document(&services, &["shop"], [json!({ "service": "first" }), json!({ "service": "next" })]);
+    release["routes"][0]["canary"]["interval"] = json!("1s");
+    let mut before = release.clone();
+    before["routes"][0].as_object_mut().unwrap().remove("canary");
+    cluster.apply(0, &before.to_string());
+    let cookie = cookie_of(&cluster, "");
+    cluster.apply(0, &release.to_string());
+    let decided = eventually(TIMEOUT, "the canary is decided", || {
+        responders(&cluster);
+        bodies(cluster.web(0), "/shop", &[("cookie", &cookie)]);
+        Some(states(&cluster))
+            .filter(|states| states == &["promoted"] || states == &["failed"])
+            .ok_or_else(String::new)
+    });
+    assert_eq!(decided, ["promoted"]);
 }

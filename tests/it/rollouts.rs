@@ -68,6 +68,8 @@ pub fn restart(cluster: &mut TestCluster) {
     cluster.kill(0);
     cluster.start_node(0);
     cluster.wait_until_ready();
+    // A killed node may not have stored that its last entries were committed, and applies them only once it has a leader.
+    read(cluster, "/v1/canaries?wait_for_nodes");
 }
 
 #[test]

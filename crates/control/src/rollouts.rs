@@ -16,6 +16,7 @@ pub mod executor;
 mod first_releases;
 mod hangs;
 pub mod impact;
+mod login_analysis;
 pub mod measurements;
 pub mod outline;
 pub mod past_canaries;

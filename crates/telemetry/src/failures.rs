@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// A request that the gateway rejected or that ended with a 5xx status. The body, query and credentials are
-/// never recorded.
+/// A request that the gateway rejected, that ended with a 5xx status, or that its service did not finish. The body, query and
+/// credentials are never recorded.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct FailedRequest {
     /// The Unix time in milliseconds at which the request ended.
@@ -17,10 +17,10 @@ pub struct FailedRequest {
     /// The request method. Like the other text fields, it is empty if the request failed before the value was
     /// known.
     pub method: String,
-    /// The request's host, after any rewrite by the route.
+    /// The request's host, as the client has sent it.
     #[serde(default)]
     pub host: String,
-    /// The request's path, after any rewrite by the route.
+    /// The request's path, as the client has sent it.
     pub path: String,
     /// The status of the response.
     pub status: u16,

@@ -20,6 +20,7 @@ pub mod histogram;
 mod log_filter;
 mod log_format;
 pub mod log_writer;
+pub mod logins;
 mod loss_reports;
 pub mod metrics;
 pub mod outcomes;

@@ -4,11 +4,14 @@ use std::{sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::{histogram::Histogram, waits::WaitCounts};
+use super::{histogram::Histogram, logins::LoginCounts, waits::WaitCounts};
 
 /// Follows the name of a route in [`RouteOutcomes::route`] to name its logins. They are judged separately, because the requests of
 /// users who are already logged in would hide that all logins fail.
 pub const LOGINS_SUFFIX: &str = " (logins)";
+/// Follows the name of a route to name the sticky sessions that began during its canary's current step. The route's own outcomes
+/// include those requests too.
+pub const NEW_SESSIONS_SUFFIX: &str = " (new sessions)";
 
 /// A class of responses that can indicate a wrong configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,6 +62,10 @@ pub struct ResponseCounts {
     #[doc(hidden)]
     #[serde(default)]
     pub waits: WaitCounts,
+    /// The requests that needed a login.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "LoginCounts::is_empty")]
+    pub logins: LoginCounts,
 }
 
 /// The statuses and durations of a set of requests.
@@ -206,6 +213,7 @@ impl ResponseCounts {
     /// Adds the counts of other responses.
     pub fn add(&mut self, other: &Self) {
         self.total += other.total;
+        self.logins = self.logins.combine(other.logins, u32::saturating_add);
         self.waits = self.waits.plus(&other.waits);
         self.errors.iter_mut().zip(other.errors).for_each(|(sum, more)| *sum += more);
         self.later_total += other.later_total;
@@ -217,6 +225,7 @@ impl ResponseCounts {
     pub fn without(&self, subset: &Self) -> Self {
         Self {
             waits: self.waits.minus(&subset.waits),
+            logins: self.logins.combine(subset.logins, u32::saturating_sub),
             total: self.total.saturating_sub(subset.total),
             errors: std::array::from_fn(|class| self.errors[class].saturating_sub(subset.errors[class])),
             later_total: self.later_total.saturating_sub(subset.later_total),

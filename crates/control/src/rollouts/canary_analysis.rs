@@ -21,6 +21,9 @@ const STEP_REQUESTS_MIN: u64 = 30;
 /// The number of requests that the canary needs in its last step, because no comparison follows a promotion.
 const PROMOTION_REQUESTS_MIN: u64 = 100;
 
+/// Early in a step, the stable side's new sessions need only the canary's requests divided by this number.
+const NEW_SESSIONS_DIVISOR: u64 = 8;
+
 /// A relative latency limit always allows this many seconds, because smaller differences are often noise.
 const LATENCY_ALLOWANCE_MIN: f64 = 0.01;
 
@@ -68,6 +71,21 @@ impl StepMeasurements {
         self.elapsed = self.elapsed.max(other.elapsed);
         self.age = self.age.max(other.age);
         self.has_endpoints |= other.has_endpoints;
+    }
+
+    /// Replaces the stable side's requests with those of its `new_sessions`, unless these are too few. A sticky canary receives only
+    /// new clients, which often have slower or more failing requests than others, for example because they must log in.
+    pub(super) fn compare_with_new_sessions(&mut self, mut new_sessions: Outcomes) {
+        if new_sessions.counts.total
+            >= (self.canary.counts.total / NEW_SESSIONS_DIVISOR).clamp(1, STEP_REQUESTS_MIN)
+        {
+            // Streams are counted only for all sessions together.
+            let (own, all) = (&mut new_sessions.counts, &self.stable.counts);
+            let expected_errors = (all.share(ErrorClass::Server) * own.total as f64) as u64;
+            own.add_truncated(expected_errors.saturating_sub(own.errors(ErrorClass::Server)));
+            own.waits = all.waits;
+            self.stable = new_sessions;
+        }
     }
 
     /// Judges the step with the zero-based number `step`, and returns the result with its reason.

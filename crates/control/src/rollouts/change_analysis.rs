@@ -47,12 +47,21 @@ const ROUTES_MAX: usize = 1000;
 const BASELINE_INTERVALS: usize = 60;
 const BASELINE_AGE_MAX: u64 = 900;
 
+/// A node that has restarted during a long watch measures for this long before the watch can end.
+const MEASURING_TIME_MIN: Duration = Duration::from_secs(30);
+
 /// The responses of a period.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct TrafficCounts {
-    routes: BTreeMap<Arc<str>, ResponseCounts>,
+    pub(super) routes: BTreeMap<Arc<str>, ResponseCounts>,
     /// Counts all requests, with those that matched no route as 404.
-    routing: ResponseCounts,
+    pub(super) routing: ResponseCounts,
+    /// The time since the first request that needed a login. It is measured only during a watch.
+    #[serde(default)]
+    pub(super) login_age: Duration,
+    /// The shortest time for which a node has counted the responses of a watch.
+    #[serde(default)]
+    measured_for: Option<Duration>,
 }
 
 /// The responses of the recent intervals of about a second.
@@ -96,10 +105,26 @@ impl TrafficCounts {
     /// Adds the responses of another period or node.
     pub fn add(&mut self, other: &Self) {
         self.routing.add(&other.routing);
+        self.login_age = self.login_age.max(other.login_age);
+        self.measured_for = self.measured_for.into_iter().chain(other.measured_for).min();
         for (route, counts) in &other.routes {
             self.routes.entry(route.clone()).or_default().add(counts);
         }
         self.retain_busiest();
+    }
+
+    /// Returns whether a node has measured too little of a watch that lasts for `duration_ms`, because that node has just restarted.
+    pub(super) fn is_too_short(&self, duration_ms: u64) -> bool {
+        self.measured_for
+            .is_some_and(|time| time < Duration::from_millis(duration_ms / 2).min(MEASURING_TIME_MIN))
+    }
+
+    /// Adds time to a watch.
+    pub(super) fn advance(&mut self, elapsed: Duration) {
+        *self.measured_for.get_or_insert_default() += elapsed;
+        if self.routes.values().any(|counts| !counts.logins.is_empty()) {
+            self.login_age += elapsed;
+        }
     }
 
     /// Returns whether any response is in an [`ErrorClass`], or any request has stayed unanswered.
@@ -145,7 +170,11 @@ impl RecentTraffic {
         }
         let routing: Vec<_> = intervals().map(|interval| interval.routing).collect();
         let routes = series.into_iter().map(|(route, series)| (route.clone(), since_last_shift(&series)));
-        let mut baseline = TrafficCounts { routes: routes.collect(), routing: since_last_shift(&routing) };
+        let mut baseline = TrafficCounts {
+            routes: routes.collect(),
+            routing: since_last_shift(&routing),
+            ..TrafficCounts::default()
+        };
         baseline.retain_busiest();
         baseline
     }
@@ -175,21 +204,23 @@ impl ChangeScope {
         let rematched: ResponseCounts =
             self.rematched.iter().filter_map(|route| before.routes.get(route.as_str())).sum();
         let of_route = |(route, new): (&Arc<str>, &ResponseCounts)| {
-            let figures = match before.routes.get(route) {
-                // Logins are rare, so a few successful ones are a weaker baseline than the assumption that logins work.
-                Some(old) if route.ends_with(LOGINS_SUFFIX) && old.errors(ErrorClass::Server) == 0 => {
-                    describe_jump(old, new).or_else(|| describe_failing_logins(new))
-                }
-                Some(old) => describe_jump(old, new),
-                // The route may have been dropped from the baseline, so its earlier errors are unknown.
-                None if before.routes.len() >= ROUTES_MAX => None,
-                // A new route probably receives the requests of the routes that it replaces.
-                None if rematched.total > 0 && !route.ends_with(LOGINS_SUFFIX) => {
-                    describe_jump(&rematched, new)
-                }
-                None => describe_failing_new_traffic(new)
-                    .or_else(|| describe_jump(&ResponseCounts::default(), new)),
-            }?;
+            let figures =
+                match before.routes.get(route).filter(|old| old.total > 0 || !route.ends_with(LOGINS_SUFFIX))
+                {
+                    // Logins are rare, so a few successful ones are a weaker baseline than the assumption that logins work.
+                    Some(old) if route.ends_with(LOGINS_SUFFIX) && old.errors(ErrorClass::Server) == 0 => {
+                        describe_jump(old, new).or_else(|| describe_failing_logins(new))
+                    }
+                    Some(old) => describe_jump(old, new),
+                    // The route may have been dropped from the baseline, so its earlier errors are unknown.
+                    None if before.routes.len() >= ROUTES_MAX => None,
+                    // A new route probably receives the requests of the routes that it replaces.
+                    None if rematched.total > 0 && !route.ends_with(LOGINS_SUFFIX) => {
+                        describe_jump(&rematched, new)
+                    }
+                    None => describe_failing_new_traffic(new)
+                        .or_else(|| describe_jump(&ResponseCounts::default(), new)),
+                }?;
             Some(ErrorJump { route: Some(route.clone()), reason: format!("route `{route}`: {figures}") })
         };
         let lost = lost_requests(&rematched, &before.routing, &after.routing);
@@ -223,7 +254,7 @@ impl ChangeScope {
         format!("{} requests before, {} after: {}", old.total, new.total, shares.join(", "))
     }
 
-    fn routes_in<'a>(
+    pub(super) fn routes_in<'a>(
         &self,
         traffic: &'a TrafficCounts,
     ) -> impl Iterator<Item = (&'a Arc<str>, &'a ResponseCounts)> {

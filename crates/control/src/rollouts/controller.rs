@@ -9,8 +9,13 @@ use gogate_cluster::{
 use tracing::{debug, info, warn};
 
 use super::{
-    canaries::Canaries, first_releases, measurements::Measurements, outline::OutlineCache, progress::Phase,
-    trials::active_trials, verdicts::due_decisions,
+    canaries::Canaries,
+    first_releases,
+    measurements::{LatestReports, Measurements},
+    outline::OutlineCache,
+    progress::Phase,
+    trials::active_trials,
+    verdicts::due_decisions,
 };
 use crate::running_index::RunningIndex;
 
@@ -20,6 +25,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Makes the decisions that are due while this node is the leader. Never returns.
 pub async fn run(cluster: Cluster, outlines: Arc<OutlineCache>, index: RunningIndex) {
     let (mut changes, mut idle_at, mut seen_version) = (cluster.changes(), None, 0);
+    let mut reports = LatestReports::default();
     loop {
         // The timeout is the usual way for a round to begin.
         let _ = tokio::time::timeout(ROUND_INTERVAL, next_activation(&mut changes)).await;
@@ -33,7 +39,8 @@ pub async fn run(cluster: Cluster, outlines: Arc<OutlineCache>, index: RunningIn
             )
         });
         if cluster.leads() && idle_at != Some(position) {
-            idle_at = (!decide(&cluster, &outlines, &index, &mut seen_version).await).then_some(position);
+            idle_at = (!decide(&cluster, &outlines, &index, &mut seen_version, &mut reports).await)
+                .then_some(position);
         }
     }
 }
@@ -54,6 +61,7 @@ async fn decide(
     outlines: &OutlineCache,
     index: &RunningIndex,
     seen_version: &mut u64,
+    reports: &mut LatestReports,
 ) -> bool {
     let canaries = Canaries::read(cluster, outlines, index).await.unwrap_or_default();
     if std::mem::replace(seen_version, canaries.version) != canaries.version
@@ -71,8 +79,9 @@ async fn decide(
     }
     let is_measuring = is_running || trials.iter().any(|active| active.trial.terms.watch_ms.is_some());
     let measurements = if is_measuring {
-        Measurements::gather_with(cluster, outlines.executor).await
+        Measurements::gather_with(cluster, outlines.executor, reports).await
     } else {
+        *reports = LatestReports::default();
         Measurements::default()
     };
     let commands = outlines.executor.run(move || {

@@ -7,8 +7,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use gogate_cluster::Cluster;
+use gogate_cluster::{Cluster, state::NodeId};
+use gogate_telemetry::outcomes::Outcomes;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::{
     canaries::ActiveCanary, canary_analysis::StepMeasurements, change_analysis::TrafficCounts,
@@ -19,6 +21,9 @@ use super::{
 pub const MEASUREMENTS_TOPIC: &str = "rollout-measurements";
 
 const REPORT_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// After this time without a report, a node is assumed to be dead.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(15);
 
 /// The measurements of one node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -34,6 +39,9 @@ pub(super) struct NodeMeasurements {
     pub(super) changes: BTreeMap<u64, ChangeMeasurements>,
     /// The current step of each running canary, by route.
     pub(super) steps: BTreeMap<Arc<str>, (StepId, StepMeasurements)>,
+    /// The requests of the sticky sessions that began on the stable side during the current step, by route.
+    #[serde(default)]
+    pub(super) new_stable_sessions: BTreeMap<Arc<str>, Outcomes>,
     /// The routes in `steps` whose stable side has no usable endpoint.
     #[serde(default)]
     pub(super) without_stable_side: BTreeSet<Arc<str>>,
@@ -49,20 +57,57 @@ pub struct ChangeMeasurements {
     pub(super) age: Duration,
 }
 
-/// The measurements of all nodes that responded. A missing node only makes the samples smaller.
+/// The measurements of all nodes that responded.
 #[derive(Debug, Default)]
 pub struct Measurements(Vec<NodeMeasurements>);
+
+/// The latest report of each node. It lets a watch retain the evidence of a node that is too busy to respond, which may be the only
+/// node with traffic.
+#[derive(Default)]
+pub(super) struct LatestReports(BTreeMap<NodeId, (Instant, Bytes)>);
+
+impl LatestReports {
+    /// Stores the new reports. Returns the report of each node, and whether that report is new.
+    fn fill_gaps(&mut self, replies: impl Iterator<Item = (NodeId, Option<Bytes>)>) -> Vec<(Bytes, bool)> {
+        self.0.retain(|_, (at, _)| at.elapsed() < REPORT_AGE_MAX);
+        let reports = replies.filter_map(|(id, json)| {
+            let is_fresh = json.is_some();
+            self.0.extend(json.map(|json| (id, (Instant::now(), json))));
+            Some((self.0.get(&id)?.1.clone(), is_fresh))
+        });
+        reports.collect()
+    }
+}
+
+/// An old report counts only for watches. A canary needs no such report, because its steps cannot pass without requests.
+fn parse_report(json: &[u8], is_fresh: bool) -> Option<NodeMeasurements> {
+    let node: NodeMeasurements = serde_json::from_slice(json).ok()?;
+    Some(if is_fresh {
+        node
+    } else {
+        NodeMeasurements {
+            watches: node.watches,
+            secret_watches: node.secret_watches,
+            ..NodeMeasurements::default()
+        }
+    })
+}
 
 impl Measurements {
     /// Collects the measurements of all live nodes. A node that does not reply is left out.
     pub async fn gather(cluster: &Cluster) -> Self {
-        Self::gather_with(cluster, Executor::default()).await
+        Self::gather_with(cluster, Executor::default(), &mut LatestReports::default()).await
     }
 
-    pub(super) async fn gather_with(cluster: &Cluster, executor: Executor) -> Self {
+    pub(super) async fn gather_with(
+        cluster: &Cluster,
+        executor: Executor,
+        latest: &mut LatestReports,
+    ) -> Self {
         let replies = cluster.call_live_members(MEASUREMENTS_TOPIC, Bytes::new(), REPORT_TIMEOUT).await;
+        let reports = latest.fill_gaps(replies.into_iter().map(|(member, json)| (member.id, json)));
         let parse = move || {
-            Self(replies.into_iter().filter_map(|(_, json)| serde_json::from_slice(&json?).ok()).collect())
+            Self(reports.iter().filter_map(|(json, is_fresh)| parse_report(json, *is_fresh)).collect())
         };
         executor.run(parse).await.unwrap_or_default()
     }
@@ -99,12 +144,17 @@ impl Measurements {
 
     /// Returns the summed measurements of the canary's current step.
     pub fn current_step(&self, canary: &ActiveCanary) -> StepMeasurements {
-        let mut sum = StepMeasurements::default();
-        for (id, step) in self.0.iter().filter_map(|node| node.steps.get(canary.route.as_str())) {
-            if canary.step_id.matches(id) {
+        let (mut sum, mut new_sessions, route) =
+            (StepMeasurements::default(), Outcomes::default(), canary.route.as_str());
+        for node in &self.0 {
+            if let Some((id, step)) = node.steps.get(route)
+                && canary.step_id.matches(id)
+            {
                 sum.add(step);
+                new_sessions.add(&node.new_stable_sessions.get(route).copied().unwrap_or_default());
             }
         }
+        sum.compare_with_new_sessions(new_sessions);
         sum
     }
 }
@@ -120,4 +170,21 @@ fn sum<'a>(all: impl Iterator<Item = &'a TrafficCounts>) -> TrafficCounts {
     let mut sum = TrafficCounts::default();
     all.for_each(|counts| sum.add(counts));
     sum
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_report_of_an_unresponsive_node_counts_for_a_while() {
+        let (mut latest, report) = (LatestReports::default(), Bytes::from("report"));
+        assert_eq!(
+            latest.fill_gaps([(1, Some(report.clone())), (2, None)].into_iter()),
+            [(report.clone(), true)]
+        );
+        assert_eq!(latest.fill_gaps([(1, None)].into_iter()), [(report, false)]);
+        tokio::time::advance(REPORT_AGE_MAX).await;
+        assert_eq!(latest.fill_gaps([(1, None)].into_iter()), []);
+    }
 }

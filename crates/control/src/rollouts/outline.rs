@@ -14,7 +14,12 @@ use gogate_config::{
 use serde_json::json;
 use tokio::sync::Mutex;
 
-use super::{change_analysis::ChangeScope, definition::CanaryDefinition, executor::Executor};
+use super::{
+    change_analysis::ChangeScope,
+    definition::CanaryDefinition,
+    executor::Executor,
+    login_analysis::{LoginChange, hash_login_settings},
+};
 use crate::running_index::RunningIndex;
 
 /// The cache has room for the previous versions of all trials, and for the latest versions.
@@ -26,6 +31,8 @@ pub struct Outline {
     /// The hash of each part's content, regardless of formatting.
     parts: BTreeMap<String, [u8; 32]>,
     routes: BTreeMap<String, RouteOutline>,
+    /// The hash of the login settings of each `oidc` section, by the name of its policy.
+    logins: BTreeMap<String, [u8; 32]>,
     /// The canaries by route name.
     pub(crate) canaries: BTreeMap<String, CanaryDefinition>,
 }
@@ -35,6 +42,8 @@ struct RouteOutline {
     part: String,
     /// The hash of the settings that decide which requests the route receives.
     conditions: [u8; 32],
+    /// The hash of the route's hosts.
+    hosts: [u8; 32],
 }
 
 /// The recently used outlines.
@@ -61,11 +70,17 @@ impl Outline {
             services
                 .extend(own["services"].as_object().filter(|_| has_canaries).cloned().unwrap_or_default());
             outline.parts.insert(part.to_owned(), gogate_config::sha256(own.to_string()));
+            for (name, policy) in own["policies"].as_object().into_iter().flatten() {
+                outline
+                    .logins
+                    .extend(policy.get("oidc").map(|login| (name.clone(), hash_login_settings(login))));
+            }
             for route in own["routes"].as_array().into_iter().flatten() {
                 let name = route["name"].as_str().map_or_else(|| route["name"].to_string(), str::to_owned);
                 let conditions =
                     gogate_config::sha256(json!([route["match"], route["listeners"]]).to_string());
-                outline.routes.insert(name, RouteOutline { part: part.to_owned(), conditions });
+                let hosts = gogate_config::sha256(route["match"]["host"].to_string());
+                outline.routes.insert(name, RouteOutline { part: part.to_owned(), conditions, hosts });
             }
         }
         let parsed = has_canaries.then(|| check::stored_document(content).ok()).flatten();
@@ -101,6 +116,18 @@ impl Outline {
     pub fn changed_parts(&self, previous: &Self) -> BTreeSet<String> {
         let all = self.parts.keys().chain(previous.parts.keys());
         all.filter(|part| self.part_hash(part) != previous.part_hash(part)).cloned().collect()
+    }
+
+    pub(super) fn login_change(&self, previous: &Self) -> LoginChange {
+        if self.logins.is_empty() {
+            return LoginChange::default();
+        }
+        let known: BTreeSet<_> = previous.routes.values().map(|route| route.hosts).collect();
+        let with_new_hosts = self.routes.iter().filter(|(_, route)| !known.contains(&route.hosts));
+        LoginChange {
+            has_new_settings: self.logins.iter().any(|(name, hash)| previous.logins.get(name) != Some(hash)),
+            routes_with_new_hosts: with_new_hosts.map(|(name, _)| name.clone()).collect(),
+        }
     }
 
     /// Returns the routes for which the change of `parts` since `previous` is responsible.

@@ -10,7 +10,7 @@ use gogate_cluster::{
     state::{State, Table},
 };
 use gogate_proxy::{Proxy, RoutingTable};
-use gogate_telemetry::outcomes::{ErrorClass, RouteOutcomes};
+use gogate_telemetry::outcomes::{ErrorClass, NEW_SESSIONS_SUFFIX, RouteOutcomes};
 use parking_lot::Mutex;
 use tokio::{
     task::spawn_blocking,
@@ -110,10 +110,16 @@ impl Recording {
     fn add(&mut self, outcomes: &[RouteOutcomes], table: &RoutingTable) {
         let elapsed = self.collected_at.replace(Instant::now()).map(|at| at.elapsed()).unwrap_or_default();
         let mut traffic = TrafficCounts::default();
-        outcomes.iter().for_each(|row| traffic.record(&row.route, &row.outcomes.counts));
+        outcomes
+            .iter()
+            .filter(|row| !row.route.ends_with(NEW_SESSIONS_SUFFIX))
+            .for_each(|row| traffic.record(&row.route, &row.outcomes.counts));
         self.interval.add(&traffic);
         let NodeMeasurements { watches, secret_watches, .. } = &mut self.measurements;
-        watches.values_mut().chain(secret_watches.values_mut()).for_each(|watch| watch.add(&traffic));
+        watches.values_mut().chain(secret_watches.values_mut()).for_each(|watch| {
+            watch.advance(elapsed);
+            watch.add(&traffic);
+        });
         self.measurements.changes.retain(|version, change| {
             if *version == self.version && change.age < ATTRIBUTION_PERIOD {
                 change.after.add(&traffic);
@@ -134,6 +140,18 @@ impl Recording {
                 continue;
             }
             step.elapsed += elapsed;
+            for row in outcomes
+                .iter()
+                .filter(|row| row.route.strip_suffix(NEW_SESSIONS_SUFFIX) == Some(&split.route))
+            {
+                if is_stable_up && *row.service != *split.settings.service {
+                    self.measurements
+                        .new_stable_sessions
+                        .entry(Arc::clone(&split.route))
+                        .or_default()
+                        .add(&row.outcomes);
+                }
+            }
             for row in outcomes.iter().filter(|row| row.route == split.route && !row.service.is_empty()) {
                 if *row.service == *split.settings.service {
                     step.canary.add(&row.outcomes);
@@ -169,7 +187,8 @@ impl Recording {
         if table.version() != self.version {
             return;
         }
-        let NodeMeasurements { watches, secret_watches, steps, .. } = &mut self.measurements;
+        let NodeMeasurements { watches, secret_watches, steps, new_stable_sessions, .. } =
+            &mut self.measurements;
         let watched = state
             .rollouts()
             .trials()
@@ -195,6 +214,7 @@ impl Recording {
                 .then(|| (split.route.clone(), step.unwrap_or((id, Default::default()))))
         });
         *steps = running.collect();
+        new_stable_sessions.retain(|route, _| steps.get(route).is_some_and(|(_, step)| !step.age.is_zero()));
     }
 
     fn report(&self) -> NodeMeasurements {

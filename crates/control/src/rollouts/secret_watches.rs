@@ -15,7 +15,8 @@ use tokio::time::Instant;
 use super::{
     change_analysis::{ChangeScope, TrafficCounts},
     controller::{ROUND_INTERVAL, propose},
-    measurements::Measurements,
+    hangs::BACKLOG_DELAY_MAX,
+    measurements::{LatestReports, Measurements},
     outline::OutlineCache,
     trials::REVERT_AUTHOR_PREFIX,
 };
@@ -34,6 +35,8 @@ struct SecretWatch {
     version: u64,
     /// The end of the watch on the replicated clock.
     ends_at_ms: u64,
+    #[serde(default)]
+    watch_ms: u64,
     baseline: TrafficCounts,
 }
 
@@ -44,7 +47,7 @@ pub async fn begin(cluster: &Cluster, name: &str, version: u64, watch_ms: u64) -
     let baseline = Measurements::gather(cluster).await.baseline();
     let (now_ms, earlier) = cluster
         .read(|state| (state.trial_clock_ms(), state.records().get(Table::SecretWatches, name).cloned()));
-    let watch = SecretWatch { version, ends_at_ms: now_ms + watch_ms, baseline };
+    let watch = SecretWatch { version, ends_at_ms: now_ms + watch_ms, watch_ms, baseline };
     let write = RecordWrite::put(Table::SecretWatches, name, serde_json::to_vec(&watch).unwrap_or_default());
     match earlier.as_ref().and_then(parse).filter(|earlier| earlier.version < version) {
         Some(earlier) => with_decision(write, name, earlier.version, superseded_by(version)),
@@ -75,7 +78,7 @@ fn with_decision(write: RecordWrite, name: &str, version: u64, (verdict, reason)
 
 /// Makes the decisions that are due while this node is the leader. Never returns.
 pub async fn run(cluster: Cluster, outlines: Arc<OutlineCache>, secrets: StoredSecrets) {
-    let mut next_cleanup = Instant::now();
+    let (mut next_cleanup, mut reports) = (Instant::now(), LatestReports::default());
     loop {
         tokio::time::sleep(ROUND_INTERVAL).await;
         if !cluster.leads() {
@@ -92,7 +95,11 @@ pub async fn run(cluster: Cluster, outlines: Arc<OutlineCache>, secrets: StoredS
                 .map(|(name, record)| (name.clone(), record.clone()))
                 .collect()
         });
-        let measurements = if watches.is_empty() { continue } else { Measurements::gather(&cluster).await };
+        if watches.is_empty() {
+            reports = LatestReports::default();
+            continue;
+        }
+        let measurements = Measurements::gather_with(&cluster, outlines.executor, &mut reports).await;
         for (name, record) in watches {
             let judge = Judge { cluster: &cluster, outlines: &outlines, secrets: &secrets, name: &name };
             let Some(watch) = parse(&record) else { continue };
@@ -118,7 +125,7 @@ struct Judge<'a> {
 impl Judge<'_> {
     /// Returns `None` while the watch continues.
     async fn decide(&self, watch: &SecretWatch, since: TrafficCounts) -> Option<Judgement> {
-        let &SecretWatch { version, ends_at_ms, ref baseline } = watch;
+        let &SecretWatch { version, ends_at_ms, watch_ms, ref baseline } = watch;
         let now_ms = self.cluster.read(State::trial_clock_ms);
         let current = self.secrets.get(self.name).map(|secret| secret.description).unwrap_or_default();
         if current.version < version {
@@ -134,7 +141,9 @@ impl Judge<'_> {
         }
         let scope = self.scope(&current).await?;
         let Some(jump) = scope.find_jumps(baseline, &since).into_iter().next() else {
-            return (now_ms >= ends_at_ms)
+            let needs_more_time = scope.awaits_responses(&since) || since.is_too_short(watch_ms);
+            let delay_ms = if needs_more_time { BACKLOG_DELAY_MAX.as_millis() as u64 } else { 0 };
+            return (now_ms >= ends_at_ms + delay_ms)
                 .then(|| ((Verdict::Accepted, Cause::Healthy), scope.summarize(baseline, &since)));
         };
         let Some(mut undone) = self.secrets.undone(self.name) else {

@@ -18,6 +18,7 @@ use gogate_telemetry::clock::wall_clock_ms;
 use super::{
     change_analysis::{ChangeScope, TrafficCounts},
     hangs::BACKLOG_DELAY_MAX,
+    login_analysis::LoginVerdict,
     measurements::Measurements,
     outline::{Outline, OutlineCache},
     past_canaries::{restored_progress, with_restored_progress},
@@ -119,13 +120,20 @@ impl ActiveTrial {
         if is_over && self.trial.terms.confirm_within_ms.is_some() {
             return None;
         }
-        let (scope, since) = (self.scope(), measurements.since_watched(self.trial.version));
+        let (scope, baseline, mut since) =
+            (self.scope(), self.baseline(), measurements.since_watched(self.trial.version));
+        let logins = self.outline.login_change(&self.previous_outline).judge(&scope, &baseline, &mut since);
+        if let LoginVerdict::Broken(reason) = logins {
+            return Some(self.decision(Verdict::Reverted, Cause::Errors, reason));
+        }
         let is_extended = || {
             let extension_ms = BACKLOG_DELAY_MAX.as_millis() as u64;
-            self.trial.watch_left_ms(self.now_ms.saturating_sub(extension_ms)) > Some(0)
-                && scope.awaits_responses(&since)
+            logins == LoginVerdict::Pending
+                || (self.trial.watch_left_ms(self.now_ms.saturating_sub(extension_ms)) > Some(0)
+                    && (scope.awaits_responses(&since)
+                        || since.is_too_short(self.trial.terms.watch_ms.unwrap_or(0))))
         };
-        match scope.find_jumps(&self.baseline(), &since).into_iter().next() {
+        match scope.find_jumps(&baseline, &since).into_iter().next() {
             Some(jump) => Some(self.decision(Verdict::Reverted, Cause::Errors, jump.reason)),
             None => (is_over && !is_extended())
                 .then(|| self.decision(Verdict::Accepted, Cause::Healthy, self.comparison(measurements))),

@@ -15,3 +15,4 @@ pub mod sending;
 pub mod socket;
 pub mod tls;
 mod tls_records;
+pub mod websocket;

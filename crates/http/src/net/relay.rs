@@ -23,6 +23,7 @@ use crate::{
     net::{
         io::Io,
         socket::{self, DisconnectWatch},
+        websocket::{FrameScanner, WebSocketState},
     },
     worker::{
         Worker,
@@ -52,6 +53,8 @@ pub struct RelayStats {
     pub down: Cell<u64>,
     /// Whether the connection ended with a reset.
     pub reset: Cell<bool>,
+    /// What the frames of a WebSocket show about its service.
+    pub websocket: Cell<WebSocketState>,
 }
 
 /// A bidirectional relay between a client and an endpoint.
@@ -89,6 +92,7 @@ struct RelayDirection {
     full_reads: u8,
     /// Whether splice(2) is unavailable for this direction.
     copies_only: bool,
+    frames: FrameScanner,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -145,13 +149,20 @@ impl Relay {
         self.state.carried = Some(carried);
     }
 
+    /// Makes the relay follow the frames of a WebSocket. Call this before any bytes are queued.
+    pub fn scan_websocket_frames(&mut self) {
+        (self.state.up.frames, self.state.down.frames) = (FrameScanner::at_start(), FrameScanner::at_start());
+    }
+
     /// Queues `bytes` for the endpoint, ahead of the client's data.
     pub fn queue_for_endpoint(&mut self, bytes: Vec<u8>) {
+        self.state.up.frames.scan(&bytes);
         self.state.up.set_pending_bytes(bytes);
     }
 
     /// Queues `bytes` for the client, ahead of the endpoint's data.
     pub fn queue_for_client(&mut self, bytes: Vec<u8>) {
+        self.state.down.frames.scan(&bytes);
         self.state.down.set_pending_bytes(bytes);
     }
 
@@ -201,6 +212,12 @@ impl RelayState {
         if let Some(carried) = &self.carried {
             carried.up.set(self.up.carried);
             carried.down.set(self.down.carried);
+            let has_endpoint_left = (down.is_err() || self.down.state == DirectionState::Ended)
+                && up.is_ok()
+                && !matches!(self.up.state, DirectionState::Ending | DirectionState::Ended);
+            carried
+                .websocket
+                .update(|state| state.next(&self.up.frames, &self.down.frames, has_endpoint_left));
         }
         match (up, down) {
             (Err(_), _) | (_, Err(_)) => return self.reset_both_sockets([client, endpoint]),
@@ -262,6 +279,7 @@ impl RelayDirection {
             carried: 0,
             full_reads: 0,
             copies_only: false,
+            frames: FrameScanner::default(),
         }
     }
 
@@ -330,6 +348,8 @@ impl RelayDirection {
                     (Io::Tcp(from), Io::Tcp(to))
                         if self.full_reads >= FULL_READS_BEFORE_SPLICE && !self.copies_only =>
                     {
+                        // Spliced bytes cannot be inspected.
+                        self.frames = FrameScanner::default();
                         self.copy_through_pipe(cx, from, to, copying)
                     }
                     _ => self.copy_through_buffer(cx, from, to, copying),
@@ -367,6 +387,7 @@ impl RelayDirection {
         if bytes.is_empty() {
             return Poll::Ready(Ok(CopyOutcome::End));
         }
+        self.frames.scan(bytes);
         self.full_reads =
             if bytes.len() == COPY_BUFFER_BYTES { self.full_reads.saturating_add(1) } else { 0 };
         // Sending the last bytes in one packet with the FIN matters only for a short connection. On a longer

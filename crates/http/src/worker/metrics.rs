@@ -14,7 +14,9 @@ use std::{
 use gogate_telemetry::{
     histogram::{Histogram, StreamDurations},
     metrics::OTHER,
-    outcomes::{ErrorClass, Evidence, LOGINS_SUFFIX, Outcomes, ResponseCounts, RouteOutcomes},
+    outcomes::{
+        ErrorClass, Evidence, LOGINS_SUFFIX, NEW_SESSIONS_SUFFIX, Outcomes, ResponseCounts, RouteOutcomes,
+    },
     traffic::{Bytes, RequestLabels, RequestTotals, Traffic},
 };
 use http::Method;
@@ -125,6 +127,7 @@ struct PendingOutcomes {
     /// The cache hits. They are counted separately, because a canary must be judged only by the requests that it handled.
     cached: ResponseCounts,
     logins: Option<Box<Outcomes>>,
+    new_sessions: Option<Box<Outcomes>>,
 }
 
 impl Counter {
@@ -259,6 +262,26 @@ impl WorkerMetrics {
         self.pending_outcomes(route).logins.get_or_insert_default().record(evidence, duration);
     }
 
+    /// Counts a redirect to the identity provider of the route's login.
+    pub fn count_begun_login(&self, route: &Rc<RouteMetrics>) {
+        self.pending_outcomes(route).logins.get_or_insert_default().counts.logins.begun += 1;
+    }
+
+    /// Counts a request whose session has ended. Its response is counted separately.
+    pub fn count_lost_session(&self, route: &Rc<RouteMetrics>) {
+        self.pending_outcomes(route).uncached.counts.logins.lost_sessions += 1;
+    }
+
+    /// Counts a result a second time, for a sticky session that began during the current step of the route's canary.
+    pub fn count_new_session_outcome(
+        &self,
+        route: &Rc<RouteMetrics>,
+        evidence: Evidence,
+        duration: Duration,
+    ) {
+        self.pending_outcomes(route).new_sessions.get_or_insert_default().record(evidence, duration);
+    }
+
     /// Counts the end of a stream, which has already been counted as a response.
     pub fn count_stream_end(&self, route: &Rc<RouteMetrics>, evidence: Evidence, duration: Duration) {
         let counts = &mut self.pending_outcomes(route).uncached.counts;
@@ -313,6 +336,11 @@ impl WorkerMetrics {
                     rows.push(RouteOutcomes { route: Arc::clone(&route.route), service, outcomes });
                 }
             }
+            rows.extend(pending.new_sessions.map(|outcomes| RouteOutcomes {
+                route: format!("{}{NEW_SESSIONS_SUFFIX}", route.route).into(),
+                service: Arc::clone(&route.service),
+                outcomes: *outcomes,
+            }));
             rows.extend(pending.logins.map(|logins| RouteOutcomes {
                 route: format!("{}{LOGINS_SUFFIX}", route.route).into(),
                 service: Arc::default(),

@@ -11,21 +11,51 @@ use gogate_http::{
     },
     worker::{deadline::TimeLimit, error::ProxyError},
 };
-use http::StatusCode;
+use http::{HeaderValue, StatusCode, Uri};
 
 use crate::{
     exchange::{
+        context::RequestContext,
         forward::{ForwardOptions, UpstreamResponse, forward},
-        models,
-        record::{self, Target},
+        models, record,
         redirect_loops::UrlHash,
         reply::{EndpointBody, Reply, ReplyBody},
+        request_summary::Target,
         state::Exchange,
         upgrade,
     },
     routing::action::{Action, local::ActionRequest},
     upstream::{LocalUpstream, body::RequestBody, outgoing::OutgoingRequest},
 };
+
+/// The host and the URI of a request before its route has rewritten them.
+type OriginalTarget = (Option<HeaderValue>, Uri);
+
+/// Summarizes a request for the list of failures when it is dropped, which also happens if the client leaves.
+struct SentRequest<'a> {
+    outgoing: &'a mut OutgoingRequest,
+    original: Option<&'a OriginalTarget>,
+    context: &'a RequestContext,
+    may_stay_unfinished: bool,
+}
+
+impl Drop for SentRequest<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        if self.may_stay_unfinished {
+            self.context
+                .record
+                .summarize(self.context.request_id(), client_target(self.outgoing, self.original));
+        }
+    }
+}
+
+fn client_target<'a>(outgoing: &'a OutgoingRequest, original: Option<&'a OriginalTarget>) -> Target<'a> {
+    match original {
+        Some((host, uri)) => Target::of_client(host.as_ref(), uri),
+        None => Target { host: outgoing.host(), path: outgoing.path() },
+    }
+}
 
 pub(super) async fn perform(exchange: &mut Exchange<'_>) -> Result<Reply, ProxyError> {
     let Some(upstream) = exchange.upstream else { return respond_without_service(exchange).await };
@@ -46,7 +76,19 @@ pub(super) async fn perform(exchange: &mut Exchange<'_>) -> Result<Reply, ProxyE
             Some(UrlHash::of_request(&client.peer, exchange.parts, exchange.request.host.as_ref()));
     }
     exchange.free_head();
-    let response = forward(client, upstream, &mut outgoing, &options, &exchange.context.record).await;
+    let mut sent = SentRequest {
+        outgoing: &mut outgoing,
+        original: original.as_deref(),
+        context: exchange.context,
+        may_stay_unfinished: true,
+    };
+    let response = forward(client, upstream, sent.outgoing, &options, &sent.context.record).await;
+    sent.may_stay_unfinished = response.as_ref().is_ok_and(|response| {
+        options.is_grpc
+            || response.head.status == StatusCode::SWITCHING_PROTOCOLS
+            || !response.exchange.pooled.has_whole_body()
+    });
+    drop(sent);
     let status =
         response.as_ref().map_or_else(|error| error.report_info().status, |response| response.head.status);
     match &response {
@@ -54,11 +96,7 @@ pub(super) async fn perform(exchange: &mut Exchange<'_>) -> Result<Reply, ProxyE
         Err(error) => exchange.context.record.record_service_failure(error),
     }
     if response.is_err() || status.is_server_error() {
-        let target = match original.as_deref() {
-            Some((host, uri)) => Target::of_client(host.as_ref(), uri),
-            None => Target { host: outgoing.host(), path: outgoing.path() },
-        };
-        exchange.context.mark_for_failure_log(target, status);
+        exchange.context.mark_for_failure_log(client_target(&outgoing, original.as_deref()), status);
     } else if status.is_redirection() {
         exchange.context.url.get_or_insert_with(|| UrlHash::of_forwarded(&client.peer, &outgoing));
     }

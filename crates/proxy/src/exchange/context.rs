@@ -10,10 +10,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, request::Parts};
 
 use crate::{
     exchange::{
-        client::Client,
-        grpc_web::GrpcWeb,
-        record::{Record, Target},
-        redirect_loops::UrlHash,
+        client::Client, grpc_web::GrpcWeb, record::Record, redirect_loops::UrlHash, request_summary::Target,
     },
     policy::{ResponsePolicies, ShareEdits},
     routing::view::View,

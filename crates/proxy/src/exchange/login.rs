@@ -8,7 +8,7 @@ use gogate_http::{
     head::headers::{self, ClientFields, without_port},
     worker::error::ProxyError,
 };
-use http::request::Parts;
+use http::{HeaderValue, request::Parts};
 
 use crate::{
     exchange::{
@@ -30,8 +30,13 @@ pub(super) fn find_endpoint<'a>(client: &Client, view: &'a View, parts: &Parts) 
     }
     let routes =
         view.table.routes(client.listener.id).filter(|routes| routes.login.has_path(parts.uri.path()))?;
-    let host = without_port(request_host(parts)?.to_str().ok()?).trim_end_matches('.').to_ascii_lowercase();
+    let host = host_name(&request_host(parts)?)?;
     routes.login.find(parts, &host, routes.index.has_host(&host))
+}
+
+/// Returns a host in the form in which login endpoints are looked up.
+pub(super) fn host_name(host: &HeaderValue) -> Option<String> {
+    Some(without_port(host.to_str().ok()?).trim_end_matches('.').to_ascii_lowercase())
 }
 
 /// Serves a callback or a logout. The future is boxed here, so that it does not enlarge the caller's stack frame.

@@ -34,6 +34,7 @@ pub(super) mod reader;
 pub(super) mod record;
 mod redirect_loops;
 mod reply;
+mod request_summary;
 pub(super) mod response;
 pub(super) mod response_body;
 pub(super) mod routed;

@@ -23,8 +23,8 @@ use crate::{
         mirror::MirroredRequest,
         model_call::{ModelCall, span_label},
         model_response::ModelResponse,
-        record::Target,
         reply::{EndpointBody, Reply, ReplyBody},
+        request_summary::Target,
         state::Exchange,
     },
     models::{

@@ -5,7 +5,7 @@
 //! only if the request is logged or traced.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     net::IpAddr,
     rc::Rc,
     sync::Arc,
@@ -19,7 +19,7 @@ use gogate_http::{
         headers::RequestId,
     },
     memory::{CLOSED_FOR_MEMORY_REASON, Reservation, is_closing_connection},
-    net::relay::RelayStats,
+    net::{relay::RelayStats, websocket::WebSocketState},
     worker::{
         Worker,
         error::ProxyError,
@@ -39,6 +39,7 @@ use crate::{
         logged_headers,
         model_call::ModelCall,
         provenance::Responder,
+        request_summary::{RequestSummary, Target},
         settlement::{OpenRequest, Settlement},
         trace::{self, PolicySpan, Trace},
     },
@@ -46,9 +47,6 @@ use crate::{
     routing::view::View,
     upstream::{SelectedEndpoint, local_endpoint::LocalEndpoint, outcome::Outcome},
 };
-
-/// Maximum number of characters stored of a failed request's host and path.
-const STORED_PATH_CHARS_MAX: usize = 256;
 
 /// The status recorded if the client disconnects before the response, as in nginx.
 const CLIENT_DISCONNECTED_STATUS: u16 = 499;
@@ -91,34 +89,12 @@ pub(crate) struct Record {
     log: Option<Rc<LogFields>>,
     /// The last endpoint that failed to respond or responded with 5xx.
     failed_at: RefCell<Option<Arc<str>>>,
-    /// The details for the worker's list of recent failures, or `None` if this request will not be listed.
-    failure: Option<Box<FailedRequestDetails>>,
+    /// Set if the request has failed, or may still fail after its head has been freed.
+    summary: OnceCell<RequestSummary>,
+    /// Whether the request joins the worker's list of recent failures because of its status.
+    has_listed_status: bool,
     /// The tokens of a request that was admitted for a language model.
     pub(super) model_call: Option<Rc<ModelCall>>,
-}
-
-/// The host and path of a failed request.
-#[derive(Clone, Copy)]
-pub(crate) struct Target<'a> {
-    pub(crate) host: &'a str,
-    pub(crate) path: &'a str,
-}
-
-impl<'a> Target<'a> {
-    /// Returns the target as the client has sent it.
-    pub(super) fn of_client(host: Option<&'a HeaderValue>, uri: &'a Uri) -> Self {
-        Self {
-            host: host.and_then(|host| host.to_str().ok()).or_else(|| uri.host()).unwrap_or_default(),
-            path: uri.path(),
-        }
-    }
-}
-
-#[derive(Debug)]
-struct FailedRequestDetails {
-    request_id: HeaderValue,
-    host: Box<str>,
-    path: Box<str>,
 }
 
 /// Request data that only the access log and traces need.
@@ -196,7 +172,8 @@ impl Record {
             client_address: None,
             log: None,
             failed_at: RefCell::default(),
-            failure: None,
+            summary: OnceCell::new(),
+            has_listed_status: false,
             model_call: None,
         }
     }
@@ -375,18 +352,22 @@ impl Record {
         status: StatusCode,
     ) {
         let worker = &self.client.worker;
-        if self.failure.is_none()
+        if !self.has_listed_status
             && worker.failures.should_store_failure(status, worker.deadlines.last_tick_time())
         {
-            let (host, path) = (truncate_path(target.host).into(), truncate_path(target.path).into());
-            self.failure =
-                Some(Box::new(FailedRequestDetails { request_id: request_id.clone(), host, path }));
+            self.has_listed_status = true;
+            self.summarize(request_id, target);
         }
+    }
+
+    /// Retains what the list of recent failures needs, in case the request stays unfinished.
+    pub(super) fn summarize(&self, request_id: &HeaderValue, target: Target<'_>) {
+        self.summary.get_or_init(|| RequestSummary::new(request_id, target));
     }
 
     /// Omits the request from the list of recent failures, because the client receives a cached response instead.
     pub(crate) fn unmark_for_failure_log(&mut self) {
-        self.failure = None;
+        self.has_listed_status = false;
     }
 
     /// Counts response body bytes that were sent to the client.
@@ -403,6 +384,13 @@ impl Record {
     /// Records the byte counts and the result of a finished tunnel.
     pub(crate) fn record_tunnel_result(&mut self, carried: &RelayStats, ended: &Result<(), ProxyError>) {
         self.reason = relay_end_reason(carried, ended);
+        // The bill stands, because the service may have done its work without ever replying.
+        self.settlement.bill = None;
+        match carried.websocket.get() {
+            WebSocketState::Broken => self.settlement.set_outcome(Outcome::FailedAfterOutput),
+            WebSocketState::Unanswered if ended.is_ok() => self.settlement.set_outcome(Outcome::Abandoned),
+            WebSocketState::Unanswered | WebSocketState::Ordinary => {}
+        }
         self.response_bytes += carried.down.get();
         if let Some(log) = &self.log {
             log.request_bytes.set(carried.up.get());
@@ -462,6 +450,9 @@ impl Drop for Record {
         } else {
             self.update_request_metrics(now, total);
         }
+        if let Some(summary) = self.summary.get() {
+            list_if_failed(self, summary, total);
+        }
         self.settlement.finish(&self.client, &self.metrics, self.is_stream.then_some(total));
         if let Some(call) = &self.model_call {
             call.settle(false);
@@ -469,42 +460,54 @@ impl Drop for Record {
         if self.is_grpc {
             self.metrics.count_grpc(self.final_grpc_status());
         }
-        if let Some(failure) = self.failure.take() {
-            self.client.worker.failures.add(failure.into_failed_request(self, total));
-        }
         if let Some(log) = self.log.take() {
             log.emit_log_and_spans(self, total);
         }
     }
 }
 
-impl FailedRequestDetails {
-    fn into_failed_request(self, record: &Record, total: Duration) -> FailedRequest {
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let (route, service) = record.metrics.route_and_service_names();
-        let client = match record.client_address {
-            Some(address) => address.to_string(),
-            None => text(record.client.peer.ip.as_bytes()),
-        };
-        FailedRequest {
-            at_ms: wall_clock_ms(),
-            request_id: text(self.request_id.as_bytes()),
-            client,
-            method: record.method.to_owned(),
-            host: self.host.into(),
-            path: self.path.into(),
-            status: record.status,
-            reason: if record.reason == COMPLETE_REASON { UPSTREAM_STATUS } else { record.reason }.to_owned(),
-            route: Arc::clone(route),
-            service: Arc::clone(service),
-            endpoint: record.failed_at.take().unwrap_or_default(),
-            duration_ms: total.as_secs_f64() * 1e3,
-        }
+fn list_if_failed(record: &Record, summary: &RequestSummary, total: Duration) {
+    let worker = &record.client.worker;
+    let is_listed = record.has_listed_status
+        || (record.settlement.is_unfinished(
+            &record.client,
+            total,
+            record.is_stream && record.response_bytes > 0,
+        ) && worker
+            .failures
+            .should_store_failure(StatusCode::BAD_GATEWAY, worker.deadlines.last_tick_time()));
+    if !is_listed {
+        return;
     }
-}
-
-fn truncate_path(path: &str) -> &str {
-    path.char_indices().nth(STORED_PATH_CHARS_MAX).map_or(path, |(end, _)| &path[..end])
+    let ((route, service), [request_id, host, path]) =
+        (record.metrics.route_and_service_names(), summary.id_host_and_path());
+    let served_by = record
+        .served
+        .as_ref()
+        .and_then(|(endpoint, _)| endpoint.pool())
+        .map(|pool| Arc::clone(&pool.target.address));
+    worker.failures.add(FailedRequest {
+        at_ms: wall_clock_ms(),
+        request_id,
+        client: record.client_address.unwrap_or(record.client.address).to_string(),
+        method: record.method.to_owned(),
+        host,
+        path,
+        status: record.status,
+        reason: match record.reason {
+            COMPLETE_REASON if record.has_listed_status || record.is_grpc => UPSTREAM_STATUS,
+            COMPLETE_REASON if record.settlement.outcome() == Outcome::Abandoned => {
+                CLIENT_DISCONNECTED_REASON
+            }
+            COMPLETE_REASON => UPSTREAM_ABORTED_REASON,
+            reason => reason,
+        }
+        .to_owned(),
+        route: Arc::clone(route),
+        service: Arc::clone(service),
+        endpoint: served_by.or_else(|| record.failed_at.take()).unwrap_or_default(),
+        duration_ms: total.as_secs_f64() * 1e3,
+    });
 }
 
 impl LogFields {

@@ -21,9 +21,9 @@ use crate::{
     exchange::{
         client::Client,
         context::RequestContext,
-        record::Target,
         redirect_loops::{self, UrlHash},
         reply::{BodyOrigin, EndpointBody, Reply, ReplyBody, TransformedBody},
+        request_summary::Target,
         response_body::ResponseBody,
         upgrade::{self, Tunnel},
     },

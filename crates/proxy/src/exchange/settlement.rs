@@ -19,6 +19,9 @@ use crate::{
 /// The end of an older stream does not count against a change, because the stream may have begun long before that change.
 const JUDGED_STREAM_AGE_MAX: Duration = Duration::from_secs(30);
 
+/// A client that leaves sooner has probably cancelled its request, which is then not listed as a failure.
+const LISTED_WAIT_MIN: Duration = Duration::from_millis(450);
+
 /// The facts that decide how a request ends.
 #[derive(Debug)]
 pub(super) struct Settlement {
@@ -36,6 +39,8 @@ pub(super) struct Settlement {
     pub(super) grpc_deadline: Option<Instant>,
     /// The usage that the request has added, until it is refunded.
     pub(super) bill: Option<BilledRequest>,
+    /// Whether the client's sticky session began during the current step of the route's canary.
+    pub(super) is_of_new_session: bool,
     /// The route whose login this request completes.
     pub(super) login_route: Option<Rc<RouteMetrics>>,
 }
@@ -64,6 +69,7 @@ impl Settlement {
             body_wait: None,
             grpc_deadline: None,
             bill: None,
+            is_of_new_session: false,
             login_route: None,
         }
     }
@@ -84,13 +90,25 @@ impl Settlement {
     }
 
     #[inline]
-    fn outcome(&self) -> Outcome {
+    pub(super) fn outcome(&self) -> Outcome {
         match self.outcome {
             Outcome::Completed(_) if self.body_wait.is_some_and(|wait| !wait.may_be_endless) => {
                 Outcome::Abandoned
             }
             outcome => outcome,
         }
+    }
+
+    /// Returns for how long the client of a request that has lasted for `duration` has been waiting for the gateway.
+    fn time_waited(&self, client: &Client, duration: Duration) -> Duration {
+        client.upload_pause.get().limit_wait(self.body_wait.map_or(duration, |wait| wait.since.elapsed()))
+    }
+
+    /// Returns whether the request has failed in a way that its HTTP status does not show. Leaving a stream that `has_flowed` is normal.
+    pub(super) fn is_unfinished(&self, client: &Client, duration: Duration, has_flowed: bool) -> bool {
+        let has_left = self.outcome == Outcome::Abandoned || (self.body_wait.is_some() && !has_flowed);
+        matches!(self.outcome, Outcome::FailedAfterOutput | Outcome::ServerError(Status::Grpc(_)))
+            || (has_left && self.time_waited(client, duration) >= LISTED_WAIT_MIN)
     }
 
     /// Records that the service has not sent the next part of its body yet.
@@ -169,11 +187,11 @@ impl Settlement {
             None => return counters.count_cached_outcome(route, status),
         };
         let evidence = outcome.consequences().rollouts;
-        let duration = if evidence == Evidence::Abandonment {
-            client.upload_pause.get().limit_wait(self.body_wait.map_or(duration, |wait| wait.since.elapsed()))
-        } else {
-            duration
-        };
+        let duration =
+            if evidence == Evidence::Abandonment { self.time_waited(client, duration) } else { duration };
+        if self.is_of_new_session {
+            counters.count_new_session_outcome(route, evidence, duration);
+        }
         match &self.login_route {
             None => counters.count_outcome(route, evidence, duration),
             // Anybody can request a callback without having begun a login.

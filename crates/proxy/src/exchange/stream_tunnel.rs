@@ -14,7 +14,7 @@ use std::{
 use bytes::{Buf, Bytes};
 use gogate_http::{
     framing::http2::{frame::Code, session::StreamResetError},
-    net::{io::Io, relay::RelayStats, socket::DisconnectWatch},
+    net::{io::Io, relay::RelayStats, socket::DisconnectWatch, websocket::FrameScanner},
     worker::{deadline::WaitTimer, error::ProxyError},
 };
 
@@ -31,26 +31,22 @@ pub(crate) struct StreamRelay<'a> {
     pub(crate) carried: Rc<RelayStats>,
 }
 
-#[derive(Default)]
 struct RelayDirection {
     /// Bytes that have been read but not written yet.
     pending: Bytes,
     has_ended: bool,
+    frames: FrameScanner,
 }
 
 impl<'a> StreamRelay<'a> {
     /// Creates a relay. `early` holds the bytes that arrived together with the endpoint's 101 response.
     pub(crate) fn new(client: &'a Client, stream: &'a ClientStream, endpoint: &'a Io, early: Bytes) -> Self {
-        let down = RelayDirection { pending: early, has_ended: false };
-        Self {
-            client,
-            stream,
-            endpoint,
-            up: RelayDirection::default(),
-            down,
-            unsent: 0,
-            carried: Rc::default(),
-        }
+        let [up, down] = [Bytes::new(), early].map(|pending| RelayDirection {
+            pending,
+            has_ended: false,
+            frames: FrameScanner::at_start(),
+        });
+        Self { client, stream, endpoint, up, down, unsent: 0, carried: Rc::default() }
     }
 
     /// Relays until both directions have ended, or no bytes are transferred for `idle`.
@@ -93,6 +89,12 @@ impl<'a> StreamRelay<'a> {
         Ok(())
     }
 
+    fn update_websocket_state(&self, has_endpoint_left: bool) {
+        self.carried
+            .websocket
+            .update(|state| state.next(&self.up.frames, &self.down.frames, has_endpoint_left));
+    }
+
     fn bytes_relayed(&self) -> (u64, u64) {
         (self.carried.up.get(), self.carried.down.get())
     }
@@ -130,7 +132,11 @@ impl<'a> StreamRelay<'a> {
             }
             match ready!(self.stream.poll_frame(cx)) {
                 // Trailers have no meaning in a tunnel and are dropped.
-                Some(Ok(frame)) => self.up.pending = frame.into_data().unwrap_or_default(),
+                Some(Ok(frame)) => {
+                    self.up.pending = frame.into_data().unwrap_or_default();
+                    self.up.frames.scan(&self.up.pending);
+                    self.update_websocket_state(false);
+                }
                 Some(Err(_)) => return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
                 None => {
                     // The shutdown can fail if the endpoint has disconnected already, which is harmless.
@@ -144,6 +150,8 @@ impl<'a> StreamRelay<'a> {
     fn poll_endpoint_to_client(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             if !self.down.pending.is_empty() {
+                self.down.frames.scan(&self.down.pending);
+                self.update_websocket_state(false);
                 self.unsent = self.down.pending.len();
                 self.stream
                     .queue_data(std::mem::take(&mut self.down.pending), false)
@@ -157,7 +165,9 @@ impl<'a> StreamRelay<'a> {
                 return Poll::Pending;
             }
             let buffers = &self.client.worker.buffers;
-            if ready!(buffers.poll_read(self.endpoint, cx, &mut self.down.pending, usize::MAX))? == 0 {
+            let read = ready!(buffers.poll_read(self.endpoint, cx, &mut self.down.pending, usize::MAX));
+            self.update_websocket_state(matches!(read, Ok(0) | Err(_)) && !self.up.has_ended);
+            if read? == 0 {
                 self.stream.queue_data(Bytes::new(), true).map_err(stream_reset_to_io_error)?;
                 return Poll::Ready(Ok(()));
             }

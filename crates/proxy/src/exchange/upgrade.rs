@@ -167,10 +167,14 @@ pub(crate) fn accept_extended_connect(head: &mut response::Parts) {
 /// Relays a tunnel until it ends. `first` holds the bytes that the client sent before the 101.
 pub(crate) async fn relay_tunnel(client: &Client, io: Io, first: Bytes, tunnel: Box<Tunnel>) {
     let Tunnel { opened, mut record, policies: _policies } = *tunnel;
+    let is_websocket = opened.protocols.as_bytes().eq_ignore_ascii_case(b"websocket");
     let UpgradedConnection { endpoint, early, exchange, idle, .. } = opened;
     let _memory = Reservation::new(Kind::Connections, TUNNEL_STATE_BYTES);
     let (worker, listener) = (Rc::clone(&client.worker), Rc::clone(&client.listener));
     let mut relay = Relay::new(worker, listener, Rc::clone(&client.deadline), idle, io, endpoint);
+    if is_websocket {
+        relay.scan_websocket_frames();
+    }
     relay.queue_for_endpoint(first.into());
     relay.queue_for_client(early.into());
     let carried = Rc::new(RelayStats::default());

@@ -85,6 +85,14 @@ pub(crate) struct AuthFailure<R> {
     pub(crate) error: ProxyError,
     /// The response of the authorization service, if the reported rejection came from it.
     pub(crate) response: Option<(response::Parts, R)>,
+    /// The `oidc` policy, if a browser was refused because it has no valid session.
+    pub(crate) missing_login: Option<Arc<OidcPolicy>>,
+}
+
+impl<R> From<ProxyError> for AuthFailure<R> {
+    fn from(error: ProxyError) -> Self {
+        Self { error, response: None, missing_login: None }
+    }
 }
 
 impl Authenticator {
@@ -138,7 +146,7 @@ impl Authenticator {
             impl AsyncFn(&ForwardAuth, HeaderMap) -> Result<(response::Parts, R), ProxyError>,
         >,
     ) -> Result<AuthGrant, AuthFailure<R>> {
-        let mut denied = AuthFailure { error: ProxyError::IpDenied, response: None };
+        let mut denied = AuthFailure::from(ProxyError::IpDenied);
         let (mut strongest, mut others) = (RefusalCause::Address, Vec::new());
         for method in &self.methods {
             let mut response = None;
@@ -156,7 +164,7 @@ impl Authenticator {
                 AuthMethod::Extension(policy) => {
                     match Box::pin(self.consult_extension(policy, request, user, verifiers.authorizer)).await
                     {
-                        Ok(grant) => return grant.map_err(|error| AuthFailure { error, response: None }),
+                        Ok(grant) => return grant.map_err(AuthFailure::from),
                         Err(error) => Err(Refusal { error, cause: RefusalCause::Service }),
                     }
                 }
@@ -179,7 +187,10 @@ impl Authenticator {
                 }
                 Err(Refusal { error, cause }) if cause > strongest => {
                     let response = response.filter(|_| matches!(error, ProxyError::AuthDenied(_)));
-                    others.push(std::mem::replace(&mut denied, AuthFailure { error, response }).error);
+                    others.push(
+                        std::mem::replace(&mut denied, AuthFailure { error, response, missing_login: None })
+                            .error,
+                    );
                     strongest = cause;
                 }
                 Err(Refusal { error, .. }) => others.push(error),
@@ -195,8 +206,12 @@ impl Authenticator {
             };
             if let ProxyError::Login(response) = &mut denied.error {
                 browser.explain_refusal(policy, response);
-            } else if strongest == RefusalCause::NoSession && is_navigation(request.parts) {
-                denied.error = Box::pin(browser.redirect_to_login(policy)).await;
+            } else if strongest == RefusalCause::NoSession {
+                let is_browser = is_navigation(request.parts) || !request.login_cookies.is_empty();
+                denied.missing_login = is_browser.then(|| Arc::clone(policy));
+                if is_navigation(request.parts) {
+                    denied.error = Box::pin(browser.redirect_to_login(policy)).await;
+                }
             }
         }
         for other in &others {

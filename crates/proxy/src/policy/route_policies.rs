@@ -224,10 +224,7 @@ impl RoutePolicies {
             if let Some(user) = &grant.user {
                 set_user(user, auth_request.sender.key_id);
             }
-            auth_request
-                .sender
-                .check_bans(auth_request.claims.as_deref())
-                .map_err(|error| AuthFailure { error, response: None })?;
+            auth_request.sender.check_bans(auth_request.claims.as_deref())?;
             // Save the user or API key name for rate limit rejection statistics. A JWT's subject is not
             // saved, because claims may be secret.
             if auth_request.claims.is_none() && caller.name.is_none() {

@@ -123,6 +123,11 @@ impl Http1Connection {
         self.responses.data_left()
     }
 
+    /// Returns whether the response has a length, and that many bytes have been read.
+    pub(crate) fn has_whole_body(&self) -> bool {
+        self.data_left().is_some_and(|left| left <= self.read.len() as u64)
+    }
+
     /// Returns whether the whole request has been written.
     pub(crate) fn is_request_complete(&self) -> bool {
         self.request.is_done() && !self.write_closed

@@ -466,6 +466,15 @@ impl PooledConnection {
         self.connection.as_ref().map_or(Some(0), |connection| connection.data_left())
     }
 
+    /// Returns whether the rest of the response is known to have arrived.
+    #[inline]
+    pub(crate) fn has_whole_body(&self) -> bool {
+        match self.connection.as_deref() {
+            Some(Connection::Http1(connection)) => connection.has_whole_body(),
+            _ => self.data_left() == Some(0),
+        }
+    }
+
     /// Finishes a request. Returns the connection if authentication has bound it to the client, and otherwise
     /// releases it to the pool.
     pub(crate) fn release_unless_client_bound(mut self) -> Option<Self> {

@@ -4,13 +4,11 @@
 //! endpoint id that is the same on every node. It is replaced when its endpoint becomes unavailable. In a
 //! traffic split, a client stays with the service of its oldest pin.
 
-use std::sync::Arc;
-
 use gogate_config::document::{SameSite, Secure, Sticky};
 use gogate_http::head::cookie;
 use http::{HeaderMap, HeaderValue, header::SET_COOKIE};
 
-use crate::{shared::Slots, upstream::plan::Upstream};
+use crate::upstream::plan::Upstream;
 
 /// Maximum number of pinned endpoints in one cookie. The oldest is dropped first.
 const PINNED_ENDPOINTS_MAX: usize = 32;
@@ -22,6 +20,8 @@ pub(crate) struct Session<'a> {
     pub(crate) pinned: Option<u64>,
     /// The cookie's entries for other services, oldest first.
     others: Vec<u64>,
+    /// The entry that a new cookie gets in addition to its pins.
+    mark: Option<u64>,
     is_https: bool,
 }
 
@@ -33,7 +33,7 @@ impl<'a> Session<'a> {
         headers: &HeaderMap,
         is_https: bool,
     ) -> Self {
-        let mut session = Self { sticky, pinned: None, others: Vec::new(), is_https };
+        let mut session = Self { sticky, pinned: None, others: Vec::new(), mark: None, is_https };
         for pin in pinned_endpoint_ids(sticky, headers) {
             match upstream.endpoint_index_for_sticky_value(pin) {
                 Some(_) => session.pinned = session.pinned.or(Some(pin)),
@@ -43,15 +43,20 @@ impl<'a> Session<'a> {
         session
     }
 
-    /// Sets the cookie if the endpoint has changed, preserving the entries of other services in `all`.
-    pub(crate) fn renew(mut self, pin: u64, all: &Slots<Arc<Upstream>>, response: &mut HeaderMap) {
+    /// Adds `mark` to the cookie if the session is new. Returns whether the session has that mark.
+    pub(crate) fn mark_if_new(&mut self, mark: u64) -> bool {
+        self.mark = self.pinned.is_none().then_some(mark);
+        self.mark.is_some() || self.others.contains(&mark)
+    }
+
+    /// Sets the cookie if the endpoint has changed, preserving the entries for which `is_in_use` returns `true`.
+    pub(crate) fn renew(mut self, pin: u64, is_in_use: impl Fn(u64) -> bool, response: &mut HeaderMap) {
         if self.pinned == Some(pin) {
             return;
         }
-        self.others.retain(|other| {
-            all.iter().any(|upstream| upstream.endpoint_index_for_sticky_value(*other).is_some())
-        });
+        self.others.retain(|other| is_in_use(*other));
         self.others.push(pin);
+        self.others.extend(self.mark);
         set_sticky_cookie(
             self.sticky,
             &self.others[self.others.len().saturating_sub(PINNED_ENDPOINTS_MAX)..],

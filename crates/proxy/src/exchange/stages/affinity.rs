@@ -9,6 +9,7 @@ use crate::{
         stage::{Next, Stage},
         state::Exchange,
     },
+    routing::{action::Action, view::View},
     upstream::{plan::Upstream, sticky::Session},
 };
 
@@ -25,13 +26,27 @@ impl<'a> Stage<'a> for Affinity<'a> {
 
     async fn run(self, exchange: &mut Exchange<'a>, next: Next) -> Result<Reply, ProxyError> {
         let headers = &exchange.parts.headers;
-        let session = Session::from_request(self.settings, self.service, headers, is_https(headers));
+        let mut session = Session::from_request(self.settings, self.service, headers, is_https(headers));
         exchange.pinned = session.pinned;
+        if let Action::Canary(split) = &exchange.request.route.action
+            && let Some(mark) = split.step_mark()
+        {
+            exchange.context.record.settlement.is_of_new_session = session.mark_if_new(mark);
+        }
         let mut reply = next.run(exchange).await?;
         if let Some(endpoint) = exchange.responding_endpoint {
             let pin = self.service.sticky_cookie_value(endpoint);
-            session.renew(pin, &exchange.view.table.upstreams, &mut reply.head.headers);
+            session.renew(pin, |other| is_in_use(other, exchange.view), &mut reply.head.headers);
         }
         Ok(reply)
     }
+}
+
+/// Returns whether a pin belongs to a service that receives requests. The pins of a replaced release must be dropped, because
+/// they would send all returning clients to a later canary at the same addresses.
+fn is_in_use(pin: u64, view: &View) -> bool {
+    let (upstreams, routes) = (&view.table.upstreams, &view.table.routing.routes);
+    let mut owners =
+        upstreams.iter().filter(|upstream| upstream.endpoint_index_for_sticky_value(pin).is_some());
+    owners.any(|owner| routes.iter().any(|route| route.action.sends_to(owner, upstreams)))
 }

@@ -21,6 +21,7 @@ use crate::{
     exchange::{
         client::Client,
         forward::{ForwardOptions, UpstreamExchange, UpstreamResponse, forward},
+        login::host_name,
         record::Record,
         reply::Reply,
         stage::{Next, Stage},
@@ -54,6 +55,7 @@ impl<'a> Stage<'a> for Authentication<'a> {
     async fn run(self, exchange: &mut Exchange<'a>, next: Next) -> Result<Reply, ProxyError> {
         // Boxed, so that the state of authentication is freed before the request waits for its service.
         if let Err(failure) = Box::pin(self.authenticate(exchange)).await {
+            count_missing_login(&failure, exchange);
             return relay_auth_rejection(failure, exchange);
         }
         next.run(exchange).await
@@ -86,7 +88,7 @@ impl Authentication<'_> {
             .await?;
         match body.take() {
             InspectedBody::Whole(whole) => exchange.replace_body(whole),
-            InspectedBody::Broken(error) => return Err(AuthFailure { error, response: None }),
+            InspectedBody::Broken(error) => return Err(error.into()),
             InspectedBody::None | InspectedBody::Unread(_) => {}
         }
         Ok(())
@@ -124,9 +126,27 @@ async fn call_auth_service(
     Ok((head, AuthResponseBody { exchange: Some(exchange), idle: options.idle }))
 }
 
+/// Counts a request without a session, so that a watch can see whether its user manages to log in.
+fn count_missing_login(
+    failure: &AuthFailure<AuthResponseBody>,
+    Exchange { client, view, context, request, .. }: &Exchange<'_>,
+) {
+    let Some(policy) = &failure.missing_login else { return };
+    let counters = &client.worker.metrics;
+    if matches!(failure.error, ProxyError::Unauthorized(_)) {
+        counters.count_lost_session(&context.record.metrics);
+    } else if failure.error.report_info().status.is_redirection()
+        && let Some(host) = request.host.as_ref().and_then(host_name)
+        && let Some(route) =
+            view.table.routes(client.listener.id).and_then(|routes| routes.login.first_route(policy, &host))
+    {
+        counters.count_begun_login(&view.metrics[view.table.routing.routes[route].counted]);
+    }
+}
+
 /// Passes the authorization service's rejection on to the client. A gRPC call gets a gRPC error instead.
 fn relay_auth_rejection(
-    AuthFailure { error, response }: AuthFailure<AuthResponseBody>,
+    AuthFailure { error, response, .. }: AuthFailure<AuthResponseBody>,
     exchange: &mut Exchange<'_>,
 ) -> Result<Reply, ProxyError> {
     let Some((head, mut body)) = response.filter(|_| !exchange.context.is_grpc) else { return Err(error) };

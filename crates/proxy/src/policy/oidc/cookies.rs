@@ -58,6 +58,10 @@ impl LoginCookies {
         Self(headers.get(COOKIE).cloned())
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
     pub(super) fn jar(&self, is_https: bool) -> CookieJar<'_> {
         CookieJar {
             header: self.0.as_ref().map_or(&[][..], HeaderValue::as_bytes),

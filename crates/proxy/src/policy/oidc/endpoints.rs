@@ -22,6 +22,8 @@ pub(crate) struct LoginEndpoints {
     by_path: BTreeMap<String, Vec<(HostPattern, Arc<OidcPolicy>)>>,
     /// The index of the first route that uses a login, by the prefix of that login's states.
     first_routes: BTreeMap<String, usize>,
+    /// Like `first_routes`, for each exact host. A provider can accept the redirect URI of one host, and reject that of another.
+    first_routes_of_hosts: BTreeMap<(String, String), usize>,
 }
 
 /// The policies that serve the host and path of one request.
@@ -36,6 +38,11 @@ pub(crate) struct LoginEndpoint<'a> {
 impl LoginEndpoints {
     pub(crate) fn add(&mut self, route: usize, host: &HostPattern, policy: &Arc<OidcPolicy>) {
         self.first_routes.entry(policy.party.state_prefix.clone()).or_insert(route);
+        if let HostPattern::Exact(name) = host {
+            self.first_routes_of_hosts
+                .entry((policy.party.state_prefix.clone(), name.clone()))
+                .or_insert(route);
+        }
         for path in [&policy.settings.callback_path, &policy.settings.logout_path] {
             let entries = self.by_path.entry(path.clone()).or_default();
             if !entries.last().is_some_and(|(last_host, last)| last_host == host && Arc::ptr_eq(last, policy))
@@ -43,6 +50,15 @@ impl LoginEndpoints {
                 entries.push((host.clone(), Arc::clone(policy)));
             }
         }
+    }
+
+    /// Returns the index of the route for which the logins of `policy` on `host` are counted.
+    pub(crate) fn first_route(&self, policy: &OidcPolicy, host: &str) -> Option<usize> {
+        let prefix = &policy.party.state_prefix;
+        self.first_routes_of_hosts
+            .get(&(prefix.clone(), host.to_owned()))
+            .or_else(|| self.first_routes.get(prefix))
+            .copied()
     }
 
     pub(crate) fn has_path(&self, path: &str) -> bool {
@@ -90,9 +106,7 @@ impl LoginEndpoints {
             .map(|(_, policy)| &policy.settings.issuer);
         let has_several_issuers = issuers.next().is_some_and(|first| issuers.any(|other| other != first));
         let endpoint = LoginEndpoint { policies, has_several_issuers, route: None };
-        let route = endpoint
-            .policy_of_callback(parts)
-            .and_then(|policy| self.first_routes.get(&policy.party.state_prefix).copied());
+        let route = endpoint.policy_of_callback(parts).and_then(|policy| self.first_route(policy, host));
         (!endpoint.policies.is_empty()).then_some(LoginEndpoint { route, ..endpoint })
     }
 

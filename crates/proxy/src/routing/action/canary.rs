@@ -81,6 +81,13 @@ impl CanarySplit {
         self.has_percent.store(true, Ordering::Relaxed);
     }
 
+    /// Returns the number that marks the sticky sessions which begin during the current step, or `None` if no step is running.
+    pub(crate) fn step_mark(&self) -> Option<u64> {
+        let percent =
+            Some(self.percent.load(Ordering::Relaxed)).filter(|percent| (1..100).contains(percent))?;
+        Some(u64::from_str_radix(self.fingerprint.get(..16)?, 16).ok()? ^ u64::from(percent))
+    }
+
     /// Returns whether the percentage has been set.
     pub fn has_percent(&self) -> bool {
         self.has_percent.load(Ordering::Relaxed)

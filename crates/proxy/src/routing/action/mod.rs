@@ -28,6 +28,7 @@ use crate::{
     policy::ShareEdits,
     routing::weighted_round_robin::WeightedRoundRobin,
     shared::{NameMap, Slots},
+    upstream::plan::Upstream,
 };
 
 #[derive(Debug)]
@@ -62,6 +63,19 @@ pub(crate) enum Action {
     /// Serves files. The service receives the requests that no file answers.
     Files(Arc<FileRoute>, Option<ServiceTarget>),
     Models(ModelRoute),
+}
+
+impl Action {
+    /// Returns whether this action currently sends requests to `service`, other than as a language model.
+    pub(crate) fn sends_to(&self, service: &Arc<Upstream>, upstreams: &Slots<Arc<Upstream>>) -> bool {
+        let is_service = |target: &ServiceTarget| Arc::ptr_eq(&upstreams[target.upstream], service);
+        match self {
+            Self::Send(target) | Self::Files(_, Some(target)) => is_service(target),
+            Self::Split(split) => split.branches.iter().filter_map(Branch::service).any(is_service),
+            Self::Canary(split) => split.wanted_services(upstreams).any(|own| Arc::ptr_eq(own, service)),
+            Self::Local(_) | Self::Files(_, None) | Self::Models(_) => false,
+        }
+    }
 }
 
 /// Sends a copy of a percentage of requests to another service.

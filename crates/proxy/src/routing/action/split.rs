@@ -17,7 +17,7 @@ use crate::{
 pub(crate) struct Split {
     pub(crate) round_robin: Arc<WeightedRoundRobin>,
     /// The shares, in the order of their weights in `round_robin`.
-    branches: Box<[Branch]>,
+    pub(super) branches: Box<[Branch]>,
 }
 
 /// The destination of one share of the requests.

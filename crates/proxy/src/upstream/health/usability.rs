@@ -47,10 +47,11 @@ pub(crate) fn has_usable_endpoint(upstream: &Upstream) -> bool {
 
 /// Connects in the background to the endpoints that refuse connections and whose next trial is due. Call it on a worker.
 pub(crate) fn look_for_recovery(upstream: &Arc<Upstream>, forbidden: &Arc<ForbiddenAddresses>) {
-    for endpoint in
-        upstream.endpoints.iter().take(CHECKED_ENDPOINTS_MAX).filter(|own| refuses_connections(own))
-    {
-        let now_ms = instant_to_ms(Instant::now());
+    // The endpoints of a large service take turns, so that a request does not scan all of them.
+    let (now_ms, mut groups) =
+        (instant_to_ms(Instant::now()), upstream.endpoints.chunks(CHECKED_ENDPOINTS_MAX));
+    let group = groups.nth(now_ms as usize % groups.len().max(1)).unwrap_or_default();
+    for endpoint in group.iter().filter(|own| refuses_connections(own)) {
         if endpoint.state.outage.claim_trial(now_ms) {
             // Renewing the outage bounds these tasks to one per second, even if the outage had expired.
             endpoint.state.record_connect_failure(REFUSED_ERROR, true, now_ms);
