@@ -556,7 +556,7 @@ impl Peer for PeerService {
         let v1::EnforcementRequest { topic, revision } = request.into_inner();
         let enforced = node.topics.poll_enforced(&topic, revision).await;
         // The caller does not wait for a node that fails this call, and reports that node as unreached.
-        if !enforced && (node.replica.is_behind() || !self.node_identity.has_caught_up()) {
+        if !enforced && (node.replica.is_far_behind() || !self.node_identity.has_caught_up()) {
             return Err(Status::unavailable("it has not caught up with its cluster"));
         }
         Ok(Response::new(v1::EnforcementReply { enforced }))
@@ -568,7 +568,7 @@ impl Peer for PeerService {
     ) -> Result<Response<v1::ReadinessReply>, Status> {
         let node = self.check_addressed_to_this_node(&request)?;
         // The leader does not wait for a node that fails this call. Such a node does not know the document yet.
-        if node.replica.is_behind() || !self.node_identity.has_caught_up() {
+        if node.replica.is_far_behind() || !self.node_identity.has_caught_up() {
             return Err(Status::unavailable("it has not caught up with its cluster"));
         }
         let v1::ReadinessRequest { version, wait_ms } = request.into_inner();

@@ -17,6 +17,9 @@ const RETURN_PERIOD: Duration = Duration::from_secs(5);
 /// A commit index that took longer to reach is outdated, and the node must reach a newer one.
 pub(super) const COMMIT_AGE_MAX: Duration = Duration::from_secs(5);
 
+/// The time in which a process that was paused reads the messages that have waited in its sockets.
+const BACKLOG_PERIOD: Duration = Duration::from_secs(1);
+
 /// Decides whether a node is behind, and holds the state that its readers see meanwhile.
 #[derive(Debug)]
 pub(super) struct HeldState<M> {
@@ -25,6 +28,8 @@ pub(super) struct HeldState<M> {
     applied_at: Option<Instant>,
     /// The last time at which the node noticed that it had applied no entry for [`GAP_MIN`].
     returned_at: Option<Instant>,
+    /// Like `returned_at`, for a gap of [`COMMIT_AGE_MAX`] in a running process.
+    resumed_at: Option<Instant>,
     /// The arrival time of a message that brings the node up to date in one batch, until that batch is applied.
     single_step_at: Option<Instant>,
 }
@@ -39,7 +44,7 @@ struct Held<M> {
 
 impl<M> HeldState<M> {
     pub(super) fn new() -> Self {
-        Self { held: None, applied_at: None, returned_at: None, single_step_at: None }
+        Self { held: None, applied_at: None, returned_at: None, resumed_at: None, single_step_at: None }
     }
 
     pub(super) fn state(&self) -> Option<&Arc<M>> {
@@ -62,6 +67,9 @@ impl<M> HeldState<M> {
     }
 
     fn note_gap(&mut self) {
+        if self.applied_at.is_some_and(|at| at.elapsed() > COMMIT_AGE_MAX) {
+            self.resumed_at = Some(Instant::now());
+        }
         if self.applied_at.is_none_or(|at| at.elapsed() >= GAP_MIN) {
             self.returned_at = Some(Instant::now());
         }
@@ -81,6 +89,11 @@ impl<M> HeldState<M> {
     pub(super) fn note_message(&mut self) -> bool {
         self.note_gap();
         self.returned_at.is_some_and(|at| at.elapsed() < RETURN_PERIOD)
+    }
+
+    /// Returns whether a message that arrives now may have waited in a socket for so long that its commit index is outdated.
+    pub(super) fn may_receive_old_messages(&self) -> bool {
+        self.resumed_at.is_some_and(|at| at.elapsed() < BACKLOG_PERIOD)
     }
 
     /// Begins to hold the state that `copy` returns, unless a state is held already.

@@ -26,6 +26,9 @@ use crate::{
 /// a node catches up.
 pub(super) const APPLY_BATCH_ENTRIES_MAX: usize = 256;
 
+/// After a period without a leader, even a healthy node is behind for a few round trips. It must still be able to refuse a document.
+const SHORT_CATCH_UP_TIME: Duration = Duration::from_secs(2);
+
 /// This node's copy of the replicated state, shared with readers.
 #[derive(Debug)]
 pub(crate) struct Replica<M: StateMachine> {
@@ -99,6 +102,11 @@ impl<M: StateMachine> Replica<M> {
         *self.is_behind.borrow()
     }
 
+    /// Returns whether this node has been behind for so long that changes should not wait for it.
+    pub(crate) fn is_far_behind(&self) -> bool {
+        self.time_behind().is_some_and(|time| time >= SHORT_CATCH_UP_TIME)
+    }
+
     /// Returns for how long this node has been behind.
     pub(crate) fn time_behind(&self) -> Option<Duration> {
         self.held.read().since().map(|since| since.elapsed())
@@ -117,6 +125,7 @@ impl<M: StateMachine> Replica<M> {
     /// leader knows it.
     pub(super) fn note_append(&self, committed: u64, current: Option<u64>, arrived_at: Instant) {
         let is_returning = self.held.write().note_message();
+        let current = current.filter(|_| !self.held.read().may_receive_old_messages());
         let missing = committed.saturating_sub(*self.applied.borrow());
         // Readers see no state in between if the node reaches the current one in a single batch.
         let is_one_step =

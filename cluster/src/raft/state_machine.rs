@@ -150,10 +150,9 @@ impl<M: StateMachine> StateMachineAdapter<M> {
         if let Some((last, log)) = self.applied.zip(self.log.as_mut()) {
             // Wait until the entries are on this node's disk. A leader replicates in parallel with its own
             // write, so an entry can be committed before that.
-            let committed_at = Instant::now();
             log.wait_until_durable(last.index).await?;
-            // The cluster goes on under another leader while this node's disk is stalled.
-            if committed_at.elapsed() > COMMIT_AGE_MAX {
+            // The cluster goes on under another leader while this node's disk is stalled or its process is paused.
+            if self.replica.time_since_last_apply() > COMMIT_AGE_MAX {
                 self.replica.hold();
             }
         }

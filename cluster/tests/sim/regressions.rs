@@ -130,3 +130,8 @@ fn token_limits_keep_their_bound_while_several_reports_in_a_row_are_slow() {
 fn a_leader_whose_disk_was_stalled_does_not_serve_its_old_commits() {
     assert_no_violation(SimulationPlan::from_seed(94));
 }
+
+#[test]
+fn a_node_that_is_briefly_behind_after_an_election_can_refuse_a_document() {
+    assert_no_violation(SimulationPlan::from_seed(229));
+}
