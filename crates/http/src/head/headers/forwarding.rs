@@ -148,12 +148,17 @@ pub fn address_value(address: IpAddr) -> HeaderValue {
     let value = match address {
         // Format an IPv4 address by hand, because `Display` is slow and this runs for every connection.
         IpAddr::V4(address) => {
-            let mut text = Vec::with_capacity(16);
+            let (mut text, mut length) = ([b'.'; 16], 0);
             for number in address.octets() {
-                text.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
-                text.push(b'.');
+                for place in [100, 10, 1] {
+                    if number >= place || place == 1 {
+                        text[length] = b'0' + number / place % 10;
+                        length += 1;
+                    }
+                }
+                length += 1;
             }
-            HeaderValue::from_bytes(&text[..text.len() - 1])
+            HeaderValue::from_bytes(&text[..length - 1])
         }
         IpAddr::V6(address) => HeaderValue::try_from(address.to_string()),
     };
@@ -162,9 +167,9 @@ pub fn address_value(address: IpAddr) -> HeaderValue {
 
 /// Returns a `Host` value without its port.
 pub fn without_port(host: &str) -> &str {
-    match host.rfind(':') {
+    match host.bytes().rposition(|byte| matches!(byte, b':' | b']')) {
         // Strip the port at the last colon, unless that colon is inside a bracketed IPv6 address.
-        Some(colon) if !host[colon..].contains(']') => &host[..colon],
+        Some(colon) if host.as_bytes()[colon] == b':' => &host[..colon],
         _ => host,
     }
 }
@@ -202,9 +207,9 @@ pub fn sanitize_request_headers(headers: &mut HeaderMap, request_id: &RequestId,
 /// differ behind a load balancer or a container's port mapping.
 fn port_requested_by_client(host: Option<&HeaderValue>, scheme: &HeaderValue) -> HeaderValue {
     let named = host.and_then(|host| {
-        let colon = memchr::memrchr(b':', host.as_bytes())?;
+        let colon = host.as_bytes().iter().rposition(|byte| !byte.is_ascii_digit())?;
         let port = &host.as_bytes()[colon + 1..];
-        let is_port = !port.is_empty() && port.iter().all(u8::is_ascii_digit);
+        let is_port = !port.is_empty() && host.as_bytes()[colon] == b':';
         is_port.then(|| HeaderValue::from_bytes(port).ok())?
     });
     named.unwrap_or(if scheme == "https" { PORT_HTTPS } else { PORT_HTTP })
@@ -418,5 +423,12 @@ mod tests {
         let id = header_values(&headers, "x-request-id").remove(0);
         assert_eq!(id, "0000000000000abc0000000000000abc");
         assert_eq!(header_values(&headers, "traceparent"), [format!("00-{id}-0000000000000abc-01")]);
+    }
+
+    #[test]
+    fn every_octet_of_an_address_is_formatted_without_leading_zeros() {
+        for address in (0..=255).map(|octet| IpAddr::from([octet, 255, 100, octet])) {
+            assert_eq!(address_value(address), address.to_string());
+        }
     }
 }
