@@ -119,7 +119,10 @@ pub(super) async fn follow_secret_watch(
     watch: Duration,
 ) -> Result<(), CliError> {
     eprintln!("watching the errors for {}", format_duration(watch));
-    let (end, prefix) = (Instant::now() + watch + OUTAGE_MAX, secret_watches::reason_prefix(secret.version));
+    let (end, prefix) = (
+        Instant::now() + watch + secret_watches::EXTENSION_MAX + OUTAGE_MAX,
+        secret_watches::reason_prefix(secret.version),
+    );
     // A deleted secret of the same name may have had the same version.
     let is_own = |own: &&api::Decision| {
         own.secret.as_ref() == Some(&secret.name)

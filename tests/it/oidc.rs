@@ -17,7 +17,7 @@ use self::console::Console;
 use crate::{
     harness::{TestCluster, call, eventually},
     oidc_provider::{Browser, Provider, SITE, now},
-    rollouts::{await_verdict, put},
+    rollouts::{await_verdict, put, read},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -378,4 +378,28 @@ fn a_watch_accepts_new_scopes_although_they_end_all_sessions() {
     (0..30).for_each(|_| assert_eq!(browser.fetch(node, "/app").status, 401));
     browser.log_in(node, &provider, "/app");
     assert_eq!(await_verdict(&cluster, version), "accepted");
+}
+
+#[test]
+fn a_watch_before_a_confirmation_lasts_until_users_return_from_the_provider() {
+    let (cluster, provider, node) = start(1);
+    put(&cluster, "?watch=1s&confirm_within=1h", &document_with(&provider, "scopes: [email, groups]"));
+    let await_time_left = |expected_ms: u64| {
+        eventually(TIMEOUT, "the watch has this time left", || {
+            let rollouts = read(&cluster, "/v1/rollouts");
+            if rollouts["trials"][0]["watch_left_ms"] == expected_ms {
+                Ok(())
+            } else {
+                Err(rollouts.to_string())
+            }
+        });
+    };
+    for _ in 0..6 {
+        Browser::default().open(node, "/app");
+    }
+    await_time_left(1);
+    for _ in 0..7 {
+        Browser::logged_in(node, &provider);
+    }
+    await_time_left(0);
 }

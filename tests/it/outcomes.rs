@@ -51,22 +51,26 @@ fn a_stalled_body_counts_as_waiting_and_only_a_feed_counts_as_a_response_when_it
 fn a_response_or_websocket_that_breaks_is_a_server_error_and_is_listed_with_its_path() {
     const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: websocket\r\n";
     let switch = format!("101 Switching Protocols\r\n{UPGRADE}");
+    let large_message = [&b"\x82\x7f"[..], &(3_u64 << 20).to_be_bytes(), &vec![0; 3 << 20]].concat();
     for (head, body, errors) in [
         ("200 OK\r\nContent-Length: 9\r\n".to_owned(), &b"half"[..], 1),
         (switch.clone(), b"", 1),
         (switch.clone(), b"\x88\x02\x03\xf3", 1),
+        (switch.clone(), b"\x88\x02\x03\xf5", 1),
+        (switch.clone(), &large_message, 1),
         (switch, b"\x88\x02\x03\xe8", 0),
     ] {
+        let response = [format!("HTTP/1.1 {head}\r\n").as_bytes(), body].concat();
         let service = Upstream::start(move |mut peer| {
             peer.request();
-            peer.0.get_mut().write_all(&[format!("HTTP/1.1 {head}\r\n").as_bytes(), body].concat()).unwrap();
+            peer.0.get_mut().write_all(&response).unwrap();
         });
         let gateway = Gateway::start(&app_document(&[service.address], "", ""));
         // The gateway may reset the connection.
         drop(send_get(gateway.address(), "/chat?token=1", UPGRADE).0.read_to_end(&mut Vec::new()));
         gateway.await_metric("gogate_upstream_connections{service=\"app\",state=\"active\"} 0");
         let outcomes = gateway.runtime.block_on(gateway.proxy.take_outcomes());
-        assert_eq!(outcomes[0].outcomes.counts.errors(ErrorClass::Server), errors, "{body:?}");
+        assert_eq!(outcomes[0].outcomes.counts.errors(ErrorClass::Server), errors, "{:?}", body.get(..4));
         let failures = gateway.runtime.block_on(gateway.proxy.failures());
         let listed: Vec<_> =
             failures.iter().map(|own| format!("{} {} {}", own.path, own.reason, own.endpoint)).collect();

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::{
     harness::{TestCluster, TestService, call, eventually, free_address, get, has_metric},
+    paced::send_get,
     rollouts::{LISTENERS, TIMEOUT, await_verdict, bodies, page, put, read, restart},
     upstream::Upstream,
 };
@@ -419,4 +420,43 @@ fn a_sticky_canary_is_not_blamed_for_the_401_with_which_every_session_begins() {
             .ok_or_else(String::new)
     });
     assert_eq!(decided, ["promoted"]);
+}
+
+#[test]
+fn websockets_that_break_at_the_old_service_do_not_revert_a_move() {
+    const UPGRADE: &str = "Connection: upgrade\r\nUpgrade: websocket\r\n";
+    let old = Upstream::start(|mut peer| {
+        peer.request();
+        peer.send(&format!("HTTP/1.1 101 Switching Protocols\r\n{UPGRADE}\r\n"));
+        peer.is_closed();
+    });
+    let (cluster, new) = (TestCluster::start(1), TestService::start("new"));
+    let at = |address| {
+        json!({ "listeners": { "web": { "address": "127.0.0.1:0" } }, "services": { "app": { "endpoints": [address] } }, "routes": [{ "name": "shop", "service": "app" }] }).to_string()
+    };
+    cluster.apply(0, &at(old.address));
+    let mut clients: Vec<_> = (0..30).map(|_| send_get(cluster.web(0), "/", UPGRADE)).collect();
+    for client in &mut clients {
+        client.head();
+    }
+    let version = put(&cluster, "?watch=4s", &at(new.address));
+    for mut client in clients {
+        // The old service drops its connection when it receives a byte.
+        client.send("\x01");
+        assert!(client.is_closed());
+    }
+    assert_eq!(responders(&cluster), "new");
+    assert_eq!(await_verdict(&cluster, version), "accepted");
+}
+
+#[test]
+fn a_service_with_the_same_cookie_name_retains_the_entries_of_a_running_canary() {
+    let (cluster, [one, two]) = (TestCluster::start(1), ["1", "2"].map(TestService::start));
+    let mut release = with_addresses(&one, &[&two], &["shop"]);
+    release["services"]["other"] = release["services"]["first"].clone();
+    release["routes"].as_array_mut().unwrap().push(json!({ "name": "other", "service": "other" }));
+    cluster.apply(0, &release.to_string());
+    let cookie = cookie_of(&cluster, "1");
+    let response = call(cluster.web(0), "GET", "/other", &[("cookie", &cookie)], "").unwrap();
+    assert!(response.header("set-cookie").unwrap().starts_with(&cookie));
 }

@@ -100,7 +100,7 @@ fn to_api_trial(active: &ActiveTrial, measurements: &Measurements) -> api::Trial
         previous: trial.previous.version,
         parts: active.parts.iter().cloned().collect(),
         confirm_left_ms: trial.confirmation_left_ms(active.now_ms),
-        watch_left_ms: trial.watch_left_ms(active.now_ms),
+        watch_left_ms: active.watch_left_ms(measurements),
         reverting: trial.is_reverting(),
         comparison: trial.terms.watch_ms.map(|_| active.comparison(measurements)).unwrap_or_default(),
     }

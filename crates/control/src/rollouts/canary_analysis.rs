@@ -11,6 +11,7 @@ use gogate_telemetry::outcomes::{ErrorClass, Outcomes};
 use serde::{Deserialize, Serialize};
 
 use super::{
+    change_analysis::unanswered_share,
     hangs::{BACKLOG_DELAY_MAX, Hang, suspicious_backlog},
     statistics::{is_clearly_worse, share_of_total, tolerance},
 };
@@ -79,11 +80,15 @@ impl StepMeasurements {
         if new_sessions.counts.total
             >= (self.canary.counts.total / NEW_SESSIONS_DIVISOR).clamp(1, STEP_REQUESTS_MIN)
         {
-            // Streams are counted only for all sessions together.
+            // The ends of streams are counted only for all sessions together, so the higher share of failures applies.
             let (own, all) = (&mut new_sessions.counts, &self.stable.counts);
             let expected_errors = (all.share(ErrorClass::Server) * own.total as f64) as u64;
             own.add_truncated(expected_errors.saturating_sub(own.errors(ErrorClass::Server)));
-            own.waits = all.waits;
+            if unanswered_share(own) > unanswered_share(all) {
+                own.waits.add_open(i32::try_from(all.waits.backlog()).unwrap_or(i32::MAX));
+            } else {
+                own.waits = all.waits;
+            }
             self.stable = new_sessions;
         }
     }
@@ -177,5 +182,25 @@ impl StepMeasurements {
             format!("{} in {share} requests, mean {mean_ms:.1} ms", class.name())
         });
         format!("canary {canary}; stable {stable}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use gogate_telemetry::outcomes::Evidence;
+
+    use super::*;
+
+    #[test]
+    fn old_sessions_do_not_dilute_the_abandoned_requests_of_new_ones() {
+        let [new_sessions, stable] = [100, 5000].map(|answered| {
+            let mut outcomes = Outcomes::default();
+            (0..answered).for_each(|_| outcomes.record(Evidence::Response(None), Duration::ZERO));
+            (0..50).for_each(|_| outcomes.record(Evidence::Abandonment, Duration::from_secs(2)));
+            outcomes
+        });
+        let mut step = StepMeasurements { stable, canary: new_sessions, ..StepMeasurements::default() };
+        step.compare_with_new_sessions(new_sessions);
+        assert_eq!(step.stable.counts, step.canary.counts);
     }
 }

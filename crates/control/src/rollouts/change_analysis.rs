@@ -265,7 +265,7 @@ impl ChangeScope {
     }
 }
 
-fn unanswered_share(counts: &ResponseCounts) -> f64 {
+pub(super) fn unanswered_share(counts: &ResponseCounts) -> f64 {
     let waits = counts.waits.beyond(WAIT_THRESHOLDS[0]);
     Proportion { count: waits.unanswered, total: waits.sample_size }.share()
 }

@@ -25,6 +25,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(800);
 /// After this time without a report, a node is assumed to be dead.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(15);
 
+/// Fewer requests than this show too little about a change.
+const TRAFFIC_REQUESTS_MIN: u64 = 30;
+
 /// The measurements of one node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct NodeMeasurements {
@@ -59,7 +62,11 @@ pub struct ChangeMeasurements {
 
 /// The measurements of all nodes that responded.
 #[derive(Debug, Default)]
-pub struct Measurements(Vec<NodeMeasurements>);
+pub struct Measurements {
+    nodes: Vec<NodeMeasurements>,
+    /// Whether a member has not responded.
+    lacks_report: bool,
+}
 
 /// The latest report of each node. It lets a watch retain the evidence of a node that is too busy to respond, which may be the only
 /// node with traffic.
@@ -105,30 +112,39 @@ impl Measurements {
         latest: &mut LatestReports,
     ) -> Self {
         let replies = cluster.call_live_members(MEASUREMENTS_TOPIC, Bytes::new(), REPORT_TIMEOUT).await;
+        let lacks_report = replies.iter().any(|(_, json)| json.is_none());
         let reports = latest.fill_gaps(replies.into_iter().map(|(member, json)| (member.id, json)));
-        let parse = move || {
-            Self(reports.iter().filter_map(|(json, is_fresh)| parse_report(json, *is_fresh)).collect())
+        let parse = move || Self {
+            nodes: reports.iter().filter_map(|(json, is_fresh)| parse_report(json, *is_fresh)).collect(),
+            lacks_report,
         };
         executor.run(parse).await.unwrap_or_default()
     }
 
     /// Returns the sum of the nodes' recent responses, with which a new change is compared.
     pub fn baseline(&self) -> TrafficCounts {
-        sum(self.0.iter().map(|node| &node.baseline))
+        sum(self.nodes.iter().map(|node| &node.baseline))
+    }
+
+    /// Returns whether the traffic of a watch has vanished together with a node, whose clients may yet return.
+    pub(super) fn lacks_traffic(&self, before: &TrafficCounts, after: &TrafficCounts) -> bool {
+        self.lacks_report
+            && before.routing.total >= TRAFFIC_REQUESTS_MIN
+            && after.routing.total < TRAFFIC_REQUESTS_MIN
     }
 
     pub(crate) fn since_watched(&self, version: u64) -> TrafficCounts {
-        sum(self.0.iter().filter_map(|node| node.watches.get(&version)))
+        sum(self.nodes.iter().filter_map(|node| node.watches.get(&version)))
     }
 
     pub(super) fn since_rotation(&self, revision: u64) -> TrafficCounts {
-        sum(self.0.iter().filter_map(|node| node.secret_watches.get(&revision)))
+        sum(self.nodes.iter().filter_map(|node| node.secret_watches.get(&revision)))
     }
 
     /// Returns the summed measurements of the recent changes, by version.
     pub fn changes(&self) -> BTreeMap<u64, ChangeMeasurements> {
         let mut changes: BTreeMap<u64, ChangeMeasurements> = BTreeMap::new();
-        for (version, change) in self.0.iter().flat_map(|node| &node.changes) {
+        for (version, change) in self.nodes.iter().flat_map(|node| &node.changes) {
             let sum = changes.entry(*version).or_default();
             sum.before.add(&change.before);
             sum.after.add(&change.after);
@@ -138,7 +154,7 @@ impl Measurements {
 
     /// Returns whether the canary's stable side is down, and has served no request in the current step.
     pub(super) fn is_stable_side_gone(&self, canary: &ActiveCanary) -> bool {
-        self.0.iter().any(|node| node.without_stable_side.contains(canary.route.as_str()))
+        self.nodes.iter().any(|node| node.without_stable_side.contains(canary.route.as_str()))
             && self.current_step(canary).stable.counts.total == 0
     }
 
@@ -146,7 +162,7 @@ impl Measurements {
     pub fn current_step(&self, canary: &ActiveCanary) -> StepMeasurements {
         let (mut sum, mut new_sessions, route) =
             (StepMeasurements::default(), Outcomes::default(), canary.route.as_str());
-        for node in &self.0 {
+        for node in &self.nodes {
             if let Some((id, step)) = node.steps.get(route)
                 && canary.step_id.matches(id)
             {
@@ -175,6 +191,17 @@ fn sum<'a>(all: impl Iterator<Item = &'a TrafficCounts>) -> TrafficCounts {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn traffic_is_missed_only_if_a_node_is_missing_too() {
+        let (mut busy, quiet) = (TrafficCounts::default(), TrafficCounts::default());
+        busy.routing.record(200, 100);
+        let incomplete = Measurements { lacks_report: true, ..Measurements::default() };
+        assert!(
+            incomplete.lacks_traffic(&busy, &quiet) && !Measurements::default().lacks_traffic(&busy, &quiet)
+        );
+        assert!(!incomplete.lacks_traffic(&busy, &busy) && !incomplete.lacks_traffic(&quiet, &quiet));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_report_of_an_unresponsive_node_counts_for_a_while() {

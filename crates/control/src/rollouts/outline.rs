@@ -42,7 +42,7 @@ struct RouteOutline {
     part: String,
     /// The hash of the settings that decide which requests the route receives.
     conditions: [u8; 32],
-    /// The hash of the route's hosts.
+    /// The hash of the route's hosts together with its policies, because a login needs a redirect URI for each host.
     hosts: [u8; 32],
 }
 
@@ -79,7 +79,8 @@ impl Outline {
                 let name = route["name"].as_str().map_or_else(|| route["name"].to_string(), str::to_owned);
                 let conditions =
                     gogate_config::sha256(json!([route["match"], route["listeners"]]).to_string());
-                let hosts = gogate_config::sha256(route["match"]["host"].to_string());
+                let hosts =
+                    gogate_config::sha256(json!([route["match"]["host"], route["policies"]]).to_string());
                 outline.routes.insert(name, RouteOutline { part: part.to_owned(), conditions, hosts });
             }
         }
@@ -200,5 +201,25 @@ impl OutlineCache {
         cache.push_front((sha256.to_owned(), outline.clone()));
         cache.truncate(CACHED_OUTLINES_MAX);
         Some(outline)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_new_login_settings_and_newly_protected_hosts_affect_logins() {
+        let before = "policies: { sso: { oidc: { client_id: one, session_lifetime: 1h } } }
+routes: [{ name: wiki, match: { host: a }, policies: [sso] }, { name: shop, match: { host: b }, policies: [] }]";
+        for (old, new, expected) in [
+            ("1h", "2h", (false, 0)),
+            ("wiki", "docs", (false, 0)),
+            ("one", "two", (true, 0)),
+            ("[]", "[sso]", (false, 1)),
+        ] {
+            let change = Outline::parse(&before.replace(old, new)).login_change(&Outline::parse(before));
+            assert_eq!((change.has_new_settings, change.routes_with_new_hosts.len()), expected, "{new}");
+        }
     }
 }

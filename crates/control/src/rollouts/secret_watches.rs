@@ -25,6 +25,9 @@ use crate::secrets::stored::{SecretDescription, StoredSecrets};
 /// The interval at which the leader removes the replaced values that have expired.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
+/// A watch lasts at most this much longer than requested.
+pub const EXTENSION_MAX: Duration = BACKLOG_DELAY_MAX;
+
 /// How long after the end of its watch a new value may still arrive.
 const WRITE_ALLOWANCE_MS: u64 = 30_000;
 
@@ -103,8 +106,7 @@ pub async fn run(cluster: Cluster, outlines: Arc<OutlineCache>, secrets: StoredS
         for (name, record) in watches {
             let judge = Judge { cluster: &cluster, outlines: &outlines, secrets: &secrets, name: &name };
             let Some(watch) = parse(&record) else { continue };
-            let Some(judgement) = judge.decide(&watch, measurements.since_rotation(record.revision)).await
-            else {
+            let Some(judgement) = judge.decide(&watch, &measurements, record.revision).await else {
                 continue;
             };
             let removal =
@@ -124,7 +126,13 @@ struct Judge<'a> {
 
 impl Judge<'_> {
     /// Returns `None` while the watch continues.
-    async fn decide(&self, watch: &SecretWatch, since: TrafficCounts) -> Option<Judgement> {
+    async fn decide(
+        &self,
+        watch: &SecretWatch,
+        measurements: &Measurements,
+        revision: u64,
+    ) -> Option<Judgement> {
+        let since = measurements.since_rotation(revision);
         let &SecretWatch { version, ends_at_ms, watch_ms, ref baseline } = watch;
         let now_ms = self.cluster.read(State::trial_clock_ms);
         let current = self.secrets.get(self.name).map(|secret| secret.description).unwrap_or_default();
@@ -141,8 +149,10 @@ impl Judge<'_> {
         }
         let scope = self.scope(&current).await?;
         let Some(jump) = scope.find_jumps(baseline, &since).into_iter().next() else {
-            let needs_more_time = scope.awaits_responses(&since) || since.is_too_short(watch_ms);
-            let delay_ms = if needs_more_time { BACKLOG_DELAY_MAX.as_millis() as u64 } else { 0 };
+            let needs_more_time = scope.awaits_responses(&since)
+                || since.is_too_short(watch_ms)
+                || measurements.lacks_traffic(baseline, &since);
+            let delay_ms = if needs_more_time { EXTENSION_MAX.as_millis() as u64 } else { 0 };
             return (now_ms >= ends_at_ms + delay_ms)
                 .then(|| ((Verdict::Accepted, Cause::Healthy), scope.summarize(baseline, &since)));
         };

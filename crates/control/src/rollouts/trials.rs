@@ -49,6 +49,13 @@ pub struct ActiveTrial {
     canary_progress: Vec<RecordWrite>,
 }
 
+#[derive(PartialEq, Eq)]
+enum WatchState {
+    Running,
+    Passed,
+    Failed(String),
+}
+
 /// Returns the trials in progress according to this node's state.
 pub async fn active_trials(cluster: &Cluster, outlines: &OutlineCache) -> Vec<ActiveTrial> {
     let (trials, current, now_ms): (Vec<Trial>, _, _) = cluster.read(|state| {
@@ -116,28 +123,46 @@ impl ActiveTrial {
     }
 
     fn result_of_watch(&self, measurements: &Measurements) -> Option<Decision> {
-        let is_over = self.trial.watch_left_ms(self.now_ms)? == 0;
-        if is_over && self.trial.terms.confirm_within_ms.is_some() {
-            return None;
+        match self.watch_state(measurements)? {
+            WatchState::Failed(reason) => Some(self.decision(Verdict::Reverted, Cause::Errors, reason)),
+            WatchState::Passed if self.trial.terms.confirm_within_ms.is_none() => {
+                Some(self.decision(Verdict::Accepted, Cause::Healthy, self.comparison(measurements)))
+            }
+            WatchState::Passed | WatchState::Running => None,
         }
-        let (scope, baseline, mut since) =
-            (self.scope(), self.baseline(), measurements.since_watched(self.trial.version));
+    }
+
+    /// Returns the remaining time of the watch, which is zero only once the watch has passed.
+    pub fn watch_left_ms(&self, measurements: &Measurements) -> Option<u64> {
+        match self.trial.watch_left_ms(self.now_ms)? {
+            0 => Some(u64::from(self.watch_state(measurements)? != WatchState::Passed)),
+            left => Some(left),
+        }
+    }
+
+    fn watch_state(&self, measurements: &Measurements) -> Option<WatchState> {
+        let (trial, scope, baseline) = (&self.trial, self.scope(), self.baseline());
+        let may_extend =
+            trial.watch_left_ms(self.now_ms.saturating_sub(BACKLOG_DELAY_MAX.as_millis() as u64))? > 0;
+        let needs_confirmation = trial.terms.confirm_within_ms.is_some();
+        if needs_confirmation && !may_extend {
+            return Some(WatchState::Passed);
+        }
+        let mut since = measurements.since_watched(trial.version);
         let logins = self.outline.login_change(&self.previous_outline).judge(&scope, &baseline, &mut since);
-        if let LoginVerdict::Broken(reason) = logins {
-            return Some(self.decision(Verdict::Reverted, Cause::Errors, reason));
-        }
-        let is_extended = || {
-            let extension_ms = BACKLOG_DELAY_MAX.as_millis() as u64;
-            logins == LoginVerdict::Pending
-                || (self.trial.watch_left_ms(self.now_ms.saturating_sub(extension_ms)) > Some(0)
-                    && (scope.awaits_responses(&since)
-                        || since.is_too_short(self.trial.terms.watch_ms.unwrap_or(0))))
-        };
-        match scope.find_jumps(&baseline, &since).into_iter().next() {
-            Some(jump) => Some(self.decision(Verdict::Reverted, Cause::Errors, jump.reason)),
-            None => (is_over && !is_extended())
-                .then(|| self.decision(Verdict::Accepted, Cause::Healthy, self.comparison(measurements))),
-        }
+        let lacks_evidence = scope.awaits_responses(&since)
+            || since.is_too_short(trial.terms.watch_ms?)
+            || measurements.lacks_traffic(&baseline, &since);
+        let is_running = trial.watch_left_ms(self.now_ms)? > 0
+            || logins == LoginVerdict::Pending
+            || (may_extend && lacks_evidence);
+        Some(match (logins, scope.find_jumps(&baseline, &since).into_iter().next()) {
+            (LoginVerdict::Broken(reason), _) => WatchState::Failed(reason),
+            // After the watch, errors are left to the operator who must confirm the version.
+            (_, Some(jump)) if is_running || !needs_confirmation => WatchState::Failed(jump.reason),
+            _ if is_running => WatchState::Running,
+            _ => WatchState::Passed,
+        })
     }
 
     /// Describes the responses before and after the change.

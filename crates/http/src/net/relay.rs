@@ -38,6 +38,8 @@ use crate::{
 
 /// The number of consecutive full-buffer reads after which a direction switches to splice(2).
 const FULL_READS_BEFORE_SPLICE: u8 = 2;
+/// A direction of a WebSocket does not use splice(2) for this many bytes, so that its frames can be followed.
+const SCANNED_BYTES_MAX: u64 = 32 << 20;
 /// Maximum number of copy steps per direction before yielding to other tasks.
 const COPY_STEPS_PER_POLL_MAX: usize = 16;
 /// How long a relayed connection must last before TCP keep-alive is enabled. The delay saves two system calls
@@ -346,7 +348,9 @@ impl RelayDirection {
                 }
                 (PendingData::Nothing, DirectionState::Open) => match (from, to) {
                     (Io::Tcp(from), Io::Tcp(to))
-                        if self.full_reads >= FULL_READS_BEFORE_SPLICE && !self.copies_only =>
+                        if self.full_reads >= FULL_READS_BEFORE_SPLICE
+                            && !self.copies_only
+                            && (!self.frames.is_active() || self.carried > SCANNED_BYTES_MAX) =>
                     {
                         // Spliced bytes cannot be inspected.
                         self.frames = FrameScanner::default();

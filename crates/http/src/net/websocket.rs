@@ -3,7 +3,8 @@
 /// A header with a 64-bit length and a masking key.
 const HEADER_BYTES_MAX: usize = 14;
 const CLOSE_OPCODE: u8 = 8;
-const INTERNAL_ERROR_STATUS: [u8; 2] = 1011_u16.to_be_bytes();
+/// The statuses "Internal Error", "Try Again Later" and "Bad Gateway".
+const SERVER_ERROR_STATUSES: [u16; 3] = [1011, 1013, 1014];
 
 /// What the frames so far show about the service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -13,7 +14,7 @@ pub enum WebSocketState {
     Ordinary,
     /// The client has sent a message, and the service has sent none.
     Unanswered,
-    /// The service has ended the connection first, either without a Close frame or with the status 1011.
+    /// The service has ended the connection first, either without a Close frame or with the status of a server error.
     Broken,
 }
 
@@ -42,6 +43,11 @@ impl FrameScanner {
         Self { phase: Phase::Open, ..Self::default() }
     }
 
+    /// Returns whether the scanner needs the next bytes.
+    pub(super) fn is_active(&self) -> bool {
+        self.phase == Phase::Open
+    }
+
     /// Follows the next bytes of the direction.
     #[inline]
     pub fn scan(&mut self, mut bytes: &[u8]) {
@@ -61,9 +67,9 @@ impl FrameScanner {
         let [first, second, rest @ ..] = &self.header[..self.header_bytes.into()] else { return };
         let (opcode, is_masked, length) = (first & 0x0f, second & 0x80 != 0, second & 0x7f);
         if opcode == CLOSE_OPCODE {
-            if rest == INTERNAL_ERROR_STATUS {
+            if SERVER_ERROR_STATUSES.iter().any(|status| rest == status.to_be_bytes()) {
                 self.phase = Phase::ClosedWithError;
-            } else if is_masked || rest.len() >= INTERNAL_ERROR_STATUS.len().min(length.into()) {
+            } else if is_masked || rest.len() >= size_of::<u16>().min(length.into()) {
                 self.phase = Phase::Closed;
             }
             return;

@@ -283,6 +283,7 @@ impl Record {
         let now = Instant::now();
         self.update_request_metrics(now, now.saturating_duration_since(self.started));
         self.is_stream = true;
+        self.settlement.stream_version = self.client.server.view().table.version();
     }
 
     fn update_request_metrics(&self, now: Instant, duration: Duration) {

@@ -41,6 +41,8 @@ pub(super) struct Settlement {
     pub(super) bill: Option<BilledRequest>,
     /// Whether the client's sticky session began during the current step of the route's canary.
     pub(super) is_of_new_session: bool,
+    /// The version of the document under which a long-lived stream has opened.
+    pub(super) stream_version: u64,
     /// The route whose login this request completes.
     pub(super) login_route: Option<Rc<RouteMetrics>>,
 }
@@ -70,6 +72,7 @@ impl Settlement {
             grpc_deadline: None,
             bill: None,
             is_of_new_session: false,
+            stream_version: 0,
             login_route: None,
         }
     }
@@ -140,9 +143,13 @@ impl Settlement {
         stream_duration: Option<Duration>,
     ) {
         self.refund_if_free(client);
+        // A stream that the previous version has opened often breaks because its old service is stopped.
+        let is_judged = |age: &Duration| {
+            *age < JUDGED_STREAM_AGE_MAX && self.stream_version == client.server.view().table.version()
+        };
         if self.body_wait.is_some_and(|wait| wait.may_be_endless) {
             self.count_silence(client, route);
-        } else if let Some(age) = stream_duration.filter(|age| *age < JUDGED_STREAM_AGE_MAX) {
+        } else if let Some(age) = stream_duration.filter(is_judged) {
             client.worker.metrics.count_stream_end(route, self.outcome.consequences().rollouts, age);
         }
         self.end_body_wait(client, route);

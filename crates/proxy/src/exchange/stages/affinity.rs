@@ -42,11 +42,12 @@ impl<'a> Stage<'a> for Affinity<'a> {
     }
 }
 
-/// Returns whether a pin belongs to a service that receives requests. The pins of a replaced release must be dropped, because
-/// they would send all returning clients to a later canary at the same addresses.
+/// Returns whether a pin belongs to a service that receives requests, or is the mark of a running step. The pins of a replaced
+/// release must be dropped, because they would send all returning clients to a later canary at the same addresses.
 fn is_in_use(pin: u64, view: &View) -> bool {
     let (upstreams, routes) = (&view.table.upstreams, &view.table.routing.routes);
     let mut owners =
         upstreams.iter().filter(|upstream| upstream.endpoint_index_for_sticky_value(pin).is_some());
-    owners.any(|owner| routes.iter().any(|route| route.action.sends_to(owner, upstreams)))
+    view.table.canaries().iter().any(|split| split.step_mark() == Some(pin))
+        || owners.any(|owner| routes.iter().any(|route| route.action.sends_to(owner, upstreams)))
 }
