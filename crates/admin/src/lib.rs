@@ -41,6 +41,7 @@ pub mod redacted;
 pub mod reload_problems;
 mod response;
 pub mod server;
+mod state_growth;
 mod time;
 mod trial_options;
 pub mod views;

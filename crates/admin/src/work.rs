@@ -2,15 +2,13 @@
 
 use std::time::Duration;
 
-use gogate_cluster::state::State;
-use gogate_control::state_memory;
 use gogate_http::memory::{Ceiling, Claim};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::Instant,
 };
 
-use super::{context::Context, error::ApiError};
+use super::error::ApiError;
 
 /// If a call times out after validation took at least this long, the error names validation as the cause.
 const SLOW_VALIDATION_THRESHOLD: Duration = Duration::from_secs(1);
@@ -34,19 +32,6 @@ pub(crate) async fn run_on_blocking_thread<T: Send + 'static>(
 /// Makes room for `bytes`. `failed` begins the error message if they do not fit.
 pub(crate) async fn claim_memory(failed: &str, bytes: usize) -> Result<Claim, ApiError> {
     Claim::new(bytes).await.map_err(|error| ApiError::Unavailable(format!("{failed}: {error}")))
-}
-
-/// Refuses a change that does not fit into the memory of every node. `growth` returns by how many bytes the change enlarges the state.
-pub(crate) fn check_state_growth(
-    context: &Context,
-    growth: impl FnOnce(&State) -> usize,
-) -> Result<(), ApiError> {
-    match context.cluster.read(growth) {
-        0 => Ok(()),
-        bytes => state_memory::check_growth(&context.cluster, bytes)
-            .and_then(|()| context.views.peer_capacity.reserve(bytes))
-            .map_err(ApiError::Unavailable),
-    }
 }
 
 /// Like [`run_on_blocking_thread`], but fails if the node cannot make room for the `bytes` that `work` allocates.

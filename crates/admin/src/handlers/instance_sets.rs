@@ -22,7 +22,7 @@ use crate::{
     once::IdempotencyKey,
     query::time_left,
     response::{Response, with_index_header},
-    work::check_state_growth,
+    state_growth::check_state_growth,
 };
 
 pub(crate) const PATH: &str = "/v1/services/{name}/instances";

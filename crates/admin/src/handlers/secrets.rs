@@ -24,8 +24,9 @@ use crate::{
     error::ApiError,
     invocation::Invocation,
     query::time_left,
+    state_growth::check_state_growth,
     time::rfc3339,
-    work::{check_state_growth, run_on_blocking_thread, run_with_memory},
+    work::{run_on_blocking_thread, run_with_memory},
 };
 
 /// Leaves room for carriage returns, which are not stored.

@@ -34,8 +34,8 @@ use crate::{
     once::IdempotencyKey,
     query::time_left,
     response::{Response, json, with_index_header},
+    state_growth::check_state_growth,
     work::acquire_full_scan_permit,
-    work::check_state_growth,
 };
 
 /// Maximum size of a registration body in bytes.

@@ -36,8 +36,9 @@ use crate::{
     invocation::Invocation,
     query::time_left,
     response::{Response, json, no_content, with_unreached_header},
+    state_growth::check_state_growth,
     time::rfc3339,
-    work::{check_state_growth, run_with_memory},
+    work::run_with_memory,
 };
 
 const MANIFEST_BYTES_MAX: usize = 16 << 20;

@@ -19,7 +19,7 @@ use crate::{
     once::IdempotencyKey,
     query::time_left,
     response::{Response, json_bytes, with_unreached_header},
-    work::check_state_growth,
+    state_growth::check_state_growth,
 };
 
 /// The result of a committed change.
