@@ -44,7 +44,7 @@ pub(super) struct LoginChange {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum LoginVerdict {
     Unsuspicious,
-    /// Users need a login, and it is too early to tell whether they can complete one.
+    /// Many users have not logged in since the change, but may still be at the provider's form. The watch must continue.
     Pending,
     Broken(String),
 }

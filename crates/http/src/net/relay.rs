@@ -55,7 +55,7 @@ pub struct RelayStats {
     pub down: Cell<u64>,
     /// Whether the connection ended with a reset.
     pub reset: Cell<bool>,
-    /// What the frames of a WebSocket show about its service.
+    /// Whether the service has failed or has not replied, if the connection is a WebSocket.
     pub websocket: Cell<WebSocketState>,
 }
 

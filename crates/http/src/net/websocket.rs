@@ -6,7 +6,7 @@ const CLOSE_OPCODE: u8 = 8;
 /// The statuses "Internal Error", "Try Again Later" and "Bad Gateway".
 const SERVER_ERROR_STATUSES: [u16; 3] = [1011, 1013, 1014];
 
-/// What the frames so far show about the service.
+/// Whether the service behind a WebSocket has failed or has not replied, according to the frames relayed so far.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum WebSocketState {
     /// Nothing indicates a failure, or the connection is no WebSocket.
