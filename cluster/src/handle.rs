@@ -143,17 +143,22 @@ impl Cluster {
             let (stop, stopping) = watch::channel(false);
             let mut server = Tasks::new();
             if let Some(listener) = listener {
-                let (served, server_stop, tls) = (node_identity.clone(), stopping.clone(), config.tls);
+                let serving = peers::serve(
+                    listener,
+                    unauthenticated_connections_max,
+                    config.tls,
+                    node_identity.clone(),
+                    is_current.subscribe(),
+                    stopping.clone(),
+                );
                 server.spawn(async move {
-                if let Err(error) =
-                    peers::serve(listener, unauthenticated_connections_max, tls, served, server_stop).await
-                {
-                    tracing::error!(
-                        error,
-                        "other cluster nodes cannot connect to this node, because the peer server has failed"
-                    );
-                }
-            });
+                    if let Err(error) = serving.await {
+                        tracing::error!(
+                            error,
+                            "other cluster nodes cannot connect to this node, because the peer server has failed"
+                        );
+                    }
+                });
             }
             let started = async {
                 if copy.is_some() {

@@ -71,6 +71,8 @@ const PROPOSAL_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 #[derive(Clone)]
 pub(crate) struct PeerService {
     node_identity: Arc<NodeIdentity>,
+    /// Whether this node serves a state. A new node serves none until it has caught up.
+    is_current: watch::Receiver<bool>,
     /// Whether peers authenticate with TLS client certificates.
     has_tls: bool,
     appends: Arc<Semaphore>,
@@ -86,6 +88,7 @@ pub(crate) async fn serve(
     unauthenticated_max: usize,
     tls: Option<Arc<PeerTls>>,
     node_identity: Arc<NodeIdentity>,
+    is_current: watch::Receiver<bool>,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), String> {
     let (ready, mut accepted) = mpsc::channel(ACCEPT_QUEUE_CAPACITY);
@@ -95,6 +98,7 @@ pub(crate) async fn serve(
     let accepting = accept(listener, unauthenticated_max, tls.clone(), node_identity.profile.clone(), ready);
     let service = PeerService {
         node_identity,
+        is_current,
         has_tls: tls.is_some(),
         appends: Arc::new(Semaphore::new(CONCURRENT_APPENDS_MAX)),
         empty_appends: Arc::new(Semaphore::new(CONCURRENT_EMPTY_APPENDS_MAX)),
@@ -228,6 +232,14 @@ impl PeerService {
             return Err(self.log_refusal(Status::permission_denied(problem)));
         }
         Ok(node)
+    }
+
+    /// Fails if changes should not wait for this node, because it serves nothing yet or is far behind.
+    fn check_follows_cluster(&self, node: &Node) -> Result<(), Status> {
+        if node.replica.is_far_behind() || !*self.is_current.borrow() {
+            return Err(Status::unavailable("it has not caught up with its cluster"));
+        }
+        Ok(())
     }
 
     /// Logs each kind of refusal once a minute.
@@ -556,8 +568,8 @@ impl Peer for PeerService {
         let v1::EnforcementRequest { topic, revision } = request.into_inner();
         let enforced = node.topics.poll_enforced(&topic, revision).await;
         // The caller does not wait for a node that fails this call, and reports that node as unreached.
-        if !enforced && (node.replica.is_far_behind() || !self.node_identity.has_caught_up()) {
-            return Err(Status::unavailable("it has not caught up with its cluster"));
+        if !enforced {
+            self.check_follows_cluster(&node)?;
         }
         Ok(Response::new(v1::EnforcementReply { enforced }))
     }
@@ -568,9 +580,7 @@ impl Peer for PeerService {
     ) -> Result<Response<v1::ReadinessReply>, Status> {
         let node = self.check_addressed_to_this_node(&request)?;
         // The leader does not wait for a node that fails this call. Such a node does not know the document yet.
-        if node.replica.is_far_behind() || !self.node_identity.has_caught_up() {
-            return Err(Status::unavailable("it has not caught up with its cluster"));
-        }
+        self.check_follows_cluster(&node)?;
         let v1::ReadinessRequest { version, wait_ms } = request.into_inner();
         let verdict =
             node.readiness.wait_for_validation_result(version, activation::long_poll_duration(wait_ms)).await;

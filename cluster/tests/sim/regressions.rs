@@ -135,3 +135,8 @@ fn a_leader_whose_disk_was_stalled_does_not_serve_its_old_commits() {
 fn a_node_that_is_briefly_behind_after_an_election_can_refuse_a_document() {
     assert_no_violation(SimulationPlan::from_seed(229));
 }
+
+#[test]
+fn a_node_that_has_just_installed_a_snapshot_can_refuse_a_document() {
+    assert_no_violation(SimulationPlan::from_seed(997));
+}
