@@ -25,6 +25,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(800);
 /// After this time without a report, a node is assumed to be dead.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(15);
 
+/// The time in which the clients of a node that has returned come back, and receive their first responses.
+const RETURN_PERIOD: Duration = Duration::from_secs(15);
+
 /// Fewer requests than this show too little about a change.
 const TRAFFIC_REQUESTS_MIN: u64 = 30;
 
@@ -64,25 +67,36 @@ pub struct ChangeMeasurements {
 #[derive(Debug, Default)]
 pub struct Measurements {
     nodes: Vec<NodeMeasurements>,
-    /// Whether a member has not responded.
+    /// Whether a member has not responded, or has only just returned.
     lacks_report: bool,
 }
 
 /// The latest report of each node. It lets a watch retain the evidence of a node that is too busy to respond, which may be the only
 /// node with traffic.
 #[derive(Default)]
-pub(super) struct LatestReports(BTreeMap<NodeId, (Instant, Bytes)>);
+pub(super) struct LatestReports {
+    by_node: BTreeMap<NodeId, (Instant, Bytes)>,
+    /// The last time at which a member did not respond.
+    gap_at: Option<Instant>,
+}
 
 impl LatestReports {
     /// Stores the new reports. Returns the report of each node, and whether that report is new.
     fn fill_gaps(&mut self, replies: impl Iterator<Item = (NodeId, Option<Bytes>)>) -> Vec<(Bytes, bool)> {
-        self.0.retain(|_, (at, _)| at.elapsed() < REPORT_AGE_MAX);
+        self.by_node.retain(|_, (at, _)| at.elapsed() < REPORT_AGE_MAX);
         let reports = replies.filter_map(|(id, json)| {
             let is_fresh = json.is_some();
-            self.0.extend(json.map(|json| (id, (Instant::now(), json))));
-            Some((self.0.get(&id)?.1.clone(), is_fresh))
+            if !is_fresh {
+                self.gap_at = Some(Instant::now());
+            }
+            self.by_node.extend(json.map(|json| (id, (Instant::now(), json))));
+            Some((self.by_node.get(&id)?.1.clone(), is_fresh))
         });
         reports.collect()
+    }
+
+    fn has_recent_gap(&self) -> bool {
+        self.gap_at.is_some_and(|at| at.elapsed() < RETURN_PERIOD)
     }
 }
 
@@ -112,8 +126,8 @@ impl Measurements {
         latest: &mut LatestReports,
     ) -> Self {
         let replies = cluster.call_live_members(MEASUREMENTS_TOPIC, Bytes::new(), REPORT_TIMEOUT).await;
-        let lacks_report = replies.iter().any(|(_, json)| json.is_none());
         let reports = latest.fill_gaps(replies.into_iter().map(|(member, json)| (member.id, json)));
+        let lacks_report = latest.has_recent_gap();
         let parse = move || Self {
             nodes: reports.iter().filter_map(|(json, is_fresh)| parse_report(json, *is_fresh)).collect(),
             lacks_report,
@@ -201,6 +215,17 @@ mod tests {
             incomplete.lacks_traffic(&busy, &quiet) && !Measurements::default().lacks_traffic(&busy, &quiet)
         );
         assert!(!incomplete.lacks_traffic(&busy, &busy) && !incomplete.lacks_traffic(&quiet, &quiet));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_counts_as_missing_for_a_while_after_it_has_returned() {
+        let (mut latest, mut gaps) = (LatestReports::default(), Vec::new());
+        for responds in [true, false, true, true] {
+            latest.fill_gaps([(1, responds.then(Bytes::new))].into_iter());
+            gaps.push(latest.has_recent_gap());
+            tokio::time::advance(RETURN_PERIOD / 2).await;
+        }
+        assert_eq!(gaps, [false, true, true, false]);
     }
 
     #[tokio::test(start_paused = true)]
