@@ -263,9 +263,13 @@ fn canary_discards_its_measurements_with_its_endpoints_and_fails_on_truncated_re
 #[test]
 fn rollbacks_and_reverts_restore_the_result_of_a_canary_but_an_apply_restarts_it() {
     let cluster = TestCluster::start(1);
-    let (new, web) = (TestService::start("new"), cluster.web(0));
+    // The old service must run, because a canary without a stable side gets its earlier promotion back.
+    let ([old, new], web) = (["old", "new"].map(TestService::start), cluster.web(0));
     let shop = |route: &str| {
-        let services = format!("services: {{ old: {{}}, new: {{ endpoints: ['{}'] }} }}", new.address);
+        let services = format!(
+            "services: {{ old: {{ endpoints: ['{}'] }}, new: {{ endpoints: ['{}'] }} }}",
+            old.address, new.address
+        );
         format!("{services}\nroutes: [{{ name: shop, {route} }}]")
     };
     let with_canary = shop("service: old, canary: { service: new, steps: [5], interval: 1h }");
