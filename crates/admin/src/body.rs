@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use gogate_api::request::{FieldSource, Request};
 use gogate_config::{Problem, StrictJson, problem::shown};
-use gogate_http::memory::{Kind, ReservedVec, memory_max};
+use gogate_http::memory::{Claim, Kind, ReservedVec, memory_max};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use serde_json::{Map, Value};
@@ -119,6 +119,19 @@ pub(crate) async fn read_body_until(
             claim_memory("the body is too large for this node", allowed_bytes).await?;
         }
     }
+}
+
+/// Makes room for parsing a large JSON body, which needs many times its size.
+pub(crate) async fn claim_for_parsing(body: &[u8]) -> Result<Claim, ApiError> {
+    const BYTES_PER_OBJECT: usize = 640;
+    const BYTES_PER_ITEM: usize = 192;
+    const TEXT_COPIES: usize = 4;
+    let bytes = body.iter().map(|byte| match byte {
+        b'{' => BYTES_PER_OBJECT,
+        b',' => BYTES_PER_ITEM,
+        _ => TEXT_COPIES,
+    });
+    claim_memory("the body is too large for this node", bytes.sum()).await
 }
 
 /// Parses a request body as JSON.

@@ -10,7 +10,10 @@ use gogate_control::state_memory;
 use gogate_http::memory::memory_max;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::{sync::Notify, time::sleep};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
 
 pub(crate) const TOPIC: &str = "state-capacity";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -18,6 +21,10 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(200);
 /// Below this capacity, the queries continue without writes, so that an outdated result does not refuse a write.
 const LOW_CAPACITY_BYTES: usize = 64 << 20;
+/// A peer that is short of memory responds slowly, so its last report counts for this long. A dead peer must not block writes for ever.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(30);
+/// While a peer applies a change, the change is also in the received message, in the log and in the decoded command.
+const TEMPORARY_COPIES: usize = 2;
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Capacity {
@@ -25,11 +32,25 @@ struct Capacity {
     free_bytes: usize,
 }
 
+#[derive(Debug)]
+struct Report {
+    peer: String,
+    capacity: Capacity,
+    received_at: Instant,
+}
+
+#[derive(Debug, Default)]
+struct Estimate {
+    /// The report of the peer that has the least free memory, less the bytes that were reserved since.
+    fullest: Option<Report>,
+    /// The bytes that were reserved during the current round of queries, which the replies may not include.
+    unreported_bytes: usize,
+}
+
 /// The capacity of the peers whose memory limit is below this node's.
 #[derive(Debug, Default)]
 pub(crate) struct PeerCapacity {
-    /// The name and the capacity of the peer that has the least free memory.
-    fullest: Mutex<Option<(String, Capacity)>>,
+    estimate: Mutex<Estimate>,
     has_grown: Notify,
 }
 
@@ -37,32 +58,47 @@ impl PeerCapacity {
     /// Takes `bytes` from the capacity of the fullest peer, or returns why they do not fit.
     pub(crate) fn reserve(&self, bytes: usize) -> Result<(), String> {
         self.has_grown.notify_one();
-        let Some((name, capacity)) = &mut *self.fullest.lock() else { return Ok(()) };
-        capacity.free_bytes = capacity.free_bytes.checked_sub(bytes).ok_or_else(|| {
-            format!(
-                "not enough memory: the cluster's state fills the {} MiB of node `{name}`; raise that node's memory limit, or remove \
-                 instances, consumers, secrets or sites; nothing was changed",
-                capacity.limit_bytes >> 20
-            )
-        })?;
+        let mut estimate = self.estimate.lock();
+        if let Some(Report { peer, capacity, .. }) = &mut estimate.fullest {
+            if capacity.free_bytes < bytes * (1 + TEMPORARY_COPIES) {
+                return Err(format!(
+                    "not enough memory: the cluster's state fills the {} MiB of node `{peer}`; raise that node's memory limit, or remove \
+                     instances, consumers, secrets or sites; nothing was changed",
+                    capacity.limit_bytes >> 20
+                ));
+            }
+            capacity.free_bytes -= bytes;
+        }
+        estimate.unreported_bytes += bytes;
         Ok(())
+    }
+
+    /// Records the reply of each member, by its name. Returns whether the capacity is low.
+    fn update(&self, replies: impl IntoIterator<Item = (String, Option<Capacity>)>) -> bool {
+        let Estimate { fullest, unreported_bytes } = &mut *self.estimate.lock();
+        let mut previous = fullest.take().filter(|report| report.received_at.elapsed() < REPORT_AGE_MAX);
+        let reports = replies.into_iter().filter_map(|(peer, capacity)| {
+            let Some(mut capacity) = capacity else { return previous.take_if(|report| report.peer == peer) };
+            capacity.free_bytes = capacity.free_bytes.saturating_sub(*unreported_bytes);
+            (capacity.limit_bytes < memory_max()).then(|| Report {
+                peer,
+                capacity,
+                received_at: Instant::now(),
+            })
+        });
+        *fullest = reports.min_by_key(|report| report.capacity.free_bytes);
+        fullest.as_ref().is_some_and(|report| report.capacity.free_bytes < LOW_CAPACITY_BYTES)
     }
 
     /// Follows the capacity of the peers. Never returns.
     pub(crate) async fn run(&self, cluster: &Cluster) {
         loop {
+            self.estimate.lock().unreported_bytes = 0;
             let replies = cluster.call_live_members(TOPIC, Bytes::new(), QUERY_TIMEOUT).await;
             let pause = PAUSE_PER_MEMBER * replies.len().max(1) as u32;
-            let fullest = replies
-                .into_iter()
-                .filter_map(|(member, reply)| {
-                    Some((member.name, serde_json::from_slice::<Capacity>(&reply?).ok()?))
-                })
-                .filter(|(_, capacity)| capacity.limit_bytes < memory_max())
-                .min_by_key(|(_, capacity)| capacity.free_bytes);
-            let is_low =
-                fullest.as_ref().is_some_and(|(_, capacity)| capacity.free_bytes < LOW_CAPACITY_BYTES);
-            *self.fullest.lock() = fullest;
+            let is_low = self.update(replies.into_iter().map(|(member, reply)| {
+                (member.name, reply.and_then(|json| serde_json::from_slice(&json).ok()))
+            }));
             sleep(pause).await;
             if !is_low {
                 self.has_grown.notified().await;
@@ -75,4 +111,32 @@ impl PeerCapacity {
 pub(crate) fn report(cluster: &Cluster) -> Bytes {
     let capacity = Capacity { limit_bytes: memory_max(), free_bytes: state_memory::free_capacity(cluster) };
     serde_json::to_vec(&capacity).unwrap_or_default().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reply(free_bytes: Option<usize>) -> [(String, Option<Capacity>); 1] {
+        [("small".to_owned(), free_bytes.map(|free_bytes| Capacity { limit_bytes: 1, free_bytes }))]
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_full_peer_that_stops_responding_counts_as_full_for_a_while() {
+        let peers = PeerCapacity::default();
+        peers.update(reply(Some(0)));
+        peers.update(reply(None));
+        assert!(peers.reserve(1).is_err());
+        tokio::time::advance(REPORT_AGE_MAX).await;
+        peers.update(reply(None));
+        assert!(peers.reserve(1).is_ok());
+    }
+
+    #[test]
+    fn a_change_during_a_query_is_subtracted_from_the_reply() {
+        let peers = PeerCapacity::default();
+        peers.reserve(900).unwrap();
+        peers.update(reply(Some(1_000)));
+        assert!(peers.reserve(100).is_err() && peers.reserve(10).is_ok());
+    }
 }

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use gogate_config::tokens::Role;
-use gogate_http::head::grpc::parse_timeout;
+use gogate_http::{head::grpc::parse_timeout, memory::Claim};
 use http::{HeaderMap, HeaderName, Uri, request::Parts};
 use tokio::time::Instant;
 
@@ -22,6 +22,7 @@ use crate::{
     handlers::instance_sets,
     query::TIMEOUT_MAX,
     response::Response,
+    work::claim_memory,
 };
 
 /// Maximum size in bytes of a gRPC request that needs only the `read` or `register` role.
@@ -30,6 +31,9 @@ const MESSAGE_BYTES_MAX: usize = 64 << 10;
 /// Maximum size in bytes of a request message for calls that require the write or admin role, which may carry
 /// a document.
 const DOCUMENT_MESSAGE_BYTES_MAX: usize = gogate_config::TEXT_BYTES_MAX + MESSAGE_BYTES_MAX;
+
+/// A list of instances or consumers needs this many times the size of its message while it is decoded and applied.
+const DECODED_LIST_FACTOR: usize = 12;
 
 const GRPC_TIMEOUT_HEADER: HeaderName = HeaderName::from_static("grpc-timeout");
 
@@ -71,6 +75,13 @@ impl GrpcCall {
             _ => MESSAGE_BYTES_MAX,
         };
         let message = strip_length_prefix(read_body(body, limit, Instant::now() + TIMEOUT_MAX).await?)?;
+        // A document stays one text when it is decoded, and its handler makes room for compiling it.
+        let is_list = call.path == instance_sets::PATH || call.role == Some(Role::Consumers);
+        let decoded_bytes = if is_list { message.len() * DECODED_LIST_FACTOR } else { 0 };
+        let _memory = match Claim::is_guaranteed(decoded_bytes) {
+            true => None,
+            false => Some(claim_memory("the message is too large for this node", decoded_bytes).await?),
+        };
         let timeout = parse_grpc_timeout(&head.headers)?
             .map(|timeout| timeout.clamp(Duration::from_millis(1), TIMEOUT_MAX));
         (rpc.handler)(GrpcRequest { context, caller, head, call, timeout, message }).await

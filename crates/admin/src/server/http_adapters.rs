@@ -10,7 +10,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::{
-    body::{Fields, SMALL_BODY_BYTES_MAX, parse_request, read_body},
+    body::{Fields, SMALL_BODY_BYTES_MAX, claim_for_parsing, parse_request, read_body},
     call::Request,
     error::ApiError,
     handlers::{
@@ -43,6 +43,7 @@ pub(super) async fn register_instance(request: Request<'_>) -> Result<Response, 
 pub(super) async fn replace_instances(request: Request<'_>) -> Result<Response, ApiError> {
     let (call, name) = (request.invocation, request.path_parameter()?);
     let body = read_body(request.body, instance_sets::BODY_BYTES_MAX, call.deadline).await?;
+    let _memory = claim_for_parsing(&body).await?;
     let (set, fields) = Fields::from_json(&body)?;
     let result = instance_sets::replace(call, &name, set, fields, call.idempotency_key(&body)?).await?;
     Ok(instance_sets::add_index_and_audit_subject(json(StatusCode::OK, &result), &result))

@@ -29,8 +29,7 @@ const STALLED_AGE: Duration = Duration::from_secs(5);
 /// The ranking spares a connection if its data is younger than this, as in any healthy transfer.
 const FLOWING_AGE: Duration = Duration::from_millis(50);
 /// Transfers that still move are closed only if clients' data occupies at least this percentage of the limit, or more than all
-/// other traffic. If other things, such as small requests, use the memory,
-/// closing transfers would only make room for more of those.
+/// other traffic. If other things, such as small requests, use the memory, closing transfers would only make room for more of those.
 const CLIENT_DATA_PERCENT_MIN: usize = 10;
 /// Closing connections frees this percentage of the limit in addition, so that the next connections need no new ranking.
 const EXTRA_FREED_PERCENT: usize = 2;

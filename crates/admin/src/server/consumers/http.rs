@@ -7,7 +7,7 @@ use http::{HeaderValue, StatusCode, header};
 use serde::Serialize;
 
 use crate::{
-    body::{Fields, read_body},
+    body::{Fields, claim_for_parsing, read_body},
     call::Request,
     error::ApiError,
     handlers::consumers::{
@@ -157,6 +157,7 @@ pub(super) async fn lift_ban(request: Request<'_>) -> Result<Response, ApiError>
 /// Reads a JSON body. An empty body counts as an empty object.
 async fn parse_body<R: api::request::Request>(request: Request<'_>) -> Result<R, ApiError> {
     let body = read_body(request.body, api::IMPORT_BYTES_MAX, request.invocation.deadline).await?;
+    let _memory = claim_for_parsing(&body).await?;
     let (parsed, fields) = Fields::from_optional_json(&body)?;
     fields.into_result().map(|()| parsed)
 }
