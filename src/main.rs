@@ -4,7 +4,13 @@
 
 use std::process::ExitCode;
 
+/// With a lower memory limit, the pages that a snapshot or a burst of requests has just freed can exceed the node's whole reserve.
+const DELAYED_RELEASE_BYTES_MIN: usize = 192 << 20;
+
 fn main() -> ExitCode {
+    if gogate_http::memory::memory_max() < DELAYED_RELEASE_BYTES_MIN {
+        gogate_allocator::release_pages_without_delay();
+    }
     gogate_http::memory::register_allocator(gogate_allocator::release_free_pages);
     // The environment is read only here, so that tests can run several nodes in one process (see
     // .clippy.toml).
