@@ -56,7 +56,9 @@ pub fn read_tokens(file: &Path) -> Result<Vec<Credential>, String> {
 }
 
 fn read_tokens_text(file: &Path) -> Result<String, String> {
-    let text = read_secret(file)?;
+    warn_of_permissions(file);
+    let text = gogate_config::yaml::read_tokens_file(file)
+        .map_err(|problem| problem.in_file(&file.display().to_string()))?;
     // A pipe is empty once it has been read, which is no request to revoke all tokens.
     if text.is_empty() && !file.is_file() {
         return Err(format!("{}: it is empty and not a regular file", file.display()));

@@ -75,6 +75,16 @@ pub fn stamp(path: &Path) -> Option<Stamp> {
 /// # Errors
 /// Fails if the file is not a regular UTF-8 file, exceeds `bytes_max`, or cannot be read in time.
 pub fn read(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
+    read_with(path, bytes_max, saved_text::Tolerance::Comments)
+}
+
+/// Like [`read`], with a choice of the lines that may have another encoding.
+#[doc(hidden)]
+pub fn read_with(
+    path: &Path,
+    bytes_max: u64,
+    tolerance: saved_text::Tolerance,
+) -> io::Result<(String, Stamp)> {
     if let Some(file) = SecretFile::find(path) {
         return Ok((file.content.clone(), stamp_of_secret(&file)));
     }
@@ -82,7 +92,7 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
     let (sender, receiver) = sync_channel(1);
     let path = path.to_owned();
     thread::Builder::new().name("named-file".to_owned()).spawn(move || {
-        let read = read_regular_file(&path, bytes_max);
+        let read = read_regular_file(&path, bytes_max, tolerance);
         drop(permit);
         // Ignore a failed send, because the caller may have timed out and dropped the receiver.
         let _ = sender.send(read);
@@ -91,7 +101,11 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
     receiver.recv_timeout(READ_TIMEOUT).map_err(late)?
 }
 
-fn read_regular_file(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)> {
+fn read_regular_file(
+    path: &Path,
+    bytes_max: u64,
+    tolerance: saved_text::Tolerance,
+) -> io::Result<(String, Stamp)> {
     // Check the file type before opening, because opening a device can have side effects. Check again
     // afterwards, because the file may have been replaced.
     require_regular_file(&fs::metadata(path)?)?;
@@ -105,6 +119,7 @@ fn read_regular_file(path: &Path, bytes_max: u64) -> io::Result<(String, Stamp)>
         let problem = format!("it is larger than {bytes_max} bytes");
         return Err(io::Error::new(io::ErrorKind::FileTooLarge, problem));
     }
+    let bytes = tolerance.repair(bytes);
     let text = saved_text::decode(&bytes)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error.to_string()))?;
     Ok((saved_text::with_line_ends(text), stamp_from_metadata(&data)))

@@ -54,6 +54,44 @@ pub(crate) fn decode_utf16(bytes: &[u8]) -> Option<String> {
     char::decode_utf16(pairs.iter().copied().map(to_unit)).collect::<Result<_, _>>().ok()
 }
 
+/// The way in which a file that is not UTF-8 is read. Refusing a whole file of credentials would keep its withdrawn entries valid.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Tolerance {
+    /// Lines that begin with `# ` may have another encoding.
+    Comments,
+    /// Each line stands alone, so a line in another encoding is just an invalid entry. The file may also be UTF-16.
+    Lines,
+}
+
+impl Tolerance {
+    /// Replaces the tolerated lines that are not UTF-8, so that the other lines keep their numbers.
+    pub(crate) fn repair(self, bytes: Vec<u8>) -> Vec<u8> {
+        match decode(&bytes) {
+            Ok(_) => bytes,
+            Err(NotText { line: 0, .. }) => {
+                decode_utf16(&bytes).filter(|_| self == Self::Lines).map_or(bytes, String::into_bytes)
+            }
+            Err(_) => bytes
+                .split_inclusive(|byte| matches!(byte, b'\n' | b'\r'))
+                .flat_map(|line| self.repair_line(line))
+                .flatten()
+                .copied()
+                .collect(),
+        }
+    }
+
+    fn repair_line(self, line: &[u8]) -> [&[u8]; 2] {
+        let line_end = &line[line.trim_ascii_end().len()..];
+        match (self, line.trim_ascii_start()) {
+            _ if std::str::from_utf8(line).is_ok() => [line, b""],
+            (_, [b'#', b' ', ..]) | (Self::Lines, [b'#', ..]) => [b"# not UTF-8", line_end],
+            (Self::Lines, _) => [b"not UTF-8", line_end],
+            (Self::Comments, _) => [line, b""],
+        }
+    }
+}
+
 /// Converts CR-only line endings to LF, even if an editor appended a final LF. Also removes the byte-order
 /// marks that concatenating files leaves at the start of lines.
 #[must_use]

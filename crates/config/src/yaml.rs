@@ -151,6 +151,19 @@ fn read_bounded(from: impl Read) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Like [`read`] for the tokens file, in which a line in another encoding must not keep a removed token valid.
+#[doc(hidden)]
+pub fn read_tokens_file(file: &Path) -> Result<String, Problem> {
+    let repair = |bytes: Vec<u8>| match saved_text::decode(&bytes) {
+        Err(saved_text::NotText { line: 1.., .. }) => {
+            String::from_utf8_lossy(&bytes).into_owned().into_bytes()
+        }
+        Err(_) if bytes.len() <= TEXT_BYTES_MAX => saved_text::Tolerance::Lines.repair(bytes),
+        _ => bytes,
+    };
+    decode_file(File::open(file).and_then(read_bounded).map(repair))
+}
+
 fn decode_file(read: io::Result<Vec<u8>>) -> Result<String, Problem> {
     let bytes =
         read.map_err(|error| Problem::general(format!("cannot be read: {}", explain(&error)), None))?;

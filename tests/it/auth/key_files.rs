@@ -150,7 +150,7 @@ fn a_file_without_keys_refuses_everybody_even_after_a_restart() {
     let mut cluster = TestCluster::start(1);
     let lists = [keys_file(), users_file(), jwks_file(), public_key_file()];
     let mut cases: Vec<_> = lists.iter().flat_map(|kind| NO_KEYS.map(|text| (kind.clone(), text))).collect();
-    cases.push((secret_file(), "\n"));
+    cases.extend(NO_KEYS.into_iter().chain(["\n", "#revoked"]).map(|text| (secret_file(), text)));
     let routes = protect_routes(&cluster, cases.iter().map(|(kind, _)| kind.clone()));
     for (route, (_, text)) in routes.iter().zip(&cases) {
         fs::write(&route.file, text).unwrap();
@@ -169,6 +169,38 @@ fn a_file_without_keys_refuses_everybody_even_after_a_restart() {
         fs::write(&route.file, &route.kind.content).unwrap();
     }
     await_statuses(&cluster, &routes, 200);
+}
+
+#[test]
+fn a_removed_key_is_refused_whatever_the_encoding_of_the_other_lines() {
+    let cluster = TestCluster::start(1);
+    let routes = protect_routes(&cluster, [keys_file(), keys_file(), keys_file(), secret_file()]);
+    let other = format!("other:{}\n", sha256("two"));
+    let contents = [
+        [b"#M\xfcller has left\n", other.as_bytes()].concat(),
+        [b"m\xfcller:0\n", other.as_bytes()].concat(),
+        other.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        b"# ung\xfcltig\n".to_vec(),
+    ];
+    routes.iter().zip(contents).for_each(|(route, bytes)| fs::write(&route.file, bytes).unwrap());
+    await_statuses(&cluster, &routes, 401);
+    assert!(routes[..3].iter().all(|route| status(&cluster, &route.name, "X-API-Key: two\r\n") == 200));
+}
+
+#[test]
+fn a_comment_or_a_word_does_not_become_the_secret() {
+    let cluster = TestCluster::start(1);
+    let mut routes = protect_routes(&cluster, [secret_file(), secret_file()]);
+    let texts = ["# revoked after the secret had leaked into a log", "revoked"];
+    routes.iter().zip(texts).for_each(|(route, text)| replace_file(&route.file, text));
+    await_statuses(&cluster, &routes, 401);
+    for (route, text) in routes.iter_mut().zip(texts) {
+        let key = jsonwebtoken::EncodingKey::from_secret(text.as_bytes());
+        route.kind.credential =
+            bearer_header(&jsonwebtoken::encode(&jsonwebtoken::Header::default(), &claims(), &key).unwrap());
+    }
+    assert_statuses(&cluster, &routes, 401);
+    await_problems(&cluster, "n1", &json!([["policy r1.jwt", false]]));
 }
 
 #[test]

@@ -3,15 +3,13 @@
 //! A token must use one of the policy's algorithms. Its claims are retained for rate limits keyed by a claim.
 
 mod jwks;
+mod secret_file;
 pub(super) mod token;
 mod verified;
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
-use gogate_config::{
-    document::{self, JwtKeys, Secret},
-    jose::{self, Algorithm},
-};
+use gogate_config::document::{self, JwtKeys, Secret};
 use gogate_http::{
     head::{cookie, path::PathInterpretations},
     worker::error::ProxyError,
@@ -239,15 +237,12 @@ impl VerificationKeySource {
         let no_keys = || Arc::new(KeySet::empty());
         match &policy.keys {
             JwtKeys::Secret(Secret(secret)) => {
-                warn_of_short_secret(name, secret.len(), &policy.algorithms);
+                secret_file::warn_of_short_secret(name, secret.len(), &policy.algorithms);
                 fixed(KeySet::of_secret(secret.as_bytes(), &policy.algorithms))
             }
             JwtKeys::PublicKey(pem) => fixed(KeySet::of_pem(pem, &policy.algorithms)),
             JwtKeys::SecretFile(path) => {
-                let name = name.to_owned();
-                let parse =
-                    move |texts: &[String]| parse_secret_file(&name, &texts[0], &algorithms).map(Arc::new);
-                WatchedFiles::open_all(vec![path.clone()], parse).map(VerificationKeySource::File)
+                secret_file::watch(name, path, algorithms).map(VerificationKeySource::File)
             }
             JwtKeys::PublicKeyFile(path) => {
                 let parse = move |text: &str| {
@@ -278,32 +273,5 @@ impl VerificationKeySource {
                 jwks.keys().filter(|keys| key_id.is_none_or(|id| keys.has(id))).ok_or(&**jwks)
             }
         }
-    }
-}
-
-/// Parses a `secret_file`, without the trailing newline that text editors add. An empty file means that there
-/// is no secret. The file has no comments, because a secret may begin with `#`.
-fn parse_secret_file(
-    policy: &str,
-    text: &str,
-    algorithms: &[Algorithm],
-) -> Result<KeySet, gogate_config::Refusal> {
-    let secret = text.trim_end();
-    if secret.is_empty() {
-        tracing::warn!(policy, "the secret file of a JWT policy is empty, so no token is accepted");
-        return Ok(KeySet::empty());
-    }
-    warn_of_short_secret(policy, secret.len(), algorithms);
-    KeySet::of_secret(secret.as_bytes(), algorithms)
-}
-
-fn warn_of_short_secret(policy: &str, bytes: usize, algorithms: &[Algorithm]) {
-    if let Some((name, needed)) = jose::requires_more(bytes, algorithms) {
-        tracing::warn!(
-            policy,
-            bytes,
-            needed,
-            "weak JWT policy: the HMAC secret is shorter than {name} requires"
-        );
     }
 }

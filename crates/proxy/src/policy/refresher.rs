@@ -21,6 +21,7 @@ use arc_swap::ArcSwap;
 use gogate_config::{
     Refusal,
     named_file::{self, LOOK, Stamp},
+    saved_text::Tolerance,
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -58,6 +59,7 @@ pub(crate) struct FileRefresher {
 /// A group of files and the last value that was parsed from them.
 pub struct WatchedFiles<T> {
     paths: Vec<PathBuf>,
+    tolerance: Tolerance,
     parse: Box<ParseFn<T>>,
     value: ArcSwap<T>,
     loaded_bytes: AtomicU64,
@@ -125,7 +127,7 @@ impl<T: Send + Sync + 'static> WatchedFiles<T> {
         parse: impl Fn(&str) -> Result<ParsedContent<T>, Refusal> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, String> {
         let file = path.display().to_string();
-        Self::open_with(vec![path.to_owned()], move |texts| {
+        Self::open_with(vec![path.to_owned()], Tolerance::Lines, move |texts| {
             if !lists_no_keys(&texts[0]) {
                 return parse(&texts[0]);
             }
@@ -139,16 +141,19 @@ impl<T: Send + Sync + 'static> WatchedFiles<T> {
         paths: Vec<PathBuf>,
         parse: impl Fn(&[String]) -> Result<T, Refusal> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, String> {
-        Self::open_with(paths, move |texts| parse(texts).map(ParsedContent::complete))
+        Self::open_with(paths, Tolerance::Comments, move |texts| parse(texts).map(ParsedContent::complete))
     }
 
-    fn open_with(
+    /// Like [`Self::open_all`], but `parse` can report a problem together with a value.
+    pub(crate) fn open_with(
         paths: Vec<PathBuf>,
+        tolerance: Tolerance,
         parse: impl Fn(&[String]) -> Result<ParsedContent<T>, Refusal> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, String> {
-        let (texts, stamps) = read_files(&paths)?;
+        let (texts, stamps) = read_files(&paths, tolerance)?;
         let ParsedContent { value, skipped } = parse(&texts).map_err(|refusal| describe(&paths, refusal))?;
         let watched = Self {
+            tolerance,
             parse: Box::new(parse),
             value: ArcSwap::from_pointee(value),
             loaded_bytes: AtomicU64::new(total_bytes(&texts)),
@@ -176,7 +181,7 @@ impl<T: Send + Sync + 'static> WatchedFiles<T> {
             FileState::NotDue => {}
             FileState::Unusable(reason) => self.record_failure(&reason),
             FileState::Due => {
-                let read = read_files(&self.paths);
+                let read = read_files(&self.paths, self.tolerance);
                 if trigger.confirm_read()
                     && let Err(reason) = read.and_then(|(texts, _)| self.replace_value(&texts))
                 {
@@ -245,8 +250,8 @@ impl<T> fmt::Debug for WatchedFiles<T> {
     }
 }
 
-fn read_files(paths: &[PathBuf]) -> Result<(Vec<String>, Vec<Option<Stamp>>), String> {
-    let read = |path: &PathBuf| match named_file::read(path, FILE_BYTES_MAX) {
+fn read_files(paths: &[PathBuf], tolerance: Tolerance) -> Result<(Vec<String>, Vec<Option<Stamp>>), String> {
+    let read = |path: &PathBuf| match named_file::read_with(path, FILE_BYTES_MAX, tolerance) {
         Ok((text, stamps)) => Ok((text, Some(stamps))),
         // Report the absolute path, because the operator's working directory differs from the node's.
         Err(error) => {
