@@ -162,6 +162,24 @@ def test_a_ban_ends_the_streams_of_its_client_only(site, cleanup, connect, ban):
     assert site.get("/", ANN).status_code == 200
 
 
+@pytest.mark.parametrize(
+    ("name", "method", "path", "body"),
+    [("disabled", "PUT", "", {"plan": "free", "disabled": True}), ("deleted", "DELETE", "", None), ("revoked", "DELETE", "/keys/{id}", None)],
+)
+def test_withdrawing_a_consumers_access_ends_only_its_streams(site, cleanup, connect, name, method, path, body):
+    site.call("PUT", f"/v1/consumers/{name}", {"plan": "free"})
+    key = site.call("POST", f"/v1/consumers/{name}/keys").json()
+    own = {"x-api-key": key["key"]}
+    websocket, shared = open_stream(cleanup, site.port, "/", own | WEBSOCKET), connect(site.port)
+    bystander, events = (shared.request("GET", "/events", list(user.items())) for user in (BOB, own))
+    shared.read_until(lambda: bystander.status == events.status == 200)
+    site.call(method, f"/v1/consumers/{name}{path.format(**key)}", body)
+    wait_until_closed(websocket)
+    shared.read_until(lambda: events.reset is not None)
+    shared.round_trip()
+    assert bystander.reset is None
+
+
 def test_a_ban_of_all_addresses_closes_tcp_streams_but_not_the_admin_api(site, cleanup):
     stream = open_stream(cleanup, site.tcp_port, "/events", {})
     with site.banned({"network": "0.0.0.0/0"}):

@@ -127,6 +127,16 @@ impl Enforcer {
         }
     }
 
+    /// Returns whether the client's consumer has been disabled or deleted, or its key revoked. A key that merely expires ends no request.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_withdrawn(&self, Identity { account: (id, key), .. }: Identity) -> bool {
+        id != 0
+            && self.view().catalog.directory.with_id(id).is_none_or(|consumer| {
+                consumer.is_disabled || key.is_some_and(|key| consumer.keys.iter().all(|own| own.id != key))
+            })
+    }
+
     /// Takes back the count of a request that a view with this `revision` has admitted in `hour`.
     #[doc(hidden)]
     pub fn refund(&self, consumer: ConsumerId, hour: Hour, revision: u64) {

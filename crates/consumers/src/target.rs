@@ -56,6 +56,8 @@ pub struct Identity {
     consumer: Option<Fingerprint>,
     subject: Option<Fingerprint>,
     jwt_id: Option<Fingerprint>,
+    /// The id of the stored consumer, or 0 if the client is none, and the id of the key that the client has presented.
+    pub(crate) account: (u64, Option<u32>),
 }
 
 #[derive(Hash)]
@@ -98,6 +100,12 @@ impl Identity {
     /// Sets the name of the consumer.
     pub fn set_consumer(&mut self, name: &str) {
         self.consumer = Some(TargetRef::Consumer(name).fingerprint());
+    }
+
+    /// Sets the id of the stored consumer, and the id of its key.
+    #[doc(hidden)]
+    pub fn set_account(&mut self, consumer: u64, key: Option<u32>) {
+        self.account = (consumer, key);
     }
 
     /// Sets the token's `sub` claim.

@@ -87,7 +87,7 @@ impl Directory {
         self.plans.get(plan).is_some()
     }
 
-    pub(super) fn with_id(&self, id: ConsumerId) -> Option<&Arc<Consumer>> {
+    pub(crate) fn with_id(&self, id: ConsumerId) -> Option<&Arc<Consumer>> {
         self.by_id.get(&id)
     }
 

@@ -1,4 +1,5 @@
 //! Refuses banned addresses, and ends the requests, WebSockets and TCP streams that were already open when their client was banned.
+//! Disabling or deleting a consumer, and revoking its key, end them in the same way.
 //!
 //! When a worker notices a new ban, it marks and wakes its busy connections. Each of them then checks the bans once, so an open
 //! stream otherwise pays only for reading that mark.
@@ -21,17 +22,19 @@ use crate::{
 /// The minimum time between two checks of all connections, which bounds the cost of a rapid series of bans.
 const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-/// The newest ban against which a worker's open connections were checked.
+/// The newest ban and the newest restriction of a consumer against which a worker's open connections were checked.
 #[derive(Default)]
 pub(crate) struct BanWatch {
-    revision: u64,
+    revision: [u64; 2],
     checked_at: Option<Instant>,
 }
 
 impl BanWatch {
-    /// Makes the worker's open connections check the bans if there is a new ban.
+    /// Makes the worker's open connections check the bans if a client may have lost its access.
     pub(crate) fn poll(&mut self, server: &Server) {
-        let (revision, now) = (server.node.enforcer.ban_revision(), server.worker.deadlines.last_tick_time());
+        let enforcer = &server.node.enforcer;
+        let (revision, now) =
+            ([enforcer.ban_revision(), enforcer.view().revision()], server.worker.deadlines.last_tick_time());
         if revision != self.revision && self.checked_at.is_none_or(|at| at + CHECK_INTERVAL_MIN <= now) {
             *self = Self { revision, checked_at: Some(now) };
             server.worker.deadlines.request_ban_checks();

@@ -96,6 +96,7 @@ impl<'a> Sender<'a> {
         let mut identity = self.identity.get();
         if let Some(consumer) = &self.consumer {
             identity.set_consumer(&consumer.name);
+            identity.set_account(consumer.id, self.key_id);
         }
         if let Some(subject) = claims.and_then(|claims| claims.text("sub")) {
             identity.set_subject(&subject);
