@@ -29,6 +29,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("OutputBuffer", "`Session` reserves it"),
     ("PasswordAttempt", FROM_HEAD),
     ("RequestEncoder", "it borrows the scratch buffer of its worker"),
+    ("ResponseBody", "`Http2Stream` reserves the stream's window"),
     ("ServedSite", "it is part of the configuration, which clients cannot enlarge"),
     ("SharedBuffer", PER_WORKER),
     ("SniSession", "`BufferedInput` reserves the datagrams of a handshake"),

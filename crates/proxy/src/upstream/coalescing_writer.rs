@@ -37,6 +37,8 @@ struct SharedWriterState {
     speaks_http1: Cell<Option<bool>>,
     /// Bytes read since the last [`CoalescingWriter::poll_flush_buffered`].
     read: Cell<usize>,
+    /// Bytes read since the last [`CoalescingWriter::take_read_bytes`].
+    unreported_read: Cell<usize>,
     _memory: Reservation,
 }
 
@@ -56,6 +58,7 @@ impl CoalescingWriter {
             buffered_max: BUFFERED_BYTES_MAX.min(pressure::output_buffer_bytes_max() as usize),
             speaks_http1: Cell::new(None),
             read: Cell::new(0),
+            unreported_read: Cell::new(0),
             _memory: Reservation::new(Kind::Connections, CONNECTION_MEMORY_BYTES),
         }))
     }
@@ -63,6 +66,11 @@ impl CoalescingWriter {
     /// Returns whether the endpoint responded with HTTP/1.
     pub(crate) fn speaks_http1(&self) -> bool {
         self.0.speaks_http1.get() == Some(true)
+    }
+
+    /// Returns the number of bytes read since the previous call.
+    pub(crate) fn take_read_bytes(&self) -> usize {
+        self.0.unreported_read.take()
     }
 
     /// Writes the buffered bytes to the socket, and resets the count for [`READ_BYTES_PER_POLL`].
@@ -99,6 +107,7 @@ impl AsyncRead for CoalescingWriter {
             self.0.speaks_http1.set(Some(buffer.filled()[before..].starts_with(b"HTTP/1.")));
         }
         self.0.read.set(self.0.read.get() + read);
+        self.0.unreported_read.set(self.0.unreported_read.get() + read);
         Poll::Ready(Ok(()))
     }
 }

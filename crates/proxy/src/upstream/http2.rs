@@ -5,7 +5,7 @@
 //! Requests that the endpoint reports as unprocessed may be retried.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, RefCell},
     future::{Future, poll_fn},
     io,
     pin::{Pin, pin},
@@ -21,15 +21,18 @@ use gogate_http::{
     net::io::Io,
 };
 use h2::{
-    Reason, RecvStream, SendStream,
+    Reason, SendStream, StreamId,
     client::{Builder, Connection, ResponseFuture, SendRequest},
 };
 use http::{HeaderMap, Method, Request, StatusCode, header};
-use http_body::{Body, Frame};
+use http_body::Body;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::task::AbortHandle;
 
-use crate::upstream::{body::RequestBody, coalescing_writer::CoalescingWriter, outgoing::ResponseError};
+use crate::upstream::{
+    body::RequestBody, coalescing_writer::CoalescingWriter, http2_bodies::ResponseBodies,
+    outgoing::ResponseError,
+};
 
 /// The TCP keep-alive interval. HTTP/2 PINGs are not used, because gRPC servers disconnect clients that ping
 /// more often than every five minutes.
@@ -61,6 +64,7 @@ const UNEXPECTED_HTTP1_HINT: &str = "the endpoint speaks HTTP/1.1: write `protoc
 pub(crate) struct Http2Session {
     requests: SendRequest<Bytes>,
     wire: CoalescingWriter,
+    bodies: Rc<RefCell<ResponseBodies>>,
     streams: Cell<usize>,
     /// The total number of requests assigned to this connection.
     carried: Cell<u64>,
@@ -86,6 +90,7 @@ pub(crate) struct Http2Stream {
     has_received: bool,
     /// The remaining response bytes, according to Content-Length.
     left: Option<u64>,
+    largest_chunk_bytes: usize,
     /// Whether the endpoint refused the stream without processing the request.
     is_refused: bool,
     /// The response data that `h2` buffers. See [`Self::expected_buffered_bytes`].
@@ -110,7 +115,7 @@ struct BodySender {
 enum ResponseState {
     None,
     Awaited(ResponseFuture),
-    Body(RecvStream),
+    Body(StreamId),
     Ended,
 }
 
@@ -149,12 +154,20 @@ impl Http2Session {
         });
         let (requests, connection) = greeted.await?;
         let is_over = Rc::new(Cell::new(false));
+        let bodies = Rc::default();
         // Run the connection's I/O in a background task, which is aborted when the session is dropped.
-        let drive = drive_connection(connection, wire.clone(), Rc::clone(&is_over), settings_guard());
+        let drive = drive_connection(
+            connection,
+            wire.clone(),
+            Rc::clone(&bodies),
+            Rc::clone(&is_over),
+            settings_guard(),
+        );
         let driver = tokio::task::spawn_local(drive).abort_handle();
         Ok(Rc::new(Self {
             requests,
             wire,
+            bodies,
             streams: Cell::new(0),
             carried: Cell::new(0),
             idle_since: Cell::new(Instant::now()),
@@ -218,6 +231,7 @@ impl Http2Session {
             response: ResponseState::None,
             has_received: false,
             left: None,
+            largest_chunk_bytes: 0,
             is_refused: false,
             memory: Reservation::empty(Kind::Bodies),
         }
@@ -252,11 +266,14 @@ fn reserve_received_chunk(data: Bytes) -> Bytes {
 async fn drive_connection<T>(
     mut connection: Connection<CoalescingWriter, Bytes>,
     wire: CoalescingWriter,
+    bodies: Rc<RefCell<ResponseBodies>>,
     is_over: Rc<Cell<bool>>,
     settings_guard: T,
 ) {
     let mut settings_guard = Some((settings_guard, Box::pin(tokio::time::sleep(SETTINGS_TIMEOUT))));
     poll_fn(|cx| {
+        // Compact before reading, because requests with a fast client have taken the previous frames by now.
+        bodies.borrow_mut().compact(wire.take_read_bytes());
         let ended = Pin::new(&mut connection).poll(cx);
         if let Some((_, late)) = &mut settings_guard {
             let has_settings = connection.max_concurrent_send_streams() != STREAM_LIMIT_UNKNOWN;
@@ -366,9 +383,11 @@ impl Http2Stream {
     /// If the response has a Content-Length, its memory is reserved as soon as the headers arrive. Otherwise the node would
     /// accept more downloads than fit into its memory, and would have to close them when their data arrives. A response without
     /// a Content-Length may be idle for hours, so its memory is reserved only while a chunk is being forwarded (`has_chunk`).
+    /// The same applies to a response that the endpoint sends slowly, in small chunks.
     fn expected_buffered_bytes(&self, has_chunk: bool) -> usize {
         let left = match self.left {
             _ if self.has_ended() => return 0,
+            Some(_) if !has_chunk && (1..SMALL_BUFFER_BYTES).contains(&self.largest_chunk_bytes) => return 0,
             Some(left) => left,
             None if has_chunk => u64::MAX,
             None => return 0,
@@ -391,29 +410,27 @@ impl Http2Stream {
                 let length = head.headers.get(header::CONTENT_LENGTH);
                 self.left = length.and_then(|length| length.to_str().ok()?.parse().ok());
                 let has_ended = self.is_head || body.is_end_stream();
-                self.response = if has_ended { ResponseState::Ended } else { ResponseState::Body(body) };
+                self.response = if has_ended {
+                    ResponseState::Ended
+                } else {
+                    ResponseState::Body(self.session.bodies.borrow_mut().insert(body))
+                };
                 return Poll::Ready(Ok(Some(ResponsePart::Head(head))));
             }
-            ResponseState::Body(body) => match ready!(body.poll_data(cx)) {
-                Some(data) => {
-                    let data = data?;
-                    // Return the chunk's flow-control capacity immediately. Buffering stays bounded, because
-                    // the caller forwards each chunk before it polls for the next.
-                    let _ = body.flow_control().release_capacity(data.len());
-                    self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
-                    if body.is_end_stream() {
-                        self.response = ResponseState::Ended;
-                    }
-                    Some(Frame::data(reserve_received_chunk(data)))
-                }
-                None => {
-                    let trailers = ready!(body.poll_trailers(cx))?;
+            ResponseState::Body(id) => {
+                let mut bodies = self.session.bodies.borrow_mut();
+                let frame = ready!(bodies.poll_frame(*id, cx))?;
+                if bodies.has_ended(*id) {
                     self.response = ResponseState::Ended;
-                    trailers.map(Frame::trailers)
                 }
-            },
+                frame
+            }
         };
-        Poll::Ready(Ok(frame.map(ResponsePart::Body)))
+        if let Some(data) = frame.as_ref().and_then(|frame| frame.data_ref()) {
+            self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
+            self.largest_chunk_bytes = self.largest_chunk_bytes.max(data.len());
+        }
+        Poll::Ready(Ok(frame.map(|frame| ResponsePart::Body(frame.map_data(reserve_received_chunk)))))
     }
 
     fn handle_stream_error(&mut self, error: &h2::Error) -> ResponseError {
@@ -440,6 +457,9 @@ impl Http2Stream {
 
 impl Drop for Http2Stream {
     fn drop(&mut self) {
+        if let ResponseState::Body(id) = self.response {
+            self.session.bodies.borrow_mut().remove(id);
+        }
         self.session.record_sending(self.sending.is_blocked(), false, false);
         self.session.streams.set(self.session.streams.get() - 1);
         self.session.idle_since.set(Instant::now());
@@ -523,7 +543,9 @@ fn coalesce_chunks(
 
 #[cfg(test)]
 mod tests {
+    use h2::server::SendResponse;
     use http::Response;
+    use http_body::Frame;
     use tokio::{
         net::{TcpListener, TcpStream},
         task::{LocalSet, spawn_local},
@@ -531,36 +553,99 @@ mod tests {
 
     use super::*;
 
-    /// Returns the bytes that a request has reserved while it waits for a body of which the endpoint has sent nothing.
-    async fn reserved_before_body(method: Method, length: Option<u64>) -> usize {
+    /// Connects to an endpoint that answers every request with `respond`, and keeps the returned stream open.
+    async fn connect(
+        respond: impl Fn(SendResponse<Bytes>) -> SendStream<Bytes> + 'static,
+    ) -> Rc<Http2Session> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         spawn_local(async move {
             let mut endpoint = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
-            let (_request, mut responder) = endpoint.accept().await.unwrap().unwrap();
-            let mut head = Response::new(());
-            head.headers_mut().extend(length.map(|length| (header::CONTENT_LENGTH, length.into())));
-            let _body = responder.send_response(head, false).unwrap();
-            endpoint.accept().await;
+            let mut streams = Vec::new();
+            while let Some(Ok((_request, responder))) = endpoint.accept().await {
+                streams.push(respond(responder));
+            }
         });
-        let mut stream = Http2Session::open(Io::Tcp(tcp), || ()).await.unwrap().reserve_stream();
+        Http2Session::open(Io::Tcp(tcp), || ()).await.unwrap()
+    }
+
+    /// Sends a request, and reads the head of its response.
+    async fn request(session: &Rc<Http2Session>, method: Method) -> Http2Stream {
+        let mut stream = session.reserve_stream();
         let request = Request::builder().method(method).uri("http://app/").body(()).unwrap();
         stream.begin(&request, RequestBody::None, false);
         let head = poll_fn(|cx| stream.poll_part(cx)).await;
         assert!(matches!(head, Ok(Some(ResponsePart::Head(_)))));
+        stream
+    }
+
+    async fn read_frames(mut stream: Http2Stream) -> Vec<Frame<Bytes>> {
+        let mut frames = Vec::new();
+        while let Some(ResponsePart::Body(frame)) = poll_fn(|cx| stream.poll_part(cx)).await.unwrap() {
+            frames.push(frame);
+        }
+        frames
+    }
+
+    /// Returns the bytes that a request has reserved while it waits for more than the first `sent_bytes` of the body.
+    async fn reserved_while_waiting(method: Method, length: Option<u64>, sent_bytes: usize) -> usize {
+        let session = connect(move |mut responder| {
+            let mut head = Response::new(());
+            head.headers_mut().extend(length.map(|length| (header::CONTENT_LENGTH, length.into())));
+            let mut body = responder.send_response(head, false).unwrap();
+            if sent_bytes > 0 {
+                body.send_data(vec![0; sent_bytes].into(), false).unwrap();
+            }
+            body
+        });
+        let mut stream = request(&session.await, method).await;
+        if sent_bytes > 0 {
+            poll_fn(|cx| stream.poll_part(cx)).await.unwrap();
+        }
         let _ = stream.poll_part(&mut Context::from_waker(Waker::noop()));
         stream.memory.bytes()
     }
 
     #[tokio::test]
-    async fn only_an_announced_body_is_reserved_before_it_arrives() {
+    async fn small_frames_that_wait_for_a_client_are_merged_in_order() {
+        let sizes = [vec![1; 2_000], vec![10_000], vec![5; 2_000]].concat();
+        let chunks: Vec<_> =
+            sizes.iter().enumerate().map(|(number, size)| vec![number as u8; *size]).collect();
+        let expected = chunks.concat();
+        let test = async {
+            let session = connect(move |mut responder| {
+                let mut body = responder.send_response(Response::new(()), false).unwrap();
+                for chunk in &chunks {
+                    body.send_data(chunk.clone().into(), false).unwrap();
+                }
+                body.send_trailers(HeaderMap::from_iter([(header::AGE, 1.into())])).unwrap();
+                body
+            })
+            .await;
+            let paused = request(&session, Method::GET).await;
+            // When two later responses are complete, the whole paused response has arrived and the connection has read on.
+            for _ in 0..2 {
+                read_frames(request(&session, Method::GET).await).await;
+            }
+            let frames = read_frames(paused).await;
+            assert!(frames.len() < 10, "{} frames", frames.len());
+            assert!(frames.iter().filter_map(Frame::data_ref).flatten().eq(&expected));
+            assert!(frames.last().unwrap().is_trailers());
+        };
+        LocalSet::new().run_until(test).await;
+    }
+
+    #[tokio::test]
+    async fn only_an_announced_download_is_reserved_before_it_arrives() {
         let test = async {
             let window = stream_window_bytes() as usize;
-            let download = reserved_before_body(Method::GET, Some(1 << 30)).await;
+            let download = reserved_while_waiting(Method::GET, Some(1 << 30), 0).await;
             assert!((window..4 * window).contains(&download), "{download}");
-            assert_eq!(reserved_before_body(Method::GET, Some(100)).await, 0);
-            assert_eq!(reserved_before_body(Method::GET, None).await, 0);
-            assert_eq!(reserved_before_body(Method::HEAD, Some(1 << 30)).await, 0);
+            assert_eq!(reserved_while_waiting(Method::GET, Some(1 << 30), 16_000).await, download);
+            assert_eq!(reserved_while_waiting(Method::GET, Some(1 << 30), 2_000).await, 0);
+            assert_eq!(reserved_while_waiting(Method::GET, Some(100), 0).await, 0);
+            assert_eq!(reserved_while_waiting(Method::GET, None, 0).await, 0);
+            assert_eq!(reserved_while_waiting(Method::HEAD, Some(1 << 30), 0).await, 0);
         };
         LocalSet::new().run_until(test).await;
     }

@@ -25,6 +25,7 @@ pub(super) mod forbidden;
 pub(super) mod health;
 pub(super) mod http1;
 pub(super) mod http2;
+mod http2_bodies;
 mod idle_time;
 mod load;
 pub(super) mod local_endpoint;
