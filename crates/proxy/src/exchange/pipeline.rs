@@ -4,8 +4,11 @@ use std::{future::poll_fn, pin::pin, rc::Rc, task::Poll};
 
 use gogate_http::{
     framing::local_body::LocalBody,
-    head::headers,
-    memory::pressure::{self, Relief},
+    head::{grpc, headers},
+    memory::{
+        Kind,
+        pressure::{self, Relief},
+    },
     worker::error::ProxyError,
 };
 use http::{header::ACCEPT, request::Parts};
@@ -142,11 +145,20 @@ async fn run_request_pipeline(
     if has_stages(exchange) { start(0, exchange).await } else { action::perform(exchange).await }
 }
 
-/// Returns whether the request opens a WebSocket or an event stream. The node never closes a quiet stream to free memory, so it
-/// must refuse new streams earlier than other requests. Otherwise streams could take all of its memory.
+/// Returns whether the request opens a WebSocket, an event stream or a gRPC stream. The node never closes a quiet stream to free
+/// memory, so it must refuse new streams earlier than other requests. Otherwise streams could take all of its memory.
 fn opens_long_lived_stream(parts: &Parts) -> bool {
     upgrade::requested_upgrade(parts).is_some()
         || parts.headers.get(ACCEPT).is_some_and(|accepted| accepted == "text/event-stream")
+        || is_probably_grpc_stream(parts)
+}
+
+/// A gRPC request does not say whether it opens a stream. Calls without a deadline count as streams only while open requests take
+/// much of the memory, so that slow downloads do not cause the refusal of unary calls.
+fn is_probably_grpc_stream(parts: &Parts) -> bool {
+    grpc::is_grpc_request(parts)
+        && grpc::parse_timeout(&parts.headers).is_none()
+        && Kind::Requests.reserved_bytes() > pressure::share_of(Kind::Requests)
 }
 
 /// Refuses a request that no route may receive.

@@ -14,7 +14,11 @@ use bytes::Bytes;
 use gogate_config::document::Limits;
 use gogate_http::{
     head::headers,
-    memory::{Kind, ReservedVec, reserve_chunk},
+    memory::{
+        Kind, ReservedVec, SMALL_BUFFER_BYTES,
+        pressure::{Relief, share_of},
+        reserve_chunk,
+    },
     worker::{error::ProxyError, metrics::RouteMetrics},
 };
 use http_body::Frame;
@@ -330,7 +334,11 @@ impl ReplayBuffer {
 
     /// Appends a frame. Returns `None` if the buffer would become too large or the frame holds trailers.
     fn append(mut self, frame: &Frame<Bytes>) -> Option<Self> {
-        let data = frame.data_ref().filter(|data| self.bytes.len() + data.len() <= REPLAY_BYTES_MAX)?;
+        // A retry is optional, so its buffer must not make the node close connections.
+        let has_room =
+            || !Relief::Shrink.is_needed() && Kind::Bodies.reserved_bytes() < share_of(Kind::Bodies);
+        let fits = |bytes| bytes <= SMALL_BUFFER_BYTES || (bytes <= REPLAY_BYTES_MAX && has_room());
+        let data = frame.data_ref().filter(|data| fits(self.bytes.len() + data.len()))?;
         self.bytes.extend_from_slice(data);
         self.sent = self.bytes.len();
         Some(self)
