@@ -260,6 +260,9 @@ class PublicItems:
         arguments = self.arguments(context, path["args"])
         item = self.find(context, path["id"])
         if item is None:
+            # rustdoc records no location for a type with #[doc(hidden)].
+            if str(path["id"]) not in context.crate["paths"]:
+                return str(path["path"]) + arguments
             return external_name(context, path["id"]) + arguments
         if item.kind == "type_alias" and not self.generics(item):
             return self.type(item, item.details["type"])
