@@ -100,6 +100,10 @@ impl Cluster {
                 let command = Box::new(Box::pin(self.shrink_if_large(*command, preceding, deadline)).await?);
                 Ok(Command::Rollout { step, command })
             }
+            Command::Described { description, command } => {
+                let command = Box::new(Box::pin(self.shrink_if_large(*command, preceding, deadline)).await?);
+                Ok(Command::Described { description, command })
+            }
             other => Ok(other),
         }
     }

@@ -142,6 +142,13 @@ impl State {
             Command::Rollout { step, command } => {
                 self.apply_rollout_step(step, *command, since_tick_ms, changes)
             }
+            Command::Described { description, command } => {
+                let outcome = self.apply(*command, since_tick_ms, changes);
+                if let Outcome::Staged { version } = outcome {
+                    self.documents.describe_staged(version, description);
+                }
+                outcome
+            }
             Command::TrimHistory { bytes_max } => {
                 self.documents.trim_history(usize::try_from(bytes_max).unwrap_or(usize::MAX));
                 Outcome::Stored

@@ -19,6 +19,7 @@ use super::{
     held::HoldReason,
     instance_set::InstanceSet,
     records::{RecordRefusal, RecordWrite},
+    revisions::VersionDescription,
     shared_text::{SharedText, Splice},
     trials::{TrialRefusal, TrialTerms},
     types::{Instance, NodeId, Version},
@@ -195,6 +196,13 @@ pub enum Command {
     TrimHistory {
         /// The size of the changed text that may remain. The newest two versions always remain.
         bytes_max: u64,
+    },
+    /// Executes a command that stages a document, and records the description with the new version.
+    Described {
+        /// The source of the version, and what the version changes.
+        description: VersionDescription,
+        /// The command that stages the document.
+        command: Box<Command>,
     },
     /// Like `Deregister`, but also increments a counter. Upgrade tests use it as a command of a future
     /// release.

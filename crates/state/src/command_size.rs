@@ -41,6 +41,9 @@ pub fn estimated_size(command: &Command) -> usize {
             Command::RefuseDocument { reason, .. } => reason.len(),
             Command::Once { key, command, .. } => key.len() + estimated_size(command),
             Command::Rollout { step, command } => codec::encode(step).len() + estimated_size(command),
+            Command::Described { description, command } => {
+                codec::encode(description).len() + estimated_size(command)
+            }
             Command::EndTrial(decision) => decision.reason.len(),
             Command::RetireNode { .. } | Command::RaiseFormat { .. } => 0,
             Command::Lease(grants) => grants.iter().map(rate_limit_grant_size).sum(),

@@ -28,6 +28,7 @@ use super::{
     edit::DocumentEdit,
     history::{HISTORY, History, RenderedOnDemand},
     next_multiple,
+    revisions::{Descriptions, VersionDescription, VersionNote, VersionSource},
     shared_text::SharedText,
     stored_version::StoredVersion,
     types::Version,
@@ -67,6 +68,7 @@ pub struct Documents {
     last: u64,
     /// The hashes of past configurations, which are appended to snapshots separately.
     contents: DocumentHashes,
+    descriptions: Descriptions,
 }
 
 /// The number of a document version, and whether the version is new.
@@ -145,6 +147,25 @@ impl Documents {
     /// Iterates over all activated versions in the history, oldest first.
     pub fn history(&self) -> impl DoubleEndedIterator<Item = &Arc<StoredVersion>> {
         self.history.iter().map(|version| &version.stored)
+    }
+
+    /// Like [`Self::history`], with the source and the changed parts of each version.
+    #[doc(hidden)]
+    pub fn history_with_notes(
+        &self,
+    ) -> impl DoubleEndedIterator<Item = (&Arc<StoredVersion>, &Arc<VersionNote>)> {
+        self.history.notes()
+    }
+
+    /// Returns the fingerprints of the credentials that versions have withdrawn, each with the source of its version.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn withdrawn_credentials(&self) -> &Arc<VecDeque<(u64, VersionSource)>> {
+        &self.descriptions.withdrawn
+    }
+
+    pub(super) fn describe_staged(&mut self, version: u64, description: VersionDescription) {
+        self.descriptions.staged = Some((version, description));
     }
 
     /// Returns the last version that replaced the whole document with content of this hexadecimal SHA-256, even if that
@@ -247,6 +268,7 @@ impl Documents {
     pub(super) fn activate(&mut self, version: u64, format: u8) -> Result<(), Refusal> {
         let staged = self.take_staged(version)?;
         self.history.push(staged);
+        self.history.set_notes(vec![Arc::new(self.descriptions.activate(version))]);
         self.history.drop_excess(format);
         Ok(())
     }

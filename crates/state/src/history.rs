@@ -6,7 +6,10 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use super::{edit::EDITS_SINCE, shared_text::SharedText, stored_version::StoredVersion, types::Version};
+use super::{
+    edit::EDITS_SINCE, revisions::VersionNote, shared_text::SharedText, stored_version::StoredVersion,
+    types::Version,
+};
 
 /// The number of the newest document versions that the history retains.
 pub const HISTORY: usize = 64;
@@ -29,6 +32,7 @@ struct Retained {
     version: RenderedOnDemand,
     /// The size of the text that this version does not share with the version before it.
     own_bytes: usize,
+    note: Arc<VersionNote>,
 }
 
 /// A version with a cache of its whole text.
@@ -100,7 +104,33 @@ impl History {
     pub(super) fn push(&mut self, version: RenderedOnDemand) {
         self.0.iter_mut().for_each(|older| drop(older.version.whole.take()));
         let own_bytes = version.stored.text.bytes_not_in(&self.newest_text());
-        self.0.push(Retained { version, own_bytes });
+        self.0.push(Retained { version, own_bytes, note: Arc::default() });
+    }
+
+    pub(super) fn notes(&self) -> impl DoubleEndedIterator<Item = (&Arc<StoredVersion>, &Arc<VersionNote>)> {
+        self.0.iter().map(|retained| (&retained.version.stored, &retained.note))
+    }
+
+    /// Sets the notes of the newest versions. `notes` is ordered oldest first.
+    pub(super) fn set_notes(&mut self, notes: Vec<Arc<VersionNote>>) {
+        self.0
+            .iter_mut()
+            .rev()
+            .zip(notes.into_iter().rev())
+            .for_each(|(retained, note)| retained.note = note);
+    }
+
+    /// Returns for each version whether it is among the last [`PART_HISTORY`] changes of any part.
+    fn recent_revisions(&self) -> Vec<bool> {
+        let (mut counts, mut flags) = (BTreeMap::<&str, usize>::new(), vec![false; self.0.len()]);
+        for (retained, is_recent) in self.0.iter().zip(&mut flags).rev() {
+            for part in retained.note.parts.iter().flat_map(BTreeMap::keys) {
+                let count = counts.entry(part).or_default();
+                *count += 1;
+                *is_recent |= *count <= PART_HISTORY;
+            }
+        }
+        flags
     }
 
     /// Drops the oldest versions until at most `count` remain.
@@ -139,15 +169,18 @@ impl History {
         let dropped = if bytes > bytes_max || self.0.len() > VERSIONS_MAX {
             older_than(2).max_by_key(|(position, count)| (*count, Reverse(*position)))
         } else {
-            older_than(HISTORY).find(|(_, count)| *count > PART_HISTORY)
+            let is_recent_revision = self.recent_revisions();
+            older_than(HISTORY)
+                .find(|(position, count)| *count > PART_HISTORY && !is_recent_revision[*position])
         };
         dropped.map(|(position, _)| position)
     }
 
     fn remove(&mut self, position: usize) {
-        self.0.remove(position);
+        let dropped = self.0.remove(position);
         let before = self.0[..position].last().map(|before| before.version.stored.text.clone());
         if let Some(next) = self.0.get_mut(position) {
+            Arc::make_mut(&mut next.note).inherit(Arc::unwrap_or_clone(dropped.note));
             next.own_bytes = next.version.stored.text.bytes_not_in(&before.unwrap_or_default());
         }
     }

@@ -37,6 +37,7 @@ mod records;
 mod registry;
 mod restore;
 mod restore_commands;
+mod revisions;
 mod rollout_commands;
 mod sealed;
 mod shared_text;
@@ -86,6 +87,8 @@ pub use records::{
     Records, SITE_CONTENTS_TOPIC, Table,
 };
 pub use registry::{EXPIRY_GRACE_MS, InstanceHealth, Registry, SPREAD_MIN, SPREAD_TICKS};
+#[doc(hidden)]
+pub use revisions::{PartRevision, REVISIONS_SINCE, VersionDescription, VersionNote, VersionSource};
 pub use sealed::{KeyHolder, Sealed, SealedBackup, SealedValue};
 use serde::{Deserialize, Serialize};
 pub use shared_text::{SharedText, Splice};

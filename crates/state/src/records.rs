@@ -172,6 +172,13 @@ impl RecordWrite {
         if self.table == Table::SecretWatches { RELEASES_SINCE } else { RECORDS_SINCE }
     }
 
+    /// Returns the key of the record, if the record is in `table`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn key_in(&self, table: Table) -> Option<&str> {
+        (self.table == table).then_some(&self.key)
+    }
+
     /// Creates or replaces a record.
     pub fn put(table: Table, key: impl Into<Arc<str>>, value: impl Into<Bytes>) -> Self {
         Self { value: Some(value.into()), ..Self::remove(table, key) }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use gogate_consumers::ConsumerRefusal;
+use gogate_consumers::{ConsumerRefusal, Removals};
 
 use super::{
     Change, ChangeKind, State,
@@ -115,6 +115,13 @@ impl State {
         self.sealed.finish_restore();
         self.consumers.finish_restore();
         Ok(None)
+    }
+
+    /// Returns the consumers and keys that have been deleted.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn consumer_removals(&self) -> &Removals {
+        &self.withdrawals.consumers
     }
 
     /// Skips the change indexes and document versions that the original cluster may have assigned since this

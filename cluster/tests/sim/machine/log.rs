@@ -87,7 +87,9 @@ impl DiskEvent {
         };
         let Batch { commands, .. } = codec::decode("a batch", batch).unwrap();
         let with_wrapped = commands.iter().flat_map(|command| match command {
-            Command::Once { command: wrapped, .. } | Command::Rollout { command: wrapped, .. } => {
+            Command::Once { command: wrapped, .. }
+            | Command::Rollout { command: wrapped, .. }
+            | Command::Described { command: wrapped, .. } => {
                 vec![command, wrapped]
             }
             _ => vec![command],

@@ -4,7 +4,8 @@
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc, sync::Arc, time::Duration};
 
 use gogate_cluster::state::{
-    ChangeKind, Command, DocumentDelta, EDITS_SINCE, NewDocument, SharedText, Splice, State, Version,
+    ChangeKind, Command, DocumentDelta, EDITS_SINCE, NewDocument, REVISIONS_SINCE, SharedText, Splice, State,
+    Version, VersionDescription, VersionSource,
 };
 use rand::{
     Rng,
@@ -49,8 +50,22 @@ async fn edit(mut client: Client) {
                 (format!("{number:x}\n"), NewDocument { expected, content: "".into(), by, at_ms });
             if number % 3 > 0 && client.cluster.read(State::format) >= EDITS_SINCE {
                 let text = SharedText::new(&base.content, &SharedText::default());
-                let part = format!("team-{}", number % 3).into();
-                Command::edit_document(&text, &[Splice { range: 0..0, text: line }], Some(part), document)
+                let part: Arc<str> = format!("team-{}", number % 3).into();
+                let description = VersionDescription {
+                    source: VersionSource::Api,
+                    parts: Some([part.clone()].into()),
+                    withdrawn: [number].into(),
+                };
+                let edit = Command::edit_document(
+                    &text,
+                    &[Splice { range: 0..0, text: line }],
+                    Some(part),
+                    document,
+                );
+                match client.cluster.read(State::format) >= REVISIONS_SINCE {
+                    true => Command::Described { description, command: Box::new(edit) },
+                    false => edit,
+                }
             } else {
                 Command::PutDelta { delta: DocumentDelta::new(&base, &(line + &base.content)), document }
             }

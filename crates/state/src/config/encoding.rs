@@ -11,6 +11,7 @@ use super::Documents;
 use crate::{
     edit::EDITS_SINCE,
     history::{History, RenderedOnDemand},
+    revisions::{Descriptions, VersionNote},
     shared_text::{SharedText, Splice},
     stored_version::StoredVersion,
     types::Version,
@@ -91,6 +92,16 @@ impl Documents {
             staged: copy.staged.take(),
         });
         (copy, shared.unwrap_or_default())
+    }
+
+    /// Returns the section of a snapshot with the descriptions of `versions`.
+    pub(crate) fn descriptions(&self, versions: &SharedVersions) -> (Vec<Arc<VersionNote>>, &Descriptions) {
+        (versions.history.notes().map(|(_, note)| Arc::clone(note)).collect(), &self.descriptions)
+    }
+
+    pub(crate) fn load_descriptions(&mut self, (notes, descriptions): (Vec<Arc<VersionNote>>, Descriptions)) {
+        self.history.set_notes(notes);
+        self.descriptions = descriptions;
     }
 
     /// Adds the versions that a snapshot stores as differences. Returns `None` if the differences are inconsistent.
