@@ -14,7 +14,7 @@ import { editor, fill, jump } from './editor.js';
 import { merged, overlap } from './overlaps.js';
 import { notice, reveal, state } from './parts.js';
 import { reloadProblems } from './reloads.js';
-import { impactPreview, rollouts, trialBanners } from './rollouts.js';
+import { impactPreview, openings, rollouts, trialBanners } from './rollouts.js';
 
 /** After the last key, until the text is checked. */
 const CHECK_AFTER_MS = 400;
@@ -23,7 +23,7 @@ const CHECKING = { level: '', message: 'Checking…', isOpen: true };
 
 /** The current version, `{text, version}`; null: it has to be read. */
 let newest = null;
-/** What the nodes say of the draft: `{level, message, problems, isValid, impact}`. With `isOpen` they are asked again. */
+/** What the nodes say of the draft: `{level, message, problems, isValid, impact, opens}`. With `isOpen` they are asked again. */
 let verdict = null;
 /** What was done last, `{level, message, version}`: it is said while that version is the newest and nothing is typed. */
 let outcome = null;
@@ -94,10 +94,10 @@ async function judge() {
   const { text, base, sent } = draft;
   if (sent != null && await isActive(sent)) return null;
   if (isStale()) return null;
-  const { nodes, impact } = await put('?dry_run', text, base.version);
+  const { nodes, impact, opens } = await put('?dry_run', text, base.version);
   const valid = `Valid: every node can run it${except(nodes, 'ready')}.`;
-  if (sent == null) return { level: 'good', message: valid, isValid: true, impact };
-  return { level: 'warn', message: `The response was lost, and version ${base.version} is still active. It is safe to retry: the change is applied at most once. ${valid}`, isValid: true, impact };
+  if (sent == null) return { level: 'good', message: valid, isValid: true, impact, opens };
+  return { level: 'warn', message: `The response was lost, and version ${base.version} is still active. It is safe to retry: the change is applied at most once. ${valid}`, isValid: true, impact, opens };
 }
 
 /** Whether the cluster runs this text. The nodes compare, because secrets are not shown here. */
@@ -221,6 +221,7 @@ function judged(context) {
   }
   const problems = verdict?.problems ?? [];
   return verdict && [
+    openings(verdict.opens),
     verdict.impact && impactPreview(verdict.impact),
     notice(verdict.level, verdict.message),
     problems.length > 0 && h('ul', { class: 'problems' }, problems.slice(0, PROBLEMS_MAX).map(problem),

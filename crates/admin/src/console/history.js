@@ -4,7 +4,7 @@ import { get, getText, isUnknown, orNull, send, withQuery } from './api.js';
 import { changes, diff } from './diff.js';
 import { h } from './dom.js';
 import { breakable, link, notice, reveal, state } from './parts.js';
-import { decisionDetails, verdictState } from './rollouts.js';
+import { decisionDetails, openings, verdictState } from './rollouts.js';
 import { table } from './table.js';
 import { size, time } from './text.js';
 
@@ -13,14 +13,14 @@ let outcome = null;
 /** A rollback whose response was lost: `{to, current, part}`. */
 let unknown = null;
 let isUnderWay = false;
-/** The last diff, which never changes: `{path, part, lines}`. */
+/** The last diff, which never changes: `{path, part, lines, opens}`. */
 let compared = null;
 /** What the reader has asked to see, and the version that was current then. */
 let asked = null;
 let result = null;
 
 /** `to` is the version whose changes are shown; `back` one to go back to, shown against what is current. `part` limits a rollback. */
-async function load({ parameters: { to, back, part } }) {
+async function load({ parameters: { to, back, part }, mayWrite }) {
   const versions = await get('/v1/config/versions?stale');
   const current = versions.find((version) => version.current)?.version;
   if (unknown) settle(versions);
@@ -29,8 +29,15 @@ async function load({ parameters: { to, back, part } }) {
   const shown = back ? { from: current, to: back } : { to: to ?? current };
   const path = withQuery('/v1/config/diff', { ...shown, stale: 'true' });
   const read = async () => (back && part ? partLines(part, shown) : linesOf(await orNull(getText(path))));
-  const { lines } = compared = compared?.path === path && compared.part === part ? compared : { path, part, lines: await read() };
-  return { versions, current, lines, part, to: Number(shown.to), isBack: Boolean(back), question: to || back ? `${to} ${back}` : null };
+  const preview = () => (back && mayWrite() ? openingsOf(Number(back), part) : []);
+  const { lines, opens } = compared = compared?.path === path && compared.part === part ? compared : { path, part, lines: await read(), opens: await preview() };
+  return { versions, current, lines, opens, part, to: Number(shown.to), isBack: Boolean(back), question: to || back ? `${to} ${back}` : null };
+}
+
+/** Returns what a rollback would open. If the dry run fails, the rollback itself reports why. */
+async function openingsOf(version, part) {
+  const preview = send('POST', '/v1/config/rollback?dry_run', JSON.stringify({ version, part }), { 'content-type': 'application/json' });
+  return (await preview.catch(() => ({}))).opens;
 }
 
 async function partLines(part, { from, to }) {
@@ -77,13 +84,14 @@ async function rollBack(to, current, part, context) {
   if (context.page === 'history') context.go({ to: null, back: null, part: null });
 }
 
-function changed({ lines, to, current, part, isBack, question }, context) {
+function changed({ lines, opens, to, current, part, isBack, question }, context) {
   const isOvertaken = isBack && !isUnderWay && asked?.question === question && asked.current !== current;
   const content = lines?.length ? diff(`changes-${to}-${isBack && current}`, 'Changes', lines) : h('p', { class: 'empty' },
     lines ? 'No visible changes: the versions are identical or differ only in comments and formatting.' : `Version ${to} is no longer stored.`);
   return h('section', { id: 'shown', tabindex: '-1' },
     h('h2', {}, isBack ? `From version ${current} back to ${to}` : `Changes in version ${to}`, isBack && part && h('small', {}, `only part ${part}`)),
     isOvertaken && notice('warn', `Version ${current} was applied while this page was open. A rollback also reverts that version.`),
+    openings(opens),
     content,
     // A focused button never comes to mean another change.
     isBack && lines && context.mayWrite() && h('p', { class: 'actions', 'data-key': `${current} ${to}` },

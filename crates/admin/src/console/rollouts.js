@@ -63,6 +63,13 @@ export function decisionDetails({ version, route, secret, reason }) {
   return [route ? link('routes', { name: route }, `Canary of ${route}`) : link('history', { to: version }, `Version ${version}`), ': ', withCode(reason)];
 }
 
+/** Renders the `opens` of a dry run. */
+export function openings(opens = []) {
+  return opens.length > 0 && h('div', { id: 'opens' },
+    opens.slice(0, LISTED_MAX).map(({ summary }) => notice('bad', ['This opens access: ', ...withCode(summary), '.'])),
+    opens.length > LISTED_MAX && h('p', { class: 'hint' }, `There are ${opens.length - LISTED_MAX} more openings.`));
+}
+
 /** Renders the `impact` of a dry run. */
 export function impactPreview({ sampled, changed, untested_routes: untested, missing }) {
   const level = ({ from, to }) => (from.route && (!to.route || (from.authenticated && !to.authenticated)) ? 'bad' : 'warn');
