@@ -1,4 +1,4 @@
-//! The options that `config apply` and `config rollback` share: a message, and confirmation of large removals.
+//! The options that `config apply` and `config rollback` share: a message, and guards against large removals and openings.
 
 use std::io::{self, IsTerminal};
 
@@ -11,29 +11,41 @@ use super::{
 };
 
 #[derive(Args, Default)]
-pub(super) struct MessageOption {
+pub(super) struct CallOptions {
     /// Reason for the change, shown in `config log` and the console
     #[arg(short, long, value_name = "TEXT", allow_hyphen_values = true)]
     message: Option<String>,
+    /// Refuse the change if it removes a protection, or accepts a withdrawn credential again
+    #[arg(long)]
+    deny_opening: bool,
 }
 
 #[derive(Args, Default)]
 pub(super) struct ChangeOptions {
     #[command(flatten)]
-    pub(super) message: MessageOption,
+    pub(super) call: CallOptions,
     /// On a terminal, do not ask before removing all listeners, most routes or a team's part
     #[arg(short, long)]
     yes: bool,
 }
 
-impl MessageOption {
-    pub(super) fn add_to(&self, mut call: Call) -> Call {
-        if let Some(message) = &self.message {
-            let separator = if call.path.contains('?') { '&' } else { '?' };
-            call.path = format!("{}{separator}message={}", call.path, encode(message));
-        }
-        call
+impl CallOptions {
+    /// Adds the options that also apply to a dry run. A node of an older release refuses the call instead of ignoring them.
+    pub(super) fn add_guards_to(&self, call: Call) -> Call {
+        if self.deny_opening { with_parameter(call, "deny_opening") } else { call }
     }
+
+    pub(super) fn add_to(&self, call: Call) -> Call {
+        self.message.iter().fold(self.add_guards_to(call), |call, message| {
+            with_parameter(call, &format!("message={}", encode(message)))
+        })
+    }
+}
+
+pub(super) fn with_parameter(mut call: Call, parameter: &str) -> Call {
+    let separator = if call.path.contains('?') { '&' } else { '?' };
+    call.path = format!("{}{separator}{parameter}", call.path);
+    call
 }
 
 impl ChangeOptions {

@@ -86,7 +86,7 @@ pub(super) enum ClusterCommand {
     /// Restore a backup; the cluster must be empty unless you add --force
     ///
     /// Access that this cluster has withdrawn stays withdrawn: revoked keys, bans, disabled and deleted consumers,
-    /// and replaced or deleted secrets. The command lists them, and warns about access that may have returned.
+    /// and replaced or deleted secrets. The command lists them, and warns about what it removes and about access that may have returned.
     Restore {
         /// A file written by `backup`; `-` reads standard input
         file: PathBuf,
@@ -99,6 +99,9 @@ pub(super) enum ClusterCommand {
         /// Also undo the revocations, bans, deletions and changes of secrets since the backup
         #[arg(long)]
         revive_withdrawn: bool,
+        /// List what the restore would remove and open, without restoring anything
+        #[arg(long)]
+        dry_run: bool,
     },
     /// Recover from the permanent loss of a majority: one stopped node becomes the only member of a new cluster
     Recover {
@@ -221,15 +224,16 @@ impl ClusterCommand {
                 })
             }
             Self::Backup { file, stale } => backup(client, output, &file, stale).await,
-            Self::Restore { file, force, without_secrets, revive_withdrawn } => {
+            Self::Restore { file, force, without_secrets, revive_withdrawn, dry_run } => {
                 let flags = [
+                    ("&dry_run", dry_run),
                     ("&force", force),
                     ("&without_secrets", without_secrets),
                     ("&revive_withdrawn", revive_withdrawn),
                 ];
                 let query: String =
                     flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)).collect();
-                restore(client, output, &file, &query).await
+                restore(client, output, &file, &query, dry_run).await
             }
             Self::Recover { data_dir, confirm } => recover(output, &data_dir, confirm.as_deref()),
             Self::Upgrade { hold, finish } => {
@@ -430,7 +434,13 @@ async fn backup(client: &Client, output: Format, file: &Path, stale: bool) -> Re
     show(output, &summary, || backup_table(&summary))
 }
 
-async fn restore(client: &Client, output: Format, file: &Path, flags: &str) -> Result<(), CliError> {
+async fn restore(
+    client: &Client,
+    output: Format,
+    file: &Path,
+    flags: &str,
+    dry_run: bool,
+) -> Result<(), CliError> {
     let failed = |problem: String| CliError::Failed(format!("{}: {problem}", file.display()));
     let mut chunks = backup_file::open(file).map_err(|error| failed(error.to_string()))?;
     let start = BackupStart::read(&mut chunks).map_err(|error| failed(error.to_string()))?;
@@ -449,7 +459,7 @@ async fn restore(client: &Client, output: Format, file: &Path, flags: &str) -> R
     let sender =
         client.with_timeout(if reports_progress { FOLLOWED_RESTORE_TIMEOUT } else { BACKUP_TIMEOUT });
     let send = async {
-        if start.has_sites() {
+        if start.has_sites() && !dry_run {
             sender.upload(&call, std::iter::once(Ok(start.0.into())).chain(chunks)).await
         } else {
             sender.call(&Call { body: start.0.into(), ..call }).await
@@ -475,7 +485,10 @@ async fn restore(client: &Client, output: Format, file: &Path, flags: &str) -> R
         eprintln!("warning: {OLD_NODE_WARNING}");
     }
     for warning in warnings {
-        eprintln!("warning: {warning}");
+        eprintln!("warning: {}", printable(&warning));
+    }
+    if dry_run {
+        eprintln!("this was a dry run, which does not compare stored secrets; nothing was changed");
     }
     show(output, &value, || backup_table(&value))
 }

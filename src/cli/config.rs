@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use super::{
     CliError, Environment, Format,
     change::{self, RedactedDocument},
-    change_options::ChangeOptions,
+    change_options::{CallOptions, ChangeOptions, with_parameter},
     client::{self, Call, Client},
     config_diff::Diff,
     connection::Access,
@@ -101,6 +101,8 @@ pub(super) enum Config {
         /// Name of the part to remove
         #[arg(long, value_name = "NAME", value_parser = parse_part_name)]
         part: String,
+        #[command(flatten)]
+        change: CallOptions,
     },
     /// Show what differs in meaning between two versions or files
     Diff(Diff),
@@ -126,6 +128,9 @@ pub(super) enum Config {
         /// Roll back to the version before the last change
         #[arg(long, conflicts_with = "version")]
         previous: bool,
+        /// Show what the rollback would open, without applying it
+        #[arg(long)]
+        dry_run: bool,
         #[command(flatten)]
         change: ChangeOptions,
         /// Roll back only this part of the document
@@ -162,6 +167,7 @@ impl Config {
             Self::Get { .. }
             | Self::Apply { dry_run: true, .. }
             | Self::Patch { dry_run: true, .. }
+            | Self::Rollback { dry_run: true, .. }
             | Self::Trials
             | Self::Parts
             | Self::Log { .. }
@@ -187,7 +193,7 @@ impl Config {
                 apply(client, output, (file, options), scope, dry_run, if_version).await
             }
             Self::Patch { file, part, dry_run, if_version, change } => {
-                let call = change.message.add_to(patch_part_call(&file, &part, dry_run)?);
+                let call = change.call.add_to(patch_part_call(&file, &part, dry_run)?);
                 print_apply_result(output, &submit_change(client, &call, if_version).await?)
             }
             Self::Confirm(confirm) => confirm.run(client, output).await,
@@ -203,10 +209,14 @@ impl Config {
                     table
                 })
             }
-            Self::Remove { part } => print_apply_result(
+            Self::Remove { part, change } => print_apply_result(
                 output,
-                &submit_change(client, &Call::new(Method::DELETE, document_api_path(Some(&part))), None)
-                    .await?,
+                &submit_change(
+                    client,
+                    &change.add_to(Call::new(Method::DELETE, document_api_path(Some(&part)))),
+                    None,
+                )
+                .await?,
             ),
             Self::Diff(diff) => diff.run(client, output).await,
             Self::Edit => edit(client, output, environment).await,
@@ -227,6 +237,7 @@ impl Config {
                     }
                     table
                 })?;
+                warn_about_failed_revert(client).await;
                 print_reload_problems(output, status.nodes)?;
                 print_container_problems(output, status.containers)
             }
@@ -234,8 +245,8 @@ impl Config {
                 print_version_history(client, output, part.as_deref(), false).await?;
                 Err(CliError::Usage("specify a version: gogate config rollback N, or --previous".into()))
             }
-            Self::Rollback { version, part, change, .. } => {
-                print_apply_result(output, &roll_back(client, version, part, &change).await?)
+            Self::Rollback { version, part, change, dry_run, .. } => {
+                print_apply_result(output, &roll_back(client, version, part, &change, dry_run).await?)
             }
         }
     }
@@ -247,6 +258,7 @@ async fn roll_back(
     version: Option<u64>,
     part: Option<String>,
     change: &ChangeOptions,
+    dry_run: bool,
 ) -> Result<Value, CliError> {
     let (version, if_version) = match version {
         Some(version) => (version, None),
@@ -256,13 +268,26 @@ async fn roll_back(
             (previous, Some(last))
         }
     };
-    let [current, old] =
-        [None, Some(version)].map(|version| get_document_call(part.as_deref(), version, false, true));
+    let [current, old] = [None, Some(version)]
+        .map(|version| fetch::brief(get_document_call(part.as_deref(), version, false, true)));
     if let (Ok(current), Ok(old)) = (fetch::text(client, &current).await, fetch::text(client, &old).await) {
-        change.confirm_removals(&current, &old, false)?;
+        change.confirm_removals(&current, &old, dry_run)?;
     }
-    let call = Call::new(Method::POST, "/v1/config/rollback").json(&json!(api::Rollback { version, part }));
-    Ok(submit_change(client, &change.message.add_to(call), if_version).await?)
+    let call = Call::new(Method::POST, "/v1/config/rollback?timeout=30s")
+        .json(&json!(api::Rollback { version, part }));
+    let call = if dry_run { with_parameter(call, "dry_run") } else { call };
+    // A rollback of a listener or a certificate processes the whole document, however small the part is.
+    Ok(submit_change(&client.with_timeout(LARGE_DOCUMENT_TIMEOUT), &change.call.add_to(call), if_version)
+        .await?)
+}
+
+/// Warns if the active version has failed its trial, but could not be reverted.
+async fn warn_about_failed_revert(client: &Client) {
+    let active = fetch::newest_versions(client, "?stale=true").await.unwrap_or_default().into_iter().take(1);
+    for decision in active.flat_map(|version| version.decisions).filter(|own| own.verdict == "revert_failed")
+    {
+        eprintln!("warning: version {} was not reverted: {}", decision.version, printable(&decision.reason));
+    }
 }
 
 /// Prints the files and JWKS URLs that nodes could not reload, as another table of `config status`. JSON and
@@ -377,7 +402,9 @@ async fn apply(
     };
     // Fetch the current document to summarize the changes later. If that fails, for example because none
     // exists yet, the summary is omitted.
-    let current = fetch::text(client, &get_document_call(part, None, false, true)).await.unwrap_or_default();
+    let current = fetch::text(client, &fetch::brief(get_document_call(part, None, false, true)))
+        .await
+        .unwrap_or_default();
     let before = Some(&*current).filter(|text| !text.is_empty()).and_then(RedactedDocument::parse);
     let name = file.display().to_string();
     let warn = |warning: gogate_config::Problem| {
@@ -440,9 +467,10 @@ async fn put_document(
     if !dry_run {
         options.trial.add_to(&mut call);
         impact::request_with(&mut call);
-        return submit_change(client, &options.change.message.add_to(call), if_version).await;
+        return submit_change(client, &options.change.call.add_to(call), if_version).await;
     }
-    let call = if_version.into_iter().fold(call.repeatable(), Call::if_version);
+    let call =
+        if_version.into_iter().fold(options.change.call.add_guards_to(call).repeatable(), Call::if_version);
     client.call(&call).await?.json()
 }
 
@@ -486,19 +514,8 @@ pub(super) async fn submit_change(
 
 /// Returns the current version of the gateway document, or `None` if no document has been applied yet.
 async fn current_version(client: &Client) -> Result<Option<u64>, client::Error> {
-    let versions: Vec<api::Version> =
-        fetch::get(client, "/v1/config/versions").await.map_err(without_stale_advice)?;
+    let versions = fetch::newest_versions(client, "").await?;
     Ok(versions.first().map(|newest| newest.version))
-}
-
-/// Rewords the error of a read that precedes a change. A node without a leader advises a stale read, which does not help there.
-pub(super) fn without_stale_advice(mut error: client::Error) -> client::Error {
-    if let client::Error::Refused { status: 503, detail, .. } = &mut error
-        && let Some((reason, _)) = detail.split_once("; add `stale`")
-    {
-        *detail = format!("{reason}; nothing was changed: see `gogate cluster status`");
-    }
-    error
 }
 
 /// Opens the document in an editor and applies the result. If applying fails, the temporary file is kept so
@@ -564,8 +581,16 @@ pub(super) fn print_apply_result(output: Format, value: &Value) -> Result<(), Cl
     if output != Format::Table {
         return show(output, value, || Table::new(&[]));
     }
-    let api::Applied { version, dry_run, changed, nodes, impact, lost_container_hosts, credentials_warning } =
-        parse(value)?;
+    let api::Applied {
+        version,
+        dry_run,
+        changed,
+        nodes,
+        impact,
+        lost_container_hosts,
+        credentials_warning,
+        opens,
+    } = parse(value)?;
     let mut report = match (dry_run, changed) {
         (true, true) if version == 0 => "valid; it would be the first version; nothing was changed\n".into(),
         (true, true) => format!("valid; it would replace version {version}; nothing was changed\n"),
@@ -592,5 +617,5 @@ pub(super) fn print_apply_result(output: Format, value: &Value) -> Result<(), Cl
     if changed {
         report.push_str(&impact::describe(impact));
     }
-    print(&report)
+    print(&(impact::describe_openings(&opens) + &report))
 }

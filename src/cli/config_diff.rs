@@ -2,7 +2,12 @@
 
 use clap::Args;
 use gogate_api as api;
-use gogate_config::named_parts::{DEFAULT_PART, Entries, has_named_parts, keep_parts};
+use gogate_config::{
+    access::find_openings,
+    check,
+    named_parts::{DEFAULT_PART, Entries, has_named_parts, keep_parts},
+};
+use gogate_control::change::to_api_opening;
 use serde_json::json;
 
 use super::{
@@ -54,16 +59,21 @@ impl Diff {
     }
 
     pub(super) async fn run(self, client: &Client, output: Format) -> Result<(), CliError> {
-        let (difference, impact) = self.compare(client).await?;
+        let (difference, api::Applied { impact, opens, .. }) = self.compare(client).await?;
+        let impact = impact.filter(|impact| !impact.changed.is_empty());
         let differs = !difference.is_empty();
-        let value = json!({ "changed": differs, "diff": difference, "impact": impact });
-        report(output, &value, &(difference + &impact::describe(impact)))?;
+        let value = json!({ "changed": differs, "diff": difference, "impact": impact, "opens": opens });
+        report(
+            output,
+            &value,
+            &(impact::describe_openings(&opens) + &difference + &impact::describe(impact)),
+        )?;
         if self.exit_code && differs { Err(CliError::Differs) } else { Ok(()) }
     }
 
-    /// Returns the unified diff, and for a file its impact on requests. The node compares two complete stored
+    /// Returns the unified diff with the openings, and for a file its impact on requests. The node compares two complete stored
     /// versions, and this command compares everything else.
-    async fn compare(&self, client: &Client) -> Result<(String, Option<api::Impact>), CliError> {
+    async fn compare(&self, client: &Client) -> Result<(String, api::Applied), CliError> {
         let (a, b, stale) = (self.a.as_deref(), self.b.as_deref(), self.stale);
         if self.part.is_some() && a.is_none() {
             return Err(CliError::Usage(
@@ -75,7 +85,10 @@ impl Diff {
             let query: String =
                 sides.filter_map(|(name, version)| Some(format!("&{name}={}", version?))).collect();
             let reply = client.call(&Call::get(format!("/v1/config/diff?stale={stale}{query}"))).await?;
-            return Ok((String::from_utf8_lossy(&reply.body).into_owned(), None));
+            return Ok((
+                String::from_utf8_lossy(&reply.body).into_owned(),
+                self.compare_stored_access(client).await.unwrap_or_default(),
+            ));
         }
         // A single file argument is the new side of the diff, and the current version is the old side.
         let (old, new) = if b.is_none() && !is_version(a) { (None, a) } else { (a, b) };
@@ -87,6 +100,7 @@ impl Diff {
             None if !stale => impact::of_file(client, self.part.as_deref(), &sides[1].text).await,
             _ => None,
         };
+        let impact = impact.or_else(|| compare_access([&sides[0].text, &sides[1].text])).unwrap_or_default();
         self.narrow_to_part(&mut sides)?;
         if sides.iter().any(|side| side.is_version && has_redacted_secrets(&side.text)) {
             eprintln!("note: inline secrets were not compared, because that requires the role admin");
@@ -94,6 +108,19 @@ impl Diff {
         let [old, new] = &sides;
         let difference = gogate_config::diff_documents((&old.label, &old.text), (&new.label, &new.text));
         Ok((difference.map_err(|problem| CliError::Failed(problem.to_string()))?, impact))
+    }
+
+    /// Returns the protections that are lost between two stored versions.
+    async fn compare_stored_access(&self, client: &Client) -> Option<api::Applied> {
+        let from = match &self.a {
+            Some(version) => version.clone(),
+            None => fetch::newest_versions(client, "?stale=true").await.ok()?.get(1)?.version.to_string(),
+        };
+        let load = async |version: Option<&String>| {
+            let version = version.map(|version| format!("&version={version}")).unwrap_or_default();
+            fetch::text(client, &Call::get(format!("/v1/config?stale=true{version}"))).await.ok()
+        };
+        compare_access([&load(Some(&from)).await?, &load(self.b.as_ref()).await?])
     }
 
     async fn load(
@@ -152,4 +179,15 @@ impl Diff {
 
 fn has_redacted_secrets(text: &str) -> bool {
     !gogate_config::unrestorable_marks(text, "").is_empty()
+}
+
+/// Returns the protections that the second text lacks. Only a node knows which credentials have been withdrawn.
+fn compare_access(texts: [&str; 2]) -> Option<api::Applied> {
+    let [before, after] = texts.map(|text| match has_redacted_secrets(text) {
+        true => check::stored_document(&gogate_config::with_stand_ins(text)),
+        false => check::stored_document(text),
+    });
+    let openings = find_openings(&before.ok()?.0, &after.ok()?.0);
+    let opens = openings.iter().filter(|own| own.credential().is_none()).map(to_api_opening).collect();
+    Some(api::Applied { opens, ..api::Applied::default() })
 }

@@ -60,6 +60,8 @@ pub(super) enum Consumer {
         /// Plan of the imported consumers; in a CSV file, of the rows without a plan
         #[arg(long)]
         plan: Option<String>,
+        #[command(flatten)]
+        options: consumer_import::ImportOptions,
     },
     /// List the plans with their numbers of consumers
     Plans,
@@ -207,7 +209,9 @@ impl Consumer {
             Self::Key(command) => command.run(client, output).await,
             Self::Usage(options) => options.run(client, output).await,
             Self::Credit(options) => options.run(client, output).await,
-            Self::Import { file, plan } => consumer_import::run(client, output, &file, plan.as_deref()).await,
+            Self::Import { file, plan, options } => {
+                consumer_import::run(client, output, &file, plan.as_deref(), &options).await
+            }
             Self::Plans => {
                 let (plans, value) = fetch::<Vec<api::Plan>>(client, &Call::get("/v1/plans")).await?;
                 show(output, &value, || plans_table(&plans))

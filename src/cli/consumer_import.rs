@@ -34,11 +34,39 @@ const CSV_SEPARATORS: [char; 3] = [',', ';', '\t'];
 /// The consumers of a file, by name. Their `name`, and a `plan` that the file lacks, are filled in when they are sent.
 type Consumers = BTreeMap<String, api::ImportedConsumer>;
 
+#[derive(clap::Args)]
+pub(super) struct ImportOptions {
+    /// Show what the import would create, remove and bring back, without importing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// Keep the metadata that the file does not mention
+    #[arg(long)]
+    keep_metadata: bool,
+    /// Leave out the consumers that have been deleted, instead of creating them again
+    #[arg(long)]
+    skip_deleted: bool,
+}
+
+impl ImportOptions {
+    fn path(&self) -> String {
+        let flags = [
+            ("&dry_run", self.dry_run),
+            ("&keep_metadata", self.keep_metadata),
+            ("&skip_deleted", self.skip_deleted),
+        ];
+        ["/v1/consumers?timeout=15s"]
+            .into_iter()
+            .chain(flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)))
+            .collect()
+    }
+}
+
 pub(super) async fn run(
     client: &Client,
     output: Format,
     file: &Path,
     plan: Option<&str>,
+    options: &ImportOptions,
 ) -> Result<(), CliError> {
     let (plans, _) = fetch::<Vec<api::Plan>>(client, &Call::get("/v1/plans")).await?;
     let plans: Vec<&str> = plans.iter().map(|plan| plan.name.as_str()).collect();
@@ -58,13 +86,18 @@ pub(super) async fn run(
     });
     let mut total = api::ImportSummary::default();
     for batch in split_into_batches(consumers) {
-        let call = Call::new(Method::POST, "/v1/consumers?timeout=15s").json(&json!(batch)).once();
+        let call = Call::new(Method::POST, options.path()).json(&json!(batch)).once();
         let (summary, _) = fetch::<api::ImportSummary>(client, &call).await.inspect_err(|_| {
             let first = batch.consumers.first().map(|first| printable(&first.name)).unwrap_or_default();
             eprintln!("the import stopped at the batch that begins with `{first}`, after {} consumers; it can be repeated", total.created + total.updated);
         })?;
         total.created += summary.created;
         total.updated += summary.updated;
+        summary.warnings.iter().for_each(|warning| eprintln!("warning: {}", printable(warning)));
+        total.warnings.extend(summary.warnings);
+    }
+    if options.dry_run {
+        eprintln!("this was a dry run; nothing was changed");
     }
     if has_expiries && total.updated > 0 {
         eprintln!(

@@ -12,9 +12,9 @@ use serde_json::{Value, json};
 use super::{
     CliError, Format,
     change::RedactedDocument,
-    change_options::MessageOption,
+    change_options::CallOptions,
     client::{Client, Error},
-    config::{get_document_call, patch_call, print_apply_result, submit_change, without_stale_advice},
+    config::{get_document_call, patch_call, print_apply_result, submit_change},
     connection::Access,
     document_file::{failure, parse_part_name},
     fetch::{self, get, parse},
@@ -51,7 +51,7 @@ pub(super) struct Entry {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    message: MessageOption,
+    options: CallOptions,
 }
 
 #[derive(Args)]
@@ -93,15 +93,18 @@ impl Entry {
     }
 
     async fn exists(&self, client: &Client, section: Section) -> Result<bool, CliError> {
-        let part = match fetch::text(client, &get_document_call(Some(&self.part), None, false, false)).await {
-            Err(Error::Refused { status: 404, .. }) => return Ok(false),
-            part => part.map_err(without_stale_advice)?,
-        };
+        let part =
+            match fetch::text(client, &fetch::brief(get_document_call(Some(&self.part), None, false, false)))
+                .await
+            {
+                Err(Error::Refused { status: 404, .. }) => return Ok(false),
+                part => part?,
+            };
         Ok(RedactedDocument::parse(&part).is_some_and(|part| part.has_entry(section.key(), &self.name)))
     }
 
     async fn submit(&self, client: &Client, section: Section, patch: &Value) -> Result<Value, CliError> {
-        let mut call = self.message.add_to(patch_call(&self.part, patch.to_string(), self.dry_run));
+        let mut call = self.options.add_to(patch_call(&self.part, patch.to_string(), self.dry_run));
         if let Section::Routes = section {
             impact::request_with(&mut call);
         }

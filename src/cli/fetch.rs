@@ -59,3 +59,14 @@ pub(super) fn parse<T: DeserializeOwned>(json: &Value) -> Result<T, Error> {
 pub(super) async fn text(client: &Client, call: &Call) -> Result<String, Error> {
     Ok(String::from_utf8_lossy(&client.call(call).await?.body).into_owned())
 }
+
+/// Lets the node omit comments, hashes and older versions, for which it would have to process the whole document.
+pub(super) fn brief(mut call: Call) -> Call {
+    call.headers.push((http::HeaderName::from_static("x-gogate-brief"), "true".into()));
+    call
+}
+
+/// Returns at least the newest two versions that the `query` selects.
+pub(super) async fn newest_versions(client: &Client, query: &str) -> Result<Vec<gogate_api::Version>, Error> {
+    Ok(fetch(client, &brief(Call::get(format!("/v1/config/versions{query}")))).await?.0)
+}

@@ -1,4 +1,4 @@
-//! Shows the effect of a document on recent requests, for the commands that change or compare it.
+//! Shows the effect of a document on protections and on recent requests, for the commands that change or compare it.
 
 use gogate_api as api;
 use gogate_config::named_parts::{DEFAULT_PART, has_named_parts};
@@ -16,6 +16,14 @@ const PRINTED_CHANGES_MAX: usize = 10;
 /// Makes a change of the document report its impact, as a dry run does.
 pub(super) fn request_with(call: &mut Call) {
     call.headers.push((HeaderName::from_static("x-gogate-impact"), "true".into()));
+}
+
+/// Returns the access that a change opens as lines of text.
+pub(super) fn describe_openings(openings: &[api::Opening]) -> String {
+    let listed = openings.iter().take(PRINTED_CHANGES_MAX).map(|opening| printable(&opening.summary));
+    let others = openings.len().saturating_sub(PRINTED_CHANGES_MAX);
+    let rest = (others > 0).then(|| format!("{others} more, which `--output json` lists"));
+    listed.chain(rest).map(|line| format!("opens: {line}\n")).collect()
 }
 
 /// Returns the impact as lines of text. There are none if no request was sampled.
@@ -44,9 +52,9 @@ pub(super) fn describe(impact: Option<api::Impact>) -> String {
     lines.iter().map(|line| format!("impact: {}\n", printable(line))).collect()
 }
 
-/// Returns the impact of applying the file `content`, and warns if the file is invalid. Returns `None` if no request
-/// is affected or the dry run fails, because a diff is also useful for an invalid file or without a quorum.
-pub(super) async fn of_file(client: &Client, part: Option<&str>, content: &str) -> Option<api::Impact> {
+/// Returns the result of a dry run of the file `content`, and warns if the file is invalid. Returns `None` if the dry run
+/// fails, because a diff is also useful for an invalid file or without a quorum.
+pub(super) async fn of_file(client: &Client, part: Option<&str>, content: &str) -> Option<api::Applied> {
     let part = part.or((!has_named_parts(content)).then_some(DEFAULT_PART));
     let scope = part.map(|part| format!("/parts/{part}")).unwrap_or_default();
     let mut call = Call::new(Method::PUT, format!("/v1/config{scope}?dry_run&timeout=3s"));
@@ -57,5 +65,5 @@ pub(super) async fn of_file(client: &Client, part: Option<&str>, content: &str) 
         let problems: Vec<String> = detail.lines().map(printable).collect();
         eprintln!("warning: `gogate config apply` would refuse this file: {}", problems.join("\n"));
     }
-    applied.ok().and_then(|(applied, _)| applied.impact).filter(|impact| !impact.changed.is_empty())
+    applied.ok().map(|(applied, _)| applied)
 }

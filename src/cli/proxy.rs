@@ -95,7 +95,9 @@ impl Proxy {
             "certificates are kept in {}; `gogate certificate list` shows them",
             config.data_dir.display()
         );
-        eprintln!("a start with other flags replaces the gateway document, also one that you have applied");
+        eprintln!(
+            "a start with other flags replaces the gateway document, also one that you have applied, unless that would remove a protection"
+        );
         if check::document(&document)
             .is_ok_and(|document| document.certificates.values().any(uses_internal_ca))
         {
@@ -195,6 +197,7 @@ fn lock_directory_and_write_document(folder: &Path, file: &Path, document: &str)
     DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed)?;
     let lock = File::create(folder.join("proxy.lock")).map_err(failed)?;
     lock.try_lock().map_err(|_| format!("another `gogate proxy` uses {}", folder.display()))?;
+    gogate_control::sources::file::disown_protections(folder).map_err(failed)?;
     output::replace(file, document.as_bytes()).map_err(failed)?;
     Ok(lock)
 }

@@ -148,6 +148,7 @@ impl ControlPlane {
         components.start("history", Observer::start(proxy.clone(), status, &cluster).keep_history());
         components.start("cache purges", cache_purges::apply_purges(cluster.clone(), proxy.clone()));
         gogate_control::zones::serve_zone(&cluster, config.zone.clone());
+        published.refusals.clone().serve(&cluster);
         rollouts::impact::serve_samples(&cluster, proxy.clone());
         components.start("outcomes", published.recorder.clone().run(cluster.clone(), proxy.clone()));
         components.start(

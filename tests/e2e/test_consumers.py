@@ -164,7 +164,11 @@ def test_a_ban_ends_the_streams_of_its_client_only(site, cleanup, connect, ban):
 
 @pytest.mark.parametrize(
     ("name", "method", "path", "body"),
-    [("disabled", "PUT", "", {"plan": "free", "disabled": True}), ("deleted", "DELETE", "", None), ("revoked", "DELETE", "/keys/{id}", None)],
+    [
+        ("disabled", "PUT", "", {"plan": "free", "disabled": True}),
+        ("deleted", "DELETE", "", None),
+        ("revoked", "DELETE", "/keys/{id}", None),
+    ],
 )
 def test_withdrawing_a_consumers_access_ends_only_its_streams(site, cleanup, connect, name, method, path, body):
     site.call("PUT", f"/v1/consumers/{name}", {"plan": "free"})

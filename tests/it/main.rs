@@ -21,6 +21,7 @@ mod cache_purge;
 mod certificate_import;
 mod certificate_list;
 mod certificates;
+mod changes;
 mod cli;
 mod client;
 mod closing;

@@ -17,7 +17,7 @@ use super::{
     invocation::Invocation,
     query::{Parameter, Query},
     response::Response,
-    trial_options::TrialOptions,
+    trial_options::{DENY_OPENING, TrialOptions},
 };
 use crate::auth::Caller;
 
@@ -307,7 +307,8 @@ impl Call {
         let query = Query::new(head.uri.query(), self.parameters)?;
         let timeout = query.get("timeout")?.map(|_| query.timeout()).transpose()?;
         let invocation = Invocation::new(context, caller, head, timeout).with_stale(query.flag("stale")?);
-        let invocation = invocation.with_trial(TrialOptions::from_query(&query)?);
+        let mut invocation = invocation.with_trial(TrialOptions::from_query(&query)?);
+        invocation.denies_opening |= query.flag(DENY_OPENING.name)?;
         (self.handler)(Request { context, caller, head, query, body, invocation, call: self }).await
     }
 }

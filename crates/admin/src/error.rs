@@ -10,7 +10,7 @@ use gogate_cluster::{
     ManageError, ProposeError, ReadError, RecordError,
     state::{NodeId, Refusal},
 };
-use gogate_config::problem::{Problem, shown};
+use gogate_config::problem::{Cause, Problem, shown};
 use gogate_consumers::ConsumerRefusal;
 use gogate_control::{
     compile::THIS_NODE,
@@ -96,6 +96,8 @@ pub enum ApiError {
     Conflict {
         /// Describes the conflict.
         detail: String,
+        /// The reason of each node that has refused the document.
+        refusals: Vec<Problem>,
         /// The state of the document on each node.
         nodes: BTreeMap<String, String>,
     },
@@ -147,9 +149,16 @@ pub enum ApiError {
 }
 
 fn to_api_problem(problem: &Problem) -> api::InputProblem {
-    let Problem { line, column, source, path, problem, suggestion, .. } = problem.clone();
+    let Problem { line, column, source, path, problem, suggestion, cause } = problem.clone();
+    let (code, entry) = match cause.map(|cause| *cause) {
+        Some(Cause::TooLarge) => ("too-large", None),
+        Some(Cause::OutOfMemory) => ("out-of-memory", None),
+        Some(Cause::NeedsUpgrade) => ("needs-upgrade", None),
+        Some(Cause::CannotRun { entry }) => ("cannot-run", entry),
+        _ => ("invalid", None),
+    };
     let [line, column] = [line, column].map(|number| u32::try_from(number).ok().filter(|number| *number > 0));
-    api::InputProblem { line, column, source, path, problem, suggestion }
+    api::InputProblem { line, column, source, path, problem, suggestion, code: code.into(), entry }
 }
 
 fn format_problem_count(problems: usize) -> String {
@@ -220,6 +229,20 @@ impl ApiError {
         self.status_title_and_type().0
     }
 
+    /// Returns whether the same request can succeed later without anybody's intervention.
+    fn can_retry_help(&self) -> bool {
+        match self {
+            Self::Unavailable(_) | Self::Unknown(_) | Self::TooManyChanges { .. } | Self::TooSlow => true,
+            // Without the states of nodes, the conflict is with a version that is being activated.
+            Self::Conflict { nodes, refusals, .. } => {
+                nodes.is_empty()
+                    || (!refusals.is_empty()
+                        && refusals.iter().all(|own| own.cause.as_deref() == Some(&Cause::OutOfMemory)))
+            }
+            _ => false,
+        }
+    }
+
     /// Serializes the error as problem JSON. `leader` is included if a retry on another node may succeed.
     pub(crate) fn problem_json(&self, leader: Option<NodeId>) -> Vec<u8> {
         let (status, title, kind) = self.status_title_and_type();
@@ -229,6 +252,12 @@ impl ApiError {
             title: title.into(),
             status: status.as_u16(),
             detail: self.to_string(),
+            retryable: self.can_retry_help(),
+            refusals: if let Self::Conflict { refusals, .. } = self {
+                refusals.iter().map(to_api_problem).collect()
+            } else {
+                Vec::new()
+            },
             leader: leader.filter(|_| is_retryable),
             current: if let Self::Stale { current, .. } = self { Some(*current) } else { None },
             version: if let Self::NotYet { version, .. } = self { Some(*version) } else { None },
@@ -348,7 +377,9 @@ impl From<Refusal> for ApiError {
             Refusal::RegistryFull { .. } | Refusal::UploadGone => Self::Unavailable(detail),
             Refusal::Replaced { .. } | Refusal::Record(_) | Refusal::Trial(_) => Self::Refused(detail),
             Refusal::Consumer(refusal) => refusal.into(),
-            Refusal::Staging { .. } => Self::Conflict { detail, nodes: BTreeMap::new() },
+            Refusal::Staging { .. } => {
+                Self::Conflict { detail, nodes: BTreeMap::new(), refusals: Vec::new() }
+            }
             Refusal::TooManyInstances { .. } | Refusal::TooManyBytes { .. } => Self::NotAllowed { detail },
             Refusal::UnknownCheck { .. } => Self::NotFound(detail),
             Refusal::CheckTaken { .. } | Refusal::TooManyChecks { .. } => Self::Malformed(detail),

@@ -7,8 +7,11 @@ use http::{HeaderMap, header, request::Parts};
 use tokio::time::Instant;
 
 use super::{
-    context::Context, error::ApiError, once::IdempotencyKey, query::TIMEOUT_DEFAULT,
-    trial_options::TrialOptions,
+    context::Context,
+    error::ApiError,
+    once::IdempotencyKey,
+    query::{Parameter, TIMEOUT_DEFAULT},
+    trial_options::{DENY_OPENING_METADATA, TrialOptions},
 };
 use crate::auth::Caller;
 
@@ -30,6 +33,8 @@ pub(crate) struct Invocation<'a> {
     pub(crate) if_version: Option<u64>,
     /// The conditions under which a change of the document is reverted.
     pub(crate) trial: TrialOptions,
+    /// Whether a change of the document is refused if it opens access.
+    pub(crate) denies_opening: bool,
 }
 
 impl<'a> Invocation<'a> {
@@ -49,6 +54,7 @@ impl<'a> Invocation<'a> {
             stale: false,
             if_version: None,
             trial: TrialOptions::default(),
+            denies_opening: head.headers.get(DENY_OPENING_METADATA).is_some_and(|value| value != "false"),
         }
     }
 
@@ -62,6 +68,10 @@ impl<'a> Invocation<'a> {
 
     pub(crate) fn with_trial(self, trial: TrialOptions) -> Self {
         Self { trial, ..self }
+    }
+
+    pub(crate) fn has_flag_header(&self, header: &Parameter) -> bool {
+        self.head.headers.get(header.name).is_some_and(|value| value == "true")
     }
 
     pub(crate) fn timeout(&self) -> Duration {

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
+    change_priority,
     context::{Context, SharedStartupState},
     peer_capacity,
 };
@@ -132,6 +133,13 @@ pub async fn run(start: SharedStartupState) {
         let report =
             weak_start.upgrade().and_then(|start| Some(peer_capacity::report(&start.context.get()?.cluster)));
         std::future::ready(report.unwrap_or_default())
+    });
+    let weak_start = Arc::downgrade(&start);
+    cluster.serve_calls(change_priority::TOPIC, move |body| {
+        if let Some(context) = weak_start.upgrade().as_ref().and_then(|start| start.context.get()) {
+            context.views.change_priority.delay_changes(&body);
+        }
+        std::future::ready(Bytes::new())
     });
     tokio::join!(follow_peers_revision(context), context.views.peer_capacity.run(cluster));
 }

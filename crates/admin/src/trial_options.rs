@@ -1,4 +1,4 @@
-//! The options that put a change of the document on trial.
+//! The options that put a change of the document on trial, restrict it, or select what its response reports.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use gogate_proto::v1;
 
 use super::{
     error::ApiError,
-    query::{Parameter, Query, duration_parameter, header_parameter},
+    query::{Parameter, Query, boolean_parameter, duration_parameter, header_parameter},
 };
 
 const DURATION_MIN: Duration = Duration::from_secs(1);
@@ -25,6 +25,19 @@ pub(crate) const IMPACT: Parameter = header_parameter(
     "With `true`, the response has an `impact`, as that of a dry run has.",
 )
 .with_schema(r#"{ "type": "string" }"#);
+
+/// This option is a header for the same reason as [`IMPACT`].
+pub(crate) const BRIEF: Parameter = header_parameter(
+    "X-Gogate-Brief",
+    "With `true`, the response omits what is slow for a large document: comments, hashes, and all but the newest two versions.",
+)
+.with_schema(r#"{ "type": "string" }"#);
+
+pub(crate) const DENY_OPENING: Parameter =
+    boolean_parameter("deny_opening", "Refuse the change with 409 if its `opens` would not be empty.");
+
+/// The form of [`DENY_OPENING`] for gRPC.
+pub(crate) const DENY_OPENING_METADATA: &str = "x-gogate-deny-opening";
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct TrialOptions {

@@ -19,7 +19,7 @@ use gogate_telemetry::failures::FailedRequest;
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{peer_capacity::PeerCapacity, response::json_bytes};
+use super::{change_priority::ChangePriority, peer_capacity::PeerCapacity, response::json_bytes};
 
 /// Timeout for a node's report.
 const NODE_REPORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -37,6 +37,7 @@ pub struct Views {
     /// The newest revision of the state that a reachable peer serves, or 0 while changes reach this node.
     pub(crate) peers_revision: AtomicU64,
     pub(crate) peer_capacity: PeerCapacity,
+    pub(crate) change_priority: ChangePriority,
     failures: Fresh<NodeReports<Vec<FailedRequest>>>,
     backends: Mutex<VecDeque<(Selection, Arc<Fresh<Bytes>>)>>,
     pub(crate) traffic: Fresh<Bytes>,

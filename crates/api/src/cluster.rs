@@ -111,7 +111,7 @@ responses! {
         pub nodes: BTreeMap<String, String>,
         /// The access that the backup grants, and that stays withdrawn because this cluster has withdrawn it.
         pub kept: Vec<KeptWithdrawals>,
-        /// Descriptions of the access that the restore may have given back.
+        /// Descriptions of what the restore removes, and of the access that it may give back.
         pub warnings: Vec<String>,
     }
 

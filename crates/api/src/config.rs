@@ -39,6 +39,22 @@ responses! {
         /// Names the withdrawn credentials that this rollback accepts again, or that a revert of this change would.
         #[serde(skip_serializing_if = "String::is_empty")]
         pub credentials_warning: String,
+        /// The first 1,000 protections that the change removes, and withdrawn credentials that it accepts again.
+        pub opens: Vec<Opening>,
+    }
+
+    /// Access that a change of the document grants, and that the version before it did not grant.
+    #[non_exhaustive]
+    pub struct Opening => v1::Opening {
+        /// The route that was protected. It is empty if the protection belonged to a listener or to the whole gateway.
+        pub route: String,
+        /// The name of the policy, or else `respond`, `client_auth` or `trusted_proxies`. It is empty if the comparison failed.
+        pub protection: String,
+        /// The route that receives the requests now, if that is another route.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub served_by: Option<String>,
+        /// A sentence that describes the opening.
+        pub summary: String,
     }
 
     /// A stored version of the document.
@@ -58,6 +74,10 @@ responses! {
         /// The author's description of the change.
         #[serde(skip_serializing_if = "String::is_empty")]
         pub message: String,
+        /// The origin of the version. It is unknown for versions from a backup or from a release before 0.6.0.
+        #[serde(skip_serializing_if = "String::is_empty")]
+        #[schemars(extend("enum" = ["api", "rollback", "file", "revert", "discovery"]))]
+        pub source: String,
     }
 
     /// A named group of entries in the gateway document, which one team can replace independently of the

@@ -142,6 +142,9 @@ responses! {
         pub created: u64,
         /// The number of consumers that already existed.
         pub updated: u64,
+        /// Names the deleted consumers that return or are skipped, and the settings that are removed or replaced.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub warnings: Vec<String>,
     }
 
     /// A plan of the gateway document.

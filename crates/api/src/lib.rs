@@ -49,7 +49,8 @@ pub use self::{
         Leader, Member, NewLeader, NewMember, RestoreStatus, Restored, Snapshots, list_examples,
     },
     config::{
-        Applied, ContainerNotice, DocumentStatus, NamedPart, NodeConfig, ReloadProblem, Rollback, Version,
+        Applied, ContainerNotice, DocumentStatus, NamedPart, NodeConfig, Opening, ReloadProblem, Rollback,
+        Version,
     },
     consumers::{
         Consumer, ConsumerImport, ConsumerKey, ConsumerSettings, CreditResult, IMPORT_BYTES_MAX,

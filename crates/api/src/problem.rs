@@ -29,6 +29,12 @@ responses! {
         /// All validation errors, if the status is 422.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub problems: Option<Vec<InputProblem>>,
+        /// The reason of each node that has refused a change of the document, if the status is 409. `source` names the node.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub refusals: Vec<InputProblem>,
+        /// True if the same request can succeed later. After a 504, repeat a write only with its `Idempotency-Key`.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        pub retryable: bool,
     }
 
     /// A validation error in a request body.
@@ -43,5 +49,10 @@ responses! {
         pub path: String,
         pub problem: String,
         pub suggestion: Option<String>,
+        #[schemars(extend("enum" = ["invalid", "too-large", "out-of-memory", "needs-upgrade", "cannot-run"]))]
+        pub code: String,
+        /// The entry that a node cannot run, such as `listeners.web`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub entry: Option<String>,
     }
 }

@@ -9,9 +9,11 @@
 
 mod candidate;
 mod change;
+mod competitors;
 mod entry;
 mod excerpt;
 mod index;
+mod other_version;
 mod part_change;
 mod part_splices;
 mod relations;

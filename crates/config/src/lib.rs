@@ -12,6 +12,8 @@
 
 #![forbid(unsafe_code)]
 
+#[doc(hidden)]
+pub mod access;
 pub mod admin_oidc;
 pub mod certificates;
 pub mod check;

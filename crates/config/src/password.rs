@@ -32,7 +32,7 @@ const HOW_TO_HASH: &str = "htpasswd -nB NAME makes a bcrypt hash, argon2 SALT -i
 
 /// A password's hash.
 #[derive(Clone, PartialEq, Eq)]
-pub struct PasswordHash(String);
+pub struct PasswordHash(pub(crate) String);
 
 impl PasswordHash {
     /// Parses a password hash.

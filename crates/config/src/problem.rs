@@ -42,6 +42,26 @@ pub struct Problem {
     pub problem: String,
     /// A suggested fix, if there is one.
     pub suggestion: Option<String>,
+    /// The kind of the problem, or `None` if the input at `path` is simply invalid.
+    #[serde(skip)]
+    pub cause: Option<Box<Cause>>,
+}
+
+/// The kind of a problem, for programs that react to it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Cause {
+    /// The document or a part exceeds its size limit.
+    TooLarge,
+    /// A node lacks the memory at the moment.
+    OutOfMemory,
+    /// The cluster's storage format is too old.
+    NeedsUpgrade,
+    /// A node cannot run the document, for example because a file is missing or a port is in use.
+    CannotRun {
+        /// The key path of the entry at fault, such as `listeners.web`.
+        entry: Option<String>,
+    },
 }
 
 /// A source position. Line 0 means that the position is unknown.
@@ -51,6 +71,11 @@ pub struct Place {
     pub line: usize,
     /// The one-based column number.
     pub column: usize,
+}
+
+/// Refers to another line in a message, after `separator`. Returns an empty text for line 0, which stored and generated entries have.
+pub(crate) fn on_line(separator: &str, line: usize) -> String {
+    if line == 0 { String::new() } else { format!("{separator}on line {line}") }
 }
 
 /// A reference to a file in a configuration.
@@ -94,7 +119,21 @@ impl Problem {
     #[must_use]
     pub fn at(place: Place, path: &str, problem: impl Into<String>, suggestion: Option<String>) -> Self {
         let Place { line, column } = place;
-        Self { line, column, source: None, path: path.to_owned(), problem: problem.into(), suggestion }
+        Self {
+            line,
+            column,
+            source: None,
+            path: path.to_owned(),
+            problem: problem.into(),
+            suggestion,
+            cause: None,
+        }
+    }
+
+    /// Sets the kind of the problem.
+    #[must_use]
+    pub fn with_cause(self, cause: Cause) -> Self {
+        Self { cause: Some(Box::new(cause)), ..self }
     }
 
     /// Formats the problem as `FILE:LINE: path: problem (suggestion)`. If a variable or flag set the value,

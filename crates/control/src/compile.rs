@@ -119,9 +119,9 @@ pub fn ensure_entries_compile(
             CompileError::ListenerTls { listener, .. } => is_relevant("listeners", listener),
             _ => false,
         };
-        let error = PrepareError::Compile(error);
-        if is_fatal || remove_failed_component(&mut document, &error).is_none() {
-            return Err(local_failure(&error));
+        let problems = local_failure(&error);
+        if is_fatal || remove_failed_component(&mut document, &PrepareError::Compile(error)).is_none() {
+            return Err(problems);
         }
     }
     Ok(())
@@ -144,8 +144,11 @@ pub fn ensure_changes_compile(document: Document, running: &RoutingTable) -> Res
 }
 
 /// Reports that a document does not compile on this node.
-pub fn local_failure(error: &impl ToString) -> Vec<Problem> {
-    vec![Problem { source: Some(THIS_NODE.to_owned()), ..Problem::general(error.to_string(), None) }]
+pub fn local_failure(error: &CompileError) -> Vec<Problem> {
+    vec![Problem {
+        source: Some(THIS_NODE.to_owned()),
+        ..Problem::general(error.to_string(), None).with_cause(error.to_cause())
+    }]
 }
 
 #[cfg(test)]

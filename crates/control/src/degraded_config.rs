@@ -7,7 +7,10 @@
 
 use std::fmt;
 
-use gogate_config::document::{Action, Document, PolicyKind, Protocol, Route, declared_name};
+use gogate_config::{
+    document::{Action, Document, PolicyKind, Protocol, Route, declared_name},
+    problem::Cause,
+};
 use gogate_proxy::{CompileError, PublishError};
 
 /// A component of the active document that cannot run on this node.
@@ -26,6 +29,21 @@ pub(crate) enum PrepareError {
     Listener(PublishError),
     /// A failure that cannot be attributed to a single component.
     Whole(String),
+    /// Like `Whole`, for a failure that programs can react to.
+    Typed(Cause, String),
+}
+
+impl PrepareError {
+    pub(crate) fn cause(&self) -> Cause {
+        match self {
+            Self::Compile(error) => error.to_cause(),
+            Self::Listener(error) => {
+                Cause::CannotRun { entry: Some(format!("listeners.{}", error.listener)) }
+            }
+            Self::Whole(_) => Cause::CannotRun { entry: None },
+            Self::Typed(cause, _) => cause.clone(),
+        }
+    }
 }
 
 /// Removes the component that caused the error. Returns `None` if no single component is at fault.
@@ -69,7 +87,8 @@ pub(crate) fn remove_failed_component(document: &mut Document, failure: &Prepare
         PrepareError::Compile(
             CompileError::Endpoint { .. } | CompileError::Listener { .. } | CompileError::Expressions(_),
         )
-        | PrepareError::Whole(_) => None,
+        | PrepareError::Whole(_)
+        | PrepareError::Typed(..) => None,
     }
 }
 
@@ -233,7 +252,7 @@ impl fmt::Display for PrepareError {
         match self {
             Self::Compile(error) => error.fmt(f),
             Self::Listener(error) => error.fmt(f),
-            Self::Whole(reason) => f.write_str(reason),
+            Self::Whole(reason) | Self::Typed(_, reason) => f.write_str(reason),
         }
     }
 }

@@ -2,7 +2,7 @@
 //! runs.
 //!
 //! A change of the gateway document takes these steps:
-//! 1. The admin API (`gogate-admin`) or one of the [`sources`] validates the document.
+//! 1. The admin API (`gogate-admin`) or one of the [`sources`] takes it through the checks in [`change`].
 //! 2. `Cluster::propose` sends it to the leader, and returns once a majority has it on disk.
 //! 3. The state machine numbers and stages it, or rejects it because the caller expected another version.
 //! 4. On every node, [`publish`] compiles the staged document and reports whether the node can run it.
@@ -25,6 +25,7 @@ pub mod billing_calendar;
 pub mod cache_purges;
 pub mod catch_up;
 pub mod certificates;
+pub mod change;
 pub mod compile;
 mod degraded_config;
 pub mod document_memory;
@@ -36,6 +37,7 @@ pub mod named_parts;
 pub mod observation;
 pub mod publish;
 pub mod published;
+pub mod refusals;
 pub mod resolver;
 pub mod rollouts;
 pub mod running_index;

@@ -9,23 +9,23 @@ use std::{sync::Arc, time::Duration};
 
 use gogate_cluster::{
     Cluster,
-    state::{
-        ActivationStatus, Command, EDITS_SINCE, NewDocument, Outcome, Refusal, SharedText, State,
-        StoredVersion,
-    },
+    state::{ActivationStatus, Outcome, Refusal, State, VersionSource},
 };
 use gogate_config::{
     Problem,
-    document::Document,
+    document::{Document, generated::GeneratedPart},
     named_parts::{DEFAULT_PART, Rights, has_named_parts, replace_part_with_secrets},
     references::SecretLookup,
 };
 use gogate_http::memory::Ceiling;
 use gogate_proxy::RoutingTable;
-use gogate_telemetry::clock::wall_clock_ms;
 use tokio::time::Instant;
 
-use crate::{compile, published::ActiveConfigStatus};
+use crate::{
+    change::{MergeBase, Scope, ValidChange},
+    compile,
+    published::ActiveConfigStatus,
+};
 
 /// The first version of the cluster's storage format that supports dividing the configuration into named
 /// parts.
@@ -67,14 +67,6 @@ pub enum ReplaceError {
     /// A temporary failure. The outcome may be unknown, and the call can be retried.
     #[error("{0}")]
     Unavailable(String),
-}
-
-/// The version of the gateway configuration into which a partial update is merged.
-pub struct MergeBase {
-    /// The active version, or `None` if the cluster has no document yet.
-    pub current: Option<Arc<StoredVersion>>,
-    /// The storage format of the cluster.
-    pub format: u8,
 }
 
 /// Returns the document `current` with `part` replaced by `text`, or `None` if nothing changes. Call it on a
@@ -134,19 +126,26 @@ pub async fn replace(
 ) -> Result<PartReplacementOutcome, ReplaceError> {
     let make = Arc::new(make);
     loop {
-        let base = MergeBase::read(cluster, part, deadline).await?;
-        let (make, current, name) = (make.clone(), base.text(), part.to_owned());
+        let base = read_base(cluster, part, deadline).await?;
+        let (make, version, name) = (make.clone(), base.version(), Arc::<str>::from(part));
         let made = Ceiling::Optional.run_blocking(move || {
-            let current = &*current.render();
-            merged(current, &name, &make(current), &Rights::All)
+            let current = &*base.text().render();
+            Ok(merged(current, &name, &make(current), &Rights::All)?.map(
+                |MergedDocument { content, document }| {
+                    let change = ValidChange::whole(base, Scope::Part(name), content, Some(document))
+                        .authorise_as_node();
+                    let comparison = change.compare(&GeneratedPart::default());
+                    change.describe(VersionSource::Discovery, comparison)
+                },
+            ))
         });
-        let made = made.await.map_err(unavailable)?.map_err(ReplaceError::Invalid)?;
-        let Some(MergedDocument { content, document }) = made else {
-            return Ok(PartReplacementOutcome { version: base.version(), changed: false });
+        let Some(mut change) = made.await.map_err(unavailable)?.map_err(ReplaceError::Invalid)? else {
+            return Ok(PartReplacementOutcome { version, changed: false });
         };
-        let text = SharedText::new(&content, &base.text());
-        published.will_run(content, document);
-        let command = base.staging_command(&text, Some(part.into()), base.version(), by.to_owned());
+        if let Some((content, document)) = change.take_parsed() {
+            published.will_run(content, document);
+        }
+        let command = change.staging_command(by.to_owned());
         let outcome = cluster.propose(command, time_until(deadline)).await;
         let version = match outcome.map_err(unavailable)? {
             Outcome::Staged { version } => version,
@@ -156,6 +155,7 @@ pub async fn replace(
             Outcome::Refused(Refusal::Staging { .. } | Refusal::StaleDocument { .. }) => continue,
             outcome => return Err(unavailable(format!("the cluster responded with {outcome:?}"))),
         };
+        change.audit(by, Some(version));
         return match cluster.activation_status(version, time_until(deadline)).await {
             ActivationStatus::Activated => Ok(PartReplacementOutcome { version, changed: true }),
             ActivationStatus::Refused { reason } => {
@@ -177,54 +177,18 @@ fn unavailable(error: impl ToString) -> ReplaceError {
     ReplaceError::Unavailable(error.to_string())
 }
 
-impl MergeBase {
-    /// Reads the active configuration version, after waiting for any pending version to be activated or
-    /// rejected.
-    pub async fn read(cluster: &Cluster, part: &str, deadline: Instant) -> Result<Self, ReplaceError> {
-        if part != DEFAULT_PART {
-            wait_for_format_upgrade(cluster, deadline).await?;
-        }
-        while Instant::now() < deadline {
-            cluster.linearizable(time_until(deadline)).await.map_err(|error| unavailable(error.reason))?;
-            let (base, staged) = cluster.read(|state| (Self::of(state), state.documents().staged_version()));
-            let Some(staged) = staged else { return Ok(base) };
-            cluster.activation_status(staged, time_until(deadline)).await;
-        }
-        Err(unavailable(CONTENTION_TIMEOUT_MESSAGE))
+/// Reads the version into which a change of `part` is merged, after waiting for any pending version to be activated or rejected.
+pub async fn read_base(cluster: &Cluster, part: &str, deadline: Instant) -> Result<MergeBase, ReplaceError> {
+    if part != DEFAULT_PART {
+        wait_for_format_upgrade(cluster, deadline).await?;
     }
-
-    /// Returns the active version of `state`, even if another version awaits activation.
-    pub fn of(state: &State) -> Self {
-        Self { current: state.documents().stored_current().cloned(), format: state.format() }
+    while Instant::now() < deadline {
+        cluster.linearizable(time_until(deadline)).await.map_err(|error| unavailable(error.reason))?;
+        let (base, staged) = cluster.read(|state| (MergeBase::of(state), state.documents().staged_version()));
+        let Some(staged) = staged else { return Ok(base) };
+        cluster.activation_status(staged, time_until(deadline)).await;
     }
-
-    /// Returns the text of the base version, which is empty if there is no document.
-    pub fn text(&self) -> SharedText {
-        self.current.as_ref().map(|current| current.text.clone()).unwrap_or_default()
-    }
-
-    /// Returns the command that stages `text` if the version `expected` is active. `part` names the only part in which `text`
-    /// differs from the base version.
-    pub fn staging_command(
-        &self,
-        text: &SharedText,
-        part: Option<Arc<str>>,
-        expected: u64,
-        by: String,
-    ) -> Command {
-        let document =
-            NewDocument { expected: Some(expected), content: "".into(), by, at_ms: wall_clock_ms() };
-        if self.format < EDITS_SINCE {
-            return Command::PutDocument(NewDocument { content: text.render(), ..document });
-        }
-        let base = self.text();
-        Command::edit_document(&base, &text.splices_from(&base), part, document)
-    }
-
-    /// Returns the number of the base version, or 0 if there is no document.
-    pub fn version(&self) -> u64 {
-        self.current.as_ref().map_or(0, |current| current.version)
-    }
+    Err(unavailable(CONTENTION_TIMEOUT_MESSAGE))
 }
 
 /// Waits until the cluster's storage format supports dividing the configuration into named parts. Until then,

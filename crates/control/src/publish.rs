@@ -31,6 +31,7 @@ use tracing::{error, info, warn};
 use gogate_config::{
     check, check_container_references,
     document::{Document, SecretReferences},
+    problem::Cause,
     references::escape,
 };
 use gogate_http::memory::{Ceiling, Claim};
@@ -330,6 +331,8 @@ impl Publisher {
         if let Ok(ready) = &prepared {
             self.first_leases.wait(&ready.table, &self.proxy.table(), true).await;
         }
+        let prepared =
+            prepared.inspect_err(|failure| self.published.refusals.record(staged.version, failure));
         let report = prepared.map(|ready| self.ready = Some(ready)).map_err(|failure| failure.to_string());
         self.cluster.ready(staged.version, report);
     }
@@ -365,13 +368,17 @@ impl Publisher {
         text: &SharedText,
         parsed: Option<Document>,
     ) -> Result<PreparedDocument, PrepareError> {
-        let claim =
-            async |bytes| Claim::new(bytes).await.map_err(|error| PrepareError::Whole(error.to_string()));
+        let claim = async |bytes| {
+            Claim::new(bytes)
+                .await
+                .map_err(|error| PrepareError::Typed(Cause::OutOfMemory, error.to_string()))
+        };
         let current_bytes = self
             .cluster
             .read(|state| state.documents().stored_current().map_or(0, |current| current.text.len()));
         if text.len() > current_bytes {
-            document_memory::check_fits_as_a_whole(text).map_err(PrepareError::Whole)?;
+            document_memory::check_fits_as_a_whole(text)
+                .map_err(|reason| PrepareError::Typed(Cause::OutOfMemory, reason))?;
         }
         // A document that is already parsed occupies a part of the estimate.
         let divisor = if parsed.is_some() { 2 } else { 1 };

@@ -16,6 +16,7 @@ use tokio::sync::watch;
 
 use crate::{
     degraded_config::FailedPart,
+    refusals::RecentRefusals,
     rollouts::{outline::OutlineCache, recorder::Recorder},
     running_index::RunningIndex,
 };
@@ -31,6 +32,9 @@ pub struct ActiveConfigStatus {
     pub outlines: Arc<OutlineCache>,
     /// The index of the running document.
     pub index: RunningIndex,
+    /// The reasons why this node has refused recent versions.
+    #[doc(hidden)]
+    pub refusals: RecentRefusals,
     pub(super) error: Mutex<String>,
     pub(super) failed_parts: Mutex<Vec<FailedPart>>,
     services: Mutex<ServiceNames>,

@@ -47,10 +47,19 @@ impl IndexedVersion {
         text: &SharedText,
         validation: Validation<'_>,
     ) -> Option<(Vec<TextSplice>, DocumentChange)> {
-        let splices: Vec<_> =
-            text.splices_from(&self.text).into_iter().map(|own| (own.range, own.text)).collect();
+        let splices = self.splices_to(text);
         let change = self.index.change(Some(&splices).filter(|splices| !splices.is_empty())?, validation)?;
         Some((splices, change))
+    }
+
+    fn splices_to(&self, text: &SharedText) -> Vec<TextSplice> {
+        text.splices_from(&self.text).into_iter().map(|own| (own.range, own.text)).collect()
+    }
+
+    /// Returns `text` without the entries of other parts than `part`, at a cost that depends on its differences from the indexed text.
+    /// Returns `None` if `text` must be parsed as a whole. Call it on a blocking thread.
+    pub fn without_other_parts(&self, text: &SharedText, part: &str) -> Option<String> {
+        self.index.spliced_text_without_other_parts(&self.splices_to(text), part)
     }
 
     /// Returns the memory for validating and compiling the change to `text`.

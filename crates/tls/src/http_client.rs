@@ -25,6 +25,8 @@ use tokio::{
     io::{AsyncRead, AsyncWrite},
     task::{JoinSet, spawn_blocking},
 };
+use tokio_rustls::rustls;
+pub use tokio_rustls::rustls::CertificateError;
 
 use self::forward_proxy::ProxyConnector;
 pub use self::forward_proxy::use_forward_proxy;
@@ -58,20 +60,52 @@ pub fn connector(
     })
 }
 
-/// Sends a request and reads a whole response of at most `bytes_max` bytes. The future is boxed, so that hyper's client is
-/// not compiled again in every crate that calls this.
-pub fn fetch(
+/// The reason why a request got no whole response.
+pub struct FetchError {
+    /// The message of the innermost error.
+    pub message: String,
+    /// The reason why the server's certificate was refused, if it was.
+    pub certificate: Option<CertificateError>,
+}
+
+fn certificate_error(error: &(dyn Error + 'static)) -> Option<CertificateError> {
+    if let Some(rustls::Error::InvalidCertificate(reason)) = error.downcast_ref() {
+        return Some(reason.clone());
+    }
+    // The source of an I/O error skips the error that it wraps.
+    match error.downcast_ref().and_then(std::io::Error::get_ref) {
+        Some(wrapped) => certificate_error(wrapped),
+        None => certificate_error(error.source()?),
+    }
+}
+
+/// Sends a request and reads a whole response of at most `bytes_max` bytes.
+pub async fn fetch(
     client: &UrlClient<Full<Bytes>>,
     request: Request<Bytes>,
     bytes_max: usize,
-) -> BoxFuture<'_, Result<Response<Bytes>, String>> {
+) -> Result<Response<Bytes>, String> {
+    fetch_with_cause(client, request, bytes_max).await.map_err(|error| error.message)
+}
+
+/// Like [`fetch`], with the kind of the failure. The future is boxed, so that hyper's client is not compiled again in every crate
+/// that calls this.
+pub fn fetch_with_cause(
+    client: &UrlClient<Full<Bytes>>,
+    request: Request<Bytes>,
+    bytes_max: usize,
+) -> BoxFuture<'_, Result<Response<Bytes>, FetchError>> {
     Box::pin(async move {
         let mut request = request.map(Full::new);
         request
             .headers_mut()
             .insert(USER_AGENT, HeaderValue::from_static(concat!("gogate/", env!("CARGO_PKG_VERSION"))));
-        let (head, body) = client.request(request).await.map_err(|error| root_cause(&error))?.into_parts();
-        Ok(Response::from_parts(head, read_body(body, bytes_max).await?))
+        let failed =
+            |error| FetchError { message: root_cause(&error), certificate: certificate_error(&error) };
+        let (head, body) = client.request(request).await.map_err(failed)?.into_parts();
+        let body =
+            read_body(body, bytes_max).await.map_err(|message| FetchError { message, certificate: None })?;
+        Ok(Response::from_parts(head, body))
     })
 }
 

@@ -6,7 +6,11 @@
 use std::time::Duration;
 
 use gogate_api as api;
-use gogate_cluster::{Backup, ManageError, RestoreOptions, RestoreProgress, RestoreTimeout, state::State};
+use gogate_cluster::{
+    Backup, ManageError, RestoreOptions, RestoreProgress, RestoreTimeout,
+    state::{RestoreReport, State},
+};
+use gogate_consumers::Hour;
 use gogate_control::{backup, state_memory};
 use gogate_http::memory::Ceiling;
 use gogate_site::backup_header::BackupHeader;
@@ -15,14 +19,16 @@ use http::{HeaderValue, StatusCode, header};
 use tokio::time::Instant;
 
 use super::{
+    activation::wait_for_node_states,
     backup_syntax::escape_literal_references,
-    config::wait_for_node_states,
-    restore_report::{FinishedRestore, PreviousState, current_document},
+    restore_losses::RestoreLosses,
+    restore_report::{FinishedRestore, PreviousState, RestoreForecast, current_document},
     site_contents,
 };
 use crate::{
     body::read_body_until,
     call::Request,
+    context::Context,
     error::ApiError,
     invocation::Invocation,
     query::time_left,
@@ -67,6 +73,7 @@ pub(crate) async fn backup(
 pub(crate) async fn restore(
     Request { context, head, query, mut body, .. }: Request<'_>,
 ) -> Result<Response, ApiError> {
+    let is_dry_run = query.flag("dry_run")?;
     let _running = context.cluster.begin_restore();
     let (timeout, mut deadline, force) = (query.timeout()?, query.deadline()?, query.flag("force")?);
     let extends_timeout = head.headers.get(api::EXTEND_TIMEOUT_HEADER).is_some_and(|value| value == "true");
@@ -97,6 +104,12 @@ pub(crate) async fn restore(
     let _memory =
         claim_memory("the backup cannot be restored", state_memory::for_restoring(&contents, encoded_bytes))
             .await?;
+    if is_dry_run {
+        return Ok(json(
+            StatusCode::OK,
+            &preview_restore(context, &contents, revives_withdrawn, after_progress(deadline)).await?,
+        ));
+    }
     let has_sites = sites.is_some() || attached_sites.is_some();
     if let Some(pack) = attached_sites {
         site_contents::store_attached_pack(context, pack).await?;
@@ -125,22 +138,31 @@ pub(crate) async fn restore(
     let is_own_backup = contents.cluster_uuid == context.cluster.status().cluster_uuid;
     let (previous, options) =
         (context.cluster.read(PreviousState::read), RestoreOptions { force, revives_withdrawn });
+    let mut warnings = list_losses(context, &contents).await;
+    let revived = if revives_withdrawn { forecast(context, &contents).await.ok() } else { None };
     let limit = match extends_timeout {
         true => RestoreTimeout::Stall(timeout),
         false => RestoreTimeout::Total(time_left(deadline)),
     };
     let index = context.cluster.restore_with(contents, options, limit).await?;
     deadline = after_progress(deadline);
-    let (report, document) =
-        context.cluster.read(|state| (state.restore_report(index).cloned(), current_document(state)));
+    let (report, document) = context
+        .cluster
+        .read(|state| (state.restore_report(index).cloned().or(revived), current_document(state)));
     let finished = FinishedRestore { previous, is_own_backup, revives_withdrawn, report, document };
     let kept = finished.kept();
-    let warnings = Ceiling::Optional.run_blocking(move || finished.warnings()).await;
-    let warnings =
-        warnings.unwrap_or_else(|error| vec![format!("cannot list the access that was given back: {error}")]);
+    let returned = Ceiling::Optional
+        .run_blocking(move || {
+            finished.audit();
+            finished.warnings()
+        })
+        .await;
+    warnings.extend(
+        returned.unwrap_or_else(|error| vec![format!("cannot list the access that was given back: {error}")]),
+    );
     // Log the warnings too, because the commands of earlier releases do not print them.
     for warning in &warnings {
-        tracing::warn!(index, warning, "a restore may have given access back");
+        tracing::warn!(index, warning, "a restore may have given access back or removed data");
     }
     if has_sites {
         context.sites.wait_for_restored(deadline).await?;
@@ -151,6 +173,40 @@ pub(crate) async fn restore(
     let nodes =
         wait_for_node_states(context, version, deadline.min(Instant::now() + ACTIVATION_TIMEOUT)).await;
     Ok(json(StatusCode::OK, &api::Restored { index, instances, versions, version, nodes, kept, warnings }))
+}
+
+async fn preview_restore(
+    context: &Context,
+    backup: &Backup,
+    revives_withdrawn: bool,
+    deadline: Instant,
+) -> Result<api::Restored, ApiError> {
+    context.cluster.linearizable(time_left(deadline)).await?;
+    let (index, version) = context.cluster.read(|state| (state.index(), state.documents().current_version()));
+    let simulated = FinishedRestore {
+        previous: context.cluster.read(PreviousState::read),
+        is_own_backup: backup.cluster_uuid == context.cluster.status().cluster_uuid,
+        revives_withdrawn,
+        report: Some(forecast(context, backup).await?),
+        document: backup.versions.last().map(|newest| newest.content.clone()),
+    };
+    let (kept, mut warnings) = (simulated.kept(), list_losses(context, backup).await);
+    warnings.extend(
+        run_on_blocking_thread("the documents could not be compared", move || simulated.warnings()).await?,
+    );
+    let (instances, versions) = (backup.instances.len(), backup.versions.len());
+    Ok(api::Restored { index, instances, versions, version, kept, warnings, ..api::Restored::default() })
+}
+
+async fn forecast(context: &Context, backup: &Backup) -> Result<RestoreReport, ApiError> {
+    let forecast = context.cluster.read(|state| RestoreForecast::read(state, backup));
+    Ok(run_on_blocking_thread("the consumers could not be compared", move || forecast.report()).await??)
+}
+
+async fn list_losses(context: &Context, backup: &Backup) -> Vec<String> {
+    let losses = context.cluster.read(|state| RestoreLosses::read(state, backup));
+    let listed = Ceiling::Optional.run_blocking(move || losses.warnings(Hour::at(wall_clock_ms()))).await;
+    listed.unwrap_or_else(|error| vec![format!("cannot list what the restore removes: {error}")])
 }
 
 /// `GET /v1/cluster/restore`

@@ -5,6 +5,7 @@ pub(crate) mod bans;
 pub(crate) mod change;
 pub(crate) mod credits;
 pub(crate) mod export;
+pub(crate) mod import;
 mod input;
 pub(crate) mod keys;
 pub(crate) mod metrics;

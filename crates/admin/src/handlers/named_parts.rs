@@ -6,7 +6,6 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use gogate_api as api;
-use gogate_cluster::state::StoredVersion;
 use gogate_config::{
     check_name,
     named_parts::{DEFAULT_PART, PartPatch},
@@ -17,15 +16,21 @@ use gogate_control::running_index::IndexGuard;
 use serde::Deserialize;
 
 use super::{
-    config::{DocumentText, roll_back_document, version_not_found},
+    change::{Change, Content, OldPart, PartSource, WholeSource, part_not_found_error},
+    config::{DocumentText, version_not_found},
     generated_part,
-    part_change::{PartChange, PartSource, part_not_found_error, stored_versions},
-    returning_credentials,
     review::{Proposal, is_reviewer, review},
 };
 use crate::{
-    auth::Caller, body::parse, context::Context, error::ApiError, invocation::Invocation,
-    once::IdempotencyKey, time::rfc3339,
+    auth::Caller,
+    body::parse,
+    context::Context,
+    error::ApiError,
+    invocation::Invocation,
+    once::IdempotencyKey,
+    part_versions::{NotedVersion, TextForm, newest_text_with_same_part, stored_versions},
+    time::rfc3339,
+    trial_options::BRIEF,
 };
 
 /// The body of `PATCH /v1/config/parts/{part}`.
@@ -44,7 +49,7 @@ pub(crate) struct WritablePart(Arc<str>);
 /// `GET /v1/config/parts`
 pub(crate) async fn list(call: Invocation<'_>) -> Result<Vec<api::NamedPart>, ApiError> {
     call.ensure_consistent().await?;
-    let versions = stored_versions(call.context);
+    let versions = stored_versions(&call.context.cluster);
     let indexed = index_of_newest(call.context, &versions).await;
     let parts = call.context.part_versions.latest(versions, indexed).await?;
     let parts = parts.into_iter().map(|(name, (version, entries))| {
@@ -72,16 +77,20 @@ pub(crate) async fn get(
         let content = generated_part::text(context, secrets).await?.into();
         return Ok(DocumentText { content, version, has_secrets: secrets });
     }
-    let mut versions = stored_versions(context);
-    if let Some(wanted) = wanted {
-        versions.retain(|versions| versions.version <= wanted);
-        versions
-            .first()
-            .filter(|versions| versions.version == wanted)
-            .ok_or_else(|| version_not_found(wanted))?;
-    }
+    let versions = stored_versions(&context.cluster);
     let indexed = index_of_newest(context, &versions).await;
-    let found = context.part_versions.text(versions, part.clone(), secrets, indexed).await?;
+    if let Some(wanted) = wanted.filter(|wanted| versions.iter().all(|own| own.stored.version != *wanted)) {
+        return Err(version_not_found(wanted));
+    }
+    let form = match (secrets, call.has_flag_header(&BRIEF)) {
+        (true, _) => TextForm::WithSecrets,
+        (false, true) => TextForm::Brief,
+        (false, false) => TextForm::Redacted,
+    };
+    let found = context
+        .part_versions
+        .text(versions, (part.clone(), wanted.unwrap_or(u64::MAX)), form, indexed)
+        .await?;
     let (version, text) = found.ok_or_else(|| part_not_found_error(&part))?;
     Ok(DocumentText { content: text.into(), version, has_secrets: secrets })
 }
@@ -93,16 +102,14 @@ pub(crate) async fn put(
     body: &[u8],
     is_dry_run: bool,
 ) -> Result<api::Applied, ApiError> {
-    let Invocation { deadline, .. } = call;
     if is_reviewer(call) {
         return review(call, Proposal::Part(part.to_string()), body, is_dry_run).await;
     }
-    let if_match = call.expected_version()?;
     let text = PartSource::Submitted(
         gogate_config::text(body).map_err(|problem| ApiError::Invalid(vec![problem]))?.into(),
     );
     let once = call.idempotency_key(body)?;
-    PartChange { part, text, if_match, once, is_dry_run, deadline }.apply(call).await
+    Change { content: Content::Part(part, text), once, is_dry_run }.apply(call).await
 }
 
 /// `PATCH /v1/config/parts/{part}`
@@ -125,9 +132,8 @@ pub(crate) async fn patch(
         memory_bytes: document_memory::for_compiling(&set),
         has_marks: set.contains(gogate_config::MARK),
     };
-    let (if_match, once) = (call.expected_version()?, call.idempotency_key(body)?);
-    let mut result =
-        PartChange { part, text, if_match, once, is_dry_run, deadline: call.deadline }.apply(call).await;
+    let once = call.idempotency_key(body)?;
+    let mut result = Change { content: Content::Part(part, text), once, is_dry_run }.apply(call).await;
     if let Err(ApiError::Invalid(problems)) = &mut result {
         // The positions refer to the text of the patched part, which the caller does not have.
         problems.iter_mut().for_each(|problem| (problem.line, problem.column) = (0, 0));
@@ -141,50 +147,38 @@ pub(crate) async fn delete(
     part: &str,
     is_dry_run: bool,
 ) -> Result<api::Applied, ApiError> {
-    let Invocation { caller, deadline, .. } = call;
-    let WritablePart(part) = WritablePart::new(caller, part)?;
+    let WritablePart(part) = WritablePart::new(call.caller, part)?;
     if &*part == DEFAULT_PART {
         return Err(ApiError::Refused(format!("the part `{DEFAULT_PART}` cannot be removed: replace it")));
     }
-    let (if_match, once) = (call.expected_version()?, call.idempotency_key(&[])?);
-    PartChange { part, text: PartSource::Removed, if_match, once, is_dry_run, deadline }.apply(call).await
+    Change { content: Content::Part(part, PartSource::Removed), once: call.idempotency_key(&[])?, is_dry_run }
+        .apply(call)
+        .await
 }
 
 /// `POST /v1/config/rollback`. Rolls back one part or the whole document.
 pub(crate) async fn rollback(
     call: Invocation<'_>,
-    request: api::Rollback,
+    api::Rollback { version, part }: api::Rollback,
     once: Option<IdempotencyKey>,
+    is_dry_run: bool,
 ) -> Result<api::Applied, ApiError> {
-    let mut applied = roll_back_document_or_part(call, request, once).await?;
-    if applied.changed
-        && let Some(warning) = returning_credentials::rollback_warning(call.context, applied.version).await
-    {
-        applied.credentials_warning = warning;
-    }
-    Ok(applied)
-}
-
-async fn roll_back_document_or_part(
-    call: Invocation<'_>,
-    api::Rollback { version: to, part }: api::Rollback,
-    once: Option<IdempotencyKey>,
-) -> Result<api::Applied, ApiError> {
-    let Invocation { context, caller, deadline, .. } = call;
-    let if_match = call.expected_version()?;
-    caller.check_may_change_part(part.as_deref())?;
-    let Some(part) = part else {
-        return roll_back_document(context, caller, to, if_match, once, deadline).await;
+    call.caller.check_may_change_part(part.as_deref())?;
+    let content = match part.as_deref().map(parse_part_name).transpose()? {
+        None => Content::Whole(WholeSource::FromVersion(version)),
+        Some(part) => {
+            call.ensure_consistent().await?;
+            let text = newest_text_with_same_part(&stored_versions(&call.context.cluster), version, &part);
+            Content::Part(
+                part,
+                PartSource::FromVersion(OldPart {
+                    version,
+                    text: text.ok_or_else(|| version_not_found(version))?,
+                }),
+            )
+        }
     };
-    let part = parse_part_name(&part)?;
-    call.ensure_consistent().await?;
-    let old = context
-        .cluster
-        .read(|state| state.documents().stored(to).cloned())
-        .ok_or_else(|| version_not_found(to))?;
-    PartChange { part, text: PartSource::FromVersion(old), if_match, once, is_dry_run: false, deadline }
-        .apply(call)
-        .await
+    Change { content, once, is_dry_run }.apply(call).await
 }
 
 fn parse_part_name(name: &str) -> Result<Arc<str>, ApiError> {
@@ -193,8 +187,8 @@ fn parse_part_name(name: &str) -> Result<Arc<str>, ApiError> {
 }
 
 /// Returns the index of the first of the `versions`, if this node runs that version.
-async fn index_of_newest(context: &Context, versions: &[Arc<StoredVersion>]) -> Option<IndexGuard> {
-    context.published.index.of(versions.first()?).await
+async fn index_of_newest(context: &Context, versions: &[NotedVersion]) -> Option<IndexGuard> {
+    context.published.index.of(&versions.first()?.stored).await
 }
 
 impl WritablePart {

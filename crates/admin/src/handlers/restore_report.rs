@@ -3,9 +3,18 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use gogate_api as api;
-use gogate_cluster::state::{RestoreReport, State, WITHDRAWALS_SINCE};
-use gogate_config::{check, document::Document};
-use gogate_consumers::Tally;
+use gogate_cluster::{
+    Backup,
+    state::{RestoreReport, State, WITHDRAWALS_SINCE},
+};
+use gogate_config::{
+    access::summarize,
+    check,
+    document::{Document, generated::GeneratedPart},
+};
+use gogate_consumers::{Catalog, ConsumerRefusal, ConsumerState, Removals, Tally};
+use gogate_control::change::Versions;
+use gogate_telemetry::AUDIT;
 
 const OTHER_CLUSTER_WARNING: &str = "this cluster cannot know what the original cluster withdrew after the backup: repeat \
     those revocations, bans, deletions and changes of secrets, because the keys and consumers of the backup are valid again";
@@ -34,7 +43,7 @@ impl PreviousState {
     }
 }
 
-/// The facts about a finished restore.
+/// The facts about a restore that has finished, or that a dry run has simulated.
 pub(super) struct FinishedRestore {
     pub(super) previous: PreviousState,
     pub(super) is_own_backup: bool,
@@ -47,8 +56,37 @@ pub(super) fn current_document(state: &State) -> Option<Arc<str>> {
     state.documents().current().map(|version| version.content.clone())
 }
 
+/// What is needed to predict the report of a restore. The copies share their memory with the state.
+pub(super) struct RestoreForecast {
+    consumers: ConsumerState,
+    removals: Removals,
+    backup: Catalog,
+}
+
+impl RestoreForecast {
+    pub(super) fn read(state: &State, backup: &Backup) -> Self {
+        Self {
+            consumers: state.consumers().clone(),
+            removals: state.consumer_removals().clone(),
+            backup: backup.consumers.clone(),
+        }
+    }
+
+    /// Returns the report about consumers, keys and bans for a restore that keeps withdrawals. Call it on a blocking thread.
+    pub(super) fn report(mut self) -> Result<RestoreReport, ConsumerRefusal> {
+        self.consumers.discard_restore();
+        self.consumers.buffer_restored(self.backup.restore_items().collect())?;
+        let consumers = self.consumers.finish_restore_keeping_withdrawals(&mut self.removals, false)?;
+        Ok(RestoreReport { consumers, ..RestoreReport::default() })
+    }
+}
+
 impl FinishedRestore {
     pub(super) fn kept(&self) -> Vec<api::KeptWithdrawals> {
+        if self.revives_withdrawn { Vec::new() } else { self.withdrawals() }
+    }
+
+    fn withdrawals(&self) -> Vec<api::KeptWithdrawals> {
         let Some(RestoreReport { consumers, replaced_secrets, deleted_secrets, .. }) = &self.report else {
             return Vec::new();
         };
@@ -79,8 +117,20 @@ impl FinishedRestore {
             return warnings;
         }
         match &self.report {
+            _ if self.revives_withdrawn => {
+                warnings.push(REVIVAL_WARNING.to_owned());
+                warnings.extend(self.withdrawals().iter().map(
+                    |api::KeptWithdrawals { kind, count, examples, .. }| {
+                        format!(
+                            "the restore undoes these withdrawals ({}): {}",
+                            kind.replace('_', " "),
+                            api::list_examples(*count, examples)
+                        )
+                    },
+                ));
+                warnings.extend(self.report.iter().flat_map(report_warnings));
+            }
             Some(report) => warnings.extend(report_warnings(report)),
-            None if self.revives_withdrawn => warnings.push(REVIVAL_WARNING.to_owned()),
             None if self.previous.format < WITHDRAWALS_SINCE => warnings.push(OLD_FORMAT_WARNING.to_owned()),
             None => warnings.push(NO_REPORT_WARNING.to_owned()),
         }
@@ -88,6 +138,15 @@ impl FinishedRestore {
             self.previous.document.as_deref().filter(|text| self.document.as_deref() != Some(*text));
         warnings.extend(replaced.map(|text| document_warning(text, self.document.as_deref())));
         warnings
+    }
+
+    /// Writes the access that the restored document opens to the audit log. Call it on a blocking thread.
+    pub(super) fn audit(&self) {
+        let Some(texts) = self.previous.document.clone().zip(self.document.clone()) else { return };
+        let openings = Versions::new(texts.into(), None).compare_access(&GeneratedPart::default()).openings;
+        if !openings.is_empty() {
+            tracing::info!(target: AUDIT, opens = summarize(&openings), source = "restore", "audit: a change opens access");
+        }
     }
 }
 

@@ -6,7 +6,9 @@
 use gogate_api as api;
 use gogate_cluster::state::Refusal;
 use gogate_config::{
-    Problem, check,
+    Problem,
+    access::find_openings,
+    check,
     document::Document,
     named_parts::{Rights, keep_parts, refuse_empty, replace_part, text_of_part},
     problem::PROBLEMS_MAX,
@@ -17,7 +19,11 @@ use gogate_control::{
 };
 use tokio::{sync::Mutex, time::timeout_at};
 
-use crate::{body::parse, error::ApiError, invocation::Invocation, work::run_with_memory};
+use super::openings;
+use crate::{
+    body::parse, error::ApiError, invocation::Invocation, part_versions::stored_versions,
+    work::run_with_memory,
+};
 
 /// The meaning of the request's body.
 pub(super) enum Proposal {
@@ -74,15 +80,29 @@ pub(super) async fn review(
             gogate_config::check_key_formats(&text, current, format).map_err(ApiError::Refused)?;
             check_secrets_exist(&document, &stored)?;
             let before = check::stored_document(&gogate_config::with_stand_ins(current)).ok();
+            let mut opens = before
+                .as_ref()
+                .filter(|_| changed)
+                .map(|(before, _)| find_openings(before, &document))
+                .unwrap_or_default();
+            // Stand-ins cannot show whether two credentials are equal.
+            opens.retain(|opening| opening.credential().is_none());
             let impact = before.map(|(before, _)| {
                 samples
                     .preview([before.clone(), if changed { document } else { before }], &generated, |_| false)
             });
-            Ok((changed, impact))
+            Ok((changed, impact, opens))
         },
     );
-    let (changed, impact) = reviewed.await??;
-    Ok(api::Applied { version, dry_run: true, changed, impact, ..api::Applied::default() })
+    let (changed, impact, opens) = reviewed.await??;
+    Ok(api::Applied {
+        version,
+        dry_run: true,
+        changed,
+        impact,
+        opens: openings::check(call, &opens)?,
+        ..api::Applied::default()
+    })
 }
 
 async fn check_precondition(call: Invocation<'_>, proposal: &Proposal, current: u64) -> Result<(), ApiError> {
@@ -90,8 +110,7 @@ async fn check_precondition(call: Invocation<'_>, proposal: &Proposal, current: 
         return Ok(());
     };
     if let Proposal::Part(part) = proposal {
-        let versions =
-            call.context.cluster.read(|state| state.documents().history().rev().cloned().collect());
+        let versions = stored_versions(&call.context.cluster);
         if call.context.part_versions.is_unchanged(versions, part.as_str().into(), expected).await? {
             return Ok(());
         }

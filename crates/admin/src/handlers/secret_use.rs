@@ -3,57 +3,55 @@
 use std::sync::Arc;
 
 use gogate_config::{
-    Problem, check,
+    Problem,
     document::{Document, SecretReference},
     references::SecretDestinations,
     tokens::Role,
 };
-use gogate_control::{compile, secrets::stored::StoredSecrets};
+use gogate_control::{change::Versions, compile, secrets::stored::StoredSecrets};
+use gogate_proxy::RoutingTable;
 
-use crate::{auth::Caller, context::Context, error::ApiError, work::run_on_blocking_thread};
+use crate::{auth::Caller, context::Context, error::ApiError};
 
-/// Checks the references of the whole document `content`, which is about to replace the current one. This node must
-/// have caught up with the leader.
-pub(super) async fn check(context: &Context, caller: &Caller, content: &Arc<str>) -> Result<(), ApiError> {
-    check_against(context, caller, None, content).await
+/// What the check of a new version's references needs from the node. The node must have caught up with the leader.
+pub(super) struct SecretUse {
+    store: StoredSecrets,
+    running: Arc<RoutingTable>,
+    /// While references are literal text, each node refuses a document that adds one.
+    has_literal_references: bool,
 }
 
-/// Like [`check()`], but `content` replaces the document `before` if that is given.
-pub(super) async fn check_against(
-    context: &Context,
-    caller: &Caller,
-    before: Option<Arc<str>>,
-    content: &Arc<str>,
-) -> Result<(), ApiError> {
-    // YAML can also spell a reference with backslash escapes.
-    if !content.contains("${") && !content.contains('\\') {
-        return Ok(());
+impl SecretUse {
+    pub(super) fn new(context: &Context) -> Self {
+        let has_literal_references = context.cluster.read(|state| state.has_literal_references());
+        Self { store: context.stored_secrets(), running: context.proxy.table(), has_literal_references }
     }
-    // While references are literal text, each node refuses a document that adds one.
-    if context.cluster.read(|state| state.has_literal_references()) {
-        return Ok(());
-    }
-    let current = context.cluster.read(|state| state.documents().stored_current().cloned());
-    let (store, caller, content) = (context.stored_secrets(), caller.clone(), content.clone());
-    let running = context.proxy.table();
-    let checked = run_on_blocking_thread("the secrets of the document could not be checked", move || {
-        let (document, _) = store.resolve(&content).map_err(ApiError::Invalid)?;
+
+    /// Checks the references of the new version. Call it on a blocking thread.
+    pub(super) fn check(&self, caller: &Caller, versions: &Versions) -> Result<(), ApiError> {
+        let (Self { store, running, has_literal_references }, content) = (self, versions.text_after());
+        // YAML can also spell a reference with backslash escapes.
+        let has_no_references =
+            *has_literal_references || (!content.contains("${") && !content.contains('\\'));
+        // Validation never resolves the references of a caller with restrictions.
+        if has_no_references || versions.has_resolved_secrets() {
+            return Ok(());
+        }
+        let (document, _) = store.resolve(content).map_err(ApiError::Invalid)?;
         if document.secrets.0.is_empty() {
             return Ok(());
         }
         // Permissions come first, because the other errors describe the value.
-        if !is_unrestricted(&caller) {
-            let current = before.or_else(|| Some(current?.text.render())).unwrap_or_default();
-            authorize(&caller, &store, &current, &SecretDestinations::new(&content, &document))?;
+        if !is_unrestricted(caller) {
+            authorize(caller, store, versions, &SecretDestinations::new(content, &document))?;
         }
         let problems: Vec<_> =
             document.secrets.unresolved().map(|(own, reason)| own.problem(reason)).collect();
         if !problems.is_empty() {
             return Err(ApiError::Invalid(problems));
         }
-        compile::ensure_changes_compile(document, &running).map(drop).map_err(ApiError::Invalid)
-    });
-    checked.await?
+        compile::ensure_changes_compile(document, running).map(drop).map_err(ApiError::Invalid)
+    }
 }
 
 /// Returns whether the caller may use any secret anywhere.
@@ -64,11 +62,11 @@ pub(super) fn is_unrestricted(caller: &Caller) -> bool {
 fn authorize(
     caller: &Caller,
     store: &StoredSecrets,
-    current: &str,
+    versions: &Versions,
     new: &SecretDestinations<'_>,
 ) -> Result<(), ApiError> {
-    let (document, _) = check::stored_document(current).unwrap_or_default();
-    let old = SecretDestinations::new(current, &document);
+    let empty = Document::default();
+    let old = SecretDestinations::new(versions.text_before(), versions.before().unwrap_or(&empty));
     if let Some(reference) = new.redirected_since(&old) {
         return Err(caller.permission_denied_error(&format!(
             "{} sends the secret `{}` out of the gateway, so only the role admin may add that reference or change \

@@ -5,8 +5,8 @@ use futures_util::future::join_all;
 use gogate_api as api;
 use gogate_cluster::state::Table;
 use gogate_config::{
-    Problem, check_name,
-    document::{DEFAULT_PART, FileSource, Files},
+    Problem, check, check_name,
+    document::{Action, DEFAULT_PART, FileSource, Files},
     problem::shown,
 };
 use gogate_control::{
@@ -25,10 +25,7 @@ use gogate_site::{
 use gogate_telemetry::clock::wall_clock_ms;
 use http::StatusCode;
 
-use super::{
-    file_access::file_routes,
-    site_contents::{receive_pack, store_error},
-};
+use super::site_contents::{receive_pack, store_error};
 use crate::{
     body::read_body,
     call::Request,
@@ -236,6 +233,20 @@ async fn routes_serving(call: Invocation<'_>, site: &str) -> Result<Vec<(String,
     .await??;
     let source = FileSource::Site(site.into());
     Ok(routes.into_iter().filter(|(_, files)| files.source == source).collect())
+}
+
+/// Returns the name and the settings of each `files` route of a whole document.
+fn file_routes(document: &str) -> Result<Vec<(String, Files)>, ApiError> {
+    // Avoid parsing most documents. YAML can also spell a key with backslash escapes.
+    if !document.contains("files") && !document.contains('\\') {
+        return Ok(Vec::new());
+    }
+    let (document, _) = check::stored_document(document).map_err(ApiError::Invalid)?;
+    let routes = document.routes.into_iter().filter_map(|route| match route.action {
+        Action::Files(files) => Some((route.name, *files)),
+        _ => None,
+    });
+    Ok(routes.collect())
 }
 
 async fn read_manifest(request: Request<'_>) -> Result<Manifest, ApiError> {

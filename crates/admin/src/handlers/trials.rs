@@ -4,13 +4,16 @@ use std::sync::Arc;
 
 use gogate_api as api;
 use gogate_cluster::state::{
-    Cause, Command, Decision, Outcome, ROLLOUTS_SINCE, RolloutStep, SharedText, TrialTerms, Verdict,
+    Cause, Command, Decision, Outcome, ROLLOUTS_SINCE, RolloutStep, TrialTerms, Verdict,
 };
 use gogate_config::named_parts::DEFAULT_PART;
-use gogate_control::rollouts::{
-    measurements::Measurements,
-    outline::Outline,
-    trials::{ActiveTrial, active_trials},
+use gogate_control::{
+    change::NewText,
+    rollouts::{
+        measurements::Measurements,
+        outline::Outline,
+        trials::{ActiveTrial, active_trials},
+    },
 };
 use gogate_telemetry::clock::wall_clock_ms;
 
@@ -20,12 +23,12 @@ use crate::{
     trial_options::TrialOptions, work::run_on_blocking_thread,
 };
 
-/// Extends a `command` that stages `text`, so that the version is on trial if the caller has requested that. The trial
-/// covers `part`, or else the parts that differ from the version `expected`.
+/// Extends a `command` that stages `new`, so that the version is on trial if the caller has requested that. The trial
+/// covers `part`, or else the parts that differ from the base version.
 pub(super) async fn with_trial(
     call: Invocation<'_>,
     part: Option<Arc<str>>,
-    (expected, text): (Option<u64>, SharedText),
+    new: &NewText,
     command: Command,
 ) -> Result<Command, ApiError> {
     if !call.trial.is_requested() {
@@ -39,7 +42,7 @@ pub(super) async fn with_trial(
     for decision in superseded {
         cluster.propose(Command::EndTrial(decision), time_left(call.deadline)).await?;
     }
-    let base = cluster.read(|state| state.documents().stored(expected?).cloned());
+    let (base, text) = (new.base.current.clone(), new.text.clone());
     let measurements = Measurements::gather(cluster).await;
     let TrialOptions { confirm_within_ms, watch_ms } = call.trial;
     let terms =

@@ -30,7 +30,7 @@ use crate::{
         boolean_parameter, duration_parameter, header_parameter, integer_parameter, path_parameter,
         repeatable_string_parameter, string_parameter,
     },
-    trial_options::{CONFIRM_WITHIN, IMPACT, WATCH},
+    trial_options::{BRIEF, CONFIRM_WITHIN, DENY_OPENING, IMPACT, WATCH},
 };
 
 const INSTANCE_ID: Parameter = path_parameter("id", "The id of the instance.")
@@ -289,6 +289,7 @@ pub static CALLS: &[Call] = &[
             CONFIRM_WITHIN,
             WATCH,
             IMPACT,
+            DENY_OPENING,
         ])
         .with_body(DOCUMENT_BODY)
         .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
@@ -307,6 +308,7 @@ pub static CALLS: &[Call] = &[
             CONFIRM_WITHIN,
             WATCH,
             IMPACT,
+            DENY_OPENING,
         ])
         .with_body(MERGE_PATCH_BODY)
         .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
@@ -325,6 +327,7 @@ pub static CALLS: &[Call] = &[
             integer_parameter("version", "As in this version of the document; the current one by default."),
             boolean_parameter("secrets", "Include secrets. Requires the role `admin`."),
             STALE_READ_PARAMETER,
+            BRIEF,
             TIMEOUT_PARAMETER,
         ])
         .with_responses(&[success_with_content_types::<AnyObject>(
@@ -350,6 +353,7 @@ pub static CALLS: &[Call] = &[
             CONFIRM_WITHIN,
             WATCH,
             IMPACT,
+            DENY_OPENING,
         ])
         .with_body(DOCUMENT_BODY)
         .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
@@ -362,7 +366,7 @@ pub static CALLS: &[Call] = &[
             "`set` is a document with the entries to add or replace, and `remove` lists names by section. \
              `before` maps a route of `set` to the route that follows it. Other new routes are appended.",
         )
-        .with_parameters(&[PART_NAME, DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE, CONFIRM_WITHIN, WATCH, IMPACT])
+        .with_parameters(&[PART_NAME, DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE, CONFIRM_WITHIN, WATCH, IMPACT, DENY_OPENING])
         .with_body(PART_PATCH_BODY)
         .with_responses(&[json_success::<api::Applied>(200, "Active on every reachable node.")
             .with_headers(VERSION_HEADERS)])
@@ -380,6 +384,7 @@ pub static CALLS: &[Call] = &[
             CONFIRM_WITHIN,
             WATCH,
             IMPACT,
+            DENY_OPENING,
         ])
         .with_responses(&[json_success::<api::Applied>(200, "Removed on every reachable node.")
             .with_headers(VERSION_HEADERS)])
@@ -429,6 +434,7 @@ pub static CALLS: &[Call] = &[
         .named("config", "listVersions", "The versions that are kept, newest first")
         .with_parameters(&[
             string_parameter("part", "Only versions that changed this part."),
+            BRIEF,
             STALE_READ_PARAMETER,
             TIMEOUT_PARAMETER,
         ])
@@ -467,7 +473,7 @@ pub static CALLS: &[Call] = &[
     rollout_calls::RETRY_CANARY,
     post("/v1/config/rollback", Some(Write), |call| Box::pin(http_adapters::roll_back_config(call)))
         .named("config", "rollBack", "Apply an earlier version again")
-        .with_parameters(&[TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE])
+        .with_parameters(&[DRY_RUN, TIMEOUT_PARAMETER, IF_MATCH, IDEMPOTENCY_KEY, MESSAGE, DENY_OPENING])
         .with_body(json_request_body::<api::Rollback>())
         .with_responses(&[json_success::<api::Applied>(200, "It is a new version with the old content.")
             .with_headers(VERSION_HEADERS)])
@@ -742,6 +748,7 @@ pub static CALLS: &[Call] = &[
     post("/v1/cluster/restore", Some(Admin), |call| Box::pin(backup::restore(call)))
         .named("cluster", "restore", "Restore a backup, and keep withdrawn access withdrawn")
         .with_parameters(&[
+            boolean_parameter("dry_run", "List what the restore would remove and open, without restoring anything."),
             boolean_parameter("force", "Replace the contents of a cluster that is not empty."),
             boolean_parameter(
                 "without_secrets",

@@ -54,7 +54,13 @@ pub(super) const LIST_CONSUMERS: Call =
 pub(super) const IMPORT_CONSUMERS: Call =
     post("/v1/consumers", Some(Consumers), |call| Box::pin(http::import_consumers(call)))
         .named(CONSUMERS_TAG, "importConsumers", "Create or change many consumers, with their existing keys")
-        .with_parameters(&[TIMEOUT_PARAMETER, IDEMPOTENCY_KEY])
+        .with_parameters(&[
+            boolean_parameter("dry_run", "Report the result without importing anything."),
+            boolean_parameter("keep_metadata", "Keep the metadata that the import does not mention."),
+            boolean_parameter("skip_deleted", "Leave out the consumers that have been deleted."),
+            TIMEOUT_PARAMETER,
+            IDEMPOTENCY_KEY,
+        ])
         .with_body(json_request_body::<api::ConsumerImport>())
         .with_responses(&[json_success::<api::ImportSummary>(200, "Every live node accepts the keys.")
             .with_headers(UNREACHED)])

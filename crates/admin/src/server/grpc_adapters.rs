@@ -14,7 +14,7 @@ use crate::{
     error::ApiError,
     grpc::{self, unary_reply},
     handlers::{
-        backup, budgets, cache, certificates, cluster,
+        activation, backup, budgets, cache, certificates, cluster,
         config::{self, DocumentText},
         disabled, instance_sets, members,
         named_parts::{self, WritablePart},
@@ -194,7 +194,8 @@ pub(super) async fn diff_config_versions(request: GrpcRequest<'_>) -> Result<Res
 pub(super) async fn document_status(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let v1::ConfigStatusRequest { wait, stale } = request.decode_message()?;
     let status =
-        config::status(request.into_invocation().with_stale(stale), check_fits_i64("wait", wait)?).await?;
+        activation::status(request.into_invocation().with_stale(stale), check_fits_i64("wait", wait)?)
+            .await?;
     Ok(unary_reply(&status.into_proto()))
 }
 
@@ -204,7 +205,7 @@ pub(super) async fn roll_back_config(request: GrpcRequest<'_>) -> Result<Respons
     let call = request.into_invocation().with_if_version(decoded.if_version);
     let (message, rollback) = (decoded.message.clone(), api::Rollback::from_proto(decoded));
     let once = call.idempotency_key(&idempotency_fingerprint(&rollback))?;
-    let change = named_parts::rollback(call, rollback, once);
+    let change = named_parts::rollback(call, rollback, once, false);
     with_message(call, &message, change).await.map(config_applied_reply)
 }
 

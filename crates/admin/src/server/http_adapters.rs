@@ -14,7 +14,7 @@ use crate::{
     call::Request,
     error::ApiError,
     handlers::{
-        backup, budgets, cache, certificates, cluster,
+        activation, backup, budgets, cache, certificates, cluster,
         config::{self, DocumentText},
         disabled, instance_sets, instances, members,
         named_parts::{self, WritablePart},
@@ -161,14 +161,14 @@ pub(super) async fn diff_config_versions(request: Request<'_>) -> Result<Respons
 }
 
 pub(super) async fn document_status(request: Request<'_>) -> Result<Response, ApiError> {
-    ok_json(&config::status(request.invocation, request.query.number("wait")?).await?)
+    ok_json(&activation::status(request.invocation, request.query.number("wait")?).await?)
 }
 
 pub(super) async fn roll_back_config(request: Request<'_>) -> Result<Response, ApiError> {
     let call = request.invocation;
     let body = read_body(request.body, SMALL_BODY_BYTES_MAX, call.deadline).await?;
     let once = call.idempotency_key(&body)?;
-    let change = named_parts::rollback(call, parse_request(&body)?, once);
+    let change = named_parts::rollback(call, parse_request(&body)?, once, request.query.flag("dry_run")?);
     run_config_change(request.invocation, &request.query, change).await
 }
 
@@ -260,6 +260,7 @@ async fn run_config_change(
 ) -> Result<Response, ApiError> {
     let applied = &with_message(call, &query.get("message")?.unwrap_or_default(), change).await?;
     ok_json(applied).map(|response| {
+        let response = with_warning(response, config::gateway_file_warning(call.context, applied));
         if applied.dry_run { response } else { with_version_headers(response, applied.version) }
     })
 }

@@ -22,7 +22,7 @@ use super::{
         },
         password::{self, PasswordHash},
         percent::hex_byte,
-        problem::{Refusal, shown},
+        problem::{Refusal, on_line, shown},
         spec_value::Credential,
         table::{Map, Table, open, secret, secret_query, section},
     },
@@ -283,7 +283,7 @@ fn parse_api_key_list(field: &Field<'_>) -> Option<Vec<(String, [u8; 32])>> {
         }
         let Some(ApiKeyItem { name, sha256 }) = ApiKeyItem::of(&item) else { continue };
         if let Some(line) = lines.insert(sha256, item.node.place.line) {
-            let problem = format!("this key is there already, on line {line}");
+            let problem = format!("this key is there already{}", on_line(", ", line));
             item.problem(problem, Some("keep one of them".into()));
         }
         keys.push((name, sha256));

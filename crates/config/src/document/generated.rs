@@ -75,7 +75,7 @@ fn parse_section<T>(
     let top = Field { node: &node, path: String::new(), report: &report }.section(Document::keys());
     let parsed = top.map(|top| parse(&top));
     match report.into_problems().first() {
-        Some(first) => Err(first.problem.replace(" on line 0", "")),
+        Some(first) => Err(first.problem.clone()),
         None => parsed.ok_or_else(String::new),
     }
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::{
-    super::{field::Field, path_regex, value_regex::ValueRegex},
+    super::{field::Field, path_regex, problem::on_line, value_regex::ValueRegex},
     route_match::{Hosts, Match, PathPattern, Wanted},
 };
 
@@ -49,7 +49,7 @@ pub(super) fn report_unreachable_routes(routes: &[Route<'_>], listeners: usize) 
     for (place, route) in routes.iter().enumerate() {
         by_path.entry((route.matches.hosts(), &route.matches.path)).or_default().push(place);
     }
-    let line = |place: usize| routes[place].field.node.place.line;
+    let line = |place: usize| on_line(" ", routes[place].field.node.place.line);
     let mut left = ROUTE_COMPARISONS_MAX;
     for (place, route) in routes.iter().enumerate() {
         match same.entry(MatchKey::from_route(route, listeners)) {
@@ -57,7 +57,7 @@ pub(super) fn report_unreachable_routes(routes: &[Route<'_>], listeners: usize) 
                 let (name, other) = (route.name, *other.get());
                 let (other, line) = (routes[other].name, line(other));
                 route.field.problem(
-                    format!("route `{name}` matches exactly what route `{other}` on line {line} matches"),
+                    format!("route `{name}` matches exactly what route `{other}`{line} matches"),
                     Some("remove one, or change its match".into()),
                 );
                 continue;
@@ -91,9 +91,7 @@ pub(super) fn report_unreachable_routes(routes: &[Route<'_>], listeners: usize) 
                 _ => format!("put it before `{name}`, or remove it"),
             };
             route.field.problem_unless_stored(
-                format!(
-                    "no request reaches this route: route `{name}` on line {line} takes all of them before"
-                ),
+                format!("no request reaches this route: route `{name}`{line} takes all of them before"),
                 Some(suggestion),
             );
         }

@@ -16,6 +16,7 @@ use super::{
             BOOLEAN, LISTEN, NAME, TIMEOUT, deferred, fn_parser, integer_range, keywords, list, name_schema,
             validated,
         },
+        problem::on_line,
         table::{Map, Table, open, section},
     },
     budget::{Budget, check_budget_reference},
@@ -261,7 +262,7 @@ pub(crate) fn parse_listeners(
             && let Some((other, line)) = transports.iter().copied().find_map(&mut take)
         {
             field.problem(
-                format!("{address} is the address of listener `{other}` on line {line} already"),
+                format!("{address} is the address of listener `{other}`{} already", on_line(" ", line)),
                 Some("give it an address of its own".into()),
             );
         }

@@ -16,6 +16,14 @@ pub struct PolicyEffects {
     pub changes_request_headers: bool,
     /// Whether the policy may give each request its own path and headers, for reasons that the gateway cannot see.
     pub rewrites_each_request: bool,
+    /// Whether the policy's own settings give values to request headers that the author chooses.
+    pub(crate) sets_chosen_headers: bool,
+    /// Whether the service that the policy consults may set any request header.
+    pub(crate) lets_service_set_headers: bool,
+    /// Whether the policy chooses the `Host` that the service which it consults receives.
+    pub(crate) chooses_consulted_host: bool,
+    /// The key by which the policy affects the consumers or hosts of other teams, if it has such a key.
+    pub(crate) key_affecting_others: Option<&'static str>,
     /// Whether the policy may read the request body before the service does.
     pub reads_body: bool,
     /// Whether the policy may change the headers of a service's response.
@@ -32,6 +40,10 @@ const NONE: PolicyEffects = PolicyEffects {
     changes_target: false,
     changes_request_headers: false,
     rewrites_each_request: false,
+    sets_chosen_headers: false,
+    lets_service_set_headers: false,
+    chooses_consulted_host: false,
+    key_affecting_others: None,
     reads_body: false,
     changes_response_headers: false,
     changes_response_body: false,
@@ -48,16 +60,31 @@ impl PolicyKind {
     pub fn effects(&self) -> PolicyEffects {
         // This match has no wildcard arm, so that a new kind must declare its effects.
         match self {
-            Self::Jwt(_) | Self::ApiKey(_) | Self::BasicAuth(_) | Self::Oidc(_) | Self::ForwardAuth(_) => {
-                AUTHENTICATION
+            Self::ApiKey(_) | Self::BasicAuth(_) => AUTHENTICATION,
+            // A team's own token issuer could name any consumer, and so use up its quota and read its metadata.
+            Self::Jwt(jwt) => PolicyEffects {
+                key_affecting_others: jwt.consumer.as_ref().map(|_| "consumer_claim"),
+                ..AUTHENTICATION
+            },
+            // A cookie for a domain also reaches the hosts of other teams.
+            Self::Oidc(oidc) => PolicyEffects {
+                key_affecting_others: oidc.cookie_domain.as_ref().map(|_| "cookie_domain"),
+                ..AUTHENTICATION
+            },
+            Self::ForwardAuth(auth) => {
+                PolicyEffects { chooses_consulted_host: auth.host.is_some(), ..AUTHENTICATION }
             }
-            Self::ExtAuthz(authz) => {
-                PolicyEffects { changes_target: true, reads_body: authz.body.is_some(), ..AUTHENTICATION }
-            }
+            Self::ExtAuthz(authz) => PolicyEffects {
+                changes_target: true,
+                lets_service_set_headers: true,
+                reads_body: authz.body.is_some(),
+                ..AUTHENTICATION
+            },
             Self::ExtProc(processor) => PolicyEffects {
                 changes_target: true,
                 changes_request_headers: true,
                 rewrites_each_request: true,
+                lets_service_set_headers: true,
                 reads_body: true,
                 changes_response_headers: processor.response_headers
                     || processor.response_body == BodyMode::Buffered,
@@ -77,7 +104,12 @@ impl PolicyKind {
             Self::ReplacePath(_) | Self::StripPrefix(_) | Self::AddPrefix(_) => {
                 PolicyEffects { changes_target: true, ..NONE }
             }
-            Self::RequestHeaders(_) => PolicyEffects { changes_request_headers: true, adds_up: true, ..NONE },
+            Self::RequestHeaders(edit) => PolicyEffects {
+                sets_chosen_headers: edit.set.len() + edit.add.len() + edit.replace.len() > 0,
+                changes_request_headers: true,
+                adds_up: true,
+                ..NONE
+            },
             Self::Buffer(_) => PolicyEffects { reads_body: true, ..NONE },
             Self::RequestId(_) | Self::Cors(_) | Self::Cache(_) => {
                 PolicyEffects { changes_response_headers: true, ..NONE }
@@ -100,6 +132,16 @@ impl PolicyKind {
     #[must_use]
     pub fn adds_up(&self) -> bool {
         self.effects().adds_up
+    }
+
+    /// Returns the section and the names of the entries that the policy refers to.
+    pub(crate) fn referenced_entries(&self) -> (&'static str, &[String]) {
+        match self {
+            Self::AnyOf(members) => ("policies", members),
+            Self::RateLimit(budget) | Self::InFlightOf(budget) => ("budgets", std::slice::from_ref(budget)),
+            Self::ErrorService(pages) => ("services", std::slice::from_ref(&pages.service)),
+            _ => ("services", self.consulted_service().map_or(&[], std::slice::from_ref)),
+        }
     }
 
     /// Returns whether the policy authenticates clients or filters them by address.

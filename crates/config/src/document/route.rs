@@ -13,6 +13,7 @@ use super::{
         field::{Field, Section},
         kind::{BOOLEAN, FnParser, List, NAME, TIMEOUT, deferred, list, nested_section, validated},
         path_regex::Automaton,
+        problem::on_line,
         table::{Map, Table, open, section},
     },
     action::{self, Action, Mirror, Respond},
@@ -182,7 +183,7 @@ pub(super) fn parse_routes(
         let Some(mut keys) = RouteKeys::read(&section) else { continue };
         let line = item.node.place.line;
         if let Some(line) = keys.name.as_ref().and_then(|name| names.insert(name.clone(), line)) {
-            let problem = format!("another route has this name, on line {line}");
+            let problem = format!("another route has this name{}", on_line(", ", line));
             let name = section.get("name").unwrap_or(&item);
             name.problem(problem, Some("give each route a name of its own".into()));
         }

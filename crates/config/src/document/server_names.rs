@@ -13,7 +13,7 @@ use super::{
         address::{self, HostPattern},
         field::{Field, Section},
         kind::{BOOLEAN, FILE, FnParser, NAME, deferred, fn_parser, keywords, list},
-        problem::{Refusal, shown},
+        problem::{Refusal, on_line, shown},
         spec_value::Credential,
         table::{Table, open, section},
     },
@@ -145,7 +145,8 @@ pub(super) fn sni_entries<'a>(field: &Field<'a>, expected: &str) -> Vec<(HostPat
             }
         };
         if let Some(line) = lines.insert(pattern.clone(), place.line) {
-            let problem = format!("`{}` is there already, on line {line}", shown(&host.to_ascii_lowercase()));
+            let problem =
+                format!("`{}` is there already{}", shown(&host.to_ascii_lowercase()), on_line(", ", line));
             field.report.add(place, &field.path, problem, Some("keep one of them".into()));
         }
         entries.push((pattern, field));

@@ -17,7 +17,7 @@ use super::{
             keywords, map_by_name_schema, nested_section, nullable_schema, ok_or_report, text_schema,
             union_schema, validated,
         },
-        problem::shown,
+        problem::{on_line, shown},
         table::{Shorthand, Table, derived_from_key, open, section},
         yaml,
     },
@@ -429,7 +429,7 @@ fn parse_endpoints(field: &Field<'_>) -> Option<Vec<Endpoint>> {
         };
         let Some(endpoint) = endpoint else { continue };
         if let Some(line) = lines.insert(endpoint.address.clone(), field.node.place.line) {
-            let problem = format!("`{}` is an endpoint already, on line {line}", endpoint.address);
+            let problem = format!("`{}` is an endpoint already{}", endpoint.address, on_line(", ", line));
             field.problem(problem, Some("keep one of them; `weight` gives it a larger share".into()));
         }
         endpoints.push(endpoint);

@@ -1,6 +1,9 @@
 //! Validates a changed document by validating the entries that the change affects.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use super::{
     candidate::{Candidate, TextSplice},
@@ -14,7 +17,7 @@ use crate::{
     address::HostPattern,
     check,
     document::{
-        DEFAULT_PART, Document, Listener, PathPattern, Route, SecretReference, SecretReferences,
+        DEFAULT_PART, Document, Listener, Match, PathPattern, Route, SecretReference, SecretReferences,
         declared_name, route_match::parse_route_match,
     },
     field::Field,
@@ -49,6 +52,9 @@ pub struct DocumentChange {
     pub update: IndexUpdate,
     /// Whether an entry of a named part has become an entry of the default part.
     pub disowns_entries: bool,
+    /// The parts whose entries have changed.
+    #[doc(hidden)]
+    pub parts: BTreeSet<Arc<str>>,
     /// The stored entries from which the excerpt was made.
     pub(super) examined: Vec<EntryId>,
 }
@@ -85,14 +91,19 @@ pub(super) struct ValidatedExcerpt {
     examined: Vec<EntryId>,
 }
 
-/// Returns the topics of the routes that a new route can conflict with, hide, or be hidden by.
-fn competing_path_topics(route: &Node) -> Vec<TopicId> {
+/// Parses only the conditions of a route.
+pub(super) fn conditions_of(route: &Node) -> Match {
     let report = Report::default();
     let route = Field { node: route, path: String::new(), report: &report };
     let allows_slash =
         route.child("allow_encoded_slash").and_then(|field| field.boolean()).unwrap_or_default();
     let conditions = route.child("match").filter(|field| !field.is_null());
-    let matches = conditions.and_then(|field| parse_route_match(&field, allows_slash)).unwrap_or_default();
+    conditions.and_then(|field| parse_route_match(&field, allows_slash)).unwrap_or_default()
+}
+
+/// Returns the topics of the routes that a new route can conflict with, hide, or be hidden by.
+fn competing_path_topics(route: &Node) -> Vec<TopicId> {
+    let matches = conditions_of(route);
     let prefixes =
         if let PathPattern::Regex(text) = &matches.path { path_regex::prefixes(text) } else { Vec::new() };
     let paths = prefixes.into_iter().map(PathPattern::Prefix).chain([PathPattern::Any, matches.path.clone()]);
@@ -107,7 +118,6 @@ fn locate_in_document(mut warning: Problem, route_positions: &[usize]) -> Proble
     {
         warning.path = format!("routes[{position}]{rest}");
     }
-    warning.problem = warning.problem.replace(" on line 0", "");
     warning
 }
 
@@ -283,6 +293,8 @@ impl DocumentChange {
     pub(super) fn new(candidate: Candidate<'_>, validated: ValidatedExcerpt) -> Self {
         let ValidatedExcerpt { mut document, scope, warnings, relations, examined } = validated;
         document.routes.retain(|route| scope.routes.contains(&route.name));
+        let changed = candidate.added.keys().chain(&candidate.removed);
+        let parts = changed.map(|id| Arc::clone(&candidate.entry(*id).part)).collect();
         let Candidate { index, sections, removed, added, reformatted: mut written, totals, .. } = candidate;
         let disowns_entries = added.values().any(|(entry, _)| {
             let old = index.find(entry.section, &entry.name).map(|id| index.entry(id));
@@ -291,7 +303,7 @@ impl DocumentChange {
         let free_ids_taken = added.len();
         written.extend(added.into_iter().map(|(id, (entry, _))| (id, entry)));
         let update = IndexUpdate { sections, removed, written, relations, free_ids_taken, totals };
-        Self { document, scope, warnings, update, disowns_entries, examined }
+        Self { document, scope, warnings, update, disowns_entries, parts, examined }
     }
 
     /// Checks the size of each part and of the whole document after the change.
@@ -345,6 +357,16 @@ impl DocumentIndex {
             let patterns = wider.chain([HostPattern::Exact(host.clone()), HostPattern::Any]);
             topics.extend(patterns.map(|pattern| Topic::HostOwner(&pattern).id()));
         }
+        self.excerpts_with(splices, change, &topics)
+    }
+
+    /// Returns the entries that `change` concerns and those of `topics`, before and after its `splices`.
+    pub(super) fn excerpts_with(
+        &self,
+        splices: &[TextSplice],
+        change: &DocumentChange,
+        topics: &BTreeSet<TopicId>,
+    ) -> Option<[String; 2]> {
         let text = |splices| {
             let candidate = Candidate::new(self, splices)?;
             let mut excerpt = Excerpt::new(&candidate)?;

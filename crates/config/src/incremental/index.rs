@@ -7,13 +7,13 @@ use std::{
 
 use super::{
     entry::{Entry, EntryId, collect_names},
-    relations::{EntryRelations, RelationFinder, Relations, Topic},
+    relations::{EntryRelations, RelationFinder, Relations},
     text_layout::{Member, Section, SectionStyle, into_members, may_have_indicator},
 };
 use crate::{
     document::{DEFAULT_PART, Document},
     named_parts::entries::{Entries, clear_positions, is_json},
-    problem::Problem,
+    problem::{Cause, Problem},
     serialize::flow_text,
     yaml::{self, DOCUMENT_BYTES_MAX, Node, TEXT_BYTES_MAX, Value},
 };
@@ -110,7 +110,7 @@ impl Totals {
         let too_large = |subject: &str, bytes: usize, limit: usize, suggestion: &str| {
             let problem =
                 format!("{subject} would have {bytes} bytes as it is stored, more than {} MiB", limit >> 20);
-            Err(Problem::general(problem, Some(suggestion.to_owned())))
+            Err(Problem::general(problem, Some(suggestion.to_owned())).with_cause(Cause::TooLarge))
         };
         if let Some((part, (_, bytes))) = self.parts.iter().find(|(_, (_, bytes))| *bytes > TEXT_BYTES_MAX) {
             return too_large(
@@ -267,22 +267,6 @@ impl DocumentIndex {
         let mut parts = self.owned_settings.parts();
         self.totals.parts.iter().for_each(|(part, (entries, _))| *parts.entry(part).or_default() += entries);
         parts
-    }
-
-    /// Returns the document's text without the entries of other parts than `part`. Returns `None` if the text cannot be
-    /// shortened, because it may have anchors.
-    #[must_use]
-    pub fn text_without_other_parts(&self, part: &str) -> Option<String> {
-        let (own, mut text) = (self.id_set(self.relations.entries(Topic::Part(part).id())), String::new());
-        for SectionText { style, header, order, .. } in &self.sections {
-            text += header;
-            let mut ids = order.iter().map(|(id, _)| *id).filter(|id| own[*id as usize]).peekable();
-            while let Some((style, id)) = style.zip(ids.next()) {
-                style.write(&self.entry(id).text, ids.peek().is_none(), &mut text);
-            }
-        }
-        text += &self.tail;
-        Some(text).filter(|text| self.owned_settings.is_json || !may_have_indicator(text, '*'))
     }
 
     /// Returns a flag for each id, which is set for the given ids. Looking up all entries of a section in such a list is

@@ -13,6 +13,7 @@ use super::{
     text_layout::Section,
 };
 use crate::{
+    access::is_protected,
     address::HostPattern,
     document::{
         Document, PathPattern, PolicyKind, Route, declared_name,
@@ -34,6 +35,8 @@ pub(super) enum Topic<'a> {
     Part(&'a str),
     /// The entries that have the key `shared`.
     Shared,
+    /// The policies that refuse some clients.
+    AccessPolicies,
     /// The routes with a canary.
     Canaries,
     /// The routes that can conflict because of their host and path. See [`path_topic`].
@@ -48,6 +51,8 @@ pub(super) enum Topic<'a> {
     CertifiedHost(&'a HostPattern),
     /// The routes of a host. The variant is the part, and whether the route restricts access.
     HostOwner(&'a HostPattern),
+    /// The routes of a host that refuse some clients.
+    Protected(&'a HostPattern),
     /// The routes with a host below a domain. The variant is the part.
     DomainOwner(&'a str),
     /// The services with an endpoint at a canonical address. The variant is the part.
@@ -131,6 +136,7 @@ impl<'a> RelationFinder<'a> {
                 topics.extend(relations.certified_host.map(|topic| (topic, hash(&route.listeners))));
                 add_service_topics(route, flow, &mut topics);
                 topics.push((Topic::HostOwner(host).id(), hash((owner, self.restricts_access(route)))));
+                topics.extend(is_protected(self.document, route).then(|| (Topic::Protected(host).id(), 0)));
                 let domains = parent_domains(host_pattern_domain(host));
                 topics.extend(domains.map(|domain| (Topic::DomainOwner(domain).id(), owner)));
             }
@@ -141,6 +147,9 @@ impl<'a> RelationFinder<'a> {
             }
             Section::Policies => {
                 let kinds = &self.document.policies.get(&*entry.name)?.kinds;
+                topics.extend(
+                    kinds.iter().any(PolicyKind::restricts_access).then(|| (Topic::AccessPolicies.id(), 0)),
+                );
                 let headers = kinds.iter().flat_map(PolicyKind::identity_headers).map(canonical_header_name);
                 topics.extend(headers.map(|header| (Topic::HeaderOwner(&header).id(), owner)));
             }

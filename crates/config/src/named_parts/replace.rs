@@ -237,7 +237,6 @@ pub(crate) fn ownership_problems(before: &Entries, part: &str, new: &Entries) ->
 fn problems_for_part(entries: &Entries, part: &str) -> Vec<Problem> {
     let routes: Vec<&DocumentEntry> = entries.in_section("routes").collect();
     let locate = |mut problem: Problem| {
-        problem.problem = problem.problem.replace(" on line 0", "");
         let Some((entry, rest)) = entry_at_key_path(entries, &routes, &problem.path) else { return problem };
         if entry.owner() != part {
             let text = format!(

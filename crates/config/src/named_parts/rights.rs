@@ -14,9 +14,7 @@ use http::HeaderName;
 use super::entries::{DocumentEntry, Entries, with_route_indexes};
 use crate::{
     address::HostPattern,
-    document::{
-        DnsName, Document, ExtAuthz, ExtProc, JwtKeys, PolicyKind, Protocol, Route, Service, declared_name,
-    },
+    document::{DnsName, Document, JwtKeys, PolicyKind, Protocol, Route, Service, declared_name},
     merge,
     problem::Problem,
     reference_syntax::secret_name,
@@ -342,22 +340,13 @@ impl<'a> ProposedChange<'a> {
         for (name, kind) in ways.iter().filter(|(name, _)| self.is_owned_by_caller("policies", name)) {
             let read = kind.credential_places().into_iter().filter_map(|place| place.field());
             let mut fields = read.chain(kind.identity_headers().into_iter().cloned());
-            let sets = match kind {
-                PolicyKind::RequestHeaders(edit) => edit.set.len() + edit.add.len() + edit.replace.len() > 0,
-                PolicyKind::ForwardAuth(auth)
-                    if auth.host.is_some() && !self.is_owned_by_caller("services", &auth.service) =>
-                {
-                    true
-                }
-                // An extension can set any header, for every service except its own.
-                PolicyKind::ExtAuthz(ExtAuthz { service: own, .. })
-                | PolicyKind::ExtProc(ExtProc { service: own, .. })
-                    if foreign.iter().any(|service| service != own) =>
-                {
-                    true
-                }
-                _ => fields.any(|field| self.identities.contains(&canonical_header_name(&field))),
-            };
+            let (effects, consulted) = (kind.effects(), kind.consulted_service());
+            let sets = effects.sets_chosen_headers
+                || (effects.chooses_consulted_host
+                    && consulted.is_some_and(|own| !self.is_owned_by_caller("services", own)))
+                || (effects.lets_service_set_headers
+                    && foreign.iter().any(|service| consulted.is_none_or(|own| service != own)))
+                || fields.any(|field| self.identities.contains(&canonical_header_name(&field)));
             if sets {
                 let refused = format!(
                     "have its policy `{name}` set header fields for `{service}`, another part's service"
@@ -413,25 +402,12 @@ impl<'a> ProposedChange<'a> {
     fn check_policy(&self, entry: &DocumentEntry, refusals: &mut PermissionViolations) {
         reject_file_references(entry, refusals);
         for kind in self.document.policies.get(&entry.name).into_iter().flat_map(|policy| &policy.kinds) {
-            // A team's own token issuer could name any consumer, and so use up its quota and read its metadata.
-            if matches!(kind, PolicyKind::Jwt(jwt) if jwt.consumer.is_some()) {
-                refusals.push(("use `consumer_claim`".into(), "use a shared policy that has it"));
+            if let Some(key) = kind.effects().key_affecting_others {
+                refusals.push((format!("use `{key}`"), "use a shared policy that has it"));
             }
-            // A cookie for a domain also reaches the hosts of other teams.
-            if matches!(kind, PolicyKind::Oidc(oidc) if oidc.cookie_domain.is_some()) {
-                refusals.push(("use `cookie_domain`".into(), "use a shared policy that has it"));
-            }
-            if let Some(service) = kind.consulted_service() {
-                self.check_reference("services", service, refusals);
-            }
+            let (section, names) = kind.referenced_entries();
+            names.iter().for_each(|name| self.check_reference(section, name, refusals));
             match kind {
-                PolicyKind::ErrorService(pages) => self.check_reference("services", &pages.service, refusals),
-                PolicyKind::AnyOf(members) => {
-                    members.iter().for_each(|name| self.check_reference("policies", name, refusals));
-                }
-                PolicyKind::RateLimit(budget) | PolicyKind::InFlightOf(budget) => {
-                    self.check_reference("budgets", budget, refusals);
-                }
                 // A discovery document can name any address, so an issuer needs the same grant as a host name.
                 PolicyKind::Oidc(oidc)
                     if policy_address(kind).is_some_and(|address| address.parse::<SocketAddr>().is_ok()) =>

@@ -128,7 +128,7 @@ impl<'a> SecretDestinations<'a> {
         let listeners = document.listeners.iter().filter(|(name, _)| route.is_on(name));
         let names = listeners.flat_map(|(_, listener)| route.policies_with(&listener.policies));
         let kinds = names.filter_map(|name| document.policies.get(name)).flat_map(|policy| &policy.kinds);
-        kinds.filter(|kind| matches!(kind, PolicyKind::ExtProc(_))).filter_map(PolicyKind::consulted_service)
+        kinds.filter(|kind| kind.effects().rewrites_each_request).filter_map(PolicyKind::consulted_service)
     }
 
     fn shares_with_policy(&self, policy: &str) -> impl Iterator<Item = (&'a Route, &'a Share)> {

@@ -71,6 +71,13 @@ impl RestoreItem {
 }
 
 impl Catalog {
+    /// Returns whether the key with this hash has been revoked, so that an import skips it.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_revoked(&self, sha256: &[u8; 32]) -> bool {
+        self.revoked_keys.contains(&super::directory::index_key(sha256))
+    }
+
     /// Returns whether there is no consumer, no usage of a deleted consumer and no ban.
     #[must_use]
     pub fn is_empty(&self) -> bool {

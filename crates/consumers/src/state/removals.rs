@@ -67,6 +67,16 @@ impl Removals {
         Ok(receipt)
     }
 
+    /// Returns whether an update creates a deleted consumer again, or adds a key that was deleted together with its consumer.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_revival(&self, update: &ConsumerUpdate, directory: &Directory) -> bool {
+        let mut keys = update.keys.iter().map(|key| index_key(&key.sha256));
+        (directory.get(&update.name).is_none()
+            && self.consumers.get(&update.name) == Some(&Restriction::Deleted))
+            || keys.any(|key| !directory.has_key(key) && self.keys.get(&key) == Some(&NEVER_VALID))
+    }
+
     /// Keeps a consumer disabled unless `update` enables it, and keeps the expiry times of its keys. A deletion is no
     /// restriction here, because an import may create a deleted consumer again.
     fn restrict_update(&self, update: &mut ConsumerUpdate, directory: &Directory) {

@@ -26,7 +26,7 @@ pub trait Environment: Send + Sync {
     /// Removes a secret if it has the `expected` revision.
     fn remove<'a>(&'a self, name: &'a str, expected: u64) -> BoxFuture<'a, Result<(), SecretError>>;
 
-    /// Sends a request to a CA. The caller applies a timeout.
+    /// Sends a request to a CA. The caller applies a timeout. An error ends with what the operator can do about it.
     fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, Result<Response<Bytes>, String>>;
 
     /// Waits until the live nodes have installed `revision` of a certificate's record, and returns the nodes

@@ -15,6 +15,8 @@ const REASON_BYTES_MAX: usize = 12 << 10;
 /// Maximum number of characters quoted from a response that is not a problem document.
 const OTHER_BODY_CHARS_MAX: usize = 200;
 
+pub(super) const CONNECTION_REMEDY: &str = "check `directory`, and that the leader can reach it";
+
 /// The cause of a failed attempt to obtain a certificate.
 #[derive(Debug)]
 pub(crate) struct OrderFailure {
@@ -61,15 +63,12 @@ impl OrderFailure {
     }
 
     pub(super) fn no_response(reason: impl Display) -> Self {
-        let remedy = match reason.to_string() {
-            message if message.contains("UnknownIssuer") => "set `ca_file` to the CA of its own certificate",
-            message if message.starts_with("cannot read") => "correct `ca_file`, which every node needs",
-            message if message.contains("invalid peer certificate") => {
-                "check `ca_file` and this machine's clock"
-            }
-            _ => "check `directory`, and that the leader can reach it",
-        };
-        Self::new(FailureKind::NoResponse, format!("the CA cannot be used: {reason}; {remedy}"))
+        Self::with_own_remedy(format!("{reason}; {CONNECTION_REMEDY}"))
+    }
+
+    /// Like [`Self::no_response`], for a reason that includes its remedy.
+    pub(super) fn with_own_remedy(reason: impl Display) -> Self {
+        Self::new(FailureKind::NoResponse, format!("the CA cannot be used: {reason}"))
     }
 
     pub(super) fn refused(reason: impl Display) -> Self {

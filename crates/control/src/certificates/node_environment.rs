@@ -5,12 +5,12 @@ use std::{path::PathBuf, time::Duration};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use gogate_telemetry::clock::wall_clock_s;
-use gogate_tls::http_client::{UrlClient, fetch, url_client};
+use gogate_tls::http_client::{CertificateError, FetchError, UrlClient, fetch_with_cause, url_client};
 use http::{Request, Response};
 use http_body_util::Full;
 use tokio::sync::OnceCell;
 
-use super::{environment::Environment, serving::Certificates};
+use super::{environment::Environment, failure::CONNECTION_REMEDY, serving::Certificates};
 use crate::secrets::SecretError;
 
 /// Maximum size of a CA's response. A certificate chain takes a few KiB.
@@ -24,6 +24,15 @@ pub(super) struct NodeEnvironment {
     ca_file: Option<PathBuf>,
     /// The clients for HTTP and for HTTPS, created on first use.
     clients: [OnceCell<UrlClient<Full<Bytes>>>; 2],
+}
+
+fn with_remedy(FetchError { message, certificate }: FetchError) -> String {
+    let remedy = match certificate {
+        Some(CertificateError::UnknownIssuer) => "set `ca_file` to the CA of its own certificate",
+        Some(_) => "check `ca_file` and this machine's clock",
+        None => CONNECTION_REMEDY,
+    };
+    format!("{message}; {remedy}")
 }
 
 impl NodeEnvironment {
@@ -59,8 +68,9 @@ impl Environment for NodeEnvironment {
             let is_https = request.uri().scheme_str() == Some("https");
             let client = self.clients[usize::from(is_https)]
                 .get_or_try_init(|| url_client(is_https, self.ca_file.clone()))
-                .await?;
-            fetch(client, request, RESPONSE_BYTES_MAX).await
+                .await
+                .map_err(|error| format!("{error}; correct `ca_file`, which every node needs"))?;
+            fetch_with_cause(client, request, RESPONSE_BYTES_MAX).await.map_err(with_remedy)
         })
     }
 

@@ -14,6 +14,7 @@ use gogate_config::{
     Problem, TEXT_BYTES_MAX, check, check_key_formats,
     document::Document,
     incremental::{DocumentChange, DocumentIndex, Validation},
+    problem::Cause,
 };
 use gogate_http::memory::Ceiling;
 use gogate_proxy::{Proxy, Reserved, RoutingTable};
@@ -120,7 +121,8 @@ impl Preparer<'_> {
                 .map_err(PrepareError::Whole)?,
         };
         if let Some((reference, reason)) = document.secrets.unresolved().next() {
-            return Err(PrepareError::Whole(reference.problem(reason).message()));
+            let entry = Some(format!("{}.{}", reference.section, reference.entry));
+            return Err(PrepareError::Typed(Cause::CannotRun { entry }, reference.problem(reason).message()));
         }
         let ready = self.compile_and_reserve_ports(version, Parsed::Whole(Box::new(document))).await?;
         Ok(PreparedDocument { warnings, ..ready })
@@ -201,17 +203,22 @@ pub(super) async fn reject_oversized_parts(
     let too_large =
         format!("the document has {} bytes, more than {} MiB", content.len(), TEXT_BYTES_MAX >> 20);
     if cluster.read(State::format) < EDITS_SINCE {
-        return Err(PrepareError::Whole(format!(
-            "{too_large}, which requires the storage format {EDITS_SINCE}: upgrade every node and run \
+        return Err(PrepareError::Typed(
+            Cause::NeedsUpgrade,
+            format!(
+                "{too_large}, which requires the storage format {EDITS_SINCE}: upgrade every node and run \
              `gogate cluster upgrade --finish`"
-        )));
+            ),
+        ));
     }
     let checked = Ceiling::Optional.run_blocking(move || {
         let index = DocumentIndex::new(&content, ready.parsed.document()).ok_or(too_large)?;
         index.check_sizes().map(|()| ready.parsed).map_err(|problem| problem.message())
     });
-    ready.parsed =
-        checked.await.unwrap_or_else(|error| Err(error.to_string())).map_err(PrepareError::Whole)?;
+    ready.parsed = checked
+        .await
+        .map_err(|error| PrepareError::Whole(error.to_string()))?
+        .map_err(|reason| PrepareError::Typed(Cause::TooLarge, reason))?;
     Ok(ready)
 }
 
@@ -235,7 +242,7 @@ pub(super) async fn reject_settings_newer_than_storage_format(
     checked
         .await
         .unwrap_or_else(|error| Err(format!("the document could not be read: {error}")))
-        .map_err(PrepareError::Whole)
+        .map_err(|reason| PrepareError::Typed(Cause::NeedsUpgrade, reason))
 }
 
 /// Rejects a reference that `current` does not have. The cluster would take the reference for literal text, so that a

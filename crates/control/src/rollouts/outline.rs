@@ -56,7 +56,7 @@ pub struct OutlineCache {
 
 /// Returns `false` if a document certainly has no canary, which saves parsing most documents. A key can also
 /// be spelled with escape sequences.
-fn may_have_canaries(content: &str) -> bool {
+pub(super) fn may_have_canaries(content: &str) -> bool {
     ["canary", "\\u", "\\U", "\\x"].iter().any(|text| content.contains(text))
 }
 

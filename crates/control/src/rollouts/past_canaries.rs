@@ -4,17 +4,17 @@
 //! service, which may be gone, and a failed canary would receive requests again. An ordinary change never
 //! restores a result, because a pipeline may use the same canary settings for every release.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use gogate_cluster::{
     Cluster,
-    state::{Command, Record, RecordWrite, Records, RolloutStep, State, StoredVersion, Table},
+    state::{Command, Record, RecordWrite, Records, RolloutStep, State, Table},
 };
 use serde::{Deserialize, Serialize};
 
 use super::{
     definition::CanaryDefinition,
-    outline::{Outline, OutlineCache},
+    outline::{Outline, OutlineCache, may_have_canaries},
     progress::{Phase, Progress},
 };
 use crate::running_index::RunningIndex;
@@ -129,25 +129,22 @@ pub(super) fn with_restored_progress(command: Command, progress: Vec<RecordWrite
 }
 
 /// Extends a command that rolls `part`, or else the whole document, back to the version `old`, so that it also
-/// restores the results of canaries.
+/// restores the results of canaries. `restored` has at least the routes that the rollback changes.
 pub async fn extend_rollback(
     cluster: &Cluster,
     outlines: &OutlineCache,
     index: &RunningIndex,
-    old: &StoredVersion,
+    (old, restored): (u64, Arc<str>),
     part: Option<&str>,
     command: Command,
 ) -> Command {
     let progress = async {
-        let restored =
-            outlines.for_canaries(old, index).await.filter(|outline| !outline.canaries.is_empty())?;
+        let parse = move || may_have_canaries(&restored).then(|| Outline::parse(&restored));
+        let restored = outlines.executor.run(parse).await?.filter(|outline| !outline.canaries.is_empty())?;
         let current = cluster.read(|state| state.documents().stored_current().cloned())?;
         let current = outlines.for_canaries(&current, index).await?;
         let is_rolled_back = |owner: &str| part.is_none_or(|part| part == owner);
-        Some(
-            cluster
-                .read(|state| restored_progress(state, &current, (old.version, &restored), is_rolled_back)),
-        )
+        Some(cluster.read(|state| restored_progress(state, &current, (old, &restored), is_rolled_back)))
     };
     with_restored_progress(command, progress.await.unwrap_or_default())
 }

@@ -3,14 +3,21 @@
 //! A trial covers the parts that its version changed, for as long as no later version changes them again.
 //! Changes of other parts neither end the trial nor are undone by its revert.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{cell::LazyCell, collections::BTreeSet, sync::Arc, time::Duration};
 
 use gogate_cluster::{
     Cluster,
-    state::{Cause, Command, Decision, NewDocument, RecordWrite, RolloutStep, Trial, Verdict, Version},
+    state::{
+        Cause, Command, Decision, RecordWrite, RolloutStep, SharedText, Trial, Verdict, Version,
+        VersionSource,
+    },
 };
 use gogate_config::{
-    Problem, format_duration,
+    Problem,
+    access::{Opening, Subject, summarize, withdrawn_credentials},
+    check,
+    document::generated::GeneratedPart,
+    format_duration,
     named_parts::{Rights, replace_part, text_of_part},
 };
 use gogate_telemetry::clock::wall_clock_ms;
@@ -23,6 +30,7 @@ use super::{
     outline::{Outline, OutlineCache},
     past_canaries::{restored_progress, with_restored_progress},
 };
+use crate::change::{AccessChange, MergeBase, Scope, ValidChange, Versions, foreign::ForeignProtections};
 
 /// Begins the author of a version that a revert has created.
 pub(super) const REVERT_AUTHOR_PREFIX: &str = "automatic revert of version ";
@@ -34,6 +42,24 @@ pub fn parse_revert_author(author: &str) -> Option<(u64, u64)> {
     reverted.parse().ok().zip(restored.parse().ok())
 }
 
+/// Returns the withdrawn keys and passwords that a `revert` would accept again. Their holders cause the very errors that a watch looks for.
+pub fn returning_secrets(revert: &Versions, access: &AccessChange) -> Vec<Opening> {
+    let withdrawn = LazyCell::new(|| {
+        let documents = revert.after().zip(revert.before());
+        documents.map(|(previous, on_trial)| withdrawn_credentials(previous, on_trial)).unwrap_or_default()
+    });
+    // A route that was deleted by mistake together with its policy must come back with its keys.
+    let remains =
+        |policy: &String| revert.before().is_none_or(|on_trial| on_trial.policies.contains_key(policy));
+    let of_remaining_entries = access.openings.iter().filter(|own| {
+        !matches!(own.subject, Subject::NewRoute(_) | Subject::Policy(_)) || remains(&own.protection)
+    });
+    let is_withdrawn = |own: &&Opening| {
+        own.credential().is_some_and(|own| own.is_secret && withdrawn.contains(&own.fingerprint))
+    };
+    of_remaining_entries.filter(is_withdrawn).cloned().collect()
+}
+
 /// A trial together with the version that is active now.
 pub struct ActiveTrial {
     /// The trial as the cluster stores it.
@@ -43,6 +69,9 @@ pub struct ActiveTrial {
     /// The time on the replicated clock.
     pub now_ms: u64,
     current: Arc<Version>,
+    base: MergeBase,
+    /// The text of the version on trial, unless that version has left the history.
+    text: Option<SharedText>,
     outline: Arc<Outline>,
     previous_outline: Arc<Outline>,
     /// The results of the canaries that a revert brings back.
@@ -58,11 +87,12 @@ enum WatchState {
 
 /// Returns the trials in progress according to this node's state.
 pub async fn active_trials(cluster: &Cluster, outlines: &OutlineCache) -> Vec<ActiveTrial> {
-    let (trials, current, now_ms): (Vec<Trial>, _, _) = cluster.read(|state| {
+    let (trials, current, base, now_ms): (Vec<Trial>, _, _, _) = cluster.read(|state| {
         (
             state.rollouts().trials().cloned().collect(),
             // The text is rendered only while there are trials.
             state.rollouts().trials().next().and_then(|_| state.documents().current().cloned()),
+            MergeBase::of(state),
             state.trial_clock_ms(),
         )
     });
@@ -79,6 +109,8 @@ pub async fn active_trials(cluster: &Cluster, outlines: &OutlineCache) -> Vec<Ac
                 restored_progress(state, &outline, (trial.previous.version, &previous_outline), is_reverted)
             });
             active.push(ActiveTrial {
+                base: base.clone(),
+                text: cluster.read(|state| Some(state.documents().stored(trial.version)?.text.clone())),
                 trial,
                 parts,
                 now_ms,
@@ -181,16 +213,43 @@ impl ActiveTrial {
             Err(problem) => return Command::EndTrial(decision.into_failed_revert(&problem.message())),
         };
         let (version, previous) = (self.trial.version, self.trial.previous.version);
+        let change = ValidChange::whole(self.base.clone(), Scope::Whole, content, None).authorise_as_node();
+        let comparison = change.compare(&GeneratedPart::default());
+        let forbidden = self.forbidden_openings(change.versions(), &comparison.access);
+        if !forbidden.is_empty() {
+            return Command::EndTrial(decision.into_failed_revert(&format!(
+                "that would open access ({}); apply a corrected document, or run `gogate config rollback {previous}{}`",
+                summarize(&forbidden),
+                self.parts.first().filter(|_| self.outline.is_divided()).map(|part| format!(" --part {part}")).unwrap_or_default()
+            )));
+        }
         let by = format!("{REVERT_AUTHOR_PREFIX}{version} to {previous}: {}", decision.reason);
-        let document =
-            NewDocument { expected: Some(self.current.version), content, by, at_ms: wall_clock_ms() };
+        let change = change.describe(VersionSource::Revert, comparison);
+        change.audit(&by, None);
         Command::Rollout {
             step: RolloutStep::Revert(decision),
             command: Box::new(with_restored_progress(
-                Command::PutDocument(document),
+                change.staging_command(by),
                 self.canary_progress.clone(),
             )),
         }
+    }
+
+    /// Returns the access that a revert must not open. It may undo the protections that the version on trial has added itself, because
+    /// its author has requested the trial in case they lock clients out.
+    fn forbidden_openings(&self, revert: &Versions, access: &AccessChange) -> Vec<Opening> {
+        let (mut forbidden, previous) = (returning_secrets(revert, access), &self.trial.previous.content);
+        if forbidden.is_empty() {
+            let is_revoked = |own: &&Opening| own.credential().is_some_and(|key| self.base.is_revoked(key));
+            forbidden.extend(access.openings.iter().filter(is_revoked).cloned());
+        }
+        if forbidden.is_empty() && !access.openings.is_empty() && revert.text_after() != previous {
+            let on_trial = self.text.as_ref().and_then(|text| check::stored_document(&text.render()).ok());
+            let foreign =
+                ForeignProtections::new(revert.before(), on_trial.as_ref().map(|(document, _)| document));
+            forbidden.extend(access.openings.iter().filter(|own| foreign.is_undone_by(own)).cloned());
+        }
+        forbidden
     }
 
     fn reverted_content(&self) -> Result<Arc<str>, Problem> {

@@ -6,14 +6,20 @@
 
 mod action;
 mod default_part;
+mod proposal;
 mod reader;
 mod state;
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use gogate_cluster::{
     Cluster,
-    state::{ActivationStatus, Command, NewDocument, Outcome, Refusal},
+    state::{ActivationStatus, Outcome, Refusal},
 };
 use gogate_http::memory::Ceiling;
 use tokio::sync::{Notify, watch};
@@ -21,12 +27,14 @@ use tracing::{error, info, warn};
 
 use self::{
     action::{FileAction, next_action},
-    state::ReloadState,
+    proposal::Obstacle,
+    state::{AppliedCopy, ReloadState},
 };
 use super::source::{Sink, Source, Task};
+use crate::change::{DescribedChange, MergeBase};
 use gogate_config::{
+    access::summarize,
     named_file::{self, LOST_ITS_NAME, Stamp},
-    named_parts::{sweeping_removals, truncation},
     node::NodeConfig,
     sha256_hex,
     variables::Variables,
@@ -47,8 +55,22 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// have been fixed.
 const REJECTED_FILE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The shortest pause between two checks of a waiting file. The pause is also a multiple of the last check's duration, because another
+/// part may change all the time.
+const WAITING_PAUSE_MIN: Duration = Duration::from_secs(2);
+const WAITING_PAUSE_FACTOR: u32 = 20;
+
 /// The reason that is logged for the first reload after startup.
 const STARTUP_RELOAD_REASON: &str = "start";
+
+const STATE_FILE_NAME: &str = "gateway-file.json";
+
+/// Makes every protection count as another source's. A program that generates the gateway file calls this before it starts the node,
+/// because the file may have been edited by hand since.
+#[doc(hidden)]
+pub fn disown_protections(data_dir: &Path) -> io::Result<()> {
+    AppliedCopy::beside(&data_dir.join(STATE_FILE_NAME)).clear()
+}
 
 /// The task that watches the gateway file and proposes its changes.
 pub struct Reload {
@@ -85,7 +107,7 @@ impl Source for GatewayFile {
             file,
             watch: node.gateway_watch,
             variables: node.gateway_vars.clone(),
-            memory: node.data_dir.join("gateway-file.json"),
+            memory: node.data_dir.join(STATE_FILE_NAME),
             hangup: self.hangup,
             refused: self.refused,
         };
@@ -100,6 +122,8 @@ enum ReloadOutcome {
     /// The cluster could not be reached.
     Unsubmitted,
     OutOfMemory,
+    /// The file and this version of the document disagree about a protection, which an operator must resolve.
+    Waiting(u64),
 }
 
 impl Reload {
@@ -112,7 +136,7 @@ impl Reload {
         let mut secret_changes = self.cluster.sealed_changes();
         let (mut why, mut outcome) = (STARTUP_RELOAD_REASON, ReloadOutcome::Settled);
         loop {
-            let previous = outcome;
+            let (previous, begun) = (outcome, tokio::time::Instant::now());
             outcome = if Stamp::lost_its_name(first, reader::read_file_metadata(&self.file).await) {
                 error!(file = %self.file.display(), why, "cannot reload the gateway file: {LOST_ITS_NAME}");
                 self.report_error(format!("{}: {LOST_ITS_NAME}", self.file.display()));
@@ -131,6 +155,7 @@ impl Reload {
                 }
                 () = tokio::time::sleep(RETRY_INTERVAL), if outcome == ReloadOutcome::Unsubmitted => why,
                 () = tokio::time::sleep(REJECTED_FILE_RETRY_INTERVAL), if outcome == ReloadOutcome::OutOfMemory => why,
+                () = self.wait_for_next_version(outcome, begun.elapsed()) => "the document changed",
                 () = self.wait_until_active(&saved.sha256), if !saved.refused.is_empty() => {
                     saved.refused.clear();
                     "the file was applied elsewhere"
@@ -182,6 +207,15 @@ impl Reload {
         }
     }
 
+    /// Returns when a waiting file is to be checked again, and never for another outcome.
+    async fn wait_for_next_version(&self, outcome: ReloadOutcome, check_time: Duration) {
+        let ReloadOutcome::Waiting(version) = outcome else { return std::future::pending().await };
+        tokio::time::sleep(WAITING_PAUSE_MIN.max(check_time * WAITING_PAUSE_FACTOR)).await;
+        while self.current_version() == version {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
     /// Reads the file and proposes it if necessary.
     async fn reload(&self, saved: &mut ReloadState, why: &str) -> ReloadOutcome {
         let file = self.file.display();
@@ -210,11 +244,11 @@ impl Reload {
         let sha256 = sha256_hex(content.as_bytes());
         let mut step = next_action(&self.cluster, saved, &content, &sha256).await;
         if matches!(step, FileAction::Propose(_)) {
-            // The gateway file is valid, so clear any error that was reported for its previous content.
-            self.report_error(String::new());
             // Catch up with the leader and then check again whether the file must be submitted, because the
             // local replica may be stale.
             if self.cluster.linearizable(CLUSTER_CALL_TIMEOUT).await.is_err() {
+                // The gateway file is valid, so clear any error that was reported for its previous content.
+                self.report_error(String::new());
                 return ReloadOutcome::Unsubmitted;
             }
             step = next_action(&self.cluster, saved, &content, &sha256).await;
@@ -224,11 +258,12 @@ impl Reload {
                 if current > 0 && why == STARTUP_RELOAD_REASON && !self.watch && saved.sha256 != sha256 =>
             {
                 info!(%file, "the gateway file changed while this node was stopped, and is not applied because the file is not watched; send SIGHUP to apply it");
+                self.report_error(String::new());
                 return ReloadOutcome::Settled;
             }
-            FileAction::Propose(current) => match self.propose(content, current, why).await {
-                Some(refused) => refused,
-                None => return ReloadOutcome::Unsubmitted,
+            FileAction::Propose(current) => match self.propose(content.clone(), current, saved, why).await {
+                Ok(refused) => refused,
+                Err(outcome) => return outcome,
             },
             FileAction::AlreadyActive => {
                 info!(%file, why, "the gateway file matches the active configuration; nothing to do");
@@ -240,9 +275,16 @@ impl Reload {
             }
             FileAction::Replaced(version) => {
                 info!(%file, why, version, "skipping the changed gateway file, because it equals an earlier configuration version and would undo newer changes; use `gogate config apply` to apply it anyway");
+                if let Some(waiting) = self.report_skipped_protections(&content, version, why).await {
+                    return waiting;
+                }
                 String::new()
             }
         };
+        let copy = AppliedCopy::beside(&self.memory);
+        if refused.is_empty() && (step != FileAction::Unchanged || copy.load().await.is_none()) {
+            copy.save(content).await;
+        }
         self.report_error(refused.clone());
         let version = match saved.sha256 == sha256 {
             // The gateway file is unchanged, so keep the configuration version that was saved for it.
@@ -253,7 +295,7 @@ impl Reload {
                 .filter(|_| refused.is_empty())
                 .unwrap_or_else(|| self.current_version()),
         };
-        let now = ReloadState { sha256, version, refused };
+        let now = ReloadState { sha256, version, refused, waiting_sha256: String::new() };
         if now != *saved {
             now.save(&self.memory).await;
             *saved = now;
@@ -267,40 +309,107 @@ impl Reload {
         self.refused.send_replace(refused);
     }
 
-    /// Proposes `content` as the successor of version `current`. Returns an empty string on success, the
-    /// reason if it was rejected, or `None` if the attempt must be retried.
-    async fn propose(&self, content: Arc<str>, current: u64, why: &str) -> Option<String> {
-        let file = self.file.display();
-        let stored = self.cluster.read(|state| state.documents().stored(current).cloned());
-        let checked = Ceiling::Required.run_blocking(move || {
-            let whole = stored.map(|stored| stored.text.render()).unwrap_or_default();
-            let cut_off = truncation(&content).filter(|_| current > 0);
-            let merged = default_part::merge_file_into_document(&whole, content);
-            (
-                cut_off,
-                merged.as_ref().map(|merged| sweeping_removals(&whole, merged)).unwrap_or_default(),
-                merged,
-            )
-        });
-        let (cut_off, removals, merged) = checked.await.ok()?;
-        if let Some(problem) = cut_off {
-            error!(%file, why, %problem, "incomplete gateway file; keeping the current configuration");
-            return Some(problem.in_file(&file.to_string()));
-        }
-        removals.iter().for_each(|removal| warn!(%file, why, "check the gateway file: {removal}"));
-        let content = match merged {
-            Ok(content) => content,
-            Err(problems) => {
+    /// Returns the content that the file had when it was last applied, or an empty text. Releases before 0.6.0 saved no copy.
+    async fn last_applied(&self, saved: &ReloadState) -> Arc<str> {
+        let copy = AppliedCopy::beside(&self.memory).load().await;
+        let in_history = || {
+            let version = self.latest_version_with_hash(&saved.sha256)?;
+            self.cluster.read(|state| Some(state.documents().stored(version)?.text.render()))
+        };
+        copy.or_else(in_history).unwrap_or_default()
+    }
+
+    /// Proposes `content` as the successor of version `current`. Returns an empty string on success, the reason if the content was
+    /// rejected, or an error if the attempt must be repeated.
+    async fn propose(
+        &self,
+        content: Arc<str>,
+        current: u64,
+        saved: &mut ReloadState,
+        why: &str,
+    ) -> Result<String, ReloadOutcome> {
+        let (file, last_applied) = (self.file.display(), self.last_applied(saved).await);
+        let base = Some(self.cluster.read(MergeBase::of))
+            .filter(|base| base.version() == current)
+            .ok_or(ReloadOutcome::Unsubmitted)?;
+        let sha256 = sha256_hex(content.as_bytes());
+        let prepared =
+            Ceiling::Required.run_blocking(move || proposal::prepare(&base, content, &last_applied));
+        match prepared.await.map_err(|_| ReloadOutcome::Unsubmitted)? {
+            // The change that has removed the obstacle is newer than the file.
+            Ok(_) if saved.waiting_sha256 == sha256 => {
+                let reason = format!(
+                    "{file} waits, because it would overwrite newer changes; edit it again, or run `gogate config apply {file}`"
+                );
+                Err(self.wait_for_operator(reason, current, why))
+            }
+            Ok((change, removals)) => {
+                removals.iter().for_each(|removal| warn!(%file, why, "check the gateway file: {removal}"));
+                self.report_error(String::new());
+                self.stage(&change, why).await.ok_or(ReloadOutcome::Unsubmitted)
+            }
+            Err(Obstacle::Truncated(problem)) => {
+                error!(%file, why, %problem, "incomplete gateway file; keeping the current configuration");
+                Ok(problem.in_file(&file.to_string()))
+            }
+            Err(Obstacle::Conflict(problems)) => {
                 problems.iter().for_each(|problem| error!("{}", problem.in_file(&file.to_string())));
                 error!(%file, why, "cannot merge the configuration file with configuration from other sources (such as teams or Docker labels): the gateway file conflicts with other named parts of the gateway document; keeping the current configuration");
-                return Some(format!(
+                Ok(format!(
                     "{file} conflicts with other named parts of the gateway document: `gogate config apply --dry-run {file}` says why"
-                ));
+                ))
             }
-        };
+            Err(Obstacle::ForeignProtections(openings)) => {
+                if saved.waiting_sha256 != sha256 {
+                    saved.waiting_sha256 = sha256;
+                    saved.save(&self.memory).await;
+                }
+                let reason = format!(
+                    "{file} waits, because it would undo a protection that was applied in another way: {}; first make an edit that \
+                     only adds the protection to the file, or remove the protection with `gogate config apply {file}`",
+                    summarize(&openings)
+                );
+                Err(self.wait_for_operator(reason, current, why))
+            }
+        }
+    }
+
+    /// Reports a file that is skipped because it equals the earlier `version`, if the active document lacks one of its protections.
+    async fn report_skipped_protections(
+        &self,
+        content: &Arc<str>,
+        version: u64,
+        why: &str,
+    ) -> Option<ReloadOutcome> {
+        let (base, content, file) = (self.cluster.read(MergeBase::of), content.clone(), self.file.display());
+        let current = base.version();
+        let missing = Ceiling::Optional
+            .run_blocking(move || proposal::missing_protections(base.text().render(), content))
+            .await;
+        let reason = format!(
+            "{file} is not applied, because it equals the earlier version {version}, and so {}; to apply it, run `gogate config apply {file}`",
+            summarize(&missing.ok().filter(|missing| !missing.is_empty())?)
+        );
+        Some(self.wait_for_operator(reason, current, why))
+    }
+
+    fn wait_for_operator(&self, reason: String, current: u64, why: &str) -> ReloadOutcome {
+        if *self.refused.borrow() != reason {
+            error!(why, "keeping the current configuration: {reason}");
+        }
+        self.report_error(reason);
+        ReloadOutcome::Waiting(current)
+    }
+
+    /// Returns an empty string once the change is active, the reason if it was rejected, or `None` if it must be prepared again.
+    async fn stage(&self, change: &DescribedChange, why: &str) -> Option<String> {
+        let file = self.file.display();
         let by = format!("{file} on {}", self.node);
-        let document = NewDocument { expected: Some(current), content, by, at_ms: wall_clock_ms() };
-        let version = match self.cluster.propose(Command::PutDocument(document), CLUSTER_CALL_TIMEOUT).await {
+        let version = match self
+            .cluster
+            .propose(change.staging_command(by.clone()), CLUSTER_CALL_TIMEOUT)
+            .await
+        {
             Ok(Outcome::Staged { version }) => version,
             Ok(Outcome::Documented { .. }) => return Some(String::new()),
             // Another configuration awaits activation. Wait until it is activated or rejected, and then check
@@ -319,6 +428,7 @@ impl Reload {
                 return None;
             }
         };
+        change.audit(&by, Some(version));
         match self.cluster.activation_status(version, ACTIVATION_TIMEOUT).await {
             ActivationStatus::Activated => {
                 info!(%file, why, version, "gateway file activated");

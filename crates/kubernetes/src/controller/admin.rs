@@ -62,7 +62,9 @@ pub(super) struct Activation {
 pub(super) struct DocumentRefusal {
     pub detail: String,
     pub problems: Vec<KeyProblem>,
-    /// The error of each node that cannot run the document.
+    /// The reason of each node that cannot run the document.
+    pub refusals: Vec<KeyProblem>,
+    /// The state of each node as text, which is all that releases before 0.6.0 report.
     pub nodes: BTreeMap<String, String>,
 }
 
@@ -70,11 +72,27 @@ pub(super) struct DocumentRefusal {
 pub(super) struct KeyProblem {
     pub path: String,
     pub problem: String,
+    /// Releases before 0.6.0 send no code.
+    pub code: Option<String>,
+    /// The key path of the entry that a node cannot run.
+    pub entry: Option<String>,
 }
 
 impl DocumentRefusal {
+    pub fn all_problems(&self) -> impl Iterator<Item = &KeyProblem> {
+        self.problems.iter().chain(&self.refusals)
+    }
+
+    /// Returns whether the problems have codes. Otherwise the gateway runs a release before 0.6.0, whose messages must be searched.
+    pub fn has_codes(&self) -> bool {
+        self.all_problems().any(|problem| problem.code.is_some())
+    }
+
     /// Returns whether the document exceeds a size limit once the gateway has rendered it.
     pub fn is_too_large(&self) -> bool {
+        if self.has_codes() {
+            return self.all_problems().any(|problem| problem.code.as_deref() == Some("too-large"));
+        }
         let mut messages = self.problems.iter().map(|problem| &problem.problem).chain([&self.detail]);
         messages.any(|message| message.contains("bytes as it is stored"))
     }

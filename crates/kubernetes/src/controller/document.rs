@@ -296,11 +296,12 @@ impl<'a> DocumentSync<'a> {
     fn record_refusal(&mut self, document: &DocumentSpec, refusal: &DocumentRefusal) -> Result<(), String> {
         let (rejections, mut has_progress) = (&mut self.gateway.rejections, false);
         let mut messages = vec![refusal.detail.clone()];
-        for problem in &refusal.problems {
-            has_progress |= rejections.record_problem(document, &problem.path, &problem.problem);
-            messages.push(format!("{} {}", problem.path, problem.problem));
+        for problem in refusal.all_problems() {
+            let path = problem.entry.as_ref().unwrap_or(&problem.path);
+            has_progress |= rejections.record_problem(document, path, &problem.problem);
+            messages.push(format!("{path} {}", problem.problem));
         }
-        for (node, error) in &refusal.nodes {
+        for (node, error) in refusal.nodes.iter().filter(|_| !refusal.has_codes()) {
             let message = format!("node {node}: {error}");
             has_progress |= rejections.record_node_error(document, &message);
             messages.push(message);

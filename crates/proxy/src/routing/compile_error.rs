@@ -2,7 +2,10 @@
 
 use std::path::PathBuf;
 
-use gogate_config::document::HostPattern;
+use gogate_config::{
+    document::{HostPattern, declared_name},
+    problem::Cause,
+};
 
 /// Why a document cannot be compiled.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
@@ -62,4 +65,22 @@ pub enum CompileError {
         /// The error message, including the file name.
         reason: String,
     },
+}
+
+impl CompileError {
+    /// Returns the entry of the document that is at fault.
+    #[doc(hidden)]
+    pub fn to_cause(&self) -> Cause {
+        let entry = match self {
+            Self::Endpoint { service, .. } | Self::ServiceTls { service, .. } => {
+                Some(format!("services.{}", declared_name(service)))
+            }
+            Self::Listener { route, .. } => Some(format!("routes.{route}")),
+            Self::Certificate { certificate, .. } => Some(format!("certificates.{certificate}")),
+            Self::ListenerTls { listener, .. } => Some(format!("listeners.{listener}")),
+            Self::Policy { policy, .. } => Some(format!("policies.{policy}")),
+            Self::Expressions(_) => None,
+        };
+        Cause::CannotRun { entry }
+    }
 }

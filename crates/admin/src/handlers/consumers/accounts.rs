@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{
     change::{ChangeResult, cluster_time_ms, commit_dated},
-    input::{validate_consumer, validate_items},
+    input::validate_consumer,
     snapshot::ConsumerSnapshot,
 };
 use crate::{body::Fields, error::ApiError, invocation::Invocation, query::time_left};
@@ -53,29 +53,6 @@ pub(crate) async fn put(
     Ok(result.with((consumer, is_new), subject))
 }
 
-/// `POST /v1/consumers`
-pub(crate) async fn import(
-    call: Invocation<'_>,
-    consumers: Vec<api::ImportedConsumer>,
-) -> Result<ChangeResult<api::ImportSummary>, ApiError> {
-    let table = table_with_current_plans(call, &consumers).await?;
-    let (mut fields, now_ms) = (Fields::default(), cluster_time_ms(call.context));
-    let validated = validate_items(&mut fields, "consumers", &consumers, |fields, consumer| {
-        check_plan(fields, &consumer.plan, &table);
-        Some(validate_consumer(fields, consumer, now_ms))
-    });
-    fields.into_result()?;
-    let (updates, further): (Vec<_>, Vec<_>) = validated.into_iter().unzip();
-    let put = ConsumerChange::Put { updates, document_version: table.version() };
-    let changes = [put].into_iter().chain(further.into_iter().flatten()).collect();
-    let result = commit_dated(call, changes, &consumers).await?;
-    let (count, created) = (consumers.len() as u64, result.value.created);
-    Ok(result.with(
-        api::ImportSummary { created, updated: count.saturating_sub(created) },
-        format!("{count} consumers"),
-    ))
-}
-
 /// `DELETE /v1/consumers/{name}`
 pub(crate) async fn delete(
     call: Invocation<'_>,
@@ -90,7 +67,7 @@ pub(crate) async fn delete(
     Ok(result.with(receipt, "with its usage".into()))
 }
 
-fn check_plan(fields: &mut Fields, plan: &str, table: &RoutingTable) {
+pub(super) fn check_plan(fields: &mut Fields, plan: &str, table: &RoutingTable) {
     let plans = &table.routing.plans;
     if !plans.contains_key(plan) {
         let suggestion = match nearest(plan, plans.keys().map(String::as_str)) {
@@ -103,7 +80,7 @@ fn check_plan(fields: &mut Fields, plan: &str, table: &RoutingTable) {
 
 /// Returns a routing table against which the consumers' plans can be checked. A plan in use cannot be removed, so any table
 /// that has it will do. For other plans, this waits until the node runs the cluster's newest document.
-async fn table_with_current_plans(
+pub(super) async fn table_with_current_plans(
     call: Invocation<'_>,
     consumers: &[api::ImportedConsumer],
 ) -> Result<Arc<RoutingTable>, ApiError> {

@@ -45,7 +45,8 @@ pub(crate) async fn import(
     fields.into_result()?;
     let result = commit(call, ConsumerChange::AddBans(bans), &requests).await?;
     let created = result.value.created;
-    Ok(result.with(api::ImportSummary { created, updated: 0 }, format!("{created} bans")))
+    Ok(result
+        .with(api::ImportSummary { created, ..api::ImportSummary::default() }, format!("{created} bans")))
 }
 
 /// `DELETE /v1/bans/{id}`

@@ -32,6 +32,11 @@ pub(crate) struct ChangeResult<T> {
 }
 
 impl<T> ChangeResult<T> {
+    /// Returns the result of a call that has changed nothing.
+    pub(super) fn uncommitted(value: T) -> Self {
+        Self { value, unreached: Vec::new(), subject: Some("no change".to_owned()) }
+    }
+
     pub(super) fn with<U>(self, value: U, subject: String) -> ChangeResult<U> {
         ChangeResult { value, unreached: self.unreached, subject: Some(subject) }
     }

@@ -9,7 +9,9 @@ use crate::{
     error::ApiError,
     grpc::unary_reply,
     handlers::consumers::{
-        accounts, bans, credits, keys,
+        accounts, bans, credits,
+        import::{ImportOptions, import},
+        keys,
         snapshot::{ConsumerQuery, ConsumerSnapshot, page_size},
         usage::UsageQuery,
         usage_watch,
@@ -39,7 +41,7 @@ pub(super) async fn put_consumer(request: GrpcRequest<'_>) -> Result<Response, A
 
 pub(super) async fn import_consumers(request: GrpcRequest<'_>) -> Result<Response, ApiError> {
     let api::ConsumerImport { consumers } = FromProto::from_proto(request.decode_message()?);
-    let result = accounts::import(request.into_invocation(), consumers).await?;
+    let result = import(request.into_invocation(), consumers, ImportOptions::default()).await?;
     Ok(result.respond(|summary| unary_reply(&summary.into_proto())))
 }
 

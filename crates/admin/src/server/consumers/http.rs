@@ -13,6 +13,7 @@ use crate::{
     handlers::consumers::{
         accounts, bans, credits,
         export::{CsvLayout, ExportFormat, UsageExport},
+        import::{ImportOptions, import},
         keys,
         snapshot::{ConsumerQuery, ConsumerSnapshot},
         usage::UsageQuery,
@@ -46,8 +47,13 @@ pub(super) async fn put_consumer(request: Request<'_>) -> Result<Response, ApiEr
 
 pub(super) async fn import_consumers(request: Request<'_>) -> Result<Response, ApiError> {
     let call = request.invocation;
+    let options = ImportOptions {
+        is_dry_run: request.query.flag("dry_run")?,
+        keeps_metadata: request.query.flag("keep_metadata")?,
+        skips_deleted: request.query.flag("skip_deleted")?,
+    };
     let api::ConsumerImport { consumers } = parse_body(request).await?;
-    Ok(accounts::import(call, consumers).await?.respond(|summary| json(StatusCode::OK, &summary)))
+    Ok(import(call, consumers, options).await?.respond(|summary| json(StatusCode::OK, &summary)))
 }
 
 pub(super) async fn delete_consumer(request: Request<'_>) -> Result<Response, ApiError> {

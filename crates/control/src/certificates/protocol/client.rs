@@ -158,8 +158,9 @@ async fn exchange(
 ) -> Result<Reply, OrderFailure> {
     let request = request.body(body).map_err(OrderFailure::no_response)?;
     let response = tokio::time::timeout(timeout, environment.send(request)).await;
-    let response = response.unwrap_or_else(|_| Err(format!("no response within {} s", timeout.as_secs())));
-    let (head, body) = response.map_err(OrderFailure::no_response)?.into_parts();
+    let response = response
+        .map_err(|_| OrderFailure::no_response(format!("no response within {} s", timeout.as_secs())))?;
+    let (head, body) = response.map_err(OrderFailure::with_own_remedy)?.into_parts();
     let date = head.headers.get(header::DATE).and_then(|date| parse_date(date.to_str().ok()?));
     Ok(Reply {
         status: head.status,

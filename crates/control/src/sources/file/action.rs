@@ -96,6 +96,7 @@ mod tests {
                 sha256: sha256_hex(content.as_bytes()),
                 version: saved.1,
                 refused: refused.to_owned(),
+                ..ReloadState::default()
             };
             let step = FileAction::decide(
                 state_with_documents(versions).documents(),

@@ -7,14 +7,13 @@ use std::sync::Arc;
 
 use gogate_cluster::state::StoredVersion;
 use gogate_config::{
-    Problem,
+    Problem, check,
+    document::Document,
     named_parts::{
         DEFAULT_PART, Entries, Rights, has_named_parts, keep_parts, replace_part, with_other_parts,
     },
 };
 use serde_json::{Value, json};
-
-use crate::compile;
 
 /// Whether and when the gateway file's content was active, in a configuration that is divided into named
 /// parts. Only the parts that the file defines are compared.
@@ -53,18 +52,19 @@ pub(super) fn find_file_in_history(versions: &[Arc<StoredVersion>], file: &str) 
     if is_first { HistoryMatch::First } else { HistoryMatch::Inconclusive }
 }
 
-/// Returns the document that results from applying a valid `file` to `current`.
-pub(super) fn merge_file_into_document(current: &Arc<str>, file: Arc<str>) -> Result<Arc<str>, Vec<Problem>> {
+/// Returns the document that results from applying a valid `file` to `current`. A text that merging has produced comes with its parsed form.
+pub(super) fn merge_file_into_document(
+    current: &Arc<str>,
+    file: Arc<str>,
+) -> Result<(Arc<str>, Option<Document>), Vec<Problem>> {
     if !has_named_parts(current) {
-        return Ok(file);
+        return Ok((file, None));
     }
     if has_named_parts(&file) {
         let all = with_other_parts(&file, current);
         let whole = keep_parts(&all, current);
-        return compile::check(&whole).map(|_| whole.as_ref().into());
+        return check::document(&whole).map(|document| (whole.as_ref().into(), Some(document)));
     }
-    match replace_part(current, DEFAULT_PART, &file, &Rights::All)? {
-        Some((whole, document)) => compile::ensure_document_compiles(document).map(|_| whole.into()),
-        None => Ok(current.clone()),
-    }
+    let replaced = replace_part(current, DEFAULT_PART, &file, &Rights::All)?;
+    Ok(replaced.map_or_else(|| (current.clone(), None), |(whole, document)| (whole.into(), Some(document))))
 }

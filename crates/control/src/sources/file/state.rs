@@ -3,7 +3,9 @@
 use std::{
     fs::{self, File},
     io::{self, Write},
-    path::Path,
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use serde::{Deserialize, Serialize};
@@ -19,6 +21,9 @@ pub(super) struct ReloadState {
     pub(super) version: u64,
     /// The reason why the cluster rejected the content, or an empty string.
     pub(super) refused: String,
+    /// The hash of the content that has had to wait for an operator, or an empty string.
+    #[serde(default)]
+    pub(super) waiting_sha256: String,
 }
 
 impl ReloadState {
@@ -36,10 +41,37 @@ impl ReloadState {
     }
 }
 
+/// The copy of the content that the gateway file had when it was last applied.
+pub(super) struct AppliedCopy(PathBuf);
+
+impl AppliedCopy {
+    pub(super) fn beside(state_file: &Path) -> Self {
+        Self(state_file.with_extension("applied"))
+    }
+
+    pub(super) async fn load(&self) -> Option<Arc<str>> {
+        tokio::fs::read_to_string(&self.0).await.ok().map(Arc::from)
+    }
+
+    pub(super) fn clear(&self) -> io::Result<()> {
+        write_atomically(&self.0, b"")
+    }
+
+    pub(super) async fn save(self, content: Arc<str>) {
+        let written = tokio::task::spawn_blocking(move || {
+            // An outdated copy could pass off a protection from another source as the file's own.
+            write_atomically(&self.0, content.as_bytes()).inspect_err(|_| drop(fs::remove_file(&self.0)))
+        });
+        if let Err(error) = written.await.unwrap_or_else(|panic| Err(panic.into())) {
+            warn!(%error, "cannot save a copy of the gateway file; its next change may wait needlessly if it removes a protection");
+        }
+    }
+}
+
 /// Replaces a file atomically, so that a crash leaves either the old or the new content.
 fn write_atomically(path: &Path, content: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
-    let mut file = File::create(&new)?;
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
     file.write_all(content)?;
     file.sync_all()?;
     fs::rename(new, path)

@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use gogate_api as api;
 use gogate_config::{check, named_parts::Entries, tokens::Role};
-use gogate_control::{document_memory, rollouts::impact::ClusterSamples};
+use gogate_control::{change::NewText, document_memory, rollouts::impact::ClusterSamples};
 use gogate_http::memory::{Ceiling, Claim};
 use tokio::sync::Semaphore;
 
-use super::new_text::NewText;
 use crate::{invocation::Invocation, trial_options::IMPACT};
 
 /// Returns the preview for a change that is not a dry run, if the caller has requested it.
 pub(super) async fn preview_if_requested(call: Invocation<'_>, new: &NewText) -> Option<api::Impact> {
-    call.head.headers.get(IMPACT.name).filter(|value| *value == "true")?;
+    // The preview of an unchanged text would parse the whole document.
+    (call.has_flag_header(&IMPACT) && new.text != new.base.text()).then_some(())?;
     preview(call, new).await
 }
 
@@ -23,11 +23,12 @@ pub(super) async fn preview(call: Invocation<'_>, new: &NewText) -> Option<api::
     /// A preview holds the samples of all nodes and two parsed documents.
     static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
     let Invocation { context, caller, deadline, .. } = call;
-    let Some(current) = context.cluster.read(|state| state.documents().stored_current().cloned()) else {
+    let Some(current) = new.base.current.clone() else {
         return Some(api::Impact::default());
     };
     let permit = tokio::time::timeout_at(deadline, CONCURRENCY_LIMIT.acquire()).await.ok()?;
-    let (samples, NewText { text, update }) = (ClusterSamples::gather(&context.cluster).await, new.clone());
+    let (samples, NewText { text, update, .. }) =
+        (ClusterSamples::gather(&context.cluster).await, new.clone());
     let (may_write, team) =
         (caller.role() >= Role::Write, caller.part_grant().map(|grant| grant.name.clone()));
     let whole_texts = [&current.text, &text].into_iter().filter(|_| update.is_none());
@@ -36,8 +37,8 @@ pub(super) async fn preview(call: Invocation<'_>, new: &NewText) -> Option<api::
     let (generated, indexed) = (context.published.generated(), context.published.index.get().await);
     let preview = Ceiling::Optional.run_blocking(move || {
         let _guards = (permit, memory);
-        let excerpts = indexed.zip(update).filter(|(indexed, (base, _))| indexed.version == *base);
-        let excerpts = excerpts.and_then(|(indexed, (_, update))| {
+        let excerpts = indexed.zip(update).filter(|(indexed, _)| indexed.version == current.version);
+        let excerpts = excerpts.and_then(|(indexed, update)| {
             indexed.index.excerpts_around(
                 &update.splices,
                 &update.change,

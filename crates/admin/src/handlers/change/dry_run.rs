@@ -6,28 +6,20 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use gogate_api as api;
-use gogate_cluster::state::Refusal;
+use gogate_control::change::NewText;
 use tokio::{sync::Semaphore, time::Instant};
 
-use super::{impact, new_text::NewText};
+use super::impact;
 use crate::{context::Context, error::ApiError, invocation::Invocation, query::time_left};
 
-/// Checks that all nodes could run `new`, and that the current version equals `expected`, if given.
-pub(crate) async fn dry_run(
+/// Checks that all nodes could run `new`, and adds the result to `report`.
+pub(super) async fn dry_run(
     call: Invocation<'_>,
     new: &NewText,
-    expected: Option<u64>,
+    report: api::Applied,
 ) -> Result<api::Applied, ApiError> {
     let Invocation { context, deadline, .. } = call;
-    context.cluster.linearizable(time_left(deadline)).await?;
-    let (version, changed) = context.cluster.read(|state| {
-        let current = state.documents().stored_current();
-        let is_same = current.is_some_and(|current| current.text == new.text);
-        (state.documents().current_version(), !is_same)
-    });
-    if let Some(expected) = expected.filter(|expected| *expected != version) {
-        return Err(Refusal::StaleDocument { current: version, expected }.into());
-    }
+    let (version, changed) = (new.base.version(), new.base.text() != new.text);
     let nodes = async {
         if changed {
             check_on_all_nodes(context, &new.text.render(), deadline).await
@@ -36,7 +28,7 @@ pub(crate) async fn dry_run(
         }
     };
     let (nodes, impact) = tokio::join!(nodes, impact::preview(call, new));
-    Ok(api::Applied { version, dry_run: true, changed, nodes: nodes?, impact, ..api::Applied::default() })
+    Ok(api::Applied { version, dry_run: true, changed, nodes: nodes?, impact, ..report })
 }
 
 /// Has every node check the document. Returns each node's result, or an error if any node refuses the
@@ -68,5 +60,5 @@ async fn check_on_all_nodes(
         return Ok(nodes);
     }
     let detail = format!("the document would be refused by {}; nothing was changed", refused.join("; "));
-    Err(ApiError::Conflict { detail, nodes })
+    Err(ApiError::Conflict { detail, nodes, refusals: Vec::new() })
 }

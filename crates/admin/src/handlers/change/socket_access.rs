@@ -3,10 +3,10 @@
 //! A socket such as Docker's gives control of the machine, so only the role `admin` may name one.
 
 use gogate_config::{
-    UNIX_SOCKET_PREFIX, check,
     document::{Document, Endpoint, Listener, Service, ServiceProtocol},
     problem::shown,
 };
+use gogate_control::change::Versions;
 
 use crate::{auth::Caller, error::ApiError};
 
@@ -25,24 +25,18 @@ fn is_streamed(document: &Document, name: &str) -> bool {
     document.listeners.values().flat_map(Listener::services).any(|service| service == name)
 }
 
-/// Checks the document `content` of a caller who is not an administrator. A service may keep the sockets that it has in the
-/// document `current`. The settings that select the code behind the socket must then stay too: `fastcgi`, the path of a FastCGI
+/// Checks the new `document` of a caller who is not an administrator. A service may keep the sockets that it has in the
+/// version before. The settings that select the code behind the socket must then stay too: `fastcgi`, the path of a FastCGI
 /// health check, and the absence of a listener that passes the client's own bytes to the socket.
-pub(super) fn check(caller: &Caller, current: Option<&str>, content: &str) -> Result<(), ApiError> {
-    // Avoid parsing most documents. YAML can also spell an address with backslash escapes.
-    if !content.contains(UNIX_SOCKET_PREFIX) && !content.contains('\\') {
-        return Ok(());
-    }
-    let (document, _) = check::stored_document(content).map_err(ApiError::Invalid)?;
-    let current = current.and_then(|current| check::stored_document(current).ok());
+pub(super) fn check(caller: &Caller, versions: &Versions, document: &Document) -> Result<(), ApiError> {
     for (name, service) in document.services.iter().filter(|(_, service)| has_socket(service)) {
-        let old = current.as_ref().and_then(|(current, _)| current.services.get(name));
-        let was_streamed = current.as_ref().is_some_and(|(current, _)| is_streamed(current, name));
+        let old = versions.before().and_then(|current| current.services.get(name));
+        let was_streamed = versions.before().is_some_and(|current| is_streamed(current, name));
         let is_kept = |socket: &str| {
             old.is_some_and(|old| {
                 (old.protocol, &old.fastcgi) == (service.protocol, &service.fastcgi)
                     && probed_script(service).is_none_or(|path| Some(path) == probed_script(old))
-                    && (was_streamed || !is_streamed(&document, name))
+                    && (was_streamed || !is_streamed(document, name))
                     && old.endpoints.iter().any(|endpoint| endpoint.unix_socket() == Some(socket))
             })
         };

@@ -1,0 +1,118 @@
+//! Lists what a cluster has and a backup lacks, and the protections that the backup's document lacks.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use gogate_api as api;
+use gogate_cluster::{
+    Backup,
+    state::{SharedText, State, Table},
+};
+use gogate_config::{access::summarize, document::generated::GeneratedPart};
+use gogate_consumers::{Amounts, Catalog, Hour, PAST_PERIODS_MAX, PeriodUnit, Tally};
+use gogate_control::change::{MergeBase, Versions};
+
+/// Copies of what the cluster and the backup have. They share their memory with the originals.
+pub(super) struct RestoreLosses {
+    catalogs: [Catalog; 2],
+    documents: (SharedText, Arc<str>),
+    instances: Tally,
+    sites: Tally,
+    versions: Tally,
+    /// The hour in which the backup was made.
+    made_at: Hour,
+}
+
+fn tally<'a>(names: impl Iterator<Item = &'a str>, retained: impl Iterator<Item = &'a str>) -> Tally {
+    let (retained, mut lost) = (retained.collect::<BTreeSet<_>>(), Tally::default());
+    names.filter(|name| !retained.contains(name)).for_each(|name| lost.add(|| name.to_owned()));
+    lost
+}
+
+impl RestoreLosses {
+    pub(super) fn read(state: &State, backup: &Backup) -> Self {
+        // A restore keeps the instances that send heartbeats.
+        let permanent = state.registry().iter().filter(|own| own.ttl_ms == 0);
+        let sites = state.records().iter(Table::Sites).map(|(name, _)| &**name);
+        let mut versions = Tally::default();
+        let newest = backup.versions.last().map_or(0, |newest| newest.version);
+        for stored in state.documents().history().rev().take_while(|own| own.version > newest) {
+            versions.add(|| stored.version.to_string());
+        }
+        Self {
+            versions,
+            catalogs: [state.consumers().catalog().clone(), backup.consumers.clone()],
+            documents: (
+                MergeBase::of(state).text(),
+                backup.versions.last().map(|own| own.content.clone()).unwrap_or_default(),
+            ),
+            instances: tally(permanent.map(|own| &*own.id), backup.instances.iter().map(|own| &*own.id)),
+            sites: tally(sites, backup.records.iter().filter_map(|write| write.key_in(Table::Sites))),
+            made_at: Hour::at(backup.made_at_ms),
+        }
+    }
+
+    /// Returns one warning for each kind of loss. Call it on a blocking thread.
+    pub(super) fn warnings(self, now: Hour) -> Vec<String> {
+        let [consumers, keys, usage] = self.of_consumers(now);
+        let (mut warnings, mut routes) = (Vec::new(), Tally::default());
+        let texts = [self.documents.0.render(), self.documents.1];
+        if !texts[0].is_empty() && texts[0] != texts[1] {
+            let versions = Versions::new(texts, None);
+            let openings = versions.compare_access(&GeneratedPart::default()).openings;
+            warnings.extend(
+                (!openings.is_empty()).then(|| format!("the restore opens access: {}", summarize(&openings))),
+            );
+            let [old, new] = [versions.before(), versions.after()]
+                .map(|own| own.into_iter().flat_map(|own| &own.routes).map(|route| &*route.name));
+            routes = tally(old, new);
+        }
+        let all = [
+            ("consumers", consumers),
+            ("keys", keys),
+            ("usage", usage),
+            ("routes", routes),
+            ("instances", self.instances),
+            ("sites", self.sites),
+            ("versions of the document", self.versions),
+        ];
+        for (kind, Tally { count, examples }) in all.into_iter().filter(|(_, tally)| tally.count > 0) {
+            warnings.push(format!(
+                "the restore removes {kind} that the backup lacks: {}",
+                api::list_examples(count, &examples)
+            ));
+        }
+        warnings
+    }
+
+    /// Returns the lost consumers, the lost keys of the other consumers, and the lost usage.
+    fn of_consumers(&self, now: Hour) -> [Tally; 3] {
+        let ([live, restored], [mut consumers, mut keys, mut usage]) =
+            (&self.catalogs, <[Tally; 3]>::default());
+        let (first, last) = (self.made_at.min(now).period(PeriodUnit::Month), now.period(PeriodUnit::Month));
+        let months: Vec<_> = (0..=PAST_PERIODS_MAX as u32)
+            .map(|ago| last.earlier(ago))
+            .take_while(|month| *month >= first)
+            .collect();
+        for consumer in live.directory.after("") {
+            let Some(successor) = restored.directory.get(&consumer.name) else {
+                consumers.add(|| consumer.name.to_string());
+                continue;
+            };
+            for key in consumer.keys.iter().filter(|key| successor.key(&key.sha256).is_none()) {
+                keys.add(|| format!("{:08x} of {}", key.id, consumer.name));
+            }
+            let lost = months.iter().map(|month| {
+                live.amounts_used(consumer.id, *month).minus(restored.amounts_used(successor.id, *month))
+            });
+            match (lost.clone().map(|own| own.requests).sum::<u64>(), lost.map(Amounts::tokens).sum::<u64>())
+            {
+                (0, 0) => {}
+                (requests, 0) => usage.add(|| format!("{requests} requests of {}", consumer.name)),
+                (requests, tokens) => {
+                    usage.add(|| format!("{requests} requests and {tokens} tokens of {}", consumer.name));
+                }
+            }
+        }
+        [consumers, keys, usage]
+    }
+}

@@ -1,0 +1,22 @@
+//! Compares the access that two versions of the gateway document grant.
+//!
+//! The comparison works on the routes' conditions and not on sample requests, so it also finds openings that no client has used yet.
+//! If it cannot decide whether a request exists, for example for two regular expressions, it reports an opening.
+
+mod addresses;
+mod comparison;
+mod conditions;
+mod credentials;
+mod listeners;
+mod opening;
+mod protection;
+mod restrictions;
+mod route_table;
+
+pub(crate) use self::protection::is_protected;
+pub use self::{
+    comparison::{find_openings, may_have_protections},
+    credentials::{Credential, fingerprint_of, withdrawn_credentials},
+    opening::{Loss, Opening, Subject, summarize},
+    restrictions::overwritten_restrictions,
+};

@@ -1,0 +1,228 @@
+//! Finds the requests that reach a less protected route in a new version of the document.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use super::{
+    conditions::{Conditions, Intersection},
+    credentials::{GainedCredentials, gained_credentials},
+    listeners::{self, CLIENT_AUTH_KEY, requires_certificate},
+    opening::{Loss, Opening, Subject},
+    protection::{Losses, Protection},
+    route_table::{RankedRoute, RouteTable},
+};
+use crate::document::{Document, Listener};
+
+/// Maximum number of pairs of routes and of losses that one comparison examines.
+const STEPS_MAX: usize = 20_000_000;
+
+/// Maximum number of openings in one result.
+const OPENINGS_MAX: usize = 20_000;
+
+/// Returns `false` if a document certainly protects nothing, which saves parsing it. YAML can also spell a key with escapes.
+#[must_use]
+pub fn may_have_protections(text: &str) -> bool {
+    ["policies", "client_", "status", "\\"].iter().any(|word| text.contains(word))
+}
+
+/// Returns the access that `after` grants and `before` does not. Both must have been parsed without the values of stored secrets.
+#[must_use]
+pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
+    let http = before.listeners.iter().filter(|(_, listener)| listener.is_http());
+    let old_tables: BTreeMap<_, _> =
+        http.map(|(name, _)| (name.as_str(), RouteTable::new(before, name))).collect();
+    let (mut findings, gained) = (Findings::default(), gained_credentials(before, after));
+    findings.openings.extend(listeners::added_trusted_proxies(before, after));
+    for (name, listener) in &after.listeners {
+        let predecessor = listeners::predecessor(before, name, listener);
+        if let Some(old) = predecessor.map(|old| &before.listeners[old]) {
+            findings.openings.extend(listeners::lost_client_auth(name, old, listener));
+            findings.openings.extend(listeners::added_client_cas(name, old, listener));
+            if !listener.is_http() {
+                let losses = Protection::new(before, &old.policies, None).losses(&Protection::new(
+                    after,
+                    &listener.policies,
+                    None,
+                ));
+                findings.add(&Subject::Listener(name.clone()), None, &losses);
+            }
+        }
+        let old = predecessor.and_then(|old| old_tables.get(old));
+        if !listener.is_http() {
+            continue;
+        }
+        let new = RouteTable::new(after, name);
+        if let Some(old) = old.filter(|old| !old.protections.iter().all(Protection::is_open)) {
+            TableComparison { old, new: &new, losses: HashMap::new(), findings: &mut findings }.run();
+        }
+        let arrivals =
+            new.routes.iter().filter(|own| old.is_none_or(|old| old.get(&own.route.name).is_none()));
+        findings.compare_arrivals(before, &old_tables, (listener, &new), arrivals, &gained);
+    }
+    findings.add_unused_secrets(gained);
+    findings.into_openings()
+}
+
+#[derive(Default)]
+struct Findings {
+    openings: BTreeSet<Opening>,
+    /// A credential is reported for only one route of its policy. The flag tells whether that route is new.
+    reported_credentials: BTreeSet<(u64, String, bool)>,
+    conditions: Conditions,
+    steps: usize,
+}
+
+impl Findings {
+    fn is_exhausted(&self) -> bool {
+        self.steps > STEPS_MAX || self.openings.len() > OPENINGS_MAX
+    }
+
+    fn add(&mut self, subject: &Subject, served_by: Option<&String>, losses: &Losses<'_>) {
+        if self.is_exhausted() {
+            return;
+        }
+        self.steps += losses.len();
+        for (protection, loss) in losses {
+            if let Loss::Credential(credential) = loss
+                && !self.reported_credentials.insert((
+                    credential.fingerprint,
+                    (*protection).to_owned(),
+                    matches!(subject, Subject::NewRoute(_)),
+                ))
+            {
+                continue;
+            }
+            self.openings.insert(Opening {
+                served_by: served_by.cloned(),
+                ..Opening::new(subject.clone(), protection, loss.clone())
+            });
+        }
+    }
+
+    /// Compares each route that a listener has gained with the same route on its least protected former listener.
+    fn compare_arrivals<'t, 'a: 't>(
+        &mut self,
+        before: &Document,
+        old_tables: &BTreeMap<&str, RouteTable<'a>>,
+        (listener, table): (&Listener, &RouteTable<'a>),
+        arrivals: impl Iterator<Item = &'t RankedRoute<'a>>,
+        gained: &GainedCredentials<'_>,
+    ) {
+        let mut examined = BTreeSet::new();
+        for new in arrivals {
+            let (name, host, protection) =
+                (&new.route.name, &new.route.matches.host, table.protection_of(new));
+            let losses = old_tables.iter().filter_map(|(former, old)| {
+                let mut losses = old.protection_of(old.get(name)?).losses(protection);
+                if requires_certificate(&before.listeners[*former], host)
+                    && !requires_certificate(listener, host)
+                {
+                    losses.push((CLIENT_AUTH_KEY, Loss::Removed));
+                }
+                Some(losses)
+            });
+            if let Some(losses) = losses.min_by_key(Vec::len) {
+                self.add(&Subject::Route(name.clone()), None, &losses);
+            } else if examined.insert(new.protection) {
+                let losses =
+                    protection.credentials(|policy, fingerprint| gained.contains_key(&(policy, fingerprint)));
+                self.add(&Subject::NewRoute(name.clone()), None, &losses);
+            }
+        }
+    }
+
+    /// Adds the secrets that no route accepts yet. The change that adds a route for their policy would not report them.
+    fn add_unused_secrets(&mut self, gained: GainedCredentials<'_>) {
+        for ((policy, fingerprint), credential) in gained {
+            let is_reported =
+                |is_new| self.reported_credentials.contains(&(fingerprint, policy.to_owned(), is_new));
+            if credential.is_secret && !is_reported(true) && !is_reported(false) {
+                self.add(
+                    &Subject::Policy(policy.to_owned()),
+                    None,
+                    &vec![(policy, Loss::Credential(credential))],
+                );
+            }
+        }
+    }
+
+    fn into_openings(mut self) -> Vec<Opening> {
+        self.openings.extend(self.is_exhausted().then(Opening::unknown));
+        let is_repeated = |opening: &Opening| match (&opening.subject, opening.credential()) {
+            (Subject::NewRoute(_), Some(own)) => {
+                self.reported_credentials.contains(&(own.fingerprint, opening.protection.clone(), false))
+            }
+            _ => false,
+        };
+        self.openings.into_iter().filter(|opening| !is_repeated(opening)).collect()
+    }
+}
+
+/// Compares the routes of one listener before and after a change.
+struct TableComparison<'t, 'a> {
+    old: &'t RouteTable<'a>,
+    new: &'t RouteTable<'a>,
+    /// The losses for each pair of an old and a new protection.
+    losses: HashMap<(usize, usize), Losses<'a>>,
+    findings: &'t mut Findings,
+}
+
+impl<'a> TableComparison<'_, 'a> {
+    fn run(mut self) {
+        let (old_table, new_table) = (self.old, self.new);
+        for old in &old_table.routes {
+            new_table.get(&old.route.name).into_iter().for_each(|new| self.compare(old, new));
+        }
+        let moved = old_table.moved_routes(new_table).into_iter().chain(new_table.moved_routes(old_table));
+        for name in moved.map(|own| &own.route.name).collect::<BTreeSet<_>>() {
+            if self.findings.is_exhausted() {
+                return;
+            }
+            if let Some(old) = old_table.get(name).filter(|old| !old_table.protection_of(old).is_open()) {
+                new_table.near(&old.route.matches).into_iter().for_each(|new| self.compare(old, new));
+            }
+            if let Some(new) = new_table.get(name) {
+                old_table.near(&new.route.matches).into_iter().for_each(|old| self.compare(old, new));
+            }
+        }
+    }
+
+    /// A route's own losses count even while another route takes its requests, such as a maintenance page. Otherwise no later change
+    /// would report them.
+    fn compare(&mut self, old: &RankedRoute<'a>, new: &RankedRoute<'a>) {
+        self.findings.steps += 1;
+        let (before, after) = (self.old.protection_of(old), self.new.protection_of(new));
+        let served_by = Some(&new.route.name).filter(|name| **name != old.route.name);
+        if before.is_open()
+            || self.findings.is_exhausted()
+            || (served_by.is_some() && !self.may_move_requests(old, new))
+        {
+            return;
+        }
+        let losses =
+            self.losses.entry((old.protection, new.protection)).or_insert_with(|| before.losses(after));
+        self.findings.add(&Subject::Route(old.route.name.clone()), served_by, losses);
+    }
+
+    /// Returns whether `new` may serve a request that `old` has received before.
+    fn may_move_requests(&mut self, old: &RankedRoute<'a>, new: &RankedRoute<'a>) -> bool {
+        let (both, conditions) = ([&old.route.matches, &new.route.matches], &self.findings.conditions);
+        // A maintenance page that replaces the route counts, because the change that ends the maintenance would report nothing.
+        let is_kept = self.new.get(&old.route.name).is_some();
+        let is_error_page =
+            new.route.action.status().is_some_and(|status| status >= 400 && (status < 500 || is_kept));
+        if is_error_page || !conditions.may_overlap(both[0], both[1]) {
+            return false;
+        }
+        let mut excluded: Vec<_> = both.iter().flat_map(|own| &own.not).collect();
+        for (table, own) in [(self.old, old), (self.new, new)] {
+            let rivals = table.around(both);
+            self.findings.steps += rivals.len();
+            excluded.extend(
+                rivals.into_iter().filter(|rival| rival.rank > own.rank).map(|rival| &rival.route.matches),
+            );
+        }
+        Intersection::by_method(both)
+            .into_iter()
+            .any(|requests| !excluded.iter().any(|outer| conditions.includes(outer, requests)))
+    }
+}

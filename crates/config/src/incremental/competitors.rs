@@ -1,0 +1,73 @@
+//! Selects the entries that decide whether a change opens access.
+
+use std::collections::BTreeSet;
+
+use super::{
+    change::conditions_of,
+    index::DocumentIndex,
+    part_change::PartUpdate,
+    relations::{Topic, TopicId, path_topic},
+    text_layout::Section,
+};
+use crate::{
+    document::{HostPattern, Match, PathPattern},
+    named_parts::rights::{host_pattern_domain, parent_domains},
+};
+
+impl DocumentIndex {
+    /// Returns two small documents that lose the same protections as the whole document does by `update`. Both are empty if the
+    /// change concerns no protection, unless `is_required`. Returns `None` if the whole documents must be compared.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn excerpts_for_access(
+        &self,
+        PartUpdate { splices, change }: &PartUpdate,
+        is_required: bool,
+    ) -> Option<[String; 2]> {
+        let mut topics = BTreeSet::new();
+        for id in change.scope.routes.iter().filter_map(|name| self.find(Section::Routes, name)) {
+            self.add_competitors(&conditions_of(&self.parse(id)?.1), &mut topics)?;
+        }
+        for route in &change.document.routes {
+            self.add_competitors(&route.matches, &mut topics)?;
+        }
+        let stored = change.scope.policies.iter().filter_map(|name| self.find(Section::Policies, name));
+        let mut relations = stored.map(|id| self.relations_of(id)).chain(change.update.relations.values());
+        let access_policy = (Topic::AccessPolicies.id(), 0);
+        if topics.is_empty() && !relations.any(|own| own.topics.contains(&access_policy)) && !is_required {
+            return Some(Default::default());
+        }
+        self.excerpts_with(splices, change, &topics)
+    }
+
+    /// Adds the routes that a changed route can take requests from or leave requests to, if a protection is involved. Those
+    /// routes have a lower precedence than the changed route.
+    fn add_competitors(&self, matches: &Match, topics: &mut BTreeSet<TopicId>) -> Option<()> {
+        let host = &matches.host;
+        let is_protected =
+            |host: &HostPattern| self.relations.entries(Topic::Protected(host).id()).next().is_some();
+        let wider =
+            parent_domains(host_pattern_domain(host)).map(|parent| HostPattern::Wildcard(parent.into()));
+        let wider: Vec<_> = wider.chain([HostPattern::Any]).filter(|own| own != host).collect();
+        match host {
+            HostPattern::Any if matches.priority > 0 => return None,
+            HostPattern::Wildcard(domain) if matches.priority > 0 => {
+                topics.insert(Topic::DomainOwner(domain).id());
+            }
+            _ if !is_protected(host) && !wider.iter().any(is_protected) => return Some(()),
+            _ => {}
+        }
+        topics.extend(wider.iter().map(|own| Topic::HostOwner(own).id()));
+        if matches.priority > 0 || matches.one_level {
+            topics.insert(Topic::HostOwner(host).id());
+        }
+        topics.insert(path_topic(host, &PathPattern::Any));
+        if let PathPattern::Exact(path) | PathPattern::Prefix(path) = &matches.path {
+            topics.extend(
+                path.match_indices('/')
+                    .map(|(end, _)| path_topic(host, &PathPattern::Prefix(path[..end].into()))),
+            );
+        }
+        Some(())
+    }
+}

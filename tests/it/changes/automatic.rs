@@ -1,0 +1,200 @@
+//! Tests that a watched file and a revert never undo a protection from another source.
+
+use std::fs;
+
+use super::{document, run, save, status};
+use crate::{
+    auth::sha256,
+    harness::{TestCluster, get, has_metric},
+    jwt::SECRET,
+    rollouts::{LISTENERS, await_verdict, page, put, restart},
+};
+
+const WAITS: &str = "would undo a protection";
+
+fn start_with_file(text: &str) -> (TestCluster, String) {
+    let mut cluster = TestCluster::prepare(1);
+    let (file, settings) =
+        (save(&cluster, "watched.yaml", text), fs::read_to_string(cluster.file(0)).unwrap());
+    fs::write(cluster.file(0), format!("{settings}gateway: {{ file: '{file}' }}\n")).unwrap();
+    cluster.start_node(0);
+    cluster.wait_until_ready();
+    cluster.await_log(0, &["gateway file activated"], 1);
+    (cluster, file)
+}
+
+#[test]
+fn a_file_waits_until_it_has_the_applied_protection_and_may_then_remove_it() {
+    let (mut cluster, file) = start_with_file(&document("", &["ada"]));
+    let output =
+        run(&cluster, 0, &["config", "apply", &save(&cluster, "other.yaml", &document("office", &["ada"]))]);
+    assert!(output.contains("watched.yaml on n1 will overwrite this change"), "{output}");
+    fs::write(&file, document("", &["ada"]) + "forwarded: true\n").unwrap();
+    cluster.await_log(0, &[WAITS], 1);
+    put(&cluster, "/parts/blog", &page("blog", 200));
+    restart(&mut cluster);
+    cluster.await_log(0, &[WAITS], 2);
+    assert!(run(&cluster, 0, &["config", "status"]).contains("route `admin` is public, without `office`"));
+    assert!(has_metric(&get(cluster.admin(0), "/metrics").unwrap().text(), "gogate_gateway_file_refused 1"));
+    assert_eq!(status(&cluster, "/admin", ""), 403);
+
+    for (policies, activations) in [("office", 2), ("", 3)] {
+        fs::write(&file, document(policies, &["ada", "bob"])).unwrap();
+        cluster.await_log(0, &["gateway file activated"], activations);
+    }
+    assert!(!run(&cluster, 0, &["config", "status"]).contains(WAITS));
+}
+
+#[test]
+fn a_file_may_add_a_key_but_not_bring_back_one_that_was_withdrawn_elsewhere() {
+    let (cluster, file) = start_with_file(&document("keys", &["ada", "eve"]));
+    cluster.apply(0, &document("keys", &["ada"]));
+    fs::write(&file, document("keys", &["ada", "eve", "bob"])).unwrap();
+    cluster.await_log(0, &[WAITS, "the key `eve`"], 1);
+    assert_eq!(status(&cluster, "/admin", "eve"), 401);
+    fs::write(&file, document("keys", &["ada", "bob"])).unwrap();
+    cluster.await_log(0, &["gateway file activated"], 2);
+}
+
+#[test]
+fn a_file_may_bring_back_only_the_keys_that_a_file_has_withdrawn() {
+    let (cluster, file) = start_with_file(&document("keys", &["ada", "bob"]));
+    for (holders, activations) in [(&["ada"][..], 2), (&["bob", "ada"], 3)] {
+        fs::write(&file, document("keys", holders)).unwrap();
+        cluster.await_log(0, &["gateway file activated"], activations);
+    }
+    cluster.apply(0, &document("keys", &["bob", "ada", "eve"]));
+    cluster.apply(0, &document("keys", &["bob", "ada"]));
+    fs::write(&file, document("keys", &["eve", "bob", "ada"])).unwrap();
+    cluster.await_log(0, &[WAITS, "the key `eve`"], 1);
+}
+
+#[test]
+fn a_waiting_file_does_not_overwrite_a_newer_change() {
+    let (cluster, file) = start_with_file(&document("", &["ada"]));
+    cluster.apply(0, &document("office", &["ada"]));
+    fs::write(&file, document("", &["ada"]) + "# a comment\n").unwrap();
+    cluster.await_log(0, &[WAITS], 1);
+    cluster.apply(0, &document("", &["ada"]).replace("/admin", "/newer"));
+    cluster.await_log(0, &["would overwrite newer changes"], 1);
+    assert_eq!(status(&cluster, "/newer", ""), 200);
+}
+
+#[test]
+fn a_route_that_only_inherits_a_lockout_does_not_prevent_its_revert() {
+    let cluster = TestCluster::start(1);
+    cluster.apply(0, &document("", &["ada"]));
+    let locked = put(
+        &cluster,
+        "?confirm_within=3s",
+        &document("", &["ada"]).replace("address:", "policies: [office], address:"),
+    );
+    put(&cluster, "/parts/blog", &page("blog", 200));
+    assert_eq!(await_verdict(&cluster, locked), "reverted");
+}
+
+/// Has a route `admin` with a token, a public route below it, and a UDP listener.
+fn varied_document() -> String {
+    format!(
+        "listeners:
+  web: {{ address: '127.0.0.1:0' }}
+  internal: {{ address: '127.0.0.2:0' }}
+  dns: {{ address: '127.0.0.1:0', protocol: udp, service: dns }}
+services: {{ dns: {{}} }}
+policies:
+  office: {{ ip_allow: [192.0.2.1] }}
+  staff: {{ jwt: {{ algorithms: [HS256], secret: '{SECRET}', require: {{ group: [staff, guests] }} }} }}
+  visitors: {{ jwt: {{ algorithms: [HS256], secret: 'leaked-{SECRET}', optional: true }} }}
+routes:
+  - {{ name: admin, match: {{ path_prefix: /admin }}, respond: {{}}, policies: [staff, office] }}
+  - {{ name: export, match: {{ path: /admin/export }}, respond: {{}} }}
+  - {{ name: blog, match: {{ path: /blog }}, respond: {{}}, policies: [visitors] }}
+"
+    )
+}
+
+#[test]
+fn an_intended_opening_in_a_file_neither_hides_another_opening_nor_waits_needlessly() {
+    const ACTIVATED: (&str, usize) = ("gateway file activated", 2);
+    let (comment, other_route) = (
+        ("routes:", "routes: # edited"),
+        ("routes:", "routes:\n  - { name: ping, match: { path: /admin/ping }, respond: {} }"),
+    );
+    let cases = [
+        ((", guests", ""), ("guests", "guests, support"), (WAITS, 1)),
+        (("  - { name: export", "#"), other_route, (WAITS, 1)),
+        (("name: blog", "name: blog, listeners: [internal]"), comment, (WAITS, 1)),
+        (("path: /blog", "path: /blog, host: blog.internal"), comment, (WAITS, 1)),
+        (("/export }, respond: {", "/export }, respond: { status: 410 "), comment, (WAITS, 1)),
+        (
+            ("routes:", "routes:\n  - { name: new, match: { path: /new }, respond: {}, policies: [office] }"),
+            comment,
+            (WAITS, 1),
+        ),
+        (("leaked", "rotated"), comment, (WAITS, 1)),
+        (("protocol: udp", "protocol: udp, policies: [office]"), comment, (WAITS, 1)),
+        (("[visitors]", "[staff]"), ("  - { name: blog", "#"), (WAITS, 1)),
+        (("192.0.2.1", "192.0.2.1, 192.0.2.2"), ("192.0.2.1", "192.0.2.0/24"), ACTIVATED),
+        (comment, other_route, ACTIVATED),
+    ];
+    std::thread::scope(|threads| {
+        for (applied, edited, (line, times)) in cases {
+            threads.spawn(move || {
+                let (cluster, file) = start_with_file(&varied_document());
+                put(&cluster, "", &varied_document().replace(applied.0, applied.1));
+                fs::write(file, varied_document().replace(edited.0, edited.1)).unwrap();
+                cluster.await_log(0, &[line], times);
+            });
+        }
+    });
+}
+
+#[test]
+fn a_file_may_widen_its_own_policy_but_not_open_another_parts_protected_route() {
+    let (cluster, file) = start_with_file(&document("", &["ada"]));
+    put(&cluster, "/parts/shop", &page("shop", 200).replace("respond", "policies: [office], respond"));
+    let widened = document("", &["ada"]).replace("/24", "/23");
+    fs::write(&file, &widened).unwrap();
+    cluster.await_log(0, &["gateway file activated"], 2);
+    fs::write(&file, widened.replace("ip_allow: [192.0.2.0/23]", "compress: {}")).unwrap();
+    cluster.await_log(0, &[WAITS, "route `shop` is public"], 1);
+    fs::write(&file, widened + "  - { name: www, match: { host: www.test }, respond: {} }\n").unwrap();
+    cluster.await_log(0, &[WAITS, "from route `shop`"], 1);
+}
+
+#[test]
+fn a_skipped_file_is_reported_if_its_protection_is_not_active() {
+    let (cluster, file) = start_with_file(&document("", &["ada"]));
+    cluster.apply(0, &document("office", &["ada"]));
+    run(&cluster, 0, &["config", "rollback", "1"]);
+    fs::write(&file, document("office", &["ada"])).unwrap();
+    cluster.await_log(0, &["equals the earlier version 2, and so route `admin` is public"], 1);
+}
+
+#[test]
+fn a_revert_undoes_a_lockout_or_a_deletion_but_not_the_withdrawal_of_a_key() {
+    let cluster = TestCluster::start(1);
+    cluster.apply(0, &document("keys", &["ada", "eve"]));
+    for (text, verdict, expected) in [
+        (document("keys, office", &["ada", "eve"]), "reverted", 200),
+        (LISTENERS.to_owned(), "reverted", 200),
+        (document("keys", &["ada"]), "revert_failed", 401),
+        (document("office", &["bob"]), "revert_failed", 403),
+    ] {
+        assert_eq!(await_verdict(&cluster, put(&cluster, "?confirm_within=1s", &text)), verdict);
+        assert_eq!(status(&cluster, "/admin", "eve"), expected);
+    }
+    assert!(run(&cluster, 0, &["config", "status"]).contains("the key `ada`"));
+}
+
+#[test]
+fn a_revert_does_not_bring_back_the_revoked_key_of_a_consumer() {
+    const PLANS: &str = "plans: { free: {} }\n";
+    let cluster = TestCluster::start(1);
+    cluster.apply(0, &(document("keys", &["eve"]) + PLANS));
+    let keys = save(&cluster, "keys", &format!("eve:{}\n", sha256("eve")));
+    run(&cluster, 0, &["consumer", "import", &keys, "--plan", "free"]);
+    run(&cluster, 0, &["consumer", "key", "revoke", "eve", "--sha256", &sha256("eve")]);
+    let deletion = put(&cluster, "?confirm_within=1s", &format!("{LISTENERS}{PLANS}"));
+    assert_eq!(await_verdict(&cluster, deletion), "revert_failed");
+}

@@ -1,0 +1,180 @@
+//! Tests which changes count as opening access, and where that is shown.
+
+use gogate_config::{
+    access::{find_openings, summarize},
+    check,
+};
+use serde_json::json;
+
+use super::{document, run, save, status};
+use crate::{auth::sha256, harness::TestCluster, jwt::SECRET, rollouts::read};
+
+fn describe(before: &str, after: &str) -> String {
+    summarize(&find_openings(&check::document(before).unwrap(), &check::document(after).unwrap()))
+}
+
+#[test]
+fn each_way_of_losing_a_protection_is_described() {
+    let before = format!(
+        "listeners:
+  web: {{ address: '127.0.0.1:80', policies: [office] }}
+services: {{ auth: {{}} }}
+trusted_proxies: [10.9.9.9]
+policies:
+  office: {{ ip_allow: [10.0.0.0/24, '::/0'] }}
+  staff: {{ jwt: {{ algorithms: [HS256], secret: '{SECRET}', require: {{ role: staff }} }} }}
+  users: {{ jwt: {{ algorithms: [HS256], secret: '{SECRET}' }} }}
+  approval: {{ forward_auth: {{ service: auth }} }}
+routes:
+  - {{ name: admin, match: {{ path_prefix: /admin }}, respond: {{}}, policies: [staff, approval] }}
+"
+    );
+    for (old, new, expected) in [
+        ("staff, approval", "staff", "route `admin` no longer requires `approval`"),
+        ("staff, approval", "users, approval", "route `admin` requires `users` instead of `staff`"),
+        (
+            "role: staff",
+            "role: [staff, guest]",
+            "route `admin` accepts more clients than `staff` did, because of `require`",
+        ),
+        (
+            "require:",
+            "skip_paths: [/admin/x], require:",
+            "route `admin` no longer requires `staff` for /admin/x",
+        ),
+        ("/24", "/23", "route `admin` accepts addresses that `office` did not, such as 10.0.1.0"),
+        ("respond:", "without: [office], respond:", "route `admin` no longer requires `office`"),
+        (
+            "listeners:",
+            "listeners:\n  other: { address: '127.0.0.1:81' }",
+            "route `admin` no longer requires `office`",
+        ),
+        (
+            "10.9.9.9",
+            "10.9.9.8/31",
+            "the gateway accepts addresses that `trusted_proxies` did not, such as 10.9.9.8",
+        ),
+        (
+            "routes:",
+            "routes:\n  - { name: shop, match: { host: shop.test }, respond: {}, policies: [staff] }",
+            "route `shop` takes requests from route `admin`, and no longer requires `approval`",
+        ),
+        ("routes:", "routes:\n  - { name: rest, respond: {} }", ""),
+        ("10.0.0.0/24", "10.0.0.0/25, 10.0.0.128/25", ""),
+        ("approval", "renamed", ""),
+        ("name: admin", "name: renamed", ""),
+        ("web:", "renamed:", ""),
+    ] {
+        assert_eq!(describe(&before, &before.replace(old, new)), expected, "{new}");
+    }
+}
+
+#[test]
+fn a_listener_that_verifies_fewer_clients_is_described() {
+    let before = "certificates: { own: { cert_file: /cert.pem, key_file: /key.pem } }
+listeners: { web: { address: '127.0.0.1:443', tls: { certificates: [own], client_auth: required, client_ca_file: /new.pem } } }";
+    for (old, new, expected) in [
+        ("required", "optional", "listener `web` no longer requires `client_auth`"),
+        ("new.pem", "old.pem", "listener `web` accepts the certificates of a `client_ca_file` again"),
+    ] {
+        assert_eq!(describe(before, &before.replace(old, new)), expected);
+    }
+}
+
+#[test]
+fn commands_show_an_opening_first_and_refuse_it_on_request() {
+    const OPENING: &str = "route `admin` is public, without `office`";
+    let cluster = TestCluster::start(1);
+    let open = save(&cluster, "open.yaml", &document("", &["ada"]));
+    run(&cluster, 0, &["config", "apply", &open, "--deny-opening"]);
+    assert_eq!(cluster.apply(0, &document("office", &["ada"]))["opens"], json!([]));
+    for command in [["config", "apply", &open], ["config", "rollback", "--previous"]] {
+        for flags in [&["--deny-opening"][..], &["--deny-opening", "--dry-run"]] {
+            assert!(run(&cluster, 1, &[&command, flags].concat()).contains(OPENING));
+        }
+    }
+    for command in [
+        &["diff", &open][..],
+        &["diff", "2", "1"],
+        &["apply", &open, "--dry-run"],
+        &["rollback", "1", "--dry-run"],
+        &["rollback", "1"],
+    ] {
+        assert_eq!(status(&cluster, "/admin", ""), 403);
+        let output = run(&cluster, 0, &[&["config"], command].concat());
+        assert!(output.starts_with(&format!("opens: {OPENING}\n")), "{command:?}: {output}");
+    }
+    assert_eq!(status(&cluster, "/admin", ""), 200);
+    cluster.await_log(0, &["audit: a change opens access", OPENING], 1);
+    let versions = read(&cluster, "/v1/config/versions");
+    assert_eq!([&versions[0]["source"], &versions[1]["source"]], ["rollback", "api"]);
+}
+
+#[test]
+fn a_withdrawn_key_that_returns_is_an_opening_but_a_new_key_is_not() {
+    let mut cluster = TestCluster::start(1);
+    for holders in [&["ada"][..], &["ada", "eve"], &["ada"], &["ada", "bob"]] {
+        assert_eq!(cluster.apply(0, &document("keys", holders))["opens"], json!([]));
+    }
+    run(&cluster, 0, &["cluster", "snapshot"]);
+    crate::rollouts::restart(&mut cluster);
+    let summary = "route `admin` accepts the key `eve` in the policy `keys` again";
+    assert_eq!(
+        cluster.apply(0, &document("keys", &["ada", "bob", "eve"]))["opens"],
+        json!([{ "route": "admin", "protection": "keys", "summary": summary }])
+    );
+}
+
+#[test]
+fn a_withdrawn_key_is_reported_when_it_returns_to_a_policy_that_no_route_uses() {
+    let cluster = TestCluster::start(1);
+    cluster.apply(0, &document("", &["ada", "eve"]));
+    cluster.apply(0, &document("", &["ada"]));
+    let applied = cluster.apply(0, &document("", &["ada", "eve"]));
+    assert_eq!(applied["opens"][0]["summary"], "policy `keys` accepts the key `eve` again");
+}
+
+#[test]
+fn a_maintenance_page_opens_access_only_if_it_replaces_the_protected_route() {
+    let page = "  - { name: closed, match: { priority: 1 }, respond: { status: 503 } }\n";
+    let before = document("office", &["ada"]);
+    assert_eq!(describe(&before, &(before.clone() + page)), "");
+    let replaced = before.replace("  - { name: admin", "#") + page;
+    assert!(describe(&before, &replaced).starts_with("route `closed` takes requests from route `admin`"));
+}
+
+#[test]
+fn a_restore_that_opens_access_is_audited() {
+    let cluster = TestCluster::start(1);
+    let backup = cluster.dir.path().join("backup").display().to_string();
+    cluster.apply(0, &document("", &["ada"]));
+    run(&cluster, 0, &["cluster", "backup", &backup]);
+    cluster.apply(0, &document("office", &["ada"]));
+    run(&cluster, 0, &["cluster", "restore", &backup, "--force"]);
+    cluster.await_log(0, &["audit: a change opens access", "route `admin` is public", "restore"], 1);
+}
+
+#[test]
+fn a_withdrawn_key_is_reported_when_it_moves_between_the_document_and_a_consumer() {
+    let cluster = TestCluster::start(1);
+    let apply = |holders| cluster.apply(0, &(document("keys", holders) + "plans: { free: {} }\n"));
+    let import = |name| {
+        run(
+            &cluster,
+            0,
+            &[
+                "consumer",
+                "import",
+                &save(&cluster, "keys", &format!("{name}:{}\n", sha256(name))),
+                "--plan",
+                "free",
+            ],
+        )
+    };
+    apply(&["ada", "eve"]);
+    apply(&["ada"]);
+    assert!(import("eve").contains("removed from the gateway document, for: eve"));
+    assert!(!import("bob").contains("removed from"));
+    run(&cluster, 0, &["consumer", "key", "revoke", "bob", "--sha256", &sha256("bob")]);
+    assert_eq!(apply(&["ada", "bob"])["opens"][0]["protection"], "keys");
+}
