@@ -138,7 +138,7 @@ responses! {
     }
 
     /// The result of importing consumers or bans.
-    pub struct ImportSummary => v1::ImportSummary {
+    pub struct ImportSummary {
         pub created: u64,
         /// The number of consumers that already existed.
         pub updated: u64,
@@ -269,3 +269,10 @@ pub const IMPORT_ITEMS_MAX: usize = 1000;
 
 /// Maximum size in bytes of the body of one import call.
 pub const IMPORT_BYTES_MAX: usize = 1 << 20;
+
+/// The released message implements `Copy`, so it cannot hold the warnings. The node logs them.
+impl IntoProto<v1::ImportSummary> for ImportSummary {
+    fn into_proto(self) -> v1::ImportSummary {
+        v1::ImportSummary { created: self.created, updated: self.updated }
+    }
+}
