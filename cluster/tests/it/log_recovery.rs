@@ -383,18 +383,21 @@ fn writes_until_it_is_killed() {
     let log = SledLog::open(Path::new(directory.trim())).unwrap();
     let indexes = log.indexes();
     let mut next = indexes.end.max(1);
+    // Votes are counted separately from the indexes, which go back after a truncation.
+    let mut vote = stored_vote(&log);
     let mut rng = Rng(next);
     loop {
         let end = next + 1 + rng.next_below(4);
         log.append(next, &records(next..end)).unwrap();
         let votes = rng.next_below(4) == 0;
         if votes {
-            log.put(Meta::Vote, Some(&(end - 1).to_le_bytes())).unwrap();
+            vote += 1;
+            log.put(Meta::Vote, Some(&vote.to_le_bytes())).unwrap();
         }
         log.barrier().unwrap();
         report(format!("acknowledged {}", end - 1));
         if votes {
-            report(format!("voted {}", end - 1));
+            report(format!("voted {vote}"));
         }
         next = end;
         match rng.next_below(40) {
@@ -408,6 +411,10 @@ fn writes_until_it_is_killed() {
             _ => {}
         }
     }
+}
+
+fn stored_vote(log: &SledLog) -> u64 {
+    log.get(Meta::Vote).unwrap().map_or(0, |vote| u64::from_le_bytes(vote[..].try_into().unwrap()))
 }
 
 /// Runs the writer process and kills it after `run_time`. Returns the last index that must survive and the last
@@ -465,8 +472,7 @@ fn synced_writes_survive_kill_9() {
         let (last, vote) = acknowledged;
         assert!(last == 0 || indexes.end > last, "round {rounds}: {indexes:?} lacks {last}");
         assert_eq!(log.read(indexes.clone()).unwrap(), records(indexes.clone()), "round {rounds}");
-        let stored =
-            log.get(Meta::Vote).unwrap().map_or(0, |vote| u64::from_le_bytes(vote[..].try_into().unwrap()));
-        assert!(stored >= vote.min(last), "round {rounds}: the vote is {stored}, {vote} was acknowledged");
+        let stored = stored_vote(&log);
+        assert!(stored >= vote, "round {rounds}: the vote is {stored}, {vote} was acknowledged");
     }
 }
