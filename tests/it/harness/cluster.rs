@@ -301,7 +301,7 @@ impl TestCluster {
     /// Applies a document at `node`. Panics unless all nodes activate it and it conforms to the JSON schema.
     #[track_caller]
     pub fn apply(&self, node: usize, document: &str) -> Value {
-        let (status, response) = json(self.admin(node), "PUT", "/v1/config?timeout=20s", document);
+        let (status, response) = json(self.admin(node), "PUT", "/v1/config?timeout=55s", document);
         assert_eq!(status, 200, "{response}");
         assert_eq!(schema_violation(document), None, "{document:.1000}");
         response

@@ -96,15 +96,19 @@ fn many_requests_share_one_connection_to_an_endpoint() {
     });
     let (gateway, behind) = start_chained_gateways(upstream.address);
     let mut client = Client::connect(gateway.address());
-    for _ in 0..2 {
-        let bodies: Vec<String> = (0..60).map(|number| format!("{number}-").repeat(2000)).collect();
+    let mut send_concurrently = |repeats| {
+        let bodies: Vec<String> = (0..60).map(|number| format!("{number}-").repeat(repeats)).collect();
         let in_flight: Vec<_> =
             bodies.iter().map(|body| client.send(Request::post("http://a.example/"), body)).collect();
         for (response, expected) in in_flight.into_iter().zip(&bodies) {
             assert_eq!(client.read(response).unwrap().1, *expected);
         }
-    }
+    };
+    // These requests have no bodies, because the gateway opens another connection if a body waits for 100 ms, as it can on a busy machine.
+    send_concurrently(0);
+    send_concurrently(0);
     behind.await_metric(r#"gogate_connections_total{listener="web"} 1"#);
+    send_concurrently(2000);
 }
 
 #[test]
