@@ -58,7 +58,7 @@ pub struct PartRevision {
     pub has_lost_predecessor: bool,
 }
 
-/// What the history knows about a retained version. Versions from earlier storage formats and from backups have the default.
+/// The source and the changed parts of a retained version. Both are unknown for versions from earlier storage formats and from backups.
 #[doc(hidden)]
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionNote {

@@ -56,7 +56,7 @@ pub(super) fn current_document(state: &State) -> Option<Arc<str>> {
     state.documents().current().map(|version| version.content.clone())
 }
 
-/// What is needed to predict the report of a restore. The copies share their memory with the state.
+/// Copies of the data from which the report of a restore is predicted. The copies share their memory with the state.
 pub(super) struct RestoreForecast {
     consumers: ConsumerState,
     removals: Removals,

@@ -13,7 +13,7 @@ use gogate_proxy::RoutingTable;
 
 use crate::{auth::Caller, context::Context, error::ApiError};
 
-/// What the check of a new version's references needs from the node. The node must have caught up with the leader.
+/// The node's data for checking references to stored secrets. The node must have caught up with the leader.
 pub(super) struct SecretUse {
     store: StoredSecrets,
     running: Arc<RoutingTable>,

@@ -65,7 +65,8 @@ pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
 #[derive(Default)]
 struct Findings {
     openings: BTreeSet<Opening>,
-    /// A credential is reported for only one route of its policy. The flag tells whether that route is new.
+    /// Prevents reporting a credential for every route of its policy. Each item has the fingerprint, the name of the policy, and
+    /// whether the reported route is new.
     reported_credentials: BTreeSet<(u64, String, bool)>,
     conditions: Conditions,
     steps: usize,

@@ -1,4 +1,4 @@
-//! Relates the sets of requests that the conditions of routes select.
+//! Compares the sets of requests that two routes match.
 //!
 //! Each function errs in one direction only: it may miss that a set includes another, or that two sets are disjoint.
 

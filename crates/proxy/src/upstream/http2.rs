@@ -623,7 +623,7 @@ mod tests {
             })
             .await;
             let paused = request(&session, Method::GET).await;
-            // When two later responses are complete, the whole paused response has arrived and the connection has read on.
+            // Read two more responses, so that all frames of the paused response have arrived and have been merged.
             for _ in 0..2 {
                 read_frames(request(&session, Method::GET).await).await;
             }
