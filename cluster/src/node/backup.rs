@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     profile::NodeProfile,
     state::{
-        Checks, ConsulDetailsList, Instance, RecordWrite, SealedBackup, State, TaggedAddresses,
+        Checks, ConsulDetailsList, Instance, RecordWrite, SealedBackup, State, Table, TaggedAddresses,
         TaggedAddressesList, Version,
     },
     storage::codec,
@@ -37,6 +37,8 @@ const VERSION_WITH_RECORDS: u8 = 4;
 /// The file version of a backup with the ledger of consumers or with tagged addresses, which are stored in this
 /// order after the consumers.
 const VERSION_WITH_LEDGER: u8 = 5;
+/// The file version of a backup with past withdrawals. Their records are stored last, because older builds do not know their table.
+const VERSION_WITH_WITHDRAWALS: u8 = 6;
 pub(super) const HEADER_BYTES: usize = 8 + 1 + 8;
 pub(super) const CHECKSUM_BYTES: usize = 4;
 
@@ -90,6 +92,10 @@ fn encode_body(body: &impl Serialize) -> Vec<u8> {
     codec::encode_after(vec![0; HEADER_BYTES], body, CHECKSUM_BYTES)
 }
 
+pub(super) fn is_past_withdrawal(record: &RecordWrite) -> bool {
+    record.key_in(Table::PastWithdrawals).is_some()
+}
+
 impl Backup {
     /// Returns a backup of `state`. `made_at_ms` is the caller's wall clock. The backup has at most `versions_max` versions of the document.
     pub(crate) fn from_state(
@@ -119,7 +125,9 @@ impl Backup {
     /// Returns the oldest file version that can hold the backup.
     pub(super) fn file_version(&self) -> u8 {
         let has_consumer_state = self.consumers.restore_items().next().is_some();
-        if self.consumers.ledger != Ledger::default()
+        if self.records.iter().any(is_past_withdrawal) {
+            VERSION_WITH_WITHDRAWALS
+        } else if self.consumers.ledger != Ledger::default()
             || self.consul.iter().any(|(_, details)| !details.tagged_addresses.is_empty())
         {
             VERSION_WITH_LEDGER
@@ -143,14 +151,15 @@ impl Backup {
             (VERSION_WITH_SECRETS, Some(sealed)) => encode_body(&(self, sealed)),
             (VERSION_WITH_HEALTH_CHECKS, sealed) => encode_body(&(self, sealed, &self.checks)),
             (_, sealed) => {
-                let with_records = (self, sealed, &self.checks, &self.consul, &self.records, &self.consumers);
+                let (withdrawals, records): (Vec<_>, Vec<_>) =
+                    self.records.iter().partition(|record| is_past_withdrawal(record));
+                let with_records = (self, sealed, &self.checks, &self.consul, records, &self.consumers);
+                let with_ledger =
+                    (&with_records, &self.consumers.ledger, TaggedAddresses::extract(&self.consul));
                 match version {
                     VERSION_WITH_RECORDS => encode_body(&with_records),
-                    _ => encode_body(&(
-                        with_records,
-                        &self.consumers.ledger,
-                        TaggedAddresses::extract(&self.consul),
-                    )),
+                    VERSION_WITH_LEDGER => encode_body(&with_ledger),
+                    _ => encode_body(&(with_ledger, withdrawals)),
                 }
             }
         };
@@ -172,8 +181,10 @@ impl Backup {
         let (mut header, body) = checked.split_at(HEADER_BYTES);
         header.advance(MAGIC.len());
         let version = header.get_u8();
-        if version < VERSION || (version > VERSION_WITH_LEDGER && newer == NewerVersions::Refuse) {
-            return Err(format!("its version is {version}, this build reads up to {VERSION_WITH_LEDGER}"));
+        if version < VERSION || (version > VERSION_WITH_WITHDRAWALS && newer == NewerVersions::Refuse) {
+            return Err(format!(
+                "its version is {version}, this build reads up to {VERSION_WITH_WITHDRAWALS}"
+            ));
         }
         let len = header.get_u64_le();
         if len != body.len() as u64 {
@@ -199,6 +210,11 @@ impl Backup {
             TaggedAddresses::attach(addresses, &mut backup.consul);
             backup
         };
+        let with_withdrawals = |(rest, withdrawals): (_, Vec<RecordWrite>)| {
+            let mut backup = with_ledger(rest);
+            backup.records.extend(withdrawals);
+            backup
+        };
         let decoded =
             match version {
                 VERSION => codec::decode("a backup", body),
@@ -208,6 +224,7 @@ impl Backup {
                     .map(|(rest, sealed, checks)| Self { sealed, checks, ..rest }),
                 VERSION_WITH_RECORDS => codec::decode("a backup", body).map(with_records),
                 VERSION_WITH_LEDGER => codec::decode("a backup", body).map(with_ledger),
+                VERSION_WITH_WITHDRAWALS => codec::decode("a backup", body).map(with_withdrawals),
                 _ => codec::decode_start("a backup", body).map(with_ledger),
             };
         decoded.map_err(|error| error.to_string())
@@ -250,6 +267,17 @@ pub(super) mod tests {
         details.tagged_addresses.service.insert("wan".into(), ("192.0.2.1".into(), 80));
         let backup = Backup { consul: vec![("a".into(), Arc::new(details))], ..sample_backup() };
         assert_eq!(Backup::decode(&backup.encode()), Ok(backup));
+    }
+
+    #[test]
+    fn a_build_that_does_not_know_past_withdrawals_can_describe_their_backup() {
+        let backup = Backup { records: crate::state::withdrawn_by_restore([7]), ..sample_backup() };
+        let mut file = backup.encode().to_vec();
+        assert_eq!(Backup::decode(&file), Ok(backup));
+        file.truncate(file.len() - CHECKSUM_BYTES);
+        file[MAGIC.len()] = u8::MAX;
+        file.extend(crc32c::crc32c(&file).to_le_bytes());
+        assert_eq!(Backup::decode_known_state(&file), Ok(sample_backup()));
     }
 
     #[test]

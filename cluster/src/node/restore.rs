@@ -11,10 +11,13 @@ use tokio::time::Instant;
 
 use crate::{
     error::{ManageError, ProposeError},
-    node::{Node, backup::Backup},
+    node::{
+        Node,
+        backup::{Backup, is_past_withdrawal},
+    },
     platform,
     state::{
-        Command, LEDGER_SINCE, Outcome, RecordWrite, Refusal, RestoreStep, RestoreTerms,
+        Command, LEDGER_SINCE, Outcome, REVISIONS_SINCE, RecordWrite, Refusal, RestoreStep, RestoreTerms,
         STORED_SECRET_PREFIX, SealedBackup, State, TAGGED_ADDRESSES_SINCE, TaggedAddresses, Version,
         WITHDRAWALS_SINCE,
         command_size::{health_checks_size, instance_size},
@@ -195,7 +198,7 @@ pub(crate) fn check_withdrawals_can_be_kept(node: &Node, backup: &Backup) -> Res
 /// Atomically replaces the cluster's data with `backup`, and returns the index of that change.
 pub(crate) async fn restore(
     node: &Node,
-    backup: Backup,
+    mut backup: Backup,
     RestoreOptions { force, revives_withdrawn }: RestoreOptions,
     timeout: RestoreTimeout,
     report: impl Fn(RestoreProgress),
@@ -206,6 +209,10 @@ pub(crate) async fn restore(
             "the usage in this backup requires the storage format {LEDGER_SINCE}: upgrade every node and run \
              `gogate cluster upgrade --finish` first"
         )));
+    }
+    if node.replica.read(State::format) < REVISIONS_SINCE {
+        // These formats do not remember the cluster's own withdrawn credentials either.
+        backup.records.retain(|record| !is_past_withdrawal(record));
     }
     let mut steps = backup.into_restore_steps(force);
     if node.replica.read(State::format) < TAGGED_ADDRESSES_SINCE {

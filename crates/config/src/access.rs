@@ -6,6 +6,7 @@
 mod addresses;
 mod comparison;
 mod conditions;
+mod counterparts;
 mod credentials;
 mod listeners;
 mod opening;
@@ -15,7 +16,7 @@ mod route_table;
 
 pub(crate) use self::protection::is_protected;
 pub use self::{
-    comparison::{find_openings, may_have_protections},
+    comparison::{find_openings, may_change_access},
     credentials::{Credential, fingerprint_of, withdrawn_credentials},
     opening::{Loss, Opening, Subject, summarize},
     restrictions::overwritten_restrictions,

@@ -164,6 +164,10 @@ impl Documents {
         &self.descriptions.withdrawn
     }
 
+    pub(super) fn inherit_withdrawn_credentials(&mut self, credentials: Vec<(u64, VersionSource)>) {
+        self.descriptions.inherit_withdrawn(credentials);
+    }
+
     pub(super) fn describe_staged(&mut self, version: u64, description: VersionDescription) {
         self.descriptions.staged = Some((version, description));
     }

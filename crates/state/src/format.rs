@@ -19,7 +19,7 @@
 //! | 6 | [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`] and holds; hashes of past documents; the rolling log hash and its checkpoints; loopback instances from before the upgrade; [`Command::Seal`] and secrets; [`Command::Check`] and checks; leases of [`ANY_BUDGET`] |
 //! | 7 | [`Command::Rollout`], [`Command::EndTrial`] and trials; [`Command::WriteRecords`] and the record tables; [`Command::Consumers`], consumers, usage and bans; [`Command::ReplaceInstances`]; [`Command::PutDelta`]; the Consul attributes of instances; a restore keeps the registrations that send heartbeats; an instance can take its address back |
 //! | 8 | [`RestoreStep::Terms`]; compressed uploads; the tagged addresses of instances; the ledger of consumers; releases and deadlines of canaries, and watches of secrets; [`Command::EditDocument`], and a history that shares text and retains versions for each part; deleted consumers and stored secrets are remembered, and a restore keeps withdrawn access withdrawn; [`Command::RaiseFormat`] escapes `${secret:` and `${var:` in documents of formats 4 to 6 |
-//! | 9 | [`Command::TrimHistory`]; [`Command::Described`], the sources of versions and the revisions of parts; the recent plan changes and resets of consumers. Everything else that the next release adds shares this number |
+//! | 9 | [`Command::TrimHistory`]; [`Command::Described`], the sources of versions and the revisions of parts; the recent plan changes and resets of consumers; past withdrawals in backups. Everything else that the next release adds shares this number |
 //! | 10 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
 
 use gogate_consumers::RestoreItem;
@@ -97,10 +97,9 @@ impl Command {
                 LEDGER_SINCE
             }
             Self::Consumers(_) | Self::Restore { step: RestoreStep::Consumers(_), .. } => CONSUMERS_SINCE,
-            Self::WriteRecords(writes) => {
+            Self::WriteRecords(writes) | Self::Restore { step: RestoreStep::Records(writes), .. } => {
                 writes.iter().map(RecordWrite::format).max().unwrap_or(RECORDS_SINCE)
             }
-            Self::Restore { step: RestoreStep::Records(_), .. } => RECORDS_SINCE,
             Self::Restore { step: RestoreStep::Terms(_), .. } => WITHDRAWALS_SINCE,
             #[cfg(feature = "next-format")]
             Self::DeregisterCounted { .. } => 10,

@@ -33,6 +33,7 @@ mod lineage;
 mod literal_references;
 mod members;
 mod once;
+mod past_withdrawals;
 mod records;
 mod registry;
 mod restore;
@@ -82,6 +83,8 @@ pub use history::{HISTORY, PART_HISTORY};
 pub use instance_set::{INSTANCE_SETS_SINCE, InstanceSet, SetMember};
 pub use lineage::HashCheckpoints;
 pub use members::Members;
+#[doc(hidden)]
+pub use past_withdrawals::withdrawn_by_restore;
 pub use records::{
     EXTERNAL_CONTENTS, ExternalContents, RECORDS_SINCE, RELEASES_SINCE, Record, RecordRefusal, RecordWrite,
     Records, SITE_CONTENTS_TOPIC, Table,
@@ -322,7 +325,9 @@ impl State {
     /// Returns the writes that recreate the records which belong in a backup.
     #[must_use]
     pub fn records_for_backup(&self) -> Vec<RecordWrite> {
-        self.records.backup(self.clock.now_plus_ms(0))
+        let mut records = self.records.backup(self.clock.now_plus_ms(0));
+        records.extend(self.past_withdrawals_for_backup());
+        records
     }
 
     /// The nodes that were ever part of the cluster.

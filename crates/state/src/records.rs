@@ -14,6 +14,8 @@ use std::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::revisions::REVISIONS_SINCE;
+
 /// The first storage format that has record tables.
 pub const RECORDS_SINCE: u8 = 7;
 
@@ -42,6 +44,9 @@ pub enum Table {
     PastCanaries,
     /// The rotations of stored secrets whose errors are watched, by the name of the secret.
     SecretWatches,
+    /// The access that had been withdrawn when a backup was made. The table exists only in backups.
+    #[doc(hidden)]
+    PastWithdrawals,
 }
 
 /// Declares that the records of a table refer to contents which the nodes exchange outside the log. The set of
@@ -136,7 +141,7 @@ impl Table {
             | Self::Canaries
             | Self::PastCanaries
             | Self::SecretWatches => 8 << 20,
-            Self::GeneratedParts | Self::Sessions => 32 << 20,
+            Self::GeneratedParts | Self::Sessions | Self::PastWithdrawals => 32 << 20,
         }
     }
 
@@ -146,7 +151,7 @@ impl Table {
             Self::VersionNotes | Self::GeneratedParts | Self::Sites | Self::Canaries | Self::PastCanaries => {
                 true
             }
-            Self::CachePurges | Self::Sessions | Self::SecretWatches => false,
+            Self::CachePurges | Self::Sessions | Self::SecretWatches | Self::PastWithdrawals => false,
         }
     }
 }
@@ -155,6 +160,7 @@ impl fmt::Display for Table {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
             Self::SecretWatches => "watches of secrets",
+            Self::PastWithdrawals => "past withdrawals",
             Self::VersionNotes => "notes on versions",
             Self::GeneratedParts => "generated configuration",
             Self::CachePurges => "cache purges",
@@ -169,7 +175,11 @@ impl fmt::Display for Table {
 impl RecordWrite {
     /// Returns the first storage format that has the record's table.
     pub(super) fn format(&self) -> u8 {
-        if self.table == Table::SecretWatches { RELEASES_SINCE } else { RECORDS_SINCE }
+        match self.table {
+            Table::PastWithdrawals => REVISIONS_SINCE,
+            Table::SecretWatches => RELEASES_SINCE,
+            _ => RECORDS_SINCE,
+        }
     }
 
     /// Returns the key of the record, if the record is in `table`.
@@ -325,6 +335,16 @@ impl Records {
         now_ms: u64,
     ) -> Result<(), RecordRefusal> {
         self.restored.get_or_insert_default().write(writes, now_ms).map(drop)
+    }
+
+    /// Removes a table from the buffered backup, and returns its values in the order of their keys.
+    pub(super) fn take_restored(&mut self, table: Table) -> Vec<Bytes> {
+        let contents = self.restored.as_mut().and_then(|restored| restored.tables.remove(&table));
+        contents
+            .iter()
+            .flat_map(|contents| contents.records.values())
+            .map(|record| record.value.clone())
+            .collect()
     }
 
     pub(super) fn discard_restore(&mut self) {

@@ -71,6 +71,9 @@ impl State {
                 if let Some(refusal) = self.refusal_if_not_empty().filter(|_| !gathered.force) {
                     return Outcome::Refused(refusal);
                 }
+                let Ok(past_withdrawals) = self.take_past_withdrawals() else {
+                    return Outcome::Refused(Refusal::RestoreLost);
+                };
                 // Restore the consumers first, because no later part of the restore can be refused.
                 let report = match self.restore_consumers_and_secrets() {
                     Ok(report) => report,
@@ -98,6 +101,7 @@ impl State {
                 };
                 self.documents.replace(gathered.versions, last_assigned, skips_old_numbers);
                 self.record_document_hashes();
+                self.inherit_withdrawals(past_withdrawals);
                 self.records.finish_restore();
                 self.record_change(ChangeKind::Reset, changes);
                 self.rollouts.on_restore(self.index);

@@ -106,6 +106,22 @@ impl VersionNote {
 }
 
 impl Descriptions {
+    /// Adds the withdrawn credentials of a backup. A file may undo only its own withdrawals, so any other source takes precedence.
+    pub(super) fn inherit_withdrawn(&mut self, credentials: Vec<(u64, VersionSource)>) {
+        let known = Arc::make_mut(&mut self.withdrawn);
+        let mut positions: BTreeMap<_, _> =
+            known.iter().map(|(fingerprint, _)| *fingerprint).zip(0..).collect();
+        for (fingerprint, source) in credentials {
+            let position = *positions.entry(fingerprint).or_insert(known.len());
+            match known.get_mut(position) {
+                Some((_, own)) if *own == VersionSource::File => *own = source,
+                Some(_) => {}
+                None => known.push_back((fingerprint, source)),
+            }
+        }
+        known.drain(..known.len().saturating_sub(WITHDRAWN_MAX));
+    }
+
     /// Records the withdrawals of a version that is being activated, and returns its note.
     pub(super) fn activate(&mut self, version: u64) -> VersionNote {
         let Some((_, VersionDescription { source, parts, withdrawn })) =

@@ -124,6 +124,11 @@ fn an_intended_opening_in_a_file_neither_hides_another_opening_nor_waits_needles
         ((", guests", ""), ("guests", "guests, support"), (WAITS, 1)),
         (("  - { name: export", "#"), other_route, (WAITS, 1)),
         (("name: blog", "name: blog, listeners: [internal]"), comment, (WAITS, 1)),
+        (("name: blog", "name: intranet, listeners: [internal]"), comment, (WAITS, 1)),
+        (("name: blog", "name: blog, listeners: [internal]"), ("name: blog", "name: news"), (WAITS, 1)),
+        (("path: /blog", "path: /blog, methods: [GET]"), ("name: blog", "name: news"), (WAITS, 1)),
+        (("name: blog, match: {", "name: news, match: { methods: [GET],"), comment, (WAITS, 1)),
+        (("name: blog", "name: news"), comment, ACTIVATED),
         (("path: /blog", "path: /blog, host: blog.internal"), comment, (WAITS, 1)),
         (("/export }, respond: {", "/export }, respond: { status: 410 "), comment, (WAITS, 1)),
         (

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::{run, save};
+use super::{document, run, save};
 use crate::{
     auth::sha256,
     harness::TestCluster,
@@ -78,4 +78,47 @@ fn a_dry_run_names_the_withdrawals_that_a_restore_would_keep_or_undo() {
         assert!(restore(&[flag]).contains("kept deleted consumers (1): acme"), "{flag}");
     }
     assert!(import(&cluster, &["acme"], "tier", &[]).contains("skips revoked keys of: acme"));
+}
+
+/// Applies a document with the inline keys of `holders`, unless that opens access.
+#[track_caller]
+fn apply_keys(cluster: &TestCluster, exit_code: i32, holders: &[&str]) -> String {
+    let file = save(cluster, "keys.yaml", &(document("keys", holders) + "plans: { pro: {} }\n"));
+    run(cluster, exit_code, &["config", "apply", "--deny-opening", &file])
+}
+
+#[test]
+fn the_key_of_a_deleted_or_disabled_consumer_is_reported_as_an_inline_key() {
+    let cluster = start();
+    import(&cluster, &["acme", "globex", "initech"], "tier", &[]);
+    run(&cluster, 0, &["consumer", "delete", "acme"]);
+    run(&cluster, 0, &["consumer", "set", "globex", "--disable"]);
+    for key in ["acmetier", "globextier"] {
+        assert!(apply_keys(&cluster, 1, &[key]).contains(&format!("accepts the key `{key}`")));
+    }
+    apply_keys(&cluster, 0, &["initechtier"]);
+}
+
+#[test]
+fn a_rebuilt_cluster_knows_the_withdrawals_before_the_backup_and_those_of_the_restore() {
+    let (original, rebuilt) = (start(), start());
+    let [older, newer] = ["older", "newer"].map(|name| original.dir.path().join(name).display().to_string());
+    import(&original, &["acme"], "tier", &[]);
+    run(&original, 0, &["consumer", "delete", "acme"]);
+    apply_keys(&original, 0, &["ada", "eve"]);
+    apply_keys(&original, 0, &["ada"]);
+    run(&original, 0, &["cluster", "backup", &older]);
+    import(&original, &["acme"], "tier", &[]);
+    run(&original, 0, &["cluster", "backup", &newer]);
+
+    apply_keys(&rebuilt, 0, &["bob"]);
+    run(&rebuilt, 0, &["cluster", "restore", "--force", &older]);
+    for key in ["eve", "acmetier", "bob"] {
+        assert!(apply_keys(&rebuilt, 1, &["ada", key]).contains(&format!("accepts the key `{key}`")));
+    }
+    assert!(import(&rebuilt, &["acme"], "tier", &["--dry-run"]).contains("--skip-deleted prevents: acme"));
+
+    // The deletion in the older backup must not remove the consumer from a newer backup.
+    run(&rebuilt, 0, &["cluster", "restore", "--force", &newer]);
+    assert_eq!(read(&rebuilt, "/v1/consumers/acme")["keys"].as_array().unwrap().len(), 1);
 }

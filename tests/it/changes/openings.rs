@@ -70,6 +70,31 @@ routes:
 }
 
 #[test]
+fn an_internal_route_that_becomes_reachable_elsewhere_is_an_opening() {
+    let cluster = TestCluster::start(1);
+    let listeners = "listeners: { web: { address: '127.0.0.1:0' }, internal: { address: '127.0.0.2:0' } }\n";
+    let route = "routes:\n  - { name: debug, listeners: [internal], match: { path: /debug }, respond: {} }\n";
+    let apply = |code, text: &str, flags: &[&str]| {
+        run(
+            &cluster,
+            code,
+            &[&["config", "apply", "--deny-opening", &save(&cluster, "new.yaml", text)], flags].concat(),
+        )
+    };
+    apply(0, listeners, &[]);
+    let output = apply(1, &listeners.replace("127.0.0.2", "0.0.0.0"), &[]);
+    assert!(output.contains("listener `internal` is no longer restricted by its `address`"), "{output}");
+    for (start, flags) in [(listeners, &[][..]), ("", &["--part", "team"])] {
+        apply(0, &format!("{start}{route}"), flags);
+        for (old, new) in [("[internal]", "[internal, web]"), ("debug, listeners: [internal]", "renamed")] {
+            let output = apply(1, &format!("{start}{}", route.replace(old, new)), flags);
+            assert!(output.contains("route `debug` is no longer restricted by its `listeners`"), "{output}");
+        }
+        apply(0, listeners, &[]);
+    }
+}
+
+#[test]
 fn a_listener_that_verifies_fewer_clients_is_described() {
     let before = "certificates: { own: { cert_file: /cert.pem, key_file: /key.pem } }
 listeners: { web: { address: '127.0.0.1:443', tls: { certificates: [own], client_auth: required, client_ca_file: /new.pem } } }";

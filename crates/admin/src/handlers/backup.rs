@@ -138,6 +138,7 @@ pub(crate) async fn restore(
     let is_own_backup = contents.cluster_uuid == context.cluster.status().cluster_uuid;
     let (previous, options) =
         (context.cluster.read(PreviousState::read), RestoreOptions { force, revives_withdrawn });
+    contents.records.extend(previous.withdrawals_by(&contents).await?);
     let mut warnings = list_losses(context, &contents).await;
     let revived = if revives_withdrawn { forecast(context, &contents).await.ok() } else { None };
     let limit = match extends_timeout {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use gogate_api as api;
 use gogate_cluster::{
     Backup,
-    state::{RestoreReport, State, WITHDRAWALS_SINCE},
+    state::{RecordWrite, RestoreReport, State, WITHDRAWALS_SINCE, withdrawn_by_restore},
 };
 use gogate_config::{
     access::summarize,
@@ -15,6 +15,8 @@ use gogate_config::{
 use gogate_consumers::{Catalog, ConsumerRefusal, ConsumerState, Removals, Tally};
 use gogate_control::change::Versions;
 use gogate_telemetry::AUDIT;
+
+use crate::{error::ApiError, work::run_on_blocking_thread};
 
 const OTHER_CLUSTER_WARNING: &str = "this cluster cannot know what the original cluster withdrew after the backup: repeat \
     those revocations, bans, deletions and changes of secrets, because the keys and consumers of the backup are valid again";
@@ -40,6 +42,17 @@ impl PreviousState {
         let document = current_document(state);
         let is_empty = document.is_none() && state.consumers().catalog().is_empty();
         Self { format: state.format(), is_empty, document }
+    }
+
+    /// Returns the records that mark the credentials as withdrawn which the document has and `backup` lacks.
+    pub(super) async fn withdrawals_by(&self, backup: &Backup) -> Result<Vec<RecordWrite>, ApiError> {
+        let Some(previous) = self.document.clone() else { return Ok(Vec::new()) };
+        let restored = backup.versions.last().map(|newest| newest.content.clone()).unwrap_or_default();
+        let compare =
+            move || Versions::new([previous, restored], None).compare_access(&GeneratedPart::default());
+        Ok(withdrawn_by_restore(
+            run_on_blocking_thread("the documents could not be compared", compare).await?.withdrawn,
+        ))
     }
 }
 

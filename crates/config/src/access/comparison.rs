@@ -8,6 +8,7 @@ use super::{
     listeners::{self, CLIENT_AUTH_KEY, requires_certificate},
     opening::{Loss, Opening, Subject},
     protection::{Losses, Protection},
+    restrictions::routes_on_further_listeners,
     route_table::{RankedRoute, RouteTable},
 };
 use crate::document::{Document, Listener};
@@ -18,10 +19,25 @@ const STEPS_MAX: usize = 20_000_000;
 /// Maximum number of openings in one result.
 const OPENINGS_MAX: usize = 20_000;
 
-/// Returns `false` if a document certainly protects nothing, which saves parsing it. YAML can also spell a key with escapes.
+/// The length of the text after the key `address` that includes the value.
+const ADDRESS_BYTES_MAX: usize = 64;
+
+/// Returns `false` if two documents have the same protections, or none, which saves parsing them.
 #[must_use]
-pub fn may_have_protections(text: &str) -> bool {
-    ["policies", "client_", "status", "\\"].iter().any(|word| text.contains(word))
+pub fn may_change_access(before: &str, after: &str) -> bool {
+    fn addresses(text: &str) -> impl Iterator<Item = u8> {
+        text.split("address")
+            .skip(1)
+            .flat_map(|rest| rest.bytes().take(ADDRESS_BYTES_MAX).take_while(|byte| *byte != b'}'))
+    }
+    // YAML can also spell a key with escapes.
+    let may_have_protections =
+        |text: &str| ["policies", "client_", "status", "\\"].iter().any(|word| text.contains(word));
+    before != after
+        && (may_have_protections(before)
+            || may_have_protections(after)
+            || before.matches("listeners").count() > 1
+            || (!before.is_empty() && addresses(before).ne(addresses(after))))
 }
 
 /// Returns the access that `after` grants and `before` does not. Both must have been parsed without the values of stored secrets.
@@ -37,6 +53,7 @@ pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
         if let Some(old) = predecessor.map(|old| &before.listeners[old]) {
             findings.openings.extend(listeners::lost_client_auth(name, old, listener));
             findings.openings.extend(listeners::added_client_cas(name, old, listener));
+            findings.openings.extend(listeners::widened_address(name, old, listener));
             if !listener.is_http() {
                 let losses = Protection::new(before, &old.policies, None).losses(&Protection::new(
                     after,
@@ -58,6 +75,7 @@ pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
             new.routes.iter().filter(|own| old.is_none_or(|old| old.get(&own.route.name).is_none()));
         findings.compare_arrivals(before, &old_tables, (listener, &new), arrivals, &gained);
     }
+    findings.add_unless_reported(routes_on_further_listeners(before, after));
     findings.add_unused_secrets(gained);
     findings.into_openings()
 }
@@ -129,6 +147,14 @@ impl Findings {
                 self.add(&Subject::NewRoute(name.clone()), None, &losses);
             }
         }
+    }
+
+    /// Adds the openings whose subjects have lost no protection otherwise.
+    fn add_unless_reported(&mut self, mut openings: Vec<Opening>) {
+        let reported: BTreeSet<_> =
+            self.openings.iter().filter(|own| own.credential().is_none()).map(|own| &own.subject).collect();
+        openings.retain(|own| !reported.contains(&own.subject));
+        self.openings.extend(openings.into_iter().take(OPENINGS_MAX + 1));
     }
 
     /// Adds the secrets that no route accepts yet. The change that adds a route for their policy would not report them.

@@ -41,6 +41,13 @@ pub(super) fn lost_client_auth(name: &str, old: &Listener, new: &Listener) -> Op
     is_lost.then(|| Opening::new(Subject::Listener(name.to_owned()), CLIENT_AUTH_KEY, Loss::Removed))
 }
 
+/// Returns an opening if a listener leaves the loopback interface, or moves from one interface to all.
+pub(super) fn widened_address(name: &str, old: &Listener, new: &Listener) -> Option<Opening> {
+    let [old, new] =
+        [old, new].map(|own| (!own.address.ip().is_loopback(), own.address.ip().is_unspecified()));
+    (new > old).then(|| Opening::new(Subject::Listener(name.to_owned()), "address", Loss::Reach))
+}
+
 /// Returns an opening for each further CA of a listener that already verified its clients.
 pub(super) fn added_client_cas(name: &str, old: &Listener, new: &Listener) -> Vec<Opening> {
     let known: BTreeSet<_> = client_cas(old).collect();

@@ -54,7 +54,7 @@ pub enum Loss {
     Relaxed(&'static str),
     /// A further credential is accepted. That is ordinary, unless the credential had been withdrawn.
     Credential(Credential),
-    /// The route is reachable on further listeners, or matches further requests.
+    /// The subject is reachable on further listeners or interfaces, or matches further requests.
     Reach,
     /// The route is deleted, so it would have no protection if it came back.
     Deleted,

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     document::{HostPattern, Match, PathPattern},
+    given::child,
     named_parts::rights::{host_pattern_domain, parent_domains},
 };
 
@@ -22,11 +23,13 @@ impl DocumentIndex {
     pub fn excerpts_for_access(
         &self,
         PartUpdate { splices, change }: &PartUpdate,
-        is_required: bool,
+        mut is_required: bool,
     ) -> Option<[String; 2]> {
         let mut topics = BTreeSet::new();
         for id in change.scope.routes.iter().filter_map(|name| self.find(Section::Routes, name)) {
-            self.add_competitors(&conditions_of(&self.parse(id)?.1), &mut topics)?;
+            let (_, route) = &*self.parse(id)?;
+            is_required |= child(route, "listeners").is_some();
+            self.add_competitors(&conditions_of(route), &mut topics)?;
         }
         for route in &change.document.routes {
             self.add_competitors(&route.matches, &mut topics)?;

@@ -38,6 +38,13 @@ impl<K: MapKey + Clone, V: Clone, const MAX: usize> RecentMap<K, V, MAX> {
         self.by_sequence.insert(self.last_sequence, key);
     }
 
+    /// Inserts an entry only if that neither replaces nor evicts another.
+    pub(super) fn insert_if_vacant(&mut self, key: K, value: V) {
+        if self.by_key.len() < MAX && !self.contains(&key) {
+            self.insert(key, value);
+        }
+    }
+
     pub(super) fn remove(&mut self, key: &K) {
         if let Some((sequence, _)) = self.by_key.remove(key) {
             self.by_sequence.remove(&sequence);

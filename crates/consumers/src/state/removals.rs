@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ConsumerState,
+    catalog::Catalog,
     change::{ConsumerChange, Receipt},
     consumer::ConsumerUpdate,
     directory::{Directory, index_key},
@@ -19,11 +20,26 @@ const REMOVALS_MAX: usize = 100_000;
 /// The expiry time of a key that is not valid at any time.
 pub(super) const NEVER_VALID: u64 = 0;
 
+/// Stands for the expiry time of a key whose deletion is known only from a backup. It shortens no key.
+pub(super) const DELETED_BEFORE_BACKUP: u64 = u64::MAX;
+
+/// The deletion of a consumer or key, as a backup records it. This type is stored, so add variants only at the end.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Deletion {
+    /// The name of a consumer.
+    Consumer(Arc<str>),
+    /// The shortened hash of a key that was deleted together with its consumer.
+    Key(u64),
+}
+
 /// The way in which a consumer has lost its access. This type is stored, so add variants only at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Restriction {
     Deleted,
     Disabled,
+    /// The deletion is known only from a backup. It does not restrict another restore, whose backup may be newer.
+    DeletedBeforeBackup,
 }
 
 /// The restrictions of consumers and keys that a deletion or a restore has removed. Cloning takes constant time.
@@ -71,10 +87,49 @@ impl Removals {
     #[doc(hidden)]
     #[must_use]
     pub fn is_revival(&self, update: &ConsumerUpdate, directory: &Directory) -> bool {
-        let mut keys = update.keys.iter().map(|key| index_key(&key.sha256));
-        (directory.get(&update.name).is_none()
-            && self.consumers.get(&update.name) == Some(&Restriction::Deleted))
-            || keys.any(|key| !directory.has_key(key) && self.keys.get(&key) == Some(&NEVER_VALID))
+        self.is_deleted_consumer(&update.name, directory)
+            || update.keys.iter().any(|key| self.is_deleted_key(index_key(&key.sha256), directory))
+    }
+
+    /// Returns whether the key with this hash has been revoked or has expired, or its consumer is deleted or disabled.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_withdrawn_key(&self, sha256: &[u8; 32], catalog: &Catalog, now_ms: u64) -> bool {
+        match catalog.directory.find_key(sha256, 0) {
+            Some((owner, key)) => owner.is_disabled || key.expires_ms <= now_ms,
+            None => catalog.is_revoked(sha256) || self.is_deleted_key(index_key(sha256), &catalog.directory),
+        }
+    }
+
+    /// Returns the deletions for a backup of `directory`.
+    #[doc(hidden)]
+    pub fn deletions<'a>(&'a self, directory: &'a Directory) -> impl Iterator<Item = Deletion> + 'a {
+        let consumers = self.consumers.keys().filter(|name| self.is_deleted_consumer(name, directory));
+        let keys = self.keys.keys().filter(|key| self.is_deleted_key(**key, directory));
+        consumers.cloned().map(Deletion::Consumer).chain(keys.copied().map(Deletion::Key))
+    }
+
+    /// Remembers a deletion from a restored backup. The cluster's own records take precedence.
+    #[doc(hidden)]
+    pub fn inherit(&mut self, deletion: Deletion) {
+        match deletion {
+            Deletion::Consumer(name) => {
+                self.consumers.insert_if_vacant(name, Restriction::DeletedBeforeBackup);
+            }
+            Deletion::Key(key) => self.keys.insert_if_vacant(key, DELETED_BEFORE_BACKUP),
+        }
+    }
+
+    fn is_deleted_consumer(&self, name: &Arc<str>, directory: &Directory) -> bool {
+        directory.get(name).is_none()
+            && matches!(
+                self.consumers.get(name),
+                Some(Restriction::Deleted | Restriction::DeletedBeforeBackup)
+            )
+    }
+
+    fn is_deleted_key(&self, key: u64, directory: &Directory) -> bool {
+        !directory.has_key(key) && matches!(self.keys.get(&key), Some(&(NEVER_VALID | DELETED_BEFORE_BACKUP)))
     }
 
     /// Keeps a consumer disabled unless `update` enables it, and keeps the expiry times of its keys. A deletion is no

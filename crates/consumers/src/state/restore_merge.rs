@@ -8,7 +8,7 @@ use super::{
     consumer::{Consumer, Key},
     directory::index_key,
     refusal::ConsumerRefusal,
-    removals::{NEVER_VALID, Removals, Restriction},
+    removals::{DELETED_BEFORE_BACKUP, NEVER_VALID, Removals, Restriction},
 };
 use crate::target::BanTarget;
 
@@ -128,7 +128,12 @@ impl Merge<'_> {
         let restriction = match live {
             Some(live) => live.is_disabled.then_some(Restriction::Disabled),
             None => {
-                let remembered = self.removals.consumers.get(&consumer.name).copied();
+                let remembered = self
+                    .removals
+                    .consumers
+                    .get(&consumer.name)
+                    .copied()
+                    .filter(|own| *own != Restriction::DeletedBeforeBackup);
                 remembered.or_else(|| self.is_missing_deleted.then_some(Restriction::Deleted))
             }
         };
@@ -195,7 +200,8 @@ impl Merge<'_> {
             Some(_) => Some(NEVER_VALID),
             None if self.live.revoked_keys.contains(&index) => Some(NEVER_VALID),
             None => {
-                let remembered = self.removals.keys.get(&index).copied();
+                let remembered =
+                    self.removals.keys.get(&index).copied().filter(|own| *own != DELETED_BEFORE_BACKUP);
                 remembered.or_else(|| self.is_missing_deleted.then_some(NEVER_VALID))
             }
         }

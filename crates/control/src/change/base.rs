@@ -6,7 +6,7 @@ use gogate_cluster::state::{
     Command, EDITS_SINCE, NewDocument, SharedText, State, StoredVersion, VersionSource,
 };
 use gogate_config::access::Credential;
-use gogate_consumers::Catalog;
+use gogate_consumers::{Catalog, Removals};
 use gogate_telemetry::clock::wall_clock_ms;
 
 /// The version of the gateway document into which a change is merged.
@@ -18,6 +18,7 @@ pub struct MergeBase {
     pub format: u8,
     withdrawn: Arc<VecDeque<(u64, VersionSource)>>,
     consumers: Arc<Catalog>,
+    removals: Arc<Removals>,
 }
 
 impl MergeBase {
@@ -29,6 +30,7 @@ impl MergeBase {
             format: state.format(),
             withdrawn: Arc::clone(documents.withdrawn_credentials()),
             consumers: Arc::new(state.consumers().catalog().clone()),
+            removals: Arc::new(state.consumer_removals().clone()),
         }
     }
 
@@ -42,9 +44,11 @@ impl MergeBase {
         self.current.as_ref().map_or(0, |current| current.version)
     }
 
-    /// Returns whether the credential is the revoked key of a consumer.
+    /// Returns whether the credential is a key with which a consumer no longer has access.
     pub(crate) fn is_revoked(&self, credential: &Credential) -> bool {
-        credential.key_sha256.is_some_and(|hash| self.consumers.is_revoked(&hash))
+        credential
+            .key_sha256
+            .is_some_and(|hash| self.removals.is_withdrawn_key(&hash, &self.consumers, wall_clock_ms()))
     }
 
     /// Returns the source that has withdrawn the credential, if any has. A consumer's key is revoked through the API.

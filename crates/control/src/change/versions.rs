@@ -7,7 +7,7 @@ use std::{
 };
 
 use gogate_config::{
-    access::{Opening, find_openings, may_have_protections, withdrawn_credentials},
+    access::{Opening, find_openings, may_change_access, withdrawn_credentials},
     check,
     document::{Document, generated::GeneratedPart},
     named_parts::{DEFAULT_PART, Entries},
@@ -27,7 +27,8 @@ pub struct Versions {
 pub struct AccessChange {
     /// The lost protections, and all further credentials, including those that are new.
     pub openings: Vec<Opening>,
-    pub(super) withdrawn: BTreeSet<u64>,
+    /// The fingerprints of the credentials that are no longer accepted.
+    pub withdrawn: BTreeSet<u64>,
 }
 
 /// Returns the hash of the content and the number of entries of each part, regardless of formatting.
@@ -92,7 +93,7 @@ impl Versions {
     }
 
     pub(super) fn may_change_access(&self) -> bool {
-        self.texts[0] != self.texts[1] && self.texts.iter().any(|text| may_have_protections(text))
+        may_change_access(&self.texts[0], &self.texts[1])
     }
 
     /// Compares the access that both versions grant, each together with the `generated` routes.
