@@ -92,11 +92,11 @@ impl Proxy {
             let port = listener_key(table, name, address);
             let is_udp = port.is_udp;
             if !is_udp && !open.contains(&port) {
-                reserved.ports.insert(port, self.bind(name, address)?);
+                reserved.ports.insert(port, self.bind(table, name, address)?);
             }
             // A UDP port is only checked, because a bound socket would already receive datagrams.
             if is_udp || table.routing.listeners[name].http3 {
-                self.check_udp_port(name, address, if is_udp { UDP_KEY } else { HTTP3_KEY })?;
+                self.check_udp_port(table, name, address, if is_udp { UDP_KEY } else { HTTP3_KEY })?;
             }
         }
         Ok(reserved)
@@ -202,10 +202,28 @@ impl Proxy {
         })
     }
 
-    fn bind(&self, listener: &str, address: SocketAddr) -> Result<BoundSockets, PublishError> {
+    /// Returns whether `table` moves a listener between one interface and all interfaces of the port of `address`. The new sockets
+    /// must then share the port with the old sockets, which are closed only after the activation.
+    fn moves_within_port(&self, table: &RoutingTable, address: SocketAddr, is_udp: bool) -> bool {
+        self.lock_open_listeners().iter().any(|old| {
+            old.requested.port() == address.port()
+                && (old.is_udp == is_udp || old.serves_http3)
+                && (old.requested.ip().is_unspecified() || address.ip().is_unspecified())
+                && self
+                    .listener_addresses(table)
+                    .all(|(name, own)| listener_key(table, name, own) != old.key())
+        })
+    }
+
+    fn bind(
+        &self,
+        table: &RoutingTable,
+        listener: &str,
+        address: SocketAddr,
+    ) -> Result<BoundSockets, PublishError> {
         let taken_over = self.taken_over.lock().at(address);
-        let (count, shares) = (self.workers.len(), self.config.shares_ports);
-        BoundSockets::new(address, count, taken_over, shares)
+        let shares = self.config.shares_ports || self.moves_within_port(table, address, false);
+        BoundSockets::new(address, self.workers.len(), taken_over, shares)
             .map_err(|error| PublishError::new(listener, address, &error))
     }
 
@@ -231,7 +249,7 @@ impl Proxy {
                 continue;
             }
             if port.is_udp {
-                self.check_udp_port(name, address, UDP_KEY)?;
+                self.check_udp_port(table, name, address, UDP_KEY)?;
                 let bound = self.udp_ports.lock().bind_datagram_sockets(address, self.workers.len());
                 let (bound, sockets) =
                     bound.map_err(|error| PublishError::for_udp(name, address, UDP_KEY, &error))?;
@@ -242,7 +260,7 @@ impl Proxy {
             }
             let bound = match reserved.ports.remove(&port) {
                 Some(bound) => bound,
-                None => self.bind(name, address)?,
+                None => self.bind(table, name, address)?,
             };
             let listener = self.new_open_listener(name_shared, &port, bound.address);
             let sockets = bound.listen().map_err(|error| PublishError::new(name, address, &error))?;
@@ -274,7 +292,7 @@ impl Proxy {
             let is_wanted = table.routing.listeners[&**name].http3;
             match (std::mem::replace(serves_http3, is_wanted), is_wanted) {
                 (false, true) => {
-                    self.check_udp_port(name, node.address, HTTP3_KEY)?;
+                    self.check_udp_port(table, name, node.address, HTTP3_KEY)?;
                     let sockets = self.udp_ports.lock().bind(node.address, self.workers.len());
                     plan.http3.push((
                         *id,
@@ -290,8 +308,15 @@ impl Proxy {
     }
 
     /// Checks that a UDP port is free, or is held by a process with which this process is meant to share it.
-    fn check_udp_port(&self, listener: &str, address: SocketAddr, key: &str) -> Result<(), PublishError> {
-        let is_shared = self.config.shares_ports || self.is_taking_over();
+    fn check_udp_port(
+        &self,
+        table: &RoutingTable,
+        listener: &str,
+        address: SocketAddr,
+        key: &str,
+    ) -> Result<(), PublishError> {
+        let is_shared =
+            self.config.shares_ports || self.is_taking_over() || self.moves_within_port(table, address, true);
         self.udp_ports
             .lock()
             .check_available(address, is_shared)
