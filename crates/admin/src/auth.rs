@@ -163,14 +163,13 @@ impl Access {
         let known = self.known.load_full();
         let before = known.entries();
         let now = Arc::new(AuthMode::from_credentials(listed, before));
-        self.known.store(now.clone());
         for entry in before {
-            // Revoke the credentials that are not in the new list. This happens after the new list is stored,
-            // so that a request that has just matched the old list is notified too.
+            // Revoke before the new list is stored, so that no call in flight succeeds once new calls are refused.
             if !now.entries().iter().any(|kept| Arc::ptr_eq(kept, entry)) {
                 entry.is_revoked.send_replace(true);
             }
         }
+        self.known.store(now);
     }
 
     /// Authenticates the caller. `is_required` specifies whether the call needs a credential on a node that
