@@ -47,6 +47,8 @@ def gateway(cleanup, tmp_path, certificate):
     routes.append({"name": "login", "match": {"host": "login"}, "service": "app", "policies": ["login"]})
     routes.append({"name": "polls", "match": {"host": "polls"}, "service": "stalled", "policies": ["cache"]})
     policies = {"cache": {"cache": {"ttl": "1h"}}, "login": {"basic_auth": {"users": {"ada": HASH_OF_64_MIB}}}}
+    policies |= {"buffer": {"buffer": {"request": "1GiB"}}, "compress": {"compress": {}}}
+    routes += [{"name": name, "match": {"host": name}, "service": "app", "policies": [name]} for name in ("buffer", "compress")]
     services = {"stalled": {"endpoints": [f"127.0.0.1:{stalled}"]}}
     additions = {"routes": routes, "services": services, "policies": policies}
     return cleanup.enter_context(run_gateway(tmp_path, certificate, service.port, pool, MEMORY, {"http3": True}, additions=additions))
@@ -212,6 +214,30 @@ def test_a_login_whose_hash_does_not_fit_is_refused(gateway):
     url = f"http://127.0.0.1:{gateway.plain_port}/1"
     assert httpx.get(url, headers={"Host": "login"}, auth=("ada", "secret"), trust_env=False).status_code == 503
     assert httpx.get(url, trust_env=False).status_code == 200
+
+
+def upload_chunked(gateway, size):
+    """Returns the status of an upload that the node must buffer."""
+    head = b"POST / HTTP/1.1\r\nHost: buffer\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n" % size
+    with contextlib.ExitStack() as clients:
+        return int(send(clients, gateway.plain_port, head + bytes(size) + b"\r\n0\r\n\r\n").recv(4096).split()[1])
+
+
+def test_the_free_memory_decides_how_large_a_buffered_body_may_be(gateway):
+    assert upload_chunked(gateway, 9 << 20) == 200
+    wait_until(lambda: sample(gateway, "gogate_memory_used_bytes") < 0.6 * MEMORY)
+    with contextlib.ExitStack() as clients:
+        while send(clients, gateway.plain_port, WEBSOCKET).recv(4096).startswith(b"HTTP/1.1 101"):
+            pass
+        assert upload_chunked(gateway, 7 << 20) == 503
+        assert upload_chunked(gateway, 1_000) == 200
+
+
+def test_pages_are_compressed_beside_quiet_event_streams(gateway):
+    request = b"GET /%s HTTP/1.1\r\nHost: compress\r\nAccept-Encoding: gzip\r\n\r\n"
+    with contextlib.ExitStack() as clients:
+        heads = [send(clients, gateway.plain_port, request % path).recv(4096) for path in [b"events"] * 40 + [b"page"]]
+    assert [b"content-encoding: gzip" in heads[index].lower() for index in (0, 39, 40)] == [True, False, True]
 
 
 def test_the_process_metrics_match_the_kernel(gateway):

@@ -61,6 +61,20 @@ impl Claim {
         bytes <= GUARANTEED_PERCENT * percent_bytes()
     }
 
+    /// Blocks the thread briefly while the node makes room for `bytes`. The caller must then check whether the bytes fit.
+    pub fn make_room_blocking(bytes: usize) {
+        let fits = || bytes <= Relief::Refuse.bytes_until_needed();
+        if fits() || bytes >= Relief::Refuse.threshold_bytes() {
+            return;
+        }
+        CLAIMED_BYTES.fetch_add(bytes, Relaxed);
+        let _claim = Self { bytes, is_granted: false };
+        let started = std::time::Instant::now();
+        while !fits() && started.elapsed() < RELIEF_TIMEOUT {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
     /// Waits briefly until `bytes` can be allocated without making the node refuse requests.
     pub async fn new(bytes: usize) -> Result<Self, MemoryShortage> {
         // A claim that can never fit must not empty the caches.

@@ -85,10 +85,10 @@ pub(super) fn percent_bytes() -> usize {
     memory_max() / 100
 }
 
-/// Returns the most memory that this kind may reserve, so that one feature cannot displace all others.
+/// Returns the memory that this kind may reserve regardless of other traffic. The share is limited so that one feature cannot displace all others.
 pub fn share_of(kind: Kind) -> usize {
     match kind {
-        Kind::Cache => memory_max() / 4,
+        Kind::Cache | Kind::Compress => memory_max() / 4,
         Kind::RateLimits => memory_max() / 16,
         _ => memory_max() / 8,
     }

@@ -1,13 +1,16 @@
 //! The reservation, and the buffers that hold one.
 
-use std::ops::Deref;
+use std::{
+    ops::Deref,
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+};
 
 use bytes::Bytes;
 
 use super::{
     accounts::{self, AccountId},
     ledger::{self, Kind},
-    pressure,
+    pressure::{self, Relief},
 };
 
 /// A request holds only a few buffers below this size, so they are part of the estimate of its state. This keeps
@@ -16,6 +19,12 @@ pub const SMALL_BUFFER_BYTES: usize = 4 << 10;
 
 /// The unused capacity of a large vector beyond this size is assumed to be untouched, and so not to occupy memory.
 const TOUCHED_SPARE_BYTES_MAX: usize = 32 << 10;
+
+/// A copy of a vector of at most this size cannot take the node from one step of relief past the next.
+const UNCHECKED_VECTOR_BYTES_MAX: usize = 64 << 10;
+
+/// The length of the large vectors that workers are extending right now, so that two workers do not count on the same free memory.
+static GROWING_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// Counts bytes against the node's memory limit until it is dropped.
 #[derive(Debug)]
@@ -143,13 +152,22 @@ impl ReservedVec {
         self.edit(|own| own.extend_from_slice(bytes));
     }
 
-    /// Appends bytes if [`Reservation::try_resize`] grants their memory. Returns whether the bytes were appended.
+    /// Appends bytes if the node has memory for them. Returns whether the bytes were appended.
+    ///
+    /// A second copy of the result must fit too, because a vector is copied when it grows, and often again when it is used.
     #[must_use]
     pub fn try_extend_from_slice(&mut self, bytes: &[u8]) -> bool {
-        let fits = self.memory.try_resize(self.memory.bytes.max(self.bytes.len() + bytes.len()));
-        if fits {
+        let length = self.bytes.len() + bytes.len();
+        let is_within_share = self.memory.try_resize(self.memory.bytes.max(length));
+        if is_within_share && length <= UNCHECKED_VECTOR_BYTES_MAX {
             self.extend_from_slice(bytes);
+            return true;
         }
+        let relief = if is_within_share { Relief::Refuse } else { Relief::Degrade };
+        let fits = GROWING_BYTES.fetch_add(length, Relaxed) + length <= relief.bytes_until_needed();
+        // Appending nothing takes back the reservation that was made above.
+        self.extend_from_slice(if fits { bytes } else { &[] });
+        GROWING_BYTES.fetch_sub(length, Relaxed);
         fits
     }
 

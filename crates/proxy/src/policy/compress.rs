@@ -18,6 +18,7 @@ use flate2::{Compression, write::GzEncoder};
 use gogate_config::document::{Coding, Compress};
 use gogate_http::{
     framing::bodiless,
+    head::headers::is_event_stream,
     memory::{Kind, Reservation, pressure, reserve_chunk},
 };
 use http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -167,6 +168,12 @@ pub(crate) fn start_compression(
     }
     add_vary(headers);
     let coding = coding?;
+    // An event stream keeps its encoder for hours, so event streams must leave memory for pages.
+    if Kind::Compress.reserved_bytes() >= pressure::share_of(Kind::Compress) / 2
+        && headers.get(header::CONTENT_TYPE).is_some_and(|kind| is_event_stream(kind.as_bytes()))
+    {
+        return None;
+    }
     let compressor = Compressor::new(coding)?;
     headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static(coding.name()));
     headers.remove(header::CONTENT_LENGTH);

@@ -20,7 +20,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use gogate_config::password::PasswordHash;
 use gogate_http::{
     head::client_address::client_network_key,
-    memory::{Kind, Reservation, memory_max, pressure::Relief},
+    memory::{Claim, Kind, Reservation, memory_max, pressure::Relief},
     worker::error::ProxyError,
 };
 use parking_lot::Mutex;
@@ -222,16 +222,18 @@ fn run_jobs(jobs: &Mutex<Receiver<VerificationJob>>, state: &Mutex<QueueState>) 
 }
 
 fn run_verification_job(VerificationJob { key, client, login }: VerificationJob, state: &Mutex<QueueState>) {
+    let bytes = login.hash.memory_bytes();
+    let is_awaited = |state: &QueueState| state.pending.get(&key).is_some_and(|outcome| !outcome.is_closed());
+    if is_awaited(&state.lock()) {
+        Claim::make_room_blocking(bytes);
+    }
     let memory = {
         let mut state = state.lock();
         if let Some(index) = state.waiting.iter().position(|other| *other == client) {
             state.waiting.swap_remove(index);
         }
         // Skip hashing the password if all requests that waited for the result have been cancelled, or if the hash does not fit.
-        let bytes = login.hash.memory_bytes();
-        if state.pending.get(&key).is_none_or(watch::Sender::is_closed)
-            || bytes > Relief::Refuse.bytes_until_needed()
-        {
+        if !is_awaited(&state) || bytes > Relief::Refuse.bytes_until_needed() {
             state.pending.remove(&key);
             return;
         }
