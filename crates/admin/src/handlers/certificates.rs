@@ -238,6 +238,31 @@ async fn certificate_states(
 /// Returns the on-demand certificates and those of the cluster's current document. This node's active
 /// document is not used, because an unreadable certificate may have kept the node on an older version.
 async fn declared_certificates(context: &Context) -> Result<BTreeMap<String, Certificate>, ApiError> {
+    let mut certificates = match indexed_certificates(context).await {
+        Some(certificates) => certificates,
+        None => parsed_certificates(context).await?,
+    };
+    let table = context.proxy.table();
+    certificates.retain(|name, _| !table.routing.certificates.is_superseded(name));
+    for (host, acme) in context.certificates.on_demand_certificates() {
+        certificates
+            .entry(host)
+            .or_insert_with(|| Certificate::Acme { acme: Box::new(acme), is_of_route: true });
+    }
+    Ok(certificates)
+}
+
+/// Avoids parsing the document, because `gogate config apply` lists the certificates after every change. Returns `None` if the
+/// current version has no index, or if generated routes may add certificates.
+async fn indexed_certificates(context: &Context) -> Option<BTreeMap<String, Certificate>> {
+    let current = context.cluster.read(|state| state.documents().stored_current().cloned())?;
+    if current.version != context.published.version() || !context.published.generated().fragments.is_empty() {
+        return None;
+    }
+    Some(context.published.index.of(&current).await?.index.certificates().clone())
+}
+
+async fn parsed_certificates(context: &Context) -> Result<BTreeMap<String, Certificate>, ApiError> {
     /// Allows only one request at a time to parse the configuration, so that a flood of admin reads cannot
     /// take more than one core from the proxy.
     static CONCURRENCY_LIMIT: Semaphore = Semaphore::const_new(1);
@@ -255,14 +280,6 @@ async fn declared_certificates(context: &Context) -> Result<BTreeMap<String, Cer
     );
     let (mut document, _) = read.await?.map_err(ApiError::Invalid)?;
     context.published.generated().add_to(&mut document);
-    let table = context.proxy.table();
-    document.certificates.retain(|name, _| !table.routing.certificates.is_superseded(name));
-    for (host, acme) in context.certificates.on_demand_certificates() {
-        document
-            .certificates
-            .entry(host)
-            .or_insert_with(|| Certificate::Acme { acme: Box::new(acme), is_of_route: true });
-    }
     Ok(document.certificates)
 }
 

@@ -11,7 +11,7 @@ use super::{
     text_layout::{Member, Section, SectionStyle, into_members, may_have_indicator},
 };
 use crate::{
-    document::{DEFAULT_PART, Document},
+    document::{Certificate, DEFAULT_PART, Document},
     named_parts::entries::{Entries, clear_positions, is_json},
     problem::{Cause, Problem},
     serialize::flow_text,
@@ -36,6 +36,8 @@ pub struct DocumentIndex {
     pub(super) owned_settings: Entries,
     /// The listeners and plans after validation.
     pub(super) parsed_settings: Document,
+    /// The certificates, including those for the hosts of routes. A change that affects them needs a new index.
+    certificates: BTreeMap<String, Certificate>,
     /// The names of the entries that the settings may refer to.
     pub(super) names_in_settings: BTreeSet<String>,
     pub(super) totals: Totals,
@@ -129,6 +131,13 @@ impl Totals {
 }
 
 impl DocumentIndex {
+    /// Returns the certificates of the document.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn certificates(&self) -> &BTreeMap<String, Certificate> {
+        &self.certificates
+    }
+
     /// Indexes a text that has been validated as `document`. Returns `None` if the text has carriage returns.
     #[must_use]
     pub fn new(text: &str, document: &Document) -> Option<Self> {
@@ -159,6 +168,7 @@ impl DocumentIndex {
             relations: Relations::default(),
             owned_settings: Entries::from_tree(Some(settings_tree), is_json(text)).ok()?,
             parsed_settings: Document { listeners, plans, ..Document::default() },
+            certificates: document.certificates.clone(),
             names_in_settings: names.into_iter().map(str::to_owned).collect(),
             settings,
             totals: Totals::default(),
