@@ -57,6 +57,9 @@ pub(super) enum Site {
     },
 }
 
+const RETAINED_FILES_NOTE: &str = "note: scripts, styles, media, JSON and text files that only the replaced version has stay available \
+    for a day; to withdraw one now, publish an empty file at its path";
+
 impl Site {
     pub(super) fn access(&self) -> Access {
         match self {
@@ -77,7 +80,8 @@ impl Site {
                     &patient_client,
                     &Call::new(Method::POST, format!("{}{version}", site_path(&name, "/rollback"))),
                 )
-                .await?
+                .await
+                .inspect(|_| eprintln!("{RETAINED_FILES_NOTE}"))?
             }
             Self::Delete { name } => {
                 patient_client.call(&Call::new(Method::DELETE, site_path(&name, ""))).await?;

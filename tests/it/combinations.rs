@@ -2,7 +2,7 @@
 //!
 //! Routes are generated from the [`samples`]. Two users and a stranger [`visit`] each route over all three protocols, and
 //! check the [`rules`]. [`comparison`] then compares routes with each other, and [`accounting`] checks the node's bookkeeping.
-//! [`failures`] interrupts requests in each of their phases.
+//! [`failures`] interrupts requests in each of their phases, and [`other_names`] requests protected files through public routes.
 //!
 //! `cargo test` runs every pair. This command runs random sets, and prints the seed that repeats them:
 //!
@@ -18,6 +18,7 @@ mod client;
 mod comparison;
 mod extensions;
 mod failures;
+mod other_names;
 mod rules;
 mod samples;
 mod service;

@@ -1,6 +1,8 @@
 //! Tests FastCGI services, `files.php`, `files.fallback_service` and Unix sockets. `tests/e2e/test_php.py` uses the real php-fpm.
 
 pub mod application;
+mod internal_redirects;
+mod spool;
 
 use std::{
     fs,
@@ -392,4 +394,80 @@ routes: [{{ name: blog, match: {{ host: blog.test }}, files: {{ root: /srv/blog,
         let is_about_source = |message: String| message.contains("route `static` has no `php`");
         assert_eq!(warnings.iter().any(|warning| is_about_source(warning.message())), is_exposed, "{route}");
     }
+}
+
+#[test]
+fn a_script_sees_the_address_of_the_client_unless_a_policy_leads_to_another_page() {
+    let root = tempfile::tempdir().unwrap();
+    write_files(root.path(), &["index.php"]);
+    let address = application::start(report);
+    for (policy, path, expected) in [
+        ("body_limit: 1", "/resize/https://a.test/b?c", ["/resize/https://a.test/b?c", "/index.php"]),
+        ("body_limit: 1", "/a/../b", ["/b", "/index.php"]),
+        ("strip_prefix: /forum", "/forum/topic?a", ["/forum/topic?a", "/forum/index.php"]),
+        (
+            "replace_path: { regex: '^/news/(.*)', with: /index.php, query: 'id=$1' }",
+            "/news/7",
+            ["/news/7", "/index.php"],
+        ),
+        ("add_prefix: /public", "/admin", ["/public/admin", "/index.php"]),
+    ] {
+        let gateway = Gateway::start(&yaml(&format!(
+            "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ app: {{ endpoints: ['{address}'], protocol: fastcgi }} }}
+policies: {{ own: {{ {policy} }} }}
+routes: [{{ name: r, files: {{ root: '{}', php: app }}, policies: [own] }}]",
+            root.path().display()
+        )));
+        let seen = seen(&gateway.client().get(path));
+        assert_eq!([&seen["REQUEST_URI"], &seen["SCRIPT_NAME"]], expected, "{policy}");
+    }
+}
+
+#[test]
+fn resolve_links_follows_each_switch_of_the_release() {
+    let directory = tempfile::tempdir().unwrap();
+    let base = directory.path().canonicalize().unwrap();
+    write_files(&base, &["v1/public/index.php", "v2/public/index.php"]);
+    let (local, address) = (base.display().to_string(), application::start(report));
+    let service = |path: &str| {
+        format!("endpoints: ['{address}'], protocol: fastcgi, fastcgi: {{ resolve_links: true, {path} }}")
+    };
+    let fixed =
+        start_gateway(&service(&format!("script: '{local}/current/public/index.php'")), "service: app");
+    let remote = start_gateway(
+        &service("remote_root: /app/current/public"),
+        &format!("files: {{ root: '{local}/current/public', php: app }}"),
+    );
+    for release in ["v1", "v2"] {
+        symlink(release, base.join("next")).unwrap();
+        fs::rename(base.join("next"), base.join("current")).unwrap();
+        for (gateway, start) in [(&fixed, local.as_str()), (&remote, "/app")] {
+            eventually("the new release runs", || {
+                let file = &seen(&gateway.client().get("/"))["SCRIPT_FILENAME"];
+                if *file == format!("{start}/{release}/public/index.php") {
+                    Ok(())
+                } else {
+                    Err(file.to_string())
+                }
+            });
+        }
+    }
+    let document = "services: { app: { protocol: fastcgi, fastcgi: { script: /app/current/index.php } } }";
+    assert!(format!("{:?}", check::document_and_warnings(document).unwrap().1).contains("resolve_links"));
+}
+
+#[test]
+fn long_error_output_reaches_the_log_even_after_the_response() {
+    let cluster = TestCluster::start(1);
+    let address = application::start(|_| {
+        let trace = format!("{}the last frame", "x".repeat(500_000));
+        [records(STDOUT, b"Content-Length: 2\r\n\r\nok"), records(STDERR, trace.as_bytes()), output("")]
+            .concat()
+    });
+    let service = format!("services: {{ app: {{ endpoints: ['{address}'], protocol: fastcgi }} }}");
+    cluster
+        .apply(0, &format!("{}{service}\nroutes: [{{ name: r, service: app }}]", crate::rollouts::LISTENERS));
+    assert_eq!(Peer::connect(cluster.web(0)).get("/").text(), "ok");
+    cluster.await_log(0, &["the last frame"], 1);
 }

@@ -40,6 +40,7 @@ const LAYERS: [(&str, &[&str]); 2] = [
             "extension",
             "policy",
             "upstream",
+            "spool",
             "files",
             "models",
             "routing",

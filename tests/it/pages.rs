@@ -120,3 +120,38 @@ fn a_publication_names_unsupported_lines_and_hints_at_pages() {
     }
     assert_eq!(fetch(cluster.web(0), "/_redirects", &[]).text(), redirects);
 }
+
+#[test]
+fn a_file_that_its_site_protects_or_hides_is_not_served_under_any_name_or_after_its_removal() {
+    let cluster = TestCluster::start(1);
+    cluster.apply(0, &document(&json!({ "site": "shop", "pages": true })));
+    let status = |path| fetch(cluster.web(0), path, &[]).status;
+    let rules = [
+        ("_headers", "https://shop.test/Staff.html\n  Basic-Auth: ada:secret\n"),
+        (
+            "_redirects",
+            "/paid/* 200! Role=member\n/free/* /paid/:splat 200\n/draft.html / 404!\n/data/* / 404!\n",
+        ),
+    ];
+    let files = ["index.html", "staff.html", "paid/a.js", "draft.html", "data/a.json", "dump.sql", "main.js"];
+    publish(&cluster, &[&files.map(|file| (file, "text"))[..], &rules].concat());
+    assert_eq!(
+        ["/staff", "/paid/a.js", "/free/a.js", "/draft", "/dump.sql"].map(status),
+        [403, 403, 403, 404, 200]
+    );
+    publish(&cluster, &[("index.html", "next")]);
+    assert_eq!(["/paid/a.js", "/data/a.json", "/dump.sql", "/main.js"].map(status), [404, 404, 404, 200]);
+}
+
+#[test]
+fn a_page_is_not_cached_as_the_missing_script_and_placeholders_are_escaped_in_a_query() {
+    let cluster = TestCluster::start(1);
+    cluster.apply(0, &document(&json!({ "site": "shop", "pages": true })));
+    let redirects = ("_redirects", "/tags/:tag /search?tag=:tag\n/* /index.html 200\n");
+    publish(
+        &cluster,
+        &[("index.html", "shell"), redirects, ("_headers", "/assets/*\n  Cache-Control: immutable\n")],
+    );
+    assert_eq!(fetch(cluster.web(0), "/assets/missing.js", &[]).header("cache-control"), Some("no-cache"));
+    assert_eq!(result(cluster.web(0), "/tags/R&D+"), "301 /search?tag=R%26D%2B");
+}

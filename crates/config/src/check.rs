@@ -12,6 +12,7 @@ use super::{
     problem::{FileKey, Problem, Report},
     redact,
     references::resolve::{Resolver, SecretLookup},
+    release_links,
     table::Table,
     yaml,
 };
@@ -46,6 +47,7 @@ pub fn document(text: &str) -> Result<Document, Vec<Problem>> {
 pub fn document_and_warnings(text: &str) -> Result<(Document, Vec<Problem>), Vec<Problem>> {
     let (document, mut warnings) = parse_and_validate(text, Report::default())?;
     warnings.extend(php_source::find_exposed_sources(&document));
+    warnings.extend(release_links::find_unresolved_links(&document));
     Ok((document, warnings))
 }
 

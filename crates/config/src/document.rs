@@ -103,7 +103,7 @@ pub use self::{
     redirect::{Part, Redirect},
     retries::{GatewayStatuses, Retries, RetryOn},
     route::Route,
-    route_match::{Match, PathPattern, Wanted, is_literal_path},
+    route_match::{InternalRedirects, Match, PathPattern, Wanted, is_literal_path},
     secret_references::{SecretReference, SecretReferences},
     server_names::{ServerName, ServerNameTls},
     service::{

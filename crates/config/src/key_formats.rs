@@ -188,6 +188,10 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 5] = [
         &[
             "budgets.*.on_partition.<share>",
             "plans.*.on_partition.<share>",
+            "policies.*.buffer.spool",
+            "routes.*.accel_redirect",
+            "routes.*.internal",
+            "services.*.fastcgi.resolve_links",
             "services.*.pool.max_requests",
             "services.*.pool.min_retries",
             "services.*.timeouts.queue",

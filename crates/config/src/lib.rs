@@ -56,6 +56,7 @@ pub mod path_regex;
 mod php_source;
 mod redact;
 mod reference_syntax;
+mod release_links;
 pub mod saved_text;
 mod secret_file;
 mod serialize;

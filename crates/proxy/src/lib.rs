@@ -54,6 +54,7 @@ pub mod reloading;
 mod reports;
 mod routing;
 mod shared;
+mod spool;
 mod upstream;
 
 use std::{
@@ -188,6 +189,7 @@ impl Proxy {
             table_replaced: tokio::sync::Notify::new(),
             connections: Arc::default(),
             files: Arc::default(),
+            spool: Arc::default(),
             hellos: OpenHellos::default(),
             cache: OnceLock::new(),
             enforcer: Arc::new(Enforcer::new(Clock { at: Instant::now(), unix_ms: wall_clock_ms() })),
@@ -237,6 +239,11 @@ impl Proxy {
     /// Sets the cluster's TLS session ticket keys. With `None`, sessions resume only on this node.
     pub fn use_ticket_keys(&self, keys: Option<TicketKeys>) {
         self.ticket_keys.store(keys.map(Arc::new));
+    }
+
+    /// Sets the directory for bodies that do not fit into memory. This has an effect only before the first request.
+    pub fn set_spool_directory(&self, directory: std::path::PathBuf) {
+        self.shared.spool.set_directory(directory);
     }
 
     /// Sets the size of the response cache. This has an effect only before the first table is published.

@@ -15,7 +15,7 @@ use gogate_http::{
 use gogate_telemetry::{
     access_log,
     failures::FailedRequest,
-    metrics::{MEMORY_LIMIT_BYTES, MEMORY_USED_BYTES, RESERVED_BYTES, TASKS, gauge},
+    metrics::{MEMORY_LIMIT_BYTES, MEMORY_USED_BYTES, RESERVED_BYTES, SPOOL_BYTES, TASKS, gauge},
     outcomes::RouteOutcomes,
     traces,
     traffic::Traffic,
@@ -192,6 +192,8 @@ impl Proxy {
         let used = [(Vec::new(), used_bytes() as f64)];
         families.push(gauge(MEMORY_USED_BYTES, "memory that counts against the limit", used));
         families.push(gauge(MEMORY_LIMIT_BYTES, "the memory limit", [(Vec::new(), memory_max() as f64)]));
+        let spooled = [(Vec::new(), self.shared.spool.used_bytes() as f64)];
+        families.push(gauge(SPOOL_BYTES, "disk space of spooled bodies", spooled));
         // Count the control plane's tasks, because this method is called on the control plane's runtime.
         let control = tokio::runtime::Handle::current().metrics().num_alive_tasks();
         let tasks = [

@@ -7,4 +7,5 @@
 pub mod backup_header;
 pub mod manifest;
 pub mod pack;
+pub mod retention;
 pub mod rules;

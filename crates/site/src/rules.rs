@@ -4,6 +4,7 @@
 
 mod headers;
 mod pattern;
+mod protections;
 mod redirects;
 
 use gogate_config::saved_text;
@@ -11,6 +12,7 @@ use gogate_config::saved_text;
 pub use self::{
     headers::HeaderRules,
     pattern::CanonicalPath,
+    protections::ProtectedPaths,
     redirects::{Redirect, RedirectRules},
 };
 

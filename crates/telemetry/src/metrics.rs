@@ -38,6 +38,8 @@ pub const ACME_ON_DEMAND_CERTIFICATES: &str = "gogate_acme_on_demand_certificate
 pub const ACME_ON_DEMAND_REQUESTS_TOTAL: &str = "gogate_acme_on_demand_requests_total";
 /// The version of a published site that this node serves; by site.
 pub const SITE_VERSION: &str = "gogate_site_version";
+/// The disk space of spooled request and response bodies.
+pub const SPOOL_BYTES: &str = "gogate_spool_bytes";
 /// Damaged files of published sites that have not been replaced.
 pub const SITE_FILES_DAMAGED: &str = "gogate_site_files_damaged";
 /// Damaged files of published sites that were replaced.

@@ -117,7 +117,10 @@ samples!(POLICIES, samples_of_policy, PolicyKind {
         Sample { refuses_upload: true, ..policy("body-limit-low", "body_limit: 100") },
     ],
     // Buffering finds out that a body is too large before the gateway finds out that the service is down.
-    Buffer(_) => [Sample { busy_with: Some("body-limit-low"), ..idle("buffer", "buffer: { request: 1MiB }") }],
+    Buffer(_) => [
+        Sample { busy_with: Some("body-limit-low"), ..idle("buffer", "buffer: { request: 1MiB }") },
+        Sample { busy_with: Some("body-limit-low"), ..idle("spool", "buffer: { spool: true }") },
+    ],
     ReplacePath(_) => [
         policy("replace-path", "replace_path: { regex: '^/site/(.*)$', with: '/site/index/$1', query: 'id=$1' }"),
         idle("replace-other-path", "replace_path: { regex: '^/other$', with: /site }"),
@@ -174,6 +177,7 @@ samples!(ACTIONS, samples_of_action, Action {
 static OPTIONS: &[Sample] = &[
     Sample { is_idle: true, ..route("mirror", "mirror: { service: mirror }") },
     Sample { is_idle: true, ..route("retries", "retries: { on: [418] }, timeout: 60s") },
+    Sample { is_idle: true, ..route("accel-redirect", "accel_redirect: true") },
 ];
 
 const fn route(name: &'static str, keys: &'static str) -> Sample {

@@ -122,8 +122,14 @@ impl Site {
     }
 
     pub fn apply(&self, routes: &[(String, &Combination)]) {
-        let mut entries: String =
-            routes.iter().map(|(name, combination)| route_entry(name, combination)).collect();
+        self.apply_entries(routes.iter().map(|(name, combination)| route_entry(name, combination)).collect());
+    }
+
+    pub fn files(&self) -> PathBuf {
+        self.cluster.dir.path().join("files")
+    }
+
+    pub fn apply_entries(&self, mut entries: String) {
         entries += &format!("  - {{ name: {WRITE_ROUTE}, match: {{ methods: [PUT] }}, service: app }}\n");
         // This route reaches every service, so that the identity header is reserved whichever routes the batch has.
         let shares =
@@ -242,7 +248,7 @@ budgets:
     )
 }
 
-fn route_entry(name: &str, Combination { action, extras }: &Combination) -> String {
+pub fn route_entry(name: &str, Combination { action, extras }: &Combination) -> String {
     let (policies, options): (Vec<&Sample>, Vec<&Sample>) =
         extras.iter().partition(|sample| sample.is_policy);
     let policies = policies.iter().map(|sample| sample.name).collect::<Vec<_>>().join(", ");

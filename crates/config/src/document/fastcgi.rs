@@ -2,7 +2,7 @@
 
 use super::super::{
     field::Field,
-    kind::{fn_parser, path_schema, scalar_map_schema},
+    kind::{BOOLEAN, fn_parser, path_schema, scalar_map_schema},
     problem::shown,
     table::{open, secret_fields, section},
 };
@@ -18,6 +18,8 @@ section! {
         script: Option<String> = open(fn_parser(parse_script, path_schema)),
         /// The path at which the endpoints see the `root` of a route with `files.php`.
         remote_root: Option<String> = open(fn_parser(parse_absolute_path, path_schema)),
+        /// Resolves symbolic links in `script` and `remote_root` on the node, so that a new release runs when a link is switched.
+        resolve_links: Option<bool> = open(BOOLEAN),
         /// Variables to send with every request. They override the variables of the same name.
         params: Vec<(String, String)> = secret_fields(fn_parser(parse_params, scalar_map_schema)).or_empty(),
     }

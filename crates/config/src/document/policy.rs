@@ -68,8 +68,8 @@ section! {
         any_of: Option<Vec<String>> = open(ANY_OF_MEMBERS),
         /// Maximum size of a request body; overrides `limits.body_bytes`.
         body_limit: Option<u64> as Option<Size> = open(size_range(1, 1 << 50)),
-        /// Buffers request bodies of unknown length before forwarding them.
-        buffer: Option<Buffer> = open(nested_section()),
+        /// Buffers bodies, for services that need their length or must not wait for slow clients.
+        buffer: Option<Buffer> = open(validated(validate_buffer)),
         /// Replaces what a regular expression matches in the path.
         replace_path: Option<ReplacePath> = open(nested_section()),
         /// Removes this prefix from the path.
@@ -121,11 +121,23 @@ section! {
 }
 
 section! {
-    /// Settings for buffering request bodies.
-    pub struct Buffer => BufferSpec {
-        /// Maximum size of a buffered request body.
-        request: u64 as Option<Size> = open(size_range(1, 1 << 30)).required("write { request: 1MiB }"),
+    /// Settings for buffering bodies.
+    pub struct Buffer: Default => BufferSpec {
+        /// Maximum size of a request body of unknown length.
+        request: u64 as Option<Size> = open(size_range(1, 1 << 30)).or("1GiB"),
+        /// Stores whole requests, and the responses for slow clients, in memory and then on disk; by default only for FastCGI.
+        spool: Option<bool> = open(BOOLEAN),
     }
+}
+
+fn validate_buffer(buffer: Buffer, section: &Section<'_>) -> Option<Buffer> {
+    if section.get("request").or(section.get("spool")).is_none() {
+        section
+            .field
+            .problem("`request` is missing", Some("write { request: 1MiB } or { spool: true }".into()));
+        return None;
+    }
+    Some(buffer)
 }
 
 section! {

@@ -10,6 +10,7 @@ use http::HeaderName;
 
 use super::{
     super::{
+        address::HostPattern,
         field::{Field, Section},
         kind::{BOOLEAN, FnParser, List, NAME, TIMEOUT, deferred, list, nested_section, validated},
         path_regex::Automaton,
@@ -26,10 +27,10 @@ use super::{
     policy::Policy,
     redirect::{Redirect, is_redirect_loop},
     retries::Retries,
-    route_match::{Hosts, Match, MatchKeys, PathPattern, parse_route_match},
+    route_match::{Hosts, InternalRedirects, Match, MatchKeys, PathPattern, parse_route_match},
     route_policies::{POLICY_NAME_LIST, check_share_policies, parse_route_policies},
     service::Service,
-    split::{ShareKeys, ShareSpec, split_list},
+    split::{ShareKeys, ShareSpec, ShareTarget, split_list},
     subset::{self, SUBSET, Subset},
     values::report_undeclared_name,
 };
@@ -70,6 +71,10 @@ section! {
         without: () as Vec<String> = open(deferred(POLICY_NAME_LIST)).or_empty(),
         /// Accepts paths with `%2F`.
         allow_encoded_slash: bool = open(BOOLEAN).or("false"),
+        /// Responds to clients with 404, so that only an internal redirect can reach the route.
+        internal: bool = open(BOOLEAN).or("false"),
+        /// Lets the service name an internal route in the header `X-Accel-Redirect`.
+        accel_redirect: bool = open(BOOLEAN).or("false"),
         /// Timeout until the response headers arrive, including retries; by default the service's
         /// `timeouts.request`.
         timeout: Option<Duration> = open(TIMEOUT),
@@ -130,6 +135,22 @@ impl Route {
     pub fn policies_with<'a>(&'a self, inherited: &'a [String]) -> impl Iterator<Item = &'a String> {
         let own = self.policies.iter().filter(|name| !inherited.contains(name));
         inherited.iter().filter(|name| !self.without.contains(name)).chain(own)
+    }
+
+    /// Returns the status of a route that exists to block requests. A 404 for every host and path only marks the absence of routes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn refusal(&self) -> Option<u16> {
+        let shares = self.action.shares().iter().filter(|share| share.weight > 0);
+        // `None` is the minimum, so any share with a service means that the split has no fixed status.
+        let of_split = shares
+            .map(|share| if let ShareTarget::Status(status) = share.target { Some(status) } else { None })
+            .min();
+        self.action.status().or(of_split.flatten()).filter(|status| {
+            matches!(status, 401 | 403)
+                || (matches!(status, 404 | 405 | 410 | 444 | 451)
+                    && !(self.matches.is_catch_all() && self.matches.host == HostPattern::Any))
+        })
     }
 
     /// Returns the policies that apply only to a share of the route's split.
@@ -240,10 +261,28 @@ fn build_route(
     let inherited = listeners.as_ref().map(|names| inherited_policy_lists(names, declared));
     let (policies, without) =
         parse_route_policies(section, inherited.as_ref().unwrap_or(everywhere), policies);
+    if let Some(field) = section.get("accel_redirect").filter(|_| keys.accel_redirect)
+        && action
+            .as_ref()
+            .is_some_and(|own| matches!(own, Action::Models(_)) || own.services().next().is_none())
+    {
+        let suggestion =
+            "set it on the route of the application, and `internal: true` on the route of the files";
+        field
+            .problem("this route has no service that could send `X-Accel-Redirect`", Some(suggestion.into()));
+    }
+    let redirects = (keys.internal || keys.accel_redirect).then(|| {
+        let part = ownership::owning_part_name(&section.field).to_owned();
+        Box::new(InternalRedirects {
+            is_internal: keys.internal,
+            follows_accel_redirect: keys.accel_redirect,
+            part,
+        })
+    });
     Some(Route {
         name: keys.name?,
         listeners: listeners.unwrap_or_default(),
-        matches: matches.unwrap_or_default(),
+        matches: Match { redirects, ..matches.unwrap_or_default() },
         action: action?,
         mirrors,
         canary: keys.canary.map(Box::new),

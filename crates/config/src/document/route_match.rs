@@ -108,6 +108,20 @@ pub struct Match {
     pub not: Vec<Match>,
     /// A higher priority takes precedence over every other criterion.
     pub priority: u32,
+    /// The route's role in internal redirects, if it has one.
+    pub redirects: Option<Box<InternalRedirects>>,
+}
+
+/// Determines which internal redirects can reach a route, and which can leave it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct InternalRedirects {
+    /// Whether only an internal redirect can reach the route.
+    pub is_internal: bool,
+    /// Whether the route's service may name an internal route in `X-Accel-Redirect`.
+    pub follows_accel_redirect: bool,
+    /// The part of the document that owns the route.
+    pub part: String,
 }
 
 /// A host pattern, and whether its wildcard matches only one DNS label.
@@ -139,6 +153,12 @@ pub enum PathPattern {
 }
 
 impl Match {
+    /// Returns whether only an internal redirect can reach the route.
+    #[must_use]
+    pub fn is_internal(&self) -> bool {
+        self.redirects.as_ref().is_some_and(|own| own.is_internal)
+    }
+
     /// Returns the host pattern with its `one_level` flag. Routes are grouped by this pair before their paths
     /// are compared.
     #[must_use]

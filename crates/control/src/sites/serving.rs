@@ -3,7 +3,11 @@
 use std::{io, sync::Arc};
 
 use gogate_proxy::ServedSite;
-use gogate_site::manifest::{Content, ContentHash, Manifest};
+use gogate_site::{
+    manifest::{Content, ContentHash, Manifest},
+    retention::Retention,
+    rules::{HEADERS_FILE, REDIRECTS_FILE, RULES_BYTES_MAX},
+};
 
 use super::store::ContentStore;
 
@@ -77,7 +81,19 @@ impl Difference {
             None => store.read_manifest(pair.0)?,
         };
         let (_, manifest) = last_parsed.insert((pair.1, store.read_manifest(pair.1)?));
-        let added = manifest.files().filter(|(path, _)| !predecessor.contains(path));
+        let read_rules = |name| {
+            let file = manifest
+                .files()
+                .find(|(path, content)| *path == name && content.size <= RULES_BYTES_MAX as u64);
+            file.map_or(Some(Vec::new()), |(_, content)| store.read(content).ok())
+        };
+        // Damaged rules of an old version must not keep the current version from being served.
+        let retention = read_rules(REDIRECTS_FILE)
+            .zip(read_rules(HEADERS_FILE))
+            .map(|(redirects, headers)| Retention::new(&redirects, &headers));
+        let added = manifest.files().filter(|(path, _)| {
+            !predecessor.contains(path) && retention.as_ref().is_some_and(|own| own.retains(path))
+        });
         Ok(Self { pair, files: added.map(|(path, content)| (path.into(), content.hash)).collect() })
     }
 }

@@ -138,12 +138,17 @@ impl ContentStore {
     }
 
     pub(super) fn read_manifest(&self, manifest: Content) -> io::Result<Manifest> {
-        let json = fs::read(manifest.hash.path_in(&self.directory))?;
-        if Content::from_bytes(&json) != manifest {
-            self.mark_damaged(manifest.hash);
-            return Err(io::Error::other("the manifest is damaged"));
+        Ok(Manifest::from_json(&self.read(manifest)?)?)
+    }
+
+    /// Reads a small file, and verifies its hash.
+    pub(super) fn read(&self, content: Content) -> io::Result<Vec<u8>> {
+        let bytes = fs::read(content.hash.path_in(&self.directory))?;
+        if Content::from_bytes(&bytes) != content {
+            self.mark_damaged(content.hash);
+            return Err(io::Error::other("the file is damaged"));
         }
-        Ok(Manifest::from_json(&json)?)
+        Ok(bytes)
     }
 
     /// Stores a manifest, and returns its hash and size.

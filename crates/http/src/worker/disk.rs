@@ -55,7 +55,7 @@ impl DiskQueue {
 
     /// Closes `file` on a blocking thread, because closing a deleted or remote file waits for the disk. There is no
     /// timeout, which would close the file on the worker.
-    pub(crate) fn close(&self, file: File) {
+    pub fn close(&self, file: File) {
         let (Ok(runtime), queue) = (Handle::try_current(), Arc::clone(&self.0)) else { return };
         runtime.spawn(async move {
             let permit = queue.acquire_owned().await;

@@ -22,6 +22,12 @@ pub enum ProxyError {
     LoopDetected,
     /// The files of a route cannot be read, for the given reason.
     FilesUnavailable(&'static str),
+    /// A site's own rules protect the path in a way that gogate does not support.
+    UnsupportedProtection,
+    /// An internal redirect cannot be followed, for the given reason.
+    InternalRedirect(&'static str),
+    /// The request body can be stored neither on disk nor in memory.
+    SpoolFull,
     /// The request has no valid credentials.
     Unauthorized(Box<AuthChallenges>),
     /// The forward-auth service denied the request and supplied a response.
@@ -320,6 +326,23 @@ impl ProxyError {
                 Gateway,
                 "the route leads back to the gateway",
             ),
+            Self::UnsupportedProtection => row(
+                403,
+                "unsupported_protection",
+                "http_request_denied",
+                Client,
+                "the site protects this path with a rule that the gateway does not support",
+            ),
+            Self::InternalRedirect(why) => {
+                row(502, "internal_redirect_failed", "proxy_configuration_error", Gateway, why)
+            }
+            Self::SpoolFull => closing(row(
+                503,
+                "spool_full",
+                "http_request_denied",
+                Gateway,
+                "this node has no disk space for the request body",
+            )),
             Self::FilesUnavailable(why) => {
                 row(503, "files_unavailable", "destination_unavailable", Gateway, why)
             }

@@ -61,6 +61,7 @@ pub(super) async fn perform(exchange: &mut Exchange<'_>) -> Result<Reply, ProxyE
     let Some(upstream) = exchange.upstream else { return respond_without_service(exchange).await };
     let client = exchange.client;
     let upload = exchange.begin_upload(upstream);
+    client.spools_response.set(exchange.spools_bodies(upstream));
     let picked = exchange.picked.take();
     let options = ForwardOptions {
         upload: upload.as_deref(),

@@ -5,6 +5,7 @@ use std::{
     io,
     pin::Pin,
     rc::Rc,
+    sync::Arc,
     task::{Context, Poll},
     time::Instant,
 };
@@ -21,6 +22,7 @@ use http_body::{Body, Frame};
 
 use crate::{
     exchange::{body_filter::BodyFailure, upload::Upload},
+    spool::{RequestSpool, SpoolSpace},
     upstream::body::RequestBody,
 };
 
@@ -70,6 +72,28 @@ impl BodyReader {
             }
         }
         Ok(whole.freeze())
+    }
+
+    /// Like [`Self::read_to_end`], but stores a large body on disk.
+    pub(super) async fn spool(
+        mut self,
+        space: &Arc<SpoolSpace>,
+        bytes_max: u64,
+    ) -> Result<RequestBody, ProxyError> {
+        let mut spool = RequestSpool::new(space, self.length()).await?;
+        while let Some(frame) = poll_fn(|cx| self.poll_next(cx)).await? {
+            let Ok(data) = frame.into_data() else { continue };
+            if spool.length() + data.len() as u64 > bytes_max {
+                return Err(ProxyError::BodyTooLarge);
+            }
+            spool.append(data).await?;
+        }
+        let upload = self.upload;
+        Ok(spool.finish(move |result| {
+            if let Some(upload) = &upload {
+                upload.record_spool_read(result);
+            }
+        }))
     }
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, ProxyError>> {

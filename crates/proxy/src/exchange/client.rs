@@ -52,6 +52,8 @@ pub(crate) struct Client {
     pub(crate) is_waiting: Cell<bool>,
     /// Whether the current request is a gRPC call with a deadline.
     pub(crate) has_grpc_deadline: Cell<bool>,
+    /// Whether the service's response to the current request is read ahead of this client.
+    pub(super) spools_response: Cell<bool>,
     pub(super) upload_pause: Cell<UploadPause>,
     protocol: ProtocolState,
 }
@@ -106,6 +108,7 @@ impl Client {
             request_address: Cell::new(address),
             identity: Cell::default(),
             batches_writes: Cell::new(false),
+            spools_response: Cell::new(false),
             is_yielding: Cell::new(false),
             is_waiting: Cell::new(false),
             upload_pause: Cell::new(UploadPause::None),
@@ -132,6 +135,7 @@ impl Client {
             request_address: Cell::new(self.address),
             identity: Cell::default(),
             batches_writes: Cell::new(false),
+            spools_response: Cell::new(false),
             is_yielding: Cell::new(false),
             is_waiting: Cell::new(false),
             upload_pause: Cell::new(UploadPause::None),

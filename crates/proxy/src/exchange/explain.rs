@@ -197,6 +197,9 @@ impl Explanation {
         let RouteMatch { index, mut uri, readings, .. } = found?;
         let (route, policies) = (&routing.routes[index], routes.policies(index));
         self.route = Some(route.name.to_string());
+        if route.matches.is_internal() {
+            return Err(ProxyError::NoRoute);
+        }
         if let Some(configured) = position.map(|position| &document.routes[position]) {
             let inherited =
                 document.listeners.get(&self.listener).map_or(&[][..], |listener| &listener.policies);

@@ -153,6 +153,23 @@ impl<'a> Target<'a> {
         Err(AMBIGUOUS_PATH_ERROR)
     }
 
+    /// Returns the path as the client wrote it if every interpretation of it leads to the same route, and otherwise the normalized path.
+    pub(super) fn unambiguous_path(&self, routing: &Routing, routes: &ListenerRoutes) -> &str {
+        let (written, normal) = (self.parts.uri.path(), self.uri.path());
+        let route_of = |path: &str| self.route_index_for_path(path, routing, routes).ok();
+        let is_safe = |index: usize| {
+            !routes.policies(index).is_some_and(|policies| policies.has_authorization_service())
+                && path::interpretations_of(written, !routing.routes[index].allow_encoded_slash).is_ok_and(
+                    |readings| {
+                        !readings.is_resolved
+                            && readings
+                                .all_interpretations_satisfy(written, |own| route_of(own) == Some(index))
+                    },
+                )
+        };
+        if written == normal || route_of(normal).is_some_and(is_safe) { written } else { normal }
+    }
+
     /// Returns the index of the route that matches the request with this path.
     fn route_index_for_path(
         &self,

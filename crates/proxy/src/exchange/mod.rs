@@ -4,6 +4,7 @@
 //! throughout. Every failure is a `ProxyError`, and every request is counted exactly once.
 
 mod abandoned;
+mod accel_redirect;
 mod action;
 mod automatic_https;
 pub(super) mod bans;
@@ -11,6 +12,7 @@ mod body_filter;
 mod body_reader;
 mod cache_fill;
 pub(super) mod client;
+mod client_target;
 pub(super) mod context;
 pub(super) mod early_rejection;
 pub(super) mod explain;
@@ -21,6 +23,7 @@ pub(super) mod find_route;
 pub(super) mod forward;
 pub(super) mod grpc_web;
 pub(super) mod http3_request;
+mod internal_redirect;
 mod logged_headers;
 mod login;
 pub(super) mod mirror;
@@ -35,6 +38,7 @@ pub(super) mod record;
 mod redirect_loops;
 mod reply;
 mod request_summary;
+mod resource_protection;
 pub(super) mod response;
 pub(super) mod response_body;
 pub(super) mod routed;

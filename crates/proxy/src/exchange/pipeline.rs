@@ -18,7 +18,7 @@ use crate::{
         action, automatic_https, bans,
         client::Client,
         context::RequestContext,
-        find_route, login,
+        find_route, internal_redirect, login,
         reader::ClientBody,
         reply::Reply,
         response::ClientResponse,
@@ -35,6 +35,7 @@ use crate::{
             file_or_service::FileOrService,
             mirrors::Mirrors,
             policies::{PoliciesAfterAuthentication, PoliciesBeforeAuthentication, RemoteRateLimits},
+            script_links::ScriptLinks,
             traffic_split::TrafficSplit,
         },
         state::Exchange,
@@ -76,6 +77,7 @@ stages! {
     ErrorService,
     TrafficSplit,
     FileOrService,
+    ScriptLinks,
     // From here on, the service is known. The sticky cookie is personal, so it is added after the cache has stored a reply.
     Affinity,
     // The cache stores the service's own response, so that processors also see each hit.
@@ -140,6 +142,10 @@ async fn run_request_pipeline(
         return login::serve_endpoint(endpoint, client, view, parts, context).await;
     }
     let mut request = RoutedRequest::from_route_lookup(client, view, parts, body.as_ref(), context)?;
+    if internal_redirect::may_happen(&request, client, view) {
+        let stages = || Next { position: 0, start };
+        return Box::pin(internal_redirect::run(client, view, parts, request, body, context, stages)).await;
+    }
     login::prepare_request_headers(&mut request, client, view, parts, context)?;
     let exchange = &mut Exchange::new(client, view, parts, request, body, context);
     if has_stages(exchange) { start(0, exchange).await } else { action::perform(exchange).await }

@@ -1,6 +1,6 @@
 //! Streams, filters and counts the response body for a client.
 //!
-//! A body is read no faster than the client receives it. If the endpoint aborts the body, the client sees an
+//! Without the spool, a body is read no faster than the client receives it. If the endpoint aborts the body, the client sees an
 //! error too, except that a gRPC call always ends with a status.
 
 use std::{
@@ -37,6 +37,7 @@ use crate::{
         upload::Upload,
     },
     policy::{ResponsePolicies, recovery},
+    spool::SpooledResponse,
     upstream::{
         outcome::{Outcome, Status},
         outgoing::ResponseError,
@@ -358,6 +359,19 @@ impl ResponseBody {
         }
     }
 
+    /// Moves the rest of an endpoint's body behind the spool. That body gets a timer of its own, because another task may poll it.
+    #[cold]
+    fn start_spooling(&mut self) {
+        let BodySource::Endpoint { exchange: Some(exchange), limit, .. } = &self.content else { return };
+        let (bytes_left, limit) = (exchange.pooled.data_left(), *limit);
+        let endpoint = std::mem::replace(&mut self.content, BodySource::Full(None));
+        let source = DetachedBody(Some(Self::new(endpoint, &self.client.clone_for_stream(), None, None)));
+        self.content = BodySource::Stage(
+            Box::new(SpooledResponse::new(source, bytes_left, &self.client.server.node.spool)),
+            limit,
+        );
+    }
+
     fn poll_filtered_frame(&mut self, cx: &mut Context<'_>) -> FramePoll {
         if self.filters.is_empty() {
             return self.poll_source(cx);
@@ -432,6 +446,8 @@ impl ResponseBody {
                 exchange.selected.settle_status(Status::Grpc(status));
             }
             this.finish_upstream_exchange(frame.as_ref().is_some_and(Frame::is_trailers));
+        } else if this.client.spools_response.get() {
+            this.start_spooling();
         }
         match (frame, &mut this.content) {
             // The endpoint's body ended without trailers, so send the gRPC status trailers that the gateway

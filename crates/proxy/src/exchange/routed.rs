@@ -79,7 +79,22 @@ impl<'a> RoutedRequest<'a> {
         if client.worker.sampler.is_due() {
             sample_request(client, view, routes, &target, parts);
         }
-        let RouteMatch { index, uri, readings, ambiguity } = target.route(routing, routes)?;
+        let found = target.route(routing, routes)?;
+        Self::new((routes, found), host, client, view, parts, body, context)
+    }
+
+    /// Like [`Self::from_route_lookup`], for a route that has been found already.
+    #[inline]
+    pub(super) fn new(
+        (routes, RouteMatch { index, uri, readings, ambiguity }): (&'a ListenerRoutes, RouteMatch),
+        host: Option<HeaderValue>,
+        client: &Client,
+        view: &'a View,
+        parts: &mut Parts,
+        body: Option<&ClientBody>,
+        context: &mut RequestContext,
+    ) -> Result<Self, ProxyError> {
+        let routing = &*view.table.routing;
         let (route, policies) = (&routing.routes[index], routes.policies(index));
         context.record.metrics = Rc::clone(&view.metrics[route.counted]);
         context.is_for_model = route.models().is_some();
@@ -147,6 +162,7 @@ impl<'a> RoutedRequest<'a> {
         self.is_plain = !trusted
             && self.policies.is_none()
             && self.ambiguity.is_none()
+            && self.route.matches.redirects.is_none()
             && (forwards_without_reading_headers(self.route, view)
                 || matches!(self.route.action, Action::Files(_, None)));
         if self.is_plain {

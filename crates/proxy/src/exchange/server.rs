@@ -25,7 +25,8 @@ use crate::{
         resize_token_cache,
     },
     routing::{table::RoutingTable, view::View},
-    upstream::{LocalUpstream, forbidden::ForbiddenAddresses, target::Target},
+    spool::SpoolSpace,
+    upstream::{LocalUpstream, fastcgi::links::LinkResolver, forbidden::ForbiddenAddresses, target::Target},
 };
 
 /// The state that all workers share.
@@ -44,6 +45,7 @@ pub(crate) struct NodeState {
     /// The consumers and bans, and the count of admitted requests.
     pub(crate) enforcer: Arc<Enforcer>,
     pub(crate) files: Arc<FileSources>,
+    pub(crate) spool: Arc<SpoolSpace>,
     pub(crate) hellos: OpenHellos,
 }
 
@@ -55,6 +57,7 @@ pub(crate) struct Server {
     pub(crate) verified: PasswordCache,
     verified_sessions: SessionCache,
     pub(crate) files: LookupCache,
+    pub(super) script_links: LinkResolver,
     pub(super) redirects: RecentRedirects,
     view: RefCell<Rc<View>>,
 }
@@ -78,6 +81,7 @@ impl Server {
             verified: PasswordCache::new(),
             verified_sessions: SessionCache::default(),
             files: LookupCache::default(),
+            script_links: LinkResolver::default(),
             redirects: RecentRedirects::default(),
             view: RefCell::new(Rc::new(view)),
         })

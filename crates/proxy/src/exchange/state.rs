@@ -12,12 +12,14 @@ use crate::{
     exchange::{
         body_reader::BodyReader,
         client::Client,
+        client_target,
         context::RequestContext,
         find_route::PreflightAmbiguity,
         forward::ForwardOptions,
         grpc_web::GrpcWeb,
         reader::ClientBody,
         record::{Record, http_version_name},
+        resource_protection::ResourceProtection,
         routed::RoutedRequest,
         upload::Upload,
     },
@@ -28,7 +30,7 @@ use crate::{
         LocalUpstream,
         balance::hash_key,
         body::RequestBody,
-        fastcgi::variables::{CgiContext, Script},
+        fastcgi::variables::{CgiContext, ClientUrl, Script},
     },
 };
 
@@ -53,10 +55,12 @@ pub(super) struct Exchange<'a> {
     pub(super) picked: Option<Rc<[Box<str>]>>,
     /// The script that a route with `files.php` has found.
     pub(super) script: Option<Arc<Script>>,
+    /// The state of internal redirects, if the request can have any.
+    pub(super) protection: Option<&'a ResourceProtection<'a>>,
     /// The id of the endpoint that has responded.
     pub(super) responding_endpoint: Option<u64>,
     /// The client's body, until [`Self::begin_upload`] moves it into `upload`.
-    unread_body: Option<ClientBody>,
+    pub(super) unread_body: Option<ClientBody>,
     pub(super) upload: Option<Rc<Upload>>,
     /// The body that the service will receive. It is valid after [`Self::begin_upload`].
     pub(super) body: RequestBody,
@@ -90,6 +94,7 @@ impl<'a> Exchange<'a> {
             pinned: None,
             picked: None,
             script: None,
+            protection: None,
             responding_endpoint: None,
             unread_body: body,
             upload: None,
@@ -150,6 +155,7 @@ impl<'a> Exchange<'a> {
             now: self.context.record.started,
             sources: &self.client.server.node.files,
             cache: &self.client.server.files,
+            guard: self.protection.map(|protection| protection as _),
         }
     }
 
@@ -165,7 +171,28 @@ impl<'a> Exchange<'a> {
             protocol: Some(http_version_name(self.parts.version)),
             user: self.caller.basic_user.clone(),
             script: self.script.clone(),
+            client_url: self.client_url(),
         }
+    }
+
+    /// Returns `None` if the target that is forwarded is the client's own.
+    pub(super) fn client_url(&self) -> Option<Box<ClientUrl>> {
+        let redirect = self.protection.filter(|protection| protection.was_redirected());
+        let (requested, forwarded) = (redirect.map_or(&self.parts.uri, |own| &own.target), &self.request.uri);
+        if redirect.is_none() && requested.path_and_query() == forwarded.path_and_query() {
+            return None;
+        }
+        // Routing must see the headers as they were before the policies.
+        let head = self.protection.map_or(&*self.parts, |protection| &protection.head);
+        let prefix = client_target::stripped_prefix(requested.path(), forwarded.path());
+        let is_explained = |prefix: &String| match prefix.is_empty() {
+            true => requested.query() == forwarded.query(),
+            false => self.request.policies.is_some_and(|policies| policies.strips_prefix(prefix)),
+        };
+        Some(Box::new(ClientUrl {
+            target: client_target::as_written(head, &self.request, self.client, self.view)?,
+            stripped_prefix: prefix.filter(is_explained),
+        }))
     }
 
     pub(super) fn caller(&self) -> &Caller {
@@ -197,9 +224,22 @@ impl<'a> Exchange<'a> {
 
     /// Makes the service receive `whole`. Whatever the client has not sent yet is never read.
     pub(super) fn replace_body(&mut self, whole: Bytes) {
-        self.parts.headers.insert(header::CONTENT_LENGTH, whole.len().into());
+        self.set_complete_body(RequestBody::from_buffered(whole));
+    }
+
+    /// Like [`Self::replace_body`]. A body on disk keeps the upload, whose timeout restarts whenever the service takes a chunk.
+    pub(super) fn set_complete_body(&mut self, body: RequestBody) {
+        self.parts.headers.insert(header::CONTENT_LENGTH, body.length().unwrap_or(0).into());
         self.parts.headers.remove(header::TRANSFER_ENCODING);
-        (self.unread_body, self.upload, self.body) = (None, None, RequestBody::from_buffered(whole));
+        self.upload.take_if(|_| !matches!(body, RequestBody::StreamingBody(_)));
+        (self.unread_body, self.body) = (None, body);
+    }
+
+    /// Returns whether the bodies to and from `upstream` pass through the spool.
+    #[inline]
+    pub(super) fn spools_bodies(&self, upstream: &LocalUpstream) -> bool {
+        let setting = self.request.policies.and_then(|policies| policies.spool);
+        setting.unwrap_or(upstream.plan.transport.fastcgi.is_some()) && !self.is_grpc_stream(upstream)
     }
 
     /// Returns the upload of the client's body to `upstream`, which is created on the first call. Returns `None` if the

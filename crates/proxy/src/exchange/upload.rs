@@ -154,6 +154,12 @@ impl Upload {
         self.has_progressed.take()
     }
 
+    /// Records that the endpoint has taken a chunk of the spooled body, or that the chunk could not be read.
+    pub(crate) fn record_spool_read(&self, result: Result<(), ProxyError>) {
+        self.has_progressed.set(true);
+        *self.failure.borrow_mut() = result.err();
+    }
+
     /// Returns the timeout for the upload's current state: waiting for the client to send, for the endpoint
     /// to read, or for the response head.
     pub(crate) fn timeout(&self) -> Duration {

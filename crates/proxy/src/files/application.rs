@@ -6,11 +6,12 @@ use gogate_config::document::FileSource;
 use gogate_http::{framing::local_body::LocalResponse, worker::error::ProxyError};
 use http::Method;
 
-use super::{request::FileRequest, route::Resource};
+use super::{
+    names::{FRONT_CONTROLLER, Usage},
+    request::FileRequest,
+    route::Resource,
+};
 use crate::upstream::fastcgi::variables::Script;
-
-/// The script that runs for missing paths, unless the route has `fallback`.
-const FRONT_CONTROLLER: &str = "/index.php";
 
 pub(crate) enum Destination {
     /// The action `files` responds, possibly with 404.
@@ -43,17 +44,21 @@ impl FileRequest<'_> {
     async fn php_destination(&self) -> Result<Destination, ProxyError> {
         let resource = self.look_up(None, self.path, true).await?;
         if resource.script.is_some() {
-            let redirect = resource.is_directory.then(|| self.redirect_to_trailing_slash()).flatten();
-            return Ok(
-                redirect.map_or_else(|| Destination::Service(resource.script.clone()), Destination::Redirect)
-            );
+            if let Some(redirect) = resource.is_directory.then(|| self.redirect_to_trailing_slash()).flatten()
+            {
+                return Ok(Destination::Redirect(redirect));
+            }
+            self.check_protection(&resource, Usage::Requested)?;
+            return Ok(Destination::Service(resource.script.clone()));
         }
         if self.is_answered_by(&resource) {
             return Ok(Destination::Files);
         }
         let fallback =
             self.look_up(None, self.route.fallback.as_deref().unwrap_or(FRONT_CONTROLLER), true).await?;
-        Ok(fallback.script.clone().map_or(Destination::Files, |script| Destination::Service(Some(script))))
+        let Some(script) = fallback.script.clone() else { return Ok(Destination::Files) };
+        self.check_protection(&fallback, Usage::Fallback)?;
+        Ok(Destination::Service(Some(script)))
     }
 
     fn is_answered_by(&self, resource: &Resource) -> bool {

@@ -62,8 +62,9 @@ impl LookupCache {
         let entries = trees.entry(tree).or_default();
         self.weight.set(self.weight.get() - entries.remove(path).map_or(0, |old| old.weight));
         let contents: usize = resource.representations.iter().map(|one| one.weight() + OVERHEAD_BYTES).sum();
-        // A script has a decoded copy of the path.
-        let weight = contents + path.len() * (1 + usize::from(resource.script.is_some())) + OVERHEAD_BYTES;
+        // A script and its names have three more copies of the path.
+        let weight =
+            contents + path.len() * (1 + 3 * usize::from(resource.script.is_some())) + OVERHEAD_BYTES;
         let capacity = pressure::cache_capacity(WEIGHT_MAX.min(worker_part(memory_max() / MEMORY_DIVISOR)));
         // Clients can request any number of missing paths, so those get only a share of the cache.
         let weight_max = if contents == 0 { capacity / 4 } else { capacity };

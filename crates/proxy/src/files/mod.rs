@@ -3,7 +3,7 @@
 //! A `request` first consults its worker's `lookup_cache`. After a miss, the `route` resolves the path on
 //! another thread in a `tree`, which is a `directory` or a `site`, and loads each `representation` of the file.
 //! With `pages`, the tree's `rules` and its 404 pages apply too. With `php` or `fallback_service`, `application` decides
-//! first whether a file answers the request.
+//! first whether a file answers the request. Before a file is served, all of its `names` are checked for a protection.
 
 pub(super) mod application;
 mod conditions;
@@ -12,6 +12,7 @@ mod hash_cache;
 mod listing;
 pub(super) mod lookup_cache;
 mod media_type;
+pub(super) mod names;
 mod pages;
 mod php;
 mod representation;

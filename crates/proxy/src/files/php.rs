@@ -25,11 +25,19 @@ pub(super) fn is_source(path: &[u8]) -> bool {
 }
 
 pub(super) fn script(tree: &dyn FileTree, path: &[u8], path_info: Box<[u8]>) -> Arc<Script> {
-    Arc::new(Script { root: tree.directory().into(), name: [b"/", path].concat().into(), path_info })
+    Arc::new(Script {
+        root: tree.directory().into(),
+        name: [b"/", path].concat().into(),
+        path_info,
+        is_remote: false,
+    })
 }
 
-/// Returns the existing script with which the percent-encoded `path` begins. The rest of the path may have any names.
-pub(super) fn find_script(tree: &dyn FileTree, path: &str) -> io::Result<Option<Arc<Script>>> {
+/// Returns the existing script with which the percent-encoded `path` begins, and the rest of the path, which may have any names.
+pub(super) fn find_script<'p>(
+    tree: &dyn FileTree,
+    path: &'p str,
+) -> io::Result<Option<(Arc<Script>, &'p str)>> {
     let (mut file, mut end) = (Vec::new(), 0);
     for segment in path.split('/').skip(1) {
         let name: Vec<u8> = percent_decode_str(segment).collect();
@@ -42,7 +50,10 @@ pub(super) fn find_script(tree: &dyn FileTree, path: &str) -> io::Result<Option<
         }
         match tree.open(&file)? {
             Some(TreeEntry::Script) => {
-                return Ok(Some(script(tree, &file, percent_decode_str(&path[end..]).collect())));
+                return Ok(Some((
+                    script(tree, &file, percent_decode_str(&path[end..]).collect()),
+                    &path[end..],
+                )));
             }
             Some(TreeEntry::Directory) => {}
             Some(TreeEntry::File(_)) | None => break,

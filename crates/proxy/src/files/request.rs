@@ -17,6 +17,7 @@ use http::{HeaderValue, Method, Response, StatusCode, header, request::Parts};
 
 use super::{
     lookup_cache::LookupCache,
+    names::{FileGuard, Usage},
     representation::Loader,
     route::{FileRoute, Resource, Target, decode_path},
     site::ServedSite,
@@ -45,6 +46,8 @@ pub(crate) struct FileRequest<'a> {
     pub(crate) now: Instant,
     pub(crate) sources: &'a FileSources,
     pub(crate) cache: &'a LookupCache,
+    /// It is `None` if no route of the listener is protected.
+    pub(crate) guard: Option<&'a dyn FileGuard>,
 }
 
 impl FileRequest<'_> {
@@ -90,17 +93,28 @@ impl FileRequest<'_> {
         let Some(representation) = resource.negotiate(&self.head.headers).filter(|_| !is_removed_page) else {
             return Ok(None);
         };
-        Ok(match (resource.is_directory, self.path.ends_with('/')) {
-            (true, _) => {
-                Some(self.redirect_to_trailing_slash().unwrap_or_else(|| representation.respond(self.head)))
-            }
-            (false, false) => Some(representation.respond(self.head)),
-            (false, true) if resource.is_clean_url => self.redirect_to_page(),
-            (false, true) => None,
-        })
+        if resource.is_directory
+            && let Some(redirect) = self.redirect_to_trailing_slash()
+        {
+            return Ok(Some(redirect));
+        }
+        if !resource.is_directory && self.path.ends_with('/') {
+            return Ok(self.redirect_to_page().filter(|_| resource.is_clean_url));
+        }
+        self.check_protection(&resource, Usage::Requested)?;
+        Ok(Some(representation.respond(self.head)))
     }
 
-    fn fallback(&self) -> Option<&str> {
+    /// Fails if another route protects the file. The pipeline then ignores the error, and passes the request on to that route.
+    pub(super) fn check_protection(&self, resource: &Resource, usage: Usage) -> Result<(), ProxyError> {
+        let names = &resource.names;
+        let is_permitted = self.guard.is_none_or(|guard| {
+            names.iter(usage).all(|(name, _)| name == self.path) || guard.permits(self.path, names, usage)
+        });
+        if is_permitted { Ok(()) } else { Err(ProxyError::NoFile) }
+    }
+
+    pub(super) fn fallback(&self) -> Option<&str> {
         self.route.fallback.as_deref().filter(|_| self.is_for_page)
     }
 
@@ -110,6 +124,7 @@ impl FileRequest<'_> {
     ) -> Result<Option<LocalResponse>, ProxyError> {
         let Some(fallback) = self.fallback() else { return Ok(None) };
         let resource = self.look_up(site, fallback, false).await?;
+        self.check_protection(&resource, Usage::Fallback)?;
         let representation =
             resource.negotiate(&self.head.headers).filter(|_| !resource.is_from_other_version);
         Ok(representation.map(|representation| {

@@ -9,30 +9,28 @@ use std::{
     },
 };
 
-use gogate_config::document::{Coding, Files, is_servable_path};
+use gogate_config::document::{Files, is_servable_path};
 use gogate_http::worker::{disk::DiskQueue, warnings::WarningLimiter};
 use http::{HeaderMap, HeaderValue, header};
 use percent_encoding::percent_decode_str;
 
 use super::{
     directory::DirectoryTree,
-    listing, media_type, php,
+    listing, media_type,
+    names::{OtherNames, PRECOMPRESSED},
+    php,
     representation::{Loader, Representation},
     rules::{PageRules, RULE_FILES, RulesCache},
     tree::{FileTree, TreeEntry, TreeFile, join},
 };
 use crate::{policy::accept_encoding_quality, upstream::fastcgi::variables::Script};
 
-/// The extensions of precompressed files. If a client accepts several equally, the last is preferred.
-const PRECOMPRESSED: [(Coding, &str); 3] =
-    [(Coding::Gzip, ".gz"), (Coding::Zstd, ".zst"), (Coding::Brotli, ".br")];
-
 /// A compiled `files` action.
 #[derive(Debug)]
 pub(crate) struct FileRoute {
     /// Distinguishes this route from all others in the workers' caches.
     pub(super) id: u64,
-    pub(super) settings: Files,
+    pub(crate) settings: Files,
     /// The percent-encoded path of the fallback file.
     pub(super) fallback: Option<String>,
     pub(super) disk: DiskQueue,
@@ -60,6 +58,7 @@ pub(super) struct Resource {
     pub(super) rules: Option<Arc<PageRules>>,
     /// The script that runs for the path. There are no representations then.
     pub(super) script: Option<Arc<Script>>,
+    pub(super) names: OtherNames,
 }
 
 /// The subject of a lookup.
@@ -130,13 +129,22 @@ impl FileRoute {
             }
             Target::PhpPath(path) => match (php::find_script(tree, path)?, decode_path(path)) {
                 (None, Some(path)) => self.load_entry(tree, &path, loader),
-                (script, _) => Ok(Resource { script, ..Resource::default() }),
+                (Some((script, path_info)), _) => Ok(self.script_resource(script, path_info)),
+                (None, None) => Ok(Resource::default()),
             },
             Target::Path(path, _) if self.is_hidden(path) => Ok(Resource::default()),
             Target::Path(path, has_slash) if self.settings.pages && !path.is_empty() => {
                 self.look_up_page(tree, path, *has_slash, loader)
             }
             Target::Path(path, _) => self.load_entry(tree, path, loader),
+        }
+    }
+
+    fn script_resource(&self, script: Arc<Script>, path_info: &str) -> Resource {
+        Resource {
+            names: OtherNames::of_script(&script.name, path_info, &self.settings),
+            script: Some(script),
+            ..Resource::default()
         }
     }
 
@@ -187,10 +195,7 @@ impl FileRoute {
                     return self.load_file(tree, &path, file, loader);
                 }
                 Some(TreeEntry::Script) => {
-                    return Ok(Resource {
-                        script: Some(php::script(tree, &path, Box::default())),
-                        ..Resource::default()
-                    });
+                    return Ok(self.script_resource(php::script(tree, &path, Box::default()), ""));
                 }
                 _ => {}
             }
@@ -229,7 +234,13 @@ impl FileRoute {
                 representation.headers.insert(header::VARY, HeaderValue::from_static("Accept-Encoding"));
             }
         }
-        Ok(Resource { representations, is_from_other_version: version.is_some(), ..Resource::default() })
+        let names = OtherNames::of_file(path, &self.settings);
+        Ok(Resource {
+            representations,
+            names,
+            is_from_other_version: version.is_some(),
+            ..Resource::default()
+        })
     }
 }
 

@@ -7,7 +7,7 @@ use std::{
 
 use gogate_site::{
     manifest::{Content, ContentHash},
-    rules::{HEADERS_FILE, HeaderRules, REDIRECTS_FILE, RULES_BYTES_MAX, RedirectRules},
+    rules::{HEADERS_FILE, HeaderRules, ProtectedPaths, REDIRECTS_FILE, RULES_BYTES_MAX, RedirectRules},
 };
 use parking_lot::Mutex;
 
@@ -22,6 +22,7 @@ pub(super) const RULE_FILES: [&str; 2] = [REDIRECTS_FILE, HEADERS_FILE];
 pub(super) struct PageRules {
     pub(super) redirects: RedirectRules,
     pub(super) headers: HeaderRules,
+    pub(super) protected: ProtectedPaths,
     /// The hashes of the two files.
     sources: [Option<ContentHash>; 2],
 }
@@ -47,8 +48,10 @@ impl RulesCache {
         if rules.sources != sources {
             let is_published = files.iter().flatten().any(|file| file.hash.is_some());
             let [redirects, headers] = files.map(read);
+            let (redirects, headers) = (redirects?, headers?);
+            let protected = ProtectedPaths::parse(&redirects, &headers);
             let ((redirects, ignored_redirects), (headers, ignored_headers)) =
-                (RedirectRules::parse(&redirects?), HeaderRules::parse(&headers?));
+                (RedirectRules::parse(&redirects), HeaderRules::parse(&headers));
             // `gogate site publish` has already reported the lines of a published site.
             for (file, ignored) in
                 RULE_FILES.into_iter().zip([ignored_redirects, ignored_headers]).filter(|_| !is_published)
@@ -64,7 +67,7 @@ impl RulesCache {
                     );
                 }
             }
-            *rules = Arc::new(PageRules { redirects, headers, sources });
+            *rules = Arc::new(PageRules { redirects, headers, protected, sources });
         }
         Ok(Arc::clone(&rules))
     }

@@ -297,6 +297,8 @@ impl RouteBuilder<'_, '_> {
         self.policies.keeps_trailers = self.kinds.iter().all(
             |(_, kind)| matches!(kind, PolicyKind::ExtProc(processor) if processor.request_body != BodyMode::None),
         );
+        let protections = self.kinds.iter().filter(|(_, kind)| kind.restricts_access());
+        self.policies.protections = protections.map(|(name, _)| (*name).to_owned()).collect();
         self.policies.has_only_oidc =
             matches!(self.kinds, [(_, PolicyKind::Oidc(_))]) && !self.is_unavailable;
         if self.is_unavailable {

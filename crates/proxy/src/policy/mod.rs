@@ -161,7 +161,10 @@ policy_order! { |document, route, name, kind|
     RequestId(settings) => route.policies.after_auth.push(request_id::request_step(settings.header.clone())),
     RequestHeaders(edit) => route.policies.after_auth.push(headers::request_step(edit)),
     ExtProc(settings) => route.add_processor(name, settings),
-    Buffer(buffer) => route.policies.buffered_body_bytes_max = Some(buffer.request),
+    Buffer(buffer) => {
+        route.policies.buffered_body_bytes_max = Some(buffer.request);
+        route.policies.spool = buffer.spool;
+    },
     Cache(settings) => route.add_cache(settings),
 
     // The entries from here on apply to the response. They run after the route's action, and after the

@@ -85,6 +85,9 @@ impl Plans {
     pub(super) fn request_step(self: Arc<Self>) -> RequestStep {
         Box::new(move |request, state| {
             let Some(consumer) = &request.caller.consumer else { return Ok(None) };
+            if state.earlier_charges.as_ref().is_some_and(|earlier| earlier.has_plan) {
+                return Ok(None);
+            }
             // The plan is missing if this node does not run the document that has added it.
             let index = self.0.binary_search_by(|plan| plan.name.as_str().cmp(&consumer.plan));
             let index = index.map_err(|_| ProxyError::PartUnavailable)?;

@@ -73,6 +73,9 @@ impl RateLimit {
     pub(super) fn into_request_step(self: Arc<Self>, index: usize) -> RequestStep {
         let no_headers = HeaderMap::new();
         Box::new(move |request, state| {
+            if state.was_charged(&self.limiter) {
+                return Ok(None);
+            }
             let (budget, client, claims) =
                 (self.limiter.budget(), request.client, request.caller.claims.as_deref());
             let headers = match (&budget.key, &request.caller.credentials) {

@@ -56,6 +56,10 @@ impl Rewrite {
         rewrite
     }
 
+    pub(super) fn strips_prefix(&self, prefix: &str) -> bool {
+        self.strip.as_ref().is_some_and(|(own, _)| own.trim_end_matches('/') == prefix)
+    }
+
     pub(super) fn into_request_step(self: Arc<Self>) -> RequestStep {
         Box::new(move |request, _| {
             self.apply(request.uri, request.readings, &mut request.parts.headers).map(|()| None)

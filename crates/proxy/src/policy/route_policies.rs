@@ -55,6 +55,10 @@ pub(crate) struct RoutePolicies {
     pub(super) keeps_trailers: bool,
     pub(super) body_bytes_max: Option<u64>,
     pub(super) buffered_body_bytes_max: Option<u64>,
+    /// The route's `buffer.spool`, if it is set.
+    pub(crate) spool: Option<bool>,
+    /// The names of the policies that admit only some clients.
+    pub(crate) protections: Box<[String]>,
     pub(super) rewrite: Option<Arc<Rewrite>>,
     pub(super) cache: Option<Box<CachePolicy>>,
     pub(super) compress: Option<Arc<Compress>>,
@@ -149,6 +153,10 @@ impl RoutePolicies {
         self.buffered_body_bytes_max
     }
 
+    pub(crate) fn strips_prefix(&self, prefix: &str) -> bool {
+        self.rewrite.as_ref().is_some_and(|rewrite| rewrite.strips_prefix(prefix))
+    }
+
     /// Selects the request's id, if the route has the `request_id` policy.
     pub(crate) fn request_id(
         &self,
@@ -214,7 +222,7 @@ impl RoutePolicies {
             client: request.client,
             claims: None,
             sender: request.sender.clone(),
-            cookies: Vec::new(),
+            cookies: std::mem::take(&mut response_policies.cookies),
         };
         let caller = &mut *request.caller;
         caller.is_anonymous = true;
@@ -284,6 +292,9 @@ impl RoutePolicies {
     ) -> Result<(), ProxyError> {
         let small = |(_, limit): &(usize, &Arc<RateLimit>)| limit.limiter.budget().is_small();
         for (index, limit) in self.rate_limits.iter().enumerate().filter(small) {
+            if response_policies.state.was_charged(&limit.limiter) {
+                continue;
+            }
             let decision = limit.limiter.request_admission_from_owner().await;
             let enforced = limit.limiter.budget().enforce;
             metrics.count_rate_limit_decision(&limit.name, decision.allowed, enforced);
@@ -318,6 +329,24 @@ impl ResponsePolicies {
             session_cookies: Vec::new(),
             header_edits: Vec::new(),
             cookies: Vec::new(),
+        })
+    }
+
+    /// Takes over from the route before an internal redirect, so that the request is not counted twice and refreshed sessions
+    /// reach the client. `next` is the state of the new route, if that route has policies.
+    pub(crate) fn continue_after_redirect(self, next: Option<Box<Self>>) -> Box<Self> {
+        let Self { policies, state, cookies, session_cookies, .. } = self;
+        let (next_policies, mut next_state) = next.map(|own| (own.policies, own.state)).unwrap_or_default();
+        let mut charges = state.earlier_charges.unwrap_or_default();
+        charges.limiters.extend(policies.rate_limits.iter().map(|limit| Arc::clone(&limit.limiter)));
+        charges.has_plan |= state.plan.is_some();
+        next_state.earlier_charges = Some(charges);
+        Box::new(Self {
+            policies: next_policies,
+            state: next_state,
+            cookies,
+            session_cookies,
+            header_edits: Vec::new(),
         })
     }
 

@@ -87,6 +87,14 @@ pub(super) struct PolicyState {
     pub(super) decisions: Vec<(usize, Decision)>,
     pub(super) in_flight: Vec<InFlightPermit>,
     pub(super) plan: Option<PlanDecisions>,
+    pub(super) earlier_charges: Option<Box<EarlierCharges>>,
+}
+
+/// The limits that have already counted a request before its internal redirect.
+#[derive(Debug, Default)]
+pub(super) struct EarlierCharges {
+    pub(super) limiters: Vec<Arc<Limiter>>,
+    pub(super) has_plan: bool,
 }
 
 /// The decisions of a consumer's plan, to report to the client.
@@ -131,6 +139,12 @@ impl Caller {
 }
 
 impl PolicyState {
+    pub(super) fn was_charged(&self, limiter: &Arc<Limiter>) -> bool {
+        self.earlier_charges
+            .as_ref()
+            .is_some_and(|earlier| earlier.limiters.iter().any(|own| Arc::ptr_eq(own, limiter)))
+    }
+
     pub(super) fn run(&mut self, steps: &[RequestStep], request: &mut PolicyInput<'_>) -> StepResult {
         for step in steps {
             if let Some(response) = step(request, self)? {

@@ -4,13 +4,16 @@
 
 use std::sync::Arc;
 
-use gogate_config::document::{HostPattern, Match};
+use gogate_config::document::HostPattern;
 use gogate_http::head::origin::{headers_listed_in_preflight, headers_needing_preflight};
 use http::{HeaderMap, HeaderValue};
 
 use crate::{
     policy::{RoutePolicies, oidc::LoginEndpoints},
-    routing::route_match::{LookupResult, MatchRequest, PreflightHeaders, RouteIndex},
+    routing::{
+        action::CompiledRoute,
+        route_match::{LookupResult, MatchRequest, PreflightHeaders, RouteIndex},
+    },
     shared::Slots,
 };
 
@@ -30,9 +33,10 @@ pub(crate) struct ListenerRoutes {
     is_login_outdated: bool,
 }
 
-/// The numbers of routes with the properties that affect CORS preflights.
+/// The numbers of routes with the properties that affect the requests of other routes.
 #[derive(Debug, Clone, Default)]
 struct RouteCounts {
+    protected: isize,
     with_cors: isize,
     with_headers: isize,
     with_unannounced_conditions: isize,
@@ -40,19 +44,29 @@ struct RouteCounts {
 
 impl ListenerRoutes {
     /// Records the policies of a new route of this listener. Call [`Self::finish_changes`] afterwards.
-    pub(crate) fn add_route(&mut self, index: usize, matches: &Match, policies: Option<Arc<RoutePolicies>>) {
-        self.count(matches, policies.as_deref(), 1);
+    pub(crate) fn add_route(
+        &mut self,
+        index: usize,
+        route: &CompiledRoute,
+        policies: Option<Arc<RoutePolicies>>,
+    ) {
+        self.count(route, policies.as_deref(), 1);
         self.policies.set(index, policies);
     }
 
     /// Undoes [`Self::add_route`], and returns the route's policies.
-    pub(crate) fn remove_route(&mut self, index: usize, matches: &Match) -> Option<Arc<RoutePolicies>> {
+    pub(crate) fn remove_route(&mut self, index: usize, route: &CompiledRoute) -> Option<Arc<RoutePolicies>> {
         let policies = self.policies.set(index, None);
-        self.count(matches, policies.as_deref(), -1);
+        self.count(route, policies.as_deref(), -1);
         policies
     }
 
-    fn count(&mut self, matches: &Match, policies: Option<&RoutePolicies>, change: isize) {
+    fn count(&mut self, route: &CompiledRoute, policies: Option<&RoutePolicies>, change: isize) {
+        let matches = &route.matches;
+        let is_protected = route.is_refusal
+            || matches.is_internal()
+            || policies.is_some_and(|own| !own.protections.is_empty());
+        self.counts.protected += change * isize::from(is_protected);
         let is_unannounced = !matches.cookies.is_empty()
             || matches.not.iter().any(|not| !not.cookies.is_empty() || !not.headers.is_empty());
         self.counts.with_cors +=
@@ -64,7 +78,7 @@ impl ListenerRoutes {
 
     /// Updates the settings that depend on all routes of the listener. `host_of` returns the host of a route by its index.
     pub(crate) fn finish_changes<'a>(&mut self, host_of: impl Fn(usize) -> &'a HostPattern) {
-        let RouteCounts { with_cors, with_headers, with_unannounced_conditions } = self.counts;
+        let RouteCounts { with_cors, with_headers, with_unannounced_conditions, .. } = self.counts;
         self.has_unannounced_conditions = with_cors > 0 && with_unannounced_conditions > 0;
         self.has_uncertain_preflights = with_cors > 0 && with_unannounced_conditions + with_headers > 0;
         if std::mem::take(&mut self.is_login_outdated) {
@@ -74,6 +88,10 @@ impl ListenerRoutes {
             }
             self.login = Arc::new(login);
         }
+    }
+
+    pub(crate) fn has_protected_routes(&self) -> bool {
+        self.counts.protected > 0
     }
 
     /// Iterates over the policies of all routes that have some.

@@ -94,8 +94,19 @@ pub(crate) fn rejected(
 
 /// Returns the route's conditions that the request fails, the most significant first.
 fn unmet_conditions<'a>(route: &'a Route, listener: &str, request: &MatchRequest<'_>) -> Vec<Condition<'a>> {
-    let Match { host, one_level, path, methods, headers, query, host_regex, cookies, not, priority: _ } =
-        &route.matches;
+    let Match {
+        host,
+        one_level,
+        path,
+        methods,
+        headers,
+        query,
+        host_regex,
+        cookies,
+        not,
+        priority: _,
+        redirects: _,
+    } = &route.matches;
     let mut conditions =
         vec![Condition::Listeners(route), Condition::Host(host, *one_level), Condition::Path(path)];
     conditions.extend(host_regex.iter().map(Condition::HostRegex));

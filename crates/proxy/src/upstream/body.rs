@@ -32,7 +32,7 @@ pub(crate) trait StreamingBody: fmt::Debug {
     /// Returns whether the body can be sent again from the start, for a retry.
     fn is_replayable(&self) -> bool;
 
-    /// Returns to the start of a replayable body, because an HTTP/2 stream is about to send it. A client's upload is rewound by
+    /// Returns to the start of a replayable body, because a connection is about to send it. A client's upload is rewound by
     /// the attempt instead.
     fn rewind(&self) {}
 }
@@ -41,6 +41,13 @@ impl RequestBody {
     /// Creates a body from buffered bytes.
     pub(crate) fn from_buffered(bytes: Bytes) -> Self {
         if bytes.is_empty() { Self::None } else { Self::Whole(bytes) }
+    }
+
+    /// See [`StreamingBody::rewind`].
+    pub(crate) fn rewind(&self) {
+        if let Self::StreamingBody(body) = self {
+            body.rewind();
+        }
     }
 
     pub(crate) fn is_none(&self) -> bool {

@@ -75,6 +75,7 @@ impl Connection {
 
     /// Starts a request. Call this before [`Connection::poll_head`].
     pub(crate) fn begin(&mut self, request: &OutgoingRequest) {
+        request.body.rewind();
         match (self, &request.head) {
             (Self::Http1(connection), EncodedRequestHead::Http1(head)) => connection.begin(request, head),
             (Self::Http2(stream), EncodedRequestHead::Http2(head)) => {

@@ -306,9 +306,6 @@ impl Http2Stream {
         }
         self.is_head = head.method() == Method::HEAD;
         self.request = Some(head.clone());
-        if let RequestBody::StreamingBody(body) = &body {
-            body.rewind();
-        }
         self.sending.body = body;
     }
 

@@ -7,6 +7,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use super::{
     IgnoredLine, PATTERNS_MAX, parse_lines,
     pattern::{CanonicalPath, Pattern},
+    protections::begins_header_block,
 };
 
 /// Maximum size of the headers that the rules add to one response.
@@ -46,7 +47,7 @@ impl HeaderRules {
     pub fn parse(bytes: &[u8]) -> (Self, Vec<IgnoredLine>) {
         let (mut rules, mut has_path) = (Self::default(), false);
         let ignored = parse_lines(bytes, |line| {
-            if line.starts_with(['/', '*']) || line.starts_with("https://") || line.starts_with("http://") {
+            if begins_header_block(line) {
                 let added = rules.add_block(line);
                 has_path = added.is_ok();
                 return added;
@@ -80,6 +81,22 @@ impl HeaderRules {
     /// Applies all blocks that match, in the order of the file. They replace the headers of the file, and repeated
     /// headers are joined. An error gets no caching headers, because browsers would keep the error instead of the file.
     pub fn apply(&self, path: &CanonicalPath, is_error: bool, response: &mut HeaderMap) {
+        self.apply_some(path, |name| !is_error || !describes_file(name), response);
+    }
+
+    /// Like [`Self::apply`], for the `page` that replaces a missing file. The page keeps its own caching headers and type, because
+    /// browsers would otherwise store it for as long as the missing file.
+    pub fn apply_to_replacement(&self, path: &CanonicalPath, page: &CanonicalPath, response: &mut HeaderMap) {
+        self.apply_some(path, |name| !describes_file(name), response);
+        self.apply_some(page, describes_file, response);
+    }
+
+    fn apply_some(
+        &self,
+        path: &CanonicalPath,
+        is_wanted: impl Fn(&HeaderName) -> bool,
+        response: &mut HeaderMap,
+    ) {
         let by_pattern = self
             .patterns
             .iter()
@@ -91,12 +108,9 @@ impl HeaderRules {
         let (mut own, mut bytes) = (HeaderMap::new(), 0);
         for (name, value) in blocks.into_iter().flat_map(|block| &self.blocks[block]) {
             bytes += name.as_str().len() + value.as_ref().map_or(0, HeaderValue::len);
-            let describes_file = [header::CONTENT_TYPE, header::CONTENT_ENCODING, header::EXPIRES]
-                .contains(name)
-                || name.as_str().ends_with("cache-control");
             match value {
                 _ if bytes > HEADER_BYTES_MAX => break,
-                _ if is_error && describes_file => {}
+                _ if !is_wanted(name) => {}
                 Some(value) => _ = own.append(name, value.clone()),
                 None => {
                     own.remove(name);
@@ -110,6 +124,11 @@ impl HeaderRules {
             merge_header(name, &own, response);
         }
     }
+}
+
+fn describes_file(name: &HeaderName) -> bool {
+    [header::CONTENT_TYPE, header::CONTENT_ENCODING, header::EXPIRES].contains(name)
+        || name.as_str().ends_with("cache-control")
 }
 
 fn merge_header(name: &HeaderName, own: &HeaderMap, response: &mut HeaderMap) {
@@ -147,7 +166,7 @@ fn parse_header(line: &str) -> Result<(HeaderName, Option<HeaderValue>), String>
     };
     let name: HeaderName = name.trim().parse().map_err(|_| "the header's name is invalid")?;
     if name == "basic-auth" {
-        return Err("`Basic-Auth` is not supported, so these paths are public; protect them with a route and the policy `basic_auth`".into());
+        return Err("`Basic-Auth` is not supported, so `pages` refuses these paths with 403; replace the line with a route and the policy `basic_auth`".into());
     }
     if RESERVED.contains(&name.as_str()) {
         return Err(format!("the gateway sets `{name}` itself"));

@@ -6,14 +6,18 @@
 use std::collections::HashMap;
 
 use http::StatusCode;
-use percent_encoding::{CONTROLS, utf8_percent_encode};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use super::{
     IgnoredLine, PATTERNS_MAX, parse_lines,
     pattern::{CanonicalPath, Captures, Pattern, is_name_character},
+    protections::restricts_access,
 };
 
 const DESTINATION_BYTES_MAX: usize = 2048;
+
+/// The characters that are ordinary in a path, but would end or change a value in a query.
+const QUERY_DELIMITERS: &AsciiSet = &CONTROLS.add(b'&').add(b'+').add(b'=').add(b';');
 
 /// Maximum number of placeholders in a destination. Each can repeat a long path.
 const SUBSTITUTIONS_MAX: usize = 16;
@@ -55,6 +59,9 @@ impl RedirectRules {
 
     fn add(&mut self, line: &str) -> Result<(), String> {
         let words: Vec<&str> = line.split_whitespace().take_while(|word| !word.starts_with('#')).collect();
+        if restricts_access(&words) {
+            return Err("conditions on who may see a path are not supported, so `pages` refuses this path with 403; replace the line with a route that has an authentication policy".into());
+        }
         let is_condition =
             |word: &&str| word.contains('=') && !word.starts_with('/') && !word.contains("://");
         if words.iter().skip(1).any(is_condition) {
@@ -188,6 +195,9 @@ fn fill_in(destination: &str, captures: &Captures<'_>) -> String {
     let mut result = pieces.next().unwrap_or_default().to_owned();
     for (piece, name) in pieces.zip(placeholder_names(destination)) {
         match captures.iter().find(|(captured, _)| *captured == name) {
+            Some((_, value)) if result.contains('?') => {
+                result.extend(utf8_percent_encode(value, QUERY_DELIMITERS).chain([&piece[name.len()..]]));
+            }
             Some((_, value)) => result.extend([value, &piece[name.len()..]]),
             None => result.extend([":", piece]),
         }

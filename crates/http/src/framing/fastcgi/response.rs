@@ -44,6 +44,8 @@ pub struct ResponseParser {
     state: State,
     /// The output that followed the head in its record.
     unparsed: Bytes,
+    /// Whether the application has ended the request, after which it sends nothing.
+    is_finished: bool,
 }
 
 #[derive(Debug)]
@@ -58,7 +60,13 @@ impl ResponseParser {
     /// Creates the parser of the response to a HEAD request, or to any other request.
     pub fn new(is_head_request: bool) -> Self {
         let state = State::Head(ReservedVec::new(Kind::Heads));
-        Self { records: RecordSplitter::default(), is_head_request, state, unparsed: Bytes::new() }
+        Self {
+            records: RecordSplitter::default(),
+            is_head_request,
+            state,
+            unparsed: Bytes::new(),
+            is_finished: false,
+        }
     }
 
     /// Returns the number of remaining bytes of the body, or `None` if it is unknown.
@@ -71,6 +79,16 @@ impl ResponseParser {
         self.data_left() == Some(0)
     }
 
+    /// Returns a parser for the error output that may follow a complete response, or `None` if none can follow.
+    pub fn split_off_rest(&mut self) -> Option<Self> {
+        (self.has_ended() && !self.is_finished).then(|| {
+            std::mem::replace(
+                self,
+                Self { state: State::Body(Some(0)), is_finished: true, ..Self::new(false) },
+            )
+        })
+    }
+
     /// Consumes `input` up to the next event. Returns `None` if all input is consumed without one.
     pub fn next(&mut self, input: &mut Bytes) -> Result<Option<ResponseEvent>, ParseError> {
         loop {
@@ -81,7 +99,9 @@ impl ResponseParser {
             match (part, &mut self.state) {
                 (None, _) => return Ok(None),
                 (Some(RecordPart::Stderr(text)), _) => return Ok(Some(ResponseEvent::Stderr(text))),
-                (Some(RecordPart::End), State::Body(left @ (None | Some(0)))) => *left = Some(0),
+                (Some(RecordPart::End), State::Body(left @ (None | Some(0)))) => {
+                    (*left, self.is_finished) = (Some(0), true);
+                }
                 (Some(RecordPart::End), _) => {
                     return Err(ParseError::Malformed("the application ended its response early"));
                 }
@@ -92,7 +112,7 @@ impl ResponseParser {
                         *left -= data.len() as u64;
                     } else if self.records.skip_end(input) {
                         // The caller can then send the last chunk and the end of the body in one write.
-                        *left = Some(0);
+                        (*left, self.is_finished) = (Some(0), true);
                     }
                     return Ok(Some(ResponseEvent::Body(data)));
                 }

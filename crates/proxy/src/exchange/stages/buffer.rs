@@ -1,4 +1,4 @@
-//! The stage that buffers request bodies for the `buffer` policy and for FastCGI, because some services need the length first.
+//! The stage that buffers request bodies for the `buffer` policy and for FastCGI, because some services need the whole body first.
 
 use gogate_http::worker::error::ProxyError;
 
@@ -14,10 +14,8 @@ use crate::{
 /// Maximum size of a body of unknown length for a FastCGI service, unless the route or the document has a limit.
 const FASTCGI_BODY_BYTES_MAX: u64 = 32 << 20;
 
-/// A body for a FastCGI service is also read first if it declares at most this length, so that a slow client occupies no PHP worker.
-const FASTCGI_PREREAD_BYTES_MAX: u64 = 1 << 20;
-
 pub(in crate::exchange) struct Buffer<'a> {
+    /// Maximum size of a body of unknown length.
     bytes_max: u64,
     upstream: &'a LocalUpstream,
 }
@@ -25,6 +23,10 @@ pub(in crate::exchange) struct Buffer<'a> {
 impl<'a> Stage<'a> for Buffer<'a> {
     fn select(exchange: &Exchange<'a>) -> Option<Self> {
         let (request, upstream) = (&exchange.request, exchange.upstream.filter(|_| exchange.has_body())?);
+        // A gRPC stream must pass a route with `spool` unbuffered.
+        if request.policies.is_some_and(|own| own.spool == Some(true)) && !exchange.spools_bodies(upstream) {
+            return None;
+        }
         let for_fastcgi = || {
             let is_fastcgi = upstream.plan.transport.fastcgi.is_some();
             is_fastcgi.then_some(request.body_bytes_max.unwrap_or(FASTCGI_BODY_BYTES_MAX))
@@ -36,8 +38,15 @@ impl<'a> Stage<'a> for Buffer<'a> {
 
     async fn run(self, exchange: &mut Exchange<'a>, next: Next) -> Result<Reply, ProxyError> {
         exchange.begin_upload(self.upstream);
-        let is_fastcgi = self.upstream.plan.transport.fastcgi.is_some();
-        if exchange.body.length().is_none_or(|length| is_fastcgi && length <= FASTCGI_PREREAD_BYTES_MAX) {
+        let has_length = exchange.body.length().is_some();
+        if exchange.spools_bodies(self.upstream) {
+            let (reader, bytes_max) = (
+                exchange.take_body_reader(self.upstream),
+                if has_length { u64::MAX } else { self.bytes_max },
+            );
+            let body = reader.spool(&exchange.client.server.node.spool, bytes_max).await?;
+            exchange.set_complete_body(body);
+        } else if !has_length {
             let whole = exchange.take_body_reader(self.upstream).read_to_end(self.bytes_max).await?;
             exchange.replace_body(whole);
         }

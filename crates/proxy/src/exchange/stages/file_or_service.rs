@@ -7,6 +7,7 @@ use gogate_http::worker::error::ProxyError;
 use crate::{
     exchange::{
         reply::Reply,
+        resource_protection::ResourceProtection,
         stage::{Next, Stage},
         state::Exchange,
     },
@@ -31,6 +32,14 @@ impl<'a> Stage<'a> for FileOrService<'a> {
             Destination::Files => {}
             Destination::Redirect(response) => return Ok(Reply::stored(response)),
             Destination::Service(script) => {
+                // Only the lookup needs the normalized path. The service receives the same spelling as on a route without files.
+                if script.is_none()
+                    && !exchange.protection.is_some_and(ResourceProtection::was_redirected)
+                    && let Some(url) =
+                        exchange.client_url().filter(|url| url.stripped_prefix.as_deref() == Some(""))
+                {
+                    exchange.request.uri = url.target;
+                }
                 let view = exchange.view;
                 exchange.context.record.metrics = Rc::clone(&view.metrics[self.service.counted]);
                 (exchange.upstream, exchange.script) = (Some(&view.upstreams[self.service.upstream]), script);

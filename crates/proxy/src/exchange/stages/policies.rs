@@ -58,7 +58,9 @@ impl<'a> Stage<'a> for PoliciesAfterAuthentication<'a> {
     async fn run(self, exchange: &mut Exchange<'a>, next: Next) -> Result<Reply, ProxyError> {
         let (mut input, state, _) = exchange.policy_input(self.0);
         let result = state.run_after_auth(&mut input);
-        exchange.context.record.settlement.bill = state.take_bill();
+        if let Some(bill) = state.take_bill() {
+            exchange.context.record.settlement.bill = Some(bill);
+        }
         if let Some(response) = result? {
             return Ok(Reply::generated(response));
         }

@@ -11,9 +11,16 @@ mod respond;
 pub(crate) mod service;
 pub(crate) mod split;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
-use gogate_config::document::{self, Match, Policy, Retries, Route, Share, ShareTarget};
+use gogate_config::{
+    document::{self, Match, PathPattern, Policy, Retries, Route, Share, ShareTarget},
+    path_regex::Automaton,
+};
 use http::{HeaderName, StatusCode};
 
 use self::{
@@ -45,6 +52,10 @@ pub struct CompiledRoute {
     pub(crate) listeners: Box<[String]>,
     /// The conditions, from which the index of the route's host is rebuilt when another route of that host changes.
     pub(crate) matches: Match,
+    /// The route's `path_regex` alone, which is compiled on first use.
+    path_automaton: OnceLock<Option<Arc<Automaton>>>,
+    /// Whether the route refuses every request, on purpose or because it cannot run on this node.
+    pub(crate) is_refusal: bool,
     pub(crate) allow_encoded_slash: bool,
     pub(crate) timeout: Option<Duration>,
     pub(crate) retries: Option<Retries>,
@@ -99,6 +110,26 @@ pub(crate) struct RouteCompiler<'a> {
 impl CompiledRoute {
     pub(crate) fn is_on(&self, listener: &str) -> bool {
         self.listeners.is_empty() || self.listeners.iter().any(|name| name == listener)
+    }
+
+    /// Returns whether the route's path pattern matches, regardless of its other conditions and of other routes.
+    pub(crate) fn covers_path(&self, path: &str) -> bool {
+        match &self.matches.path {
+            PathPattern::Any => true,
+            PathPattern::Exact(own) => own == path,
+            PathPattern::Prefix(own) => path
+                .strip_prefix(own.trim_end_matches('/'))
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('/')),
+            PathPattern::Regex(text) => self
+                .path_automaton
+                .get_or_init(|| Automaton::of(&[text]).ok())
+                .as_ref()
+                .is_some_and(|own| own.first(path).is_some()),
+        }
+    }
+
+    pub(crate) fn files(&self) -> Option<&document::Files> {
+        if let Action::Files(files, _) = &self.action { Some(&files.settings) } else { None }
     }
 
     pub(crate) fn models(&self) -> Option<&ModelRoute> {
@@ -171,6 +202,8 @@ impl RouteCompiler<'_> {
             all_counted: self.allocated.drain(..).collect(),
             listeners: route.listeners.as_slice().into(),
             matches: route.matches.clone(),
+            path_automaton: OnceLock::new(),
+            is_refusal: route.refusal().is_some() || route.action == document::Action::Unavailable,
             allow_encoded_slash: route.allow_encoded_slash,
             timeout: route.timeout,
             retries: route.retries.clone(),

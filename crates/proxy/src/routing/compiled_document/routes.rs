@@ -75,7 +75,7 @@ impl Routing {
         let Some(route) = self.routes.set(index, None) else { return };
         route.all_counted.iter().for_each(|index| drop(self.counted.set(*index, None)));
         for (_, routes) in self.indexes.iter_mut().filter(|(listener, _)| route.is_on(listener)) {
-            replaced.removed_policies.extend(Arc::make_mut(routes).remove_route(index, &route.matches));
+            replaced.removed_policies.extend(Arc::make_mut(routes).remove_route(index, &route));
         }
         replaced.removed_indexes.insert(index);
         replaced.hosts.entry(route.matches.host.clone()).or_default();
@@ -96,7 +96,7 @@ impl Routing {
             for (listener, routes) in self.indexes.iter_mut().filter(|(listener, _)| route.is_on(listener)) {
                 let own = policies.compile(route, &document.listeners[&**listener].policies);
                 replaced.added_policies.extend(own.clone());
-                Arc::make_mut(routes).add_route(index, &route.matches, own);
+                Arc::make_mut(routes).add_route(index, &self.routes[index], own);
             }
             replaced.hosts.entry(route.matches.host.clone()).or_default().push(index);
             replaced.has_conditions |= route.matches.has_conditions();

@@ -1,10 +1,13 @@
 //! A FastCGI connection that carries one request. Like an HTTP/1.1 connection, it is polled by its request.
 
 use std::{
-    fmt, io,
+    fmt,
+    future::poll_fn,
+    io, mem,
     rc::Rc,
     sync::Arc,
     task::{Context, Poll, ready},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -16,7 +19,10 @@ use gogate_http::{
     },
     memory::{Kind, Reservation},
     net::sending::{Framing, MessageWriter, SendError},
-    worker::buffers::Buffers,
+    worker::{
+        buffers::Buffers,
+        descriptors::{Descriptors, UsedDescriptors},
+    },
 };
 use http::Method;
 use http_body::Frame;
@@ -29,6 +35,11 @@ use crate::upstream::{
 
 /// The estimated memory of a connection, including the registration of its socket.
 const STATE_BYTES: usize = 768;
+
+/// Limits on reading after a complete response. The number of connections is that of one worker to one endpoint.
+const LATE_OUTPUT_TIMEOUT: Duration = Duration::from_secs(30);
+const LATE_OUTPUT_BYTES_MAX: usize = 1 << 20;
+const CONNECTIONS_WITH_LATE_OUTPUT_MAX: usize = 1024;
 
 pub(crate) struct FastCgiConnection {
     socket: FastCgiSocket,
@@ -112,7 +123,11 @@ impl FastCgiConnection {
             let part = self.parse_buffered()?;
             if self.response.has_ended() {
                 // Log the error output that has already arrived. The response is complete, even if the rest is invalid.
-                drop(self.parse_buffered());
+                if self.parse_buffered().is_ok()
+                    && let Some(rest) = self.response.split_off_rest()
+                {
+                    self.log_late_output(rest);
+                }
             }
             if part.is_some() || self.response.has_ended() {
                 return Poll::Ready(Ok(part));
@@ -125,6 +140,29 @@ impl FastCgiConnection {
                 }
             }
         }
+    }
+
+    /// Reads on in a task of its own, because a script can fail after the bytes of its `Content-Length`. The task ends by its timeout.
+    #[cold]
+    fn log_late_output(&mut self, mut parser: ResponseParser) {
+        if Rc::strong_count(&self.stderr) > CONNECTIONS_WITH_LATE_OUTPUT_MAX || Descriptors::are_scarce() {
+            return;
+        }
+        let socket = mem::replace(&mut self.socket, FastCgiSocket::Closed);
+        let (buffers, stderr, endpoint) =
+            (Rc::clone(&self.buffers), Rc::clone(&self.stderr), Arc::clone(&self.endpoint));
+        tokio::task::spawn_local(tokio::time::timeout(LATE_OUTPUT_TIMEOUT, async move {
+            let (_descriptor, mut read, mut total) = (UsedDescriptors::new(1), Bytes::new(), 0);
+            while total < LATE_OUTPUT_BYTES_MAX
+                && let Ok(bytes @ 1..) =
+                    poll_fn(|cx| buffers.poll_read(&socket, cx, &mut read, usize::MAX)).await
+            {
+                total += bytes;
+                while let Ok(Some(ResponseEvent::Stderr(output))) = parser.next(&mut read) {
+                    stderr.write(&endpoint, &output);
+                }
+            }
+        }));
     }
 
     fn parse_buffered(&mut self) -> Result<Option<ResponsePart>, ParseError> {

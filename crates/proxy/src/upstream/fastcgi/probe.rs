@@ -27,6 +27,7 @@ pub(crate) async fn fetch_status(
         root: Box::default(),
         name: percent_decode_str(target.path()).collect(),
         path_info: Box::default(),
+        is_remote: false,
     };
     let mut request = CgiRequest::new(target, headers, settings);
     request.context.script = settings.script.is_none().then(|| Arc::new(script));

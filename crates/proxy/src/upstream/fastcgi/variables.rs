@@ -42,6 +42,15 @@ pub(crate) struct CgiContext {
     pub(crate) user: Option<HeaderValue>,
     /// The script that a `files` route has found. It takes precedence over the service's `script`.
     pub(crate) script: Option<Arc<Script>>,
+    pub(crate) client_url: Option<Box<ClientUrl>>,
+}
+
+/// The URL that the client has requested, if the request is forwarded with another.
+#[derive(Debug, Clone)]
+pub(crate) struct ClientUrl {
+    pub(crate) target: Uri,
+    /// The prefix that `strip_prefix` has removed, which may be empty. It is `None` after any other rewrite.
+    pub(crate) stripped_prefix: Option<String>,
 }
 
 /// A script below a root directory. All paths are decoded.
@@ -53,6 +62,14 @@ pub(crate) struct Script {
     pub(crate) name: Box<[u8]>,
     /// The rest of the request's path after the script.
     pub(crate) path_info: Box<[u8]>,
+    /// Whether `root` is already the path that the endpoints see, so that `remote_root` does not apply.
+    pub(crate) is_remote: bool,
+}
+
+/// Returns the directory and the name of a service's `script`, and the `PATH_INFO` for the decoded `path`.
+pub(crate) fn split_script<'a>(script: &'a str, path: &'a [u8]) -> (&'a [u8], &'a [u8], &'a [u8]) {
+    let (root, name) = script.as_bytes().split_at(script.rfind('/').unwrap_or(0));
+    (root, name, path.strip_prefix(name).filter(|rest| rest.starts_with(b"/")).unwrap_or_default())
 }
 
 /// Writes variables, except those that the service's `params` override.
@@ -82,27 +99,32 @@ impl CgiRequest {
 
     fn write_script(&self, writer: &mut VariableWriter<'_>) {
         let path: Cow<'_, [u8]> = percent_decode_str(self.target.path()).into();
-        let configured = self
-            .settings
-            .script
-            .as_deref()
-            .and_then(|script| Some(script.as_bytes().split_at(script.rfind('/')?)));
-        let (root, name, path_info) = match (self.context.script.as_deref(), configured) {
+        let (root, name, path_info) = match (self.context.script.as_deref(), &self.settings.script) {
             (Some(script), _) => {
                 let remote =
                     self.settings.remote_root.as_deref().map(|root| root.trim_end_matches('/').as_bytes());
-                (remote.unwrap_or(&script.root), &*script.name, &*script.path_info)
+                (
+                    remote.filter(|_| !script.is_remote).unwrap_or(&script.root),
+                    &*script.name,
+                    &*script.path_info,
+                )
             }
-            (None, Some((root, name))) => (
-                root,
-                name,
-                path.strip_prefix(name).filter(|rest| rest.starts_with(b"/")).unwrap_or_default(),
-            ),
+            (None, Some(script)) => split_script(script, &path),
             // The application is not a script, and handles all paths itself.
             (None, None) => (&[][..], &[][..], &*path),
         };
-        writer.add("SCRIPT_NAME", &[name]);
-        writer.add("DOCUMENT_URI", &[name, path_info]);
+        // Applications route by `REQUEST_URI`. A rewrite that only selects the script is therefore hidden from them, whereas a
+        // rewrite to another of their own paths would have no effect if it were hidden.
+        let names_script = !name.is_empty() && path.starts_with(name);
+        let url = self.context.client_url.as_deref().filter(|url| {
+            url.stripped_prefix.is_some() || names_script || url.target.path() == self.target.path()
+        });
+        let prefix: Cow<'_, [u8]> =
+            percent_decode_str(url.and_then(|url| url.stripped_prefix.as_deref()).unwrap_or_default()).into();
+        let target = url.map_or(&self.target, |url| &url.target).path_and_query();
+        writer.add("REQUEST_URI", &[target.map_or("/", |target| target.as_str()).as_bytes()]);
+        writer.add("SCRIPT_NAME", &[&prefix, name]);
+        writer.add("DOCUMENT_URI", &[&prefix, name, path_info]);
         if !name.is_empty() {
             writer.add("SCRIPT_FILENAME", &[root, name]);
             writer.add("DOCUMENT_ROOT", &[root]);
@@ -125,7 +147,6 @@ impl CgiRequest {
             ("SERVER_NAME", host_name(&self.headers)),
             ("REQUEST_SCHEME", if is_secure { "https" } else { "http" }),
             ("REQUEST_METHOD", method.as_str()),
-            ("REQUEST_URI", self.target.path_and_query().map_or("/", |target| target.as_str())),
             ("QUERY_STRING", self.target.query().unwrap_or_default()),
             ("CONTENT_LENGTH", if has_length { digits.format(body_bytes) } else { "" }),
         ] {

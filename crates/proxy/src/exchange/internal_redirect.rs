@@ -1,0 +1,105 @@
+//! Passes a request on to another route, without the client noticing.
+//!
+//! That happens if another route protects the file that would be served (`resource_protection`), or if a service names an internal
+//! route (`accel_redirect`). The new route starts again with the head that the client has sent, and applies all of its own policies.
+
+use std::rc::Rc;
+
+use gogate_http::worker::error::ProxyError;
+use http::request::Parts;
+
+use crate::{
+    exchange::{
+        accel_redirect::AccelRedirect, client::Client, context::RequestContext, find_route::request_host,
+        login, reader::ClientBody, reply::Reply, resource_protection::ResourceProtection,
+        routed::RoutedRequest, stage::Next, state::Exchange,
+    },
+    policy::ResponsePolicies,
+    routing::{listener_routes::ListenerRoutes, view::View},
+    upstream::body::RequestBody,
+};
+
+/// Maximum number of internal redirects of one request.
+const REDIRECTS_MAX: usize = 5;
+
+const TOO_MANY_REDIRECTS: ProxyError =
+    ProxyError::InternalRedirect("the request has caused too many internal redirects");
+
+/// Returns whether the request needs [`run`], which copies its head.
+#[inline]
+pub(super) fn may_happen(request: &RoutedRequest<'_>, client: &Client, view: &View) -> bool {
+    request.route.matches.redirects.is_some()
+        || (request.route.files().is_some()
+            && view.table.routes(client.listener.id).is_some_and(ListenerRoutes::has_protected_routes))
+}
+
+/// Runs the `stages` for the route of `request`, and then for each route to which the request is redirected.
+pub(super) async fn run<'a>(
+    client: &Rc<Client>,
+    view: &'a View,
+    parts: &mut Parts,
+    mut request: RoutedRequest<'a>,
+    mut body: Option<ClientBody>,
+    context: &mut RequestContext,
+    stages: fn() -> Next,
+) -> Result<Reply, ProxyError> {
+    let routes = view
+        .table
+        .routes(client.listener.id)
+        .filter(|_| !request.route.matches.is_internal())
+        .ok_or(ProxyError::NoRoute)?;
+    let mut protection = ResourceProtection::new(&view.table.routing, routes, parts.clone());
+    let (mut accel, mut inspected_body) = (None::<AccelRedirect>, None);
+    for _ in 0..=REDIRECTS_MAX {
+        protection.enter(&request);
+        let (route, identity, earlier_policies) =
+            (request.route, client.identity.get(), context.policies.take());
+        login::prepare_request_headers(&mut request, client, view, parts, context)?;
+        let mut exchange = Exchange::new(client, view, parts, request, body.take(), context);
+        exchange.protection = Some(&protection);
+        if let Some(earlier) = earlier_policies {
+            // A ban must also end a download whose own route has no authentication.
+            client.identity.set(identity);
+            exchange.context.policies =
+                Some(ResponsePolicies::continue_after_redirect(*earlier, exchange.context.policies.take()));
+        }
+        if let Some(whole) = inspected_body.take() {
+            exchange.replace_body(whole);
+        }
+        let result = stages().run(&mut exchange).await;
+        let found = if let Some(found) = protection.take_redirect() {
+            body = exchange.unread_body.take();
+            if let RequestBody::Whole(whole) = &exchange.body {
+                inspected_body = Some(whole.clone());
+            }
+            found
+        } else {
+            let mut reply = result?;
+            if exchange.upstream.is_none() || !AccelRedirect::is_requested(route, &reply) {
+                accel.inspect(|accel| accel.copy_headers_to(&mut reply.head));
+                return Ok(reply);
+            }
+            drop(exchange);
+            accel.insert(AccelRedirect::new(reply)).find_route(
+                route,
+                &mut protection.head,
+                &view.table.routing,
+                routes,
+            )?
+        };
+        parts.clone_from(&protection.head);
+        context.share_edits = None;
+        request = RoutedRequest::new(
+            (routes, found),
+            request_host(parts),
+            client,
+            view,
+            parts,
+            body.as_ref(),
+            context,
+        )?;
+        // This bypasses the cache, whose key is the client's URL. That URL can lead to another target for each user.
+        request.presented_headers = None;
+    }
+    Err(TOO_MANY_REDIRECTS)
+}

@@ -1,0 +1,105 @@
+//! Tests `X-Accel-Redirect`, and the limits of protecting a file under its other names. `combinations::other_names` has the rule itself.
+
+use tempfile::TempDir;
+
+use super::{
+    application::{self, output},
+    report, seen, write_files,
+};
+use crate::upstream::{Gateway, yaml};
+
+/// The application names the request's query in `X-Accel-Redirect` if that query is a path.
+fn start(routes: &str) -> (Gateway, TempDir) {
+    let root = tempfile::tempdir().unwrap();
+    write_files(root.path(), &["index.php", "tools/index.php", "vault/a bill.pdf", "public.txt"]);
+    let address = application::start(|request| match request.variables["QUERY_STRING"].replace('+', " ") {
+        path if path.starts_with('/') => output(format!(
+            "X-Accel-Redirect: {path}\r\nContent-Disposition: attachment\r\nSet-Cookie: a=1\r\nX-Other: 1\r\n\r\nunused"
+        )),
+        _ => report(request),
+    });
+    let document = format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ app: {{ endpoints: ['{address}'], protocol: fastcgi, shared: true }} }}
+budgets: {{ once: {{ rate: 1, per: 1h, scope: node }} }}
+policies:
+  office: {{ ip_allow: [192.0.2.0/24] }}
+  local: {{ ip_allow: [127.0.0.0/8] }}
+  once: {{ rate_limit: {{ budget: once }} }}
+  strip: {{ strip_prefix: /app }}
+routes: [{routes}]"
+    );
+    let files = format!("files: {{ root: '{}', php: app }}", root.path().display());
+    (Gateway::start(&yaml(&document.replace("FILES", &files))), root)
+}
+
+#[test]
+fn a_service_hands_a_download_to_an_internal_route_and_the_request_counts_once() {
+    let (gateway, _root) = start(
+        "{ name: app, service: app, accel_redirect: true, policies: [once] },
+         { name: vault, match: { path_prefix: /vault }, internal: true, FILES, policies: [once] }",
+    );
+    let mut client = gateway.client();
+    assert_eq!(client.get("/vault/a%20bill.pdf").status(), 404);
+    client.send(
+        "POST /?/vault/a+bill.pdf HTTP/1.1\r\nHost: a\r\nRange: bytes=8-\r\nContent-Length: 1\r\n\r\nx",
+    );
+    let response = client.response();
+    assert_eq!((response.status(), response.text().as_str()), (206, "bill.pdf"));
+    let headers =
+        ["content-disposition", "set-cookie", "x-other", "x-accel-redirect"].map(|name| response.field(name));
+    assert_eq!(headers, [Some("attachment"), Some("a=1"), None, None]);
+    assert_eq!(client.get("/").status(), 429);
+}
+
+#[test]
+fn a_redirect_reaches_only_internal_routes_of_its_own_part_and_cannot_loop() {
+    let (gateway, _root) = start(
+        "{ name: app, FILES, accel_redirect: true },
+         { name: team, part: team, match: { path: /team }, service: app, accel_redirect: true },
+         { name: again, match: { path: /again }, service: app, accel_redirect: true, internal: true },
+         { name: vault, match: { path_prefix: /vault }, internal: true, FILES }",
+    );
+    for (target, status) in [
+        ("/?/again?/vault/a+bill.pdf", 200),
+        ("/?/public.txt", 502),
+        ("/?/vault/ada/%2e%2e/a+bill.pdf", 502),
+        ("/team?/vault/a+bill.pdf", 502),
+        (&"?/again".repeat(6).replacen('?', "/?", 1), 502),
+    ] {
+        let response = gateway.client().get(target);
+        assert_eq!((response.status(), response.field("x-accel-redirect")), (status, None), "{target}");
+    }
+}
+
+#[test]
+fn a_protection_follows_the_script_but_spares_deliberate_exceptions() {
+    for (other, path, status) in [
+        ("match: { path: /index.php }, FILES, policies: [office]", "/missing", 403),
+        ("match: { path_prefix: /admin }, FILES, policies: [office]", "/index.php/admin", 403),
+        ("match: { path: /app/tools/index.php }, respond: { status: 403 }", "/app/tools/", 403),
+        ("match: { path: / }, FILES, policies: [office]", "/missing", 200),
+        ("match: { path: /index.php }, respond: { status: 404 }", "/", 200),
+        ("match: { path_prefix: /api }, service: app, policies: [office]", "/index.php/api", 200),
+        ("match: { path_regex: '/.*', not: [{ path: /hook }] }, FILES, policies: [office]", "/hook", 200),
+    ] {
+        let (gateway, _root) =
+            start(&format!("{{ name: other, {other} }}, {{ name: site, FILES, policies: [strip] }}"));
+        assert_eq!(gateway.client().get(path).status(), status, "{other}");
+    }
+}
+
+#[test]
+fn a_script_behind_a_redirect_gets_the_body_and_the_address_of_the_client() {
+    let (gateway, _root) = start(
+        "{ name: front, match: { path: /index.php }, FILES, policies: [local, once] }, { name: site, FILES, policies: [once] }",
+    );
+    let mut client = gateway.client();
+    client.send("POST /topic/7?a HTTP/1.1\r\nHost: a\r\nContent-Length: 3\r\n\r\nabc");
+    let seen = seen(&client.response());
+    assert_eq!(
+        [&seen["REQUEST_URI"], &seen["QUERY_STRING"], &seen["HTTP_X_FORWARDED_FOR"]],
+        ["/topic/7?a", "a", "127.0.0.1"]
+    );
+    assert_eq!(seen["body"], 3);
+}
