@@ -13,13 +13,14 @@ use http::{HeaderName, Method};
 
 use super::{
     output::Note,
+    path_search::{Constraint, PathSearch},
     paths::{Intersection, Path},
     policies::Policy,
 };
 use gogate_config::{
     document::ValueRegex,
     path_regex, reach,
-    spec::{FilesSpec, RedirectSpec, RespondSpec},
+    spec::{FilesSpec, RedirectSpec, ReplacePathSpec, RespondSpec},
 };
 
 /// The maximum number of cases (candidate routes) in a list. A longer list is replaced by a single 503
@@ -88,6 +89,9 @@ pub(super) struct RouteOutcome {
     /// The untranslated setting because of which this outcome is a 503 response, if any.
     pub(super) note: Option<Note>,
     pub(super) pending: Option<Rc<PendingStep>>,
+    /// Whether only an internal redirect reaches the route.
+    pub(super) is_internal: bool,
+    pub(super) follows_accel_redirect: bool,
 }
 
 /// The part of an outcome that depends on the other routes of its site. The `php` module resolves it.
@@ -99,9 +103,11 @@ pub(super) enum PendingStep {
     FindScripts { fallback: Option<String>, note: Note },
     /// A named location redirects internally to `script`. The policy `query` adds the parameters of the redirect.
     RewriteToScript { script: String, query: Option<Policy> },
+    /// The path is rewritten, and another location is selected for the result. `nginx::internal_redirects` resolves this step.
+    Rewrite(ReplacePathSpec),
 }
 
-#[derive(Debug, PartialEq)]
+#[derive(Debug, Clone, PartialEq)]
 pub(super) struct ScriptRules {
     /// Whether only index files and fallbacks reach the scripts, while clients get 404.
     pub(super) is_internal: bool,
@@ -171,8 +177,28 @@ fn branch_on_match(matches: &Match, then: CandidateRoutes, other: CandidateRoute
             break;
         }
     }
-    for CandidateRoute { when, then } in then {
-        match when.intersect(matches) {
+    let (mut other, mut handled): (CandidateRoutes, _) =
+        (disjoint.into_iter().chain(other).collect(), Vec::new());
+    for case in then {
+        let mut both = case.when.intersect(matches);
+        if both == Intersection::Unknown {
+            // A route that both branches have needs no condition, unless an earlier route would take requests that meet the condition.
+            let is_harmless = |earlier: &CandidateRoute| {
+                handled.contains(&earlier.when) || earlier.when.is_disjoint(matches)
+            };
+            if let Some(shared) = other
+                .iter()
+                .position(|own| *own == case)
+                .filter(|shared| other[..*shared].iter().all(is_harmless))
+            {
+                cases.extend(other.drain(..=shared));
+                continue;
+            }
+            both = case.when.intersect_by_search(matches);
+        }
+        let CandidateRoute { when, then } = case;
+        handled.push(when.clone());
+        match both {
             Intersection::Empty => {}
             Intersection::Overlap(when) => cases.push(CandidateRoute { when, then }),
             Intersection::Unknown => {
@@ -183,7 +209,7 @@ fn branch_on_match(matches: &Match, then: CandidateRoutes, other: CandidateRoute
             }
         }
     }
-    cases.extend(disjoint.into_iter().chain(other).filter(|case| !matches.covers(&case.when)));
+    cases.extend(other.into_iter().filter(|case| !matches.covers(&case.when)));
     if cases.len() > CANDIDATE_ROUTES_MAX {
         cases = fail_closed(Note::new("conditions", "all", "they have too many combinations"));
     }
@@ -294,7 +320,16 @@ impl Condition {
 
 impl RouteOutcome {
     pub(super) fn new(action: Action) -> Self {
-        Self { action, name: None, router: None, policies: Vec::new(), note: None, pending: None }
+        Self {
+            action,
+            name: None,
+            router: None,
+            policies: Vec::new(),
+            note: None,
+            pending: None,
+            is_internal: false,
+            follows_accel_redirect: false,
+        }
     }
 
     /// Returns a 503 response for requests that depend on the untranslated setting in `note`.
@@ -369,6 +404,25 @@ impl Match {
         }
         both.not = not.cloned().collect();
         Intersection::Overlap(both)
+    }
+
+    /// Like [`Self::intersect`], but slower, and also finds that one regular expression includes or excludes another.
+    fn intersect_by_search(&self, other: &Self) -> Intersection<Self> {
+        let mut search = PathSearch::default();
+        if !search
+            .may_exist(&[Constraint::matches(&self.path.regex()), Constraint::matches(&other.path.regex())])
+        {
+            return Intersection::Empty;
+        }
+        let included = [(self, other), (other, self)].into_iter().find(|(inner, outer)| {
+            !search.may_exist(&[
+                Constraint::matches(&inner.path.regex()),
+                Constraint::avoids(&outer.path.regex()),
+            ])
+        });
+        included.map_or(Intersection::Unknown, |(inner, outer)| {
+            inner.intersect(&Self { path: Path::Any, ..outer.clone() })
+        })
     }
 
     /// Narrows the match to `host`, which must be a subset of its own host pattern. Returns `None` if no request

@@ -12,6 +12,7 @@ const SHARED_HEADERS_HINT: &str =
     "files and the application share a route, so both get the headers of the files, except for Cache-Control";
 pub(super) const TRY_FILES_HINT: &str =
     "`files` tries the path, its index files, and then one HTML `fallback`";
+pub(super) const EXPIRES_ADVICE: &str = "Caching: `expires` is not translated for routes that reach an application, because its errors would be cached too.";
 pub(super) const FILES_ADVICE: &str =
     "Files: each `root` must exist on every node. Dot files and links that leave the root are not served.";
 
@@ -56,6 +57,7 @@ pub(super) fn join_policies(
                         .flat_map(|spec| &spec.response_headers)
                         .any(|own| own.add.get(name) == Some(value))
                 };
+                output.advice.extend((!edit.set.is_empty()).then_some(EXPIRES_ADVICE));
                 if !edit.add.iter().all(is_repeated) {
                     output.add_note(Note { hint: SHARED_HEADERS_HINT.into(), ..note.clone() });
                 }
@@ -91,6 +93,7 @@ pub(super) fn parse_try_files<'a>(
         others.filter_map(|other| other.trim_end_matches("$is_args$args").split('?').next()).collect();
     match others[..] {
         [] | ["=404"] => Ok(None),
+        ["/"] if variables.contains(&"{path}") => Ok(Some("/index.html")),
         [fallback] | [fallback, "=404"] if is_html_file(fallback) => Ok(Some(fallback)),
         _ => Err(TRY_FILES_HINT),
     }

@@ -51,7 +51,7 @@ pub(super) fn complete_routes(output: &mut Translation, cases: &[CandidateRoute]
     let mut site = Site { cases, regexes: &regexes, search: PathSearch::default(), output };
     let mut completed: CandidateRoutes = (0..cases.len()).flat_map(|index| site.complete(index)).collect();
     for case in &mut completed {
-        case.then.pending = None;
+        case.then.pending.take_if(|step| !matches!(**step, PendingStep::Rewrite(_)));
         if let Some(files) = files_of(&case.then).filter(|files| files.php.is_some()) {
             output.advice.insert(PHP_ADVICE);
             output
@@ -160,15 +160,17 @@ impl<'a> Site<'a> {
         if is_lossy {
             self.output.add_note(Note { hint: INDEX_HINT.into(), ..note.clone() });
         }
+        let directory = self.own_directory(index);
+        let runs = |name: &String| {
+            let path = format!("{directory}{name}");
+            self.find_script(index, &path).is_some_and(|own| can_run(&indexed, &outcome_at(own, &path)))
+        };
+        if restricted.as_ref().is_none_or(|paths| paths.iter().any(|path| path.matches_path(&directory)))
+            && scripts.iter().all(runs)
+        {
+            exceptions.push((Path::Exact(directory), indexed.clone()));
+        }
         let Some(restricted) = restricted else {
-            let directory = self.own_directory(index);
-            let runs = |name: &String| {
-                self.find_script(index, &format!("{directory}{name}"))
-                    .is_some_and(|own| can_run(&indexed, own))
-            };
-            if scripts.iter().all(runs) {
-                exceptions.push((Path::Exact(directory), indexed));
-            }
             return self.add_exceptions(index, &case.when, plain_outcome, exceptions);
         };
         exceptions.extend(restricted.into_iter().map(|path| (path, plain_outcome.clone())));
@@ -355,11 +357,23 @@ fn files_of(outcome: &RouteOutcome) -> Option<&FilesSpec> {
     if let Action::Files(files) = &outcome.action { Some(files) } else { None }
 }
 
+/// Returns the outcome of a location for one script, without a front controller from which that script is exempt.
+fn outcome_at(scripts: &RouteOutcome, path: &str) -> RouteOutcome {
+    let mut outcome = scripts.clone();
+    if let Some(PendingStep::RunScript(rules)) = scripts.pending.as_deref()
+        && rules.front_controller.as_ref().is_some_and(|(direct, _)| direct.matches_path(path))
+    {
+        outcome.pending =
+            Some(PendingStep::RunScript(ScriptRules { front_controller: None, ..rules.clone() }).into());
+    }
+    outcome
+}
+
 fn with_files(outcome: &RouteOutcome, files: FilesSpec) -> RouteOutcome {
     RouteOutcome { action: Action::Files(Box::new(files)), ..outcome.clone() }
 }
 
-fn without_path(when: &Match) -> Match {
+pub(super) fn without_path(when: &Match) -> Match {
     Match { path: Path::Any, ..when.clone() }
 }
 

@@ -372,7 +372,9 @@ fn exclusion_spec(excluded: Match) -> ExclusionSpec {
 
 /// Builds the route for an outcome and declares its inline policies. Also returns the indexes of the route's external policies.
 fn route_spec(name: &str, outcome: &RouteOutcome, declared: &mut Map<PolicySpec>) -> (RouteSpec, Vec<usize>) {
-    let mut route = RouteSpec { name: Some(name.into()), ..Default::default() };
+    let (internal, accel_redirect) =
+        (outcome.is_internal.then_some(true), outcome.follows_accel_redirect.then_some(true));
+    let mut route = RouteSpec { name: Some(name.into()), internal, accel_redirect, ..Default::default() };
     match outcome.action.clone() {
         Action::Service(service) => route.service = Some(service),
         Action::Redirect(redirect) => route.redirect = Some(redirect),

@@ -44,6 +44,8 @@ pub(super) fn translate_transport(parent: &Directive) -> Result<FastCgiSpec, Not
                 return Err(option.note("`fastcgi` has no placeholders"));
             }
             ("env", [name, script]) if name == "SCRIPT_FILENAME" => fastcgi.script = Some(script.clone()),
+            // gogate never sends this variable.
+            ("env", [name, value]) if name == "HTTP_PROXY" && value.is_empty() => {}
             ("env", [name, value]) => drop(fastcgi.params.insert(name.clone(), value.clone())),
             ("root", [root]) => fastcgi.remote_root = Some(root.clone()),
             ("split", [extension]) if extension == ".php" => {}

@@ -7,7 +7,7 @@ use crate::{
     syntax::Directive,
     values::{self, whole_path_regex},
 };
-use gogate_config::path_regex;
+use gogate_config::{document::ValueRegex, path_regex};
 
 pub(super) fn location_path(location: &Directive) -> String {
     values::percent_encode_path(location.arguments.last().map_or("", String::as_str))
@@ -28,35 +28,14 @@ pub(super) fn regex_to_path(regex: &str, ignore_case: bool) -> Option<Path> {
     })
 }
 
-/// Translates the regular expression of a location. The only supported look-ahead is `/\.(?!well-known)`,
-/// which many servers use to deny hidden files.
-pub(super) fn location_condition(regex: &str, ignore_case: bool, unknown: Condition) -> Condition {
-    let open = regex.strip_prefix("/\\.(?!").and_then(|rest| rest.trim_end_matches(".*").strip_suffix(')'));
-    let open = open.map(|name| name.trim_end_matches(['/', '\\'])).filter(|name| *name == "well-known");
-    let Some(open) = open else {
-        let start = regex.strip_prefix('^').and_then(|regex| regex.split("(?").next());
-        let start = Path::prefix(&path_regex::start(start.unwrap_or_default()));
-        let unknown = || Condition::All(vec![Condition::path(start), unknown]);
-        return regex_to_path(regex, ignore_case).map_or_else(unknown, Condition::path);
-    };
-    // Replace the look-ahead with two conditions: the path names a hidden file, and is not an ordinary file
-    // in the top-level `.well-known` directory.
-    let open = Path::Regex(format!("/\\.{open}(?:/(?:[^./][^/]*)?)*"));
-    let hidden = Condition::path(Path::Regex(".*/\\..*".to_owned()));
-    Condition::All(vec![Condition::path(open).not(), hidden])
-}
-
 /// Translates the test of an `if` directive.
 pub(super) fn translate_if_condition(directive: &Directive, scope: &Scope<'_>) -> Condition {
-    let text = directive.arguments.join("\u{1}");
-    let text = text.strip_prefix('(').and_then(|text| text.strip_suffix(')')).unwrap_or(&text);
-    let words: Vec<&str> = text.split('\u{1}').filter(|word| !word.is_empty()).collect();
-    let known = match words.as_slice() {
+    let known = match test_words(directive).as_slice() {
         [variable] => scope
             .expand_variables(variable)
             .map(|value| Condition::constant(!matches!(value.as_str(), "" | "0"))),
         [variable, operator, rest @ ..] => {
-            translate_comparison(scope, variable, operator, rest.first().unwrap_or(&""))
+            translate_comparison(scope, variable, operator, rest.first().map_or("", String::as_str))
         }
         [] => None,
     };
@@ -104,6 +83,22 @@ pub(super) fn translate_comparison(
             ("arg", name) => Some(Condition::header_or_query(FieldKind::Query, name, value)),
             _ => None,
         },
+        (_, "~" | "~*") => header_regex(name.strip_prefix("http_")?, value, operator == "~*"),
         _ => None,
     }
+}
+
+/// Returns `None` if the expression matches an empty value, by which nginx also means a missing header.
+fn header_regex(variable: &str, regex: &str, ignore_case: bool) -> Option<Condition> {
+    let whole = format!("{}.*(?:{}).*", if ignore_case { "(?i)" } else { "" }, regex.replace("\\/", "/"));
+    ValueRegex::new(&whole, false).ok().filter(|regex| !regex.is_match(b""))?;
+    let is_name = variable.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    is_name.then(|| Condition::header_or_query(FieldKind::HeaderRegex, &variable.replace('_', "-"), &whole))
+}
+
+/// Returns the words between the parentheses of an `if` directive.
+pub(super) fn test_words(directive: &Directive) -> Vec<String> {
+    let text = directive.arguments.join("\u{1}");
+    let text = text.strip_prefix('(').and_then(|text| text.strip_suffix(')')).unwrap_or(&text);
+    text.split('\u{1}').filter(|word| !word.is_empty()).map(str::to_owned).collect()
 }

@@ -9,6 +9,7 @@ use super::{
 use crate::{
     cases::{Action, RouteOutcome},
     changes::{PathRewrite, prepend_rewrite_to_outcome, replace_path},
+    files::EXPIRES_ADVICE,
     output::Note,
     output::unique_name,
     policies::{
@@ -25,6 +26,8 @@ use gogate_config::{
         ServiceTlsSpec, Shorthand, Size, TimeoutsSpec,
     },
 };
+
+const FORWARDED_ADVICE: &str = "Forwarding headers: `X-Forwarded-*` is passed on only from `trusted_proxies`. List the load balancer in front of gogate there.";
 
 /// The largest value of `pool.max_requests`.
 const MAX_REQUESTS_MAX: u64 = 1_000_000;
@@ -61,6 +64,9 @@ impl<'a> NginxTranslator<'a> {
         };
         policies.extend(self.request_header_policy(scope, authority));
         policies.extend(self.cache_policy(scope));
+        self.output
+            .advice
+            .extend(scope.directive_value("expires").filter(|time| *time != "off").map(|_| EXPIRES_ADVICE));
         policies.extend(self.response_policies(scope, "proxy_hide_header"));
         let uri = crate::values::percent_encode_path(uri);
         let changes = match (&scope.rewrite, own) {
@@ -196,6 +202,11 @@ impl<'a> NginxTranslator<'a> {
         let headers = scope.directives_named("proxy_set_header");
         for header in &headers {
             let (name, value) = (header.argument(0), header.argument(1));
+            let relays_client = value.starts_with("$http_x_forwarded_") || value == "$http_x_real_ip";
+            self.output.advice.extend(
+                (relays_client && self.output.document.trusted_proxies.is_empty())
+                    .then_some(FORWARDED_ADVICE),
+            );
             if is_redundant_header(name, value) || find_copied_header(scope, header).is_some() {
                 continue;
             }
@@ -316,11 +327,34 @@ pub(super) fn upstream_service(upstream: &Directive) -> Option<ServiceSpec> {
     Some(ServiceSpec {
         endpoints,
         balance: balance.map(Into::into),
+        hash_on: upstream.children_named("hash").find_map(hash_key).filter(|key| key != "client_ip"),
         min_healthy_percent,
         pool: request_limit(upstream)
             .map(|limit| PoolSpec { max_requests: Some(limit), ..Default::default() }),
         ..Default::default()
     })
+}
+
+/// Translates the key of a `hash` directive. Returns `None` unless the key is one supported variable.
+fn hash_key(hash: &Directive) -> Option<String> {
+    let name = hash
+        .argument(0)
+        .strip_prefix('$')
+        .filter(|name| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_'))?;
+    match (name, name.split_once('_')) {
+        ("remote_addr" | "binary_remote_addr", _) => Some("client_ip".into()),
+        ("uri" | "request_uri", _) => Some("path".into()),
+        (_, Some(("http", header))) => Some(format!("header:{}", header.replace('_', "-"))),
+        (_, Some(("cookie", cookie))) => Some(format!("cookie:{cookie}")),
+        _ => None,
+    }
+}
+
+pub(super) fn hash_note(upstream: &Directive) -> Option<Note> {
+    let hash = upstream
+        .children_named("hash")
+        .find(|hash| hash_key(hash).is_none() || hash.argument(0) == "$request_uri")?;
+    Some(hash.note("`hash_on` is the client's address, the path without its query, a header or a cookie"))
 }
 
 /// Returns the lowest `max_conns` of the servers that are no backups. One limit applies to all endpoints of a service, and a higher

@@ -27,7 +27,7 @@ const OTHER_SIGNIFICANT_DIRECTIVES: &str = "\
 const TUNING_DIRECTIVES: &str = "\
     map match proxy_ssl_ real_ip_ ssl_ upstream geo geoip2 geoip_ js_import js_path js_set \
     limit_conn_zone limit_conn_status limit_conn_log_level limit_req_ lua_ map_hash_ split_clients userid_ valid_referers \
-    access_log aio auth_delay brotli_ charset_ chunked_transfer_encoding client_body_ client_header_ connection_pool_size \
+    absolute_redirect access_log aio auth_delay brotli_ charset_ chunked_transfer_encoding client_body_ client_header_ connection_pool_size \
     expires error_log etag fastcgi_ gzip_ http2_ http3_ if_modified_since ignore_invalid_headers keepalive_ \
     large_client_header_buffers lingering_ log_ max_ranges merge_slashes open_file_cache_ output_buffers port_in_redirect \
     postpone_output proxy_buffer_size proxy_buffering proxy_buffers proxy_busy_buffers_size proxy_cache_ \

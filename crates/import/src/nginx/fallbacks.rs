@@ -39,7 +39,8 @@ impl ScriptTarget {
 pub(super) fn parse_script_target(text: &str) -> Option<ScriptTarget> {
     let text = text.replace("$query_string", "$args").replace("$is_args$args", "");
     let (path, query) = text.split_once('?').unwrap_or((&text, ""));
-    let script = ["$request_uri", "$uri"].iter().find_map(|own| path.strip_suffix(own)).unwrap_or(path);
+    let script =
+        ["$request_uri", "$uri", "$uri&$args"].iter().find_map(|own| path.strip_suffix(own)).unwrap_or(path);
     let own: Vec<&str> = query.split('&').filter(|pair| !matches!(*pair, "" | "$args")).collect();
     let query = substitute_variables(&own.join("&"), &mut |name| match name {
         "uri" => Some("${0}".to_owned()),

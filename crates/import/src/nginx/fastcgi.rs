@@ -123,6 +123,10 @@ impl<'a> NginxTranslator<'a> {
                 if let Some(root) = root.filter(|root| !is_in_root(root)) {
                     fastcgi.params.entry("DOCUMENT_ROOT".into()).or_insert(root);
                 }
+                let params = scope.directives_named("fastcgi_param");
+                let name = params.iter().rfind(|param| param.argument(0) == "SCRIPT_FILENAME");
+                fastcgi.resolve_links =
+                    name.filter(|name| name.argument(1).contains("realpath_root")).map(|_| true);
                 fastcgi.script = Some(script);
             }
             rules.refused_paths = None;

@@ -22,8 +22,10 @@ const ROOT_HINT: &str = "write `files` with an absolute `root`";
 const PROTECTED_INDEX_HINT: &str =
     "nginx applies these access rules to the index file of a directory too; also match the directory's path";
 
-const EXPIRES_ADVICE: &str =
-    "Files: `expires` is not translated. Set `Cache-Control` with `response_headers`.";
+const PATH_INFO_ADVICE: &str =
+    "PHP: the fallback of `try_files` gets the requested path in REQUEST_URI, but not in PATH_INFO.";
+const QUERY_ADVICE: &str =
+    "PHP: index scripts also get the parameters that `try_files` adds for its fallback.";
 const INDEX_HINT: &str = "an index file is HTML, or a PHP script that a `fastcgi_pass` runs";
 
 impl<'a> NginxTranslator<'a> {
@@ -57,12 +59,22 @@ impl<'a> NginxTranslator<'a> {
             );
         };
         if let Some((last, tried)) = try_files.arguments.split_last()
-            && let Some(target) = parse_script_target(last).filter(|_| self.uses_fastcgi)
+            && let Some(target) = parse_script_target(&format!("/{}", last.trim_start_matches('/')))
+                .filter(|_| self.uses_fastcgi)
             && try_files.has_argument("$uri")
             && tried.iter().all(|file| REQUEST_FILES.contains(&file.as_str()))
         {
             let mut outcome =
                 self.translate_files_before_application(location, scope, try_files, policies)?;
+            self.output.advice.extend(
+                [".php$uri", ".php$request_uri", ".php/"]
+                    .iter()
+                    .any(|rest| last.contains(rest))
+                    .then_some(PATH_INFO_ADVICE),
+            );
+            self.output
+                .advice
+                .extend((target.query.is_some() && try_files.has_argument("$uri/")).then_some(QUERY_ADVICE));
             outcome.policies.extend(target.query_policy("^.*$"));
             let step = PendingStep::FindScripts { fallback: Some(target.script), note: try_files.note("") };
             return Ok(RouteOutcome { pending: Some(step.into()), ..outcome });
@@ -108,7 +120,8 @@ impl<'a> NginxTranslator<'a> {
     ) -> Result<RouteOutcome, Note> {
         let no_root = || location_note(location, ROOT_HINT);
         let (root, rewrite) = find_root(location, scope).ok_or_else(no_root)?;
-        self.output.advice.extend(scope.directive_value("expires").map(|_| EXPIRES_ADVICE));
+        policies.extend(self.translate_expires(scope));
+        let media_types = self.translate_types(scope);
         let browse = (scope.directive_value("autoindex") == Some("on")).then_some(true);
         let pages: Option<Vec<String>> =
             index.as_ref().map(|names| names.iter().filter(|name| is_html_file(name)).cloned().collect());
@@ -118,7 +131,8 @@ impl<'a> NginxTranslator<'a> {
         }
         let pending = (pages != index)
             .then(|| PendingStep::FindScripts { fallback: None, note: location_note(location, "") }.into());
-        let files = FilesSpec { root: Some(root), index, fallback, browse, ..FilesSpec::default() };
+        let files =
+            FilesSpec { root: Some(root), index, fallback, browse, media_types, ..FilesSpec::default() };
         policies.extend(self.response_policies(scope, "proxy_hide_header"));
         self.output.advice.insert(FILES_ADVICE);
         let outcome = RouteOutcome { policies, pending, ..RouteOutcome::new(Action::Files(Box::new(files))) };

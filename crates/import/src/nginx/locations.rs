@@ -7,12 +7,14 @@ use super::{
     directives::{ACCESS_RULES, NOTE_ONLY_DIRECTIVES, is_harmless, is_ignorable},
     fallbacks::translate_rewrite_to_script,
     fastcgi::is_script_rule,
+    internal_redirects::make_internal,
+    look_around::location_condition,
     scope::Scope,
 };
 use crate::{
     cases::{
-        CandidateRoutes, Condition, RouteOutcome, all_fail_closed, branch_on_condition, fail_closed,
-        for_all_requests,
+        CandidateRoute, CandidateRoutes, Condition, PendingStep, RouteOutcome, all_fail_closed,
+        branch_on_condition, fail_closed, for_all_requests,
     },
     output::Note,
     paths::Path,
@@ -63,8 +65,7 @@ impl<'a> NginxTranslator<'a> {
         let mut regexes = RegexLocations::new();
         for location in locations().filter(|location| location.argument(0).starts_with('~')) {
             let unknown = Condition::Unknown(location.note(LOOK_AROUND_HINT));
-            let condition =
-                conditions::location_condition(location.argument(1), location.argument(0) == "~*", unknown);
+            let condition = location_condition(location.argument(1), location.argument(0) == "~*", unknown);
             regexes.push((condition, self.translate_location(location, scope, &RegexLocations::new())));
         }
         regexes.extend(outer.iter().cloned());
@@ -114,7 +115,16 @@ impl<'a> NginxTranslator<'a> {
         // inherit `internal`, so a location that has any gets 404 as a whole.
         let runs_scripts = location.children_named("fastcgi_pass").next().is_some();
         let is_internal = location.consume_children("internal").next().is_some();
-        if is_internal && (!runs_scripts || location.children_named("location").next().is_some()) {
+        // Other internal locations are error pages, or belong to `auth_request`.
+        let sends_downloads = is_internal
+            && !runs_scripts
+            && location.argument(0) != "="
+            && (location.argument(0).starts_with('~')
+                || location_path(location).ends_with('/')
+                || location.children_named("proxy_pass").next().is_none());
+        if is_internal
+            && (!(runs_scripts || sends_downloads) || location.children_named("location").next().is_some())
+        {
             return for_all_requests(RouteOutcome::status(404));
         }
         let scope = Scope { outer: scope.blocks.len(), ..scope.enter(location.children()) };
@@ -123,8 +133,19 @@ impl<'a> NginxTranslator<'a> {
             || location.children().iter().filter(|step| !(runs_scripts && is_script_rule(step))).collect();
         self.select_location(location, &scope, outer, &|nginx, scope| {
             let mut cases = nginx.evaluate_rewrites(steps(), scope, content);
-            let is_hidden =
-                |then: &RouteOutcome| is_internal && then.pending.is_none() && then.note.is_none();
+            if sends_downloads {
+                return cases
+                    .into_iter()
+                    .map(|case| CandidateRoute { then: make_internal(case.then), ..case })
+                    .collect();
+            }
+            let is_hidden = |then: &RouteOutcome| {
+                is_internal
+                    && match then.pending.as_deref() {
+                        None => then.note.is_none(),
+                        Some(step) => matches!(step, PendingStep::Rewrite(_)),
+                    }
+            };
             cases
                 .iter_mut()
                 .filter(|case| is_hidden(&case.then))
@@ -189,14 +210,34 @@ impl<'a> NginxTranslator<'a> {
             let is_last = step.argument(2) == "last" || step.argument(2).is_empty() && rest.is_empty();
             let script =
                 (scope.is_named && self.uses_fastcgi && is_last).then(|| translate_rewrite_to_script(step));
-            let cases =
-                script.flatten().map_or_else(|| self.translate_rewrite(step, scope, then), for_all_requests);
+            let cases = script
+                .flatten()
+                .map_or_else(|| self.translate_rewrite(step, is_last, scope, then), for_all_requests);
             if !all_fail_closed(&cases) {
                 step.mark();
             }
             return Some((Condition::path(path), cases));
         }
+        if let Some((path, mut redirect)) = translate_redirect_with_captures(step, scope) {
+            step.mark_with_block();
+            redirect.policies.extend(self.response_header_policy(scope, "proxy_hide_header"));
+            return Some((Condition::path(path), for_all_requests(redirect)));
+        }
         let mut condition = conditions::translate_if_condition(step, scope);
+        // If the block only rewrites, an unsupported test concerns only the paths that are rewritten.
+        let rewritten = |one: &Directive| {
+            regex_to_path(one.argument(0), false).filter(|_| one.name == "rewrite").map(Condition::path)
+        };
+        if let Condition::Unknown(note) = &condition
+            && let Some(paths) = step
+                .children()
+                .iter()
+                .map(rewritten)
+                .collect::<Option<Vec<_>>>()
+                .filter(|paths| !paths.is_empty())
+        {
+            return Some((Condition::Any(paths), fail_closed(note.clone())));
+        }
         if !condition.may_fail_closed() {
             step.mark();
         }
@@ -281,6 +322,7 @@ impl<'a> NginxTranslator<'a> {
     fn translate_rewrite(
         &mut self,
         directive: &'a Directive,
+        is_last: bool,
         scope: &Scope<'a>,
         then: &NextPhase<'a, '_>,
     ) -> CandidateRoutes {
@@ -298,6 +340,14 @@ impl<'a> NginxTranslator<'a> {
         match translate_internal_rewrite(regex, target) {
             Some(rewrite) if flag == "break" && scope.outer > 1 && scope.rewrite.is_none() => {
                 then(self, &Scope { rewrite: Some(rewrite), ..scope.clone() })
+            }
+            Some(rewrite) if is_last && !scope.is_named && scope.rewrite.is_none() => {
+                directive.mark();
+                let unresolved = directive.fail_closed("no other route is selected after a path has changed, unless all new paths lead to the same files");
+                for_all_requests(RouteOutcome {
+                    pending: Some(PendingStep::Rewrite(rewrite).into()),
+                    ..unresolved
+                })
             }
             _ => fail_closed(directive.note("no other route is selected after a path has changed")),
         }
@@ -366,6 +416,35 @@ fn name_access_rules(note: &mut Note, scope: &Scope<'_>) {
         let separator = if note.hint.is_empty() { "" } else { "; " };
         note.hint = format!("{}{separator}the route also needs its {}", note.hint, names.join(", "));
     }
+}
+
+/// Translates `if ($request_uri ~ ^/old/(.*)) { return 301 /new/$1; }`. Only the last capture may include the query.
+fn translate_redirect_with_captures(test: &Directive, scope: &Scope<'_>) -> Option<(Path, RouteOutcome)> {
+    let ([variable, operator, regex], [action]) = (&conditions::test_words(test)[..], test.children()) else {
+        return None;
+    };
+    let status = action
+        .argument(0)
+        .parse()
+        .ok()
+        .filter(|status| action.name == "return" && matches!(status, 301..=303 | 307 | 308))?;
+    let (target, last_capture) =
+        (action.argument(1), format!("${}", regex::Regex::new(regex).ok()?.captures_len() - 1));
+    let keeps_query = regex.trim_end_matches('$').ends_with("(.*)") && target.ends_with(&last_capture);
+    if variable != "$request_uri"
+        || !matches!(operator.as_str(), "~" | "~*")
+        || !keeps_query
+        || regex.contains(['?', '=', '&'])
+    {
+        return None;
+    }
+    let ignore_case = operator == "~*";
+    let flagged = if ignore_case {
+        format!("^(?i){}", rewrite_regex(regex)?.trim_start_matches('^'))
+    } else {
+        regex.clone()
+    };
+    regex_to_path(regex, ignore_case).zip(translate_redirecting_rewrite(&flagged, target, status, scope))
 }
 
 /// Translates a `rewrite` that does not redirect. nginx appends the client's query unless `target` ends with `?`.

@@ -11,9 +11,14 @@ mod content;
 mod directives;
 mod fallbacks;
 mod fastcgi;
+mod file_headers;
+mod file_tests;
 mod files;
 mod headers;
+mod internal_redirects;
 mod locations;
+mod look_around;
+mod regex_groups;
 mod scope;
 mod stream;
 
@@ -44,6 +49,7 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
     let (mut http, mut streams, mut process) = (Vec::new(), Vec::new(), Vec::new());
     let mut all = parse(sources, false, files)?;
     separate_location_modifiers(&mut all);
+    file_tests::convert_to_try_files(&mut all);
     directives::mark_dropped_directives(&all, "");
     for directive in all {
         match directive.name.as_str() {
@@ -74,7 +80,8 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
     }
     let blocks = http.iter().chain(streams.iter().flat_map(Directive::children));
     let upstreams = blocks.filter(|block| block.name == "upstream");
-    nginx.output.add_notes(upstreams.flat_map(content::max_conns_notes).collect());
+    nginx.output.add_notes(upstreams.clone().flat_map(content::max_conns_notes).collect());
+    nginx.output.add_notes(upstreams.filter_map(content::hash_note).collect());
     for directives in [&process, &http, &streams] {
         note_unmarked_directives(&mut nginx.output, directives);
     }
@@ -189,6 +196,7 @@ impl<'a> NginxTranslator<'a> {
             (None, None) => self.translate_server(server, &scope),
         };
         let cases = if self.uses_fastcgi { php::complete_routes(&mut self.output, &cases) } else { cases };
+        let cases = internal_redirects::complete_routes(&cases);
         // nginx tries the exact name, then the longest wildcard, then regular expressions, then the default
         // server.
         let is_default = listen.has_argument("default_server") || listen.has_argument("default");

@@ -8,7 +8,7 @@ use super::{assert_translation, caddy_config, nginx_config, traefik_config};
 fn unsupported_access_rules_fail_closed() {
     for guard in [
         "if ($cookie_session = \"\") { return 401; }",
-        "if ($http_user_agent ~ bot) { return 403; }",
+        "if ($ssl_cipher ~ RC4) { return 403; }",
         "if ($http_x_maintenance) { return 503; }",
         "if ($request_uri ~* debug=1) { return 403; }",
         "map $http_user_agent $other { default 1; secret 0; } if ($other) { return 403; }",

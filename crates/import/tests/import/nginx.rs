@@ -50,7 +50,7 @@ fn nginx_serves_files_unless_that_would_expose_scripts_or_protected_pages() {
             &["index: [a.htm], browse: true", "ip_allow"],
         ),
         ("location / { fastcgi_pass 127.0.0.1:9000; }", &["protocol: fastcgi", "!files: {"]),
-        ("expires 1y;", &["`expires` is not translated", "files: {"]),
+        ("expires 1y;", &["max-age=31536000", "files: {"]),
         (
             &format!("{application} location = /index.html {{ add_header X-Frame-Options DENY; }}"),
             &["also add this header", "fallback: /index.html"],
@@ -185,5 +185,30 @@ fn auth_request_becomes_forward_auth() {
     {
         let expected = ["not translated: auth_request /check", "status: 503", "!service: 10.0.0.1"];
         assert_translation(Format::Nginx, &config(check, ""), &expected);
+    }
+}
+
+#[test]
+fn directives_that_change_responses_are_translated_or_named() {
+    for (line, expected) in [
+        (
+            "location /up/ { root /srv; types { text/plain html; } }",
+            &["html: text/plain", "svg: application/octet-stream"][..],
+        ),
+        ("location /a/ { root /srv; default_type application/json; }", &["not translated: default_type"]),
+        ("proxy_set_header X-Forwarded-Proto $http_x_forwarded_proto;", &["`trusted_proxies`"]),
+        (
+            "location /vault/ { internal; alias /srv/; }",
+            &["internal: true", "accel_redirect: true", "!by hand"],
+        ),
+        ("if ($http_user_agent ~* ^sync) { return 403; }", &["headers_regex", "!by hand"]),
+    ] {
+        assert_translation(Format::Nginx, &nginx_config(line), expected);
+    }
+    for (key, expected) in [("$http_x_document", "header:x-document"), ("$arg_id", "not translated: hash")] {
+        let text = format!(
+            "upstream app {{ hash {key}; server a:1; }} server {{ location / {{ proxy_pass http://app; }} }}"
+        );
+        assert_translation(Format::Nginx, &text, &[expected]);
     }
 }

@@ -129,11 +129,8 @@ fn access_rules_are_named_if_another_setting_makes_their_route_fail_closed() {
     let check = "location = /check { internal; proxy_pass http://auth:1; }";
     let guarded = "location /jobs/ { auth_request /check; proxy_pass http://a:1; }";
     for (text, expected) in [
-        (format!("absolute_redirect off; {guarded}"), "the route also needs its auth_request"),
-        (
-            format!("if ($http_user_agent ~ bot) {{ return 403; }} {check} {guarded}"),
-            "auth_request (no route has",
-        ),
+        (format!("auth_spnego on; {guarded}"), "the route also needs its auth_request"),
+        (format!("if ($ssl_cipher ~ RC4) {{ return 403; }} {check} {guarded}"), "auth_request (no route has"),
         (
             "allow 10.0.0.1; deny all; location /a { auth_jwt on; }".into(),
             "the route also needs its allow, deny",

@@ -302,3 +302,56 @@ fn caddys_fastcgi_transport_runs_a_fixed_or_the_requested_script() {
     let expected = [("/a.php", "php /srv [] /no-fallback.php"), ("/a.css", "503")];
     assert_routes(Format::Caddy, &caddy("*", "split .php"), &expected);
 }
+
+#[test]
+fn one_unusual_line_concerns_only_its_own_paths() {
+    const USUAL: &str = "php /srv [index.php] /index.php";
+    let cases: [(&str, &[(&str, &str)]); 8] = [
+        ("absolute_redirect off;", &[]),
+        (r"if ($request_uri ~ ^(.*)/old/(.*)) { return 301 $1/$2; }", &[("/a/old/b", "service  +rewrite")]),
+        (
+            r"location ~ /media/.*\.(?!png)\w+$ { deny all; }",
+            &[
+                ("/media/a.png", "php /srv [] /index.php"),
+                ("/media/a.bak", "403"),
+                ("/media/a.png.bak", "503"),
+            ],
+        ),
+        (r"location ~ /(logs|(?<!ext/)core)/ { deny all; }", &[("/logs/a", "403"), ("/core/a", "503")]),
+        (r"if (!-e $request_filename) { rewrite ^/(.+)-v1\.png$ /$1.png last; }", &[("/a-v1.png", "503")]),
+        (
+            r"rewrite ^/news/(\d+)$ /news.php?id=$1 last;",
+            &[("/news/7", "php /srv [] /no-fallback.php +path")],
+        ),
+        (r"rewrite ^/go/(\w+)$ /$1.php last; location = /setup.php { deny all; }", &[("/go/setup", "503")]),
+        (
+            r"location ~* (\.bak|~)$ { deny all; } location /media/ { location ~ \.zip$ { return 410; } }",
+            &[("/media/a.bak", "403"), ("/media/a.zip", "410")],
+        ),
+    ];
+    for (line, expected) in cases {
+        let text = site(&format!(r"{line} {FRONT} location ~ \.php$ {{ {RUN} }}"));
+        assert_routes(Format::Nginx, &text, &[&[("/", USUAL)], expected].concat());
+    }
+}
+
+#[test]
+fn the_start_page_runs_with_a_list_of_scripts_or_a_file_test() {
+    let listed = site(&format!(r"location = /index.php {{ {RUN} }} location ~* ^.+\.php$ {{ return 403; }}"));
+    assert_routes(
+        Format::Nginx,
+        &listed,
+        &[("/", "php /srv [index.php] /no-fallback.php"), ("/other.php", "403")],
+    );
+    let test = "location / { if (!-e $request_filename) { rewrite ^(.*)$ /index.php?q=$1 last; } }";
+    let tested = site(&format!(r"{test} location ~ \.php$ {{ {RUN} }}"));
+    assert_routes(Format::Nginx, &tested, &[("/a", "php /srv [index.php] /index.php +query")]);
+}
+
+#[test]
+fn the_start_page_runs_a_script_that_is_exempt_from_the_front_controller() {
+    let text = site(&format!(
+        r"location = / {{ }} {FRONT} location ~ \.php(?:$|/) {{ rewrite ^/(?!index|cron) /index.php$request_uri; {RUN} }}"
+    ));
+    assert_routes(Format::Nginx, &text, &[("/", "php /srv [index.php] /no-fallback.php")]);
+}
