@@ -512,7 +512,7 @@ fn concurrent_patches_are_all_applied() {
 
 #[test]
 fn a_listener_moves_between_one_interface_and_all_on_the_same_port() {
-    let (cluster, port) = (TestCluster::start(1), crate::harness::free_address().port());
+    let (cluster, port) = (TestCluster::start(1), free_address().port());
     for ip in ["0.0.0.0", "127.0.0.1", "0.0.0.0"] {
         cluster.apply(0, &format!("listeners: {{ moved: {{ address: '{ip}:{port}' }} }}\nroutes: [{{ name: all, respond: {{}} }}]"));
         assert_eq!(get(([127, 0, 0, 1], port).into(), "/").unwrap().status, 200);

@@ -271,7 +271,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_build_that_does_not_know_past_withdrawals_can_describe_their_backup() {
-        let backup = Backup { records: crate::state::withdrawn_by_restore([7]), ..sample_backup() };
+        let backup = Backup { records: crate::state::withdrawn_by_restore([7], 1), ..sample_backup() };
         let mut file = backup.encode().to_vec();
         assert_eq!(Backup::decode(&file), Ok(backup));
         file.truncate(file.len() - CHECKSUM_BYTES);

@@ -76,7 +76,7 @@ responses! {
         pub message: String,
         /// The origin of the version. It is unknown for versions from a backup or from a release before 0.6.0.
         #[serde(skip_serializing_if = "String::is_empty")]
-        #[schemars(extend("enum" = ["api", "rollback", "file", "revert", "discovery"]))]
+        #[schemars(extend("enum" = ["api", "rollback", "file", "revert", "restore", "discovery"]))]
         pub source: String,
     }
 

@@ -302,11 +302,13 @@ impl Documents {
     ///
     /// The active version number must increase, so the newest version is added again under a new number
     /// unless it is above `last_assigned`. With `skips_old_numbers`, new numbers start after a large gap.
+    /// `restored_at_ms` is unknown in the storage formats that do not record the sources of versions.
     pub(super) fn replace(
         &mut self,
         versions: Vec<Arc<Version>>,
         last_assigned: u64,
         skips_old_numbers: bool,
+        restored_at_ms: Option<u64>,
     ) {
         if let Some(staged) = self.staged.take() {
             self.refused.push_back((staged.stored.version, "a backup was restored".to_owned()));
@@ -317,9 +319,14 @@ impl Documents {
             self.skip_used_numbers();
         }
         if let Some(current) = self.stored_current().filter(|current| current.version <= last_assigned) {
-            let again = StoredVersion { version: self.last + 1, ..StoredVersion::clone(current) };
+            let at_ms = restored_at_ms.unwrap_or(current.at_ms);
+            let again = StoredVersion { version: self.last + 1, at_ms, ..StoredVersion::clone(current) };
             self.last += 1;
             self.history.push(RenderedOnDemand::new(again));
+        }
+        if restored_at_ms.is_some() {
+            self.history
+                .set_notes(vec![Arc::new(VersionNote { source: Some(VersionSource::Restore), parts: None })]);
         }
         self.history.truncate(HISTORY);
         while self.refused.len() > REFUSED_VERSIONS_MAX {

@@ -20,6 +20,8 @@ enum PastWithdrawal {
     /// The fingerprint of a credential in the document, and the source that withdrew the credential.
     Credential(u64, VersionSource),
     Deletion(Deletion),
+    /// The Unix time at which the restore itself replaces the document, in milliseconds.
+    RestoredAt(u64),
 }
 
 /// The decoded withdrawals of a backup.
@@ -36,13 +38,20 @@ fn encode_records(key_prefix: &str, withdrawals: impl Iterator<Item = PastWithdr
     withdrawals.collect::<Vec<_>>().chunks(WITHDRAWALS_PER_RECORD).enumerate().map(record).collect()
 }
 
-/// Returns the records to add to a backup whose restore removes the credentials with these fingerprints from the document.
+/// Returns the records to add to a backup whose restore, at `at_ms`, removes the credentials with these fingerprints from the document.
 #[doc(hidden)]
-pub fn withdrawn_by_restore(fingerprints: impl IntoIterator<Item = u64>) -> Vec<RecordWrite> {
-    encode_records(
-        "restore",
-        fingerprints.into_iter().map(|own| PastWithdrawal::Credential(own, VersionSource::Rollback)),
-    )
+pub fn withdrawn_by_restore(fingerprints: impl IntoIterator<Item = u64>, at_ms: u64) -> Vec<RecordWrite> {
+    let credentials =
+        fingerprints.into_iter().map(|own| PastWithdrawal::Credential(own, VersionSource::Restore));
+    encode_records("restore", credentials.chain([PastWithdrawal::RestoredAt(at_ms)]))
+}
+
+impl PastWithdrawals {
+    pub(super) fn restored_at_ms(&self) -> Option<u64> {
+        self.0
+            .iter()
+            .find_map(|own| if let PastWithdrawal::RestoredAt(at_ms) = own { Some(*at_ms) } else { None })
+    }
 }
 
 impl State {
@@ -76,6 +85,7 @@ impl State {
             match withdrawal {
                 PastWithdrawal::Credential(fingerprint, source) => credentials.push((fingerprint, source)),
                 PastWithdrawal::Deletion(deletion) => self.withdrawals.consumers.inherit(deletion),
+                PastWithdrawal::RestoredAt(_) => {}
             }
         }
         self.documents.inherit_withdrawn_credentials(credentials);

@@ -99,7 +99,12 @@ impl State {
                     ..3 => self.documents.current_version(),
                     3.. => self.documents.last_assigned_version(),
                 };
-                self.documents.replace(gathered.versions, last_assigned, skips_old_numbers);
+                self.documents.replace(
+                    gathered.versions,
+                    last_assigned,
+                    skips_old_numbers,
+                    past_withdrawals.restored_at_ms(),
+                );
                 self.record_document_hashes();
                 self.inherit_withdrawals(past_withdrawals);
                 self.records.finish_restore();

@@ -34,6 +34,8 @@ pub enum VersionSource {
     Revert,
     /// A source of discovery, such as Docker.
     Discovery,
+    /// The restore of a backup.
+    Restore,
 }
 
 /// The facts about a new version that only its proposer can determine, because the state does not parse documents.
@@ -87,6 +89,7 @@ impl VersionSource {
             Self::File => "file",
             Self::Revert => "revert",
             Self::Discovery => "discovery",
+            Self::Restore => "restore",
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::{
     rollouts::{LISTENERS, await_verdict, page, put, restart},
 };
 
-const WAITS: &str = "would undo a protection";
+const WAITS: &str = "waits, because it would undo a protection";
 
 fn start_with_file(text: &str) -> (TestCluster, String) {
     let mut cluster = TestCluster::prepare(1);
@@ -108,6 +108,7 @@ policies:
 routes:
   - {{ name: admin, match: {{ path_prefix: /admin }}, respond: {{}}, policies: [staff, office] }}
   - {{ name: export, match: {{ path: /admin/export }}, respond: {{}} }}
+  - {{ name: store, match: {{ path_regex: '/(shop|cart)' }}, respond: {{}} }}
   - {{ name: blog, match: {{ path: /blog }}, respond: {{}}, policies: [visitors] }}
 "
     )
@@ -128,6 +129,28 @@ fn an_intended_opening_in_a_file_neither_hides_another_opening_nor_waits_needles
         (("name: blog", "name: blog, listeners: [internal]"), ("name: blog", "name: news"), (WAITS, 1)),
         (("path: /blog", "path: /blog, methods: [GET]"), ("name: blog", "name: news"), (WAITS, 1)),
         (("name: blog, match: {", "name: news, match: { methods: [GET],"), comment, (WAITS, 1)),
+        (
+            ("path: /blog", "path: /blog, headers: { x-origin: a }"),
+            ("path: /blog", "path: /blog, host: blog.test"),
+            (WAITS, 1),
+        ),
+        (
+            ("routes:", "routes:\n  - { name: early, match: { path: /soon }, respond: { status: 403 } }"),
+            comment,
+            (WAITS, 1),
+        ),
+        (("shop|cart", "shop"), ("  - { name: store", "#"), (WAITS, 1)),
+        (
+            ("shop|cart", "shop"),
+            ("name: store,", "name: store, match: { path: /shop }, respond: {} }\n  - { name: rest,"),
+            (WAITS, 1),
+        ),
+        (("shop|cart", "shop"), comment, (WAITS, 1)),
+        (
+            ("routes:", "routes:\n  - { name: block, match: { host: old.test }, respond: { status: 404 } }"),
+            comment,
+            (WAITS, 1),
+        ),
         (("name: blog", "name: news"), comment, ACTIVATED),
         (("path: /blog", "path: /blog, host: blog.internal"), comment, (WAITS, 1)),
         (("/export }, respond: {", "/export }, respond: { status: 410 "), comment, (WAITS, 1)),
@@ -136,6 +159,7 @@ fn an_intended_opening_in_a_file_neither_hides_another_opening_nor_waits_needles
             comment,
             (WAITS, 1),
         ),
+        (("/export }, respond: {}", "/export }, split: [{ status: 403, weight: 1 }]"), comment, (WAITS, 1)),
         (("leaked", "rotated"), comment, (WAITS, 1)),
         (("protocol: udp", "protocol: udp, policies: [office]"), comment, (WAITS, 1)),
         (("[visitors]", "[staff]"), ("  - { name: blog", "#"), (WAITS, 1)),
@@ -165,6 +189,22 @@ fn a_file_may_widen_its_own_policy_but_not_open_another_parts_protected_route() 
     cluster.await_log(0, &[WAITS, "route `shop` is public"], 1);
     fs::write(&file, widened + "  - { name: www, match: { host: www.test }, respond: {} }\n").unwrap();
     cluster.await_log(0, &[WAITS, "from route `shop`"], 1);
+}
+
+#[test]
+fn a_file_that_adopts_an_applied_route_must_keep_its_protection() {
+    let own = varied_document().replace("127.0.0.2:0'", "127.0.0.2:0', policies: [office]");
+    let with_route = |keys: &str| {
+        format!(
+            "{own}  - {{ name: new, listeners: [web], respond: {{}}, match: {{ path_prefix: /new{keys} }}\n"
+        )
+    };
+    for protection in [" }, policies: [office]", ", not: [{ path: /new/admin }] }"] {
+        let (cluster, file) = start_with_file(&own);
+        put(&cluster, "", &with_route(protection));
+        fs::write(file, with_route(" }")).unwrap();
+        cluster.await_log(0, &[WAITS, "route `new`"], 1);
+    }
 }
 
 #[test]

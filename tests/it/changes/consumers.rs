@@ -113,6 +113,7 @@ fn a_rebuilt_cluster_knows_the_withdrawals_before_the_backup_and_those_of_the_re
 
     apply_keys(&rebuilt, 0, &["bob"]);
     run(&rebuilt, 0, &["cluster", "restore", "--force", &older]);
+    assert!(run(&rebuilt, 0, &["config", "log"]).contains("restore of a backup"));
     for key in ["eve", "acmetier", "bob"] {
         assert!(apply_keys(&rebuilt, 1, &["ada", key]).contains(&format!("accepts the key `{key}`")));
     }

@@ -1,7 +1,7 @@
 //! Tests which changes count as opening access, and where that is shown.
 
 use gogate_config::{
-    access::{find_openings, summarize},
+    access::{find_openings, overwritten_restrictions, summarize},
     check,
 };
 use serde_json::json;
@@ -91,6 +91,95 @@ fn an_internal_route_that_becomes_reachable_elsewhere_is_an_opening() {
             assert!(output.contains("route `debug` is no longer restricted by its `listeners`"), "{output}");
         }
         apply(0, listeners, &[]);
+    }
+}
+
+#[test]
+fn a_first_public_listener_and_the_end_of_a_block_are_openings() {
+    let before = "listeners:
+  local: { address: '127.0.0.1:80' }
+routes:
+  - { name: app, respond: {} }
+  - { name: vault, match: { path_prefix: /vault }, internal: true, respond: {} }
+  - { name: block, match: { host: old.test }, respond: { status: 404 } }
+";
+    let describe = |old, new| describe(before, &before.replace(old, new));
+    for (old, new, expected) in [
+        (
+            "routes:",
+            "  web: { address: '0.0.0.0:81' }\nroutes:",
+            "route `app` is no longer restricted by its `listeners`",
+        ),
+        (
+            "- { name: block",
+            "#",
+            "route `app` takes requests from route `block`, and no longer responds with 404",
+        ),
+        ("internal: true,", "", "route `vault` no longer responds with 404"),
+    ] {
+        assert!(describe(old, new).contains(expected), "{}", describe(old, new));
+    }
+    assert_eq!(
+        describe("routes:", "routes:\n  - { name: new, match: { host: old.test, path: /new }, respond: {} }"),
+        ""
+    );
+}
+
+#[test]
+fn another_interface_and_another_view_of_the_client_address_are_openings() {
+    let before = "listeners:
+  web: { address: '192.168.5.1:80', policies: [office] }
+routes: [{ name: admin, respond: {} }]
+trusted_proxies: [{ address: 10.0.0.1, sets: [Forwarded] }, 10.0.0.2, 172.16.0.1]
+policies: { office: { ip_allow: [10.0.0.0/8] } }
+";
+    let moved = "listener `web` is no longer restricted by its `address`";
+    for (old, new, expected) in [
+        ("192.168.5.1", "203.0.113.1", moved),
+        ("192.168.5.1", "192.168.6.1", moved),
+        ("192.168.5.1", "127.0.0.1", ""),
+        (", 10.0.0.2", "", "the gateway is no longer restricted by its `trusted_proxies`"),
+        (", 172.16.0.1", "", ""),
+        (
+            ", sets: [Forwarded]",
+            "",
+            "the gateway accepts more clients than `trusted_proxies` did, because of `sets`",
+        ),
+        (
+            "routes: [{ name: admin",
+            "  other: { address: '192.168.5.1:81' }\nroutes: [{ name: renamed",
+            "route `admin` is public, without `office`",
+        ),
+    ] {
+        assert_eq!(describe(before, &before.replace(old, new)), expected, "{new}");
+    }
+}
+
+#[test]
+fn restrictions_that_another_source_has_applied_are_found_before_they_are_overwritten() {
+    let file = "listeners:
+  web: { address: '127.0.0.1:80' }
+  db: { address: '0.0.0.0:5432', protocol: tcp, service: db }
+services: { db: {} }
+policies: { office: { ip_allow: [10.0.0.0/8] }, secure: { https_only: true } }
+routes:
+  - { name: admin, match: { path: /admin }, respond: { status: 403 } }
+  - { name: site, files: { root: /srv, browse: true } }
+";
+    for (old, new, expected) in [
+        ("  db: { address", "#", "listener `db` opens a port again that was closed"),
+        (
+            "{ status: 403 }",
+            "{}, policies: [office]",
+            "route `admin` is no longer restricted by its `office`",
+        ),
+        ("browse: true", "browse: false", "route `site` is no longer restricted by its `browse`"),
+        ("files:", "policies: [secure], files:", "route `site` is no longer restricted by its `https_only`"),
+        ("/srv", "/var/www", ""),
+    ] {
+        let [base, active] = [file, &file.replace(old, new)].map(|text| check::document(text).unwrap());
+        assert_eq!(summarize(&overwritten_restrictions(&base, &active, &base)), expected);
+        assert_eq!(overwritten_restrictions(&base, &active, &active), []);
     }
 }
 

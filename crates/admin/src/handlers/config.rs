@@ -183,7 +183,11 @@ pub(crate) async fn list_versions(
         list.push(api::Version {
             version,
             at,
-            by,
+            by: if note.source == Some(VersionSource::Restore) {
+                format!("restore of a backup (written by {by})")
+            } else {
+                by
+            },
             size,
             decisions,
             sha256,
@@ -208,7 +212,7 @@ pub(crate) fn gateway_file_warning(context: &Context, applied: &api::Applied) ->
         None => context.file_error.as_ref().map(|_| format!("of {}", context.node))?,
     };
     Some(format!(
-        "the next change of the gateway file {file} will overwrite this change, or wait if it would open access: make sure that the file has this change too"
+        "the next change of the gateway file {file} will overwrite this change and bring deleted routes back, unless that would undo a protection: make sure that the file has this change too"
     ))
 }
 

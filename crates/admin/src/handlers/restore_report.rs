@@ -14,14 +14,14 @@ use gogate_config::{
 };
 use gogate_consumers::{Catalog, ConsumerRefusal, ConsumerState, Removals, Tally};
 use gogate_control::change::Versions;
-use gogate_telemetry::AUDIT;
+use gogate_telemetry::{AUDIT, clock::wall_clock_ms};
 
 use crate::{error::ApiError, work::run_on_blocking_thread};
 
 const OTHER_CLUSTER_WARNING: &str = "this cluster cannot know what the original cluster withdrew after the backup: repeat \
     those revocations, bans, deletions and changes of secrets, because the keys and consumers of the backup are valid again";
 
-const REVIVAL_WARNING: &str = "revocations, bans, deletions and changes of secrets since the backup were undone as \
+const REVIVAL_WARNING: &str = "revocations, bans, deletions and changes of secrets since the backup are undone as \
     requested: repeat those that you still need";
 
 const OLD_FORMAT_WARNING: &str = "the cluster's storage format cannot keep revocations, bans and deletions across a \
@@ -46,12 +46,15 @@ impl PreviousState {
 
     /// Returns the records that mark the credentials as withdrawn which the document has and `backup` lacks.
     pub(super) async fn withdrawals_by(&self, backup: &Backup) -> Result<Vec<RecordWrite>, ApiError> {
-        let Some(previous) = self.document.clone() else { return Ok(Vec::new()) };
+        let Some(previous) = self.document.clone() else {
+            return Ok(withdrawn_by_restore([], wall_clock_ms()));
+        };
         let restored = backup.versions.last().map(|newest| newest.content.clone()).unwrap_or_default();
         let compare =
             move || Versions::new([previous, restored], None).compare_access(&GeneratedPart::default());
         Ok(withdrawn_by_restore(
             run_on_blocking_thread("the documents could not be compared", compare).await?.withdrawn,
+            wall_clock_ms(),
         ))
     }
 }
@@ -177,7 +180,7 @@ fn report_warnings(report: &RestoreReport) -> impl Iterator<Item = String> {
 
 fn document_warning(previous: &str, restored: Option<&str>) -> String {
     let mut warning =
-        "the gateway document was replaced with that of the backup, which may lack a policy or contain \
+        "the restore replaces the gateway document with that of the backup, which may lack a policy or contain \
         a key or password that was removed since"
             .to_owned();
     let parse = |text: &str| check::stored_document(text).ok().map(|(document, _)| document);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::{
     conditions::{Conditions, Intersection},
+    counterparts::Counterparts,
     credentials::{GainedCredentials, gained_credentials},
     listeners::{self, CLIENT_AUTH_KEY, requires_certificate},
     opening::{Loss, Opening, Subject},
@@ -11,7 +12,7 @@ use super::{
     restrictions::routes_on_further_listeners,
     route_table::{RankedRoute, RouteTable},
 };
-use crate::document::{Document, Listener};
+use crate::document::{Document, HostPattern, Listener, Route};
 
 /// Maximum number of pairs of routes and of losses that one comparison examines.
 const STEPS_MAX: usize = 20_000_000;
@@ -31,8 +32,11 @@ pub fn may_change_access(before: &str, after: &str) -> bool {
             .flat_map(|rest| rest.bytes().take(ADDRESS_BYTES_MAX).take_while(|byte| *byte != b'}'))
     }
     // YAML can also spell a key with escapes.
-    let may_have_protections =
-        |text: &str| ["policies", "client_", "status", "\\"].iter().any(|word| text.contains(word));
+    let may_have_protections = |text: &str| {
+        ["policies", "client_", "internal:", "internal\"", "status", "\\"]
+            .iter()
+            .any(|word| text.contains(word))
+    };
     before != after
         && (may_have_protections(before)
             || may_have_protections(after)
@@ -47,7 +51,8 @@ pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
     let old_tables: BTreeMap<_, _> =
         http.map(|(name, _)| (name.as_str(), RouteTable::new(before, name))).collect();
     let (mut findings, gained) = (Findings::default(), gained_credentials(before, after));
-    findings.openings.extend(listeners::added_trusted_proxies(before, after));
+    findings.openings.extend(listeners::changed_trusted_proxies(before, after));
+    let mut former_routes = Counterparts::new(after, before);
     for (name, listener) in &after.listeners {
         let predecessor = listeners::predecessor(before, name, listener);
         if let Some(old) = predecessor.map(|old| &before.listeners[old]) {
@@ -73,8 +78,15 @@ pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
         }
         let arrivals =
             new.routes.iter().filter(|own| old.is_none_or(|old| old.get(&own.route.name).is_none()));
+        let arrivals = arrivals.map(|own| {
+            let mut former = former_routes.of(own.route);
+            // The comparison of the tables has already covered a route that was renamed within this listener.
+            former.retain(|route| old.is_none_or(|old| old.get(&route.name).is_none()));
+            (own, former)
+        });
         findings.compare_arrivals(before, &old_tables, (listener, &new), arrivals, &gained);
     }
+    findings.openings.extend(former_routes.is_exhausted().then(Opening::unknown));
     findings.add_unless_reported(routes_on_further_listeners(before, after));
     findings.add_unused_secrets(gained);
     findings.into_openings()
@@ -123,24 +135,26 @@ impl Findings {
         before: &Document,
         old_tables: &BTreeMap<&str, RouteTable<'a>>,
         (listener, table): (&Listener, &RouteTable<'a>),
-        arrivals: impl Iterator<Item = &'t RankedRoute<'a>>,
+        arrivals: impl Iterator<Item = (&'t RankedRoute<'a>, Vec<&'a Route>)>,
         gained: &GainedCredentials<'_>,
     ) {
         let mut examined = BTreeSet::new();
-        for new in arrivals {
+        for (new, former_routes) in arrivals {
             let (name, host, protection) =
                 (&new.route.name, &new.route.matches.host, table.protection_of(new));
             let losses = old_tables.iter().filter_map(|(former, old)| {
-                let mut losses = old.protection_of(old.get(name)?).losses(protection);
+                let former_route =
+                    old.get(name).or_else(|| former_routes.iter().find_map(|route| old.get(&route.name)))?;
+                let mut losses = old.protection_of(former_route).losses(protection);
                 if requires_certificate(&before.listeners[*former], host)
                     && !requires_certificate(listener, host)
                 {
                     losses.push((CLIENT_AUTH_KEY, Loss::Removed));
                 }
-                Some(losses)
+                Some((&former_route.route.name, losses))
             });
-            if let Some(losses) = losses.min_by_key(Vec::len) {
-                self.add(&Subject::Route(name.clone()), None, &losses);
+            if let Some((former_name, losses)) = losses.min_by_key(|(_, losses)| losses.len()) {
+                self.add(&Subject::Route(former_name.clone()), None, &losses);
             } else if examined.insert(new.protection) {
                 let losses =
                     protection.credentials(|policy, fingerprint| gained.contains_key(&(policy, fingerprint)));
@@ -237,7 +251,13 @@ impl<'a> TableComparison<'_, 'a> {
         let is_kept = self.new.get(&old.route.name).is_some();
         let is_error_page =
             new.route.action.status().is_some_and(|status| status >= 400 && (status < 500 || is_kept));
-        if is_error_page || !conditions.may_overlap(both[0], both[1]) {
+        // A host's own 404 keeps the routes of other hosts away. For a new route of that host, it has only marked a missing path.
+        let fills_gap = is_kept
+            && old.route.action.status() == Some(404)
+            && both[0].is_catch_all()
+            && both[0].host == both[1].host
+            && both[0].host != HostPattern::Any;
+        if is_error_page || fills_gap || !conditions.may_overlap(both[0], both[1]) {
             return false;
         }
         let mut excluded: Vec<_> = both.iter().flat_map(|own| &own.not).collect();

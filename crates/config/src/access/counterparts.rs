@@ -33,10 +33,11 @@ impl<'a> Counterparts<'a> {
         Self { by_name, unpaired, conditions: Conditions::default(), steps: 0 }
     }
 
-    /// Returns the route of the same name. Without one, returns the routes with other names that have the same conditions,
+    /// Returns the route of the same name. Unless that route has the same conditions, also returns the routes with other names that have the same conditions,
     /// or else those that have the same action for some of the same requests.
     pub(super) fn of(&mut self, route: &'a Route) -> Vec<&'a Route> {
-        if let Some(same) = self.by_name.get(route.name.as_str()) {
+        let same = self.by_name.get(route.name.as_str()).copied();
+        if let Some(same) = same.filter(|same| same.matches == route.matches) {
             return vec![same];
         }
         let candidates: Vec<_> = match exact_host(route) {
@@ -58,7 +59,7 @@ impl<'a> Counterparts<'a> {
             .map(|other| similarity(other))
             .max()
             .filter(|closest| *closest != (false, false));
-        candidates.into_iter().filter(|other| Some(similarity(other)) == closest).collect()
+        candidates.into_iter().filter(|other| Some(similarity(other)) == closest).chain(same).collect()
     }
 
     /// Returns whether some renamed routes may have been missed, because there are too many to compare.

@@ -58,6 +58,8 @@ pub enum Loss {
     Reach,
     /// The route is deleted, so it would have no protection if it came back.
     Deleted,
+    /// The listener returns after another source has removed it.
+    Reopened,
     /// The versions could not be compared, so any protection may be lost.
     Unknown,
 }
@@ -132,6 +134,7 @@ impl fmt::Display for Opening {
             }
             Loss::Reach => write!(out, "is no longer restricted by its `{protection}`"),
             Loss::Deleted => write!(out, "is deleted, although it is protected by `{protection}`"),
+            Loss::Reopened => write!(out, "opens a port again that was closed"),
             Loss::Unknown => {
                 write!(out, "may lose protections, because the versions are too large to compare")
             }

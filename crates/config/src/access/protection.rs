@@ -28,12 +28,9 @@ struct Check<'a> {
     methods: Vec<(&'a str, &'a PolicyKind)>,
 }
 
-/// Returns the status of a route that exists to block requests. A 404 for every path only marks the absence of routes.
+/// Returns the status with which a route refuses all requests of clients.
 pub(super) fn refusal_of(route: &Route) -> Option<u16> {
-    route.action.status().filter(|status| {
-        matches!(status, 401 | 403)
-            || (matches!(status, 404 | 405 | 410 | 444 | 451) && !route.matches.is_catch_all())
-    })
+    if route.matches.is_internal() { Some(404) } else { route.refusal() }
 }
 
 /// Returns whether a route refuses some clients on any of its listeners.

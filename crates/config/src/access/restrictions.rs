@@ -3,10 +3,11 @@
 use super::{
     conditions::{Conditions, Intersection},
     counterparts::Counterparts,
-    listeners::predecessor,
+    listeners::{exposure, predecessor, reopened_ports},
     opening::{Loss, Opening, Subject},
+    protection::refusal_of,
 };
-use crate::document::{Document, Match, PolicyKind, Route};
+use crate::document::{Action, Document, Match, PolicyKind, Route};
 
 /// Returns the listeners of `new` that `old` has too, each with its old and its new name.
 fn common_listeners<'a>(old: &'a Document, new: &'a Document) -> impl Iterator<Item = (&'a str, &'a str)> {
@@ -14,16 +15,31 @@ fn common_listeners<'a>(old: &'a Document, new: &'a Document) -> impl Iterator<I
     http.filter_map(|(name, listener)| Some((predecessor(old, name, listener)?, name.as_str())))
 }
 
-/// Returns the routes that `after` serves on a listener from which `before` has excluded them.
+/// Returns the routes that `after` serves on a listener from which `before` has excluded them, or on a new listener that is more
+/// exposed than all of their listeners were.
 pub(super) fn routes_on_further_listeners(before: &Document, after: &Document) -> Vec<Opening> {
-    let restricted: Vec<_> = before.routes.iter().filter(|route| !route.listeners.is_empty()).collect();
+    let added: Vec<_> = after
+        .listeners
+        .iter()
+        .filter(|(name, own)| own.is_http() && predecessor(before, name, own).is_none())
+        .collect();
+    let restricted: Vec<_> =
+        before.routes.iter().filter(|route| !route.listeners.is_empty() || !added.is_empty()).collect();
     if restricted.is_empty() {
         return Vec::new();
     }
     let (listeners, mut successors) =
         (common_listeners(before, after).collect::<Vec<_>>(), Counterparts::new(before, after));
-    let is_widened =
-        |old: &Route, new: &Route| listeners.iter().any(|(was, is)| !old.is_on(was) && new.is_on(is));
+    let is_widened = |old: &Route, new: &Route| {
+        let former = before
+            .listeners
+            .iter()
+            .filter(|(name, own)| own.is_http() && old.is_on(name))
+            .map(|(_, own)| exposure(own))
+            .max();
+        listeners.iter().any(|(was, is)| !old.is_on(was) && new.is_on(is))
+            || added.iter().any(|(name, own)| new.is_on(name) && Some(exposure(own)) > former)
+    };
     let widened =
         restricted.into_iter().filter(|old| successors.of(old).iter().any(|new| is_widened(old, new)));
     let mut openings: Vec<_> =
@@ -45,44 +61,107 @@ pub fn overwritten_restrictions<'a>(
     let [base_listeners, next_listeners] =
         [base, next].map(|other| common_listeners(active, other).collect::<Vec<_>>());
     let conditions = Conditions::default();
-    let is_wider = |outer: &Match, inner: &Match| {
-        let includes = |outer, inner| {
-            Intersection::by_method([inner; 2])
+    let may_exceed = |other: &Match, own: &Match| {
+        other != own
+            && !Intersection::by_method([other; 2])
                 .into_iter()
-                .all(|requests| conditions.includes(outer, requests))
-        };
-        outer != inner && includes(outer, inner) && !includes(inner, outer)
+                .all(|requests| conditions.includes(own, requests))
+    };
+    // A route that has moved to entirely different requests was replaced, not restricted.
+    let is_undone = |old: &Match, own: &Match, new: &Match| {
+        may_exceed(old, own)
+            && may_exceed(new, own)
+            && conditions.may_overlap(old, own)
+            && conditions.may_overlap(old, new)
     };
     let overwritten = |route: &'a Route| {
         let (old, new) = (in_base.of(route), in_next.of(route));
+        // A deleted route would come back as `base` has it.
+        let is_deleted = new.is_empty();
+        let (new, new_listeners) = if is_deleted { (&old, &base_listeners) } else { (&new, &next_listeners) };
         let is_served = |routes: &[&Route], listeners: &[(&str, &str)], name: &str| {
             listeners.iter().any(|(own, other)| *own == name && routes.iter().any(|route| route.is_on(other)))
         };
         let mut excluded = active.listeners.keys().filter(|name| !route.is_on(name));
-        let (protection, loss) = if old.is_empty() && new.is_empty() {
-            (access_policy_of(active, route)?, Loss::Deleted)
+        let protection = if old.is_empty() && is_deleted {
+            protection_of(active, route)?
         } else if excluded
-            .any(|name| is_served(&old, &base_listeners, name) && is_served(&new, &next_listeners, name))
+            .any(|name| is_served(&old, &base_listeners, name) && is_served(new, new_listeners, name))
         {
-            ("listeners", Loss::Reach)
-        } else if [old, new]
+            "listeners"
+        } else if old
             .iter()
-            .all(|routes| routes.iter().any(|other| is_wider(&other.matches, &route.matches)))
+            .any(|old| new.iter().any(|new| is_undone(&old.matches, &route.matches, &new.matches)))
+            || (old.is_empty() && new.iter().any(|new| is_undone(&new.matches, &route.matches, &new.matches)))
         {
-            ("match", Loss::Reach)
+            "match"
         } else {
-            return None;
+            overwritten_setting((base, &old), (active, route), (if is_deleted { base } else { next }, new))?
         };
-        Some(Opening::new(Subject::Route(route.name.clone()), protection, loss))
+        Some(Opening::new(
+            Subject::Route(route.name.clone()),
+            protection,
+            if is_deleted { Loss::Deleted } else { Loss::Reach },
+        ))
     };
     let mut openings: Vec<_> = active.routes.iter().filter_map(overwritten).collect();
+    openings.extend(reopened_ports(base, active, next));
     openings.extend((in_base.is_exhausted() || in_next.is_exhausted()).then(Opening::unknown));
     openings
 }
 
-fn access_policy_of<'a>(document: &'a Document, route: &Route) -> Option<&'a str> {
-    let mut policies = route.policies.iter().filter_map(|name| document.policies.get_key_value(name));
+/// Returns a policy or key that only the active version of a route has, and whose loss the comparison of access does not show.
+fn overwritten_setting<'a>(
+    old: (&Document, &[&Route]),
+    (active, route): (&'a Document, &Route),
+    new: (&Document, &[&Route]),
+) -> Option<&'a str> {
+    let is_only_active = |has: &dyn Fn(&Document, &Route) -> bool| {
+        has(active, route)
+            && [old, new].iter().all(|(document, routes)| routes.iter().any(|other| !has(document, other)))
+    };
+    if is_only_active(&|_, own| !matches!(&own.action, Action::Files(files) if files.browse)) {
+        return Some("browse");
+    }
+    if is_only_active(&requires_https) {
+        return Some("https_only");
+    }
+    // A route that refuses everybody hides that its policies are missing.
+    let was_blocked = old.1.iter().any(|own| refusal_of(own).is_some());
+    access_policies(active, route).find(|name| {
+        was_blocked && is_only_active(&|_, own| own.policies.iter().any(|policy| policy == name))
+    })
+}
+
+fn requires_https(document: &Document, route: &Route) -> bool {
+    let inherited = document
+        .listeners
+        .iter()
+        .filter(|(name, _)| route.is_on(name))
+        .flat_map(|(_, listener)| &listener.policies);
+    let names = inherited.filter(|name| !route.without.contains(name)).chain(&route.policies);
+    names
+        .filter_map(|name| document.policies.get(name))
+        .any(|policy| policy.kinds.contains(&PolicyKind::HttpsOnly))
+}
+
+/// Returns the names of a route's own policies that refuse some clients.
+fn access_policies<'a>(document: &'a Document, route: &Route) -> impl Iterator<Item = &'a str> {
+    let policies = route.policies.iter().filter_map(|name| document.policies.get_key_value(name));
     policies
-        .find(|(_, policy)| policy.kinds.iter().any(PolicyKind::restricts_access))
+        .filter(|(_, policy)| policy.kinds.iter().any(PolicyKind::restricts_access))
         .map(|(name, _)| name.as_str())
+}
+
+/// Returns the name of the policy or key by which a route keeps some clients away.
+fn protection_of<'a>(document: &'a Document, route: &Route) -> Option<&'a str> {
+    let avoids_listener = document.listeners.iter().any(|(name, own)| own.is_http() && !route.is_on(name));
+    let keys = [
+        ("respond", route.refusal().is_some()),
+        ("internal", route.matches.is_internal()),
+        ("listeners", avoids_listener),
+    ];
+    access_policies(document, route)
+        .next()
+        .or_else(|| keys.into_iter().find_map(|(key, protects)| protects.then_some(key)))
 }

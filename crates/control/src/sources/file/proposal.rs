@@ -86,8 +86,8 @@ fn foreign_openings(
         }
         (subject, None) => {
             // The file may widen its own policy, but the policy must go on protecting the routes that have chosen it.
-            let loses_chosen_policy = matches!(opening.loss, Loss::Public | Loss::Removed)
-                && !foreign.inherited.contains(&opening.protection);
+            let loses_chosen_policy =
+                matches!(opening.loss, Loss::Public | Loss::Removed) && !foreign.is_inherited(opening);
             foreign.is_undone_by(opening)
                 || ((opening.served_by.is_some() || loses_chosen_policy) && !own_entries.contains(subject))
         }
