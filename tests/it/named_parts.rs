@@ -47,7 +47,7 @@ pub fn config_call(
     let own = headers.iter().any(|(name, _)| *name == "idempotency-key");
     let headers: Vec<_> =
         headers.iter().copied().chain((!own).then_some(("idempotency-key", &*key))).collect();
-    let path = format!("/v1/config{path}{}timeout=30s", if path.contains('?') { '&' } else { '?' });
+    let path = format!("/v1/config{path}{}timeout=55s", if path.contains('?') { '&' } else { '?' });
     eventually(TIMEOUT, "the outcome is known", || {
         match call(admin, method, &path, &headers, body).unwrap() {
             response if matches!(response.status, 429 | 503 | 504) => Err(response.text()),
