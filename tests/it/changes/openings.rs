@@ -175,6 +175,17 @@ routes:
         ),
         ("browse: true", "browse: false", "route `site` is no longer restricted by its `browse`"),
         ("files:", "policies: [secure], files:", "route `site` is no longer restricted by its `https_only`"),
+        ("/srv", "/srv/public", "route `site` is no longer restricted by its `root`"),
+        (
+            "routes:",
+            "routes:\n  - { name: new, match: { path: /new }, files: { root: /srv } }",
+            "route `new` is deleted, although it is protected by `browse`",
+        ),
+        (
+            "routes:",
+            "routes:\n  - { name: new, match: { path: /new }, respond: {}, policies: [secure] }",
+            "route `new` is deleted, although it is protected by `https_only`",
+        ),
         ("/srv", "/var/www", ""),
     ] {
         let [base, active] = [file, &file.replace(old, new)].map(|text| check::document(text).unwrap());
@@ -255,6 +266,20 @@ fn a_maintenance_page_opens_access_only_if_it_replaces_the_protected_route() {
     assert_eq!(describe(&before, &(before.clone() + page)), "");
     let replaced = before.replace("  - { name: admin", "#") + page;
     assert!(describe(&before, &replaced).starts_with("route `closed` takes requests from route `admin`"));
+}
+
+#[test]
+fn a_maintenance_page_does_not_hide_an_opening_behind_it() {
+    let before = document("office", &["ada"])
+        + "  - { name: closed, match: { priority: 1 }, respond: { status: 503 } }\n";
+    let after = before.clone() + "  - { name: export, match: { path: /admin/export }, respond: {} }\n";
+    assert!(describe(&before, &after).starts_with("route `export` takes requests from route `admin`"));
+}
+
+#[test]
+fn a_tcp_listener_in_place_of_protected_routes_is_an_opening() {
+    let after = "listeners: { web: { address: '127.0.0.1:0', protocol: tcp, service: app } }\nservices: { app: {} }\n";
+    assert_eq!(describe(&document("office", &["ada"]), after), "route `admin` is public, without `office`");
 }
 
 #[test]

@@ -70,6 +70,12 @@ pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
         }
         let old = predecessor.and_then(|old| old_tables.get(old));
         if !listener.is_http() {
+            let mut http = after.listeners.iter().filter(|(_, own)| own.is_http());
+            if let Some(old) = old
+                && http.all(|(name, own)| listeners::predecessor(before, name, own) != predecessor)
+            {
+                findings.compare_with_stream(old, &Protection::new(after, &listener.policies, None));
+            }
             continue;
         }
         let new = RouteTable::new(after, name);
@@ -160,6 +166,14 @@ impl Findings {
                     protection.credentials(|policy, fingerprint| gained.contains_key(&(policy, fingerprint)));
                 self.add(&Subject::NewRoute(name.clone()), None, &losses);
             }
+        }
+    }
+
+    /// Compares the routes of an HTTP listener with the listener that replaces it, and that forwards whole connections.
+    fn compare_with_stream<'a>(&mut self, old: &RouteTable<'a>, stream: &Protection<'a>) {
+        let losses: Vec<_> = old.protections.iter().map(|own| own.losses(stream)).collect();
+        for own in &old.routes {
+            self.add(&Subject::Route(own.route.name.clone()), None, &losses[own.protection]);
         }
     }
 
@@ -264,8 +278,16 @@ impl<'a> TableComparison<'_, 'a> {
         for (table, own) in [(self.old, old), (self.new, new)] {
             let rivals = table.around(both);
             self.findings.steps += rivals.len();
+            // A maintenance page hides an opening only until the page is removed, which no comparison would report.
+            let is_maintenance = |rival: &RankedRoute<'_>| {
+                rival.route.action.status().is_some_and(|status| status >= 500)
+                    && rival.route.policies.is_empty()
+            };
             excluded.extend(
-                rivals.into_iter().filter(|rival| rival.rank > own.rank).map(|rival| &rival.route.matches),
+                rivals
+                    .into_iter()
+                    .filter(|rival| rival.rank > own.rank && !is_maintenance(rival))
+                    .map(|rival| &rival.route.matches),
             );
         }
         Intersection::by_method(both)

@@ -1,5 +1,7 @@
 //! Finds the routes that are no longer restricted by their `listeners` or by their `match`.
 
+use std::path::Path;
+
 use super::{
     conditions::{Conditions, Intersection},
     counterparts::Counterparts,
@@ -7,7 +9,7 @@ use super::{
     opening::{Loss, Opening, Subject},
     protection::refusal_of,
 };
-use crate::document::{Action, Document, Match, PolicyKind, Route};
+use crate::document::{Action, Document, FileSource, Match, PolicyKind, Route};
 
 /// Returns the listeners of `new` that `old` has too, each with its old and its new name.
 fn common_listeners<'a>(old: &'a Document, new: &'a Document) -> impl Iterator<Item = (&'a str, &'a str)> {
@@ -74,6 +76,7 @@ pub fn overwritten_restrictions<'a>(
             && conditions.may_overlap(old, own)
             && conditions.may_overlap(old, new)
     };
+    let has_listings = next.routes.iter().any(lists_directories);
     let overwritten = |route: &'a Route| {
         let (old, new) = (in_base.of(route), in_next.of(route));
         // A deleted route would come back as `base` has it.
@@ -84,7 +87,9 @@ pub fn overwritten_restrictions<'a>(
         };
         let mut excluded = active.listeners.keys().filter(|name| !route.is_on(name));
         let protection = if old.is_empty() && is_deleted {
-            protection_of(active, route)?
+            let hides_listing =
+                has_listings && matches!(&route.action, Action::Files(files) if !files.browse);
+            protection_of(active, route).or(hides_listing.then_some("browse"))?
         } else if excluded
             .any(|name| is_served(&old, &base_listeners, name) && is_served(new, new_listeners, name))
         {
@@ -120,8 +125,15 @@ fn overwritten_setting<'a>(
         has(active, route)
             && [old, new].iter().all(|(document, routes)| routes.iter().any(|other| !has(document, other)))
     };
-    if is_only_active(&|_, own| !matches!(&own.action, Action::Files(files) if files.browse)) {
+    if is_only_active(&|_, own| !lists_directories(own)) {
         return Some("browse");
+    }
+    if let Some(root) = root_of(route)
+        && is_only_active(&|_, own| {
+            root_of(own).is_none_or(|other| other == root || !root.starts_with(other))
+        })
+    {
+        return Some("root");
     }
     if is_only_active(&requires_https) {
         return Some("https_only");
@@ -131,6 +143,15 @@ fn overwritten_setting<'a>(
     access_policies(active, route).find(|name| {
         was_blocked && is_only_active(&|_, own| own.policies.iter().any(|policy| policy == name))
     })
+}
+
+fn lists_directories(route: &Route) -> bool {
+    matches!(&route.action, Action::Files(files) if files.browse)
+}
+
+fn root_of(route: &Route) -> Option<&Path> {
+    let Action::Files(files) = &route.action else { return None };
+    if let FileSource::Root(root) = &files.source { Some(root) } else { None }
 }
 
 fn requires_https(document: &Document, route: &Route) -> bool {
@@ -156,7 +177,9 @@ fn access_policies<'a>(document: &'a Document, route: &Route) -> impl Iterator<I
 /// Returns the name of the policy or key by which a route keeps some clients away.
 fn protection_of<'a>(document: &'a Document, route: &Route) -> Option<&'a str> {
     let avoids_listener = document.listeners.iter().any(|(name, own)| own.is_http() && !route.is_on(name));
+    let mut policies = route.policies.iter().filter_map(|name| document.policies.get(name));
     let keys = [
+        ("https_only", policies.any(|policy| policy.kinds.contains(&PolicyKind::HttpsOnly))),
         ("respond", route.refusal().is_some()),
         ("internal", route.matches.is_internal()),
         ("listeners", avoids_listener),
