@@ -45,7 +45,6 @@ pub enum Table {
     /// The rotations of stored secrets whose errors are watched, by the name of the secret.
     SecretWatches,
     /// The access that had been withdrawn when a backup was made. The table exists only in backups.
-    #[doc(hidden)]
     PastWithdrawals,
 }
 
