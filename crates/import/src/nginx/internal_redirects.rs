@@ -1,4 +1,4 @@
-//! Completes the routes of a server that lead to other routes: by `rewrite … last`, and by `X-Accel-Redirect`.
+//! Translates the internal redirects of nginx: `rewrite … last` and `X-Accel-Redirect`.
 
 use gogate_config::spec::ReplacePathSpec;
 

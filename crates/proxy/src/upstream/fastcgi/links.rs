@@ -10,7 +10,7 @@ use std::{
 
 use gogate_http::worker::disk::DiskQueue;
 
-/// How long a resolved path is used.
+/// How long the resolved target of a symbolic link is cached.
 const AGE_MAX: Duration = Duration::from_millis(500);
 
 /// One worker's recently resolved directories.
