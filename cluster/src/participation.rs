@@ -211,12 +211,11 @@ pub(crate) async fn supervise_raft(
             None => (CATCHING_UP_REASON, *published.node.borrow().replica.served().borrow()),
         };
         published.absence.send_replace(Some(why.to_owned()));
-        let mut served = next.node.replica.served();
         let has_caught_up = tokio::select! {
             () = wait_for_stop(&mut stop) => return next.shutdown(&node_identity).await,
             _ = next.node.group.core.wait_until_stopped() => false,
             _ = wait_for_divergence(&next.node) => false,
-            is_reached = async { served.wait_for(|index| *index >= target_index).await.is_ok() } => is_reached,
+            is_reached = wait_until_servable(&node_identity, &published, &next.node, target_index) => is_reached,
         };
         if has_caught_up {
             // Copy the draining flag from the old node to its replacement, because a shutdown may have begun
@@ -237,6 +236,20 @@ pub(crate) async fn supervise_raft(
         }
         session = Some(next);
     }
+}
+
+/// Waits until the restarted `node` may replace the published one. Returns `false` if the node stops first.
+async fn wait_until_servable(
+    node_identity: &NodeIdentity,
+    published: &CurrentNode,
+    node: &Node,
+    target_index: u64,
+) -> bool {
+    // If the disk failed while the node was behind, the stored state can be one that the node has only replayed.
+    if *published.is_current.borrow() {
+        catch_up::wait_until_caught_up(node_identity, node).await;
+    }
+    node.replica.served().wait_for(|index| *index >= target_index).await.is_ok()
 }
 
 /// Marks this node as current once `node` has caught up, unless readers still see an earlier `Node`.

@@ -64,6 +64,14 @@ fn a_few_seeds_keep_the_invariants() {
     assert!(summary.failures.is_empty(), "{}", summary.failures[0]);
 }
 
+/// With this seed, a node saves a snapshot while it is behind, loses its leader, and then restarts Raft after a disk failure.
+#[test]
+fn a_node_does_not_serve_a_replayed_snapshot_after_a_disk_failure() {
+    let timeline = simulate_until(SimulationPlan::from_seed(789), Duration::from_secs(32)).timeline;
+    assert_eq!(timeline.violation, None);
+    assert!(timeline.lines.iter().any(|line| line.contains("this node has rejoined the consensus")));
+}
+
 #[test]
 fn the_rollout_controller_decides_correctly_under_faults() {
     let mut missing = vec!["promoted", "failed", "reverted"];
