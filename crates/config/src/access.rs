@@ -8,6 +8,7 @@ mod comparison;
 mod conditions;
 mod counterparts;
 mod credentials;
+mod exclusions;
 mod listeners;
 mod opening;
 mod protection;
@@ -17,7 +18,8 @@ mod route_table;
 pub(crate) use self::protection::is_protected;
 pub use self::{
     comparison::{find_openings, may_change_access},
+    counterparts::routes_missing_from,
     credentials::{Credential, fingerprint_of, withdrawn_credentials},
     opening::{Loss, Opening, Subject, summarize},
-    restrictions::overwritten_restrictions,
+    restrictions::{has_own_protection, overwritten_restrictions},
 };

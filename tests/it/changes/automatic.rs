@@ -152,6 +152,14 @@ fn an_intended_opening_in_a_file_neither_hides_another_opening_nor_waits_needles
             (WAITS, 1),
         ),
         (("name: blog", "name: news"), comment, ACTIVATED),
+        (
+            (
+                "cart)' }",
+                "cart)', not: [{ path: /cart }] }, respond: {} }\n  - { name: cart, match: { path: /cart }",
+            ),
+            comment,
+            ACTIVATED,
+        ),
         (("path: /blog", "path: /blog, host: blog.internal"), comment, (WAITS, 1)),
         (("/export }, respond: {", "/export }, respond: { status: 410 "), comment, (WAITS, 1)),
         (
@@ -205,6 +213,54 @@ fn a_file_that_adopts_an_applied_route_must_keep_its_protection() {
         fs::write(file, with_route(" }")).unwrap();
         cluster.await_log(0, &[WAITS, "route `new`"], 1);
     }
+}
+
+#[test]
+fn a_deleted_route_returns_only_with_the_protection_that_it_had_last() {
+    let with_keys = |keys: &str| varied_document().replace("name: store,", keys);
+    let (office, deleted) =
+        (with_keys("name: store, policies: [office],"), varied_document().replace("  - { name: store", "#"));
+    let (edited, activated) = (varied_document() + "# edited\n", ("gateway file activated", 2));
+    let cases = [
+        (vec![office.clone()], &edited, ("route `store` is public, without `office`", 1)),
+        (vec![with_keys("name: renamed, policies: [office],")], &edited, (WAITS, 1)),
+        (vec![with_keys("name: store, listeners: [internal],")], &edited, (WAITS, 1)),
+        (vec![office.clone()], &(office.clone() + "# edited\n"), activated),
+        (vec![office, varied_document()], &edited, activated),
+        (vec![], &edited, activated),
+    ];
+    for (applied, content, (line, times)) in cases {
+        let (cluster, file) = start_with_file(&varied_document());
+        for text in applied.iter().chain([&deleted]) {
+            put(&cluster, "", text);
+        }
+        put(&cluster, "/parts/news", &page("news", 200));
+        fs::write(file, content).unwrap();
+        cluster.await_log(0, &[line], times);
+    }
+}
+
+#[test]
+fn a_returning_route_keeps_a_later_restriction_even_if_the_file_has_dropped_the_route_too() {
+    let without_route = |text: String| text.replace("routes:\n  - ", "# ");
+    let (cluster, file) = start_with_file(&document("office", &["ada"]));
+    put(&cluster, "", &without_route(document("", &["ada"])).replace("/24", "/25"));
+    fs::write(&file, document("office", &["ada"]) + "# edited\n").unwrap();
+    cluster.await_log(0, &[WAITS, "accepts addresses"], 1);
+    fs::write(&file, without_route(document("", &["ada", "bob"]))).unwrap();
+    cluster.await_log(0, &["gateway file activated"], 2);
+    fs::write(&file, document("", &["ada"])).unwrap();
+    cluster.await_log(0, &[WAITS, "route `admin` is public"], 1);
+}
+
+#[test]
+fn a_deleted_route_does_not_return_once_its_last_version_has_left_the_history() {
+    let (cluster, file) = start_with_file(&document("", &["ada"]));
+    for number in 0..=gogate_cluster::state::HISTORY {
+        put(&cluster, "", &format!("{LISTENERS}# {number}\n"));
+    }
+    fs::write(file, document("", &["ada"]) + "# edited\n").unwrap();
+    cluster.await_log(0, &[WAITS, "route `admin` was deleted"], 1);
 }
 
 #[test]

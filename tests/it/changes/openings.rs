@@ -7,7 +7,12 @@ use gogate_config::{
 use serde_json::json;
 
 use super::{document, run, save, status};
-use crate::{auth::sha256, harness::TestCluster, jwt::SECRET, rollouts::read};
+use crate::{
+    auth::sha256,
+    harness::TestCluster,
+    jwt::SECRET,
+    rollouts::{LISTENERS, put, read},
+};
 
 fn describe(before: &str, after: &str) -> String {
     summarize(&find_openings(&check::document(before).unwrap(), &check::document(after).unwrap()))
@@ -316,4 +321,36 @@ fn a_withdrawn_key_is_reported_when_it_moves_between_the_document_and_a_consumer
     assert!(!import("bob").contains("removed from"));
     run(&cluster, 0, &["consumer", "key", "revoke", "bob", "--sha256", &sha256("bob")]);
     assert_eq!(apply(&["ada", "bob"])["opens"][0]["protection"], "keys");
+}
+
+#[test]
+fn a_lifted_exclusion_is_an_opening_unless_another_route_has_served_those_requests() {
+    const REPORT: &str = "route `app` is no longer restricted by its `match`";
+    let routes = |conditions: &str| {
+        format!("routes:\n  - {{ name: app, match: {{ path_prefix: /app, {conditions} }}, respond: {{}} }}\n")
+    };
+    let whole = |conditions: &str| format!("{LISTENERS}{}", routes(conditions));
+    let cluster = TestCluster::start(1);
+    cluster.apply(0, LISTENERS);
+    for exclusion in ["not: [{ path: /app/debug }]", "headers: { x-origin: secret }"] {
+        let below = "  - { name: debug, match: { path: /app/debug }, respond: {} }\n";
+        assert!(
+            describe(&whole(exclusion), &(whole(exclusion) + below))
+                .starts_with("route `debug` takes requests from route `app`")
+        );
+        let other = "  - { name: other, respond: { status: 404 } }\n";
+        assert_eq!(describe(&(whole(exclusion) + other), &(whole("") + other)), REPORT);
+        let protected = whole("").replace("respond", "policies: [office], respond")
+            + "policies: { office: { ip_allow: [192.0.2.1] } }";
+        assert_eq!(describe(&whole(exclusion), &protected), "");
+        assert_eq!(describe(&whole(exclusion), &whole(exclusion).replace("secret", "rotated")), "");
+        let rest = "  - { name: rest, respond: {} }\n";
+        assert_eq!(describe(&(whole(exclusion) + rest), &(whole("") + rest)), "");
+        put(&cluster, "/parts/team", &routes(exclusion));
+        let file = save(&cluster, "new.yaml", &routes(""));
+        assert!(
+            run(&cluster, 1, &["config", "apply", "--deny-opening", "--part", "team", &file])
+                .contains(REPORT)
+        );
+    }
 }

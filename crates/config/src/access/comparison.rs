@@ -6,6 +6,7 @@ use super::{
     conditions::{Conditions, Intersection},
     counterparts::Counterparts,
     credentials::{GainedCredentials, gained_credentials},
+    exclusions::ExclusionComparison,
     listeners::{self, CLIENT_AUTH_KEY, requires_certificate},
     opening::{Loss, Opening, Subject},
     protection::{Losses, Protection},
@@ -40,6 +41,7 @@ pub fn may_change_access(before: &str, after: &str) -> bool {
     before != after
         && (may_have_protections(before)
             || may_have_protections(after)
+            || ["not", "headers", "query", "cookies"].iter().any(|word| before.contains(word))
             || before.matches("listeners").count() > 1
             || (!before.is_empty() && addresses(before).ne(addresses(after))))
 }
@@ -53,6 +55,7 @@ pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
     let (mut findings, gained) = (Findings::default(), gained_credentials(before, after));
     findings.openings.extend(listeners::changed_trusted_proxies(before, after));
     let mut former_routes = Counterparts::new(after, before);
+    let mut widened = Vec::new();
     for (name, listener) in &after.listeners {
         let predecessor = listeners::predecessor(before, name, listener);
         if let Some(old) = predecessor.map(|old| &before.listeners[old]) {
@@ -82,6 +85,10 @@ pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
         if let Some(old) = old.filter(|old| !old.protections.iter().all(Protection::is_open)) {
             TableComparison { old, new: &new, losses: HashMap::new(), findings: &mut findings }.run();
         }
+        if let Some(old) = old {
+            let Findings { conditions, steps, .. } = &mut findings;
+            widened.extend(ExclusionComparison { old, new: &new, conditions, steps }.run(STEPS_MAX));
+        }
         let arrivals =
             new.routes.iter().filter(|own| old.is_none_or(|old| old.get(&own.route.name).is_none()));
         let arrivals = arrivals.map(|own| {
@@ -93,6 +100,7 @@ pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
         findings.compare_arrivals(before, &old_tables, (listener, &new), arrivals, &gained);
     }
     findings.openings.extend(former_routes.is_exhausted().then(Opening::unknown));
+    findings.add_unless_reported(widened);
     findings.add_unless_reported(routes_on_further_listeners(before, after));
     findings.add_unused_secrets(gained);
     findings.into_openings()
@@ -278,15 +286,10 @@ impl<'a> TableComparison<'_, 'a> {
         for (table, own) in [(self.old, old), (self.new, new)] {
             let rivals = table.around(both);
             self.findings.steps += rivals.len();
-            // A maintenance page hides an opening only until the page is removed, which no comparison would report.
-            let is_maintenance = |rival: &RankedRoute<'_>| {
-                rival.route.action.status().is_some_and(|status| status >= 500)
-                    && rival.route.policies.is_empty()
-            };
             excluded.extend(
                 rivals
                     .into_iter()
-                    .filter(|rival| rival.rank > own.rank && !is_maintenance(rival))
+                    .filter(|rival| rival.rank > own.rank && !rival.is_maintenance_page())
                     .map(|rival| &rival.route.matches),
             );
         }

@@ -1,6 +1,7 @@
 //! Compares the sets of requests that two routes match.
 //!
-//! Each function errs in one direction only: it may miss that a set includes another, or that two sets are disjoint.
+//! Regular expressions cannot be compared exactly. In doubt, two sets count as overlapping, and neither counts as including the other.
+//! An inexact result therefore causes a needless report, but never hides an opening.
 
 use std::{cell::RefCell, collections::HashMap, sync::Arc};
 
@@ -66,6 +67,24 @@ fn implies(known: &[(String, Wanted)], (name, wanted): &(String, Wanted)) -> boo
         Wanted::Value(value) => wanted.accepts(value.as_bytes()),
         _ => known == wanted || *wanted == Wanted::Present,
     })
+}
+
+/// Returns whether `new` lacks or relaxes a condition of `old` on a header, a query parameter or a cookie. Another exact value does
+/// not count, because that is how a shared secret is rotated.
+pub(super) fn drops_value_condition(old: &Match, new: &Match) -> bool {
+    value_conditions(old).into_iter().zip(value_conditions(new)).any(|(old, new)| {
+        old.iter().any(|condition| {
+            !implies(new, condition)
+                && !new
+                    .iter()
+                    .any(|(name, wanted)| *name == condition.0 && matches!(wanted, Wanted::Value(_)))
+        })
+    })
+}
+
+/// Returns whether conditions keep away some requests for their host and path.
+pub(super) fn has_exclusions(matches: &Match) -> bool {
+    !matches.not.is_empty() || drops_value_condition(matches, &Match::default())
 }
 
 impl Conditions {

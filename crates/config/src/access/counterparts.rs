@@ -1,6 +1,6 @@
 //! Recognizes a route in another version of the document, even if the route was renamed or divided.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use super::conditions::Conditions;
 use crate::document::{Document, HostPattern, Route};
@@ -66,4 +66,17 @@ impl<'a> Counterparts<'a> {
     pub(super) fn is_exhausted(&self) -> bool {
         self.steps > STEPS_MAX
     }
+}
+
+/// Returns the names of the routes of `first` that `other` has under no name.
+#[must_use]
+pub fn routes_missing_from<'a>(first: &'a Document, other: &Document) -> BTreeSet<&'a str> {
+    let mut counterparts = Counterparts::new(first, other);
+    let mut missing = BTreeSet::new();
+    for route in &first.routes {
+        if counterparts.of(route).is_empty() {
+            missing.insert(route.name.as_str());
+        }
+    }
+    missing
 }

@@ -60,6 +60,8 @@ pub enum Loss {
     Deleted,
     /// The listener returns after another source has removed it.
     Reopened,
+    /// The route returns after another source has deleted it, and its last version has left the history.
+    Forgotten,
     /// The versions could not be compared, so any protection may be lost.
     Unknown,
 }
@@ -73,6 +75,12 @@ impl Opening {
     #[must_use]
     pub fn unknown() -> Self {
         Self::new(Subject::Document, "", Loss::Unknown)
+    }
+
+    /// Returns the opening for a deleted route that returns, and whose last protection is unknown.
+    #[must_use]
+    pub fn forgotten(route: &str) -> Self {
+        Self::new(Subject::Route(route.to_owned()), "", Loss::Forgotten)
     }
 
     /// Returns whether two openings of the same version may admit the same clients.
@@ -135,6 +143,9 @@ impl fmt::Display for Opening {
             Loss::Reach => write!(out, "is no longer restricted by its `{protection}`"),
             Loss::Deleted => write!(out, "is deleted, although it is protected by `{protection}`"),
             Loss::Reopened => write!(out, "opens a port again that was closed"),
+            Loss::Forgotten => {
+                write!(out, "was deleted, and the history no longer shows whether it was protected before")
+            }
             Loss::Unknown => {
                 write!(out, "may lose protections, because the versions are too large to compare")
             }

@@ -2,6 +2,7 @@
 
 use super::{
     addresses::Addresses,
+    conditions::has_exclusions,
     credentials::{credentials_of, fingerprints, relaxed_keys},
     opening::Loss,
 };
@@ -37,7 +38,7 @@ pub(super) fn refusal_of(route: &Route) -> Option<u16> {
 pub(crate) fn is_protected(document: &Document, route: &Route) -> bool {
     let names = document.listeners.values().flat_map(|listener| &listener.policies).chain(&route.policies);
     let mut kinds = names.filter_map(|name| document.policies.get(name)).flat_map(|policy| &policy.kinds);
-    refusal_of(route).is_some() || kinds.any(PolicyKind::restricts_access)
+    refusal_of(route).is_some() || has_exclusions(&route.matches) || kinds.any(PolicyKind::restricts_access)
 }
 
 fn includes_path(outer: &SkipPath, inner: &SkipPath) -> bool {

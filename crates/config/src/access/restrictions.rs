@@ -1,6 +1,6 @@
 //! Finds the routes that are no longer restricted by their `listeners` or by their `match`.
 
-use std::path::Path;
+use std::{collections::HashSet, path::Path};
 
 use super::{
     conditions::{Conditions, Intersection},
@@ -10,6 +10,9 @@ use super::{
     protection::refusal_of,
 };
 use crate::document::{Action, Document, FileSource, Match, PolicyKind, Route};
+
+/// Maximum number of new routes that are searched for the other half of a divided route. Beyond them, the route counts as restricted.
+const SIBLINGS_MAX: usize = 100;
 
 /// Returns the listeners of `new` that `old` has too, each with its old and its new name.
 fn common_listeners<'a>(old: &'a Document, new: &'a Document) -> impl Iterator<Item = (&'a str, &'a str)> {
@@ -76,6 +79,9 @@ pub fn overwritten_restrictions<'a>(
             && conditions.may_overlap(old, own)
             && conditions.may_overlap(old, new)
     };
+    let known: HashSet<_> = base.routes.iter().map(|route| &route.name).collect();
+    let added: Vec<_> =
+        active.routes.iter().filter(|route| !known.contains(&route.name)).take(SIBLINGS_MAX).collect();
     let has_listings = next.routes.iter().any(lists_directories);
     let overwritten = |route: &'a Route| {
         let (old, new) = (in_base.of(route), in_next.of(route));
@@ -94,10 +100,11 @@ pub fn overwritten_restrictions<'a>(
             .any(|name| is_served(&old, &base_listeners, name) && is_served(new, new_listeners, name))
         {
             "listeners"
-        } else if old
-            .iter()
-            .any(|old| new.iter().any(|new| is_undone(&old.matches, &route.matches, &new.matches)))
-            || (old.is_empty() && new.iter().any(|new| is_undone(&new.matches, &route.matches, &new.matches)))
+        } else if old.iter().any(|old| {
+            new.iter().any(|new| is_undone(&old.matches, &route.matches, &new.matches))
+                && !is_only_divided(&old.matches, route, &added, &conditions)
+        }) || (old.is_empty()
+            && new.iter().any(|new| is_undone(&new.matches, &route.matches, &new.matches)))
         {
             "match"
         } else {
@@ -113,6 +120,31 @@ pub fn overwritten_restrictions<'a>(
     openings.extend(reopened_ports(base, active, next));
     openings.extend((in_base.is_exhausted() || in_next.is_exhausted()).then(Opening::unknown));
     openings
+}
+
+/// Returns whether `route` has lost requests of its `old` conditions only to `added` routes that handle them in the same way.
+fn is_only_divided(old: &Match, route: &Route, added: &[&Route], conditions: &Conditions) -> bool {
+    let is_alike = |other: &&Route| {
+        other.action == route.action && other.policies == route.policies && other.listeners == route.listeners
+    };
+    let halves: Vec<_> =
+        added.iter().copied().filter(is_alike).chain([route]).map(|own| &own.matches).collect();
+    let is_served = |requests: &Match, by: &[&Match]| {
+        Intersection::by_method([old, requests])
+            .into_iter()
+            .all(|requests| by.iter().any(|outer| conditions.includes(outer, requests)))
+    };
+    is_served(old, &halves)
+        || halves.iter().any(|half| {
+            is_served(old, &[&Match { not: Vec::new(), ..Match::clone(half) }])
+                && half.not.iter().all(|excluded| is_served(excluded, &halves))
+        })
+}
+
+/// Returns whether a route keeps some clients away by its own policies or keys.
+#[must_use]
+pub fn has_own_protection(document: &Document, route: &Route) -> bool {
+    protection_of(document, route).is_some()
 }
 
 /// Returns a policy or key that only the active version of a route has, and whose loss the comparison of access does not show.

@@ -63,6 +63,13 @@ fn related<'t, 'a, T>(tree: &'t Tree<'a, T>, key: &[&'a str], with_descendants: 
     ancestors.chain(rest.map(|(_, value)| value)).collect()
 }
 
+impl RankedRoute<'_> {
+    /// A maintenance page hides an opening only until the page is removed, which no comparison would report.
+    pub(super) fn is_maintenance_page(&self) -> bool {
+        self.route.action.status().is_some_and(|status| status >= 500) && self.route.policies.is_empty()
+    }
+}
+
 impl Rank {
     /// `first_use` is the position of the first route with the same path, which orders regular expressions.
     fn new(matches: &Match, position: usize, first_use: usize) -> Self {

@@ -8,6 +8,7 @@ mod action;
 mod default_part;
 mod proposal;
 mod reader;
+mod returning_routes;
 mod state;
 
 use std::{
@@ -28,6 +29,7 @@ use tracing::{error, info, warn};
 use self::{
     action::{FileAction, next_action},
     proposal::Obstacle,
+    returning_routes::EarlierVersions,
     state::{AppliedCopy, ReloadState},
 };
 use super::source::{Sink, Source, Task};
@@ -329,12 +331,13 @@ impl Reload {
         why: &str,
     ) -> Result<String, ReloadOutcome> {
         let (file, last_applied) = (self.file.display(), self.last_applied(saved).await);
-        let base = Some(self.cluster.read(MergeBase::of))
-            .filter(|base| base.version() == current)
-            .ok_or(ReloadOutcome::Unsubmitted)?;
+        let (base, history) =
+            Some(self.cluster.read(|state| (MergeBase::of(state), EarlierVersions::of(state))))
+                .filter(|(base, _)| base.version() == current)
+                .ok_or(ReloadOutcome::Unsubmitted)?;
         let sha256 = sha256_hex(content.as_bytes());
-        let prepared =
-            Ceiling::Required.run_blocking(move || proposal::prepare(&base, content, &last_applied));
+        let prepared = Ceiling::Required
+            .run_blocking(move || proposal::prepare(&base, &history, content, &last_applied));
         match prepared.await.map_err(|_| ReloadOutcome::Unsubmitted)? {
             // The change that has removed the obstacle is newer than the file.
             Ok(_) if saved.waiting_sha256 == sha256 => {

@@ -10,10 +10,10 @@ use gogate_config::{
     access::{Loss, Opening, Subject, overwritten_restrictions},
     check,
     document::generated::GeneratedPart,
-    named_parts::{sweeping_removals, truncation},
+    named_parts::{Entries, sweeping_removals, truncation},
 };
 
-use super::default_part::merge_file_into_document;
+use super::{default_part::merge_file_into_document, returning_routes::EarlierVersions};
 use crate::{
     change::{
         AccessChange, DescribedChange, MergeBase, Scope, ValidChange, Versions,
@@ -33,6 +33,7 @@ pub(super) enum Obstacle {
 /// Returns the change, and warnings about large removals. `last_applied` is empty if it is unknown. Call it on a blocking thread.
 pub(super) fn prepare(
     base: &MergeBase,
+    history: &EarlierVersions,
     content: Arc<str>,
     last_applied: &Arc<str>,
 ) -> Result<(DescribedChange, Vec<String>), Obstacle> {
@@ -45,7 +46,7 @@ pub(super) fn prepare(
     let removals = sweeping_removals(&current, &merged);
     let change = ValidChange::whole(base.clone(), Scope::Whole, merged, document).authorise_as_node();
     let comparison = change.compare(&GeneratedPart::default());
-    let foreign = foreign_openings(base, change.versions(), &comparison.access, last_applied);
+    let foreign = foreign_openings(base, history, change.versions(), &comparison.access, last_applied);
     if !foreign.is_empty() {
         return Err(Obstacle::ForeignProtections(foreign));
     }
@@ -57,6 +58,7 @@ pub(super) fn prepare(
 
 fn foreign_openings(
     base: &MergeBase,
+    history: &EarlierVersions,
     versions: &Versions,
     access: &AccessChange,
     last_applied: &Arc<str>,
@@ -102,6 +104,9 @@ fn foreign_openings(
         (as_left.as_ref().or(own.as_ref()), versions.before(), versions.after())
     {
         openings.extend(overwritten_restrictions(as_left, active, next));
+        let entries = Entries::parse(last_applied).unwrap_or_default();
+        let file_parts = entries.parts().into_keys().map(str::to_owned).collect();
+        openings.extend(history.lost_protections([as_left, active, next], &file_parts));
     }
     openings.into_iter().collect()
 }

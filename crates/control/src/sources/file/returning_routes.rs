@@ -1,0 +1,108 @@
+//! Checks the routes that a file brings back after another source has deleted them.
+//!
+//! The active document no longer shows how such a route was protected, so the file is compared with the last version that had the route.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use gogate_cluster::state::{State, StoredVersion, VersionSource};
+use gogate_config::{
+    access::{
+        Loss, Opening, Subject, find_openings, has_own_protection, overwritten_restrictions,
+        routes_missing_from,
+    },
+    check,
+    document::Document,
+    named_parts::DEFAULT_PART,
+};
+
+use crate::change::foreign::ForeignProtections;
+
+/// The retained versions before the active one, newest first.
+pub(super) struct EarlierVersions(Vec<EarlierVersion>);
+
+struct EarlierVersion {
+    stored: Arc<StoredVersion>,
+    /// The source of the next retained version.
+    replaced_by: Option<VersionSource>,
+    /// The parts that the next retained version has changed, or `None` if they are unknown.
+    changed_parts: Option<BTreeSet<Arc<str>>>,
+    /// The parts that have had other content in between, which has left the history.
+    parts_with_gaps: BTreeSet<Arc<str>>,
+}
+
+impl EarlierVersions {
+    pub(super) fn of(state: &State) -> Self {
+        let history = || state.documents().history_with_notes().rev();
+        let versions = history().skip(1).zip(history()).map(|((stored, _), (_, successor))| {
+            let with_gaps = successor.parts.iter().flatten().filter(|(_, own)| own.has_lost_predecessor);
+            EarlierVersion {
+                stored: Arc::clone(stored),
+                replaced_by: successor.source,
+                changed_parts: successor.parts.as_ref().map(|parts| parts.keys().cloned().collect()),
+                parts_with_gaps: with_gaps.map(|(part, _)| Arc::clone(part)).collect(),
+            }
+        });
+        Self(versions.collect())
+    }
+
+    /// Returns the foreign protections that the returning routes of `next` have had last, and now lack. `as_left` is the document
+    /// as the file has last left it, and `file_parts` are the named parts that the file has.
+    pub(super) fn lost_protections(
+        &self,
+        [as_left, active, next]: [&Document; 3],
+        file_parts: &BTreeSet<String>,
+    ) -> Vec<Opening> {
+        let mut returning = routes_missing_from(next, active);
+        let concerns_file = |parts: &BTreeSet<Arc<str>>| {
+            parts.iter().any(|part| &**part == DEFAULT_PART || file_parts.contains(&**part))
+        };
+        let mut openings = Vec::new();
+        let foreign = self.0.iter().filter(|own| own.replaced_by != Some(VersionSource::File));
+        for version in foreign.filter(|own| own.changed_parts.as_ref().is_none_or(concerns_file)) {
+            if returning.is_empty() || concerns_file(&version.parts_with_gaps) {
+                break;
+            }
+            let Ok((mut earlier, _)) = check::stored_document(&version.stored.text.render()) else { break };
+            let missing = routes_missing_from(next, &earlier);
+            let found = &returning - &missing;
+            if !found.is_empty() {
+                // A policy may have become stricter after its route was deleted.
+                earlier.policies.extend(active.policies.clone());
+                openings.extend(lost_since(as_left, &earlier, next, &found));
+            }
+            returning.retain(|name| missing.contains(name));
+        }
+        // A restore deliberately discards the versions after its backup.
+        if self.0.iter().all(|own| own.replaced_by != Some(VersionSource::Restore)) {
+            let forgotten = &returning - &routes_missing_from(next, as_left);
+            let public = next
+                .routes
+                .iter()
+                .filter(|route| forgotten.contains(route.name.as_str()) && !has_own_protection(next, route));
+            openings.extend(public.map(|route| Opening::forgotten(&route.name)));
+        }
+        openings
+    }
+}
+
+/// Returns the foreign protections of `earlier` that the given `routes` of `next` lack.
+fn lost_since(
+    as_left: &Document,
+    earlier: &Document,
+    next: &Document,
+    routes: &BTreeSet<&str>,
+) -> Vec<Opening> {
+    let mut returned = next.clone();
+    returned.routes.retain(|route| routes.contains(route.name.as_str()));
+    let unrelated = routes_missing_from(earlier, &returned);
+    let foreign = ForeignProtections::new(Some(earlier), Some(as_left));
+    let mut openings = find_openings(earlier, next);
+    openings.retain(|opening| foreign.is_undone_by(opening));
+    openings.extend(overwritten_restrictions(as_left, earlier, next));
+    openings.retain(|opening| match (&opening.subject, &opening.served_by) {
+        (_, Some(route)) => routes.contains(route.as_str()),
+        (Subject::Route(route), None) => !unrelated.contains(route.as_str()),
+        _ => opening.loss == Loss::Unknown,
+    });
+    openings
+}
