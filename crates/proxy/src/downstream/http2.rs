@@ -106,7 +106,10 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
     let begin = |request| serve_stream(client.clone_for_stream(), &session, &permit, request);
     poll_fn(|cx| streams.poll(cx, &begin)).await;
     if session.borrow().has_failed() {
-        let _ = io.end();
+        // Closing with unread input would reset the connection, and the client could miss the GOAWAY with the reason.
+        drop(streams);
+        client.deadline.mark_idle();
+        Box::pin(Linger::BRIEF.close(&client, &io)).await;
     } else {
         Box::pin(flush_and_close(&client, &io)).await;
     }
