@@ -29,6 +29,7 @@ LOADS = {
 }
 CLIENTS = 2_500
 HASH_OF_64_MIB = "$argon2id$v=19$m=65536,t=1,p=1$c29tZXNhbHQ$" + "A" * 43
+USERS = {"ada": HASH_OF_64_MIB} | {f"{mib}-mib": HASH_OF_64_MIB.replace("65536", str(mib << 10)) for mib in range(16, 56)}
 WEBSOCKET = b"GET / HTTP/1.1\r\nHost: site\r\nConnection: upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: a2V5\r\n\r\n"
 
 
@@ -46,7 +47,7 @@ def gateway(cleanup, tmp_path, certificate):
     stalled = cleanup.enter_context(socket.create_server(("127.0.0.1", 0), backlog=4096)).getsockname()[1]
     routes.append({"name": "login", "match": {"host": "login"}, "service": "app", "policies": ["login"]})
     routes.append({"name": "polls", "match": {"host": "polls"}, "service": "stalled", "policies": ["cache"]})
-    policies = {"cache": {"cache": {"ttl": "1h"}}, "login": {"basic_auth": {"users": {"ada": HASH_OF_64_MIB}}}}
+    policies = {"cache": {"cache": {"ttl": "1h"}}, "login": {"basic_auth": {"users": USERS}}}
     policies |= {"buffer": {"buffer": {"request": "1GiB"}}, "compress": {"compress": {}}}
     routes += [{"name": name, "match": {"host": name}, "service": "app", "policies": [name]} for name in ("buffer", "compress")]
     services = {"stalled": {"endpoints": [f"127.0.0.1:{stalled}"]}}
@@ -214,6 +215,15 @@ def test_a_login_whose_hash_does_not_fit_is_refused(gateway):
     url = f"http://127.0.0.1:{gateway.plain_port}/1"
     assert httpx.get(url, headers={"Host": "login"}, auth=("ada", "secret"), trust_env=False).status_code == 503
     assert httpx.get(url, trust_env=False).status_code == 200
+
+
+def test_the_cache_makes_room_for_a_password_hash(gateway):
+    with httpx.Client(base_url=f"http://127.0.0.1:{gateway.plain_port}", trust_env=False, timeout=TIMEOUT) as browser:
+        for size in range(100_000, 100_160):
+            browser.get(f"/{size}", headers={"Host": "cached"})
+        # The node refuses work above 91 % of its limit, so this hash fits only after the cache has shrunk.
+        mib = int(0.91 * MEMORY - sample(gateway, "gogate_memory_used_bytes")) // (1 << 20) + 2
+        assert browser.get("/1", headers={"Host": "login"}, auth=(f"{mib}-mib", "wrong")).status_code == 401
 
 
 def upload_chunked(gateway, size):

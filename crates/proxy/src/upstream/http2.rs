@@ -54,9 +54,6 @@ const STREAMS_MAX: usize = (CONNECTION_WINDOW / 2 / STREAM_WINDOW) as usize;
 /// If request bodies wait for this long and none advances, the endpoint's connection window may be used up.
 const SEND_STALL_TIME: Duration = Duration::from_millis(100);
 
-/// The usual size of the buffers into which `h2` reads frames.
-const H2_READ_BUFFER_BYTES: usize = 16 << 10;
-
 const UNEXPECTED_HTTP1_HINT: &str = "the endpoint speaks HTTP/1.1: write `protocol: http1` for its service";
 
 /// A multiplexed HTTP/2 connection to an endpoint.
@@ -364,10 +361,7 @@ impl Http2Stream {
         self.memory.resize(0);
         let response = self.poll_response(cx);
         let has_chunk = matches!(response, Poll::Ready(Ok(Some(ResponsePart::Body(_)))));
-        let bytes = self.expected_buffered_bytes(has_chunk);
-        // The first and the last frame also retain the frames of other streams that share their read buffers.
-        self.memory
-            .resize_unless_small(with_read_buffer_overhead(bytes) + 2 * bytes.min(H2_READ_BUFFER_BYTES));
+        self.memory.resize_unless_small(with_read_buffer_overhead(self.expected_buffered_bytes(has_chunk)));
         match ready!(response) {
             Ok(part) => Poll::Ready(Ok(part)),
             Err(error) => Poll::Ready(Err(self.handle_stream_error(&error))),

@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use gogate_http::memory::pressure::Relief;
 use h2::{RecvStream, StreamId};
 use hashbrown::HashMap;
 use http_body::Frame;
@@ -115,7 +116,10 @@ impl ResponseBody {
             {
                 self.chunks.push_back(full);
             }
-            if is_large {
+            if is_large && Relief::ReleaseFreePages.is_needed() {
+                // A frame can retain twice its size, because it shares its read buffer with the frames of other streams.
+                self.chunks.push_back(Bytes::copy_from_slice(&data));
+            } else if is_large {
                 self.chunks.push_back(data);
             } else {
                 self.last_chunk.extend_from_slice(&data);
