@@ -56,7 +56,7 @@ CASES = [
 ]
 
 
-def php_fpm(directory: Path, socket: Path) -> AbstractContextManager[int]:
+def php_fpm(directory: Path, socket: Path, workers: int = FPM_WORKERS) -> AbstractContextManager[int]:
     program = max(glob.glob("/usr/sbin/php-fpm*"), default="php-fpm")
     harness.require(program)
     # `server` waits for a TCP port. php-fpm opens the sockets of its pools in order, so the second pool signals that the first is ready.
@@ -67,7 +67,7 @@ error_log = {directory}/php-fpm.log
 [site]
 listen = {socket}
 pm = static
-pm.max_children = {FPM_WORKERS}
+pm.max_children = {workers}
 [ready]
 listen = 127.0.0.1:{port}
 pm = ondemand
