@@ -139,6 +139,8 @@ fn a_file_that_its_site_protects_or_hides_is_not_served_under_any_name_or_after_
         ["/staff", "/paid/a.js", "/free/a.js", "/draft", "/dump.sql"].map(status),
         [403, 403, 403, 404, 200]
     );
+    cluster.apply(0, &document(&json!({ "site": "shop" })));
+    assert_eq!(["/staff.html", "/paid/a.js", "/_headers", "/main.js"].map(status), [403, 403, 403, 200]);
     publish(&cluster, &[("index.html", "next")]);
     assert_eq!(["/paid/a.js", "/data/a.json", "/dump.sql", "/main.js"].map(status), [404, 404, 404, 200]);
 }

@@ -69,10 +69,10 @@ fn all_nodes_switch_together_and_retain_the_scripts_of_the_previous_version() {
             ("index.html.gz", "old"),
             ("1.js", "script"),
             ("old.html", ""),
-            ("logo.svg", "same"),
+            ("logo", "same"),
         ],
     );
-    let diagnostics = publish(&cluster, &[("index.html", "2"), ("logo.svg", "same"), (".env", "private")]);
+    let diagnostics = publish(&cluster, &[("index.html", "2"), ("logo", "same"), (".env", "private")]);
     assert!(diagnostics.contains("uploading 1 of 2 files"), "{diagnostics}");
     for web in (0..3).map(|node| cluster.web(node)) {
         assert_eq!(fetch(web, "/", &[("accept-encoding", "gzip")]).text(), "2");
@@ -88,11 +88,12 @@ fn all_nodes_switch_together_and_retain_the_scripts_of_the_previous_version() {
     assert!(command(&cluster, &["site", "rollback", "shop"]).unwrap_err().contains("no earlier version"));
 
     cluster.stop(0);
-    assert!(publish(&cluster, &[("index.html", "3")]).contains("n1"));
+    let diagnostics = publish(&cluster, &[("index.html", "3")]);
+    assert!(diagnostics.contains("n1") && diagnostics.contains(": logo; to withdraw one"), "{diagnostics}");
     cluster.kill(1);
     cluster.kill(2);
     cluster.start_node(2);
-    await_content(&cluster, 2, "/logo.svg", "same");
+    await_content(&cluster, 2, "/logo", "same");
     cluster.start_node(0);
     await_content(&cluster, 0, "/", "3");
 }

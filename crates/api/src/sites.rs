@@ -54,7 +54,7 @@ responses! {
     pub struct MissingContents {
         /// The SHA-256 hashes of the contents that must be uploaded to this node.
         pub missing: Vec<String>,
-        /// Advice about files of the manifest that the site's routes will not use.
+        /// Advice about files of the manifest that the site's routes will not use, and about removed files that stay available.
         pub hints: Vec<String>,
     }
 }

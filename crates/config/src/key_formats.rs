@@ -190,6 +190,7 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 5] = [
             "plans.*.on_partition.<share>",
             "policies.*.buffer.spool",
             "routes.*.accel_redirect",
+            "routes.*.follow_redirect",
             "routes.*.internal",
             "services.*.fastcgi.resolve_links",
             "services.*.pool.max_requests",

@@ -11,10 +11,10 @@ use crate::files::write_files;
 
 /// Each action with the one path that its protected route matches, and with the other names of that file.
 const NAMES: [(&str, &str, &[&str]); 4] = [
-    ("files", "tools/index[.]html", &["tools/", "tools/index.html.gz"]),
+    ("files", "tools/index[.]html", &["tools/", "tools/index.html.gz", "followed"]),
     ("pages", "report[.]html", &["report", "rewritten"]),
     ("pages", "report", &["report.html"]),
-    ("php", "tools/index[.]php", &["tools/", "tools/index.php/users"]),
+    ("php", "tools/index[.]php", &["tools/", "tools/index.php/users", "followed"]),
 ];
 
 #[tokio::test]
@@ -42,6 +42,11 @@ async fn no_name_of_a_protected_file_serves_it_without_credentials() {
                 "  - {{ name: public-{name}, match: {{ host: {} }}, {} }}\n",
                 host_of(&name),
                 action.keys
+            );
+            entries += &format!(
+                "  - {{ name: to-{name}, match: {{ host: {}, path: /site/followed }}, redirect: {{ to: '/site/tools/?{{query}}' }}, \
+                 follow_redirect: true }}\n",
+                host_of(&name)
             );
             routes.push((name, combination, names));
         }

@@ -16,16 +16,24 @@ fn start(routes: &str) -> (Gateway, TempDir) {
         path if path.starts_with('/') => output(format!(
             "X-Accel-Redirect: {path}\r\nContent-Disposition: attachment\r\nSet-Cookie: a=1\r\nX-Other: 1\r\n\r\nunused"
         )),
+        query if query == "paid" => output(match request.variables.get("HTTP_X_USER") {
+            Some(_) => "X-Accel-Redirect: /vault/a bill.pdf\r\nCache-Control: max-age=100\r\n\r\n",
+            None => "Status: 403\r\n\r\n",
+        }),
         _ => report(request),
     });
     let document = format!(
         "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
-services: {{ app: {{ endpoints: ['{address}'], protocol: fastcgi, shared: true }} }}
+services: {{ app: {{ endpoints: ['{address}'], protocol: fastcgi, shared: true }},
+  fixed: {{ endpoints: ['{address}'], protocol: fastcgi, fastcgi: {{ script: /srv/index.php }} }} }}
+limits: {{ body_bytes: 5 }}
 budgets: {{ once: {{ rate: 1, per: 1h, scope: node }} }}
 policies:
   office: {{ ip_allow: [192.0.2.0/24] }}
   local: {{ ip_allow: [127.0.0.0/8] }}
   once: {{ rate_limit: {{ budget: once }} }}
+  large: {{ body_limit: 1MiB }}
+  cache: {{ cache: {{ ttl: 1h }} }}
   strip: {{ strip_prefix: /app }}
 routes: [{routes}]"
     );
@@ -78,6 +86,17 @@ fn a_protection_follows_the_script_but_spares_deliberate_exceptions() {
         ("match: { path: /index.php }, FILES, policies: [office]", "/missing", 403),
         ("match: { path_prefix: /admin }, FILES, policies: [office]", "/index.php/admin", 403),
         ("match: { path: /app/tools/index.php }, respond: { status: 403 }", "/app/tools/", 403),
+        (
+            "match: { path: /tools/index.php }, redirect: { to: /tools }, follow_redirect: true",
+            "/tools/",
+            308,
+        ),
+        ("match: { path_prefix: /admin }, respond: { status: 403 }", "/index.php/admin", 403),
+        ("match: { path: /tools/users }, FILES, policies: [office]", "/tools/index.php/users", 403),
+        ("match: { path: /tools/ }, FILES, policies: [office]", "/tools/index.php/users", 403),
+        ("match: { path: /tools/index.php }, FILES, internal: true", "/tools/index.php/users", 404),
+        ("match: { path: /public.txt }, FILES, policies: [office]", "/app/public.txt", 403),
+        ("match: { path: / }, FILES, policies: [office]", "/index.php/public", 200),
         ("match: { path: / }, FILES, policies: [office]", "/missing", 200),
         ("match: { path: /index.php }, respond: { status: 404 }", "/", 200),
         ("match: { path_prefix: /api }, service: app, policies: [office]", "/index.php/api", 200),
@@ -102,4 +121,51 @@ fn a_script_behind_a_redirect_gets_the_body_and_the_address_of_the_client() {
         ["/topic/7?a", "a", "127.0.0.1"]
     );
     assert_eq!(seen["body"], 3);
+}
+
+#[test]
+fn a_followed_redirect_keeps_the_body_and_reaches_only_what_a_client_could_reach() {
+    let (gateway, _root) = start(
+        "{ name: old, match: { path_prefix: /app }, redirect: { to: '{path}?old=1&{query}' }, follow_redirect: true, policies: [strip] },
+         { name: staff, match: { path: /staff }, redirect: { to: / }, follow_redirect: true, policies: [office] },
+         { name: tools, match: { path: /tools/index.php }, FILES, policies: [office] },
+         { name: vault, match: { path_prefix: /vault }, internal: true, FILES },
+         { name: site, FILES, policies: [large] }",
+    );
+    let mut client = gateway.client();
+    client.send("POST /app/topic?a HTTP/1.1\r\nHost: a\r\nContent-Length: 6\r\n\r\nabcdef");
+    let seen = seen(&client.response());
+    assert_eq!([&seen["REQUEST_URI"], &seen["QUERY_STRING"]], ["/app/topic?a", "old=1&a"]);
+    assert_eq!(seen["body"], 6);
+    for (path, status) in [
+        ("/app/public.txt", 200),
+        ("/staff", 403),
+        ("/app/tools/", 403),
+        ("/app/vault/a%20bill.pdf", 404),
+        (&"/app".repeat(6), 502),
+    ] {
+        assert_eq!(client.get(path).status(), status, "{path}");
+    }
+}
+
+#[test]
+fn a_protected_page_is_also_protected_behind_the_name_of_a_fixed_script() {
+    let (gateway, _root) = start(
+        "{ name: admin, match: { path_prefix: /admin }, service: fixed, policies: [office] }, { name: shop, service: fixed }",
+    );
+    let paths = ["/index.php/admin", "/index%2Ephp/admin/users", "/index.php/cart", "/other.php/admin"];
+    assert_eq!(paths.map(|path| gateway.client().get(path).status()), [403, 403, 200, 200]);
+}
+
+#[test]
+fn the_cache_does_not_store_the_permission_for_a_download() {
+    let (gateway, _root) = start(
+        "{ name: app, service: app, accel_redirect: true, policies: [cache] },
+         { name: vault, match: { path_prefix: /vault }, internal: true, FILES }",
+    );
+    let mut client = gateway.client();
+    for (header, status) in [("X-User", 200), ("X-Other", 403)] {
+        client.send(format!("GET /?paid HTTP/1.1\r\nHost: a\r\n{header}: ada\r\n\r\n"));
+        assert_eq!(client.response().status(), status);
+    }
 }

@@ -95,7 +95,7 @@ fn to_api_route(route: &Route, document: &Document) -> api::Route {
     summary.split =
         shares.map(|share| api::SplitShare { service: share.service, percent: share.percent }).collect();
     summary.steps = policy_steps(route, document, &summary.policies);
-    summary.status = route.action.status();
+    summary.status = route.action.status().filter(|_| !matches.follows_own_redirect());
     if let Action::Files(files) = &route.action {
         summary.files = Some(files.source.to_string());
     }

@@ -20,6 +20,7 @@ use gogate_control::{
 use gogate_site::{
     manifest::{Manifest, decode_submitted},
     pack::SITE_PACK_BYTES_MAX,
+    retention::hint_at_retained_files,
     rules::{HEADERS_FILE, NOT_FOUND_FILE, REDIRECTS_FILE},
 };
 use gogate_telemetry::clock::wall_clock_ms;
@@ -62,11 +63,18 @@ pub(crate) async fn list(call: Invocation<'_>, with_progress: bool) -> Result<Ve
 /// `POST /v1/sites/{name}/missing`
 pub(crate) async fn find_missing(request: Request<'_>) -> Result<Response, ApiError> {
     let (call, name, store) = (request.invocation, request.path_parameter()?, &request.context.sites.store);
-    record_to_publish(call, &name, request.query.text("part")?.as_deref()).await?;
+    let record = record_to_publish(call, &name, request.query.text("part")?.as_deref()).await?;
+    let current = record.current.and_then(|number| Some(record.versions.get(&number)?.publication.manifest));
     let manifest = read_manifest(request).await?;
-    let hints = hint_at_pages(call, &name, &manifest).await?.into_iter().collect();
-    let missing =
-        store.run(move |store| Ok(store.reserve(&manifest.contents()))).await.map_err(store_error)?;
+    let pages_hint = hint_at_pages(call, &name, &manifest).await?;
+    let compared = store.run(move |store| {
+        // A damaged manifest must not prevent the publication that replaces it.
+        let current = current.and_then(|content| store.read_manifest(content).ok());
+        let hint = current.and_then(|current| hint_at_retained_files(&current, &manifest));
+        Ok((store.reserve(&manifest.contents()), hint))
+    });
+    let (missing, retention_hint) = compared.await.map_err(store_error)?;
+    let hints = pages_hint.into_iter().chain(retention_hint).collect();
     let missing = missing.into_iter().map(|content| content.hash.into()).collect();
     Ok(json(StatusCode::OK, &api::MissingContents { missing, hints }))
 }

@@ -24,6 +24,21 @@ section! {
     }
 }
 
+impl Redirect {
+    /// Returns whether the target has no scheme and no host.
+    pub(super) fn is_relative(&self) -> bool {
+        match self.to.first() {
+            Some(Part::Text(text)) => text.starts_with('/'),
+            first => matches!(first, Some(Part::Path | Part::Uri)),
+        }
+    }
+
+    /// Returns whether the target is independent of the requested path.
+    pub(super) fn has_fixed_path(&self) -> bool {
+        !self.to.iter().any(|part| matches!(part, Part::Path | Part::Uri))
+    }
+}
+
 /// Parses a URL template with placeholders such as `{host}`.
 pub(super) const REDIRECT_TARGET: FnParser<Vec<Part>> = fn_parser(parse_redirect_to, redirect_to_schema);
 

@@ -75,6 +75,8 @@ section! {
         internal: bool = open(BOOLEAN).or("false"),
         /// Lets the service name an internal route in the header `X-Accel-Redirect`.
         accel_redirect: bool = open(BOOLEAN).or("false"),
+        /// Passes the request to the route that matches the target of `redirect`, instead of redirecting the client.
+        follow_redirect: bool = open(BOOLEAN).or("false"),
         /// Timeout until the response headers arrive, including retries; by default the service's
         /// `timeouts.request`.
         timeout: Option<Duration> = open(TIMEOUT),
@@ -135,6 +137,17 @@ impl Route {
     pub fn policies_with<'a>(&'a self, inherited: &'a [String]) -> impl Iterator<Item = &'a String> {
         let own = self.policies.iter().filter(|name| !inherited.contains(name));
         inherited.iter().filter(|name| !self.without.contains(name)).chain(own)
+    }
+
+    /// Returns whether the route hides the files at its paths, by refusing requests or by showing one fixed page instead.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn hides_files(&self) -> bool {
+        match &self.action {
+            Action::Redirect(redirect) => self.matches.follows_own_redirect() && redirect.has_fixed_path(),
+            Action::Unavailable => true,
+            _ => self.refusal().is_some(),
+        }
     }
 
     /// Returns the status of a route that exists to block requests. A 404 for every host and path only marks the absence of routes.
@@ -271,11 +284,20 @@ fn build_route(
         field
             .problem("this route has no service that could send `X-Accel-Redirect`", Some(suggestion.into()));
     }
-    let redirects = (keys.internal || keys.accel_redirect).then(|| {
+    if let Some(field) = section.get("follow_redirect").filter(|_| keys.follow_redirect)
+        && action
+            .as_ref()
+            .is_some_and(|own| !matches!(own, Action::Redirect(redirect) if redirect.is_relative()))
+    {
+        let suggestion = "write `redirect: { to: \"/new{uri}\" }`, without a scheme or a host";
+        field.problem("this route has no redirect to a path", Some(suggestion.into()));
+    }
+    let redirects = (keys.internal || keys.accel_redirect || keys.follow_redirect).then(|| {
         let part = ownership::owning_part_name(&section.field).to_owned();
         Box::new(InternalRedirects {
             is_internal: keys.internal,
             follows_accel_redirect: keys.accel_redirect,
+            follows_own_redirect: keys.follow_redirect,
             part,
         })
     });

@@ -120,6 +120,8 @@ pub struct InternalRedirects {
     pub is_internal: bool,
     /// Whether the route's service may name an internal route in `X-Accel-Redirect`.
     pub follows_accel_redirect: bool,
+    /// Whether the gateway follows the route's `redirect` instead of sending it to the client.
+    pub follows_own_redirect: bool,
     /// The part of the document that owns the route.
     pub part: String,
 }
@@ -157,6 +159,12 @@ impl Match {
     #[must_use]
     pub fn is_internal(&self) -> bool {
         self.redirects.as_ref().is_some_and(|own| own.is_internal)
+    }
+
+    /// Returns whether the gateway follows the route's `redirect` instead of sending it to the client.
+    #[must_use]
+    pub fn follows_own_redirect(&self) -> bool {
+        self.redirects.as_ref().is_some_and(|own| own.follows_own_redirect)
     }
 
     /// Returns the host pattern with its `one_level` flag. Routes are grouped by this pair before their paths

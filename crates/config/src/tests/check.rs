@@ -487,7 +487,7 @@ fn routes_need_unique_names_and_declared_references() {
          f:6: routes[2].name: another route has this name, on line 5 (give each route a name of its own)
          f:6: routes[2].listeners: the list is empty, so the route could not be reached (leave `listeners` out for every HTTP listener, or name one)
          f:7: routes[3].service: there is no service `payments` (declare it under `services`: `payments: {}` is enough, instances registered under that name join it)
-         f:8: routes[4]: expected a mapping with the keys `name`, `listeners`, `match`, `service`, `subset`, `split`, `redirect`, `respond`, `files`, `models`, `mirror`, `mirrors`, `canary`, `policies`, `without`, `allow_encoded_slash`, `internal`, `accel_redirect`, `timeout`, `retries` and `part`, found a single value",
+         f:8: routes[4]: expected a mapping with the keys `name`, `listeners`, `match`, `service`, `subset`, `split`, `redirect`, `respond`, `files`, `models`, `mirror`, `mirrors`, `canary`, `policies`, `without`, `allow_encoded_slash`, `internal`, `accel_redirect`, `follow_redirect`, `timeout`, `retries` and `part`, found a single value",
     );
     check(
         "listeners: {}\nservices: { a: {} }\nroutes: [{ name: r, service: a }, { name: s }]",

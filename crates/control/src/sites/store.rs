@@ -137,7 +137,8 @@ impl ContentStore {
         Ok(())
     }
 
-    pub(super) fn read_manifest(&self, manifest: Content) -> io::Result<Manifest> {
+    /// Reads and parses a stored manifest. Call it on a blocking thread.
+    pub fn read_manifest(&self, manifest: Content) -> io::Result<Manifest> {
         Ok(Manifest::from_json(&self.read(manifest)?)?)
     }
 

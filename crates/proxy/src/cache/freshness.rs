@@ -114,7 +114,14 @@ fn is_storable(status: StatusCode, headers: &HeaderMap, control: &CacheControl) 
     let sets_cookie = headers.contains_key(header::SET_COOKIE) || headers.contains_key("set-cookie2");
     // Services that were written for nginx's cache exclude personal pages with `X-Accel-Expires`.
     let is_private = control.private || headers.get("x-accel-expires").is_some_and(|value| value == "0");
-    !(is_specific_to_request || is_forbidden || is_private || sets_cookie || is_live_stream(headers))
+    // This header is the application's permission for one client, and the other headers describe the download.
+    let grants_download = headers.contains_key("x-accel-redirect");
+    !(grants_download
+        || is_specific_to_request
+        || is_forbidden
+        || is_private
+        || sets_cookie
+        || is_live_stream(headers))
 }
 
 fn is_live_stream(headers: &HeaderMap) -> bool {

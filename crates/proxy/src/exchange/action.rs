@@ -126,7 +126,11 @@ async fn respond_without_service(exchange: &mut Exchange<'_>) -> Result<Reply, P
         Action::Local(action) => {
             let scheme = if is_https(&parts.headers) { "https" } else { "http" };
             let request = ActionRequest { headers: &parts.headers, uri: &request.uri, scheme };
-            action.respond(&request).map(Reply::generated)
+            let response = action.respond(&request)?;
+            if let Some(protection) = exchange.protection.filter(|_| route.matches.follows_own_redirect()) {
+                protection.follow(response.headers())?;
+            }
+            Ok(Reply::generated(response))
         }
         Action::Files(route, _) => Box::pin(exchange.file_request(route).respond()).await.map(Reply::stored),
         Action::Models(route) => Box::pin(models::respond(exchange, route)).await,

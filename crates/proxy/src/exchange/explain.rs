@@ -267,8 +267,13 @@ impl Explanation {
                 let response = action.respond(request)?;
                 let location =
                     header_text(response.headers(), &header::LOCATION).filter(|_| action.is_redirect());
-                let detail =
-                    if action.is_redirect() { "the route redirects" } else { "the route responds itself" };
+                let detail = if route.matches.follows_own_redirect() {
+                    "gogate follows this redirect itself; explain its target next"
+                } else if action.is_redirect() {
+                    "the route redirects"
+                } else {
+                    "the route responds itself"
+                };
                 self.response = Some(OwnResponse { location, ..OwnResponse::new(&response, detail) });
                 return Ok(());
             }

@@ -1,7 +1,8 @@
 //! Passes a request on to another route, without the client noticing.
 //!
-//! That happens if another route protects the file that would be served (`resource_protection`), or if a service names an internal
-//! route (`accel_redirect`). The new route starts again with the head that the client has sent, and applies all of its own policies.
+//! That happens if another route protects the file that would be served (`resource_protection`), if a service names an internal
+//! route (`accel_redirect`), or if the route has `follow_redirect`. The new route starts again with the head that the client has sent,
+//! and applies all of its own policies.
 
 use std::rc::Rc;
 
@@ -28,9 +29,17 @@ const TOO_MANY_REDIRECTS: ProxyError =
 /// Returns whether the request needs [`run`], which copies its head.
 #[inline]
 pub(super) fn may_happen(request: &RoutedRequest<'_>, client: &Client, view: &View) -> bool {
+    // A script's name can be percent-encoded, so the path cannot rule out a request for a fixed script.
+    let may_name_file = || {
+        request.route.files().is_some()
+            || request
+                .route
+                .action
+                .sends_to_any(|service| service.transport.fastcgi.is_some(), &view.table.upstreams)
+    };
     request.route.matches.redirects.is_some()
-        || (request.route.files().is_some()
-            && view.table.routes(client.listener.id).is_some_and(ListenerRoutes::has_protected_routes))
+        || (view.table.routes(client.listener.id).is_some_and(ListenerRoutes::has_protected_routes)
+            && may_name_file())
 }
 
 /// Runs the `stages` for the route of `request`, and then for each route to which the request is redirected.
@@ -66,8 +75,10 @@ pub(super) async fn run<'a>(
         if let Some(whole) = inspected_body.take() {
             exchange.replace_body(whole);
         }
-        let result = stages().run(&mut exchange).await;
-        let found = if let Some(found) = protection.take_redirect() {
+        let page = protection.find_page_of_fixed_script(&view.table.upstreams)?;
+        let result =
+            if page.is_some() { Err(ProxyError::NoRoute) } else { stages().run(&mut exchange).await };
+        let found = if let Some(found) = page.or_else(|| protection.take_redirect()) {
             body = exchange.unread_body.take();
             if let RequestBody::Whole(whole) = &exchange.body {
                 inspected_body = Some(whole.clone());

@@ -1,10 +1,13 @@
 //! Finds the route that protects a file under another name than the client has used, such as `/tools/index.php` for `/tools/`.
 
-use std::cell::RefCell;
+use std::{cell::RefCell, sync::Arc};
 
-use gogate_config::named_parts::DEFAULT_PART;
-use gogate_http::head::path::interpretations_of;
-use http::{Uri, request::Parts};
+use gogate_config::{document::PathPattern, named_parts::DEFAULT_PART};
+use gogate_http::{
+    head::path::{interpretations_of, normalize},
+    worker::error::ProxyError,
+};
+use http::{HeaderMap, Uri, header::LOCATION, request::Parts};
 
 use crate::{
     exchange::{
@@ -18,6 +21,8 @@ use crate::{
         listener_routes::ListenerRoutes,
         route_match::{LookupResult, MatchRequest},
     },
+    shared::Slots,
+    upstream::plan::Upstream,
 };
 
 /// The routes that one request has passed, and the route that it must pass next.
@@ -74,37 +79,128 @@ impl<'a> ResourceProtection<'a> {
         self.passed.len() > 1
     }
 
+    /// Selects the route for the `Location` of the current route's own redirect. Internal routes are out of reach, because the client
+    /// can influence that path.
+    pub(super) fn follow(&self, response: &HeaderMap) -> Result<(), ProxyError> {
+        let (host, mut redirected) = (request_host(&self.head), self.head.clone());
+        let target = response.get(LOCATION).and_then(|location| Uri::try_from(location.as_bytes()).ok());
+        redirected.uri =
+            target.ok_or(ProxyError::InternalRedirect("the target of `redirect` is not a valid path"))?;
+        let found = Target::from_request(&redirected, host.as_ref())?.route(self.routing, self.routes)?;
+        if self.routing.routes[found.index].matches.is_internal() {
+            return Err(ProxyError::NoRoute);
+        }
+        self.redirect.replace(Some(found));
+        Ok(())
+    }
+
     pub(super) fn take_redirect(&self) -> Option<RouteMatch> {
         self.redirect.take()
+    }
+
+    /// Returns the index of the route that the request would reach with another path.
+    fn find_route(&self, path: &str) -> Option<usize> {
+        let host = request_host(&self.head);
+        let request = Target::from_request(&self.head, host.as_ref()).ok()?;
+        match self.routes.index.find(&MatchRequest { path, ..request.route_query(&self.head.method) }) {
+            LookupResult::Route(index) => Some(index),
+            LookupResult::OtherMethods(_) | LookupResult::Nothing => None,
+        }
+    }
+
+    /// Returns whether the route with this index refuses the request, or has a protection that the request has not passed yet.
+    fn adds_protection(&self, index: usize) -> bool {
+        let other = &*self.routing.routes[index];
+        let is_passed = |name| self.passed.iter().any(|(_, protections)| protections.contains(name));
+        let protects = match &other.action {
+            Action::Local(_) => other.is_refusal,
+            _ => {
+                other.matches.is_internal()
+                    || self
+                        .routes
+                        .policies(index)
+                        .is_some_and(|policies| !policies.protections.iter().all(is_passed))
+            }
+        };
+        // If the other route also covers the requested path, the current route is a deliberate exception, such as a public login page.
+        protects
+            && !other.covers_path(self.target.path())
+            && self.passed.iter().all(|(route, _)| route.name != other.name)
     }
 
     /// Returns whether the route with this index, which matches the `name` of this `kind`, must handle the request.
     fn takes_over(&self, index: usize, kind: NameKind, usage: Usage, name: &str) -> bool {
         let other = &*self.routing.routes[index];
         let Some(files) = self.passed.last().and_then(|(route, _)| route.files()) else { return false };
-        if self.passed.iter().any(|(route, _)| route.name == other.name)
-            || (kind == NameKind::Related && other.files().is_none_or(|own| own.source != files.source))
-        {
-            return false;
-        }
-        let is_fallback = usage == Usage::Fallback || fallback_of(files) == Some(name);
-        let is_passed = |name| self.passed.iter().any(|(_, protections)| protections.contains(name));
-        let protects = match &other.action {
-            // A route that blocks the URL of the fallback only hides that URL. Otherwise the site would have no pages at all.
-            Action::Local(_) => other.is_refusal && usage != Usage::ErrorPage && !is_fallback,
-            _ if other.matches.is_internal() => {
-                kind == NameKind::File
-                    && usage != Usage::ErrorPage
-                    && may_enter_internal_route(&files.part, other)
-            }
-            _ => self
-                .routes
-                .policies(index)
-                .is_some_and(|policies| !policies.protections.iter().all(is_passed)),
+        let has_same_files = other.files().is_some_and(|own| own.source == files.source);
+        let means_this_file = match kind {
+            NameKind::File | NameKind::Spelling | NameKind::Stem => true,
+            NameKind::Page => has_same_files || blocks_page(other),
+            NameKind::Related => has_same_files,
         };
-        // If the other route also covers the requested path, the current route is a deliberate exception, such as a public login page.
-        protects && !other.covers_path(self.target.path())
+        let applies = match &other.action {
+            // A route that blocks the URL of the fallback only hides that URL. Otherwise the site would have no pages at all.
+            Action::Local(_) => usage == Usage::Requested && fallback_of(files) != Some(name),
+            _ if other.matches.is_internal() => {
+                kind == NameKind::Stem
+                    || (kind == NameKind::File
+                        && usage != Usage::ErrorPage
+                        && may_enter_internal_route(&files.part, other))
+            }
+            _ => true,
+        };
+        means_this_file && applies && self.adds_protection(index)
     }
+
+    fn redirect_to(&self, index: usize, path: String) -> Option<RouteMatch> {
+        let readings = interpretations_of(&path, true).ok()?;
+        let uri = (path + &self.target.query().map(|query| format!("?{query}")).unwrap_or_default())
+            .parse()
+            .ok()?;
+        Some(RouteMatch { index, uri, readings, ambiguity: None })
+    }
+
+    /// Returns the route that protects `/admin`, if the request is for `/index.php/admin` and the current route reaches a service
+    /// with that `fastcgi.script`. Returns an error if the request cannot be passed to that route.
+    pub(super) fn find_page_of_fixed_script(
+        &self,
+        upstreams: &Slots<Arc<Upstream>>,
+    ) -> Result<Option<RouteMatch>, ProxyError> {
+        let protected_page = || {
+            let (path, (route, _)) = (normalize(self.target.path()).ok()?.text, self.passed.last()?);
+            let (script, page) = path.split_once(".php/")?;
+            let (directory, stem) = script.rsplit_once('/')?;
+            let (name, page) = (format!("/{stem}.php"), format!("{directory}/{page}"));
+            let index = self.find_route(&page).filter(|index| self.adds_protection(*index))?;
+            let other = &*self.routing.routes[index];
+            let runs_script = |service: &Arc<Upstream>| {
+                service
+                    .transport
+                    .fastcgi
+                    .as_ref()
+                    .and_then(|own| own.script.as_ref())
+                    .is_some_and(|script| script.ends_with(&name))
+                    && (blocks_page(other) || other.action.sends_to(service, upstreams))
+            };
+            route.action.sends_to_any(runs_script, upstreams).then_some((
+                index,
+                page,
+                other.matches.is_internal(),
+            ))
+        };
+        match protected_page() {
+            None => Ok(None),
+            Some((index, page, is_internal)) => {
+                self.redirect_to(index, page).filter(|_| !is_internal).map(Some).ok_or(ProxyError::NoRoute)
+            }
+        }
+    }
+}
+
+/// Returns whether a route blocks a page of an application. Regular expressions usually hide kinds of files instead, whose names
+/// are harmless behind a script.
+fn blocks_page(route: &CompiledRoute) -> bool {
+    route.is_refusal && !matches!(route.matches.path, PathPattern::Regex(_))
 }
 
 impl FileGuard for ResourceProtection<'_> {
@@ -116,23 +212,26 @@ impl FileGuard for ResourceProtection<'_> {
                 .filter(|rest| rest.starts_with('/'))
                 .map_or_else(|| name.to_owned(), |rest| [outer, rest].concat())
         };
-        let host = request_host(&self.head);
-        let Ok(request) = Target::from_request(&self.head, host.as_ref()) else { return false };
         let protecting = names.iter(usage).find_map(|(name, kind)| {
-            let path = &client_path(name);
-            match self.routes.index.find(&MatchRequest { path, ..request.route_query(&self.head.method) }) {
-                LookupResult::Route(index) if self.takes_over(index, kind, usage, name) => Some(index),
-                _ => None,
-            }
+            let find = |path: &str, kind| {
+                self.find_route(path).filter(|index| self.takes_over(*index, kind, usage, name))
+            };
+            let beside =
+                find(&client_path(name), kind).map(|index| (index, kind, client_path(&names.canonical)));
+            // The same files may also be mounted without a prefix.
+            beside.or_else(|| {
+                Some((
+                    (outer != inner).then(|| find(name, NameKind::Related))??,
+                    kind,
+                    names.canonical.clone(),
+                ))
+            })
         });
-        let Some(index) = protecting else { return true };
-        let (path, query) =
-            (client_path(&names.canonical), self.target.query().map(|query| format!("?{query}")));
-        if usage != Usage::ErrorPage
-            && let Ok(readings) = interpretations_of(&path, true)
-            && let Ok(uri) = (path + &query.unwrap_or_default()).parse()
-        {
-            self.redirect.replace(Some(RouteMatch { index, uri, readings, ambiguity: None }));
+        let Some((index, kind, path)) = protecting else { return true };
+        // A client must not reach an internal route by appending something to its path.
+        let is_hidden = kind == NameKind::Stem && self.routing.routes[index].matches.is_internal();
+        if usage != Usage::ErrorPage && !is_hidden {
+            self.redirect.replace(self.redirect_to(index, path));
         }
         false
     }

@@ -100,7 +100,9 @@ impl<'a> RoutedRequest<'a> {
         context.is_for_model = route.models().is_some();
         let body_bytes_min = body.and_then(ClientBody::length).unwrap_or(0);
         let own_bytes_max = policies.and_then(|policies| policies.body_bytes_max());
-        let body_bytes_max = own_bytes_max.or(routing.limits.body_bytes);
+        let body_bytes_max = own_bytes_max
+            // The route that receives a followed redirect may allow a larger body.
+            .or(routing.limits.body_bytes.filter(|_| !route.matches.follows_own_redirect()));
         if own_bytes_max.is_none() && body_bytes_max.is_some_and(|bytes_max| body_bytes_min > bytes_max) {
             return Err(ProxyError::BodyTooLarge);
         }

@@ -186,7 +186,7 @@ impl<'a> Exchange<'a> {
         let head = self.protection.map_or(&*self.parts, |protection| &protection.head);
         let prefix = client_target::stripped_prefix(requested.path(), forwarded.path());
         let is_explained = |prefix: &String| match prefix.is_empty() {
-            true => requested.query() == forwarded.query(),
+            true => redirect.is_some() || requested.query() == forwarded.query(),
             false => self.request.policies.is_some_and(|policies| policies.strips_prefix(prefix)),
         };
         Some(Box::new(ClientUrl {

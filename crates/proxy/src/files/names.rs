@@ -38,6 +38,10 @@ pub(crate) enum NameKind {
     File,
     /// Another spelling of the file's name, such as `/report` for `/report.html`.
     Spelling,
+    /// The file's own path, to which the client has appended `PATH_INFO` or the extension of a precompressed copy.
+    Stem,
+    /// The page that the client has named behind the front controller, such as `/admin` for `/index.php/admin`.
+    Page,
     /// A path that may as well belong to another application, such as the directory of an index file.
     Related,
 }
@@ -73,7 +77,8 @@ impl OtherNames {
         let uncompressed = PRECOMPRESSED.iter().find_map(|(_, extension)| canonical.strip_suffix(extension));
         let path = uncompressed.unwrap_or(&canonical);
         let page = path.strip_suffix(".html").filter(|_| settings.pages);
-        others.extend(uncompressed.into_iter().chain(page).map(|name| (name.to_owned(), NameKind::Spelling)));
+        others.extend(uncompressed.map(|name| (name.to_owned(), NameKind::Stem)));
+        others.extend(page.map(|name| (name.to_owned(), NameKind::Spelling)));
         if let Some((directory, name)) = path.rsplit_once('/')
             && settings.index.iter().any(|index| encode(index.as_bytes()) == name)
         {
@@ -85,15 +90,20 @@ impl OtherNames {
 
     /// `script` begins with a slash, and `path_info` is the rest of the request's path as it was encoded.
     pub(super) fn of_script(script: &[u8], path_info: &str, settings: &Files) -> Self {
+        let mut names = Self::of_file(script.strip_prefix(b"/").unwrap_or(script), settings);
         if path_info.is_empty() {
-            return Self::of_file(script.strip_prefix(b"/").unwrap_or(script), settings);
+            return names;
         }
-        let mut others = vec![(encode(script), NameKind::Spelling)];
-        if fallback_of(settings).is_some_and(|own| own.as_bytes() == script) {
-            // Applications serve the page `/admin` at `/index.php/admin` too.
-            others.push((path_info.to_owned(), NameKind::Related));
+        let is_front_controller = fallback_of(settings).is_some_and(|own| own.as_bytes() == script);
+        if is_front_controller || !names.others.is_empty() {
+            // The front controller serves many pages, of which only the start page is its directory.
+            names.others.retain(|_| !is_front_controller);
+            let (directory, _) = names.canonical.rsplit_once('/').unwrap_or_default();
+            names.others.push(([directory, path_info].concat(), NameKind::Page));
         }
-        Self { canonical: encode(script) + path_info, others }
+        names.others.insert(0, (names.canonical.clone(), NameKind::Stem));
+        names.canonical.push_str(path_info);
+        names
     }
 
     pub(crate) fn iter(&self, usage: Usage) -> impl Iterator<Item = (&str, NameKind)> {

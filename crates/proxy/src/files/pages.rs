@@ -46,6 +46,26 @@ fn find_rule(rules: &PageRules, path: &CanonicalPath, file: Option<&Resource>) -
 }
 
 impl FileRequest<'_> {
+    /// Refuses the paths that a published site protects, although its route applies no other rules.
+    pub(super) async fn check_protections_without_pages(
+        &self,
+        site: Option<&Arc<ServedSite>>,
+    ) -> Result<(), ProxyError> {
+        let rules = self.look_up(site, RULES_KEY, true).await?.rules.clone().unwrap_or_default();
+        let resource = self.look_up(site, self.path, true).await?;
+        let fallback = self.fallback().filter(|_| resource.representations.is_empty());
+        // The file `_headers` contains the passwords.
+        let reveals_passwords = !rules.protected.is_empty()
+            && resource.names.iter(Usage::Requested).any(|(name, _)| name == "/_headers");
+        if reveals_passwords
+            || fallback.into_iter().chain([self.path]).any(|path| rules.protected.contains(path))
+            || is_protected(&rules, &resource, Usage::Requested)
+        {
+            return Err(ProxyError::UnsupportedProtection);
+        }
+        Ok(())
+    }
+
     pub(super) async fn respond_as_pages(
         &self,
         site: Option<&Arc<ServedSite>>,

@@ -77,6 +77,9 @@ impl FileRequest<'_> {
         if self.route.settings.pages {
             return Box::pin(self.respond_as_pages(site)).await;
         }
+        if site.is_some_and(|site| site.has_rules()) {
+            Box::pin(self.check_protections_without_pages(site)).await?;
+        }
         match self.respond_with_file(site).await? {
             Some(response) => Ok(response),
             None => self.respond_with_fallback(site).await?.ok_or(ProxyError::NoFile),
@@ -109,7 +112,8 @@ impl FileRequest<'_> {
     pub(super) fn check_protection(&self, resource: &Resource, usage: Usage) -> Result<(), ProxyError> {
         let names = &resource.names;
         let is_permitted = self.guard.is_none_or(|guard| {
-            names.iter(usage).all(|(name, _)| name == self.path) || guard.permits(self.path, names, usage)
+            (self.head.uri.path() == self.path && names.iter(usage).all(|(name, _)| name == self.path))
+                || guard.permits(self.path, names, usage)
         });
         if is_permitted { Ok(()) } else { Err(ProxyError::NoFile) }
     }

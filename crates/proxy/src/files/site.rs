@@ -8,7 +8,10 @@ use std::{
     sync::Arc,
 };
 
-use gogate_site::manifest::{ContentHash, FILES_MAX, Manifest};
+use gogate_site::{
+    manifest::{ContentHash, FILES_MAX, Manifest},
+    rules::{HEADERS_FILE, REDIRECTS_FILE},
+};
 
 use super::tree::{DamagedContent, FileTree, LISTED_NAMES_MAX, TreeEntry, TreeFile, join};
 
@@ -47,6 +50,11 @@ impl ServedSite {
                 self.others.entry(path.as_bytes().into()).or_insert((*hash, version));
             }
         }
+    }
+
+    /// Returns whether the current version has `_redirects` or `_headers`.
+    pub(super) fn has_rules(&self) -> bool {
+        [REDIRECTS_FILE, HEADERS_FILE].iter().any(|file| self.current.contains_key(file.as_bytes()))
     }
 
     /// Iterates over the current paths below `directory`, relative to that directory.

@@ -166,7 +166,7 @@ fn parse_header(line: &str) -> Result<(HeaderName, Option<HeaderValue>), String>
     };
     let name: HeaderName = name.trim().parse().map_err(|_| "the header's name is invalid")?;
     if name == "basic-auth" {
-        return Err("`Basic-Auth` is not supported, so `pages` refuses these paths with 403; replace the line with a route and the policy `basic_auth`".into());
+        return Err("`Basic-Auth` is not supported, so gogate refuses these paths with 403; replace the line with a route and the policy `basic_auth`".into());
     }
     if RESERVED.contains(&name.as_str()) {
         return Err(format!("the gateway sets `{name}` itself"));

@@ -1,7 +1,7 @@
-//! The paths that a site protects with `Basic-Auth`, with `Role` or with a forced 401 or 403.
+//! Finds the paths that a site's `_headers` or `_redirects` protect with `Basic-Auth`, with `Role` or with a forced 401 or 403.
 //!
-//! gogate cannot verify these credentials, so nobody gets these paths. This parser refuses no line: where it is in doubt, it
-//! protects more paths.
+//! gogate cannot verify Netlify's passwords and roles, so it denies these paths to all clients. A malformed rule is not skipped, because
+//! that would publish its paths. The parser then protects at least the paths that the rule may mean.
 
 use gogate_config::saved_text;
 
@@ -64,9 +64,14 @@ impl ProtectedPaths {
         Self(sources.into_iter().filter_map(widest_pattern).collect())
     }
 
+    /// Returns whether the site protects no path.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Returns whether `path`, which may be percent-encoded, is protected.
     pub fn contains(&self, path: &str) -> bool {
-        if self.0.is_empty() {
+        if self.is_empty() {
             return false;
         }
         let path = CanonicalPath::new(&path.to_ascii_lowercase());

@@ -79,11 +79,20 @@ pub(crate) enum Action {
 impl Action {
     /// Returns whether this action currently sends requests to `service`, other than as a language model.
     pub(crate) fn sends_to(&self, service: &Arc<Upstream>, upstreams: &Slots<Arc<Upstream>>) -> bool {
-        let is_service = |target: &ServiceTarget| Arc::ptr_eq(&upstreams[target.upstream], service);
+        self.sends_to_any(|own| Arc::ptr_eq(own, service), upstreams)
+    }
+
+    /// Like [`Self::sends_to`], for any service that `filter` accepts.
+    pub(crate) fn sends_to_any(
+        &self,
+        filter: impl Fn(&Arc<Upstream>) -> bool,
+        upstreams: &Slots<Arc<Upstream>>,
+    ) -> bool {
+        let is_service = |target: &ServiceTarget| filter(&upstreams[target.upstream]);
         match self {
             Self::Send(target) | Self::Files(_, Some(target)) => is_service(target),
             Self::Split(split) => split.branches.iter().filter_map(Branch::service).any(is_service),
-            Self::Canary(split) => split.wanted_services(upstreams).any(|own| Arc::ptr_eq(own, service)),
+            Self::Canary(split) => split.wanted_services(upstreams).any(&filter),
             Self::Local(_) | Self::Files(_, None) | Self::Models(_) => false,
         }
     }
@@ -203,7 +212,7 @@ impl RouteCompiler<'_> {
             listeners: route.listeners.as_slice().into(),
             matches: route.matches.clone(),
             path_automaton: OnceLock::new(),
-            is_refusal: route.refusal().is_some() || route.action == document::Action::Unavailable,
+            is_refusal: route.hides_files(),
             allow_encoded_slash: route.allow_encoded_slash,
             timeout: route.timeout,
             retries: route.retries.clone(),
