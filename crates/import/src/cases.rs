@@ -74,6 +74,8 @@ pub(super) enum Condition {
 pub(super) enum Action {
     Service(String),
     Redirect(RedirectSpec),
+    /// A redirect to this target, which gogate follows itself.
+    InternalRedirect(String),
     Respond(RespondSpec),
     Files(Box<FilesSpec>),
 }
@@ -101,6 +103,8 @@ pub(super) enum PendingStep {
     RunScript(ScriptRules),
     /// The outcome serves files. Its index files or its `fallback` are scripts, which other routes may run.
     FindScripts { fallback: Option<String>, note: Note },
+    /// Like `FindScripts`, but missing files get 404 if `script` cannot be the fallback.
+    FindErrorScript { script: String, note: Note },
     /// A named location redirects internally to `script`. The policy `query` adds the parameters of the redirect.
     RewriteToScript { script: String, query: Option<Policy> },
     /// The path is rewritten, and another location is selected for the result. `nginx::internal_redirects` resolves this step.
@@ -359,7 +363,11 @@ impl RouteOutcome {
     }
 
     pub(super) fn changes_path(&self) -> bool {
-        self.policies.iter().any(|policy| matches!(policy, Policy::Inline { hint, .. } if hint == "path"))
+        self.path_policy().is_some()
+    }
+
+    pub(super) fn path_policy(&self) -> Option<&Policy> {
+        self.policies.iter().find(|policy| matches!(policy, Policy::Inline { hint, .. } if hint == "path"))
     }
 
     /// Returns whether the outcome is a fixed response with an error status.
@@ -420,8 +428,11 @@ impl Match {
                 Constraint::avoids(&outer.path.regex()),
             ])
         });
-        included.map_or(Intersection::Unknown, |(inner, outer)| {
-            inner.intersect(&Self { path: Path::Any, ..outer.clone() })
+        let path = included
+            .map(|(inner, _)| inner.path.clone())
+            .or_else(|| self.path.guess_intersection(&other.path, &mut search));
+        path.map_or(Intersection::Unknown, |path| {
+            Self { path, ..self.clone() }.intersect(&Self { path: Path::Any, ..other.clone() })
         })
     }
 

@@ -32,8 +32,19 @@ pub(super) fn prepend_rewrite_to_routes(
     let mut result = Vec::new();
     let prefix =
         if let PathRewrite::StripPrefix(prefix) = change { Some(prefix.to_ascii_lowercase()) } else { None };
+    let fixed_path = match change {
+        PathRewrite::Replace(ReplacePathSpec { regex: Some(regex), with: Some(path), .. })
+            if regex.starts_with('^') && regex.ends_with('$') =>
+        {
+            // Conditions have been converted to lower case.
+            Some(path).filter(|path| !path.contains(|c: char| c == '$' || c.is_ascii_uppercase()))
+        }
+        _ => None,
+    };
     for CandidateRoute { when, then } in cases {
         let path = match (&prefix, &when.path) {
+            (_, own) if fixed_path.is_some_and(|path| !own.matches_path(path)) => continue,
+            _ if fixed_path.is_some() => Some(Path::Any),
             (_, Path::Any) => Some(Path::Any),
             (Some(prefix), Path::Exact(path)) => Some(Path::Exact(format!("{prefix}{path}"))),
             (Some(prefix), Path::Subtree(path)) => Some(Path::Subtree(format!("{prefix}{path}"))),

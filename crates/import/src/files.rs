@@ -1,6 +1,6 @@
 //! The rules for static files that the translations of nginx and Caddy share.
 
-use gogate_config::spec::PolicySpec;
+use gogate_config::spec::{FilesSpec, PolicySpec};
 
 use super::{
     output::{Note, Translation},
@@ -15,6 +15,18 @@ pub(super) const TRY_FILES_HINT: &str =
 pub(super) const EXPIRES_ADVICE: &str = "Caching: `expires` is not translated for routes that reach an application, because its errors would be cached too.";
 pub(super) const FILES_ADVICE: &str =
     "Files: each `root` must exist on every node. Dot files and links that leave the root are not served.";
+pub(super) const FALLBACK_ADVICE: &str =
+    "Files: an HTML `fallback` replaces only missing pages. A missing script or image gets 404.";
+const PAGES_ADVICE: &str = "Files: `pages` finds /about.html for /about. It also applies a site's 404.html, _redirects and _headers.";
+
+/// Enables `pages` if the arguments of `try_files` append `.html` to the request's path.
+pub(super) fn apply_clean_urls(output: &mut Translation, arguments: &[String], files: &mut FilesSpec) {
+    if arguments.iter().any(|file| matches!(file.as_str(), "$uri.html" | "{path}.html" | "{uri}.html")) {
+        files.pages = Some(true);
+        files.index.iter_mut().for_each(|names| names.retain(|name| is_html_file(name)));
+        output.advice.insert(PAGES_ADVICE);
+    }
+}
 
 /// Returns whether `path` is the literal name of an HTML file. Other index and fallback files may be scripts,
 /// whose source code must not be served.
@@ -87,8 +99,9 @@ pub(super) fn parse_try_files<'a>(
     if arguments.first().and_then(suffix) != Some("") {
         return Err(TRY_FILES_HINT);
     }
-    let others =
-        arguments.iter().skip_while(|argument| matches!(suffix(argument), Some("" | "/" | "/index.html")));
+    let others = arguments
+        .iter()
+        .skip_while(|argument| matches!(suffix(argument), Some("" | "/" | "/index.html" | ".html")));
     let others: Vec<&str> =
         others.filter_map(|other| other.trim_end_matches("$is_args$args").split('?').next()).collect();
     match others[..] {

@@ -2,7 +2,10 @@
 
 use regex_automata::{Anchored, Input, MatchKind, hybrid::dfa::DFA};
 
-use super::values::escape_regex;
+use super::{
+    path_search::{Constraint, PathSearch},
+    values::escape_regex,
+};
 use gogate_config::path_regex;
 
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -59,6 +62,47 @@ impl Path {
             Self::Prefix(prefix) => path.starts_with(prefix.as_str()),
             Self::Regex(regex) => path.starts_with(&path_regex::start(regex)) && run_dfa(regex, path).1,
         }
+    }
+
+    /// Tries the usual forms of the intersection of one pattern for the start of a path and another for its end, and returns the
+    /// first form that `search` proves to be exact.
+    pub(super) fn guess_intersection(&self, other: &Self, search: &mut PathSearch) -> Option<Self> {
+        let (one, other) = (self.regex(), other.regex());
+        let mut guesses = Vec::new();
+        for (start, end) in [(&one, &other), (&other, &one)] {
+            let group = |regex: &str| match regex.strip_prefix("(?i)") {
+                Some(rest) => format!("(?i:{rest})"),
+                None if path_regex::is_grouped(regex) => regex.to_owned(),
+                None => format!("(?:{regex})"),
+            };
+            let start = start.replace("(?:/.*)?", "/.*");
+            let Some(start) = start.strip_suffix(".*") else { continue };
+            guesses.push(group(start) + &group(end));
+            // The last slash of the start may also be the first character that the end looks for.
+            guesses.extend(
+                start
+                    .strip_suffix('/')
+                    .map(|start| group(start) + &group(&end.replacen(".*", "(?:/.*)?", 1))),
+            );
+            // The start may already contain a word that the end looks for before its extension.
+            let flags = if end.starts_with("(?i)") { "(?i)" } else { "" };
+            guesses.extend(
+                end.match_indices(".*")
+                    .skip(1)
+                    .map(|(at, _)| group(start) + &group(&[flags, &end[at..]].concat())),
+            );
+        }
+        let is_exact = |guess: &String| {
+            [&one, &other]
+                .iter()
+                .all(|outer| !search.may_exist(&[Constraint::matches(guess), Constraint::avoids(outer)]))
+                && !search.may_exist(&[
+                    Constraint::matches(&one),
+                    Constraint::matches(&other),
+                    Constraint::avoids(guess),
+                ])
+        };
+        guesses.into_iter().find(is_exact).map(Self::Regex)
     }
 
     pub(super) fn intersect(&self, other: &Self) -> Intersection<Self> {

@@ -7,11 +7,15 @@
 use gogate_config::{path_regex, spec::FilesSpec};
 
 use super::{
-    cases::{Action, CandidateRoute, CandidateRoutes, Match, PendingStep, RouteOutcome, ScriptRules},
+    cases::{
+        Action, CandidateRoute, CandidateRoutes, Match, PendingStep, RouteOutcome, ScriptRules,
+        all_fail_closed,
+    },
     files::{is_php_file, join_policies},
     output::{Note, Translation},
     path_search::{Constraint, PathSearch},
     paths::{Intersection, Path},
+    policies::Policy,
     values::{escape_regex, percent_encode_path},
 };
 
@@ -72,6 +76,10 @@ impl<'a> Site<'a> {
             (Some(PendingStep::RunScript(rules)), Some(files)) => self.complete_scripts(index, files, rules),
             (Some(PendingStep::FindScripts { fallback, note }), Some(files)) => {
                 self.complete_files(index, files, fallback.as_deref(), note)
+            }
+            (Some(PendingStep::FindErrorScript { script, note }), Some(files)) => {
+                let routes = self.complete_files(index, files, Some(script), note);
+                if all_fail_closed(&routes) { self.complete_files(index, files, None, note) } else { routes }
             }
             _ => self.hide_source(index, case.then.clone()),
         }
@@ -165,12 +173,20 @@ impl<'a> Site<'a> {
             let path = format!("{directory}{name}");
             self.find_script(index, &path).is_some_and(|own| can_run(&indexed, &outcome_at(own, &path)))
         };
-        if restricted.as_ref().is_none_or(|paths| paths.iter().any(|path| path.matches_path(&directory)))
+        // The parameters of the fallback are not meant for the start page.
+        let mut start_page = indexed.clone();
+        start_page.policies.retain(|policy| {
+            scripts.is_empty() || !matches!(policy, Policy::Inline { hint, .. } if hint == "query")
+        });
+        if (start_page != indexed
+            || restricted.as_ref().is_none_or(|paths| paths.iter().any(|path| path.matches_path(&directory))))
             && scripts.iter().all(runs)
         {
-            exceptions.push((Path::Exact(directory), indexed.clone()));
+            exceptions.push((Path::Exact(directory), start_page));
         }
         let Some(restricted) = restricted else {
+            let named = self.find_named_directories(index, &index_cases, &scripts, &indexed);
+            exceptions.extend(named.into_iter().map(|path| (Path::Exact(path), indexed.clone())));
             return self.add_exceptions(index, &case.when, plain_outcome, exceptions);
         };
         exceptions.extend(restricted.into_iter().map(|path| (path, plain_outcome.clone())));
@@ -225,6 +241,24 @@ impl<'a> Site<'a> {
                 allowed.iter().any(|(other, name)| self.leads_to_index(index, *other, name, Some(&own)));
         }
         (restricted, is_lossy)
+    }
+
+    /// Returns the directories whose index script a location names, such as `/update/` and `/update` for `^/update/index.php`.
+    fn find_named_directories(
+        &self,
+        index: usize,
+        index_cases: &[(usize, &str)],
+        scripts: &[String],
+        outcome: &RouteOutcome,
+    ) -> Vec<String> {
+        let runs = |path: String| self.find_script(index, &path).is_some_and(|own| can_run(outcome, own));
+        let directories = index_cases.iter().map(|(other, _)| self.own_directory(*other));
+        directories
+            .filter(|directory| {
+                directory != "/" && scripts.iter().all(|name| runs(format!("{directory}{name}")))
+            })
+            .flat_map(|directory| [directory.trim_end_matches('/').to_owned(), directory])
+            .collect()
     }
 
     /// Returns the directory that contains all paths of case `index`, with a final slash.

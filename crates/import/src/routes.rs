@@ -21,7 +21,7 @@ use gogate_config::{
     document::{PathPattern, is_literal_path},
     spec::{
         AcmeSpec, CertificateSpec, DocumentSpec, ExclusionSpec, ListenerSpec, ListenerTlsSpec, Map,
-        MatchSpec, PolicySpec, RouteSpec, ServiceSpec,
+        MatchSpec, PolicySpec, RedirectSpec, RouteSpec, ServiceSpec,
     },
 };
 
@@ -378,6 +378,10 @@ fn route_spec(name: &str, outcome: &RouteOutcome, declared: &mut Map<PolicySpec>
     match outcome.action.clone() {
         Action::Service(service) => route.service = Some(service),
         Action::Redirect(redirect) => route.redirect = Some(redirect),
+        Action::InternalRedirect(to) => {
+            (route.redirect, route.follow_redirect) =
+                (Some(RedirectSpec { to: Some(to), ..Default::default() }), Some(true));
+        }
         Action::Files(files) => route.files = Some(*files),
         Action::Respond(mut respond) => {
             respond.body.take_if(|body| body.is_empty());

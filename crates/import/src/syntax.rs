@@ -90,6 +90,23 @@ impl Directive {
         self.children().iter().filter(move |inner| inner.name == name)
     }
 
+    /// Returns the directives of a block and of all blocks within it.
+    pub(super) fn descendants(block: &[Self]) -> Vec<&Self> {
+        block.iter().flat_map(|one| std::iter::once(one).chain(Self::descendants(one.children()))).collect()
+    }
+
+    /// Returns a directive without a block that the importer has derived from this one, at the same position.
+    pub(super) fn derive(&self, name: &str, arguments: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        let arguments = arguments.into_iter().map(Into::into).collect();
+        Self {
+            name: name.into(),
+            arguments,
+            block: None,
+            position: self.position.clone(),
+            is_marked: Cell::new(true),
+        }
+    }
+
     /// Records that the directive needs no note. The directives in its block need marks of their own.
     pub(super) fn mark(&self) {
         self.is_marked.set(true);

@@ -1,11 +1,16 @@
 //! Translates `file_server`, and the directives `root` and `try_files` that run before it.
 
-use gogate_config::spec::FilesSpec;
+use gogate_config::spec::{FilesSpec, PolicySpec};
 
-use super::php::apply_script_try_files;
+use super::{php::apply_script_try_files, rewrites::parse_template};
 use crate::{
-    cases::{Action, CandidateRoute, CandidateRoutes, RouteOutcome, fail_closed},
-    files::{TRY_FILES_HINT, parse_try_files},
+    cases::{
+        Action, CandidateRoutes, Condition, RouteOutcome, branch_on_condition, fail_closed, for_all_requests,
+    },
+    files::{FALLBACK_ADVICE, TRY_FILES_HINT, apply_clean_urls, parse_try_files},
+    output::Translation,
+    php::regex_path,
+    policies::Policy,
     syntax::Directive,
 };
 
@@ -41,20 +46,53 @@ pub(super) fn apply_root(directive: &Directive, root: &str, mut routes: Candidat
     routes
 }
 
-/// Translates `try_files` if only a file server follows, because any later condition would see the changed path.
-pub(super) fn apply_try_files(directive: &Directive, mut routes: CandidateRoutes) -> CandidateRoutes {
-    let ([CandidateRoute { then: RouteOutcome { action: Action::Files(files), pending: None, .. }, .. }], []) =
-        (&mut routes[..], directive.children())
+/// Translates `try_files` if only refusals and a file server follow, because any later condition would see the changed path.
+pub(super) fn apply_try_files(
+    output: &mut Translation,
+    directive: &Directive,
+    routes: CandidateRoutes,
+) -> CandidateRoutes {
+    translate_try_files(output, directive, routes)
+        .unwrap_or_else(|| fail_closed(directive.note(TRY_FILES_HINT)))
+}
+
+fn translate_try_files(
+    output: &mut Translation,
+    directive: &Directive,
+    mut routes: CandidateRoutes,
+) -> Option<CandidateRoutes> {
+    let mut server =
+        routes.pop().filter(|route| route.then.pending.is_none() && directive.children().is_empty())?.then;
+    let (Action::Files(files), (last, tried)) = (&mut server.action, directive.arguments.split_last()?)
     else {
-        return fail_closed(directive.note(TRY_FILES_HINT));
+        return None;
     };
-    let applied = if files.php.is_some() {
-        apply_script_try_files(&directive.arguments, files)
-    } else {
-        let fallback = parse_try_files(&directive.arguments, &["{path}", "{uri}"]).ok();
-        fallback.map(|fallback| {
-            files.fallback = fallback.map(|path| format!("/{}", path.trim_start_matches('/')));
-        })
-    };
-    applied.map_or_else(|| fail_closed(directive.note(TRY_FILES_HINT)), |()| routes)
+    let (path, query) = last.split_at(last.find('?').unwrap_or(last.len()));
+    let fallback = format!("/{}", path.trim_start_matches('/').to_ascii_lowercase());
+    if !routes.iter().all(|route| route.then.is_rejection() && !route.when.path.matches_path(&fallback)) {
+        return None;
+    }
+    if files.php.is_none() {
+        let fallback = parse_try_files(&directive.arguments, &["{path}", "{uri}"]).ok()?;
+        files.fallback = fallback.map(|path| format!("/{}", path.trim_start_matches('/')));
+        output.advice.extend(fallback.map(|_| FALLBACK_ADVICE));
+        apply_clean_urls(output, &directive.arguments, files);
+        return Some([routes, for_all_requests(server)].concat());
+    }
+    apply_script_try_files(&[tried, &[path.to_owned()]].concat(), files)?;
+    let (rewrite, mut for_missing_files) = (parse_template(query, &[])?, server.clone());
+    if rewrite.query.is_some() {
+        for_missing_files
+            .policies
+            .push(Policy::new("query", PolicySpec { replace_path: Some(rewrite), ..Default::default() }));
+    }
+    // The parameters of the fallback are not meant for the start page or for other scripts.
+    let scripts = Condition::path(regex_path(r".*\.php|/"));
+    Some(
+        [
+            routes,
+            branch_on_condition(&scripts, for_all_requests(server), for_all_requests(for_missing_files)),
+        ]
+        .concat(),
+    )
 }

@@ -121,7 +121,7 @@ fn translate_single_matcher(name: &str, arguments: &[String], line: &Directive) 
             regex.map_or_else(unknown, Condition::path)
         }
         _ if arguments.iter().any(|text| text.contains('{')) => unknown(),
-        ("host", _) => Condition::matches_any_value(arguments, Condition::host_with_single_label_wildcard),
+        ("host", _) => Condition::matches_any_value(arguments, translate_host_pattern),
         ("path", _) => {
             Condition::matches_any_value(arguments, |pattern| translate_path_pattern(pattern, &line.note("")))
         }
@@ -147,6 +147,14 @@ fn translate_single_matcher(name: &str, arguments: &[String], line: &Directive) 
     condition
 }
 
+/// Translates a host in which each `*` stands for one label.
+fn translate_host_pattern(pattern: &str) -> Condition {
+    if !pattern.strip_prefix("*.").unwrap_or(pattern).contains('*') {
+        return Condition::host_with_single_label_wildcard(pattern);
+    }
+    Condition::header_or_query(FieldKind::HostRegex, "", &escape_regex(pattern).replace("\\*", "[^.]+"))
+}
+
 /// Returns the header name in a `{header.NAME}` placeholder.
 pub(super) fn header_name_in_placeholder(placeholder: &str) -> Option<&str> {
     let inner = placeholder.strip_prefix('{')?.strip_suffix('}')?;
@@ -161,7 +169,7 @@ pub(super) fn parse_ip_ranges(ranges: &[String]) -> Option<Vec<String>> {
 /// Translates a Caddy path pattern. `/api` is exact, `/api/*` is a prefix, and a `*` in the middle matches
 /// within one segment.
 pub(super) fn translate_path_pattern(pattern: &str, note: &Note) -> Condition {
-    let pattern = values::percent_encode_path(&pattern.to_ascii_lowercase());
+    let pattern = values::percent_encode_path(&pattern.to_ascii_lowercase().replace("\\.", "."));
     let plain = pattern.trim_matches('*');
     let path = match (pattern.starts_with('*'), pattern.ends_with('*')) {
         // Relative patterns are unsupported, as are patterns that contain `[`, `//`, `?`, `\` or `{`.

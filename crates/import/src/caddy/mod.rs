@@ -9,6 +9,7 @@ mod files;
 mod matchers;
 mod php;
 mod proxy;
+mod rewrites;
 mod steps;
 mod tls;
 

@@ -5,7 +5,8 @@ use super::{
     dropped::DROPPED_PROXY_OPTIONS,
     matchers::header_name_in_placeholder,
     php::{TRANSPORT_OPTIONS, is_fastcgi_transport, run_requested_script, translate_transport},
-    steps::{change_header, parse_rewrite},
+    rewrites::parse_rewrite,
+    steps::change_header,
 };
 use crate::{
     cases::{Action, RouteOutcome},

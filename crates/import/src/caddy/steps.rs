@@ -7,13 +7,14 @@ use super::{
     CaddyTranslator,
     files::{apply_root, apply_try_files, translate_file_server},
     matchers::{MatchedDirective, split_off_matcher},
+    rewrites::{parse_rewrite, parse_template, translate_redirect},
 };
 use crate::{
     cases::{
         CandidateRoutes, Condition, RouteOutcome, all_fail_closed, branch_on_condition, fail_closed,
         for_all_requests, prepend_header_policy, prepend_policy,
     },
-    changes::{PathRewrite, prepend_rewrite_to_routes, replace_path},
+    changes::{PathRewrite, prepend_rewrite_to_routes},
     files::FILES_ADVICE,
     paths::Path,
     policies::{HeaderChanges, Policy, basic_auth_for_realm, body_limit_policy, compression_policy},
@@ -111,6 +112,12 @@ impl<'a> CaddyTranslator<'a> {
         let (directive, arguments) = (step.directive, step.arguments);
         let value = arguments.first().map_or("", String::as_str);
         let changing = directive.note("a later condition or change is on the new path");
+        if list_contains("rewrite try_files", &directive.name)
+            && arguments.iter().any(|word| word.contains("={uri}"))
+        {
+            self.output
+                .add_note(directive.note("in a parameter, {uri} becomes the decoded path without the query"));
+        }
         let policy = match directive.name.as_str() {
             "handle" | "route" | "handle_path" => {
                 let blocks: Vec<_> = blocks.iter().copied().chain([directive.children()]).collect();
@@ -130,6 +137,7 @@ impl<'a> CaddyTranslator<'a> {
                 return for_all_requests(translate_redirect(
                     value,
                     arguments.get(1).map_or("", String::as_str),
+                    blocks,
                 ));
             }
             "abort" | "error" => {
@@ -147,7 +155,7 @@ impl<'a> CaddyTranslator<'a> {
             "root" => return apply_root(directive, value, after),
             // `try_files` needs no translation if every request is rejected afterwards anyway.
             "try_files" if after.iter().all(|case| case.then.is_rejection()) => return after,
-            "try_files" => return apply_try_files(directive, after),
+            "try_files" => return apply_try_files(&mut self.output, directive, after),
             "uri" if value == "strip_prefix" => {
                 let prefix = format!("/{}", arguments.get(1).map_or("", String::as_str).trim_matches('/'));
                 let inside = prepend_rewrite_to_routes(
@@ -161,7 +169,9 @@ impl<'a> CaddyTranslator<'a> {
                     after,
                 );
             }
-            "rewrite" => match parse_rewrite(value) {
+            "rewrite" => match parse_rewrite(value)
+                .or_else(|| parse_template(value, blocks).map(PathRewrite::Replace))
+            {
                 Some(change) => return prepend_rewrite_to_routes(after, &change, &changing),
                 None => None,
             },
@@ -240,20 +250,6 @@ pub(super) fn change_header(edit: &mut HeaderChanges, line: &[String]) -> bool {
         edit.set(bare, value);
     }
     true
-}
-
-/// Translates the target of a `rewrite` into a path change. Returns `None` if it changes the query or has
-/// unsupported placeholders.
-pub(super) fn parse_rewrite(to: &str) -> Option<PathRewrite> {
-    let to = to.strip_suffix("?{query}").unwrap_or(to);
-    let prefix = to.strip_suffix("{uri}").or_else(|| to.strip_suffix("{path}"));
-    let is_plain = to.starts_with('/') && !prefix.unwrap_or(to).contains(['{', '?', '$']);
-    let add = prefix.map(|prefix| PathRewrite::AddPrefix(prefix.trim_end_matches('/').into()));
-    is_plain.then(|| add.unwrap_or_else(|| replace_path("^.*$", to)))
-}
-
-fn translate_redirect(to: &str, status: &str) -> RouteOutcome {
-    RouteOutcome::redirect(to, if status == "permanent" { 301 } else { status.parse().unwrap_or(302) })
 }
 
 /// Translates `respond [BODY] [STATUS]`. The body may also be given in the directive's block.

@@ -3,6 +3,7 @@
 use super::scope::Scope;
 use crate::{
     cases::{Condition, FieldKind},
+    path_search::{Constraint, PathSearch},
     paths::Path,
     syntax::Directive,
     values::{self, whole_path_regex},
@@ -24,8 +25,20 @@ pub(super) fn regex_to_path(regex: &str, ignore_case: bool) -> Option<Path> {
     Some(match path_regex::texts(start.unwrap_or(&whole)).as_deref() {
         Some([text]) if start.is_some() => Path::prefix(text),
         Some([text]) => Path::Exact(text.clone()),
+        _ if start.is_some() && matches_all_paths_with_its_start(&whole) => {
+            Path::prefix(&path_regex::start(&whole))
+        }
         _ => Path::Regex(whole),
     })
+}
+
+/// Recognizes expressions such as `/static/(v1/)?(.*)`, whose groups only capture.
+fn matches_all_paths_with_its_start(regex: &str) -> bool {
+    let start = path_regex::start(regex);
+    start.starts_with('/')
+        && regex.contains(")?")
+        && !PathSearch::default()
+            .may_exist(&[Constraint::matches(&Path::prefix(&start).regex()), Constraint::avoids(regex)])
 }
 
 /// Translates the test of an `if` directive.
@@ -59,6 +72,9 @@ pub(super) fn translate_comparison(
         let holds = if operator == "=" { known == value } else { regex.ok()?.is_match(&known) };
         return Some(Condition::constant(holds));
     }
+    if let Some(header) = name.strip_prefix("request_method:").filter(|_| operator != "=") {
+        return translate_method_and_header(scope, header, operator, value);
+    }
     match (name, operator) {
         ("host" | "http_host", "=") => Some(Condition::host(value)),
         ("host" | "http_host", _) => {
@@ -86,6 +102,25 @@ pub(super) fn translate_comparison(
         (_, "~" | "~*") => header_regex(name.strip_prefix("http_")?, value, operator == "~*"),
         _ => None,
     }
+}
+
+/// Translates an expression for a value such as `$request_method:$http_accept`, with which a `map` tests two variables at once.
+fn translate_method_and_header(
+    scope: &Scope<'_>,
+    header: &str,
+    operator: &str,
+    regex: &str,
+) -> Option<Condition> {
+    let regex = regex.strip_prefix('^').filter(|regex| path_regex::is_grouped(regex))?.replace("(?:", "(");
+    let (methods, value) = regex.split_once(':')?;
+    let methods = match methods.strip_prefix("(?!").and_then(|rest| rest.strip_suffix(").*")) {
+        Some(excluded) => translate_comparison(scope, "$request_method", "!~", excluded)?,
+        None => translate_comparison(scope, "$request_method", "~", methods)?,
+    };
+    if value.is_empty() {
+        return Some(methods);
+    }
+    Some(Condition::All(vec![methods, translate_comparison(scope, header, operator, &format!("^{value}"))?]))
 }
 
 /// Returns `None` if the expression matches an empty value, by which nginx also means a missing header.

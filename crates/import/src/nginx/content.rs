@@ -4,6 +4,7 @@ use super::{
     NginxTranslator,
     conditions::location_path,
     headers::{active_auth_request, find_copied_header, is_redundant_header},
+    rewrite_targets::parse_location_target,
     scope::Scope,
 };
 use crate::{
@@ -22,8 +23,8 @@ use crate::{
 use gogate_config::{
     masked_network,
     spec::{
-        BasicAuthSpec, BudgetSpec, Credential, EndpointSpec, PolicySpec, PoolSpec, ServiceSpec,
-        ServiceTlsSpec, Shorthand, Size, TimeoutsSpec,
+        BasicAuthSpec, BudgetSpec, Credential, EndpointSpec, PolicySpec, PoolSpec, ReplacePathSpec,
+        ServiceSpec, ServiceTlsSpec, Shorthand, Size, TimeoutsSpec,
     },
 };
 
@@ -46,7 +47,13 @@ impl<'a> NginxTranslator<'a> {
         // Strip a trailing variable such as `$request_uri` from the target, because gogate forwards the
         // request's path anyway.
         let own = ["$request_uri", "$uri$is_args$args", "$uri"].iter().find_map(|own| text.strip_suffix(own));
-        let Some(target) = scope.expand_variables(own.unwrap_or(text)) else {
+        let fixed = scope
+            .expand_variables(own.unwrap_or(text))
+            .filter(|target| !(target.contains('?') && text.contains('$')));
+        let Some((target, rewrite)) = fixed
+            .map(|target| (target, scope.rewrite.clone()))
+            .or_else(|| split_variable_uri(location, scope, text))
+        else {
             return pass.fail_closed("a route leads to a service that is known beforehand");
         };
         let (scheme, authority, uri) = split_proxy_target(&target);
@@ -69,8 +76,8 @@ impl<'a> NginxTranslator<'a> {
             .extend(scope.directive_value("expires").filter(|time| *time != "off").map(|_| EXPIRES_ADVICE));
         policies.extend(self.response_policies(scope, "proxy_hide_header"));
         let uri = crate::values::percent_encode_path(uri);
-        let changes = match (&scope.rewrite, own) {
-            (Some(rewrite), _) => vec![PathRewrite::Replace(rewrite.clone())],
+        let changes = match (rewrite, own) {
+            (Some(rewrite), _) => vec![PathRewrite::Replace(rewrite)],
             (None, Some(_)) if uri.len() > 1 => {
                 vec![PathRewrite::AddPrefix(uri.trim_end_matches('/').into())]
             }
@@ -252,6 +259,23 @@ impl<'a> NginxTranslator<'a> {
         edit.remove.extend(hidden);
         edit.response_policy()
     }
+}
+
+/// Splits a target such as `http://app/users/$1?$args` into its fixed origin and the rewrite that builds its path and query.
+fn split_variable_uri(
+    location: &Directive,
+    scope: &Scope<'_>,
+    target: &str,
+) -> Option<(String, Option<ReplacePathSpec>)> {
+    let target = scope.expand_known_variables(target);
+    let (scheme, authority, uri) = split_proxy_target(&target);
+    // A regular expression in `if` or `rewrite` replaces the captures of the location.
+    let replaces_captures =
+        |one: &Directive| one.name == "rewrite" || (one.name == "if" && one.argument(1).contains('~'));
+    if authority.contains(['$', '?']) || location.children().iter().any(replaces_captures) {
+        return None;
+    }
+    Some((format!("{scheme}://{authority}"), Some(parse_location_target(location, uri)?)))
 }
 
 /// Like [`split_url`], but also splits `http://unix:/path:/uri`, whose authority is `unix:/path`.

@@ -1,6 +1,6 @@
 //! Translates a `try_files` whose last argument is a script, such as `/index.php`, or a named location, such as `@app`.
 
-use gogate_config::spec::{PolicySpec, ReplacePathSpec};
+use gogate_config::spec::{PolicySpec, ReplacePathSpec, RespondSpec};
 
 use super::{NginxTranslator, scope::Scope};
 use crate::{
@@ -39,8 +39,10 @@ impl ScriptTarget {
 pub(super) fn parse_script_target(text: &str) -> Option<ScriptTarget> {
     let text = text.replace("$query_string", "$args").replace("$is_args$args", "");
     let (path, query) = text.split_once('?').unwrap_or((&text, ""));
-    let script =
-        ["$request_uri", "$uri", "$uri&$args"].iter().find_map(|own| path.strip_suffix(own)).unwrap_or(path);
+    let script = ["/$request_uri", "$request_uri", "/$uri", "$uri", "$uri&$args", "/$1", "$1"]
+        .iter()
+        .find_map(|own| path.strip_suffix(own))
+        .unwrap_or(path);
     let own: Vec<&str> = query.split('&').filter(|pair| !matches!(*pair, "" | "$args")).collect();
     let query = substitute_variables(&own.join("&"), &mut |name| match name {
         "uri" => Some("${0}".to_owned()),
@@ -61,6 +63,10 @@ pub(super) fn translate_rewrite_to_script(rewrite: &Directive) -> Option<RouteOu
         pending,
         ..rewrite.fail_closed("only the fallback of `try_files` can lead to a script")
     })
+}
+
+fn is_body_limit(policy: &Policy) -> bool {
+    matches!(policy, Policy::Inline { spec, .. } if spec.body_limit.is_some())
 }
 
 impl<'a> NginxTranslator<'a> {
@@ -84,14 +90,25 @@ impl<'a> NginxTranslator<'a> {
         if files.is_some() && try_files.has_argument("$uri.html") {
             self.output.add_note(try_files.note("the application receives the requests for `$uri.html`"));
         }
+        if files.is_some() && !scope.subdirectory.is_empty() {
+            let hint = format!(
+                "create the directory {} below the root, because a missing `files.root` causes 503",
+                scope.subdirectory
+            );
+            self.output.add_note(try_files.note(&hint));
+        }
         let mut cases = Vec::new();
-        for case in named {
+        for mut case in named {
             if let Some(then) =
                 files.as_ref().and_then(|files| self.add_fallback(files, &case.then, try_files))
             {
                 cases.push(CandidateRoute { when: case.when, then });
             } else {
-                self.output.advice.insert(NO_FILES_ADVICE);
+                self.output.advice.extend((!tried.is_empty()).then_some(NO_FILES_ADVICE));
+                // nginx checks the length of a body before it enters the named location.
+                if access.iter().any(is_body_limit) {
+                    case.then.policies.retain(|policy| !is_body_limit(policy));
+                }
                 cases.extend(
                     access.iter().rev().fold(vec![case], |cases, policy| prepend_policy(policy, cases)),
                 );
@@ -109,8 +126,9 @@ impl<'a> NginxTranslator<'a> {
     ) -> Option<RouteOutcome> {
         let (mut outcome, note) = (files.clone(), try_files.note(""));
         match (&mut outcome.action, &fallback.action, fallback.pending.as_deref()) {
+            (_, Action::Respond(RespondSpec { status: Some(404), .. }), _) => {}
             // A path policy would apply to the files and to the application alike.
-            _ if files.changes_path() || fallback.changes_path() => return None,
+            _ if files.path_policy() != fallback.path_policy() => return None,
             (_, _, Some(PendingStep::RewriteToScript { script, query })) => {
                 outcome.policies.extend(query.clone());
                 outcome.pending =

@@ -8,6 +8,7 @@ use super::{
     content::{timeouts_for_read_timeout, upstream_service},
     fallbacks::{REQUEST_FILES, parse_script_target},
     files::find_root,
+    rewrite_targets::{has_captures, parse_rewrite_target},
     scope::Scope,
 };
 use crate::{
@@ -103,6 +104,11 @@ impl<'a> NginxTranslator<'a> {
         let action = if let ScriptSource::Below(directory) = source {
             let root = root.unwrap_or_else(|| directory.clone());
             fastcgi.remote_root = (directory != root.trim_end_matches('/')).then_some(directory);
+            if let Some(try_files) =
+                try_files.filter(|own| own.arguments.iter().any(|file| file.starts_with('@')))
+            {
+                self.output.add_note(try_files.note("a missing script gets 404"));
+            }
             let fallback = try_files.map(script_fallback).transpose()?.flatten();
             let php = Some(self.declare_fastcgi_service(&scope, pass, fastcgi)?);
             let files = FilesSpec {
@@ -135,6 +141,7 @@ impl<'a> NginxTranslator<'a> {
         own_steps().filter(|one| is_script_rule(one)).for_each(Directive::mark_with_block);
         let policies = policies
             .into_iter()
+            .chain(scope.directives_named("fastcgi_param").into_iter().rev().find_map(query_policy))
             .chain(headers.request_policy())
             .chain(self.response_policies(&scope, "fastcgi_hide_header"))
             .collect();
@@ -179,6 +186,7 @@ impl<'a> NginxTranslator<'a> {
             let is_built_in =
                 BUILT_IN_PARAMS.iter().any(|(known, values)| *known == name && list_contains(values, value));
             if is_built_in
+                || query_policy(param).is_some()
                 || matches!(name, "SCRIPT_FILENAME" | "HTTP_PROXY")
                 || name == "REMOTE_USER" && !has_login
             {
@@ -208,6 +216,15 @@ impl<'a> NginxTranslator<'a> {
         }
         Ok(params)
     }
+}
+
+/// Translates a parameter such as `QUERY_STRING page=$uri&$args`. Returns `None` for any other parameter.
+fn query_policy(param: &Directive) -> Option<Policy> {
+    let query = Some(param.argument(1)).filter(|value| {
+        param.argument(0) == "QUERY_STRING" && value.contains("$uri") && !has_captures(value)
+    })?;
+    let replace_path = Some(parse_rewrite_target("^", &format!("$uri?{query}"), false)?);
+    Some(Policy::new("query", PolicySpec { replace_path, ..Default::default() }))
 }
 
 /// Returns whether `step` is an `if` or a `rewrite` that is translated together with `fastcgi_pass`.
@@ -271,7 +288,7 @@ fn script_fallback(try_files: &Directive) -> Result<Option<String>, Note> {
     let others: Vec<&str> = try_files.arguments.iter().skip_while(is_own).map(String::as_str).collect();
     let fallback = match others[..] {
         _ if others.len() == try_files.arguments.len() => None,
-        ["=404"] => return Ok(None),
+        [last] if last == "=404" || last.starts_with('@') => return Ok(None),
         [script] | [script, "=404"] => parse_script_target(script).filter(|target| target.query.is_none()),
         _ => None,
     };

@@ -1,16 +1,20 @@
 //! Translates `root`, `alias`, `index`, `autoindex` and `try_files`.
 
-use gogate_config::spec::FilesSpec;
+use gogate_config::spec::{FilesSpec, PolicySpec};
 
 use super::{
     NginxTranslator,
     fallbacks::{REQUEST_FILES, parse_script_target},
+    file_tests::target_for_all_paths,
     scope::Scope,
 };
 use crate::{
     cases::{Action, PendingStep, RouteOutcome},
     changes::{PathRewrite, prepend_rewrite_to_outcome, replace_path},
-    files::{FILES_ADVICE, TRY_FILES_HINT, is_html_file, is_php_file, parse_try_files},
+    files::{
+        FALLBACK_ADVICE, FILES_ADVICE, TRY_FILES_HINT, apply_clean_urls, is_html_file, is_php_file,
+        parse_try_files,
+    },
     output::Note,
     policies::Policy,
     syntax::Directive,
@@ -26,6 +30,8 @@ const PATH_INFO_ADVICE: &str =
     "PHP: the fallback of `try_files` gets the requested path in REQUEST_URI, but not in PATH_INFO.";
 const QUERY_ADVICE: &str =
     "PHP: index scripts also get the parameters that `try_files` adds for its fallback.";
+const PAGE_CACHING_HINT: &str =
+    "Cache-Control is left out, because the fallback page would get it too; set it on a route for the assets";
 const INDEX_HINT: &str = "an index file is HTML, or a PHP script that a `fastcgi_pass` runs";
 
 impl<'a> NginxTranslator<'a> {
@@ -88,10 +94,30 @@ impl<'a> NginxTranslator<'a> {
             self.note_headers_of_fallback(path, location, scope);
         }
         let mut index = index_names(scope, self.uses_fastcgi)?;
+        if try_files.has_argument("$uri.html") && index.iter().flatten().any(|name| is_php_file(name)) {
+            self.output.add_note(try_files.note("a route with `pages` runs no index scripts"));
+        }
         if !try_files.has_argument("$uri/") {
             index.iter_mut().for_each(|names| names.retain(|name| !is_php_file(name)));
         }
-        self.files_outcome(location, scope, fallback, index, policies)
+        let has_page_headers = fallback.is_some()
+            && try_files
+                .arguments
+                .last()
+                .is_some_and(|page| locations_of_fallback(page, location, scope).next().is_some());
+        let mut outcome = self.files_outcome(location, scope, fallback, index, policies)?;
+        if has_page_headers
+            && outcome.policies.iter_mut().map(remove_cache_control).filter(|was_set| *was_set).count() > 0
+        {
+            outcome.policies.retain(
+                |policy| !matches!(policy, Policy::Inline { spec, .. } if **spec == PolicySpec::default()),
+            );
+            self.output.add_note(try_files.note(PAGE_CACHING_HINT));
+        }
+        if let Action::Files(files) = &mut outcome.action {
+            apply_clean_urls(&mut self.output, &try_files.arguments, files);
+        }
+        Ok(outcome)
     }
 
     /// Translates the files that `try_files` looks for before it passes the request to an application.
@@ -108,6 +134,36 @@ impl<'a> NginxTranslator<'a> {
             try_files.has_argument("$uri/index.html").then(|| "index.html".into()).into_iter().collect()
         };
         self.files_outcome(location, scope, None, Some(index), policies)
+    }
+
+    /// Translates a `try_files` whose `named` location rewrites all paths to one page. Returns `None` for other named locations.
+    pub(super) fn translate_page_fallback(
+        &mut self,
+        location: &Directive,
+        scope: &Scope<'a>,
+        [try_files, named]: [&Directive; 2],
+        policies: &[Policy],
+    ) -> Option<RouteOutcome> {
+        let ([rewrite], (_, tried)) = (named.children(), try_files.arguments.split_last()?) else {
+            return None;
+        };
+        let target =
+            scope.expand_variables(&target_for_all_paths(rewrite).filter(|_| rewrite.name == "rewrite")?)?;
+        let index = scope.directive_value("index").unwrap_or("index.html");
+        let page = Some(if target == "/" { target + index } else { target })
+            .filter(|page| page.starts_with('/') && is_html_file(page))?;
+        let equivalent = try_files.derive("try_files", tried.iter().chain([&page]));
+        let has_own_root =
+            scope.blocks.iter().skip(2).copied().flatten().any(|one| list_contains("root alias", &one.name));
+        let outcome = match rewrite.argument(2) {
+            _ if !scope.subdirectory.is_empty() || try_files.has_argument("$uri.html") => return None,
+            "break" if !has_own_root && parse_try_files(&equivalent.arguments, &["$uri"]).is_ok() => {
+                self.files_outcome(location, scope, Some(page), None, policies.to_vec())
+            }
+            "" | "last" => self.translate_files(location, scope, Some(&equivalent), policies.to_vec()),
+            _ => return None,
+        };
+        outcome.ok().inspect(|_| named.mark_with_block())
     }
 
     fn files_outcome(
@@ -129,6 +185,7 @@ impl<'a> NginxTranslator<'a> {
         if let Some(other) = find_protected_index(pages.as_deref(), location, scope).filter(|_| has_pages) {
             return Err(other.note(PROTECTED_INDEX_HINT));
         }
+        self.output.advice.extend(fallback.as_ref().map(|_| FALLBACK_ADVICE));
         let pending = (pages != index)
             .then(|| PendingStep::FindScripts { fallback: None, note: location_note(location, "") }.into());
         let files =
@@ -138,6 +195,20 @@ impl<'a> NginxTranslator<'a> {
         let outcome = RouteOutcome { policies, pending, ..RouteOutcome::new(Action::Files(Box::new(files))) };
         rewrite.iter().try_fold(outcome, prepend_rewrite_to_outcome).ok_or_else(no_root)
     }
+}
+
+/// Removes `Cache-Control` from the headers that a policy sets, and returns whether it was among them.
+fn remove_cache_control(policy: &mut Policy) -> bool {
+    let Policy::Inline { hint, spec } = &*policy else { return false };
+    let Some(mut edit) = spec.response_headers.clone() else { return false };
+    for headers in [&mut edit.set, &mut edit.add] {
+        headers.retain(|name, _| !name.eq_ignore_ascii_case("cache-control"));
+    }
+    let was_set = Some(&edit) != spec.response_headers.as_ref();
+    let response_headers =
+        Some(edit).filter(|edit| !(edit.set.is_empty() && edit.add.is_empty() && edit.remove.is_empty()));
+    *policy = Policy::new(hint, PolicySpec { response_headers, ..Default::default() });
+    was_set
 }
 
 /// Returns a note that quotes a location without its block.
@@ -159,6 +230,11 @@ pub(super) fn find_root(location: &Directive, scope: &Scope<'_>) -> Option<(Stri
     }
     let root = scope.expand_variables(directive.argument(0)).filter(|root| root.starts_with('/'))?;
     if directive.name == "root" {
+        let root = if scope.subdirectory.is_empty() {
+            root
+        } else {
+            [root.trim_end_matches('/'), &scope.subdirectory].concat()
+        };
         return Some((root, scope.rewrite.clone().map(PathRewrite::Replace)));
     }
     // An inherited alias replaces the prefix of an enclosing location, which is not known here.
@@ -181,7 +257,8 @@ pub(super) fn find_root(location: &Directive, scope: &Scope<'_>) -> Option<(Stri
 /// Splits an alias with captures, such as `/srv/images/$1`, into its fixed directory and a rewrite for the rest.
 fn split_regex_alias(location: &Directive, scope: &Scope<'_>) -> Option<(String, Option<PathRewrite>)> {
     let alias = location.children_named("alias").next().filter(|_| scope.rewrite.is_none())?.argument(0);
-    let (directory, rest) = alias.split_at(alias.split_once('$')?.0.rfind('/')?);
+    let alias = scope.expand_known_variables(alias);
+    let (directory, rest) = alias.split_at(alias.split('$').next()?.rfind('/')?);
     let flags = if location.argument(0) == "~*" { "(?i)" } else { "" };
     let regex = format!("{flags}{}", rewrite_regex(location.argument(1))?);
     let rewrite = replace_path(&regex, &convert_rewrite_target(rest)?);
@@ -195,6 +272,8 @@ fn index_names(scope: &Scope<'_>, allows_scripts: bool) -> Result<Option<Vec<Str
         // A last entry such as `/index.php$request_uri` is for directories without an index file, which get the fallback.
         let own =
             directive.arguments.iter().filter(|name| !allows_scripts || parse_script_target(name).is_none());
+        // A name without an extension comes from the next line, after a missing semicolon.
+        let own = own.filter(|name| name.contains(['.', '$']) || *name == directive.argument(0));
         if !own.clone().all(|name| is_html_file(name) || allows_scripts && is_php_file(name)) {
             return Err(directive.note(INDEX_HINT));
         }

@@ -1,39 +1,37 @@
 //! Follows a request through an nginx server: selects the `location`, and evaluates `if`, `return`,
 //! `rewrite`, `set` and `map`.
 
+use std::collections::BTreeSet;
+
 use super::{
     NginxTranslator,
     conditions::{self, location_path, regex_to_path, translate_comparison},
     directives::{ACCESS_RULES, NOTE_ONLY_DIRECTIVES, is_harmless, is_ignorable},
-    fallbacks::translate_rewrite_to_script,
     fastcgi::is_script_rule,
-    internal_redirects::make_internal,
-    look_around::location_condition,
-    scope::Scope,
+    file_tests::simplify_try_files,
+    internal_redirects::{make_internal, redirect_to_error_script},
+    look_around::{LOOK_AROUND_HINT, location_condition},
+    request_uri,
+    rewrite_targets::parse_location_target,
+    rewrites::{REDIRECT_HINT, pending_rewrite, translate_redirect_with_captures},
+    scope::{NextPhase, Scope},
 };
 use crate::{
     cases::{
         CandidateRoute, CandidateRoutes, Condition, PendingStep, RouteOutcome, all_fail_closed,
         branch_on_condition, fail_closed, for_all_requests,
     },
+    files::is_html_file,
     output::Note,
     paths::Path,
-    policies::Policy,
     syntax::Directive,
-    values::{convert_rewrite_target, list_contains, rewrite_regex, substitute_variables},
+    values::{list_contains, substitute_variables},
 };
-use gogate_config::spec::{PolicySpec, ReplacePathSpec};
 
 /// The maximum number of directives evaluated per server, because nested conditions multiply the work.
 const EVALUATED_DIRECTIVES_MAX: usize = 5000;
 const DIRECTIVES_PER_BLOCK_MAX: usize = 1000;
 const TOO_COMPLEX_HINT: &str = "there are too many conditions";
-const LOOK_AROUND_HINT: &str = "gogate's expressions have no look-around";
-const REDIRECT_HINT: &str = "`redirect.to` has {scheme}, {host}, {path}, {query} and {uri}";
-
-/// A callback that translates the rest of nginx's request processing, after directives such as `rewrite`,
-/// `set` and `if` have run.
-type NextPhase<'a, 't> = dyn Fn(&mut NginxTranslator<'a>, &Scope<'a>) -> CandidateRoutes + 't;
 
 type DirectiveRef<'a> = &'a Directive;
 
@@ -115,10 +113,14 @@ impl<'a> NginxTranslator<'a> {
         // inherit `internal`, so a location that has any gets 404 as a whole.
         let runs_scripts = location.children_named("fastcgi_pass").next().is_some();
         let is_internal = location.consume_children("internal").next().is_some();
+        let is_clean_url_target = || {
+            is_html_file(location.argument(1))
+                && Directive::descendants(scope.blocks[1]).iter().any(|one| one.has_argument("$uri.html"))
+        };
         // Other internal locations are error pages, or belong to `auth_request`.
         let sends_downloads = is_internal
             && !runs_scripts
-            && location.argument(0) != "="
+            && (location.argument(0) != "=" || is_clean_url_target())
             && (location.argument(0).starts_with('~')
                 || location_path(location).ends_with('/')
                 || location.children_named("proxy_pass").next().is_none());
@@ -150,6 +152,9 @@ impl<'a> NginxTranslator<'a> {
                 .iter_mut()
                 .filter(|case| is_hidden(&case.then))
                 .for_each(|case| case.then = RouteOutcome::status(404));
+            for case in &mut cases {
+                redirect_to_error_script(&mut case.then, scope);
+            }
             cases
         })
     }
@@ -205,25 +210,15 @@ impl<'a> NginxTranslator<'a> {
         then: &NextPhase<'a, '_>,
     ) -> Option<(Condition, CandidateRoutes)> {
         if step.name == "rewrite" {
-            let path = regex_to_path(step.argument(0), false)?;
-            // Without the flag `last`, later directives would see the new path.
-            let is_last = step.argument(2) == "last" || step.argument(2).is_empty() && rest.is_empty();
-            let script =
-                (scope.is_named && self.uses_fastcgi && is_last).then(|| translate_rewrite_to_script(step));
-            let cases = script
-                .flatten()
-                .map_or_else(|| self.translate_rewrite(step, is_last, scope, then), for_all_requests);
-            if !all_fail_closed(&cases) {
-                step.mark();
-            }
-            return Some((Condition::path(path), cases));
+            return self.translate_rewrite(step, rest, scope, then);
         }
         if let Some((path, mut redirect)) = translate_redirect_with_captures(step, scope) {
             step.mark_with_block();
             redirect.policies.extend(self.response_header_policy(scope, "proxy_hide_header"));
             return Some((Condition::path(path), for_all_requests(redirect)));
         }
-        let mut condition = conditions::translate_if_condition(step, scope);
+        let mut condition = request_uri::translate_test(&mut self.output, step)
+            .unwrap_or_else(|| conditions::translate_if_condition(step, scope));
         // If the block only rewrites, an unsupported test concerns only the paths that are rewritten.
         let rewritten = |one: &Directive| {
             regex_to_path(one.argument(0), false).filter(|_| one.name == "rewrite").map(Condition::path)
@@ -319,44 +314,17 @@ impl<'a> NginxTranslator<'a> {
         outcome
     }
 
-    fn translate_rewrite(
-        &mut self,
-        directive: &'a Directive,
-        is_last: bool,
-        scope: &Scope<'a>,
-        then: &NextPhase<'a, '_>,
-    ) -> CandidateRoutes {
-        let (regex, target, flag) = (directive.argument(0), directive.argument(1), directive.argument(2));
-        let is_url = ["http://", "https://", "$scheme"].iter().any(|start| target.starts_with(start));
-        if is_url || matches!(flag, "redirect" | "permanent") {
-            let redirect = translate_redirecting_rewrite(
-                regex,
-                target,
-                if flag == "permanent" { 301 } else { 302 },
-                scope,
-            );
-            return for_all_requests(redirect.unwrap_or_else(|| directive.fail_closed(REDIRECT_HINT)));
-        }
-        match translate_internal_rewrite(regex, target) {
-            Some(rewrite) if flag == "break" && scope.outer > 1 && scope.rewrite.is_none() => {
-                then(self, &Scope { rewrite: Some(rewrite), ..scope.clone() })
-            }
-            Some(rewrite) if is_last && !scope.is_named && scope.rewrite.is_none() => {
-                directive.mark();
-                let unresolved = directive.fail_closed("no other route is selected after a path has changed, unless all new paths lead to the same files");
-                for_all_requests(RouteOutcome {
-                    pending: Some(PendingStep::Rewrite(rewrite).into()),
-                    ..unresolved
-                })
-            }
-            _ => fail_closed(directive.note("no other route is selected after a path has changed")),
-        }
-    }
-
     /// Evaluates the access and content phases of a location, for requests that no rewrite directive has
     /// answered.
     fn evaluate_access_and_content(&mut self, location: &'a Directive, scope: &Scope<'a>) -> CandidateRoutes {
         let mut cases = self.translate_content(location, scope);
+        if let Some(limit) = location.consume_children("limit_except").next() {
+            let head =
+                limit.arguments.iter().any(|method| method.eq_ignore_ascii_case("GET")).then_some("HEAD");
+            let exempt: BTreeSet<_> = limit.arguments.iter().map(String::as_str).chain(head).collect();
+            let others = self.translate_content(location, &scope.enter(limit.children()));
+            cases = branch_on_condition(&Condition::methods(exempt), cases, others);
+        }
         if !all_fail_closed(&cases) {
             scope.mark_settings();
         }
@@ -368,7 +336,9 @@ impl<'a> NginxTranslator<'a> {
 
     fn translate_content(&mut self, location: &'a Directive, scope: &Scope<'a>) -> CandidateRoutes {
         for directive in scope.blocks.iter().copied().flatten() {
-            if is_harmless(&directive.name) || is_ignorable(directive) {
+            let is_own_limit =
+                location.children_named("limit_except").any(|own| std::ptr::eq(own, directive));
+            if is_harmless(&directive.name) || is_ignorable(directive) || is_own_limit {
             } else if list_contains(NOTE_ONLY_DIRECTIVES, &directive.name) {
                 self.output.add_note(directive.note(""));
             } else {
@@ -392,16 +362,33 @@ impl<'a> NginxTranslator<'a> {
         };
         // `try_files` is not inherited.
         let files = scope.blocks.last().and_then(|own| own.iter().find(|one| one.name == "try_files"));
+        let simplified = files.map(|files| simplify_try_files(&mut self.output, files, location, scope));
+        let (files, files_scope) =
+            simplified.as_ref().map_or((None, scope), |(files, scope)| (Some(files), scope));
         let last = files.and_then(|files| files.arguments.last()).map_or("", String::as_str);
         let is_it = |other: &&Directive| other.name == "location" && other.argument(0) == last;
-        let named = scope.blocks.iter().copied().flatten().find(is_it).filter(|_| last.starts_with('@'));
+        let named =
+            scope.blocks.iter().rev().copied().flatten().find(is_it).filter(|_| last.starts_with('@'));
         if let Some((named, files)) = named.zip(files).filter(|_| !scope.is_named) {
+            if let Some(outcome) =
+                self.translate_page_fallback(location, files_scope, [files, named], &policies)
+            {
+                return for_all_requests(outcome);
+            }
             // A named location inherits only from the `http` and `server` blocks.
             let server = Scope { blocks: scope.blocks[..2].to_vec(), is_named: true, ..scope.clone() };
             let cases = self.translate_location(named, &server, &RegexLocations::new());
-            return self.translate_named_fallback(location, scope, files, &policies, cases);
+            return self.translate_named_fallback(location, files_scope, files, &policies, cases);
         }
-        self.translate_files(location, scope, files, policies).map_or_else(fail_closed, for_all_requests)
+        if let Some(files) = files
+            .filter(|files| files.arguments.len() == 1 && last.starts_with('/') && scope.rewrite.is_none())
+            && let Some(rewrite) = parse_location_target(location, last)
+        {
+            scope.mark_settings();
+            return for_all_requests(RouteOutcome { policies, ..pending_rewrite(files, rewrite) });
+        }
+        self.translate_files(location, files_scope, files, policies)
+            .map_or_else(fail_closed, for_all_requests)
     }
 }
 
@@ -416,82 +403,4 @@ fn name_access_rules(note: &mut Note, scope: &Scope<'_>) {
         let separator = if note.hint.is_empty() { "" } else { "; " };
         note.hint = format!("{}{separator}the route also needs its {}", note.hint, names.join(", "));
     }
-}
-
-/// Translates `if ($request_uri ~ ^/old/(.*)) { return 301 /new/$1; }`. Only the last capture may include the query.
-fn translate_redirect_with_captures(test: &Directive, scope: &Scope<'_>) -> Option<(Path, RouteOutcome)> {
-    let ([variable, operator, regex], [action]) = (&conditions::test_words(test)[..], test.children()) else {
-        return None;
-    };
-    let status = action
-        .argument(0)
-        .parse()
-        .ok()
-        .filter(|status| action.name == "return" && matches!(status, 301..=303 | 307 | 308))?;
-    let (target, last_capture) =
-        (action.argument(1), format!("${}", regex::Regex::new(regex).ok()?.captures_len() - 1));
-    let keeps_query = regex.trim_end_matches('$').ends_with("(.*)") && target.ends_with(&last_capture);
-    if variable != "$request_uri"
-        || !matches!(operator.as_str(), "~" | "~*")
-        || !keeps_query
-        || regex.contains(['?', '=', '&'])
-    {
-        return None;
-    }
-    let ignore_case = operator == "~*";
-    let flagged = if ignore_case {
-        format!("^(?i){}", rewrite_regex(regex)?.trim_start_matches('^'))
-    } else {
-        regex.clone()
-    };
-    regex_to_path(regex, ignore_case).zip(translate_redirecting_rewrite(&flagged, target, status, scope))
-}
-
-/// Translates a `rewrite` that does not redirect. nginx appends the client's query unless `target` ends with `?`.
-fn translate_internal_rewrite(regex: &str, target: &str) -> Option<ReplacePathSpec> {
-    let (target, keep_query) = target.strip_suffix('?').map_or((target, None), |rest| (rest, Some(false)));
-    let (path, query) = match target.split_once('?') {
-        Some((path, query)) => (path, Some(convert_rewrite_target(query)?)),
-        None => (target, None),
-    };
-    if query.iter().any(|query| {
-        query.is_empty() || query.contains(|c: char| !c.is_ascii_graphic() || "#\"<>".contains(c))
-    }) {
-        return None;
-    }
-    Some(ReplacePathSpec {
-        regex: Some(rewrite_regex(regex)?),
-        with: Some(convert_rewrite_target(path)?),
-        query,
-        keep_query,
-    })
-}
-
-/// Translates a `rewrite` that redirects. If the target uses capture groups, a `replace_path` policy builds
-/// the new path.
-fn translate_redirecting_rewrite(
-    regex: &str,
-    target: &str,
-    status: u16,
-    scope: &Scope<'_>,
-) -> Option<RouteOutcome> {
-    let (target, query) = target.strip_suffix('?').map_or((target, "?{query}"), |target| (target, ""));
-    if let Some(position) = scope.redirect_target(target).filter(|position| !position.contains('?')) {
-        return Some(RouteOutcome::redirect(&format!("{position}{query}"), status));
-    }
-    // Find the end of the URL's origin: `$host` is part of the origin, while `$1` starts the path.
-    let hosts = ["$host", "$http_host", "$server_name"];
-    let is_host = |at: usize| hosts.iter().any(|own| target[at..].starts_with(own));
-    let end = target.find("://").map_or(0, |start| {
-        let mut signs = target.match_indices(['/', '$']).map(|(at, _)| at).filter(|at| *at > start + 2);
-        signs.find(|at| !is_host(*at)).unwrap_or(target.len())
-    });
-    let origin = if end == 0 { String::new() } else { scope.redirect_target(&target[..end])? };
-    let (regex, with) = (Some(rewrite_regex(regex)?), Some(convert_rewrite_target(&target[end..])?));
-    let rewrite = PolicySpec {
-        replace_path: Some(ReplacePathSpec { regex, with, ..Default::default() }),
-        ..Default::default()
-    };
-    let policies = vec![Policy::new("rewrite", rewrite)];
-    Some(RouteOutcome { policies, ..RouteOutcome::redirect(&format!("{origin}{{path}}{query}"), status) })
 }

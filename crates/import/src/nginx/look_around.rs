@@ -15,6 +15,8 @@ use crate::{
     values::escape_regex,
 };
 
+pub(super) const LOOK_AROUND_HINT: &str = "gogate's expressions have no look-around";
+
 /// An expression that no path matches.
 const NOTHING: &str = r"\x00";
 
@@ -31,8 +33,7 @@ pub(super) fn location_condition(regex: &str, ignore_case: bool, unknown: Condit
         };
         return regex_to_path(regex, ignore_case).map_or_else(unknown, Condition::path);
     };
-    // Replace the look-ahead with two conditions: the path names a hidden file, and is not an ordinary file
-    // in the top-level `.well-known` directory.
+    // Paths below `/.well-known` are exempt, unless a later segment also begins with a dot.
     let open = Path::Regex(format!("/\\.{open}(?:/(?:[^./][^/]*)?)*"));
     let hidden = Condition::path(Path::Regex(".*/\\..*".to_owned()));
     Condition::All(vec![Condition::path(open).not(), hidden])
@@ -49,8 +50,13 @@ fn bounded_condition(regex: &str, ignore_case: bool, unknown: Condition) -> Opti
         Some((Match { path: certain?, ..Match::default() }, possible?))
     })?;
     let (mut search, inner, outer) = (PathSearch::default(), certain.path.regex(), possible.regex());
-    let is_exact = certain.not.is_empty()
-        && !search.may_exist(&[Constraint::matches(&outer), Constraint::avoids(&inner)]);
+    // After a fixed beginning, a look-ahead can apply at only one position, so `certain` misses no path.
+    let has_one_position = ["^(?!", "^/(?!"].iter().any(|start| regex.starts_with(start));
+    let is_exact = if certain.not.is_empty() {
+        !search.may_exist(&[Constraint::matches(&outer), Constraint::avoids(&inner)])
+    } else {
+        has_one_position
+    };
     let certain = search.may_exist(&[Constraint::matches(&inner)]).then_some(Condition::Is(certain));
     let doubtful = (!is_exact).then(|| Condition::All(vec![Condition::path(possible), unknown]));
     Some(Condition::Any(certain.into_iter().chain(doubtful).collect()))
@@ -72,8 +78,10 @@ fn bounds_of_negative_look_ahead(regex: &str, ignore_case: bool) -> Option<(Matc
     let listed = if ignore_case { listed.to_ascii_lowercase() } else { listed };
     let texts = path_regex::texts(&listed)?;
     let path = |rest: &str| regex_to_path(&format!("{before}{rest}"), ignore_case);
-    let possible = path(&other_beginnings(&texts.iter().map(String::as_str).collect::<Vec<_>>()))?;
-    if matches!(after, "" | ".*" | ".*$") {
+    let beginnings = other_beginnings(&texts.iter().map(String::as_str).collect::<Vec<_>>());
+    let needs_character = matches!(after, "." | ".+" | ".+$");
+    let possible = path(&if needs_character { beginnings.replacen("$|", "", 1) } else { beginnings })?;
+    if needs_character || matches!(after, "" | ".*" | ".*$") {
         return Some((Match { path: possible.clone(), ..Match::default() }, possible));
     }
     let excluded = Match { path: path(&format!("(?:{listed})"))?, ..Match::default() };

@@ -19,8 +19,16 @@ mod internal_redirects;
 mod locations;
 mod look_around;
 mod regex_groups;
+mod request_uri;
+mod rewrite_targets;
+mod rewrites;
 mod scope;
 mod stream;
+
+use std::{
+    collections::BTreeSet,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+};
 
 use self::scope::Scope;
 use super::{
@@ -40,7 +48,7 @@ struct NginxTranslator<'a> {
     http: &'a [Directive],
     /// The `client_max_body_size` of the `http` block, or `None` if it is unlimited.
     body_bytes: Option<String>,
-    /// Whether any server has `fastcgi_pass`. All servers then hide PHP source, because they may share a root.
+    /// Whether any server may have PHP scripts. All servers then hide PHP source, because they may share a root.
     uses_fastcgi: bool,
     steps: usize,
 }
@@ -64,7 +72,11 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
     let body_bytes =
         convert_size(Scope::new(&[&http]).directive_value("client_max_body_size").unwrap_or("1m"));
     let limit = body_bytes.clone().map(|text| text.parse().map_or(Size::Text(text), Size::Bytes));
-    let uses_fastcgi = contains_fastcgi_pass(&http);
+    let uses_fastcgi = Directive::descendants(&http).iter().any(|one| {
+        // Many static sites have inherited `index index.php index.html` from a template.
+        one.name == "fastcgi_pass"
+            || (one.name == "index" && one.has_argument("index.php") && one.has_argument("index.html"))
+    });
     let mut nginx =
         NginxTranslator { output: Translation::default(), http: &http, body_bytes, uses_fastcgi, steps: 0 };
     nginx.output.document.limits =
@@ -102,8 +114,15 @@ fn separate_location_modifiers(block: &mut [Directive]) {
     }
 }
 
-fn contains_fastcgi_pass(block: &[Directive]) -> bool {
-    block.iter().any(|one| one.name == "fastcgi_pass" || contains_fastcgi_pass(one.children()))
+/// Returns whether `address` must be left out, because it overlaps with one of the `others`. In gogate, `[::]` also accepts IPv4 clients,
+/// so that address is left out beside a single IPv4 address. Otherwise the single address is left out.
+fn gives_way(address: SocketAddr, others: &BTreeSet<SocketAddr>) -> bool {
+    let same_port = || others.iter().filter(|other| other.port() == address.port()).map(SocketAddr::ip);
+    let has_all_ipv4 = same_port().any(|ip| ip == Ipv4Addr::UNSPECIFIED);
+    let has_all_ipv6 = same_port().any(|ip| ip == Ipv6Addr::UNSPECIFIED)
+        && (has_all_ipv4 || same_port().all(|ip| ip.is_ipv6()));
+    let has_wildcard = if address.is_ipv4() { has_all_ipv4 } else { has_all_ipv6 };
+    address.ip().is_unspecified() != has_wildcard && others.contains(&address)
 }
 
 impl<'a> NginxTranslator<'a> {
@@ -132,6 +151,9 @@ impl<'a> NginxTranslator<'a> {
 
     fn add_servers(&mut self) {
         let mut listeners = Vec::new();
+        let listens = self.http.iter().flat_map(|server| server.children_named("listen"));
+        let addresses: BTreeSet<_> =
+            listens.filter_map(|listen| values::parse_listen_address(listen.argument(0))).collect();
         for server in self.http.iter().filter(|directive| directive.name == "server") {
             let usual = Directive { name: String::new(), arguments: vec!["80".to_owned()], ..server.clone() };
             let mut listens: Vec<_> =
@@ -140,6 +162,11 @@ impl<'a> NginxTranslator<'a> {
             for listen in listens {
                 match values::parse_listen_address(listen.argument(0)).filter(|_| !listen.has_argument("udp"))
                 {
+                    Some(at) if gives_way(at, &addresses) => {
+                        self.output.add_note(listen.note(
+                            "gogate cannot listen on one address and on all addresses of the same port",
+                        ));
+                    }
                     Some(at) => self.add_server(server, listen, at.port(), listener_at(&mut listeners, at)),
                     None if listen.has_argument("udp") => {
                         self.output
@@ -166,7 +193,7 @@ impl<'a> NginxTranslator<'a> {
         listener.has_http3 |= listens_for_quic && scope.directive_value("http3") != Some("off");
         let names: Vec<&String> =
             server.consume_children("server_name").flat_map(|names| &names.arguments).collect();
-        let is_tls = listen.has_argument("ssl");
+        let is_tls = listen.has_argument("ssl") || (port != 80 && scope.directive_value("ssl") == Some("on"));
         listener.is_tls |= is_tls;
         let file = |name: &str| scope.directive_value(name).filter(|file| is_tls && !file.contains('$'));
         // Add the server's certificate to the listener. A server may have none, and then uses that of another
@@ -196,7 +223,7 @@ impl<'a> NginxTranslator<'a> {
             (None, None) => self.translate_server(server, &scope),
         };
         let cases = if self.uses_fastcgi { php::complete_routes(&mut self.output, &cases) } else { cases };
-        let cases = internal_redirects::complete_routes(&cases);
+        let cases = internal_redirects::complete_routes(&mut self.output, server, &cases);
         // nginx tries the exact name, then the longest wildcard, then regular expressions, then the default
         // server.
         let is_default = listen.has_argument("default_server") || listen.has_argument("default");

@@ -2,13 +2,18 @@
 
 use gogate_config::spec::ReplacePathSpec;
 
-use super::directives::LOCATION_SETTINGS;
+use super::{NginxTranslator, directives::LOCATION_SETTINGS};
 use crate::{
+    cases::CandidateRoutes,
     syntax::Directive,
     values::{list_contains, substitute_variables},
 };
 
 const VARIABLE_BYTES_MAX: usize = 10_000;
+
+/// A callback that translates the rest of nginx's request processing, after directives such as `rewrite`,
+/// `set` and `if` have run.
+pub(super) type NextPhase<'a, 't> = dyn Fn(&mut NginxTranslator<'a>, &Scope<'a>) -> CandidateRoutes + 't;
 
 /// A block with its enclosing blocks, outermost first, and the variables that have been set so far.
 #[derive(Debug, Clone, Default)]
@@ -22,6 +27,8 @@ pub(super) struct Scope<'a> {
     pub(super) rewrite: Option<ReplacePathSpec>,
     /// Whether the current location is a named location, which `try_files` has selected.
     pub(super) is_named: bool,
+    /// The directory below the root in which `try_files` looks for the request's path.
+    pub(super) subdirectory: String,
 }
 
 impl<'a> Scope<'a> {
@@ -74,6 +81,17 @@ impl<'a> Scope<'a> {
     /// Expands the variables in `text`. Returns `None` if a value is not known at import time.
     pub(super) fn expand_variables(&self, text: &str) -> Option<String> {
         substitute_variables(text, &mut |name| self.variable_value(name))
+    }
+
+    /// Expands the variables whose values are known at import time, and leaves the others.
+    pub(super) fn expand_known_variables(&self, text: &str) -> String {
+        let unknown = |name: &str| {
+            Some(format!("${{{name}}}"))
+                .filter(|braced| text.contains(braced))
+                .unwrap_or_else(|| format!("${name}"))
+        };
+        substitute_variables(text, &mut |name| self.variable_value(name).or_else(|| Some(unknown(name))))
+            .unwrap_or_else(|| text.to_owned())
     }
 
     /// Converts a redirect target, replacing nginx variables with gogate's placeholders.

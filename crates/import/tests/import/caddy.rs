@@ -87,3 +87,12 @@ fn a_request_header_before_forward_auth_does_not_remove_the_copied_identity() {
     let text = format!("http://a.test {{\nroute {{\n{steps}\n}}\n}}");
     assert_translation(Format::Caddy, &text, &["response_headers: [Remote-User]", "!remove:"]);
 }
+
+#[test]
+fn a_wildcard_may_stand_for_any_label_of_a_host() {
+    assert_translation(
+        Format::Caddy,
+        &caddy_config("@a host *.test.*\nrespond @a 403"),
+        &["host_regex", "status: 403"],
+    );
+}

@@ -10,6 +10,7 @@ mod fail_closed;
 mod nginx;
 mod notes;
 mod php;
+mod rewrites;
 mod robustness;
 mod streams;
 mod traefik;

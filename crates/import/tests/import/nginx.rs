@@ -212,3 +212,31 @@ fn directives_that_change_responses_are_translated_or_named() {
         assert_translation(Format::Nginx, &text, &[expected]);
     }
 }
+
+#[test]
+fn methods_select_the_access_rules_and_the_entry_of_a_map() {
+    let limited = nginx_config("location = /a { limit_except GET { deny all; } proxy_pass http://a:1; }");
+    assert_translation(Format::Nginx, &limited, &["methods: [GET, HEAD]", "status: 403", "!by hand"]);
+    let map = r#"map "$request_method:$http_accept" $to { default a:1; "~^GET:.*json" b:1; "~^(?!(GET|HEAD)).*:" c:1; }
+        server { location / { proxy_pass http://$to; } }"#;
+    assert_translation(
+        Format::Nginx,
+        map,
+        &["headers_regex", "service: a-1", "service: b-1", "service: c-1", "!status: 503"],
+    );
+}
+
+#[test]
+fn overlapping_addresses_of_one_port_leave_one_listener() {
+    for (addresses, kept, dropped) in [
+        ("127.0.0.1:80; listen [::]:80", "127.0.0.1:80", "[::]:80"),
+        ("80; listen 10.0.0.1:80", "0.0.0.0:80", "10.0.0.1:80"),
+    ] {
+        let text = format!("server {{ listen {addresses}; return 204; }}");
+        assert_translation(
+            Format::Nginx,
+            &text,
+            &[&format!("\"{kept}\""), &format!("!\"{dropped}\""), &format!("listen {dropped}")],
+        );
+    }
+}

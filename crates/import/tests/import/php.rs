@@ -6,12 +6,12 @@ use regex::Regex;
 
 use super::{assert_translation, import, source, validation_problems};
 
-const RUN: &str =
+pub(super) const RUN: &str =
     "fastcgi_pass unix:/run/fpm.sock; fastcgi_param SCRIPT_FILENAME $document_root$fastcgi_script_name;";
 const SPLIT: &str = r"fastcgi_split_path_info ^(.+?\.php)(/.*)$;";
-const FRONT: &str = "location / { try_files $uri $uri/ /index.php?$args; }";
+pub(super) const FRONT: &str = "location / { try_files $uri $uri/ /index.php?$args; }";
 
-fn site(locations: &str) -> String {
+pub(super) fn site(locations: &str) -> String {
     format!("server {{ root /srv; index index.php; {locations} }}")
 }
 
@@ -47,6 +47,9 @@ fn summary(route: &RouteSpec) -> String {
             words.into_iter().flatten().collect::<Vec<_>>().join(" ")
         }
         (_, Some(respond)) => respond.status.unwrap().to_string(),
+        _ if route.follow_redirect == Some(true) => {
+            format!("follow {}", route.redirect.clone().unwrap().to.unwrap())
+        }
         _ => format!("service {}", route.service.as_deref().unwrap_or_default()),
     };
     route.policies.iter().fold(action, |text, policy| format!("{text} +{policy}"))
@@ -54,7 +57,7 @@ fn summary(route: &RouteSpec) -> String {
 
 /// Asserts that the document is valid, and that each path selects a route with the expected summary.
 #[track_caller]
-fn assert_routes(format: Format, text: &str, expected: &[(&str, &str)]) {
+pub(super) fn assert_routes(format: Format, text: &str, expected: &[(&str, &str)]) {
     let yaml = import(format, text);
     assert_eq!(validation_problems(&yaml), [""; 0], "{yaml}");
     let translation =
@@ -319,11 +322,11 @@ fn one_unusual_line_concerns_only_its_own_paths() {
         ),
         (r"location ~ /(logs|(?<!ext/)core)/ { deny all; }", &[("/logs/a", "403"), ("/core/a", "503")]),
         (r"if (!-e $request_filename) { rewrite ^/(.+)-v1\.png$ /$1.png last; }", &[("/a-v1.png", "503")]),
+        (r"rewrite ^/news/(\d+)$ /news.php?id=$1 last;", &[("/news/7", "follow {uri} +path")]),
         (
-            r"rewrite ^/news/(\d+)$ /news.php?id=$1 last;",
-            &[("/news/7", "php /srv [] /no-fallback.php +path")],
+            r"rewrite ^/go/(\w+)$ /$1.php last; location = /setup.php { deny all; }",
+            &[("/go/setup", "follow {uri} +path"), ("/setup.php", "403")],
         ),
-        (r"rewrite ^/go/(\w+)$ /$1.php last; location = /setup.php { deny all; }", &[("/go/setup", "503")]),
         (
             r"location ~* (\.bak|~)$ { deny all; } location /media/ { location ~ \.zip$ { return 410; } }",
             &[("/media/a.bak", "403"), ("/media/a.zip", "410")],
