@@ -197,7 +197,7 @@ fn lock_directory_and_write_document(folder: &Path, file: &Path, document: &str)
     DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed)?;
     let lock = File::create(folder.join("proxy.lock")).map_err(failed)?;
     lock.try_lock().map_err(|_| format!("another `gogate proxy` uses {}", folder.display()))?;
-    gogate_control::sources::file::disown_protections(folder).map_err(failed)?;
+    gogate_control::sources::file::disown_manual_edits(folder, document).map_err(failed)?;
     output::replace(file, document.as_bytes()).map_err(failed)?;
     Ok(lock)
 }

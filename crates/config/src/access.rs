@@ -11,6 +11,7 @@ mod credentials;
 mod exclusions;
 mod listeners;
 mod opening;
+mod policies;
 mod protection;
 mod restrictions;
 mod route_table;

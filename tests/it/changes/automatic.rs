@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use gogate_control::sources::file::disown_manual_edits;
+
 use super::{document, run, save, status};
 use crate::{
     auth::sha256,
@@ -168,6 +170,11 @@ fn an_intended_opening_in_a_file_neither_hides_another_opening_nor_waits_needles
             (WAITS, 1),
         ),
         (("/export }, respond: {}", "/export }, split: [{ status: 403, weight: 1 }]"), comment, (WAITS, 1)),
+        (
+            ("name: store,", "name: store, policies: [office],"),
+            ("cart)' }, respond: {", "cart)' }, respond: { status: 403 "),
+            (WAITS, 1),
+        ),
         (("leaked", "rotated"), comment, (WAITS, 1)),
         (("protocol: udp", "protocol: udp, policies: [office]"), comment, (WAITS, 1)),
         (("[visitors]", "[staff]"), ("  - { name: blog", "#"), (WAITS, 1)),
@@ -220,12 +227,12 @@ fn a_deleted_route_returns_only_with_the_protection_that_it_had_last() {
     let with_keys = |keys: &str| varied_document().replace("name: store,", keys);
     let (office, deleted) =
         (with_keys("name: store, policies: [office],"), varied_document().replace("  - { name: store", "#"));
-    let (edited, activated) = (varied_document() + "# edited\n", ("gateway file activated", 2));
+    let (edited, activated) = (varied_document() + "forwarded: true\n", ("gateway file activated", 2));
     let cases = [
         (vec![office.clone()], &edited, ("route `store` is public, without `office`", 1)),
         (vec![with_keys("name: renamed, policies: [office],")], &edited, (WAITS, 1)),
         (vec![with_keys("name: store, listeners: [internal],")], &edited, (WAITS, 1)),
-        (vec![office.clone()], &(office.clone() + "# edited\n"), activated),
+        (vec![office.clone()], &(office.clone() + "forwarded: true\n"), activated),
         (vec![office, varied_document()], &edited, activated),
         (vec![], &edited, activated),
     ];
@@ -247,9 +254,9 @@ fn a_returning_route_keeps_a_later_restriction_even_if_the_file_has_dropped_the_
     put(&cluster, "", &without_route(document("", &["ada"])).replace("/24", "/25"));
     fs::write(&file, document("office", &["ada"]) + "# edited\n").unwrap();
     cluster.await_log(0, &[WAITS, "accepts addresses"], 1);
-    fs::write(&file, without_route(document("", &["ada", "bob"]))).unwrap();
+    fs::write(&file, without_route(document("", &["ada", "bob"])).replace("/24", "/25")).unwrap();
     cluster.await_log(0, &["gateway file activated"], 2);
-    fs::write(&file, document("", &["ada"])).unwrap();
+    fs::write(&file, document("", &["ada"]).replace("/24", "/25")).unwrap();
     cluster.await_log(0, &[WAITS, "route `admin` is public"], 1);
 }
 
@@ -261,6 +268,30 @@ fn a_deleted_route_does_not_return_once_its_last_version_has_left_the_history() 
     }
     fs::write(file, document("", &["ada"]) + "# edited\n").unwrap();
     cluster.await_log(0, &[WAITS, "route `admin` was deleted"], 1);
+}
+
+#[test]
+fn a_generated_file_owns_neither_manual_edits_nor_applied_restrictions() {
+    let generated = document("", &["ada"]);
+    let (mut cluster, file) = start_with_file(&generated);
+    let data_dir = cluster.data_dir(0);
+    disown_manual_edits(&data_dir, &generated).unwrap();
+    fs::write(&file, generated.replace("/admin", "/admin, methods: [GET]")).unwrap();
+    cluster.await_log(0, &["gateway file activated"], 2);
+    cluster.stop(0);
+    let changed = generated + "forwarded: true\n";
+    disown_manual_edits(&data_dir, &changed).unwrap();
+    fs::write(file, changed).unwrap();
+    cluster.start_node(0);
+    cluster.await_log(0, &[WAITS, "restricted by its `match`"], 1);
+}
+
+#[test]
+fn a_file_is_reported_if_a_revert_removes_a_protection_that_it_has_adopted() {
+    let (cluster, file) = start_with_file(&document("", &["ada"]));
+    put(&cluster, "?confirm_within=6s", &document("office", &["ada"]));
+    fs::write(file, document("office", &["ada"])).unwrap();
+    cluster.await_log(0, &["is not applied", "route `admin` is public"], 1);
 }
 
 #[test]

@@ -191,6 +191,12 @@ routes:
             "routes:\n  - { name: new, match: { path: /new }, respond: {}, policies: [secure] }",
             "route `new` is deleted, although it is protected by `https_only`",
         ),
+        (":80'", ":80', policies: [office]", "listener `web` no longer requires `office`"),
+        (
+            "routes:",
+            "routes:\n  - { name: new, match: { path: /new, headers: { x-origin: a } }, respond: {} }",
+            "route `new` is deleted, although it is protected by `match`",
+        ),
         ("/srv", "/var/www", ""),
     ] {
         let [base, active] = [file, &file.replace(old, new)].map(|text| check::document(text).unwrap());

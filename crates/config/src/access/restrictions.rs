@@ -3,11 +3,11 @@
 use std::{collections::HashSet, path::Path};
 
 use super::{
-    conditions::{Conditions, Intersection},
+    conditions::{Conditions, Intersection, has_exclusions},
     counterparts::Counterparts,
     listeners::{exposure, predecessor, reopened_ports},
     opening::{Loss, Opening, Subject},
-    protection::refusal_of,
+    policies::{access_policies, detached_from_listeners, includes_policy, relaxed_again},
 };
 use crate::document::{Action, Document, FileSource, Match, PolicyKind, Route};
 
@@ -95,7 +95,14 @@ pub fn overwritten_restrictions<'a>(
         let protection = if old.is_empty() && is_deleted {
             let hides_listing =
                 has_listings && matches!(&route.action, Action::Files(files) if !files.browse);
-            protection_of(active, route).or(hides_listing.then_some("browse"))?
+            // Beside a route that takes the other requests, a condition selects a variant, such as a preview.
+            let is_hidden = has_exclusions(&route.matches)
+                && !next.routes.iter().any(|other| {
+                    other.matches.host == route.matches.host && other.matches.path == route.matches.path
+                });
+            protection_of(active, route)
+                .or(hides_listing.then_some("browse"))
+                .or(is_hidden.then_some("match"))?
         } else if excluded
             .any(|name| is_served(&old, &base_listeners, name) && is_served(new, new_listeners, name))
         {
@@ -117,6 +124,8 @@ pub fn overwritten_restrictions<'a>(
         ))
     };
     let mut openings: Vec<_> = active.routes.iter().filter_map(overwritten).collect();
+    openings.extend(detached_from_listeners(base, active, next));
+    openings.extend(relaxed_again(base, active, next));
     openings.extend(reopened_ports(base, active, next));
     openings.extend((in_base.is_exhausted() || in_next.is_exhausted()).then(Opening::unknown));
     openings
@@ -170,11 +179,9 @@ fn overwritten_setting<'a>(
     if is_only_active(&requires_https) {
         return Some("https_only");
     }
-    // A route that refuses everybody hides that its policies are missing.
-    let was_blocked = old.1.iter().any(|own| refusal_of(own).is_some());
-    access_policies(active, route).find(|name| {
-        was_blocked && is_only_active(&|_, own| own.policies.iter().any(|policy| policy == name))
-    })
+    access_policies(active, &route.policies)
+        .find(|policy| is_only_active(&|document, own| includes_policy(document, &own.policies, *policy)))
+        .map(|(name, _)| name.as_str())
 }
 
 fn lists_directories(route: &Route) -> bool {
@@ -198,14 +205,6 @@ fn requires_https(document: &Document, route: &Route) -> bool {
         .any(|policy| policy.kinds.contains(&PolicyKind::HttpsOnly))
 }
 
-/// Returns the names of a route's own policies that refuse some clients.
-fn access_policies<'a>(document: &'a Document, route: &Route) -> impl Iterator<Item = &'a str> {
-    let policies = route.policies.iter().filter_map(|name| document.policies.get_key_value(name));
-    policies
-        .filter(|(_, policy)| policy.kinds.iter().any(PolicyKind::restricts_access))
-        .map(|(name, _)| name.as_str())
-}
-
 /// Returns the name of the policy or key by which a route keeps some clients away.
 fn protection_of<'a>(document: &'a Document, route: &Route) -> Option<&'a str> {
     let avoids_listener = document.listeners.iter().any(|(name, own)| own.is_http() && !route.is_on(name));
@@ -216,7 +215,8 @@ fn protection_of<'a>(document: &'a Document, route: &Route) -> Option<&'a str> {
         ("internal", route.matches.is_internal()),
         ("listeners", avoids_listener),
     ];
-    access_policies(document, route)
+    access_policies(document, &route.policies)
         .next()
+        .map(|(name, _)| name.as_str())
         .or_else(|| keys.into_iter().find_map(|(key, protects)| protects.then_some(key)))
 }

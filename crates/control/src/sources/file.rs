@@ -20,7 +20,7 @@ use std::{
 
 use gogate_cluster::{
     Cluster,
-    state::{ActivationStatus, Outcome, Refusal},
+    state::{ActivationStatus, Outcome, Refusal, VersionSource},
 };
 use gogate_http::memory::Ceiling;
 use tokio::sync::{Notify, watch};
@@ -67,11 +67,11 @@ const STARTUP_RELOAD_REASON: &str = "start";
 
 const STATE_FILE_NAME: &str = "gateway-file.json";
 
-/// Makes every protection count as another source's. A program that generates the gateway file calls this before it starts the node,
-/// because the file may have been edited by hand since.
+/// Makes manual edits of a generated gateway file count as another source's changes. A program that generates the file calls this with
+/// the new `content` before it starts the node.
 #[doc(hidden)]
-pub fn disown_protections(data_dir: &Path) -> io::Result<()> {
-    AppliedCopy::beside(&data_dir.join(STATE_FILE_NAME)).clear()
+pub fn disown_manual_edits(data_dir: &Path, content: &str) -> io::Result<()> {
+    AppliedCopy::beside(&data_dir.join(STATE_FILE_NAME)).reset_to_generated(content)
 }
 
 /// The task that watches the gateway file and proposes its changes.
@@ -158,6 +158,7 @@ impl Reload {
                 () = tokio::time::sleep(RETRY_INTERVAL), if outcome == ReloadOutcome::Unsubmitted => why,
                 () = tokio::time::sleep(REJECTED_FILE_RETRY_INTERVAL), if outcome == ReloadOutcome::OutOfMemory => why,
                 () = self.wait_for_next_version(outcome, begun.elapsed()) => "the document changed",
+                () = self.wait_for_revert(), if self.watch && outcome == ReloadOutcome::Settled => "a version was reverted",
                 () = self.wait_until_active(&saved.sha256), if !saved.refused.is_empty() => {
                     saved.refused.clear();
                     "the file was applied elsewhere"
@@ -206,6 +207,21 @@ impl Reload {
         };
         while !is_current() {
             tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Returns the active version if an automatic revert has created it.
+    fn active_revert(&self) -> Option<u64> {
+        self.cluster.read(|state| {
+            let (active, note) = state.documents().history_with_notes().next_back()?;
+            (note.source == Some(VersionSource::Revert)).then_some(active.version)
+        })
+    }
+
+    async fn wait_for_revert(&self) {
+        let known = self.current_version();
+        while self.active_revert().is_none_or(|version| version == known) {
+            tokio::time::sleep(WAITING_PAUSE_MIN).await;
         }
     }
 
@@ -273,6 +289,11 @@ impl Reload {
             }
             FileAction::Unchanged => {
                 info!(%file, why, "the gateway file has not changed, so it is not applied; use `gogate config apply` to apply it anyway");
+                if self.active_revert().is_some()
+                    && let Some(waiting) = self.report_skipped_protections(&content, saved.version, why).await
+                {
+                    return waiting;
+                }
                 String::new()
             }
             FileAction::Replaced(version) => {

@@ -65,7 +65,9 @@ fn foreign_openings(
 ) -> Vec<Opening> {
     let active = versions.text_before();
     if active.is_empty()
-        || (active == last_applied && access.openings.iter().all(|own| own.credential().is_none()))
+        || (active == last_applied
+            && !history.has_other_sources()
+            && access.openings.iter().all(|own| own.credential().is_none()))
     {
         return Vec::new();
     }
@@ -100,10 +102,12 @@ fn foreign_openings(
         .iter()
         .filter(|added| own_entries.contains(&added.subject) && !remaining.contains(&added.subject));
     let mut openings: BTreeSet<_> = undone.chain(deleted).cloned().collect();
-    if let (Some(as_left), Some(active), Some(next)) =
-        (as_left.as_ref().or(own.as_ref()), versions.before(), versions.after())
-    {
-        openings.extend(overwritten_restrictions(as_left, active, next));
+    if let Some((active, next)) = versions.before().zip(versions.after()) {
+        // If the file's earlier content is unknown, every restriction that the file lacks now counts as foreign.
+        let as_left = as_left.as_ref().or(own.as_ref()).unwrap_or(next);
+        let reported: BTreeSet<_> = openings.iter().map(|own| own.protection.clone()).collect();
+        let overwritten = overwritten_restrictions(as_left, active, next);
+        openings.extend(overwritten.into_iter().filter(|own| !reported.contains(&own.protection)));
         let entries = Entries::parse(last_applied).unwrap_or_default();
         let file_parts = entries.parts().into_keys().map(str::to_owned).collect();
         openings.extend(history.lost_protections([as_left, active, next], &file_parts));

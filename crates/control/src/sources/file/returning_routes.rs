@@ -45,6 +45,11 @@ impl EarlierVersions {
         Self(versions.collect())
     }
 
+    /// Returns whether anything other than a file has created one of the retained versions.
+    pub(super) fn has_other_sources(&self) -> bool {
+        self.0.iter().any(|own| own.replaced_by.is_some_and(|source| source != VersionSource::File))
+    }
+
     /// Returns the foreign protections that the returning routes of `next` have had last, and now lack. `as_left` is the document
     /// as the file has last left it, and `file_parts` are the named parts that the file has.
     pub(super) fn lost_protections(
@@ -73,7 +78,9 @@ impl EarlierVersions {
             returning.retain(|name| missing.contains(name));
         }
         // A restore deliberately discards the versions after its backup.
-        if self.0.iter().all(|own| own.replaced_by != Some(VersionSource::Restore)) {
+        let is_restored = self.0.iter().any(|own| own.replaced_by == Some(VersionSource::Restore));
+        let is_complete = self.0.first().is_none_or(|newest| newest.stored.version == self.0.len() as u64);
+        if !is_restored && !is_complete {
             let forgotten = &returning - &routes_missing_from(next, as_left);
             let public = next
                 .routes

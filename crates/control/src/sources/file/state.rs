@@ -53,8 +53,11 @@ impl AppliedCopy {
         tokio::fs::read_to_string(&self.0).await.ok().map(Arc::from)
     }
 
-    pub(super) fn clear(&self) -> io::Result<()> {
-        write_atomically(&self.0, b"")
+    /// Replaces the copy with the content that was generated last time, and records `content` for the next time.
+    pub(super) fn reset_to_generated(&self, content: &str) -> io::Result<()> {
+        let generated = self.0.with_extension("generated");
+        write_atomically(&self.0, &fs::read(&generated).unwrap_or_default())?;
+        write_atomically(&generated, content.as_bytes())
     }
 
     pub(super) async fn save(self, content: Arc<str>) {
