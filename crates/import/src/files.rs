@@ -10,6 +10,8 @@ use super::{
 pub(super) const SCRIPTS_ONLY_HINT: &str = "`files.php` runs only files that end in .php";
 const SHARED_HEADERS_HINT: &str =
     "files and the application share a route, so both get the headers of the files, except for Cache-Control";
+const SHARED_ACCESS_HINT: &str =
+    "the access rules of the application also apply to these files; give public files a route of their own";
 pub(super) const TRY_FILES_HINT: &str =
     "`files` tries the path, its index files, and then one HTML `fallback`";
 pub(super) const EXPIRES_ADVICE: &str = "Caching: `expires` is not translated for routes that reach an application, because its errors would be cached too.";
@@ -57,6 +59,17 @@ pub(super) fn join_policies(
         let mut added = specs().flat_map(|spec| &spec.response_headers).flat_map(|edit| edit.add.keys());
         !name.eq_ignore_ascii_case("cache-control") && !added.any(|other| other.eq_ignore_ascii_case(name))
     };
+    let restricts = |spec: &PolicySpec| {
+        spec.ip_allow.is_some()
+            || spec.ip_deny.is_some()
+            || spec.basic_auth.is_some()
+            || spec.forward_auth.is_some()
+    };
+    if application.iter().any(|policy| {
+        !files.contains(policy) && matches!(policy, Policy::Inline { spec, .. } if restricts(spec))
+    }) {
+        output.add_note(Note { hint: SHARED_ACCESS_HINT.into(), ..note.clone() });
+    }
     let mut joined = Vec::new();
     for policy in files.iter().filter(|policy| !application.contains(policy)) {
         match policy {

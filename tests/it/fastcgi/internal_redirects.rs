@@ -38,7 +38,12 @@ policies:
 routes: [{routes}]"
     );
     let files = format!("files: {{ root: '{}', php: app }}", root.path().display());
-    (Gateway::start(&yaml(&document.replace("FILES", &files))), root)
+    (
+        Gateway::start(&yaml(
+            &document.replace("FILES", &files).replace("ROOT", root.path().to_str().unwrap()),
+        )),
+        root,
+    )
 }
 
 #[test]
@@ -87,15 +92,23 @@ fn a_protection_follows_the_script_but_spares_deliberate_exceptions() {
         ("match: { path_prefix: /admin }, FILES, policies: [office]", "/index.php/admin", 403),
         ("match: { path: /app/tools/index.php }, respond: { status: 403 }", "/app/tools/", 403),
         (
-            "match: { path: /tools/index.php }, redirect: { to: /tools }, follow_redirect: true",
+            "match: { path: /tools/index.php }, redirect: { to: /gone }, follow_redirect: true },
+             { name: gone, match: { path: /gone }, respond: { status: 410 }",
             "/tools/",
-            308,
+            410,
         ),
         ("match: { path_prefix: /admin }, respond: { status: 403 }", "/index.php/admin", 403),
         ("match: { path: /tools/users }, FILES, policies: [office]", "/tools/index.php/users", 403),
         ("match: { path: /tools/ }, FILES, policies: [office]", "/tools/index.php/users", 403),
         ("match: { path: /tools/index.php }, FILES, internal: true", "/tools/index.php/users", 404),
-        ("match: { path: /public.txt }, FILES, policies: [office]", "/app/public.txt", 403),
+        ("match: { path_prefix: /admin }, service: fixed, policies: [office]", "/index.php/admin", 403),
+        (
+            "match: { path_regex: '/(admin|setup).*' }, respond: { status: 403 }",
+            "/index.php/admin/a.json",
+            403,
+        ),
+        ("match: { path_regex: '/[.].*' }, respond: { status: 403 }", "/index.php/.well-known", 200),
+        ("match: { path: /tools/ }, respond: { status: 403 }", "/tools/index.php", 403),
         ("match: { path: / }, FILES, policies: [office]", "/index.php/public", 200),
         ("match: { path: / }, FILES, policies: [office]", "/missing", 200),
         ("match: { path: /index.php }, respond: { status: 404 }", "/", 200),
@@ -165,7 +178,32 @@ fn the_cache_does_not_store_the_permission_for_a_download() {
     );
     let mut client = gateway.client();
     for (header, status) in [("X-User", 200), ("X-Other", 403)] {
-        client.send(format!("GET /?paid HTTP/1.1\r\nHost: a\r\n{header}: ada\r\n\r\n"));
+        client.send(&format!("GET /?paid HTTP/1.1\r\nHost: a\r\n{header}: ada\r\n\r\n"));
         assert_eq!(client.response().status(), status);
+    }
+}
+
+#[test]
+fn a_protection_within_one_mount_covers_the_other_mounts_of_its_files() {
+    const VAULT: &str = "files: { root: 'ROOT/vault' }";
+    for (other, mount, path, status) in [
+        ("match: { path: /public.txt }, FILES, policies: [office]", "FILES", "/app/public.txt", 403),
+        ("match: { path_prefix: /admin }, FILES, policies: [office]", "FILES", "/app/admin", 403),
+        ("match: { path: /app/public.txt }, respond: { status: 403 }", "FILES", "/public.txt", 403),
+        ("match: { path_prefix: /vault }, FILES, internal: true", "FILES", "/app/vault/a%20bill.pdf", 404),
+        ("match: { path: /vault/a%20bill.pdf }, respond: { status: 403 }", VAULT, "/app/a%20bill.pdf", 403),
+        ("match: { path_prefix: /vault }, respond: { status: 403 }", VAULT, "/app/a%20bill.pdf", 200),
+        (
+            "match: { path: /app/tools/index.php }, respond: { status: 403 }",
+            "files: { root: ROOT }",
+            "/tools/",
+            200,
+        ),
+    ] {
+        let (gateway, _root) = start(&format!(
+            "{{ name: other, {other} }}, {{ name: site, FILES }},
+             {{ name: mount, match: {{ path_prefix: /app }}, {mount}, policies: [strip] }}"
+        ));
+        assert_eq!(gateway.client().get(path).status(), status, "{other}");
     }
 }

@@ -239,7 +239,12 @@ impl<'a> NginxTranslator<'a> {
         // Skip an `if` with an unsupported condition if it only sets response headers, and report it to the
         // operator. It needs no 503, because it does not restrict access.
         let has_headers = step.children().iter().all(|one| list_contains("add_header expires", &one.name));
-        if has_headers && let Condition::Unknown(note) = condition {
+        // The same holds for a maintenance page that a file switches on.
+        let is_maintenance = conditions::test_words(step).first().is_some_and(|test| test == "-f")
+            && matches!(step.children(), [only] if only.name == "return" && only.argument(0) == "503");
+        if (has_headers || is_maintenance)
+            && let Condition::Unknown(note) = condition
+        {
             self.output.add_note(note);
             condition = Condition::constant(false);
         }

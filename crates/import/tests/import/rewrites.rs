@@ -142,3 +142,12 @@ fn a_fallback_page_does_not_inherit_the_caching_of_assets() {
     let text = "server { root /srv; location / { try_files $uri /index.html; expires 1y; } location = /index.html { expires -1; } }";
     assert_translation(Nginx, text, &["!max-age", "Cache-Control is left out"]);
 }
+
+#[test]
+fn a_maintenance_file_and_access_rules_that_spread_to_files_get_notes() {
+    let maintenance = nginx_config("if (-f /srv/maintenance.html) { return 503; }");
+    assert_translation(Nginx, &maintenance, &["not translated: if (-f", "!status: 503"]);
+    let text =
+        site("location / { try_files $uri @app; } location @app { deny 10.0.0.1; proxy_pass http://a:1; }");
+    assert_translation(Nginx, &text, &["also apply to these files"]);
+}

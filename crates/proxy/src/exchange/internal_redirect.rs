@@ -57,7 +57,7 @@ pub(super) async fn run<'a>(
         .routes(client.listener.id)
         .filter(|_| !request.route.matches.is_internal())
         .ok_or(ProxyError::NoRoute)?;
-    let mut protection = ResourceProtection::new(&view.table.routing, routes, parts.clone());
+    let mut protection = ResourceProtection::new(view, routes, parts.clone());
     let (mut accel, mut inspected_body) = (None::<AccelRedirect>, None);
     for _ in 0..=REDIRECTS_MAX {
         protection.enter(&request);
@@ -75,7 +75,7 @@ pub(super) async fn run<'a>(
         if let Some(whole) = inspected_body.take() {
             exchange.replace_body(whole);
         }
-        let page = protection.find_page_of_fixed_script(&view.table.upstreams)?;
+        let page = protection.find_page_of_fixed_script()?;
         let result =
             if page.is_some() { Err(ProxyError::NoRoute) } else { stages().run(&mut exchange).await };
         let found = if let Some(found) = page.or_else(|| protection.take_redirect()) {

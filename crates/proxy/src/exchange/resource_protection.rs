@@ -2,7 +2,10 @@
 
 use std::{cell::RefCell, sync::Arc};
 
-use gogate_config::{document::PathPattern, named_parts::DEFAULT_PART};
+use gogate_config::{
+    document::{Files, PathPattern},
+    named_parts::DEFAULT_PART,
+};
 use gogate_http::{
     head::path::{interpretations_of, normalize},
     worker::error::ProxyError,
@@ -20,6 +23,7 @@ use crate::{
         compiled_document::Routing,
         listener_routes::ListenerRoutes,
         route_match::{LookupResult, MatchRequest},
+        view::View,
     },
     shared::Slots,
     upstream::plan::Upstream,
@@ -28,6 +32,7 @@ use crate::{
 /// The routes that one request has passed, and the route that it must pass next.
 pub(super) struct ResourceProtection<'a> {
     routing: &'a Routing,
+    upstreams: &'a Slots<Arc<Upstream>>,
     routes: &'a ListenerRoutes,
     /// The request before any route has changed it.
     pub(super) head: Parts,
@@ -35,6 +40,8 @@ pub(super) struct ResourceProtection<'a> {
     passed: Vec<(&'a CompiledRoute, &'a [String])>,
     /// The target with which the request has entered the current route.
     pub(super) target: Uri,
+    /// The prefix of the current route's mount, or `None` if the route changes paths in another way.
+    prefix: Option<&'a str>,
     redirect: RefCell<Option<RouteMatch>>,
 }
 
@@ -59,9 +66,11 @@ pub(super) fn differing_prefixes<'p>(requested: &'p str, rewritten: &'p str) -> 
 }
 
 impl<'a> ResourceProtection<'a> {
-    pub(super) fn new(routing: &'a Routing, routes: &'a ListenerRoutes, head: Parts) -> Self {
+    pub(super) fn new(view: &'a View, routes: &'a ListenerRoutes, head: Parts) -> Self {
         Self {
-            routing,
+            routing: &view.table.routing,
+            upstreams: &view.table.upstreams,
+            prefix: None,
             routes,
             head,
             passed: Vec::new(),
@@ -73,6 +82,7 @@ impl<'a> ResourceProtection<'a> {
     pub(super) fn enter(&mut self, request: &RoutedRequest<'a>) {
         self.passed.push((request.route, request.policies.map_or(&[], |policies| &policies.protections)));
         self.target = request.uri.clone();
+        self.prefix = request.policies.map_or(Some(""), |policies| policies.mount_prefix());
     }
 
     pub(super) fn was_redirected(&self) -> bool {
@@ -128,15 +138,42 @@ impl<'a> ResourceProtection<'a> {
             && self.passed.iter().all(|(route, _)| route.name != other.name)
     }
 
-    /// Returns whether the route with this index, which matches the `name` of this `kind`, must handle the request.
-    fn takes_over(&self, index: usize, kind: NameKind, usage: Usage, name: &str) -> bool {
+    /// Returns whether a route reaches a service whose `fastcgi.script` ends with `name`.
+    fn runs_fixed_script(&self, route: &CompiledRoute, name: &str) -> bool {
+        let has_script = |service: &Arc<Upstream>| {
+            service
+                .transport
+                .fastcgi
+                .as_ref()
+                .and_then(|own| own.script.as_ref())
+                .is_some_and(|script| script.ends_with(name))
+        };
+        route.action.sends_to_any(has_script, self.upstreams)
+    }
+
+    /// Returns the index of the route that must handle the request, because it protects `path`. That path is the URL of one `name`
+    /// of a file among the `files` of a mount.
+    fn find_protection(
+        &self,
+        files: &Files,
+        path: &str,
+        (name, kind): (&str, NameKind),
+        usage: Usage,
+    ) -> Option<usize> {
+        let index = self.find_route(path)?;
         let other = &*self.routing.routes[index];
-        let Some(files) = self.passed.last().and_then(|(route, _)| route.files()) else { return false };
         let has_same_files = other.files().is_some_and(|own| own.source == files.source);
         let means_this_file = match kind {
             NameKind::File | NameKind::Spelling | NameKind::Stem => true,
-            NameKind::Page => has_same_files || blocks_page(other),
-            NameKind::Related => has_same_files,
+            NameKind::Page => {
+                has_same_files || blocks_page(other, path) || self.runs_fixed_script(other, ".php")
+            }
+            NameKind::Related => {
+                has_same_files
+                    || (other.is_refusal
+                        && name != "/"
+                        && matches!(other.matches.path, PathPattern::Exact(_)))
+            }
         };
         let applies = match &other.action {
             // A route that blocks the URL of the fallback only hides that URL. Otherwise the site would have no pages at all.
@@ -149,7 +186,57 @@ impl<'a> ResourceProtection<'a> {
             }
             _ => true,
         };
-        means_this_file && applies && self.adds_protection(index)
+        (means_this_file && applies && self.adds_protection(index)).then_some(index)
+    }
+
+    /// Returns the route that protects the file in another mount of the host, and the file's path there.
+    fn find_protection_elsewhere(
+        &self,
+        rewritten: &str,
+        names: &OtherNames,
+        usage: Usage,
+    ) -> Option<(usize, String)> {
+        let ((route, protections), mounts) = (self.passed.last()?, &self.routes.mounts);
+        let (matches, files, prefix) = (&route.matches, route.files()?, self.prefix?);
+        if matches.is_internal() || !mounts.has_others(&matches.host, protections.is_empty()) {
+            return None;
+        }
+        let top = match &matches.path {
+            PathPattern::Exact(path) | PathPattern::Prefix(path) => {
+                path.strip_prefix(prefix).filter(|rest| !rest.is_empty())
+            }
+            PathPattern::Any | PathPattern::Regex(_) => None,
+        };
+        let is_script = files.php.is_some() && names.canonical.contains(".php");
+        let page = (is_script && usage == Usage::Fallback).then_some((
+            (rewritten, NameKind::Page),
+            Usage::Requested,
+            rewritten,
+        ));
+        mounts.others(&matches.host, &files.source, prefix, &names.canonical).iter().find_map(|mount| {
+            names.iter(usage).map(|name| (name, usage, &*names.canonical)).chain(page).find_map(
+                |(name, usage, target)| {
+                    let path = mount.path_of(name.0)?;
+                    let routes = mount
+                        .routes
+                        .iter()
+                        .map(|index| &*self.routing.routes[*index])
+                        .filter(|own| own.covers_path(&path));
+                    // A mount without `php` blocks scripts only to hide their source.
+                    let mounted = routes
+                        .filter_map(CompiledRoute::files)
+                        .find(|own| !is_script || own.php.is_some())?;
+                    let index = self.find_protection(mounted, &path, name, usage)?;
+                    let other = &*self.routing.routes[index];
+                    // A route that publishes nothing but a protected directory does so on purpose.
+                    let is_deliberate =
+                        mount.path_of(top.unwrap_or("/")).is_some_and(|top| other.covers_path(&top));
+                    let concerns_mount =
+                        other.is_refusal || other.files().is_some_and(|own| own.source == mounted.source);
+                    (concerns_mount && !is_deliberate).then_some((index, mount.path_of(target)?))
+                },
+            )
+        })
     }
 
     fn redirect_to(&self, index: usize, path: String) -> Option<RouteMatch> {
@@ -162,10 +249,7 @@ impl<'a> ResourceProtection<'a> {
 
     /// Returns the route that protects `/admin`, if the request is for `/index.php/admin` and the current route reaches a service
     /// with that `fastcgi.script`. Returns an error if the request cannot be passed to that route.
-    pub(super) fn find_page_of_fixed_script(
-        &self,
-        upstreams: &Slots<Arc<Upstream>>,
-    ) -> Result<Option<RouteMatch>, ProxyError> {
+    pub(super) fn find_page_of_fixed_script(&self) -> Result<Option<RouteMatch>, ProxyError> {
         let protected_page = || {
             let (path, (route, _)) = (normalize(self.target.path()).ok()?.text, self.passed.last()?);
             let (script, page) = path.split_once(".php/")?;
@@ -173,20 +257,10 @@ impl<'a> ResourceProtection<'a> {
             let (name, page) = (format!("/{stem}.php"), format!("{directory}/{page}"));
             let index = self.find_route(&page).filter(|index| self.adds_protection(*index))?;
             let other = &*self.routing.routes[index];
-            let runs_script = |service: &Arc<Upstream>| {
-                service
-                    .transport
-                    .fastcgi
-                    .as_ref()
-                    .and_then(|own| own.script.as_ref())
-                    .is_some_and(|script| script.ends_with(&name))
-                    && (blocks_page(other) || other.action.sends_to(service, upstreams))
-            };
-            route.action.sends_to_any(runs_script, upstreams).then_some((
-                index,
-                page,
-                other.matches.is_internal(),
-            ))
+            let is_same_application = self.runs_fixed_script(other, &name)
+                || other.files().is_some_and(|files| files.php.is_some());
+            (self.runs_fixed_script(route, &name) && (is_same_application || blocks_page(other, &page)))
+                .then_some((index, page, other.matches.is_internal()))
         };
         match protected_page() {
             None => Ok(None),
@@ -197,10 +271,12 @@ impl<'a> ResourceProtection<'a> {
     }
 }
 
-/// Returns whether a route blocks a page of an application. Regular expressions usually hide kinds of files instead, whose names
-/// are harmless behind a script.
-fn blocks_page(route: &CompiledRoute) -> bool {
-    route.is_refusal && !matches!(route.matches.path, PathPattern::Regex(_))
+/// Returns whether a route that matches `page` blocks that page of an application. A regular expression that depends on a dot hides
+/// a kind of file instead, whose name is harmless behind a script.
+fn blocks_page(route: &CompiledRoute, page: &str) -> bool {
+    route.is_refusal
+        && (!matches!(route.matches.path, PathPattern::Regex(_))
+            || route.covers_path(page.split('.').next().unwrap_or(page)))
 }
 
 impl FileGuard for ResourceProtection<'_> {
@@ -212,24 +288,21 @@ impl FileGuard for ResourceProtection<'_> {
                 .filter(|rest| rest.starts_with('/'))
                 .map_or_else(|| name.to_owned(), |rest| [outer, rest].concat())
         };
-        let protecting = names.iter(usage).find_map(|(name, kind)| {
-            let find = |path: &str, kind| {
-                self.find_route(path).filter(|index| self.takes_over(*index, kind, usage, name))
-            };
-            let beside =
-                find(&client_path(name), kind).map(|index| (index, kind, client_path(&names.canonical)));
-            // The same files may also be mounted without a prefix.
-            beside.or_else(|| {
-                Some((
-                    (outer != inner).then(|| find(name, NameKind::Related))??,
-                    kind,
-                    names.canonical.clone(),
-                ))
-            })
+        // Routing has already examined the name that the client has used.
+        let beside = names.iter(usage).filter(|(name, _)| *name != rewritten).find_map(|(name, kind)| {
+            let index = self.find_protection(
+                self.passed.last()?.0.files()?,
+                &client_path(name),
+                (name, kind),
+                usage,
+            )?;
+            Some(((index, client_path(&names.canonical)), kind == NameKind::File))
         });
-        let Some((index, kind, path)) = protecting else { return true };
-        // A client must not reach an internal route by appending something to its path.
-        let is_hidden = kind == NameKind::Stem && self.routing.routes[index].matches.is_internal();
+        let protecting =
+            beside.or_else(|| Some((self.find_protection_elsewhere(rewritten, names, usage)?, false)));
+        let Some(((index, path), may_be_internal)) = protecting else { return true };
+        // A client must not reach an internal route by adding something to its path.
+        let is_hidden = !may_be_internal && self.routing.routes[index].matches.is_internal();
         if usage != Usage::ErrorPage && !is_hidden {
             self.redirect.replace(self.redirect_to(index, path));
         }

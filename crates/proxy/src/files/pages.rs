@@ -58,7 +58,11 @@ impl FileRequest<'_> {
         let reveals_passwords = !rules.protected.is_empty()
             && resource.names.iter(Usage::Requested).any(|(name, _)| name == "/_headers");
         if reveals_passwords
-            || fallback.into_iter().chain([self.path]).any(|path| rules.protected.contains(path))
+            || fallback
+                .into_iter()
+                .chain([self.path])
+                .chain(resource.names.canonical.strip_suffix(".html"))
+                .any(|path| rules.protected.contains(path))
             || is_protected(&rules, &resource, Usage::Requested)
         {
             return Err(ProxyError::UnsupportedProtection);

@@ -110,11 +110,7 @@ impl FileRequest<'_> {
 
     /// Fails if another route protects the file. The pipeline then ignores the error, and passes the request on to that route.
     pub(super) fn check_protection(&self, resource: &Resource, usage: Usage) -> Result<(), ProxyError> {
-        let names = &resource.names;
-        let is_permitted = self.guard.is_none_or(|guard| {
-            (self.head.uri.path() == self.path && names.iter(usage).all(|(name, _)| name == self.path))
-                || guard.permits(self.path, names, usage)
-        });
+        let is_permitted = self.guard.is_none_or(|guard| guard.permits(self.path, &resource.names, usage));
         if is_permitted { Ok(()) } else { Err(ProxyError::NoFile) }
     }
 

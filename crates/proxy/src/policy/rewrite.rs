@@ -60,6 +60,12 @@ impl Rewrite {
         self.strip.as_ref().is_some_and(|(own, _)| own.trim_end_matches('/') == prefix)
     }
 
+    /// Returns `None` if the rewrite does anything else than stripping a prefix.
+    pub(super) fn only_stripped_prefix(&self) -> Option<&str> {
+        let (prefix, _) = self.strip.as_ref().filter(|_| self.replace.is_none() && self.add.is_none())?;
+        Some(prefix.trim_end_matches('/'))
+    }
+
     pub(super) fn into_request_step(self: Arc<Self>) -> RequestStep {
         Box::new(move |request, _| {
             self.apply(request.uri, request.readings, &mut request.parts.headers).map(|()| None)

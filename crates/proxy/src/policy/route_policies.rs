@@ -157,6 +157,11 @@ impl RoutePolicies {
         self.rewrite.as_ref().is_some_and(|rewrite| rewrite.strips_prefix(prefix))
     }
 
+    /// Returns the prefix that the route strips, which may be empty. Returns `None` if the route changes paths in another way.
+    pub(crate) fn mount_prefix(&self) -> Option<&str> {
+        self.rewrite.as_ref().map_or(Some(""), |rewrite| rewrite.only_stripped_prefix())
+    }
+
     /// Selects the request's id, if the route has the `request_id` policy.
     pub(crate) fn request_id(
         &self,

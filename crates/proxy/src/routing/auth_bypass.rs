@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use gogate_config::{
     Problem,
-    document::{Document, HostPattern, PathPattern, PolicyKind, Route},
+    document::{Action, Document, HostPattern, PathPattern, PolicyKind, Route},
 };
 use http::{HeaderMap, Method};
 
@@ -178,7 +178,9 @@ fn bypass_probe_requests(
         remedy,
     };
     let mut all = Vec::new();
-    if is_exact && path != "/" {
+    // The protection of a script also covers the paths behind it.
+    let is_script = matches!(guard.action, Action::Files(_)) && path.as_bytes().ends_with(b".php");
+    if is_exact && path != "/" && !is_script {
         let remedy = format!("write path_prefix: {} to guard what is below, too", path.trim_end_matches('/'));
         all.push(left(&own, &format!("{}/", path.trim_end_matches('/')), &method, remedy));
     }

@@ -12,6 +12,7 @@ use crate::{
     policy::{RoutePolicies, oidc::LoginEndpoints},
     routing::{
         action::CompiledRoute,
+        mounts::Mounts,
         route_match::{LookupResult, MatchRequest, PreflightHeaders, RouteIndex},
     },
     shared::Slots,
@@ -29,6 +30,7 @@ pub(crate) struct ListenerRoutes {
     /// Whether a route depends on cookies or excludes headers. A CORS preflight is routed as if it had neither.
     has_unannounced_conditions: bool,
     counts: RouteCounts,
+    pub(crate) mounts: Mounts,
     /// Whether a route with an `oidc` policy was added or removed since `login` was built.
     is_login_outdated: bool,
 }
@@ -50,23 +52,33 @@ impl ListenerRoutes {
         route: &CompiledRoute,
         policies: Option<Arc<RoutePolicies>>,
     ) {
-        self.count(route, policies.as_deref(), 1);
+        self.count(index, route, policies.as_deref(), 1);
         self.policies.set(index, policies);
     }
 
     /// Undoes [`Self::add_route`], and returns the route's policies.
     pub(crate) fn remove_route(&mut self, index: usize, route: &CompiledRoute) -> Option<Arc<RoutePolicies>> {
         let policies = self.policies.set(index, None);
-        self.count(route, policies.as_deref(), -1);
+        self.count(index, route, policies.as_deref(), -1);
         policies
     }
 
-    fn count(&mut self, route: &CompiledRoute, policies: Option<&RoutePolicies>, change: isize) {
+    fn count(
+        &mut self,
+        index: usize,
+        route: &CompiledRoute,
+        policies: Option<&RoutePolicies>,
+        change: isize,
+    ) {
         let matches = &route.matches;
         let is_protected = route.is_refusal
             || matches.is_internal()
             || policies.is_some_and(|own| !own.protections.is_empty());
         self.counts.protected += change * isize::from(is_protected);
+        if let Some(prefix) = policies.map_or(Some(""), RoutePolicies::mount_prefix).filter(|_| !is_protected)
+        {
+            self.mounts.update(index, route, prefix, change > 0);
+        }
         let is_unannounced = !matches.cookies.is_empty()
             || matches.not.iter().any(|not| !not.cookies.is_empty() || !not.headers.is_empty());
         self.counts.with_cors +=

@@ -12,6 +12,7 @@ pub(super) mod listener;
 pub(super) mod listener_routes;
 pub(super) mod listener_tls;
 pub(super) mod managed;
+pub(crate) mod mounts;
 pub(super) mod rejected;
 pub(super) mod replay;
 pub(super) mod route_match;
