@@ -22,5 +22,5 @@ pub use self::{
     counterparts::routes_missing_from,
     credentials::{Credential, fingerprint_of, withdrawn_credentials},
     opening::{Loss, Opening, Subject, summarize},
-    restrictions::{has_own_protection, overwritten_restrictions},
+    restrictions::overwritten_restrictions,
 };

@@ -262,11 +262,11 @@ fn a_returning_route_keeps_a_later_restriction_even_if_the_file_has_dropped_the_
 
 #[test]
 fn a_deleted_route_does_not_return_once_its_last_version_has_left_the_history() {
-    let (cluster, file) = start_with_file(&document("", &["ada"]));
+    let (cluster, file) = start_with_file(&document("keys", &["ada"]));
     for number in 0..=gogate_cluster::state::HISTORY {
         put(&cluster, "", &format!("{LISTENERS}# {number}\n"));
     }
-    fs::write(file, document("", &["ada"]) + "# edited\n").unwrap();
+    fs::write(file, document("keys", &["bob"]) + "# edited\n").unwrap();
     cluster.await_log(0, &[WAITS, "route `admin` was deleted"], 1);
 }
 

@@ -360,3 +360,26 @@ fn a_lifted_exclusion_is_an_opening_unless_another_route_has_served_those_reques
         );
     }
 }
+
+#[test]
+fn a_blocked_route_is_compared_by_the_clients_that_its_policies_accept() {
+    let version = |keys: &str| {
+        check::document(&format!(
+            "listeners: {{ web: {{ address: '127.0.0.1:80', policies: [company] }} }}
+policies: {{ company: {{ ip_allow: [10.0.0.0/8] }}, office: {{ ip_allow: [10.0.0.0/16] }}, floor: {{ ip_allow: [10.0.0.0/24] }} }}
+routes: [{{ name: admin, respond: {{ status: 403 }}, {keys} }}]"
+        ))
+        .unwrap()
+    };
+    for (file, applied, count) in [
+        ("without: [company]", "", 1),
+        ("policies: [office]", "policies: [floor]", 1),
+        ("policies: [floor]", "policies: [office]", 0),
+    ] {
+        assert_eq!(
+            overwritten_restrictions(&version(file), &version(applied), &version(file)).len(),
+            count,
+            "{file}"
+        );
+    }
+}

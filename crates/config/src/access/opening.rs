@@ -144,7 +144,10 @@ impl fmt::Display for Opening {
             Loss::Deleted => write!(out, "is deleted, although it is protected by `{protection}`"),
             Loss::Reopened => write!(out, "opens a port again that was closed"),
             Loss::Forgotten => {
-                write!(out, "was deleted, and the history no longer shows whether it was protected before")
+                write!(
+                    out,
+                    "was deleted, and the history no longer shows how it was protected, so only `gogate config apply` brings it back"
+                )
             }
             Loss::Unknown => {
                 write!(out, "may lose protections, because the versions are too large to compare")
@@ -157,6 +160,7 @@ impl fmt::Display for Opening {
 #[must_use]
 pub fn summarize(openings: &[Opening]) -> String {
     let mut items: Vec<_> = openings.iter().take(SUMMARIZED_MAX).map(Opening::to_string).collect();
+    items.dedup();
     if openings.len() > SUMMARIZED_MAX {
         items.push(format!("and {} more", openings.len() - SUMMARIZED_MAX));
     }

@@ -8,7 +8,7 @@ use super::{
     opening::{Loss, Opening, Subject},
     protection::Protection,
 };
-use crate::document::{Document, Policy, PolicyKind};
+use crate::document::{Document, Policy, PolicyKind, Route};
 
 /// Returns the policies among `names` that refuse some clients.
 pub(super) fn access_policies<'a>(
@@ -20,12 +20,51 @@ pub(super) fn access_policies<'a>(
 }
 
 /// Returns whether `names` include the given policy of another version, possibly under a new name.
-pub(super) fn includes_policy(
-    document: &Document,
-    names: &[String],
-    (name, policy): (&String, &Policy),
-) -> bool {
+fn includes_policy(document: &Document, names: &[String], (name, policy): (&String, &Policy)) -> bool {
     names.contains(name) || access_policies(document, names).any(|(_, own)| own.kinds == policy.kinds)
+}
+
+/// Returns the protections that `route` has and its counterparts in another version lack, as if none of them blocked requests.
+fn losses_in(
+    active: &Document,
+    route: &Route,
+    (other, counterparts): (&Document, &[&Route]),
+) -> Vec<Opening> {
+    let mut openings = Vec::new();
+    for (name, listener) in active.listeners.iter().filter(|(name, own)| own.is_http() && route.is_on(name)) {
+        let protection = Protection::new(active, route.policies_with(&listener.policies), None);
+        let inherited =
+            predecessor(other, name, listener).map_or(&[][..], |own| &other.listeners[own].policies);
+        for counterpart in counterparts {
+            let losses =
+                protection.losses(&Protection::new(other, counterpart.policies_with(inherited), None));
+            openings.extend(
+                losses
+                    .into_iter()
+                    .map(|(policy, loss)| Opening::new(Subject::Route(route.name.clone()), policy, loss)),
+            );
+        }
+    }
+    openings.retain(|own| own.credential().is_none());
+    openings
+}
+
+/// Returns a policy by which the active version of a route refuses clients that both its `old` and its `new` versions accept.
+pub(super) fn detached_from_route<'a>(
+    old: (&Document, &[&Route]),
+    (active, route): (&'a Document, &Route),
+    new: (&Document, &[&Route]),
+) -> Option<&'a str> {
+    if matches!(old.1, [same] if same.policies == route.policies && same.without == route.without) {
+        return None;
+    }
+    let gained = losses_in(active, route, old);
+    let is_foreign = |loss: &Opening| match old.1 {
+        [] => matches!(loss.loss, Loss::Public | Loss::Removed) && route.policies.contains(&loss.protection),
+        _ => gained.iter().any(|own| own.may_overlap(loss)),
+    };
+    let lost = losses_in(active, route, new).into_iter().find(is_foreign)?;
+    active.policies.get_key_value(&lost.protection).map(|(name, _)| name.as_str())
 }
 
 /// Returns the access policies that a listener has in `active`, but neither in `base` nor in `next`.

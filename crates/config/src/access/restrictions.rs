@@ -7,7 +7,7 @@ use super::{
     counterparts::Counterparts,
     listeners::{exposure, predecessor, reopened_ports},
     opening::{Loss, Opening, Subject},
-    policies::{access_policies, detached_from_listeners, includes_policy, relaxed_again},
+    policies::{access_policies, detached_from_listeners, detached_from_route, relaxed_again},
 };
 use crate::document::{Action, Document, FileSource, Match, PolicyKind, Route};
 
@@ -150,12 +150,6 @@ fn is_only_divided(old: &Match, route: &Route, added: &[&Route], conditions: &Co
         })
 }
 
-/// Returns whether a route keeps some clients away by its own policies or keys.
-#[must_use]
-pub fn has_own_protection(document: &Document, route: &Route) -> bool {
-    protection_of(document, route).is_some()
-}
-
 /// Returns a policy or key that only the active version of a route has, and whose loss the comparison of access does not show.
 fn overwritten_setting<'a>(
     old: (&Document, &[&Route]),
@@ -179,9 +173,7 @@ fn overwritten_setting<'a>(
     if is_only_active(&requires_https) {
         return Some("https_only");
     }
-    access_policies(active, &route.policies)
-        .find(|policy| is_only_active(&|document, own| includes_policy(document, &own.policies, *policy)))
-        .map(|(name, _)| name.as_str())
+    detached_from_route(old, (active, route), new)
 }
 
 fn lists_directories(route: &Route) -> bool {

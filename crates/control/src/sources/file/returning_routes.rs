@@ -6,10 +6,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use gogate_cluster::state::{State, StoredVersion, VersionSource};
 use gogate_config::{
-    access::{
-        Loss, Opening, Subject, find_openings, has_own_protection, overwritten_restrictions,
-        routes_missing_from,
-    },
+    access::{Loss, Opening, Subject, find_openings, overwritten_restrictions, routes_missing_from},
     check,
     document::Document,
     named_parts::DEFAULT_PART,
@@ -77,16 +74,11 @@ impl EarlierVersions {
             }
             returning.retain(|name| missing.contains(name));
         }
-        // A restore deliberately discards the versions after its backup.
-        let is_restored = self.0.iter().any(|own| own.replaced_by == Some(VersionSource::Restore));
         let is_complete = self.0.first().is_none_or(|newest| newest.stored.version == self.0.len() as u64);
-        if !is_restored && !is_complete {
-            let forgotten = &returning - &routes_missing_from(next, as_left);
-            let public = next
-                .routes
-                .iter()
-                .filter(|route| forgotten.contains(route.name.as_str()) && !has_own_protection(next, route));
-            openings.extend(public.map(|route| Opening::forgotten(&route.name)));
+        if !is_complete {
+            openings.extend(
+                returning.difference(&routes_missing_from(next, as_left)).copied().map(Opening::forgotten),
+            );
         }
         openings
     }
