@@ -13,8 +13,8 @@ use super::{
     look_around::{LOOK_AROUND_HINT, location_condition},
     request_uri,
     rewrite_targets::parse_location_target,
-    rewrites::{REDIRECT_HINT, pending_rewrite, translate_redirect_with_captures},
-    scope::{NextPhase, Scope},
+    rewrites::{NextPhase, REDIRECT_HINT, pending_rewrite, translate_redirect_with_captures},
+    scope::Scope,
 };
 use crate::{
     cases::{

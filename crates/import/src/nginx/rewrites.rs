@@ -8,7 +8,7 @@ use super::{
     fallbacks::translate_rewrite_to_script,
     look_around::{LOOK_AROUND_HINT, location_condition},
     rewrite_targets::{has_captures, parse_rewrite_target, possible_results},
-    scope::{NextPhase, Scope},
+    scope::Scope,
 };
 use crate::{
     cases::{
@@ -24,6 +24,10 @@ use crate::{
 pub(super) const REDIRECT_HINT: &str = "`redirect.to` has {scheme}, {host}, {path}, {query} and {uri}";
 const REWRITE_HINT: &str =
     "the target has variables, or later directives depend on this one; see `follow_redirect`";
+
+/// A callback that translates the rest of nginx's request processing, after directives such as `rewrite`,
+/// `set` and `if` have run.
+pub(super) type NextPhase<'a, 't> = dyn Fn(&mut NginxTranslator<'a>, &Scope<'a>) -> CandidateRoutes + 't;
 
 impl<'a> NginxTranslator<'a> {
     /// Returns the condition of a `rewrite`, and the routes for the requests that meet it. `rest` are the directives after it.

@@ -2,18 +2,13 @@
 
 use gogate_config::spec::ReplacePathSpec;
 
-use super::{NginxTranslator, directives::LOCATION_SETTINGS};
+use super::directives::LOCATION_SETTINGS;
 use crate::{
-    cases::CandidateRoutes,
     syntax::Directive,
     values::{list_contains, substitute_variables},
 };
 
 const VARIABLE_BYTES_MAX: usize = 10_000;
-
-/// A callback that translates the rest of nginx's request processing, after directives such as `rewrite`,
-/// `set` and `if` have run.
-pub(super) type NextPhase<'a, 't> = dyn Fn(&mut NginxTranslator<'a>, &Scope<'a>) -> CandidateRoutes + 't;
 
 /// A block with its enclosing blocks, outermost first, and the variables that have been set so far.
 #[derive(Debug, Clone, Default)]
