@@ -189,6 +189,18 @@ fn a_protection_within_one_mount_covers_the_other_mounts_of_its_files() {
     for (other, mount, path, status) in [
         ("match: { path: /public.txt }, FILES, policies: [office]", "FILES", "/app/public.txt", 403),
         ("match: { path_prefix: /admin }, FILES, policies: [office]", "FILES", "/app/admin", 403),
+        (
+            "match: { path_prefix: /vault }, files: { root: 'ROOT/vault' }, policies: [office]",
+            "FILES",
+            "/app/vault/a%20bill.pdf",
+            403,
+        ),
+        (
+            "match: { path_prefix: /app/vault }, FILES, policies: [office, strip]",
+            "service: app",
+            "/vault/a%20bill.pdf",
+            403,
+        ),
         ("match: { path: /app/public.txt }, respond: { status: 403 }", "FILES", "/public.txt", 403),
         ("match: { path_prefix: /vault }, FILES, internal: true", "FILES", "/app/vault/a%20bill.pdf", 404),
         ("match: { path: /vault/a%20bill.pdf }, respond: { status: 403 }", VAULT, "/app/a%20bill.pdf", 403),
@@ -206,4 +218,15 @@ fn a_protection_within_one_mount_covers_the_other_mounts_of_its_files() {
         ));
         assert_eq!(gateway.client().get(path).status(), status, "{other}");
     }
+}
+
+#[test]
+fn the_rate_limit_of_a_script_also_counts_the_paths_behind_it() {
+    let (gateway, _root) = start(
+        "{ name: login, match: { path: /tools/index.php }, FILES, policies: [once] }, { name: site, FILES }",
+    );
+    assert_eq!(
+        ["/tools/index.php/a", "/tools/index.php/b"].map(|path| gateway.client().get(path).status()),
+        [200, 429]
+    );
 }

@@ -259,7 +259,7 @@ impl Explanation {
             Action::Models(_) => {}
             Action::Files(_, Some(branch)) => self.service = Some(service(branch)),
             Action::Files(_, None) => {
-                let detail = "the route serves a file, if it exists";
+                let detail = "the route serves a file, if it exists and no other route protects that file";
                 self.response =
                     Some(OwnResponse { status: 200, reason: None, detail, allow: None, location: None });
             }

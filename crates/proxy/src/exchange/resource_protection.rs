@@ -164,7 +164,8 @@ impl<'a> ResourceProtection<'a> {
         let other = &*self.routing.routes[index];
         let has_same_files = other.files().is_some_and(|own| own.source == files.source);
         let means_this_file = match kind {
-            NameKind::File | NameKind::Spelling | NameKind::Stem => true,
+            NameKind::File | NameKind::Stem => true,
+            NameKind::Spelling => other.is_refusal || other.files().is_some(),
             NameKind::Page => {
                 has_same_files || blocks_page(other, path) || self.runs_fixed_script(other, ".php")
             }
@@ -186,7 +187,14 @@ impl<'a> ResourceProtection<'a> {
             }
             _ => true,
         };
-        (means_this_file && applies && self.adds_protection(index)).then_some(index)
+        // The limits of a script also hold for the paths behind it. Those of the front controller are not meant for all of its pages.
+        let has_limits = kind == NameKind::Stem
+            && has_same_files
+            && other.is_for_one_script()
+            && fallback_of(files) != Some(name)
+            && self.routes.policies(index).is_some()
+            && !self.was_redirected();
+        (has_limits || (means_this_file && applies && self.adds_protection(index))).then_some(index)
     }
 
     /// Returns the route that protects the file in another mount of the host, and the file's path there.
@@ -231,8 +239,7 @@ impl<'a> ResourceProtection<'a> {
                     // A route that publishes nothing but a protected directory does so on purpose.
                     let is_deliberate =
                         mount.path_of(top.unwrap_or("/")).is_some_and(|top| other.covers_path(&top));
-                    let concerns_mount =
-                        other.is_refusal || other.files().is_some_and(|own| own.source == mounted.source);
+                    let concerns_mount = other.is_refusal || other.files().is_some();
                     (concerns_mount && !is_deliberate).then_some((index, mount.path_of(target)?))
                 },
             )
@@ -260,12 +267,12 @@ impl<'a> ResourceProtection<'a> {
             let is_same_application = self.runs_fixed_script(other, &name)
                 || other.files().is_some_and(|files| files.php.is_some());
             (self.runs_fixed_script(route, &name) && (is_same_application || blocks_page(other, &page)))
-                .then_some((index, page, other.matches.is_internal()))
+                .then_some((index, path.to_string(), other.matches.is_internal()))
         };
         match protected_page() {
             None => Ok(None),
-            Some((index, page, is_internal)) => {
-                self.redirect_to(index, page).filter(|_| !is_internal).map(Some).ok_or(ProxyError::NoRoute)
+            Some((index, path, is_internal)) => {
+                self.redirect_to(index, path).filter(|_| !is_internal).map(Some).ok_or(ProxyError::NoRoute)
             }
         }
     }

@@ -74,9 +74,11 @@ impl ListenerRoutes {
         let is_protected = route.is_refusal
             || matches.is_internal()
             || policies.is_some_and(|own| !own.protections.is_empty());
-        self.counts.protected += change * isize::from(is_protected);
-        if let Some(prefix) = policies.map_or(Some(""), RoutePolicies::mount_prefix).filter(|_| !is_protected)
-        {
+        self.counts.protected +=
+            change * isize::from(is_protected || (policies.is_some() && route.is_for_one_script()));
+        if let Some(prefix) = policies.map_or(Some(""), RoutePolicies::mount_prefix).filter(|prefix| {
+            route.files().is_some() && !(is_protected && route.covers_path(&format!("{prefix}/")))
+        }) {
             self.mounts.update(index, route, prefix, change > 0);
         }
         let is_unannounced = !matches.cookies.is_empty()

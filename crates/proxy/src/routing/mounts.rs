@@ -1,7 +1,7 @@
 //! Finds the other URLs at which a host publishes the same files.
 //!
-//! A *mount* is a directory or site together with the prefix that its route strips. Only mounts without a protection are recorded,
-//! because a route that protects its whole mount says nothing about other routes to the same files.
+//! A *mount* is a directory or site together with the prefix that its route strips. A route that protects its whole mount is
+//! not recorded, because it says nothing about other routes to the same files. It may be a private listing of public uploads.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -46,7 +46,7 @@ impl OtherMount<'_> {
 }
 
 impl Mounts {
-    /// Adds or removes an unprotected route that strips `prefix`.
+    /// Adds or removes a route that strips `prefix`.
     pub(super) fn update(&mut self, index: usize, route: &CompiledRoute, prefix: &str, is_present: bool) {
         let Some(files) = route.files() else { return };
         let hosts = Arc::make_mut(&mut self.0);

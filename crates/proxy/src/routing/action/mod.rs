@@ -121,6 +121,12 @@ impl CompiledRoute {
         self.listeners.is_empty() || self.listeners.iter().any(|name| name == listener)
     }
 
+    /// Returns whether the route runs PHP for an exact path, as a route with a rate limit for `/wp-login.php` does.
+    pub(crate) fn is_for_one_script(&self) -> bool {
+        matches!(self.matches.path, PathPattern::Exact(_))
+            && self.files().is_some_and(|files| files.php.is_some())
+    }
+
     /// Returns whether the route's path pattern matches, regardless of its other conditions and of other routes.
     pub(crate) fn covers_path(&self, path: &str) -> bool {
         match &self.matches.path {
