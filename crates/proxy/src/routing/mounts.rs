@@ -1,7 +1,8 @@
 //! Finds the other URLs at which a host publishes the same files.
 //!
-//! A *mount* is a directory or site together with the prefix that its route strips. A route that protects its whole mount is
-//! not recorded, because it says nothing about other routes to the same files. It may be a private listing of public uploads.
+//! A *mount* is a directory or site together with the URL prefix under which a route serves it, such as `/srv/www` under `/app`.
+//! A route that protects all files of its mount is ignored here. For example, a listing of uploads that requires a password must not
+//! make the public URLs of those uploads private.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -66,7 +67,8 @@ impl Mounts {
         }
     }
 
-    /// Returns whether `host` has a mount apart from that of the request. `is_recorded` tells whether that mount is unprotected.
+    /// Returns whether `host` may serve files through another mount than the request's own. The caller sets `is_recorded` if the
+    /// request's route is public, because that route's mount is then certainly among the recorded ones.
     pub(crate) fn has_others(&self, host: &HostPattern, is_recorded: bool) -> bool {
         self.0.get(host).is_some_and(|mounts| mounts.len() > usize::from(is_recorded))
     }
