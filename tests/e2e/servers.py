@@ -69,6 +69,9 @@ class ServiceHandler(BaseHTTPRequestHandler):
         elif self.path == "/events":
             self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: first\n\n")
             self.stall()
+        elif self.path == "/slow-page":
+            self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\n\r\n<html>")
+            self.stall()
         elif self.path == "/page":
             self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 5000\r\n\r\n" + b"x" * 5000)
         elif self.path == "/cut":

@@ -172,7 +172,7 @@ def test_an_idle_http3_connection_reserves_nothing_for_its_earlier_upload(gatewa
 
 def test_an_unread_http3_upload_is_reserved(gateway, certificate):
     with contextlib.closing(Http3Client(gateway.tls_port, certificate)) as client:
-        # The kernel's buffers for the connection to the service can take more than 4 MiB before the node has to hold any.
+        # The service's receive buffer can take several MiB before the node has to hold any.
         client.http.send_data(client.begin("POST", "/busy", [("content-length", 1 << 30)]), bytes(32 << 20), end_stream=False)
         client.run_until(lambda: metric(gateway, "gogate_reserved_bytes").get("bodies", 0) > 100_000)
 
@@ -209,6 +209,24 @@ def test_long_polls_that_have_waited_for_the_cache_do_not_exhaust_the_memory(gat
 
         wait_until(has_no_waiting_poll)
         assert sample(gateway, "gogate_memory_used_bytes") < MEMORY
+
+
+def test_unannounced_streams_of_one_route_leave_memory_for_other_routes(gateway):
+    request = b"GET /events HTTP/1.1\r\nHost: compress\r\n\r\n"
+    with contextlib.ExitStack() as clients:
+        while (head := send(clients, gateway.plain_port, request).recv(4096)).startswith(b"HTTP/1.1 200"):
+            pass
+        assert head.startswith(b"HTTP/1.1 503")
+        assert 0.8 * MEMORY < sample(gateway, "gogate_memory_used_bytes") < 0.9 * MEMORY
+        assert send(clients, gateway.plain_port, b"GET /1 HTTP/1.1\r\nHost: site\r\n\r\n").recv(4096).startswith(b"HTTP/1.1 200")
+
+
+def test_compression_exceeds_its_share_while_memory_is_free(gateway):
+    request = b"GET /slow-page HTTP/1.1\r\nHost: compress\r\nAccept-Encoding: br\r\n\r\n"
+    with contextlib.ExitStack() as clients:
+        heads = [send(clients, gateway.plain_port, request).recv(4096) for _ in range(10)]
+        assert metric(gateway, "gogate_reserved_bytes")["compress"] > MEMORY / 4
+    assert all(b"content-encoding: br" in head.lower() for head in heads)
 
 
 def test_a_login_whose_hash_does_not_fit_is_refused(gateway):

@@ -12,6 +12,10 @@ use std::{
 
 /// The age that new data has when connections are ranked, so that connections of the same age are ranked by size.
 const RANKED_AGE_MS_MIN: u64 = 25;
+/// A connection has stalled if its data has waited for this long.
+pub(super) const STALLED_AGE: Duration = Duration::from_secs(5);
+/// Less memory on standby than this is small compared with the state of the request itself.
+pub(super) const CLOSED_STANDBY_BYTES_MIN: usize = 16 << 10;
 
 /// Identifies an account. A reservation can outlive its connection, so the number alone could name a later connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,10 +36,21 @@ pub(super) enum RunningTask {
     ClosingConnection,
 }
 
-#[derive(Debug)]
+/// The reason why a connection holds memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// The data waits to be completed or sent, so its age shows whether the connection has stalled.
+    Transfer,
+    /// The memory is kept while a service works, such as a body for a retry. That can take minutes on a healthy connection.
+    Standby,
+}
+
+#[derive(Debug, Default)]
 pub(super) struct Account {
     generation: u16,
-    pub(super) bytes: usize,
+    /// The bytes with [`Purpose::Transfer`].
+    bytes: usize,
+    standby_bytes: usize,
     /// The mean time at which the buffered bytes arrived, on the clock of [`Accounts`].
     since_ms: u64,
     pub(super) must_close: bool,
@@ -63,7 +78,12 @@ pub fn is_closing_connection() -> bool {
 
 /// Changes a reservation from `before` to `after` bytes. The reservation moves from `account` to the running connection,
 /// if there is one. Returns the account that holds the reservation now.
-pub(super) fn rebook(account: Option<AccountId>, before: usize, after: usize) -> Option<AccountId> {
+pub(super) fn rebook(
+    account: Option<AccountId>,
+    purpose: Purpose,
+    before: usize,
+    after: usize,
+) -> Option<AccountId> {
     let rebooked = ACCOUNTS.try_with(|accounts| {
         let mut accounts = accounts.borrow_mut();
         let holder = match RUNNING_TASK.get() {
@@ -76,16 +96,26 @@ pub(super) fn rebook(account: Option<AccountId>, before: usize, after: usize) ->
             }
             RunningTask::Shared | RunningTask::ClosingConnection => account,
         };
+        let mut change = |id, before, after| match purpose {
+            Purpose::Transfer => accounts.change(id, before, after),
+            Purpose::Standby => accounts.change_standby(id, before, after),
+        };
         if holder == account {
-            accounts.change(holder, before, after);
+            change(holder, before, after);
         } else {
-            accounts.change(account, before, 0);
-            accounts.change(holder, 0, after);
+            change(account, before, 0);
+            change(holder, 0, after);
         }
         holder
     });
     // The accounts no longer exist while the thread exits.
     rebooked.unwrap_or_default()
+}
+
+impl Account {
+    pub(super) fn total_bytes(&self) -> usize {
+        self.bytes + self.standby_bytes
+    }
 }
 
 impl Accounts {
@@ -97,7 +127,7 @@ impl Accounts {
         let number = self.free.pop().unwrap_or_else(|| {
             // The generation is random, so that a reservation that is dropped on another thread finds no account there.
             let generation = rand::random();
-            self.slots.push(Account { generation, bytes: 0, since_ms: 0, must_close: false, waker: None });
+            self.slots.push(Account { generation, ..Account::default() });
             NonZeroU32::new(self.slots.len() as u32).unwrap_or(NonZeroU32::MIN)
         });
         AccountId { number, generation: self.slots[number.get() as usize - 1].generation }
@@ -106,7 +136,7 @@ impl Accounts {
     pub(super) fn remove(&mut self, id: AccountId) {
         if let Some(account) = self.get(id) {
             let generation = account.generation.wrapping_add(1);
-            *account = Account { generation, bytes: 0, since_ms: 0, must_close: false, waker: None };
+            *account = Account { generation, ..Account::default() };
             self.free.push(id.number);
         }
     }
@@ -128,32 +158,51 @@ impl Accounts {
         (account.bytes, account.since_ms) = (bytes, now_ms - age_ms);
     }
 
+    fn change_standby(&mut self, id: Option<AccountId>, before: usize, after: usize) {
+        if let Some(account) = id.and_then(|id| self.get(id)) {
+            account.standby_bytes = (account.standby_bytes + after).saturating_sub(before);
+        }
+    }
+
     /// Returns the bytes that all connections of this worker buffer.
     pub(super) fn total_bytes(&self) -> usize {
-        self.slots.iter().map(|account| account.bytes).sum()
+        self.slots.iter().map(Account::total_bytes).sum()
+    }
+
+    /// Returns the bytes of the connections that [`Self::select_for_closing`] may select sooner or later.
+    pub(super) fn closable_bytes(&self) -> usize {
+        let closable = self
+            .slots
+            .iter()
+            .filter(|account| account.bytes > 0 || account.standby_bytes >= CLOSED_STANDBY_BYTES_MIN);
+        closable.map(Account::total_bytes).sum()
     }
 
     /// Selects connections to close until `bytes` will be freed, and returns their wakers. Connections are ranked by the
-    /// size of their data multiplied by its age. Connections whose data is younger than `age_min` are spared.
+    /// size of their data multiplied by its age. Connections whose data is younger than `age_min` are spared. Memory on standby
+    /// is a reason to close a connection only if `age_min` is below [`STALLED_AGE`], and the amount is worth it.
     pub(super) fn select_for_closing(&mut self, bytes: usize, age_min: Duration) -> Vec<Waker> {
         let (now_ms, age_ms_min) = (self.now_ms, age_min.as_millis() as u64);
         let closing: usize =
-            self.slots.iter().filter(|account| account.must_close).map(|account| account.bytes).sum();
+            self.slots.iter().filter(|account| account.must_close).map(Account::total_bytes).sum();
         let mut missing = bytes.saturating_sub(closing);
         let mut candidates: Vec<_> = (self.slots.iter_mut())
             .filter(|account| {
-                account.bytes > 0 && !account.must_close && now_ms - account.since_ms >= age_ms_min
+                let is_old = account.bytes > 0 && now_ms - account.since_ms >= age_ms_min;
+                let is_large = age_min < STALLED_AGE && account.standby_bytes >= CLOSED_STANDBY_BYTES_MIN;
+                !account.must_close && (is_old || is_large)
             })
             .collect();
         candidates.sort_unstable_by_key(|account| {
-            Reverse((account.bytes as u64).saturating_mul(now_ms - account.since_ms + RANKED_AGE_MS_MIN))
+            let age_ms = if account.bytes > 0 { now_ms - account.since_ms } else { 0 };
+            Reverse((account.total_bytes() as u64).saturating_mul(age_ms + RANKED_AGE_MS_MIN))
         });
         let mut wakers = Vec::new();
         for account in candidates {
             if missing == 0 {
                 break;
             }
-            missing = missing.saturating_sub(account.bytes);
+            missing = missing.saturating_sub(account.total_bytes());
             account.must_close = true;
             wakers.extend(account.waker.take());
         }
@@ -191,6 +240,21 @@ mod tests {
         assert_eq!(closing(&mut accounts, [empty, small, large, new]), [false, true, true, false]);
         accounts.select_for_closing(usize::MAX, Duration::ZERO);
         assert_eq!(closing(&mut accounts, [empty, small, large, new]), [false, true, true, true]);
+    }
+
+    #[test]
+    fn a_request_that_waits_for_its_service_has_not_stalled() {
+        let mut accounts = Accounts::new();
+        let waiting = [KIB, 512 * KIB].map(|bytes| {
+            let id = accounts.open();
+            accounts.change_standby(Some(id), 0, bytes);
+            id
+        });
+        accounts.now_ms += 60_000;
+        accounts.select_for_closing(usize::MAX, STALLED_AGE);
+        assert_eq!(closing(&mut accounts, waiting), [false, false]);
+        accounts.select_for_closing(usize::MAX, Duration::ZERO);
+        assert_eq!(closing(&mut accounts, waiting), [false, true]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use pin_project_lite::pin_project;
 use super::{
     accounts::{ACCOUNTS, AccountId, RUNNING_TASK, RunningTask},
     ledger::Kind,
-    pressure::Relief,
+    pressure::refuses_growth,
     reservation::Reservation,
     worker::{CLOSED_CONNECTIONS, relieve_critical_pressure},
 };
@@ -72,7 +72,9 @@ impl<F: Future<Output = ()>> Future for ConnectionTask<F> {
 
 /// Returns `None` if the connection must close.
 fn buffered_bytes(id: AccountId) -> Option<usize> {
-    ACCOUNTS.with_borrow_mut(|accounts| accounts.get(id).filter(|own| !own.must_close).map(|own| own.bytes))
+    ACCOUNTS.with_borrow_mut(|accounts| {
+        accounts.get(id).filter(|own| !own.must_close).map(|own| own.total_bytes())
+    })
 }
 
 /// Stores the task's waker in its account. Returns `false` if the connection has buffered more than `before` although memory
@@ -81,7 +83,7 @@ fn record_poll(id: AccountId, before: usize, cx: &Context<'_>) -> bool {
     ACCOUNTS.with_borrow_mut(|accounts| {
         accounts.get(id).is_none_or(|account| {
             account.waker.get_or_insert_with(|| cx.waker().clone());
-            account.bytes <= before || !Relief::CloseGrowing.is_needed()
+            account.total_bytes() <= before || !refuses_growth()
         })
     })
 }

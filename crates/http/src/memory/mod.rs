@@ -33,5 +33,5 @@ pub use self::{
     ledger::{Kind, used_bytes},
     limit::memory_max,
     reservation::{Reservation, ReservedVec, SMALL_BUFFER_BYTES, reserve_chunk},
-    worker::{CLOSED_FOR_MEMORY_REASON, WorkerMemory, worker_part},
+    worker::{CLOSED_FOR_MEMORY_REASON, WorkerMemory, is_full_of_quiet_requests, worker_part},
 };

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::{
-    ledger::{self, Kind, used_bytes},
+    ledger::{self, Kind, METER, used_bytes},
     limit::memory_max,
 };
 
@@ -12,7 +12,7 @@ const SLOW_PEER_DIVISOR: usize = 4_096;
 /// The minimum size of a buffer for a slow peer, even when memory is exhausted.
 const BUFFER_BYTES_MIN: usize = 4 << 10;
 /// The largest request head or ClientHello that counts as ordinary. Browsers stay below it unless cookies are very large.
-pub(super) const ORDINARY_HEAD_BYTES_MAX: usize = 8 << 10;
+const ORDINARY_HEAD_BYTES_MAX: usize = 8 << 10;
 /// The free memory is divided by this number to get how many connections a listener accepts in a row.
 const FREE_BYTES_PER_ACCEPT: usize = 4 << 20;
 /// From [`Relief::Shrink`] on, caches halve their capacity for each further step of this many percent of the limit.
@@ -123,21 +123,24 @@ pub(super) fn guaranteed_traffic_bytes() -> usize {
     memory_max() / GUARANTEED_TRAFFIC_DIVISOR
 }
 
-/// Returns whether an admitted request must not go on to its service. Thousands of requests can have waited for the cache or for an
-/// endpoint, and each needs more memory when it goes on.
+/// Returns whether an admitted request must neither buffer more nor go on to its service. Thousands of requests can have waited
+/// for the cache or for an endpoint, and each needs more memory when it goes on.
 #[inline]
-pub fn refuses_attempt() -> bool {
+pub fn refuses_growth() -> bool {
     Relief::CloseGrowing.is_needed() && refuses_everything()
 }
 
-/// Returns how much new state still leaves enough memory for traffic. Reserved memory does not count, because the node can free it.
+/// Returns how much new state still leaves enough memory for traffic. Reserved memory and socket queues do not count, because the
+/// node can free them. The tables of rate limits do count, because they never shrink.
 pub fn free_bytes_without_traffic() -> usize {
     if Relief::ReleaseFreePages.is_needed() {
         ledger::measure();
     }
-    Relief::CloseStalled
-        .threshold_bytes()
-        .saturating_sub(used_bytes().saturating_sub(ledger::reserved_bytes(|_| true)))
+    Relief::CloseStalled.threshold_bytes().saturating_sub(
+        used_bytes().saturating_sub(
+            ledger::reserved_bytes(|kind| kind != Kind::RateLimits) + METER.socket_queue_bytes(),
+        ),
+    )
 }
 
 /// Returns whether a listener that has accepted this many connections in a row must let other tasks run. Otherwise a flood

@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    accounts::{self, AccountId},
+    accounts::{self, AccountId, Purpose},
     ledger::{self, Kind},
     pressure::{self, Relief},
 };
@@ -33,6 +33,7 @@ pub struct Reservation {
     /// The connection that is closed to get this memory back.
     account: Option<AccountId>,
     kind: Kind,
+    purpose: Purpose,
 }
 
 /// A vector of bytes whose reservation follows its size.
@@ -51,7 +52,7 @@ impl Reservation {
     /// Creates a reservation of no bytes.
     #[inline]
     pub const fn empty(kind: Kind) -> Self {
-        Self { bytes: 0, account: None, kind }
+        Self { bytes: 0, account: None, kind, purpose: Purpose::Transfer }
     }
 
     /// Reserves memory that is already allocated, or that cannot be refused.
@@ -72,7 +73,7 @@ impl Reservation {
     /// close its connection, because an ordinary request may wait for its service for a long time.
     #[inline]
     pub fn for_head(bytes: usize) -> Self {
-        let kind = if bytes > pressure::ORDINARY_HEAD_BYTES_MAX { Kind::Heads } else { Kind::Requests };
+        let kind = if bytes >= accounts::CLOSED_STANDBY_BYTES_MIN { Kind::Heads } else { Kind::Requests };
         Self::unless_small(kind, bytes)
     }
 
@@ -90,7 +91,7 @@ impl Reservation {
         }
         ledger::add(self.kind, bytes.wrapping_sub(self.bytes).cast_signed());
         if self.kind.is_client_data() {
-            self.account = accounts::rebook(self.account, self.bytes, bytes);
+            self.account = accounts::rebook(self.account, self.purpose, self.bytes, bytes);
         }
         self.bytes = bytes;
     }
@@ -99,7 +100,18 @@ impl Reservation {
     pub fn mark_progress(&mut self) {
         let bytes = self.bytes;
         self.resize(0);
+        self.purpose = Purpose::Transfer;
         self.resize(bytes);
+    }
+
+    /// Records that the memory is only kept while a service works, so that the wait does not count as a stall. That holds until
+    /// [`Self::mark_progress`].
+    pub fn put_on_standby(&mut self) {
+        if self.account.is_some() {
+            accounts::rebook(self.account, self.purpose, self.bytes, 0);
+            self.account = accounts::rebook(self.account, Purpose::Standby, 0, self.bytes);
+        }
+        self.purpose = Purpose::Standby;
     }
 
     /// Like [`Self::resize`], but reserves nothing for a buffer below [`SMALL_BUFFER_BYTES`].
@@ -119,6 +131,15 @@ impl Reservation {
             self.resize(bytes);
         }
         fits
+    }
+
+    /// Reserves memory within the share of its kind, or else memory that the node can spare without needing `relief`.
+    pub fn within_share_or_below(kind: Kind, bytes: usize, relief: Relief) -> Option<Self> {
+        let mut reservation = Self::empty(kind);
+        if reservation.try_resize(bytes) {
+            return Some(reservation);
+        }
+        (bytes <= relief.bytes_until_needed()).then(|| Self::new(kind, bytes))
     }
 
     /// Returns `bytes` in a form that holds this reservation until its last slice is dropped.
@@ -145,6 +166,13 @@ impl ReservedVec {
     #[inline]
     pub fn from_vec(kind: Kind, bytes: Vec<u8>) -> Self {
         Self { memory: Reservation::new(kind, occupied_bytes(&bytes)), bytes }
+    }
+
+    /// Applies [`Reservation::put_on_standby`] to the vector's memory.
+    #[must_use]
+    pub fn on_standby(mut self) -> Self {
+        self.memory.put_on_standby();
+        self
     }
 
     /// Appends bytes.

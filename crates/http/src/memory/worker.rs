@@ -14,7 +14,7 @@ use std::{
 };
 
 use super::{
-    accounts::ACCOUNTS,
+    accounts::{ACCOUNTS, STALLED_AGE},
     allocator::release_free_pages,
     ledger::{self, Kind, METER, used_bytes},
     monitor,
@@ -24,8 +24,6 @@ use super::{
 /// The reason in the access log and in `gogate_rejections_total` for a connection that was closed to free its buffers.
 pub const CLOSED_FOR_MEMORY_REASON: &str = "closed_for_memory";
 
-/// A connection has stalled if its data has waited for this long.
-const STALLED_AGE: Duration = Duration::from_secs(5);
 /// The ranking spares a connection if its data is younger than this, as in any healthy transfer.
 const FLOWING_AGE: Duration = Duration::from_millis(50);
 /// Transfers that still move are closed only if clients' data occupies at least this percentage of the limit, or more than all
@@ -33,12 +31,16 @@ const FLOWING_AGE: Duration = Duration::from_millis(50);
 const CLIENT_DATA_PERCENT_MIN: usize = 10;
 /// Closing connections frees this percentage of the limit in addition, so that the next connections need no new ranking.
 const EXTRA_FREED_PERCENT: usize = 2;
+/// Requests count as quiet if their buffers are smaller than their own state divided by this number.
+const QUIET_DATA_DIVISOR: usize = 4;
 
 static WORKERS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
     /// The used bytes above which connections are ranked again before the next tick.
     static NEXT_RANKING_BYTES: Cell<usize> = const { Cell::new(0) };
+    /// The buffers that closing connections could have freed at the last ranking.
+    static CLOSABLE_BYTES: Cell<usize> = const { Cell::new(0) };
     /// The number of connections that were closed since the last tick.
     pub(super) static CLOSED_CONNECTIONS: Cell<usize> = const { Cell::new(0) };
 }
@@ -53,6 +55,13 @@ pub struct WorkerMemory {
 /// Returns one worker's part of an amount that all workers share.
 pub fn worker_part(total: usize) -> usize {
     total / WORKERS.load(Ordering::Relaxed).max(1)
+}
+
+/// Returns whether the node is almost full, and this worker cannot free memory, because its connections buffer almost nothing.
+#[inline]
+pub fn is_full_of_quiet_requests() -> bool {
+    Relief::CloseSlow.is_needed()
+        && CLOSABLE_BYTES.get() < worker_part(Kind::Requests.reserved_bytes()) / QUIET_DATA_DIVISOR
 }
 
 impl WorkerMemory {
@@ -124,6 +133,7 @@ fn close_connections() {
     let excess = (used + EXTRA_FREED_PERCENT * percent_bytes()).saturating_sub(relief.threshold_bytes());
     let excess = (excess as u128 * buffered as u128 / client_data.max(1) as u128) as usize;
     let wakers = ACCOUNTS.with_borrow_mut(|accounts| {
+        CLOSABLE_BYTES.set(accounts.closable_bytes());
         let bytes = worker_share(excess, accounts.total_bytes(), buffered, WORKERS.load(Ordering::Relaxed));
         accounts.select_for_closing(bytes, age_min)
     });

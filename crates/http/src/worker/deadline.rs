@@ -28,6 +28,10 @@ const WHEEL_SPAN_TICKS: u64 = 80;
 /// until the next timer tick, so that accepting stays cheap with many busy connections.
 const IDLE_SCAN_SLOTS_PER_TICK_MAX: usize = 4096;
 
+/// A connection counts as idle for some time only if the worker has also processed this many ticks meanwhile. On an overloaded
+/// worker, the client's handshake or request may still be waiting to be read.
+const IDLE_TICKS_MIN: usize = 8;
+
 /// A task's timer, shared by all of that task's timeouts.
 #[derive(Debug)]
 pub struct Deadline {
@@ -74,6 +78,8 @@ enum ConnectionIdleState {
 pub struct WorkerTimers {
     wheel: Rc<TimerWheel>,
     last_tick_time: Cell<Instant>,
+    /// The times of the ticks before the last, oldest first.
+    earlier_ticks: RefCell<[Instant; IDLE_TICKS_MIN]>,
     /// The eviction candidates from the last scan for idle connections, as (idle since, slab index), with the
     /// longest idle last.
     idle: RefCell<Vec<(Instant, usize)>>,
@@ -237,6 +243,7 @@ impl WorkerTimers {
         Self {
             wheel,
             last_tick_time: Cell::new(now),
+            earlier_ticks: RefCell::new([now; IDLE_TICKS_MIN]),
             idle: RefCell::default(),
             scanned: Cell::new(0),
             is_paused,
@@ -283,7 +290,8 @@ impl WorkerTimers {
     /// Advances the wheel and wakes the tasks whose timeouts have expired.
     pub fn tick(&self) {
         let now = self.now();
-        self.last_tick_time.set(now);
+        self.earlier_ticks.borrow_mut()[0] = self.last_tick_time.replace(now);
+        self.earlier_ticks.borrow_mut().rotate_left(1);
         self.scanned.set(0);
         self.wheel.advance(now);
     }
@@ -309,7 +317,10 @@ impl WorkerTimers {
 
     /// Like [`Self::evict_longest_idle`], but spares connections that have been idle for less than `time`.
     pub fn evict_idle_for(&self, time: Duration) -> bool {
-        self.coarse_now().checked_sub(time).is_some_and(|latest| self.evict_idle_since(Some(latest)))
+        let examined_since = self.earlier_ticks.borrow()[0];
+        self.coarse_now()
+            .checked_sub(time)
+            .is_some_and(|latest| self.evict_idle_since(Some(latest.min(examined_since))))
     }
 
     fn evict_idle_since(&self, latest: Option<Instant>) -> bool {
@@ -531,6 +542,18 @@ mod tests {
         let order = [1, 2, 0].map(|next| deadlines.evict_longest_idle() && all[next].is_evicted());
         assert_eq!(order, [true; 3]);
         assert!(!deadlines.evict_longest_idle() && !all[3].is_evicted());
+    }
+
+    #[test]
+    fn a_connection_is_not_idle_just_because_its_worker_was_busy() {
+        let deadlines = WorkerTimers::new();
+        let connection = deadlines.add();
+        connection.mark_idle();
+        let later = deadlines.wheel.now.get() + Duration::from_secs(10);
+        deadlines.wheel.now.set(later);
+        assert!(!deadlines.evict_idle_for(Duration::from_secs(1)));
+        deadlines.earlier_ticks.replace([later; IDLE_TICKS_MIN]);
+        assert!(deadlines.evict_idle_for(Duration::from_secs(1)));
     }
 
     #[test]

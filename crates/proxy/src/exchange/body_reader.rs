@@ -71,7 +71,7 @@ impl BodyReader {
                 return Err(ProxyError::OutOfMemory);
             }
         }
-        Ok(whole.freeze())
+        Ok(whole.on_standby().freeze())
     }
 
     /// Like [`Self::read_to_end`], but stores a large body on disk.

@@ -195,7 +195,7 @@ pub(crate) async fn forward(
                 (selected, private)
             }
         };
-        if pressure::refuses_attempt() {
+        if pressure::refuses_growth() {
             return Err(ProxyError::OutOfMemory);
         }
         let address = &selected.pool().target.address;

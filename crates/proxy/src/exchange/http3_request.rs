@@ -12,7 +12,7 @@ use bytes::Bytes;
 use gogate_config::document::Limits;
 use gogate_http::{
     framing::http3::request::{ParseError, RequestParser, RequestPart},
-    memory::{Reservation, pressure::Relief},
+    memory::{Reservation, pressure::refuses_growth},
     net::quic::{Interest, SharedQuic},
     worker::error::ProxyError,
 };
@@ -106,7 +106,7 @@ impl Http3Request {
             if self.is_finished {
                 return Poll::Ready(self.parser.finish().map(|()| None));
             }
-            if Relief::CloseGrowing.is_needed() {
+            if refuses_growth() {
                 return Poll::Ready(Err(ParseError::Request(ProxyError::OutOfMemory)));
             }
             let mut quic = self.quic.borrow_mut();

@@ -6,8 +6,9 @@ use gogate_http::{
     framing::local_body::LocalBody,
     head::{grpc, headers},
     memory::{
-        Kind,
+        Kind, is_full_of_quiet_requests, memory_max,
         pressure::{self, Relief},
+        worker_part,
     },
     worker::error::ProxyError,
 };
@@ -42,8 +43,13 @@ use crate::{
         upgrade,
     },
     policy::recovery,
-    routing::view::View,
+    routing::{action::CompiledRoute, view::View},
 };
+
+/// A route is crowded if it has an open request for each this many bytes of the node's limit, which means 256 requests in 128 MiB.
+const MEMORY_PER_CROWDING_REQUEST: usize = 512 << 10;
+/// The worker and its views of the document also refer to a route's counters.
+const IDLE_ROUTE_REFERENCES_MAX: usize = 8;
 
 /// Generates the functions that run a list of stages. Only a stage that selects the request allocates a future.
 macro_rules! stages {
@@ -142,6 +148,9 @@ async fn run_request_pipeline(
         return login::serve_endpoint(endpoint, client, view, parts, context).await;
     }
     let mut request = RoutedRequest::from_route_lookup(client, view, parts, body.as_ref(), context)?;
+    if is_full_of_quiet_requests() && is_crowded(request.route, view) {
+        return Err(ProxyError::OutOfMemory);
+    }
     if internal_redirect::may_happen(&request, client, view) {
         let stages = || Next { position: 0, start };
         return Box::pin(internal_redirect::run(client, view, parts, request, body, context, stages)).await;
@@ -165,6 +174,15 @@ fn is_probably_grpc_stream(parts: &Parts) -> bool {
     grpc::is_grpc_request(parts)
         && grpc::parse_timeout(&parts.headers).is_none()
         && Kind::Requests.reserved_bytes() > pressure::share_of(Kind::Requests)
+}
+
+/// Returns whether a route has so many open requests that it must leave the last memory to other routes. No header
+/// identifies a long poll, but each open request holds a reference to its worker's counters for the route.
+#[cold]
+fn is_crowded(route: &CompiledRoute, view: &View) -> bool {
+    let references = route.all_counted.iter().map(|index| Rc::strong_count(&view.metrics[*index]));
+    let open: usize = references.map(|count| count.saturating_sub(IDLE_ROUTE_REFERENCES_MAX)).sum();
+    open > worker_part(memory_max() / MEMORY_PER_CROWDING_REQUEST)
 }
 
 /// Refuses a request that no route may receive.

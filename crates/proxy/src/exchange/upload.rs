@@ -127,7 +127,8 @@ impl Upload {
 
     /// Buffers up to [`REPLAY_BYTES_MAX`] bytes until the endpoint responds, so that the request can be retried.
     pub(crate) fn enable_replay_buffer(&self) {
-        *self.replay.borrow_mut() = Some(ReplayBuffer { bytes: ReservedVec::new(Kind::Bodies), sent: 0 });
+        *self.replay.borrow_mut() =
+            Some(ReplayBuffer { bytes: ReservedVec::new(Kind::Bodies).on_standby(), sent: 0 });
     }
 
     pub(crate) fn disable_replay_buffer(&self) {

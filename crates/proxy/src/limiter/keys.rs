@@ -27,6 +27,8 @@ const SETS_PER_PAGE: usize = 16;
 const KEY_TABLE_PAGES_MAX: usize = (2 << 20) / KEYS_PER_SET / SETS_PER_PAGE;
 /// One table may use the memory of all rate limits divided by this number.
 const TABLE_MEMORY_DIVISOR: usize = 2;
+/// On a node with spare memory, all tables together may grow to this multiple of their share.
+const SHARES_MAX: usize = 4;
 /// A table always gets one page in every group of this many, even if the other tables have used up their common memory.
 const PAGES_PER_GROUP: usize = 64;
 /// A sentinel counter value that marks an entry whose key is being replaced.
@@ -183,15 +185,24 @@ impl Page {
     /// Returns `None` if the page is optional and the tables of all rate limits have used up their memory.
     fn allocate(is_required: bool) -> Option<Box<Self>> {
         static WARNING: Once = Once::new();
-        let mut memory = Reservation::empty(Kind::RateLimits);
-        if is_required {
-            memory.resize(size_of::<Self>());
-        } else if !memory.try_resize(size_of::<Self>()) {
+        let memory = if is_required {
+            Some(Reservation::new(Kind::RateLimits, size_of::<Self>()))
+        } else if Kind::RateLimits.reserved_bytes() >= SHARES_MAX * pressure::share_of(Kind::RateLimits) {
+            None
+        } else {
+            // A table never shrinks, so it takes more than its share only from a node that needs no relief at all.
+            Reservation::within_share_or_below(
+                Kind::RateLimits,
+                size_of::<Self>(),
+                pressure::Relief::ReleaseFreePages,
+            )
+        };
+        let Some(memory) = memory else {
             WARNING.call_once(|| {
                 tracing::warn!("rate limits have used up their share of the node's memory, and may forget idle keys early; raise the memory limit of the container or service");
             });
             return None;
-        }
+        };
         Some(Box::new(Self { sets: Default::default(), _memory: memory }))
     }
 }

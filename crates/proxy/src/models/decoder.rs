@@ -32,7 +32,7 @@ impl Decoder {
             member: None,
             input: Bytes::new(),
             has_output: false,
-            _memory: Reservation::new(Kind::Bodies, STATE_BYTES),
+            _memory: Reservation::new(Kind::Requests, STATE_BYTES),
         })
     }
 

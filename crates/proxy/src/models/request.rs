@@ -272,6 +272,6 @@ impl ModelRequest {
             copied = range.end;
         }
         append(&self.body[copied..])?;
-        Ok(edited.freeze())
+        Ok(edited.on_standby().freeze())
     }
 }

@@ -242,15 +242,15 @@ fn matches_media_type(media: &[u8], pattern: &[u8]) -> bool {
 impl Compressor {
     /// Returns `None` if there is no memory for another encoder. The response is then sent uncompressed.
     fn new(coding: Coding) -> Option<Self> {
-        let mut memory = Reservation::empty(Kind::Compress);
         let bytes = match coding {
             Coding::Gzip => GZIP_MEMORY_BYTES,
             Coding::Brotli => BROTLI_MEMORY_BYTES,
             Coding::Zstd => ZSTD_MEMORY_BYTES,
         };
-        if !pressure::allows_optional_work(bytes) || !memory.try_resize(bytes) {
+        if !pressure::allows_optional_work(bytes) {
             return None;
         }
+        let memory = Reservation::within_share_or_below(Kind::Compress, bytes, pressure::Relief::Shrink)?;
         let encoder = match coding {
             Coding::Gzip => Encoder::Gzip(GzEncoder::new(Vec::new(), Compression::new(GZIP_LEVEL))),
             Coding::Brotli => Encoder::Brotli(Box::new(brotli::CompressorWriter::new(
@@ -294,6 +294,7 @@ impl Compressor {
                 let frame = match poll_content() {
                     Poll::Pending if !self.unflushed => {
                         self.taken = 0;
+                        self.memory.put_on_standby();
                         return Poll::Pending;
                     }
                     Poll::Pending => return Poll::Ready(self.flush()),

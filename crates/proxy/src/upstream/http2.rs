@@ -10,6 +10,7 @@ use std::{
     io,
     pin::{Pin, pin},
     rc::Rc,
+    sync::Once,
     task::{Context, Poll, Waker, ready},
     time::{Duration, Instant},
 };
@@ -87,7 +88,6 @@ pub(crate) struct Http2Stream {
     has_received: bool,
     /// The remaining response bytes, according to Content-Length.
     left: Option<u64>,
-    largest_chunk_bytes: usize,
     /// Whether the endpoint refused the stream without processing the request.
     is_refused: bool,
     /// The response data that `h2` buffers. See [`Self::expected_buffered_bytes`].
@@ -129,6 +129,7 @@ impl Http2Session {
             &TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(KEEPALIVE_INTERVAL),
         );
         let _ = socket.set_tcp_user_timeout(Some(DEAD_PEER_TIMEOUT));
+        report_small_window();
         let wire = CoalescingWriter::new(io);
         let mut greeting = pin!(
             Builder::new()
@@ -228,7 +229,6 @@ impl Http2Session {
             response: ResponseState::None,
             has_received: false,
             left: None,
-            largest_chunk_bytes: 0,
             is_refused: false,
             memory: Reservation::empty(Kind::Bodies),
         }
@@ -244,6 +244,15 @@ impl Drop for Http2Session {
 /// Returns how much of a body `h2` buffers for one stream, in each direction.
 fn stream_window_bytes() -> u32 {
     STREAM_WINDOW.min(pressure::output_buffer_bytes_max())
+}
+
+/// `h2` has one window size for all streams of a connection, so a single download cannot get a larger one.
+fn report_small_window() {
+    static REPORT: Once = Once::new();
+    let window_bytes = stream_window_bytes();
+    if window_bytes < STREAM_WINDOW {
+        REPORT.call_once(|| tracing::info!(window_bytes, "the memory limit restricts how much of a response an HTTP/2 service may send per round trip; for large responses from a distant service, raise the limit or use HTTP/1.1"));
+    }
 }
 
 /// Returns the memory that received data occupies. Each frame retains one of `h2`'s read buffers, which is not quite full.
@@ -360,8 +369,10 @@ impl Http2Stream {
         // The previous chunk has been forwarded, and the release counts as the connection's progress.
         self.memory.resize(0);
         let response = self.poll_response(cx);
-        let has_chunk = matches!(response, Poll::Ready(Ok(Some(ResponsePart::Body(_)))));
-        self.memory.resize_unless_small(with_read_buffer_overhead(self.expected_buffered_bytes(has_chunk)));
+        // While the stream waits for its endpoint, `h2` buffers nothing.
+        if let Poll::Ready(Ok(Some(part))) = &response {
+            self.memory.resize_unless_small(with_read_buffer_overhead(self.expected_buffered_bytes(part)));
+        }
         match ready!(response) {
             Ok(part) => Poll::Ready(Ok(part)),
             Err(error) => Poll::Ready(Err(self.handle_stream_error(&error))),
@@ -370,17 +381,11 @@ impl Http2Stream {
 
     /// Returns how many response bytes `h2` will buffer if the client stops reading. This is the rest of the body, but at most
     /// the stream's flow-control window.
-    ///
-    /// If the response has a Content-Length, its memory is reserved as soon as the headers arrive. Otherwise the node would
-    /// accept more downloads than fit into its memory, and would have to close them when their data arrives. A response without
-    /// a Content-Length may be idle for hours, so its memory is reserved only while a chunk is being forwarded (`has_chunk`).
-    /// The same applies to a response that the endpoint sends slowly, in small chunks.
-    fn expected_buffered_bytes(&self, has_chunk: bool) -> usize {
+    fn expected_buffered_bytes(&self, forwarded: &ResponsePart) -> usize {
         let left = match self.left {
             _ if self.has_ended() => return 0,
-            Some(_) if !has_chunk && (1..SMALL_BUFFER_BYTES).contains(&self.largest_chunk_bytes) => return 0,
             Some(left) => left,
-            None if has_chunk => u64::MAX,
+            None if matches!(forwarded, ResponsePart::Body(_)) => u64::MAX,
             None => return 0,
         };
         left.min(stream_window_bytes().into()) as usize
@@ -419,7 +424,6 @@ impl Http2Stream {
         };
         if let Some(data) = frame.as_ref().and_then(|frame| frame.data_ref()) {
             self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
-            self.largest_chunk_bytes = self.largest_chunk_bytes.max(data.len());
         }
         Poll::Ready(Ok(frame.map(|frame| ResponsePart::Body(frame.map_data(reserve_received_chunk)))))
     }
@@ -578,8 +582,8 @@ mod tests {
         frames
     }
 
-    /// Returns the bytes that a request has reserved while it waits for more than the first `sent_bytes` of the body.
-    async fn reserved_while_waiting(method: Method, length: Option<u64>, sent_bytes: usize) -> usize {
+    /// Returns the bytes that a request has reserved while it forwards the first `sent_bytes` of the body, and while it waits for more.
+    async fn reserved_bytes(method: Method, length: Option<u64>, sent_bytes: usize) -> [usize; 2] {
         let session = connect(move |mut responder| {
             let mut head = Response::new(());
             head.headers_mut().extend(length.map(|length| (header::CONTENT_LENGTH, length.into())));
@@ -593,8 +597,9 @@ mod tests {
         if sent_bytes > 0 {
             poll_fn(|cx| stream.poll_part(cx)).await.unwrap();
         }
+        let forwarding = stream.memory.bytes();
         let _ = stream.poll_part(&mut Context::from_waker(Waker::noop()));
-        stream.memory.bytes()
+        [forwarding, stream.memory.bytes()]
     }
 
     #[tokio::test]
@@ -627,16 +632,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_an_announced_download_is_reserved_before_it_arrives() {
+    async fn a_response_is_reserved_while_it_waits_for_the_client_but_not_for_the_endpoint() {
         let test = async {
-            let window = stream_window_bytes() as usize;
-            let download = reserved_while_waiting(Method::GET, Some(1 << 30), 0).await;
-            assert!((window..4 * window).contains(&download), "{download}");
-            assert_eq!(reserved_while_waiting(Method::GET, Some(1 << 30), 16_000).await, download);
-            assert_eq!(reserved_while_waiting(Method::GET, Some(1 << 30), 2_000).await, 0);
-            assert_eq!(reserved_while_waiting(Method::GET, Some(100), 0).await, 0);
-            assert_eq!(reserved_while_waiting(Method::GET, None, 0).await, 0);
-            assert_eq!(reserved_while_waiting(Method::HEAD, Some(1 << 30), 0).await, 0);
+            let window = with_read_buffer_overhead(stream_window_bytes() as usize);
+            assert_eq!(reserved_bytes(Method::GET, Some(1 << 30), 0).await, [window, 0]);
+            assert_eq!(reserved_bytes(Method::GET, Some(1 << 30), 16_000).await, [window, 0]);
+            assert_eq!(reserved_bytes(Method::GET, None, 2_000).await, [window, 0]);
+            assert_eq!(reserved_bytes(Method::GET, Some(100), 0).await, [0, 0]);
+            assert_eq!(reserved_bytes(Method::GET, None, 0).await, [0, 0]);
+            assert_eq!(reserved_bytes(Method::HEAD, Some(1 << 30), 0).await, [0, 0]);
         };
         LocalSet::new().run_until(test).await;
     }

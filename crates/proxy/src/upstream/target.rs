@@ -14,10 +14,11 @@ use std::{
 
 use gogate_config::document::Endpoint;
 use gogate_http::{
+    memory::pressure,
     net::socket,
     worker::{descriptors::Descriptors, error::ProxyError},
 };
-use socket2::{Domain, SockAddr, Socket, Type};
+use socket2::{Domain, SockAddr, SockRef, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tracing::debug;
 
@@ -185,6 +186,8 @@ impl Target {
 async fn dial(address: SocketAddr) -> Result<TcpStream, ConnectError> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket::defer_handshake_ack(&socket);
+    // Otherwise the kernel queues megabytes of each upload for a slow service, which count against the node's memory limit.
+    SockRef::from(&socket).set_tcp_notsent_lowat(pressure::output_buffer_bytes_max())?;
     socket.connect(address).await.map_err(|error| match error.kind() {
         io::ErrorKind::AddrNotAvailable if has_route_to(address) => ConnectError::NoLocalPort,
         _ => ConnectError::Connection(error),

@@ -14,7 +14,7 @@ use crate::{
         session::{Request, SHUTDOWN_PING_PAYLOAD, Session, ShutdownPhase},
         stream::Stream,
     },
-    memory::pressure::Relief,
+    memory::pressure::refuses_growth,
 };
 
 /// A header block that exceeds `limits.header_bytes` by more than this factor closes the connection. A
@@ -193,7 +193,7 @@ impl Session {
         ensure(stream.body.deduct_from_window(length, padding), Code::FlowControl)?;
         if !stream.push_request_data(data, is_last) {
             self.reset(id, Code::Protocol);
-        } else if stream.body.reserved_memory() > 0 && Relief::CloseGrowing.is_needed() {
+        } else if stream.body.reserved_memory() > 0 && refuses_growth() {
             // Reset the stream, because the node has run out of memory for buffering the request body.
             self.shed_streams += 1;
             self.reset(id, Code::EnhanceYourCalm);

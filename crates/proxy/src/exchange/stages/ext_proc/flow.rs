@@ -143,7 +143,7 @@ impl Flow {
         if has_ended {
             self.progress = InputProgress::Read;
             if self.mode == BodyMode::Buffered {
-                self.unsent = self.collected.take().freeze();
+                self.unsent = self.collected.take().on_standby().freeze();
             }
         }
         if self.mode == BodyMode::None {
@@ -280,7 +280,7 @@ impl Flow {
         while let Some(original) = self.unanswered.pop_front() {
             self.push_output(original);
         }
-        let collected = self.collected.take().freeze();
+        let collected = self.collected.take().on_standby().freeze();
         self.push_output(Frame::data(collected));
         self.pass_on_input();
         true
