@@ -40,8 +40,14 @@ pub(crate) struct SpoolSpace {
     warnings: WarningLimiter,
 }
 
-/// The file of one body, which is created by the first write. Do not write again after an error, because a write that has timed
-/// out may still be running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Direction {
+    Request,
+    Response,
+}
+
+/// The file of one body, which is created by the first write. Do not write again after an error other than a full disk, because a
+/// write that has timed out may still be running.
 #[derive(Debug)]
 pub(super) struct SpoolFile {
     shared: Arc<SharedFile>,
@@ -52,6 +58,7 @@ pub(super) struct SpoolFile {
 #[derive(Debug)]
 struct SharedFile {
     space: Arc<SpoolSpace>,
+    direction: Direction,
     file: OnceLock<File>,
     length: AtomicU64,
 }
@@ -118,9 +125,13 @@ impl SpoolSpace {
 }
 
 impl SpoolFile {
-    pub(super) fn new(space: &Arc<SpoolSpace>) -> Self {
-        let shared =
-            SharedFile { space: Arc::clone(space), file: OnceLock::new(), length: AtomicU64::new(0) };
+    pub(super) fn new(space: &Arc<SpoolSpace>, direction: Direction) -> Self {
+        let shared = SharedFile {
+            space: Arc::clone(space),
+            direction,
+            file: OnceLock::new(),
+            length: AtomicU64::new(0),
+        };
         Self { shared: Arc::new(shared), descriptor: UsedDescriptors::default() }
     }
 
@@ -157,7 +168,12 @@ impl SpoolFile {
 impl SharedFile {
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let growth = (offset + data.len() as u64).saturating_sub(self.length.load(Relaxed));
-        self.space.check_capacity(growth)?;
+        match self.direction {
+            _ if growth == 0 => {}
+            Direction::Request => self.space.check_capacity(growth)?,
+            // Responses leave as much space as the spool already uses, because a response can wait and an upload cannot.
+            Direction::Response => self.space.check_capacity(2 * growth + self.space.used_bytes())?,
+        }
         let file = match self.file.get() {
             Some(file) => file,
             None => create_unnamed_file(self.space.directory()).map(|new| self.file.get_or_init(|| new))?,
@@ -174,5 +190,23 @@ impl Drop for SharedFile {
             self.space.used_bytes.fetch_sub(*self.length.get_mut(), Relaxed);
             self.space.disk.close(file);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn responses_leave_space_for_uploads() {
+        let space = Arc::new(SpoolSpace::default());
+        // Pretend that the spool is more than half full. The disk itself stays empty.
+        while space.check_capacity(space.used_bytes() * 3 / 4).is_ok() {
+            space.used_bytes.store(space.used_bytes() * 11 / 10 + 1_000, Relaxed);
+        }
+        let may_grow = |direction| SpoolFile::new(&space, direction).shared.write_at(0, b"x").is_ok();
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let _context = runtime.enter();
+        assert_eq!([Direction::Response, Direction::Request].map(may_grow), [false, true]);
     }
 }

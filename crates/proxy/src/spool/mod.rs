@@ -3,5 +3,6 @@
 mod file;
 mod request;
 mod response;
+mod ring;
 
 pub(crate) use self::{file::SpoolSpace, request::RequestSpool, response::SpooledResponse};

@@ -15,7 +15,7 @@ use gogate_http::{
 };
 use http_body::Frame;
 
-use super::file::{CHUNK_BYTES, PendingRead, SpoolFile, SpoolSpace, memory_allowance};
+use super::file::{CHUNK_BYTES, Direction, PendingRead, SpoolFile, SpoolSpace, memory_allowance};
 use crate::upstream::body::{RequestBody, StreamingBody};
 
 /// A body of at most this size stays in memory, unless memory is scarce.
@@ -44,7 +44,7 @@ struct SpooledRequest<F> {
 impl RequestSpool {
     /// Fails at once if a body of the announced `length` cannot be stored, so that the client does not upload it in vain.
     pub(crate) async fn new(space: &Arc<SpoolSpace>, length: Option<u64>) -> Result<Self, ProxyError> {
-        let file = SpoolFile::new(space);
+        let file = SpoolFile::new(space, Direction::Request);
         if let Some(length) = length.filter(|length| *length > pressure::share_of(Kind::Buffer) as u64) {
             file.check_capacity(length).await.map_err(|_| ProxyError::SpoolFull)?;
         }
@@ -81,7 +81,7 @@ impl RequestSpool {
 
     /// Returns the complete body, which reports the result of each read from the disk to `on_read`.
     pub(crate) fn finish(self, on_read: impl Fn(Result<(), ProxyError>) + 'static) -> RequestBody {
-        let (file, file_bytes, tail) = (self.file, self.file_bytes, self.tail.freeze());
+        let (file, file_bytes, tail) = (self.file, self.file_bytes, self.tail.on_standby().freeze());
         if file_bytes == 0 {
             return RequestBody::from_buffered(tail);
         }

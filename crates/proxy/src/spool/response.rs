@@ -8,7 +8,6 @@ use std::{
     fmt,
     future::poll_fn,
     io,
-    ops::Range,
     pin::Pin,
     rc::Rc,
     sync::Arc,
@@ -19,11 +18,19 @@ use std::{
 use bytes::Bytes;
 use gogate_http::memory::{Kind, ReservedVec};
 use http_body::{Body, Frame, SizeHint};
-use tokio::{sync::Notify, task::AbortHandle};
+use tokio::{
+    sync::Notify,
+    task::AbortHandle,
+    time::{Instant, timeout_at},
+};
 
-use super::file::{CHUNK_BYTES, PendingRead, SpoolFile, SpoolSpace, memory_allowance};
+use super::{
+    file::{CHUNK_BYTES, Direction, PendingRead, SpoolFile, SpoolSpace, memory_allowance},
+    ring::FileRing,
+};
 
 const READ_AHEAD_DELAY: Duration = Duration::from_millis(50);
+const FULL_DISK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of the file of one response.
 const FILE_BYTES_MAX: u64 = 1 << 30;
 
@@ -41,14 +48,14 @@ struct Shared<B> {
     source: RefCell<Option<B>>,
     queue: RefCell<Queue>,
     file: SpoolFile,
-    /// Notifies the task that the client has taken [`Queue::unwritten`].
-    unwritten_taken: Notify,
+    /// Notifies the task that the client has taken [`Queue::unwritten`] or a chunk of the file.
+    chunk_taken: Notify,
 }
 
 /// The frames that the client has not taken yet. The first four fields are in the order of the body.
 struct Queue {
-    in_file: Range<u64>,
-    /// The chunk that is being written, or that the disk has refused.
+    in_file: FileRing,
+    /// The chunk that is being written, or that waits for space in the file.
     unwritten: Option<Bytes>,
     tail: ReservedVec,
     /// The trailers, or the error that has ended the body.
@@ -60,7 +67,7 @@ struct Queue {
 impl<B: Body<Data = Bytes, Error = io::Error> + Unpin + 'static> SpooledResponse<B> {
     pub(crate) fn new(source: B, bytes_left: Option<u64>, space: &Arc<SpoolSpace>) -> Self {
         let queue = Queue {
-            in_file: 0..0,
+            in_file: FileRing::new(FILE_BYTES_MAX),
             unwritten: None,
             tail: ReservedVec::new(Kind::Buffer),
             last: None,
@@ -70,27 +77,28 @@ impl<B: Body<Data = Bytes, Error = io::Error> + Unpin + 'static> SpooledResponse
         let shared = Rc::new(Shared {
             source: RefCell::new(Some(source)),
             queue: RefCell::new(queue),
-            file: SpoolFile::new(space),
-            unwritten_taken: Notify::new(),
+            file: SpoolFile::new(space, Direction::Response),
+            chunk_taken: Notify::new(),
         });
         let task = tokio::task::spawn_local(Rc::clone(&shared).read_ahead()).abort_handle();
         Self { shared, read: None, bytes_left, task }
     }
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> FramePoll {
-        let Shared { source, queue, file, unwritten_taken } = &*self.shared;
+        let Shared { source, queue, file, chunk_taken } = &*self.shared;
         let mut queue = queue.borrow_mut();
         queue.client = Some(cx.waker().clone());
         if let Some(source) = &mut *source.borrow_mut() {
             return Pin::new(source).poll_frame(cx);
         }
-        let chunk = if !queue.in_file.is_empty() {
+        let chunk = if !queue.in_file.unread().is_empty() {
             let read =
-                ready!(self.read.get_or_insert_with(|| file.read(queue.in_file.clone())).as_mut().poll(cx));
+                ready!(self.read.get_or_insert_with(|| file.read(queue.in_file.unread())).as_mut().poll(cx));
             self.read = None;
-            read.inspect(|chunk| queue.in_file.start += chunk.len() as u64)?
+            chunk_taken.notify_one();
+            read.inspect(|chunk| queue.in_file.mark_read(chunk.len() as u64))?
         } else if let Some(chunk) = queue.unwritten.take() {
-            unwritten_taken.notify_one();
+            chunk_taken.notify_one();
             chunk
         } else if !queue.tail.is_empty() {
             queue.tail.take().freeze()
@@ -107,7 +115,7 @@ impl<B: Body<Data = Bytes, Error = io::Error> + Unpin> Shared<B> {
     async fn read_ahead(self: Rc<Self>) {
         tokio::time::sleep(READ_AHEAD_DELAY).await;
         let Some(mut source) = self.source.take() else { return };
-        let mut may_write = true;
+        let mut retry_at = None;
         loop {
             let frame = poll_fn(|cx| Pin::new(&mut source).poll_frame(cx)).await;
             self.queue.borrow_mut().push(frame, source.is_end_stream());
@@ -118,15 +126,40 @@ impl<B: Body<Data = Bytes, Error = io::Error> + Unpin> Shared<B> {
             if self.queue.borrow().is_tail_full() {
                 tokio::task::yield_now().await;
             }
-            let Some((offset, chunk)) = self.queue.borrow_mut().begin_write() else { continue };
-            if may_write && offset < FILE_BYTES_MAX {
-                may_write = self.file.write_at(offset, chunk).await.is_ok();
-                let mut queue = self.queue.borrow_mut();
-                queue.in_file.end +=
-                    queue.unwritten.take_if(|_| may_write).map_or(0, |chunk| chunk.len() as u64);
-            }
-            while self.queue.borrow().unwritten.is_some() {
-                self.unwritten_taken.notified().await;
+            let Some(chunk) = self.queue.borrow_mut().begin_write() else { continue };
+            self.store(chunk, &mut retry_at).await;
+        }
+    }
+
+    /// Returns when the unwritten `chunk` is in the file, or the client has taken it. `retry_at` is the time at which the file
+    /// may try to grow again after the disk was full.
+    async fn store(&self, chunk: Bytes, retry_at: &mut Option<Instant>) {
+        let bytes = chunk.len() as u64;
+        while self.queue.borrow().unwritten.is_some() {
+            let Some(offset) = self.queue.borrow().in_file.free_offset(bytes) else {
+                match *retry_at {
+                    Some(time) if time <= Instant::now() => {
+                        *retry_at = None;
+                        self.queue.borrow_mut().in_file.limit_to(FILE_BYTES_MAX);
+                    }
+                    Some(time) => drop(timeout_at(time, self.chunk_taken.notified()).await),
+                    None => self.chunk_taken.notified().await,
+                }
+                continue;
+            };
+            let result = self.file.write_at(offset, chunk.clone()).await;
+            let mut queue = self.queue.borrow_mut();
+            match result {
+                Ok(()) => {
+                    if queue.unwritten.take().is_some() {
+                        queue.in_file.mark_written(offset, bytes);
+                    }
+                }
+                Err(error) => {
+                    let is_full = error.kind() == io::ErrorKind::StorageFull;
+                    queue.in_file.limit_to(if is_full { offset } else { 0 });
+                    *retry_at = is_full.then(|| Instant::now() + FULL_DISK_RETRY_INTERVAL);
+                }
             }
         }
     }
@@ -148,20 +181,16 @@ impl Queue {
         self.tail.len() > memory_allowance(CHUNK_BYTES)
     }
 
-    /// Returns the next chunk for the file and its offset, or `None` if the queue may stay in memory.
-    fn begin_write(&mut self) -> Option<(u64, Bytes)> {
-        if !self.is_tail_full() {
-            return None;
-        }
-        // The client has caught up, so the space of the file can be used again.
-        if self.in_file.is_empty() {
-            self.in_file = 0..0;
-        }
-        Some((self.in_file.end, self.unwritten.insert(self.tail.take().freeze()).clone()))
+    /// Returns the next chunk for the file, or `None` if the queue may stay in memory.
+    fn begin_write(&mut self) -> Option<Bytes> {
+        self.is_tail_full().then(|| self.unwritten.insert(self.tail.take().freeze()).clone())
     }
 
     fn has_ended(&self) -> bool {
-        self.has_source_ended && self.in_file.is_empty() && self.tail.is_empty() && self.last.is_none()
+        self.has_source_ended
+            && self.in_file.unread().is_empty()
+            && self.tail.is_empty()
+            && self.last.is_none()
     }
 }
 
