@@ -127,13 +127,25 @@ fn a_file_that_its_site_protects_or_hides_is_not_served_under_any_name_or_after_
     cluster.apply(0, &document(&json!({ "site": "shop", "pages": true })));
     let status = |path| fetch(cluster.web(0), path, &[]).status;
     let rules = [
-        ("_headers", "https://shop.test/Staff.html\n  Basic-Auth: ada:secret\n"),
+        (
+            "_headers",
+            "https://shop.test/Staff.html\n  Basic-Auth: ada:secret\n/pay\n  Basic-Auth: ada:secret\n",
+        ),
         (
             "_redirects",
             "/paid/* 200! Role=member\n/free/* /paid/:splat 200\n/draft.html / 404!\n/data/* / 404!\n",
         ),
     ];
-    let files = ["index.html", "staff.html", "paid/a.js", "draft.html", "data/a.json", "dump.sql", "main.js"];
+    let files = [
+        "index.html",
+        "staff.html",
+        "pay.html.gz",
+        "paid/a.js",
+        "draft.html",
+        "data/a.json",
+        "dump.sql",
+        "main.js",
+    ];
     publish(&cluster, &[&files.map(|file| (file, "text"))[..], &rules].concat());
     assert_eq!(
         ["/staff", "/paid/a.js", "/free/a.js", "/draft", "/dump.sql"].map(status),
@@ -141,6 +153,7 @@ fn a_file_that_its_site_protects_or_hides_is_not_served_under_any_name_or_after_
     );
     cluster.apply(0, &document(&json!({ "site": "shop" })));
     assert_eq!(["/staff.html", "/paid/a.js", "/_headers", "/main.js"].map(status), [403, 403, 403, 200]);
+    assert_eq!(status("/pay.html.gz"), 403);
     publish(&cluster, &[("index.html", "next")]);
     assert_eq!(["/paid/a.js", "/data/a.json", "/dump.sql", "/main.js"].map(status), [404, 404, 404, 200]);
 }

@@ -35,6 +35,8 @@ policies:
   large: {{ body_limit: 1MiB }}
   cache: {{ cache: {{ ttl: 1h }} }}
   strip: {{ strip_prefix: /app }}
+  versioned: {{ replace_path: {{ regex: '^/v[0-9]+/(.*)$', with: '/$1' }} }}
+  into-vault: {{ add_prefix: /vault }}
 routes: [{routes}]"
     );
     let files = format!("files: {{ root: '{}', php: app }}", root.path().display());
@@ -229,4 +231,39 @@ fn the_rate_limit_of_a_script_also_counts_the_paths_behind_it() {
         ["/tools/index.php/a", "/tools/index.php/b"].map(|path| gateway.client().get(path).status()),
         [200, 429]
     );
+}
+
+#[test]
+fn a_public_route_for_assets_does_not_run_a_protected_script() {
+    let (gateway, _root) = start(
+        "{ name: assets, match: { path_regex: '.*[.]txt' }, FILES },
+         { name: hook, match: { path_regex: '/index[.]php/hook/[0-9]+' }, FILES },
+         { name: site, FILES, policies: [office] }",
+    );
+    let statuses = ["/public.txt", "/index.php/hook/1", "/tools/index.php/a.txt", "/orders.txt"]
+        .map(|path| gateway.client().get(path).status());
+    assert_eq!(statuses, [200, 200, 403, 403]);
+}
+
+#[test]
+fn a_protected_directory_is_not_listed_under_another_prefix() {
+    let (gateway, _root) = start(
+        "{ name: vault, match: { path_prefix: /vault }, files: { root: 'ROOT', browse: true }, policies: [office] },
+         { name: copy, match: { path_prefix: /app }, files: { root: 'ROOT', browse: true }, policies: [strip] }",
+    );
+    assert_eq!(["/app/", "/app/vault/"].map(|path| gateway.client().get(path).status()), [200, 403]);
+}
+
+#[test]
+fn a_rewrite_reaches_a_protected_file_only_if_it_names_the_protected_directory() {
+    for (policy, path, status) in [
+        ("versioned", "/v1/public.txt", 200),
+        ("versioned", "/v1/vault/a%20bill.pdf", 403),
+        ("into-vault", "/a%20bill.pdf", 200),
+    ] {
+        let (gateway, _root) = start(&format!(
+            "{{ name: vault, match: {{ path_prefix: /vault }}, FILES, policies: [office] }}, {{ name: site, FILES, policies: [{policy}] }}"
+        ));
+        assert_eq!(gateway.client().get(path).status(), status, "{path}");
+    }
 }

@@ -119,7 +119,7 @@ impl<'a> ResourceProtection<'a> {
     }
 
     /// Returns whether the route with this index refuses the request, or has a protection that the request has not passed yet.
-    fn adds_protection(&self, index: usize) -> bool {
+    fn has_further_protection(&self, index: usize) -> bool {
         let other = &*self.routing.routes[index];
         let is_passed = |name| self.passed.iter().any(|(_, protections)| protections.contains(name));
         let protects = match &other.action {
@@ -132,10 +132,27 @@ impl<'a> ResourceProtection<'a> {
                         .is_some_and(|policies| !policies.protections.iter().all(is_passed))
             }
         };
-        // If the other route also covers the requested path, the current route is a deliberate exception, such as a public login page.
-        protects
-            && !other.covers_path(self.target.path())
-            && self.passed.iter().all(|(route, _)| route.name != other.name)
+        protects && self.passed.iter().all(|(route, _)| route.name != other.name)
+    }
+
+    /// Returns whether the request must also pass the route with this index. If that route covers the requested path too, the
+    /// current route is a deliberate exception, such as a public login page.
+    fn adds_protection(&self, index: usize) -> bool {
+        self.has_further_protection(index) && !self.routing.routes[index].covers_path(self.target.path())
+    }
+
+    /// Returns whether the current route has a regular expression that is not meant for scripts. An expression for style sheets
+    /// also matches `/report.php/a.css`, but makes no exception for that script.
+    fn matches_script_by_accident(&self, (name, kind): (&str, NameKind), usage: Usage) -> bool {
+        let Some(PathPattern::Regex(text)) = self.passed.last().map(|(route, _)| &route.matches.path) else {
+            return false;
+        };
+        // An expression that begins with a path, such as `/hook/[0-9]+`, names public pages of the front controller.
+        let selects_by_ending =
+            text.trim_start_matches("(?i)").trim_start_matches(['^', '/']).starts_with('.');
+        name.as_bytes().ends_with(b".php")
+            && !text.contains("php")
+            && (kind == NameKind::Stem || (usage == Usage::Fallback && selects_by_ending))
     }
 
     /// Returns whether a route reaches a service whose `fastcgi.script` ends with `name`.
@@ -194,7 +211,11 @@ impl<'a> ResourceProtection<'a> {
             && fallback_of(files) != Some(name)
             && self.routes.policies(index).is_some()
             && !self.was_redirected();
-        (has_limits || (means_this_file && applies && self.adds_protection(index))).then_some(index)
+        let protects = || match self.matches_script_by_accident((name, kind), usage) {
+            true => self.has_further_protection(index),
+            false => self.adds_protection(index),
+        };
+        (has_limits || (means_this_file && applies && protects())).then_some(index)
     }
 
     /// Returns the route that protects the file in another mount of the host, and the file's path there.
@@ -205,16 +226,20 @@ impl<'a> ResourceProtection<'a> {
         usage: Usage,
     ) -> Option<(usize, String)> {
         let ((route, protections), mounts) = (self.passed.last()?, &self.routes.mounts);
-        let (matches, files, prefix) = (&route.matches, route.files()?, self.prefix?);
-        if matches.is_internal() || !mounts.has_others(&matches.host, protections.is_empty()) {
+        let (matches, files, prefix) = (&route.matches, route.files()?, self.prefix);
+        if matches.is_internal()
+            || !mounts.has_others(&matches.host, protections.is_empty() && prefix.is_some())
+        {
             return None;
         }
-        let top = match &matches.path {
-            PathPattern::Exact(path) | PathPattern::Prefix(path) => {
-                path.strip_prefix(prefix).filter(|rest| !rest.is_empty())
-            }
+        // The top is the directory or file that the route's own settings name, whereas the client chooses the rest of the path.
+        let (removed, inserted) =
+            prefix.map_or_else(|| differing_prefixes(self.target.path(), rewritten), |prefix| (prefix, ""));
+        let matched = match &matches.path {
+            PathPattern::Exact(path) | PathPattern::Prefix(path) => path.strip_prefix(removed),
             PathPattern::Any | PathPattern::Regex(_) => None,
         };
+        let top = Some([inserted, matched.unwrap_or_default()].concat()).filter(|top| !top.is_empty());
         let is_script = files.php.is_some() && names.canonical.contains(".php");
         let page = (is_script && usage == Usage::Fallback).then_some((
             (rewritten, NameKind::Page),
@@ -237,8 +262,9 @@ impl<'a> ResourceProtection<'a> {
                     let index = self.find_protection(mounted, &path, name, usage)?;
                     let other = &*self.routing.routes[index];
                     // A route that publishes nothing but a protected directory does so on purpose.
-                    let is_deliberate =
-                        mount.path_of(top.unwrap_or("/")).is_some_and(|top| other.covers_path(&top));
+                    let is_deliberate = mount
+                        .path_of(top.as_deref().unwrap_or("/"))
+                        .is_some_and(|top| other.covers_path(&top));
                     let concerns_mount = other.is_refusal || other.files().is_some();
                     (concerns_mount && !is_deliberate).then_some((index, mount.path_of(target)?))
                 },

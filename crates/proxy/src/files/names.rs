@@ -88,6 +88,13 @@ impl OtherNames {
         Self { canonical, others }
     }
 
+    /// `directory` is a path in a tree, which is empty for the root.
+    pub(super) fn of_listing(directory: &[u8]) -> Self {
+        let canonical =
+            if directory.is_empty() { "/".to_owned() } else { format!("/{}/", encode(directory)) };
+        Self { canonical, others: Vec::new() }
+    }
+
     /// `script` begins with a slash, and `path_info` is the rest of the request's path as it was encoded.
     pub(super) fn of_script(script: &[u8], path_info: &str, settings: &Files) -> Self {
         let mut names = Self::of_file(script.strip_prefix(b"/").unwrap_or(script), settings);

@@ -61,7 +61,9 @@ impl FileRequest<'_> {
             || fallback
                 .into_iter()
                 .chain([self.path])
-                .chain(resource.names.canonical.strip_suffix(".html"))
+                .chain(
+                    resource.names.iter(Usage::Requested).filter_map(|(name, _)| name.strip_suffix(".html")),
+                )
                 .any(|path| rules.protected.contains(path))
             || is_protected(&rules, &resource, Usage::Requested)
         {

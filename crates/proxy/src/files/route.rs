@@ -202,6 +202,7 @@ impl FileRoute {
         }
         let mut resource = Resource::default();
         if self.settings.browse {
+            resource.names = OtherNames::of_listing(path);
             let mut names = tree.list(path)?;
             names.retain(|name| !self.is_hidden(&join(path, name)));
             resource

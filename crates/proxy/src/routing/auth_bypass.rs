@@ -12,7 +12,10 @@ use gogate_config::{
 };
 use http::{HeaderMap, Method};
 
-use super::route_match::{LookupResult, MatchRequest, RouteIndex};
+use super::{
+    prefix_bypass::PublicRoutes,
+    route_match::{LookupResult, MatchRequest, RouteIndex},
+};
 
 /// Maximum number of probe requests per document.
 const PROBE_REQUESTS_MAX: usize = 100_000;
@@ -28,6 +31,8 @@ struct ProbeRequest {
     path: String,
     method: Method,
     remedy: String,
+    /// The position of the route that serves the protected resource at this path, if the path has another prefix.
+    mount: Option<usize>,
 }
 
 /// Returns a warning for each protected route that can be bypassed, and for a route that is the only one of
@@ -60,22 +65,25 @@ pub fn find_auth_bypasses(document: &Document) -> Vec<Problem> {
         }
         warnings.extend(find_lone_unauthenticated_routes(document, listener, inherited));
         let Ok(index) = RouteIndex::new(&document.routes, |route| route.is_on(listener)) else { continue };
+        let public = (0..guarded.len())
+            .filter(|position| !guarded[*position] && document.routes[*position].is_on(listener));
+        let public = PublicRoutes::new(document, inherited, public);
         for (position, guard) in document.routes.iter().enumerate() {
             if !guarded[position] || !guard.is_on(listener) || warnings.contains_key(&position) {
                 continue;
             }
-            for request in bypass_probe_requests(guard, &hosts, has_priorities).into_iter().take(left) {
+            for request in
+                bypass_probe_requests(guard, &hosts, &public, has_priorities).into_iter().take(left)
+            {
                 left -= 1;
-                let ProbeRequest { host, path, method, remedy } = &request;
+                let ProbeRequest { host, path, method, remedy, mount } = &request;
                 let headers = HeaderMap::new();
                 let asked = MatchRequest { host, path, query: None, method, headers: &headers };
                 let LookupResult::Route(other) = index.find(&asked) else { continue };
                 let open = &document.routes[other];
                 let is_same = open.services().any(|service| guard.services().any(|own| own == service));
-                if guarded[other]
-                    || !is_same
-                    || !matches_superset_of_paths(&open.matches.path, &guard.matches.path)
-                {
+                let is_wider = is_same && matches_superset_of_paths(&open.matches.path, &guard.matches.path);
+                if guarded[other] || !mount.map_or(is_wider, |position| position == other) {
                     continue;
                 }
                 let policies: Vec<&str> = guard.policies_with(inherited).map(String::as_str).collect();
@@ -154,6 +162,7 @@ fn find_lone_unauthenticated_routes(
 fn bypass_probe_requests(
     guard: &Route,
     hosts: &BTreeSet<&String>,
+    public: &PublicRoutes<'_>,
     has_priorities: bool,
 ) -> Vec<ProbeRequest> {
     let matches = &guard.matches;
@@ -176,6 +185,7 @@ fn bypass_probe_requests(
         path: path.to_owned(),
         method: method.clone(),
         remedy,
+        mount: None,
     };
     let mut all = Vec::new();
     // The protection of a script also covers the paths behind it.
@@ -232,6 +242,10 @@ fn bypass_probe_requests(
         let remedy = "a route with `one_level` comes first: add the same route with `one_level: true`";
         all.push(left(&own, path, &method, remedy.into()));
     }
+    for (position, other) in public.other_paths(guard) {
+        let remedy = format!("that path leads to the same resource as {path}, so protect it too");
+        all.push(ProbeRequest { mount: Some(position), ..left(&own, &other, &method, remedy) });
+    }
     all
 }
 
@@ -256,7 +270,7 @@ mod tests {
     fn assert_warnings(routes: &str, expected: &[&str]) {
         let text = format!(
             "services: {{ shop: {{}}, blog: {{}} }}
-policies: {{ office: {{ ip_allow: [10.0.0.0/8] }}, login: {{ jwt: {{ algorithms: [HS256], secret: {} }} }} }}
+policies: {{ v2: {{ strip_prefix: /v2 }}, office: {{ ip_allow: [10.0.0.0/8] }}, login: {{ jwt: {{ algorithms: [HS256], secret: {} }} }} }}
 routes:
 {routes}",
             "s".repeat(32)
@@ -330,6 +344,34 @@ routes:
             ),
             &[],
         );
+    }
+
+    #[test]
+    fn a_bypass_through_another_prefix_is_reported() {
+        let route = |path: &str, keys: &str| {
+            format!("  - {{ name: r{}, match: {{ path_prefix: {path} }}, {keys} }}\n", path.len())
+        };
+        let warning = |other: &str, name: &str, path: &str| {
+            format!(
+                "routes[0]: GET {other} goes to route `{name}`, without office, v2 (that path leads to the same resource as {path}, so protect it too)"
+            )
+        };
+        let protected = route("/v2/admin", "service: shop, policies: [office, v2]");
+        assert_warnings(
+            &(protected.clone() + &route("/", "service: shop")),
+            &[&warning("/admin", "r1", "/v2/admin")],
+        );
+        assert_warnings(&(protected.clone() + &route("/", "service: blog")), &[]);
+
+        let versioned = route("/admin", "service: shop, policies: [office]")
+            + &route("/v2", "service: shop, policies: [v2]");
+        assert_warnings(&versioned, &[&warning("/v2/admin", "r3", "/admin").replace(", v2", "")]);
+        assert_warnings(&(versioned + &protected), &[]);
+
+        let files = route("/v2", "files: { root: /srv/private }, policies: [office, v2]")
+            + &route("/", "files: { root: /srv }");
+        assert_warnings(&files, &[&warning("/private", "r1", "/v2")]);
+        assert_warnings(&files.replace("private", "uploads, browse: true"), &[]);
     }
 
     #[test]

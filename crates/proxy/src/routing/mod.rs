@@ -13,6 +13,7 @@ pub(super) mod listener_routes;
 pub(super) mod listener_tls;
 pub(super) mod managed;
 pub(crate) mod mounts;
+mod prefix_bypass;
 pub(super) mod rejected;
 pub(super) mod replay;
 pub(super) mod route_match;

@@ -73,12 +73,13 @@ impl Mounts {
         self.0.get(host).is_some_and(|mounts| mounts.len() > usize::from(is_recorded))
     }
 
-    /// Returns the other mounts of `host` that contain the file `name` of the mount with this `source` and `prefix`.
+    /// Returns the other mounts of `host` that contain the file `name` of the mount with this `source` and `prefix`. A route that
+    /// rewrites paths in another way has no prefix.
     pub(crate) fn others(
         &self,
         host: &HostPattern,
         source: &FileSource,
-        prefix: &str,
+        prefix: Option<&str>,
         name: &str,
     ) -> Vec<OtherMount<'_>> {
         let Some(mounts) = self.0.get(host) else { return Vec::new() };
@@ -91,7 +92,7 @@ impl Mounts {
                 .take_while(move |((location, _), _)| location == directory)
         });
         containing
-            .filter(|((location, other), _)| *location != own || other != prefix)
+            .filter(|((location, other), _)| *location != own || Some(other.as_str()) != prefix)
             .map(|((location, prefix), routes)| OtherMount {
                 routes,
                 prefix,
