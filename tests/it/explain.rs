@@ -188,6 +188,28 @@ routes: [{ name: a, respond: {}, policies: [large], without: [small] }]",
 }
 
 #[test]
+fn explanation_and_route_list_show_internal_redirects() {
+    let cluster = TestCluster::start(1);
+    cluster.apply(
+        0,
+        "listeners: { web: { address: '127.0.0.1:80' } }
+services: { app: {} }
+routes:
+  - { name: app, service: app, accel_redirect: true }
+  - { name: old, match: { path: /old }, redirect: { to: /new }, follow_redirect: true }
+  - { name: vault, match: { path: /vault }, internal: true, respond: {} }",
+    );
+    let (_, explanation) = explain_request(&cluster, "GET", &format!("http://{}/vault", cluster.web(0)), &[]);
+    assert_eq!(explanation["response"]["status"], 404);
+    assert_eq!(explanation["response"]["detail"], "only internal redirects reach this route");
+    let (_, list) = harness::json(cluster.admin(0), "GET", "/v1/routes", "");
+    for (name, key) in [("app", "accel_redirect"), ("old", "follow_redirect"), ("vault", "internal")] {
+        let routes = list["routes"].as_array().unwrap().iter().filter(|route| route[key] == true);
+        assert_eq!(routes.map(|route| &route["name"]).collect::<Vec<_>>(), [name]);
+    }
+}
+
+#[test]
 fn explanation_lists_policies_split_shares_and_rejected_routes() {
     let cluster = TestCluster::start(1);
     let side = free_address();

@@ -69,6 +69,15 @@ responses! {
         /// The origin of the route's static files, such as `site shop` or `directory /srv/www`.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub files: Option<String>,
+        /// Whether only internal redirects reach the route.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        pub internal: bool,
+        /// Whether the route's service may name an internal route in `X-Accel-Redirect`.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        pub accel_redirect: bool,
+        /// Whether the gateway follows the route's redirect itself.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        pub follow_redirect: bool,
         /// The targets of each language model that the route serves, in the order in which they are tried.
         #[serde(skip_serializing_if = "BTreeMap::is_empty")]
         pub models: BTreeMap<String, Vec<ModelTarget>>,

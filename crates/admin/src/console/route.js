@@ -14,6 +14,7 @@ function facts(route) {
     ['Conditions', route.conditions || 'none'],
     ['Listeners', link('listeners', {}, route.listeners.join(', ') || 'all HTTP listeners')],
     ['Files', route.files],
+    ['Internal redirects', route.follow_redirect ? 'follows its own redirect' : route.accel_redirect && 'follows X-Accel-Redirect'],
     ['Response', route.status && String(route.status)],
   ];
   return h('dl', { class: 'steps' }, rows.filter(([, value]) => value).map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))));
@@ -29,7 +30,7 @@ function services(route, canary, totals) {
     { name: 'Service', cell: (name) => link('services', { service: name }, name) },
     ...route.models ? [] : [{ name: 'Share', number: true, cell: (name) => percent(share(name) / 100) }],
     ...columns((name) => traffic.get(name)),
-  ], canary ? [canary.stable_service, canary.service] : route.services, { key: (name) => name, empty: 'The gateway responds itself.' });
+  ], canary ? [canary.stable_service, canary.service] : route.services, { key: (name) => name, empty: route.follow_redirect ? 'Another route responds.' : 'The gateway responds itself.' });
 }
 
 function models(route) {

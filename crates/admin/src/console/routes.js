@@ -20,11 +20,11 @@ function place({ host = '', path, path_prefix: prefix, path_regex: regex }) {
   return host + (path ?? `${(prefix ?? '').replace(/\/$/, '')}/*`);
 }
 
-function conditions({ methods, headers, query, listeners, host_regex: hostRegex, cookies = [], exclusions, priority }) {
+function conditions({ methods, headers, query, listeners, host_regex: hostRegex, cookies = [], exclusions, priority, internal }) {
   const named = (word, names) => names.length > 0 && `${word} ${names.join(', ')}`;
   return [
     hostRegex && `host ~ ${hostRegex}`, methods.join(', '), named('header', headers), named('query', query), named('cookie', cookies),
-    exclusions && `exclusions: ${exclusions}`, priority && `priority ${priority}`, named('on', listeners),
+    exclusions && `exclusions: ${exclusions}`, priority && `priority ${priority}`, named('on', listeners), internal && 'internal redirects only',
   ].filter(Boolean).join('; ');
 }
 
@@ -37,8 +37,9 @@ function name(row) {
   return [link('routes', { name: row.name }, row.name), row.policies?.length > 0 && h('small', {}, breakable(row.policies.join(', ')))];
 }
 
-function destination({ of, other, services, status, files, models }) {
+function destination({ of, other, services, status, files, models, follow_redirect: followsRedirect }) {
   if (of || other) return '';
+  if (followsRedirect) return 'internal redirect';
   if (files) return breakable(files);
   if (status) return `responds\u00a0${status}`;
   return [services.map((own, place) => [place > 0 && ', ', service(own)]), models && h('small', {}, breakable(`models ${Object.keys(models).join(', ')}`))];

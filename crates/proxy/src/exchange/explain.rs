@@ -198,7 +198,9 @@ impl Explanation {
         let (route, policies) = (&routing.routes[index], routes.policies(index));
         self.route = Some(route.name.to_string());
         if route.matches.is_internal() {
-            return Err(ProxyError::NoRoute);
+            let detail = "only internal redirects reach this route";
+            self.response = Some(OwnResponse { detail, ..OwnResponse::from_error(&ProxyError::NoRoute) });
+            return Ok(());
         }
         if let Some(configured) = position.map(|position| &document.routes[position]) {
             let inherited =
