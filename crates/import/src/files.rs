@@ -1,6 +1,6 @@
 //! The rules for static files that the translations of nginx and Caddy share.
 
-use gogate_config::spec::{FilesSpec, PolicySpec};
+use gogate_config::spec::{FilesSpec, HeaderEditSpec, PolicySpec};
 
 use super::{
     output::{Note, Translation},
@@ -8,6 +8,7 @@ use super::{
 };
 
 pub(super) const SCRIPTS_ONLY_HINT: &str = "`files.php` runs only files that end in .php";
+const SHARED_LIMIT_HINT: &str = "files and the application share a route, so the body limit of the files replaces that of the application";
 const SHARED_HEADERS_HINT: &str =
     "files and the application share a route, so both get the headers of the files, except for Cache-Control";
 const SHARED_ACCESS_HINT: &str =
@@ -41,6 +42,28 @@ pub(super) fn is_php_file(path: &str) -> bool {
     path.rsplit_once('.').is_some_and(|(_, extension)| extension == "php") && !path.contains(['$', '{'])
 }
 
+fn is_cache_control(name: &str) -> bool {
+    name.eq_ignore_ascii_case("cache-control")
+}
+
+/// Returns whether a `Cache-Control` that one of the `policies` adds can meet no other value than gogate's default for pages.
+pub(super) fn has_default_caching(files: &FilesSpec, policies: &[Policy]) -> bool {
+    let edits = policies.iter().filter_map(|policy| match policy {
+        Policy::Inline { spec, .. } => spec.response_headers.as_ref(),
+        Policy::External(_) => None,
+    });
+    let names = edits.flat_map(|edit| edit.set.keys().chain(edit.add.keys()));
+    files.php.is_none()
+        && files.fallback_service.is_none()
+        && names.filter(|name| is_cache_control(name)).count() == 1
+}
+
+/// Sets `Cache-Control` instead of adding it, because the default `no-cache` of pages would override an added lifetime.
+pub(super) fn replace_default_caching(edit: &mut HeaderEditSpec) {
+    edit.set.extend(edit.add.clone().into_iter().filter(|(name, _)| is_cache_control(name)));
+    edit.add.retain(|name, _| !is_cache_control(name));
+}
+
 /// Returns the policies of a route that serves files with the policies `files`, and passes other requests to an
 /// application with the policies `application`. `note` quotes the setting that joins the two.
 pub(super) fn join_policies(
@@ -57,7 +80,7 @@ pub(super) fn join_policies(
     // A response of the application must not be cached for as long as a file, or get a header twice.
     let is_shared = |name: &String| {
         let mut added = specs().flat_map(|spec| &spec.response_headers).flat_map(|edit| edit.add.keys());
-        !name.eq_ignore_ascii_case("cache-control") && !added.any(|other| other.eq_ignore_ascii_case(name))
+        !is_cache_control(name) && !added.any(|other| other.eq_ignore_ascii_case(name))
     };
     let restricts = |spec: &PolicySpec| {
         spec.ip_allow.is_some()
@@ -73,8 +96,12 @@ pub(super) fn join_policies(
     let mut joined = Vec::new();
     for policy in files.iter().filter(|policy| !application.contains(policy)) {
         match policy {
-            Policy::Inline { spec, .. }
-                if spec.body_limit.is_some() && specs().any(|own| own.body_limit.is_some()) => {}
+            Policy::Inline { spec, .. } if spec.body_limit.is_some() => {
+                if specs().all(|own| own.body_limit.is_none()) {
+                    output.add_note(Note { hint: SHARED_LIMIT_HINT.into(), ..note.clone() });
+                    joined.push(policy.clone());
+                }
+            }
             Policy::Inline { hint, spec } if spec.response_headers.is_some() => {
                 let mut edit = spec.response_headers.clone().unwrap_or_default();
                 let is_repeated = |(name, value): (&String, &String)| {
@@ -82,12 +109,15 @@ pub(super) fn join_policies(
                         .flat_map(|spec| &spec.response_headers)
                         .any(|own| own.add.get(name) == Some(value))
                 };
-                output.advice.extend((!edit.set.is_empty()).then_some(EXPIRES_ADVICE));
-                if !edit.add.iter().all(is_repeated) {
+                output
+                    .advice
+                    .extend(edit.set.keys().any(|name| is_cache_control(name)).then_some(EXPIRES_ADVICE));
+                edit.set.retain(|name, _| !is_cache_control(name));
+                if !edit.set.is_empty() || !edit.add.iter().all(is_repeated) {
                     output.add_note(Note { hint: SHARED_HEADERS_HINT.into(), ..note.clone() });
                 }
                 edit.add.retain(|name, _| is_shared(name));
-                if !edit.add.is_empty() {
+                if !edit.set.is_empty() || !edit.add.is_empty() {
                     joined.push(Policy::new(
                         hint,
                         PolicySpec { response_headers: Some(edit), ..Default::default() },

@@ -4,6 +4,8 @@
 //! that location does. A route with `files.php` runs every script that its paths lead to, and a route without it serves
 //! scripts as text. This module therefore adds routes for the paths at which the two would differ.
 
+use std::collections::BTreeSet;
+
 use gogate_config::{path_regex, spec::FilesSpec};
 
 use super::{
@@ -93,7 +95,14 @@ impl<'a> Site<'a> {
         let fallback = files.fallback.as_ref().filter(runs).map_or(NO_FALLBACK, String::as_str);
         let run = with_files(&case.then, FilesSpec { fallback: Some(fallback.into()), ..files.clone() });
         let refused = rules.refused_paths.map(|paths| (regex_path(paths), not_found("other-scripts")));
-        let exceptions = refused.into_iter().chain([(regex_path(SCRIPT_PATHS), run.clone())]).collect();
+        // A path behind the fallback script names no file, so nginx runs that script in any case.
+        let behind_fallback = (refused.is_some() && fallback != NO_FALLBACK)
+            .then(|| (Path::subtree(&percent_encode_path(fallback)), run.clone()));
+        let exceptions = behind_fallback
+            .into_iter()
+            .chain(refused)
+            .chain([(regex_path(SCRIPT_PATHS), run.clone())])
+            .collect();
         let others = RouteOutcome::fail_closed(rules.note.clone());
         let cases = self.add_exceptions(index, &case.when, others, exceptions);
         let Some((direct, redirected)) = &rules.front_controller else { return cases };
@@ -252,8 +261,20 @@ impl<'a> Site<'a> {
         outcome: &RouteOutcome,
     ) -> Vec<String> {
         let runs = |path: String| self.find_script(index, &path).is_some_and(|own| can_run(outcome, own));
-        let directories = index_cases.iter().map(|(other, _)| self.own_directory(*other));
+        let mut directories = BTreeSet::new();
+        for (other, name) in index_cases {
+            let stems =
+                self.regexes[*other].rsplit_once(r"\.php").and_then(|(stems, _)| path_regex::texts(stems));
+            let stem = name.trim_end_matches(".php");
+            let listed = stems
+                .iter()
+                .flatten()
+                .filter_map(|own| own.strip_suffix(stem))
+                .filter(|own| own.ends_with('/'));
+            directories.extend(listed.map(str::to_owned).chain([self.own_directory(*other)]));
+        }
         directories
+            .into_iter()
             .filter(|directory| {
                 directory != "/" && scripts.iter().all(|name| runs(format!("{directory}{name}")))
             })
@@ -363,7 +384,9 @@ fn directories_of_scripts(scripts: &Path, name: &str) -> Option<Path> {
         Path::Regex(regex) => {
             let (directories, _) = regex.rsplit_once(r"\.ph")?;
             let is_usable = !matches!(directories.trim_start_matches("(?i)"), ".*" | "/.*");
-            (is_usable && path_regex::check(directories).is_ok()).then(|| regex_path(directories))
+            // The extension may be inside a group.
+            let mut closed = ["", ")"].into_iter().map(|end| format!("{directories}{end}"));
+            closed.find(|own| is_usable && path_regex::check(own).is_ok()).map(Path::Regex)
         }
         _ => None,
     }

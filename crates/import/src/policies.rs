@@ -15,6 +15,9 @@ pub(super) const MANAGED_HEADERS: &str =
 pub(super) const GATEWAY_HEADERS: &str =
     "host x-forwarded-for x-forwarded-host x-forwarded-port x-forwarded-proto x-real-ip x-request-id";
 
+pub(super) const BUFFER_ADVICE: &str =
+    "Buffering: gogate streams bodies. A server with few workers, such as gunicorn, needs `buffer.spool`.";
+
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Policy {
     /// A policy that the translation declares, under a name derived from `hint`.

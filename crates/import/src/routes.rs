@@ -13,6 +13,7 @@ use super::{
         Action, CandidateRoute, CandidateRoutes, Condition, FieldKind, Match, RouteOutcome,
         branch_on_condition, for_all_requests, is_host_subset,
     },
+    files::{has_default_caching, replace_default_caching},
     output::{Note, RouteOrigin, Translation, find_or_insert, first_problem, insert_new, unique_name},
     paths::Path,
     policies::Policy,
@@ -391,10 +392,17 @@ fn route_spec(name: &str, outcome: &RouteOutcome, declared: &mut Map<PolicySpec>
     // Remove duplicates only among the generated policies. A policy declared outside this document may have
     // the same name as a generated one, and then both must apply.
     let (mut inline, mut external) = (BTreeSet::new(), Vec::new());
+    let has_default_caching =
+        route.files.as_ref().is_some_and(|files| has_default_caching(files, &outcome.policies));
     for policy in &outcome.policies {
         match policy {
             Policy::Inline { hint, spec } => {
-                let name = find_or_insert(declared, hint, PolicySpec::clone(spec));
+                let mut spec = PolicySpec::clone(spec);
+                spec.response_headers
+                    .iter_mut()
+                    .filter(|_| has_default_caching)
+                    .for_each(replace_default_caching);
+                let name = find_or_insert(declared, hint, spec);
                 route.policies.extend(inline.insert(name.clone()).then_some(name));
             }
             Policy::External(name) => {

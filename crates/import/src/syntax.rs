@@ -278,6 +278,9 @@ fn tokenize(text: &str, is_caddy: bool) -> Result<Vec<Token>, (usize, String)> {
             (None, 1)
         } else if first.is_whitespace() {
             (None, first.len_utf8())
+        } else if is_caddy && (rest.starts_with("\\\n") || rest.starts_with("\\\r\n")) {
+            // The directive continues on the next line.
+            (None, rest.find('\n').map_or(1, |end| end + 1))
         } else if first == '#' {
             (None, rest.find('\n').unwrap_or(rest.len()))
         } else if let Some(modifier) = modifier.filter(|_| !is_caddy && is_location) {

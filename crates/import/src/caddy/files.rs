@@ -14,6 +14,9 @@ use crate::{
     syntax::Directive,
 };
 
+pub(super) const CADDYFILE_ADVICE: &str =
+    "Files: Caddy hides its Caddyfile, and gogate does not. Move that file out of every `root`.";
+
 pub(super) fn translate_file_server(directive: &Directive) -> RouteOutcome {
     let mut files =
         FilesSpec { browse: directive.has_argument("browse").then_some(true), ..Default::default() };

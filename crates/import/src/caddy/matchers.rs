@@ -130,12 +130,8 @@ fn translate_single_matcher(name: &str, arguments: &[String], line: &Directive) 
             Condition::header_or_query(FieldKind::Header, &name[1..], "*").not()
         }
         ("header", [name]) => Condition::header_or_query(FieldKind::Header, name, "*"),
-        ("header", [name, values @ ..])
-            if values.iter().all(|value| value == "*" || !value.contains('*')) =>
-        {
-            Condition::matches_any_value(values, |value| {
-                Condition::header_or_query(FieldKind::Header, name, value)
-            })
+        ("header", [name, values @ ..]) => {
+            Condition::matches_any_value(values, |value| translate_header_value(name, value))
         }
         ("remote_ip" | "client_ip", ranges) => parse_ip_ranges(ranges)
             .map_or_else(unknown, |all| Condition::Client(all, line.note("see `ip_allow`"))),
@@ -145,6 +141,20 @@ fn translate_single_matcher(name: &str, arguments: &[String], line: &Directive) 
         line.mark();
     }
     condition
+}
+
+/// Translates the value of a header, in which a `*` at either end stands for any text.
+fn translate_header_value(name: &str, value: &str) -> Condition {
+    let (start, rest) = value.strip_prefix('*').map_or(("", value), |rest| (".*", rest));
+    let (literal, end) = rest.strip_suffix('*').map_or((rest, ""), |rest| (rest, ".*"));
+    if value == "*" || value == literal {
+        return Condition::header_or_query(FieldKind::Header, name, value);
+    }
+    Condition::header_or_query(
+        FieldKind::HeaderRegex,
+        name,
+        &format!("{start}{}{end}", escape_regex(literal)),
+    )
 }
 
 /// Translates a host in which each `*` stands for one label.

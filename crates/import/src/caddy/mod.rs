@@ -7,6 +7,7 @@
 mod dropped;
 mod files;
 mod matchers;
+mod pass_thru;
 mod php;
 mod proxy;
 mod rewrites;
@@ -47,11 +48,13 @@ struct SiteAddress<'a> {
 pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translation, String> {
     let mut all = parse(sources, true, files)?;
     wrap_site_without_braces(&mut all);
+    let mut output = Translation::default();
+    pass_thru::move_file_servers_behind_php(&mut output, &mut all);
     all.iter().for_each(dropped::mark_dropped_directives);
     let (options, sites): (Vec<&Directive>, Vec<_>) = all.iter().partition(|site| site.name.is_empty());
     options.iter().copied().for_each(Directive::mark);
     let uses_fastcgi = php::uses_fastcgi(&all);
-    let mut caddy = CaddyTranslator { output: Translation::default(), options, uses_fastcgi, steps: 0 };
+    let mut caddy = CaddyTranslator { output, options, uses_fastcgi, steps: 0 };
     caddy.translate_trusted_proxies();
     caddy.add_sites(&sites);
     note_unmarked_directives(&mut caddy.output, &all);

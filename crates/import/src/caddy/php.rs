@@ -21,6 +21,7 @@ pub(super) const TRANSPORT_OPTIONS: &str = "capture_stderr env resolve_root_syml
 
 const TRY_FILES_HINT: &str =
     "`files.php` tries the path, its index script, and then one script as `fallback`";
+const INDEX_ADVICE: &str = "PHP: a directory with only an index.html serves that file, where Caddy runs /index.php. See `files.index`.";
 const FILE_SERVER_HINT: &str =
     "`files.php` also serves the other files below one `root`, as a plain `file_server` does";
 
@@ -150,6 +151,7 @@ impl<'a> CaddyTranslator<'a> {
             return fail_closed(directive.note("write a service with `fastcgi.script`"));
         }
         files.php = Some(service.clone());
+        self.output.advice.insert(INDEX_ADVICE);
         let php = RouteOutcome { action: Action::Files(Box::new(files.clone())), ..proxy.clone() };
         let root = find_fixed_root(blocks);
         let mut others = Vec::new();

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     cases::{Action, RouteOutcome},
     changes::prepend_rewrite_to_outcome,
-    policies::HeaderChanges,
+    policies::{BUFFER_ADVICE, HeaderChanges},
     services::{
         ADDRESS_HINT, forward_auth_policy, service_with_endpoints, service_with_max_timeout,
         sticky_cookie_spec,
@@ -96,6 +96,9 @@ impl CaddyTranslator<'_> {
                 name if service.fastcgi.is_some() && list_contains(TRANSPORT_OPTIONS, name) => {}
                 "rewrite" if parse_rewrite(text).is_some() => change = parse_rewrite(text),
                 "to" | "tls" => {}
+                "buffer_requests" | "request_buffers" | "response_buffers" => {
+                    self.output.advice.insert(BUFFER_ADVICE);
+                }
                 name if list_contains(DROPPED_PROXY_OPTIONS, name) => {}
                 name if list_contains(NOTE_ONLY_OPTIONS, name) => continue,
                 _ => return option.fail_closed(""),

@@ -5,7 +5,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 
 use super::{
     CaddyTranslator,
-    files::{apply_root, apply_try_files, translate_file_server},
+    files::{CADDYFILE_ADVICE, apply_root, apply_try_files, translate_file_server},
     matchers::{MatchedDirective, split_off_matcher},
     rewrites::{parse_rewrite, parse_template, translate_redirect},
 };
@@ -149,7 +149,7 @@ impl<'a> CaddyTranslator<'a> {
             "php_fastcgi" => return self.translate_php_fastcgi(step, blocks, after),
             // With `fs`, the root does not refer to the local disk.
             "file_server" if blocks.iter().copied().flatten().all(|other| other.name != "fs") => {
-                self.output.advice.insert(FILES_ADVICE);
+                self.output.advice.extend([FILES_ADVICE, CADDYFILE_ADVICE]);
                 return for_all_requests(translate_file_server(directive));
             }
             "root" => return apply_root(directive, value, after),

@@ -14,7 +14,8 @@ use crate::{
     output::Note,
     output::unique_name,
     policies::{
-        HeaderChanges, Policy, basic_auth_for_realm, body_limit_policy, compression_policy, rate_limit_policy,
+        BUFFER_ADVICE, HeaderChanges, Policy, basic_auth_for_realm, body_limit_policy, compression_policy,
+        rate_limit_policy,
     },
     services::{ADDRESS_HINT, service_with_endpoints},
     syntax::Directive,
@@ -23,8 +24,8 @@ use crate::{
 use gogate_config::{
     masked_network,
     spec::{
-        BasicAuthSpec, BudgetSpec, Credential, EndpointSpec, PolicySpec, PoolSpec, ReplacePathSpec,
-        ServiceSpec, ServiceTlsSpec, Shorthand, Size, TimeoutsSpec,
+        BasicAuthSpec, BudgetSpec, BufferSpec, Credential, EndpointSpec, PolicySpec, PoolSpec,
+        ReplacePathSpec, ServiceSpec, ServiceTlsSpec, Shorthand, Size, TimeoutsSpec,
     },
 };
 
@@ -71,6 +72,7 @@ impl<'a> NginxTranslator<'a> {
         };
         policies.extend(self.request_header_policy(scope, authority));
         policies.extend(self.cache_policy(scope));
+        policies.extend(self.spool_policy(scope));
         self.output
             .advice
             .extend(scope.directive_value("expires").filter(|time| *time != "off").map(|_| EXPIRES_ADVICE));
@@ -243,13 +245,35 @@ impl<'a> NginxTranslator<'a> {
     pub(super) fn response_policies(&mut self, scope: &Scope<'a>, hide: &str) -> Vec<Policy> {
         let gzip = scope.directive_value("gzip").filter(|gzip| *gzip == "on");
         let gzip = gzip.map(|_| Policy::new("gzip", compression_policy()));
-        self.response_header_policy(scope, hide).into_iter().chain(gzip).collect()
+        let media_type = self.media_type_policy(scope);
+        [self.response_header_policy(scope, hide), media_type, gzip].into_iter().flatten().collect()
+    }
+
+    /// nginx sends an added `Content-Type` after the original, and browsers use the last.
+    fn media_type_policy(&mut self, scope: &Scope<'a>) -> Option<Policy> {
+        let header =
+            scope.directives_named("add_header").into_iter().rfind(|header| is_media_type(header))?;
+        let mut edit = HeaderChanges::default();
+        match scope.expand_variables(header.argument(1)) {
+            Some(value) if value.is_empty() => {}
+            Some(value) => edit.set("Content-Type", &value),
+            None => self.output.add_note(header.note("`response_headers` has no variables")),
+        }
+        edit.response_policy()
+    }
+
+    /// nginx buffers requests by default. Few services need that, so only an explicit `on` is worth the cost of the spool.
+    fn spool_policy(&mut self, scope: &Scope<'a>) -> Option<Policy> {
+        let setting = scope.directive_value("proxy_request_buffering");
+        self.output.advice.extend(setting.is_none().then_some(BUFFER_ADVICE));
+        let buffer = Some(BufferSpec { spool: Some(true), ..Default::default() });
+        (setting == Some("on")).then(|| Policy::new("spool", PolicySpec { buffer, ..Default::default() }))
     }
 
     pub(super) fn response_header_policy(&mut self, scope: &Scope<'a>, hide: &str) -> Option<Policy> {
         let mut edit = HeaderChanges::default();
-        let is_type = |header: &&Directive| header.argument(0).eq_ignore_ascii_case("content-type");
-        for header in scope.directives_named("add_header").into_iter().filter(|header| !is_type(header)) {
+        for header in scope.directives_named("add_header").into_iter().filter(|header| !is_media_type(header))
+        {
             let value = scope.expand_variables(header.argument(1)).filter(|value| !value.contains('\n'));
             if !value.is_some_and(|value| value.is_empty() || edit.add(header.argument(0), &value)) {
                 self.output.add_note(header.note("`response_headers` has each name once, and no variables"));
@@ -259,6 +283,10 @@ impl<'a> NginxTranslator<'a> {
         edit.remove.extend(hidden);
         edit.response_policy()
     }
+}
+
+fn is_media_type(header: &Directive) -> bool {
+    header.argument(0).eq_ignore_ascii_case("content-type")
 }
 
 /// Splits a target such as `http://app/users/$1?$args` into its fixed origin and the rewrite that builds its path and query.

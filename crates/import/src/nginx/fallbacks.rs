@@ -52,6 +52,15 @@ pub(super) fn parse_script_target(text: &str) -> Option<ScriptTarget> {
         .then(|| ScriptTarget { script: script.into(), query: (!query.is_empty()).then_some(query) })
 }
 
+/// Returns a warning if the `target` of a fallback has a path behind its script.
+pub(super) fn path_info_advice(target: &str) -> Option<&'static str> {
+    let has_path =
+        [".php$uri", ".php$request_uri", ".php$1", ".php/"].iter().any(|rest| target.contains(rest));
+    has_path.then_some(
+        "PHP: the script for missing files gets the requested path in REQUEST_URI, but not in PATH_INFO.",
+    )
+}
+
 /// Translates a `rewrite` to a script in a named location. The outcome responds with 503 unless a `try_files` adopts it
 /// as its fallback.
 pub(super) fn translate_rewrite_to_script(rewrite: &Directive) -> Option<RouteOutcome> {

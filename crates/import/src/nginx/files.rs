@@ -4,7 +4,7 @@ use gogate_config::spec::{FilesSpec, PolicySpec};
 
 use super::{
     NginxTranslator,
-    fallbacks::{REQUEST_FILES, parse_script_target},
+    fallbacks::{REQUEST_FILES, parse_script_target, path_info_advice},
     file_tests::target_for_all_paths,
     scope::Scope,
 };
@@ -26,8 +26,6 @@ const ROOT_HINT: &str = "write `files` with an absolute `root`";
 const PROTECTED_INDEX_HINT: &str =
     "nginx applies these access rules to the index file of a directory too; also match the directory's path";
 
-const PATH_INFO_ADVICE: &str =
-    "PHP: the fallback of `try_files` gets the requested path in REQUEST_URI, but not in PATH_INFO.";
 const QUERY_ADVICE: &str =
     "PHP: index scripts also get the parameters that `try_files` adds for its fallback.";
 const PAGE_CACHING_HINT: &str =
@@ -39,11 +37,24 @@ impl<'a> NginxTranslator<'a> {
     fn note_headers_of_fallback(&mut self, fallback: &str, location: &Directive, scope: &Scope<'a>) {
         let headers = locations_of_fallback(fallback, location, scope)
             .flat_map(|other| other.children_named("add_header"));
-        // `files` already makes browsers revalidate pages.
-        for header in headers.filter(|header| {
-            !list_contains("cache-control expires pragma", &header.argument(0).to_ascii_lowercase())
-        }) {
+        for header in headers.filter(|header| !is_default_caching(header)) {
             self.output.add_note(header.note("also add this header to the route that has the `fallback`"));
+        }
+    }
+
+    /// Notes the headers of the locations that nginx selects for the index files within `location`.
+    fn note_headers_of_index_files(&mut self, location: &Directive, scope: &Scope<'a>) {
+        let own = matched_path(location);
+        let of_index_files = scope.blocks.iter().copied().flatten().filter(|other| {
+            let path = matched_path(other);
+            other.name == "location" && path != own && path.starts_with(own) && path.ends_with("/index.html")
+        });
+        for header in of_index_files
+            .flat_map(|other| other.children_named("add_header"))
+            .filter(|header| !is_default_caching(header))
+        {
+            self.output
+                .add_note(header.note("also add this header to a route for the directory of the index file"));
         }
     }
 
@@ -72,12 +83,7 @@ impl<'a> NginxTranslator<'a> {
         {
             let mut outcome =
                 self.translate_files_before_application(location, scope, try_files, policies)?;
-            self.output.advice.extend(
-                [".php$uri", ".php$request_uri", ".php/"]
-                    .iter()
-                    .any(|rest| last.contains(rest))
-                    .then_some(PATH_INFO_ADVICE),
-            );
+            self.output.advice.extend(path_info_advice(last));
             self.output
                 .advice
                 .extend((target.query.is_some() && try_files.has_argument("$uri/")).then_some(QUERY_ADVICE));
@@ -178,12 +184,16 @@ impl<'a> NginxTranslator<'a> {
         let (root, rewrite) = find_root(location, scope).ok_or_else(no_root)?;
         policies.extend(self.translate_expires(scope));
         let media_types = self.translate_types(scope);
-        let browse = (scope.directive_value("autoindex") == Some("on")).then_some(true);
+        let tries_directories = location.children_named("try_files").all(|own| own.has_argument("$uri/"));
+        let browse = (scope.directive_value("autoindex") == Some("on") && tries_directories).then_some(true);
         let pages: Option<Vec<String>> =
             index.as_ref().map(|names| names.iter().filter(|name| is_html_file(name)).cloned().collect());
         let has_pages = pages.as_ref().is_none_or(|names| !names.is_empty());
         if let Some(other) = find_protected_index(pages.as_deref(), location, scope).filter(|_| has_pages) {
             return Err(other.note(PROTECTED_INDEX_HINT));
+        }
+        if has_pages && fallback.is_none() {
+            self.note_headers_of_index_files(location, scope);
         }
         self.output.advice.extend(fallback.as_ref().map(|_| FALLBACK_ADVICE));
         let pending = (pages != index)
@@ -195,6 +205,12 @@ impl<'a> NginxTranslator<'a> {
         let outcome = RouteOutcome { policies, pending, ..RouteOutcome::new(Action::Files(Box::new(files))) };
         rewrite.iter().try_fold(outcome, prepend_rewrite_to_outcome).ok_or_else(no_root)
     }
+}
+
+/// Returns whether a header is needless for a page, because `files` already makes browsers revalidate pages.
+fn is_default_caching(header: &Directive) -> bool {
+    list_contains("cache-control expires pragma", &header.argument(0).to_ascii_lowercase())
+        && !header.argument(1).contains("no-store")
 }
 
 /// Removes `Cache-Control` from the headers that a policy sets, and returns whether it was among them.
@@ -299,14 +315,21 @@ fn find_protected_index<'a>(
         list_contains("auth_request auth_basic deny", &rule.name) && rule.argument(0) != "off"
     };
     let locations = scope.blocks.iter().copied().flatten().filter(|other| other.name == "location");
-    locations.filter(|other| other.children().iter().any(restricts)).find(|other| {
-        let path = matched_path(other);
-        match other.argument(0) {
-            // `phtml` is common in the lists of denied extensions, and matches no index file.
-            "~" | "~*" => location.argument(0) != "^~" && path.replace("phtml", "").contains("htm"),
-            _ => path.len() > own.len() && path.starts_with(own) && is_index(path),
-        }
-    })
+    // The proxy applies a protection to the index file by itself, but not the 503 of a location that cannot be translated.
+    let always_translates = |other: &Directive| {
+        other.argument(0) == "="
+            && matches!(other.children(), [only] if only.name == "deny" && only.arguments == ["all"])
+    };
+    locations.filter(|other| other.children().iter().any(restricts) && !always_translates(other)).find(
+        |other| {
+            let path = matched_path(other);
+            match other.argument(0) {
+                // `phtml` is common in the lists of denied extensions, and matches no index file.
+                "~" | "~*" => location.argument(0) != "^~" && path.replace("phtml", "").contains("htm"),
+                _ => path.len() > own.len() && path.starts_with(own) && is_index(path),
+            }
+        },
+    )
 }
 
 /// Returns the fallback of `try_files` as a path below the root. nginx selects a location for the fallback

@@ -32,7 +32,9 @@ pub(super) fn complete_routes(
 ) -> CandidateRoutes {
     let has_internal_routes = cases.iter().any(|case| case.then.is_internal);
     let may_send_files = cases.iter().any(|case| reaches_service(&case.then.action))
-        && Directive::descendants(server.children()).iter().any(|one| one.name == "alias");
+        && Directive::descendants(server.children())
+            .iter()
+            .any(|one| matches!(one.name.as_str(), "alias" | "root"));
     output.advice.extend((has_internal_routes || may_send_files).then_some(ACCEL_ADVICE));
     let mut resolver = RewriteResolver { output, server, cases, search: PathSearch::default() };
     let complete = |case: &CandidateRoute| {

@@ -15,6 +15,7 @@ mod file_headers;
 mod file_tests;
 mod files;
 mod headers;
+mod idioms;
 mod internal_redirects;
 mod locations;
 mod look_around;
@@ -57,6 +58,8 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
     let (mut http, mut streams, mut process) = (Vec::new(), Vec::new(), Vec::new());
     let mut all = parse(sources, false, files)?;
     separate_location_modifiers(&mut all);
+    let mut output = Translation::default();
+    idioms::simplify(&mut output, &mut all);
     file_tests::convert_to_try_files(&mut all);
     directives::mark_dropped_directives(&all, "");
     for directive in all {
@@ -77,8 +80,7 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
         one.name == "fastcgi_pass"
             || (one.name == "index" && one.has_argument("index.php") && one.has_argument("index.html"))
     });
-    let mut nginx =
-        NginxTranslator { output: Translation::default(), http: &http, body_bytes, uses_fastcgi, steps: 0 };
+    let mut nginx = NginxTranslator { output, http: &http, body_bytes, uses_fastcgi, steps: 0 };
     nginx.output.document.limits =
         limit.map(|limit| LimitsSpec { body_bytes: Some(limit), ..Default::default() });
     nginx.translate_trusted_proxies();

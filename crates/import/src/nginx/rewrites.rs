@@ -5,7 +5,7 @@ use gogate_config::spec::{PolicySpec, ReplacePathSpec};
 use super::{
     NginxTranslator,
     conditions::{self, regex_to_path},
-    fallbacks::translate_rewrite_to_script,
+    fallbacks::{path_info_advice, translate_rewrite_to_script},
     look_around::{LOOK_AROUND_HINT, location_condition},
     rewrite_targets::{has_captures, parse_rewrite_target, possible_results},
     scope::Scope,
@@ -64,6 +64,7 @@ impl<'a> NginxTranslator<'a> {
                 if (!flag.is_empty() || skips_later_steps(&rewrite, rest)) && !passes_variables(scope) =>
             {
                 let outcome = if scope.is_named {
+                    self.output.advice.extend(path_info_advice(step.argument(1)));
                     self.uses_fastcgi.then(|| translate_rewrite_to_script(step)).flatten()
                 } else {
                     Some(pending_rewrite(step, rewrite))

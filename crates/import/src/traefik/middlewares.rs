@@ -11,7 +11,8 @@ use crate::{
     output::{Note, Translation, insert_new},
     paths::Path,
     policies::{
-        HeaderChanges, Policy, basic_auth_for_realm, body_limit_policy, compression_policy, rate_limit_policy,
+        BUFFER_ADVICE, HeaderChanges, Policy, basic_auth_for_realm, body_limit_policy, compression_policy,
+        rate_limit_policy,
     },
     services::forward_auth_policy,
     values::{convert_duration, escape_regex, normalize_networks, substitute_variables, whole_path_regex},
@@ -150,6 +151,7 @@ pub(super) fn apply_middleware(
         "grpcweb" => Some(grpc_web_policy(options)),
         "compress" => Some(compression_policy()),
         "buffering" => {
+            output.advice.insert(BUFFER_ADVICE);
             let limit = options.number_at("maxRequestBodyBytes");
             Some(limit.map(Size::Bytes).map(body_limit_policy).unwrap_or_default())
         }

@@ -96,3 +96,9 @@ fn a_wildcard_may_stand_for_any_label_of_a_host() {
         &["host_regex", "status: 403"],
     );
 }
+
+#[test]
+fn a_wildcard_in_a_header_value_becomes_a_regular_expression() {
+    let text = ":80 {\n@bots header User-Agent Bot*\nrespond @bots 403\nreverse_proxy app:3000\n}";
+    assert_translation(Format::Caddy, text, &["Bot.*", "!by hand"]);
+}

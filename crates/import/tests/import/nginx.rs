@@ -141,6 +141,19 @@ fn try_files_with_a_named_location_serves_files_before_the_application() {
 }
 
 #[test]
+fn the_cache_control_of_files_replaces_only_the_default_for_pages() {
+    for (more, expected) in [
+        ("", "set: { Cache-Control: public }"),
+        ("expires 1h;", "add: { Cache-Control: public }"),
+        ("proxy_pass http://app:3000;", "add: { Cache-Control: public }"),
+    ] {
+        let text =
+            format!("server {{ root /srv; location / {{ add_header Cache-Control public; {more} }} }}");
+        assert_translation(Format::Nginx, &text, &[expected]);
+    }
+}
+
+#[test]
 fn a_location_modifier_needs_no_space() {
     let locations = "location ~^/a/b$ { deny all; } location =/c { return 410; }";
     assert_translation(Format::Nginx, &nginx_config(locations), &["path: /a/b }", "path: /c }", "service: "]);
@@ -238,5 +251,40 @@ fn overlapping_addresses_of_one_port_leave_one_listener() {
             &text,
             &[&format!("\"{kept}\""), &format!("!\"{dropped}\""), &format!("listen {dropped}")],
         );
+    }
+}
+
+#[test]
+fn buffering_media_types_and_hidden_listings_are_not_dropped() {
+    for (directives, expected) in [
+        ("proxy_pass http://app:3000;", &["needs `buffer.spool`", "!spool: true"][..]),
+        ("proxy_pass http://app:3000; proxy_request_buffering on;", &["spool: true"]),
+        ("proxy_pass http://app:3000; proxy_request_buffering off;", &["!spool"]),
+        ("add_header Content-Type text/plain;", &["set: { Content-Type: text/plain }"]),
+        ("autoindex on; try_files $uri =404;", &["!browse: true"]),
+        ("autoindex on; try_files $uri $uri/ =404;", &["browse: true"]),
+    ] {
+        assert_translation(
+            Format::Nginx,
+            &format!("server {{ root /srv; location / {{ {directives} }} }}"),
+            expected,
+        );
+    }
+}
+
+#[test]
+fn a_rewrite_that_passes_the_path_behind_the_script_gets_a_warning() {
+    let text = r"server { root /srv; location / { if (!-e $request_filename) { rewrite ^/(.*)$ /index.php/$1 last; } }
+        location ~ \.php(/|$) { fastcgi_pass 127.0.0.1:9000; fastcgi_param SCRIPT_FILENAME $document_root$fastcgi_script_name; } }";
+    assert_translation(Format::Nginx, text, &["not in PATH_INFO"]);
+}
+
+#[test]
+fn rewrites_that_only_preserve_the_raw_path_or_the_query_are_left_out() {
+    for inner in [
+        "location /git/ { rewrite ^ $request_uri; rewrite ^/git(/.*) $1 break; proxy_pass http://a$uri; }",
+        "location /old/ { if ($is_args != '') { rewrite ^ /new?a=1&$args break; } rewrite ^ /new?a=1 break; proxy_pass http://a; }",
+    ] {
+        assert_translation(Format::Nginx, &nginx_config(inner), &["!by hand", "replace_path"]);
     }
 }

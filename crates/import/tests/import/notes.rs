@@ -216,10 +216,13 @@ fn an_unset_variable_on_its_own_line_is_no_site() {
 fn access_rules_of_an_index_file_are_not_bypassed_through_its_directory() {
     for location in ["= /docs/index.html", r"~ \.html$"] {
         let text = format!(
-            "server {{ listen 80; root /srv; location / {{ }} location {location} {{ deny all; }} }}"
+            "server {{ listen 80; root /srv; location / {{ }} location {location} {{ allow 10.0.0.1; deny all; }} }}"
         );
         assert_translation(Format::Nginx, &text, &["index file of a directory", "503"]);
     }
+    // The proxy applies a fixed refusal to the directory too.
+    let text = "server { root /srv; location = /docs/index.html { deny all; } }";
+    assert_translation(Format::Nginx, text, &["status: 403", "!503"]);
 }
 
 #[test]

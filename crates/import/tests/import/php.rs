@@ -358,3 +358,59 @@ fn the_start_page_runs_a_script_that_is_exempt_from_the_front_controller() {
     ));
     assert_routes(Format::Nginx, &text, &[("/", "php /srv [index.php] /no-fallback.php")]);
 }
+
+#[test]
+fn the_sites_of_a_wordpress_network_share_its_directories() {
+    let rules = r"if (!-e $request_filename) { rewrite ^(/[^/]+)?(/wp-.*) $2 last; rewrite ^(/[^/]+)?(/.*\.php) $2 last; }";
+    let text = site(&format!(r"{rules} {FRONT} location ~ \.php$ {{ {RUN} }}"));
+    assert_translation(
+        Format::Nginx,
+        &text,
+        &["also apply to existing files", "follow_redirect: true", "!status: 503"],
+    );
+    assert_routes(Format::Nginx, &text, &[("/wp-admin/", "php /srv [index.php] /index.php")]);
+}
+
+#[test]
+fn a_directory_runs_its_index_script_if_a_list_of_scripts_names_it() {
+    let text = site(&format!(
+        r"location ~ ^/(index|js/index)\.php$ {{ {RUN} }} location ~ \.php$ {{ deny all; }} {FRONT}"
+    ));
+    assert_routes(
+        Format::Nginx,
+        &text,
+        &[("/js/", "php /srv [index.php] /index.php"), ("/lib/", "php /srv [] /index.php")],
+    );
+}
+
+#[test]
+fn a_file_server_that_passes_requests_on_runs_only_the_listed_scripts() {
+    let text = ":80 {\nroot * /srv\nroute {\n@files not path *.php\nfile_server @files {\npass_thru\n}
+        @unlisted not path \\\n /index.php \\\r\n /cron.php\nrewrite @unlisted /index.php{path}\nphp_fastcgi app:9000\n}\n}";
+    assert_routes(
+        Format::Caddy,
+        text,
+        &[("/cron.php", "php /srv"), ("/a.css", "php /srv"), ("/lib/a.php", "php /srv +path")],
+    );
+}
+
+#[test]
+fn settings_that_an_index_or_a_fallback_loses_get_notes() {
+    let text = site(&format!(
+        r"client_max_body_size 9m; {FRONT} location ~ \.php$ {{ client_max_body_size 1m; {RUN} }}"
+    ));
+    assert_translation(Format::Nginx, &text, &["the body limit of the files", "X-Accel-Redirect"]);
+    let text = "server { root /srv; location = /docs/index.html { add_header Cache-Control no-store; } }";
+    assert_translation(Format::Nginx, text, &["the directory of the index file"]);
+}
+
+#[test]
+fn a_path_behind_the_fallback_of_a_script_location_runs_that_fallback() {
+    let text =
+        site(&format!(r"location ~ \.php(/|$) {{ {SPLIT} try_files $uri /app.php$is_args$args; {RUN} }}"));
+    assert_routes(
+        Format::Nginx,
+        &text,
+        &[("/app.php/help", "php /srv [] /app.php"), ("/other.php/help", "404")],
+    );
+}
