@@ -9,6 +9,7 @@ mod conditions;
 mod counterparts;
 mod credentials;
 mod exclusions;
+mod files;
 mod listeners;
 mod opening;
 mod policies;
@@ -16,7 +17,6 @@ mod protection;
 mod restrictions;
 mod route_table;
 
-pub(crate) use self::protection::is_protected;
 pub use self::{
     comparison::{find_openings, may_change_access},
     counterparts::routes_missing_from,
@@ -24,3 +24,4 @@ pub use self::{
     opening::{Loss, Opening, Subject, summarize},
     restrictions::overwritten_restrictions,
 };
+pub(crate) use self::{conditions::has_exclusions, protection::is_protected};

@@ -47,6 +47,11 @@ routes:
             "skip_paths: [/admin/x], require:",
             "route `admin` no longer requires `staff` for /admin/x",
         ),
+        (
+            "service: auth",
+            "service: auth, path: /all",
+            "route `admin` accepts more clients than `approval` did, because of `path`; route `admin` accepts the logins in the policy `approval` again",
+        ),
         ("/24", "/23", "route `admin` accepts addresses that `office` did not, such as 10.0.1.0"),
         ("respond:", "without: [office], respond:", "route `admin` no longer requires `office`"),
         (
@@ -96,6 +101,32 @@ fn an_internal_route_that_becomes_reachable_elsewhere_is_an_opening() {
             assert!(output.contains("route `debug` is no longer restricted by its `listeners`"), "{output}");
         }
         apply(0, listeners, &[]);
+    }
+}
+
+#[test]
+fn a_listing_and_a_wider_root_are_openings() {
+    let cluster = TestCluster::start(1);
+    for (start, flags) in [(LISTENERS, &[][..]), ("", &["--part", "team"])] {
+        let apply = |code, files: &str| {
+            let name = flags.last().unwrap_or(&"site");
+            let route = format!("{{ name: {name}, match: {{ host: {name}.test }}, files: {{ {files} }} }}");
+            let file = save(&cluster, "new.yaml", &format!("{start}\nroutes:\n  - {route}\n"));
+            run(&cluster, code, &[&["config", "apply", "--deny-opening", &file], flags].concat())
+        };
+        apply(0, "root: /srv/app/public");
+        for (files, key) in [
+            ("root: /srv/app", "root"),
+            ("root: /srv/app/public, browse: true", "browse"),
+            ("root: /srv/app/public, link_targets: [/srv]", "link_targets"),
+        ] {
+            let output = apply(1, files);
+            assert!(
+                output.contains(&format!("publishes more files, because `{key}` has changed")),
+                "{output}"
+            );
+        }
+        apply(0, "root: /srv/app/public/v2");
     }
 }
 
@@ -165,7 +196,7 @@ fn restrictions_that_another_source_has_applied_are_found_before_they_are_overwr
     let file = "listeners:
   web: { address: '127.0.0.1:80' }
   db: { address: '0.0.0.0:5432', protocol: tcp, service: db }
-services: { db: {} }
+services: { db: {}, fpm: { protocol: fastcgi } }
 policies: { office: { ip_allow: [10.0.0.0/8] }, secure: { https_only: true } }
 routes:
   - { name: admin, match: { path: /admin }, respond: { status: 403 } }
@@ -197,6 +228,7 @@ routes:
             "routes:\n  - { name: new, match: { path: /new, headers: { x-origin: a } }, respond: {} }",
             "route `new` is deleted, although it is protected by `match`",
         ),
+        ("/srv", "/srv, php: fpm", "route `site` is no longer restricted by its `php`"),
         ("/srv", "/var/www", ""),
     ] {
         let [base, active] = [file, &file.replace(old, new)].map(|text| check::document(text).unwrap());
@@ -381,5 +413,83 @@ routes: [{{ name: admin, respond: {{ status: 403 }}, {keys} }}]"
             count,
             "{file}"
         );
+    }
+}
+
+#[test]
+fn server_names_can_take_the_protection_from_a_route() {
+    let before = "certificates: { own: { cert_file: /cert.pem, key_file: /key.pem } }
+listeners:
+  web:
+    address: '127.0.0.1:443'
+    tls: { certificates: [own] }
+    server_names: { admin.test: { client_auth: required, client_ca_file: /ca.pem },
+      api.test: { client_auth: required, client_ca_file: /all.pem } }
+services: { app: {} }
+policies: { office: { ip_allow: [10.0.0.0/8] } }
+routes:
+  - { name: admin, match: { host: admin.test }, service: app }
+  - { name: vault, match: { host: vault.test }, service: app, policies: [office] }
+";
+    for (old, new, expected) in [
+        (
+            "/ca.pem",
+            "/all.pem",
+            "listener `web` accepts more clients than `client_auth` did, because of `client_ca_file`",
+        ),
+        (
+            "host: admin.test",
+            "host: api.test",
+            "route `admin` accepts more clients than `client_auth` did, because of `client_ca_file`",
+        ),
+        (
+            "names: {",
+            "names: { '*.test': { passthrough: true, service: app }, vault.test: { certificates: [own] },",
+            "",
+        ),
+        ("host: admin.test", "host: staff.test", "route `admin` no longer requires `client_auth`"),
+        (
+            "names: {",
+            "names: { vault.test: { passthrough: true, service: app },",
+            "route `vault` is public, without `office`",
+        ),
+        ("names: {", "names: { other.test: { passthrough: true, service: app },", ""),
+    ] {
+        assert_eq!(describe(before, &before.replace(old, new)), expected);
+    }
+}
+
+#[test]
+fn a_route_that_moves_to_another_host_must_keep_an_applied_restriction() {
+    let with = |conditions: &str| {
+        check::document(&format!(
+            "{LISTENERS}routes: [{{ name: app, match: {{ {conditions} }}, respond: {{}} }}]"
+        ))
+        .unwrap()
+    };
+    for restriction in ["not: [{ path_prefix: /admin }]", "path_prefix: /public", "methods: [GET]"] {
+        let (base, active) = (with("host: old.test"), with(&format!("host: old.test, {restriction}")));
+        let overwritten = |next: &str| summarize(&overwritten_restrictions(&base, &active, &with(next)));
+        assert_eq!(overwritten("host: new.test"), "route `app` is no longer restricted by its `match`");
+        assert_eq!(overwritten(&format!("host: new.test, {restriction}")), "");
+    }
+    let openings = find_openings(&with("host: old.test, not: [{ path: /admin }]"), &with("host: new.test"));
+    assert_eq!(summarize(&openings), "route `app` is no longer restricted by its `match`");
+}
+
+#[test]
+fn a_patch_that_catches_the_excluded_requests_of_a_more_specific_route_is_an_opening() {
+    let cluster = TestCluster::start(1);
+    let route = "{ name: app, match: { host: a.test, path_prefix: /app, not: [{ path: /app/admin }] }, split: [{ service: app, weight: 1 }, { service: next, weight: 1 }] }";
+    cluster.apply(0, &format!("{LISTENERS}services:\n  app: {{}}\n  next: {{}}\nroutes:\n  - {route}\n"));
+    for (conditions, exit_code) in [("path_prefix: /", 1), ("host: a.test", 1), ("host: b.test", 0)] {
+        let patch =
+            format!("set:\n  routes:\n  - {{ name: rest, match: {{ {conditions} }}, service: app }}\n");
+        let output = run(
+            &cluster,
+            exit_code,
+            &["config", "patch", "--deny-opening", &save(&cluster, "patch.yaml", &patch)],
+        );
+        assert_eq!(output.contains("takes requests from route `app`"), exit_code == 1, "{output}");
     }
 }

@@ -7,13 +7,14 @@ use super::{
     counterparts::Counterparts,
     credentials::{GainedCredentials, gained_credentials},
     exclusions::ExclusionComparison,
+    files::routes_with_further_files,
     listeners::{self, CLIENT_AUTH_KEY, requires_certificate},
     opening::{Loss, Opening, Subject},
     protection::{Losses, Protection},
     restrictions::routes_on_further_listeners,
     route_table::{RankedRoute, RouteTable},
 };
-use crate::document::{Document, HostPattern, Listener, Route};
+use crate::document::{Document, HostPattern, Listener, Match, Route};
 
 /// Maximum number of pairs of routes and of losses that one comparison examines.
 const STEPS_MAX: usize = 20_000_000;
@@ -41,7 +42,7 @@ pub fn may_change_access(before: &str, after: &str) -> bool {
     before != after
         && (may_have_protections(before)
             || may_have_protections(after)
-            || ["not", "headers", "query", "cookies"].iter().any(|word| before.contains(word))
+            || ["not", "headers", "query", "cookies", "files"].iter().any(|word| before.contains(word))
             || before.matches("listeners").count() > 1
             || (!before.is_empty() && addresses(before).ne(addresses(after))))
 }
@@ -77,9 +78,18 @@ pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
             if let Some(old) = old
                 && http.all(|(name, own)| listeners::predecessor(before, name, own) != predecessor)
             {
-                findings.compare_with_stream(old, &Protection::new(after, &listener.policies, None));
+                findings.compare_with_stream(
+                    old,
+                    |_| true,
+                    &Protection::new(after, &listener.policies, None),
+                );
             }
             continue;
+        }
+        if let Some((old, former)) = old.zip(predecessor)
+            && let Some(is_forwarded) = listeners::newly_forwarded_hosts(&before.listeners[former], listener)
+        {
+            findings.compare_with_stream(old, is_forwarded, &Protection::new(after, [], None));
         }
         let new = RouteTable::new(after, name);
         if let Some(old) = old.filter(|old| !old.protections.iter().all(Protection::is_open)) {
@@ -102,6 +112,8 @@ pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
     findings.openings.extend(former_routes.is_exhausted().then(Opening::unknown));
     findings.add_unless_reported(widened);
     findings.add_unless_reported(routes_on_further_listeners(before, after));
+    findings.openings.extend(routes_with_further_files(before, after));
+    findings.openings.extend(listeners::routes_that_leave_client_auth(before, after));
     findings.add_unused_secrets(gained);
     findings.into_openings()
 }
@@ -177,10 +189,15 @@ impl Findings {
         }
     }
 
-    /// Compares the routes of an HTTP listener with the listener that replaces it, and that forwards whole connections.
-    fn compare_with_stream<'a>(&mut self, old: &RouteTable<'a>, stream: &Protection<'a>) {
+    /// Compares the routes of an HTTP listener with the `stream` that takes over their connections.
+    fn compare_with_stream<'a>(
+        &mut self,
+        old: &RouteTable<'a>,
+        is_forwarded: impl Fn(&Match) -> bool,
+        stream: &Protection<'a>,
+    ) {
         let losses: Vec<_> = old.protections.iter().map(|own| own.losses(stream)).collect();
-        for own in &old.routes {
+        for own in old.routes.iter().filter(|own| is_forwarded(&own.route.matches)) {
             self.add(&Subject::Route(own.route.name.clone()), None, &losses[own.protection]);
         }
     }

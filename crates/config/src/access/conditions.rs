@@ -83,7 +83,7 @@ pub(super) fn drops_value_condition(old: &Match, new: &Match) -> bool {
 }
 
 /// Returns whether conditions keep away some requests for their host and path.
-pub(super) fn has_exclusions(matches: &Match) -> bool {
+pub(crate) fn has_exclusions(matches: &Match) -> bool {
     !matches.not.is_empty() || drops_value_condition(matches, &Match::default())
 }
 

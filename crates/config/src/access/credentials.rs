@@ -1,6 +1,9 @@
 //! Determines which clients an authentication policy accepts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
 
 use crate::{
     document::{Document, JwtKeys, Listener, Policy, PolicyKind, Secret},
@@ -85,10 +88,13 @@ pub(super) fn credentials_of(kind: &PolicyKind) -> Vec<Credential> {
     }
 }
 
-pub(super) fn client_cas(listener: &Listener) -> impl Iterator<Item = Credential> {
+pub(super) fn client_ca_files(listener: &Listener) -> impl Iterator<Item = &PathBuf> {
     let of_names = listener.server_names.iter().flat_map(|name| &name.tls).map(|tls| &tls.client_ca_file);
-    let files = listener.tls.iter().map(|tls| &tls.client_ca_file).chain(of_names).flatten();
-    files.map(|file| Credential::source("the certificates of a `client_ca_file`", file))
+    listener.tls.iter().map(|tls| &tls.client_ca_file).chain(of_names).flatten()
+}
+
+pub(super) fn client_cas(listener: &Listener) -> impl Iterator<Item = Credential> {
+    client_ca_files(listener).map(|file| Credential::source("the certificates of a `client_ca_file`", file))
 }
 
 pub(super) fn fingerprints<'a>(kinds: impl IntoIterator<Item = &'a PolicyKind>) -> BTreeSet<u64> {
@@ -158,9 +164,20 @@ pub(super) fn relaxed_keys(old: &PolicyKind, new: &PolicyKind) -> Vec<&'static s
         (PolicyKind::Oidc(old), PolicyKind::Oidc(new)) => vec![
             ("require", requires_less(&old.require, &new.require)),
             ("email_domains", accepts_more(&old.email_domains, &new.email_domains)),
+            (
+                "trusted_audiences",
+                !new.trusted_audiences.iter().all(|own| old.trusted_audiences.contains(own)),
+            ),
             ("tenants", accepts_more(&old.tenants, &new.tenants)),
             ("trust_unverified_email", new.trust_unverified_email && !old.trust_unverified_email),
         ],
+        // These keys select the rule that the service applies, and only the service knows which rule is stricter.
+        (PolicyKind::ForwardAuth(old), PolicyKind::ForwardAuth(new)) => {
+            vec![("path", old.path != new.path), ("host", old.host != new.host)]
+        }
+        (PolicyKind::ExtAuthz(old), PolicyKind::ExtAuthz(new)) => {
+            vec![("context", BTreeSet::from_iter(&old.context) != BTreeSet::from_iter(&new.context))]
+        }
         _ => Vec::new(),
     };
     let consumers = old.consumer_access().zip(new.consumer_access());

@@ -7,7 +7,7 @@ use super::{
     opening::{Loss, Opening, Subject},
     route_table::{RankedRoute, RouteTable},
 };
-use crate::document::Match;
+use crate::document::{Action, Match, Route};
 
 /// Compares the routes of one listener before and after a change.
 pub(super) struct ExclusionComparison<'t, 'a> {
@@ -30,7 +30,7 @@ impl<'a> ExclusionComparison<'_, 'a> {
             .iter()
             .filter(|own| !is_unchanged_in(old_table, own) && own.route.refusal().is_none())
         {
-            for old in old_table.near(&new.route.matches) {
+            for old in old_table.near(&new.route.matches).into_iter().chain(old_table.get(&new.route.name)) {
                 *self.steps += 1;
                 if *self.steps > steps_max {
                     return openings;
@@ -49,14 +49,19 @@ impl<'a> ExclusionComparison<'_, 'a> {
 
     fn bypasses_exclusion(&mut self, old: &RankedRoute<'a>, new: &RankedRoute<'a>) -> bool {
         let (before, after, conditions) = (&old.route.matches, &new.route.matches, self.conditions);
-        let has_same_target = old.route.name == new.route.name || old.route.action == new.route.action;
-        if !has_exclusions(before) || !has_same_target || !conditions.may_overlap(before, after) {
+        let (is_same_route, overlaps) =
+            (old.route.name == new.route.name, conditions.may_overlap(before, after));
+        if !has_exclusions(before) || !(is_same_route || (overlaps && shares_target(old.route, new.route))) {
             return false;
         }
         // Whatever the reverse change would lose is a protection that takes the place of the exclusion.
         let gained = self.new.protection_of(new).losses(self.old.protection_of(old));
         if gained.iter().any(|(_, loss)| matches!(loss, Loss::Public | Loss::Removed)) {
             return false;
+        }
+        // The exclusions of a route that has moved may have moved too, so only their number can be compared.
+        if !overlaps {
+            return after.not.len() < before.not.len() || drops_value_condition(before, after);
         }
         let excluded = before.not.iter().filter(|excluded| conditions.may_overlap(excluded, after));
         excluded
@@ -69,13 +74,25 @@ impl<'a> ExclusionComparison<'_, 'a> {
         let both = [&new.route.matches, requests];
         let (earlier, rivals) = (self.old.around(both), self.new.around(both));
         *self.steps += earlier.len() + rivals.len();
-        let earlier = earlier.into_iter().filter(|own| own.route.action == new.route.action);
+        let earlier = earlier.into_iter().filter(|own| shares_target(own.route, new.route));
         let rivals = rivals.into_iter().filter(|own| own.rank > new.rank && !own.is_maintenance_page());
         let handled: Vec<_> =
             earlier.chain(rivals).map(|own| &own.route.matches).chain(&new.route.matches.not).collect();
         Intersection::by_method(both)
             .into_iter()
             .any(|requests| !handled.iter().any(|outer| self.conditions.includes(outer, requests)))
+    }
+}
+
+fn shares_target(one: &Route, other: &Route) -> bool {
+    match (&one.action, &other.action) {
+        (Action::Files(one), Action::Files(other)) => one.source == other.source,
+        _ => {
+            one.action == other.action
+                || one
+                    .responding_services()
+                    .any(|service| other.responding_services().any(|own| own == service))
+        }
     }
 }
 

@@ -1,14 +1,15 @@
 //! Compares the protections that listeners provide by themselves.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{collections::BTreeSet, net::IpAddr, path::PathBuf};
 
 use super::{
     addresses::Addresses,
     conditions::includes_hosts,
-    credentials::client_cas,
+    counterparts::Counterparts,
+    credentials::{client_ca_files, client_cas},
     opening::{Loss, Opening, Subject},
 };
-use crate::document::{ClientAuth, Document, HostPattern, Listener, PolicyKind};
+use crate::document::{ClientAuth, Document, HostPattern, Listener, Match, PolicyKind, ServerName};
 
 pub(super) const CLIENT_AUTH_KEY: &str = "client_auth";
 
@@ -22,23 +23,95 @@ pub(super) fn predecessor<'a>(before: &'a Document, name: &str, new: &Listener) 
     (closest != (false, false, false)).then_some(name)
 }
 
-pub(super) fn requires_certificate(listener: &Listener, host: &HostPattern) -> bool {
+/// Returns the entry of `server_names` that applies to `host`.
+fn server_name_for<'a>(listener: &'a Listener, host: &HostPattern) -> Option<&'a ServerName> {
     let names =
         listener.server_names.iter().filter(|name| includes_hosts((&name.host, false), (host, false)));
-    let closest = names.max_by_key(|name| (name.host == *host, name.host.to_string().len()));
-    let required = match closest {
-        Some(name) => name.tls.as_ref().map(|tls| tls.client_auth),
-        None => listener.tls.as_ref().map(|tls| tls.client_auth),
-    };
-    required == Some(ClientAuth::Required)
+    names.max_by_key(|name| (name.host == *host, name.host.to_string().len()))
 }
 
-/// Returns an opening if `new` accepts clients without a certificate for a host for which `old` did not.
+/// Returns one host for each case in which two versions of a listener can differ.
+fn distinct_hosts<'a>(old: &'a Listener, new: &'a Listener) -> impl Iterator<Item = &'a HostPattern> {
+    let names = [old, new].into_iter().flat_map(|own| &own.server_names);
+    let has_changed = old.server_names != new.server_names || old.tls != new.tls;
+    names.map(|name| &name.host).chain([&HostPattern::Any]).filter(move |_| has_changed)
+}
+
+/// Returns the CAs of which the clients of `host` must have a certificate.
+fn required_client_cas<'a>(listener: &'a Listener, host: &HostPattern) -> Option<&'a PathBuf> {
+    let (client_auth, file) = match server_name_for(listener, host) {
+        Some(name) => name.tls.as_ref().map(|tls| (tls.client_auth, &tls.client_ca_file)),
+        None => listener.tls.as_ref().map(|tls| (tls.client_auth, &tls.client_ca_file)),
+    }?;
+    file.as_ref().filter(|_| client_auth == ClientAuth::Required)
+}
+
+pub(super) fn requires_certificate(listener: &Listener, host: &HostPattern) -> bool {
+    required_client_cas(listener, host).is_some()
+}
+
+/// Compares the certificates that a host of `old` and a host of `new` require. CAs that `old` does not know are like a new key.
+fn client_auth_loss(
+    (old, old_host): (&Listener, &HostPattern),
+    (new, new_host): (&Listener, &HostPattern),
+) -> Option<Loss> {
+    let former = required_client_cas(old, old_host)?;
+    let Some(file) = required_client_cas(new, new_host) else { return Some(Loss::Removed) };
+    (file != former && client_ca_files(old).any(|known| known == file))
+        .then_some(Loss::Relaxed("client_ca_file"))
+}
+
+/// Returns an opening if, for some host, `new` accepts clients without a certificate or the clients of another host.
 pub(super) fn lost_client_auth(name: &str, old: &Listener, new: &Listener) -> Option<Opening> {
-    let mut hosts =
-        old.server_names.iter().chain(&new.server_names).map(|name| &name.host).chain([&HostPattern::Any]);
-    let is_lost = hosts.any(|host| requires_certificate(old, host) && !requires_certificate(new, host));
-    is_lost.then(|| Opening::new(Subject::Listener(name.to_owned()), CLIENT_AUTH_KEY, Loss::Removed))
+    let loss =
+        distinct_hosts(old, new).filter_map(|host| client_auth_loss((old, host), (new, host))).min()?;
+    Some(Opening::new(Subject::Listener(name.to_owned()), CLIENT_AUTH_KEY, loss))
+}
+
+/// Returns the routes that move from a host for which a listener requires a client certificate to a host that accepts other clients.
+pub(super) fn routes_that_leave_client_auth(before: &Document, after: &Document) -> Vec<Opening> {
+    let mut openings = Vec::new();
+    for (name, listener) in
+        after.listeners.iter().filter(|(_, own)| own.is_http() && !own.server_names.is_empty())
+    {
+        let Some(former) = predecessor(before, name, listener) else { continue };
+        let mut successors = Counterparts::new(before, after);
+        for old in before.routes.iter().filter(|old| {
+            old.is_on(former) && requires_certificate(&before.listeners[former], &old.matches.host)
+        }) {
+            let moved = successors
+                .of(old)
+                .into_iter()
+                .filter(|new| new.is_on(name) && new.matches.host != old.matches.host);
+            let losses = moved.filter_map(|new| {
+                client_auth_loss(
+                    (&before.listeners[former], &old.matches.host),
+                    (listener, &new.matches.host),
+                )
+            });
+            openings.extend(
+                losses.map(|loss| Opening::new(Subject::Route(old.name.clone()), CLIENT_AUTH_KEY, loss)),
+            );
+        }
+        openings.extend(successors.is_exhausted().then(Opening::unknown));
+    }
+    openings
+}
+
+/// Returns a test of whether `new` forwards whole connections for some of the hosts of a route, where `old` did not. Returns `None`
+/// if that holds for no host.
+pub(super) fn newly_forwarded_hosts<'a>(
+    old: &'a Listener,
+    new: &'a Listener,
+) -> Option<impl Fn(&Match) -> bool + 'a> {
+    let is_new = move |host: &HostPattern| {
+        [old, new].map(|own| server_name_for(own, host).is_some_and(|name| !name.split.is_empty()))
+            == [false, true]
+    };
+    let hosts: Vec<_> = distinct_hosts(old, new).filter(|host| is_new(host)).collect();
+    (!hosts.is_empty()).then_some(move |route: &Match| {
+        is_new(&route.host) || hosts.iter().any(|host| includes_hosts(route.hosts(), (host, false)))
+    })
 }
 
 /// The clients that can connect to a listener, from the fewest to the most.

@@ -56,6 +56,8 @@ pub enum Loss {
     Credential(Credential),
     /// The subject is reachable on further listeners or interfaces, or matches further requests.
     Reach,
+    /// The route serves or lists files that it did not.
+    FurtherFiles,
     /// The route is deleted, so it would have no protection if it came back.
     Deleted,
     /// The listener returns after another source has removed it.
@@ -141,6 +143,7 @@ impl fmt::Display for Opening {
                 write!(out, "accepts {} in the policy `{protection}` again", credential.description)
             }
             Loss::Reach => write!(out, "is no longer restricted by its `{protection}`"),
+            Loss::FurtherFiles => write!(out, "publishes more files, because `{protection}` has changed"),
             Loss::Deleted => write!(out, "is deleted, although it is protected by `{protection}`"),
             Loss::Reopened => write!(out, "opens a port again that was closed"),
             Loss::Forgotten => {

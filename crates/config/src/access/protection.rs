@@ -4,6 +4,7 @@ use super::{
     addresses::Addresses,
     conditions::has_exclusions,
     credentials::{credentials_of, fingerprints, relaxed_keys},
+    listeners::requires_certificate,
     opening::Loss,
 };
 use crate::document::{Document, PolicyKind, Route, SkipPath};
@@ -38,7 +39,11 @@ pub(super) fn refusal_of(route: &Route) -> Option<u16> {
 pub(crate) fn is_protected(document: &Document, route: &Route) -> bool {
     let names = document.listeners.values().flat_map(|listener| &listener.policies).chain(&route.policies);
     let mut kinds = names.filter_map(|name| document.policies.get(name)).flat_map(|policy| &policy.kinds);
-    refusal_of(route).is_some() || has_exclusions(&route.matches) || kinds.any(PolicyKind::restricts_access)
+    let mut with_names = document.listeners.values().filter(|listener| !listener.server_names.is_empty());
+    with_names.any(|listener| requires_certificate(listener, &route.matches.host))
+        || refusal_of(route).is_some()
+        || has_exclusions(&route.matches)
+        || kinds.any(PolicyKind::restricts_access)
 }
 
 fn includes_path(outer: &SkipPath, inner: &SkipPath) -> bool {

@@ -1,15 +1,16 @@
 //! Finds the routes that are no longer restricted by their `listeners` or by their `match`.
 
-use std::{collections::HashSet, path::Path};
+use std::collections::HashSet;
 
 use super::{
     conditions::{Conditions, Intersection, has_exclusions},
     counterparts::Counterparts,
+    files::{lists_directories, widened_file_keys},
     listeners::{exposure, predecessor, reopened_ports},
     opening::{Loss, Opening, Subject},
     policies::{access_policies, detached_from_listeners, detached_from_route, relaxed_again},
 };
-use crate::document::{Action, Document, FileSource, Match, PolicyKind, Route};
+use crate::document::{Action, Document, Match, PolicyKind, Route};
 
 /// Maximum number of new routes that are searched for the other half of a divided route. Beyond them, the route counts as restricted.
 const SIBLINGS_MAX: usize = 100;
@@ -75,9 +76,10 @@ pub fn overwritten_restrictions<'a>(
     // A route that has moved to entirely different requests was replaced, not restricted.
     let is_undone = |old: &Match, own: &Match, new: &Match| {
         may_exceed(old, own)
-            && may_exceed(new, own)
             && conditions.may_overlap(old, own)
-            && conditions.may_overlap(old, new)
+            && [new, &moved_back(new, old, own)]
+                .into_iter()
+                .any(|new| may_exceed(new, own) && conditions.may_overlap(old, new))
     };
     let known: HashSet<_> = base.routes.iter().map(|route| &route.name).collect();
     let added: Vec<_> =
@@ -131,6 +133,19 @@ pub fn overwritten_restrictions<'a>(
     openings
 }
 
+/// Returns `new` with the host and the path of `old`, as far as `restricted` has kept them. A route that moves must take its other
+/// restrictions along.
+fn moved_back(new: &Match, old: &Match, restricted: &Match) -> Match {
+    let mut moved = new.clone();
+    if old.hosts() == restricted.hosts() {
+        (moved.host, moved.one_level) = (old.host.clone(), old.one_level);
+    }
+    if old.path == restricted.path {
+        moved.path = old.path.clone();
+    }
+    moved
+}
+
 /// Returns whether `route` has lost requests of its `old` conditions only to `added` routes that handle them in the same way.
 fn is_only_divided(old: &Match, route: &Route, added: &[&Route], conditions: &Conditions) -> bool {
     let is_alike = |other: &&Route| {
@@ -160,29 +175,16 @@ fn overwritten_setting<'a>(
         has(active, route)
             && [old, new].iter().all(|(document, routes)| routes.iter().any(|other| !has(document, other)))
     };
-    if is_only_active(&|_, own| !lists_directories(own)) {
-        return Some("browse");
-    }
-    if let Some(root) = root_of(route)
-        && is_only_active(&|_, own| {
-            root_of(own).is_none_or(|other| other == root || !root.starts_with(other))
-        })
+    let mut file_keys = old.1.iter().flat_map(|other| widened_file_keys(route, other));
+    if let Some(key) =
+        file_keys.find(|key| is_only_active(&|_, own| !widened_file_keys(route, own).contains(key)))
     {
-        return Some("root");
+        return Some(key);
     }
     if is_only_active(&requires_https) {
         return Some("https_only");
     }
     detached_from_route(old, (active, route), new)
-}
-
-fn lists_directories(route: &Route) -> bool {
-    matches!(&route.action, Action::Files(files) if files.browse)
-}
-
-fn root_of(route: &Route) -> Option<&Path> {
-    let Action::Files(files) = &route.action else { return None };
-    if let FileSource::Root(root) = &files.source { Some(root) } else { None }
 }
 
 fn requires_https(document: &Document, route: &Route) -> bool {

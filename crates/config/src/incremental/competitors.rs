@@ -6,7 +6,7 @@ use super::{
     change::conditions_of,
     index::DocumentIndex,
     part_change::PartUpdate,
-    relations::{Topic, TopicId, path_topic},
+    relations::{Topic, TopicId, exclusion_topics, path_topic},
     text_layout::Section,
 };
 use crate::{
@@ -28,11 +28,14 @@ impl DocumentIndex {
         let mut topics = BTreeSet::new();
         for id in change.scope.routes.iter().filter_map(|name| self.find(Section::Routes, name)) {
             let (_, route) = &*self.parse(id)?;
-            is_required |= child(route, "listeners").is_some();
+            is_required |= child(route, "listeners").or(child(route, "files")).is_some();
             self.add_competitors(&conditions_of(route), &mut topics)?;
         }
         for route in &change.document.routes {
             self.add_competitors(&route.matches, &mut topics)?;
+            // The requests that a route with a higher precedence excludes fall through to this route.
+            let excluding = exclusion_topics(route, &route.matches.host).into_iter();
+            topics.extend(excluding.filter(|topic| self.relations.entries(*topic).next().is_some()));
         }
         let stored = change.scope.policies.iter().filter_map(|name| self.find(Section::Policies, name));
         let mut relations = stored.map(|id| self.relations_of(id)).chain(change.update.relations.values());

@@ -13,10 +13,10 @@ use super::{
     text_layout::Section,
 };
 use crate::{
-    access::is_protected,
+    access::{has_exclusions, is_protected},
     address::HostPattern,
     document::{
-        Document, PathPattern, PolicyKind, Route, declared_name,
+        Action, Document, PathPattern, PolicyKind, Route, declared_name,
         identity::{IdentityFlow, identity_flows},
     },
     given::child,
@@ -53,6 +53,8 @@ pub(super) enum Topic<'a> {
     HostOwner(&'a HostPattern),
     /// The routes of a host that refuse some clients.
     Protected(&'a HostPattern),
+    /// The routes whose `match` keeps some requests away from a service. See [`exclusion_topics`].
+    Exclusions(&'a str, Option<&'a str>),
     /// The routes with a host below a domain. The variant is the part.
     DomainOwner(&'a str),
     /// The services with an endpoint at a canonical address. The variant is the part.
@@ -105,6 +107,14 @@ pub(super) fn path_topic(host: &HostPattern, path: &PathPattern) -> TopicId {
     Topic::Path(host, hash(segments)).id()
 }
 
+/// Returns the topics of the routes with exclusions that may share a target with `route`. Only an exact `host` narrows the topics.
+pub(super) fn exclusion_topics(route: &Route, host: &HostPattern) -> Vec<TopicId> {
+    let host = if let HostPattern::Exact(host) = host { Some(host.as_str()) } else { None };
+    let is_local = matches!(route.action, Action::Files(_)) || route.responding_services().next().is_none();
+    let services = route.responding_services().map(String::as_str).chain(is_local.then_some(""));
+    services.map(|service| Topic::Exclusions(service, host).id()).collect()
+}
+
 impl<'a> RelationFinder<'a> {
     pub(super) fn new(document: &'a Document) -> Self {
         let Document { routes, listeners, policies, .. } = document;
@@ -137,6 +147,14 @@ impl<'a> RelationFinder<'a> {
                 add_service_topics(route, flow, &mut topics);
                 topics.push((Topic::HostOwner(host).id(), hash((owner, self.restricts_access(route)))));
                 topics.extend(is_protected(self.document, route).then(|| (Topic::Protected(host).id(), 0)));
+                if has_exclusions(&route.matches) {
+                    topics.extend(
+                        [host, &HostPattern::Any]
+                            .into_iter()
+                            .flat_map(|host| exclusion_topics(route, host))
+                            .map(|topic| (topic, 0)),
+                    );
+                }
                 let domains = parent_domains(host_pattern_domain(host));
                 topics.extend(domains.map(|domain| (Topic::DomainOwner(domain).id(), owner)));
             }
