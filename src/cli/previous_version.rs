@@ -12,6 +12,12 @@ pub(super) async fn choose(client: &Client, part: Option<&str>) -> Result<(u64, 
     let [last, previous, ..] = &versions[..] else {
         return Err(CliError::Failed("there is no previous version; nothing was changed".into()));
     };
+    if part.is_none() && last.source == "restore" {
+        return Err(CliError::Failed(
+            "the last change is a restore, which has replaced the history, so the previous document is no longer stored; \
+             apply your copy of it, or name a version from `gogate config log`".into(),
+        ));
+    }
     // The versions before a revert are the reverted ones, back to the version whose content is active again.
     if let Some((reverted, restored)) = parse_revert_author(&last.by) {
         eprintln!(

@@ -59,7 +59,7 @@ impl TrialOptions {
 
     /// Follows the trial of an applied change. Progress goes to stderr, so that stdout stays valid JSON or YAML.
     pub(super) async fn follow(self, client: &Client, applied: &Value) -> Result<(), CliError> {
-        let api::Applied { version, dry_run, changed, .. } = parse(applied)?;
+        let api::Applied { version, dry_run, changed, credentials_warning, .. } = parse(applied)?;
         if dry_run || self.confirm_within.or(self.watch).is_none() {
             return Ok(());
         }
@@ -68,8 +68,13 @@ impl TrialOptions {
             return Ok(());
         }
         if let Some(limit) = self.confirm_within.map(format_duration) {
+            let exception = if credentials_warning.is_empty() {
+                ""
+            } else {
+                " if it may (see the warning about credentials)"
+            };
             eprintln!(
-                "run `gogate config confirm {version}` within {limit}, or the cluster reverts the change"
+                "run `gogate config confirm {version}` within {limit}, or the cluster reverts the change{exception}"
             );
         }
         if self.watch.is_some() { follow_watch(client, version).await } else { Ok(()) }

@@ -199,3 +199,21 @@ fn constraints_select_containers_by_their_labels() {
         expect_response(&cluster, 0, url, expected);
     }
 }
+
+#[test]
+fn a_watched_file_may_widen_its_policy_but_not_bypass_it_for_a_container() {
+    let (engine, wiki) = (TestEngine::start("a"), TestService::start("wiki"));
+    let cluster = start_cluster(&[&engine], "policies: { office: { ip_allow: [192.0.2.0/24] } }\n");
+    engine.run(container("wiki", wiki.address, "gogate.host=wiki.test\ngogate.policies=office"));
+    expect_response(&cluster, 0, "wiki.test/export", "403");
+    let file = cluster.dir.path().join("gateway.yaml");
+    let widened = fs::read_to_string(&file).unwrap().replace("/24", "/23");
+    fs::write(&file, &widened).unwrap();
+    cluster.await_log(0, &["gateway file activated"], 2);
+    fs::write(
+        &file,
+        widened + "routes: [{ name: export, match: { host: wiki.test, path: /export }, respond: {} }]\n",
+    )
+    .unwrap();
+    cluster.await_log(0, &["waits", "takes requests from route `wiki"], 1);
+}

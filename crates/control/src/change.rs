@@ -23,6 +23,7 @@ use gogate_config::{
 };
 use gogate_telemetry::{AUDIT, clock::wall_clock_ms};
 
+pub(crate) use self::versions::with_generated;
 pub use self::{
     base::MergeBase,
     versions::{AccessChange, Versions, part_digests},

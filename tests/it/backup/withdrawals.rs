@@ -148,6 +148,8 @@ fn replaced_and_deleted_secrets_do_not_return_unless_they_are_revived() {
     let file = back_up(&cluster);
     set("keys", "new");
     cli(&cluster, "secret delete deleted");
+    let (_, preview) = cli(&cluster, &format!("cluster restore {file} --dry-run"));
+    assert!(preview.contains("kept replaced secrets (1): keys"), "{preview}");
     let (_, diagnostics) = cli(&cluster, &format!("cluster restore {file} --force"));
     assert!(
         diagnostics.contains("kept replaced secrets (1): keys\nkept deleted secrets (1): deleted"),

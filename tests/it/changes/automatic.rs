@@ -1,13 +1,14 @@
 //! Tests that a watched file and a revert never undo a protection from another source.
 
-use std::fs;
+use std::{fs, time::Duration};
 
+use gogate_cluster::state::FORMAT;
 use gogate_control::sources::file::disown_manual_edits;
 
 use super::{document, run, save, status};
 use crate::{
     auth::sha256,
-    harness::{TestCluster, get, has_metric},
+    harness::{TestCluster, eventually, get, has_metric},
     jwt::SECRET,
     rollouts::{LISTENERS, await_verdict, page, put, restart},
 };
@@ -330,4 +331,52 @@ fn a_revert_does_not_bring_back_the_revoked_key_of_a_consumer() {
     run(&cluster, 0, &["consumer", "key", "revoke", "eve", "--sha256", &sha256("eve")]);
     let deletion = put(&cluster, "?confirm_within=1s", &format!("{LISTENERS}{PLANS}"));
     assert_eq!(await_verdict(&cluster, deletion), "revert_failed");
+}
+
+#[test]
+fn a_skipped_or_waiting_file_names_the_key_whose_removal_it_delays() {
+    let (both, only_ada) = (document("", &["ada", "bob"]), document("", &["ada"]));
+    let (cluster, file) = start_with_file(&both);
+    cluster.apply(0, &only_ada);
+    run(&cluster, 0, &["config", "rollback", "1"]);
+    fs::write(&file, &only_ada).unwrap();
+    cluster.await_log(0, &["equals the earlier version 2", "accepts the key `bob`"], 1);
+    cluster.apply(0, &document("office", &["ada", "bob"]));
+    fs::write(&file, only_ada + "# A second attempt\n").unwrap();
+    cluster.await_log(0, &[WAITS, "until then", "accepts the key `bob`"], 1);
+}
+
+#[test]
+fn a_node_that_has_missed_a_version_of_the_file_does_not_undo_the_repair_of_that_version() {
+    let mut cluster = TestCluster::prepare(2);
+    let files = [0, 1].map(|node| {
+        let file = save(&cluster, &format!("watched-{node}.yaml"), &document("office", &["ada"]));
+        let settings = fs::read_to_string(cluster.file(node)).unwrap();
+        fs::write(cluster.file(node), format!("{settings}gateway: {{ file: '{file}' }}\n")).unwrap();
+        cluster.start_node(node);
+        file
+    });
+    cluster.wait_until_ready();
+    // Versions record their source only in the current storage format.
+    eventually(Duration::from_secs(60), "the storage format is current", || {
+        cluster.status(0).ok().filter(|status| status["format"] == FORMAT).map(drop).ok_or_else(String::new)
+    });
+    fs::write(&files[0], document("", &["ada"])).unwrap();
+    cluster.await_log(0, &["gateway file activated", "the file changed"], 1);
+    cluster.apply(0, &(document("office", &["ada"]) + "# The repair\n"));
+    fs::write(&files[1], document("", &["ada"]) + "# The next deployment\n").unwrap();
+    cluster.await_log(1, &[WAITS, "route `admin` is public"], 1);
+}
+
+#[test]
+fn a_change_that_ends_a_trial_gets_a_warning() {
+    let cluster = TestCluster::start(1);
+    cluster.apply(0, &document("", &["ada"]));
+    put(&cluster, "?confirm_within=10m", &document("office", &["ada"]));
+    let output = run(
+        &cluster,
+        0,
+        &["config", "apply", &save(&cluster, "next.yaml", &document("office", &["ada", "bob"]))],
+    );
+    assert!(output.contains("version 2 was still on trial"), "{output}");
 }

@@ -60,6 +60,21 @@ fn a_restore_and_its_dry_run_name_the_newer_consumers_and_keys() {
         );
         assert_eq!(count(&cluster), remaining);
     }
+    assert!(run(&cluster, 1, &["config", "rollback", "--previous"]).contains("the last change is a restore"));
+}
+
+#[test]
+fn a_restore_and_an_import_name_the_quotas_that_they_overwrite() {
+    let cluster = start();
+    let backup = cluster.dir.path().join("backup").display().to_string();
+    let file = save(&cluster, "all.csv", "name,plan,quota\nacme,pro,100\n");
+    run(&cluster, 0, &["consumer", "import", &file]);
+    run(&cluster, 0, &["cluster", "backup", &backup]);
+    run(&cluster, 0, &["consumer", "set", "acme", "--quota", "500"]);
+    let output = run(&cluster, 0, &["cluster", "restore", &backup, "--dry-run"]);
+    assert!(output.contains("changes of quotas that the backup lacks: acme"), "{output}");
+    let output = run(&cluster, 0, &["consumer", "import", &file, "--dry-run"]);
+    assert!(output.contains("changes quotas: acme (from 500 to 100)"), "{output}");
 }
 
 #[test]

@@ -105,6 +105,9 @@ pub(crate) async fn restore(
         claim_memory("the backup cannot be restored", state_memory::for_restoring(&contents, encoded_bytes))
             .await?;
     if is_dry_run {
+        // A dry run must not create the cluster's encryption key. Without that key, the cluster has no secret to compare.
+        let has_key = context.cluster.read(|state| state.sealed().key().is_some());
+        adopt_secrets(context, &mut contents, without_secrets || !has_key).await?;
         return Ok(json(
             StatusCode::OK,
             &preview_restore(context, &contents, revives_withdrawn, after_progress(deadline)).await?,
@@ -123,13 +126,7 @@ pub(crate) async fn restore(
     deadline = after_progress(deadline);
     let caught_up = context.cluster.linearizable(time_left(deadline)).await;
     caught_up.map_err(|error| ManageError::NotDone(error.reason))?;
-    if let Some(sealed) = contents.sealed.take()
-        && !without_secrets
-    {
-        let adopted = context.secrets.adopt_with_replaced(sealed).await;
-        let refused = |error| ApiError::Refused(format!("{error}; nothing was changed"));
-        contents.sealed = Some(adopted.map_err(refused)?);
-    }
+    adopt_secrets(context, &mut contents, without_secrets).await?;
     // Raise the restored change index to the current Unix time in microseconds, so that watch clients never
     // see the index decrease. A cluster makes less than one change per microsecond, so this exceeds every
     // index used before, even after an earlier restore.
@@ -176,6 +173,16 @@ pub(crate) async fn restore(
     Ok(json(StatusCode::OK, &api::Restored { index, instances, versions, version, nodes, kept, warnings }))
 }
 
+/// Encrypts the backup's secrets for this cluster, and leaves out those that the cluster already has.
+async fn adopt_secrets(context: &Context, backup: &mut Backup, drops_all: bool) -> Result<(), ApiError> {
+    if let Some(sealed) = backup.sealed.take().filter(|_| !drops_all) {
+        let adopted = context.secrets.adopt_with_replaced(sealed).await;
+        backup.sealed =
+            Some(adopted.map_err(|error| ApiError::Refused(format!("{error}; nothing was changed")))?);
+    }
+    Ok(())
+}
+
 async fn preview_restore(
     context: &Context,
     backup: &Backup,
@@ -206,7 +213,9 @@ async fn forecast(context: &Context, backup: &Backup) -> Result<RestoreReport, A
 
 async fn list_losses(context: &Context, backup: &Backup) -> Vec<String> {
     let losses = context.cluster.read(|state| RestoreLosses::read(state, backup));
-    let listed = Ceiling::Optional.run_blocking(move || losses.warnings(Hour::at(wall_clock_ms()))).await;
+    let generated = context.published.generated();
+    let listed =
+        Ceiling::Optional.run_blocking(move || losses.warnings(&generated, Hour::at(wall_clock_ms()))).await;
     listed.unwrap_or_else(|error| vec![format!("cannot list what the restore removes: {error}")])
 }
 

@@ -216,6 +216,34 @@ pub(crate) fn gateway_file_warning(context: &Context, applied: &api::Applied) ->
     ))
 }
 
+/// Returns the parts that are on trial, each with the version that has changed it.
+pub(crate) fn parts_on_trial(context: &Context) -> Vec<(u64, String)> {
+    context.cluster.read(|state| {
+        let trials = state.rollouts().trials();
+        trials.flat_map(|trial| trial.terms.parts.keys().map(|part| (trial.version, part.clone()))).collect()
+    })
+}
+
+/// Returns a warning if a call has changed one of the parts that were `on_trial`, without a trial of its own.
+pub(crate) fn ended_trial_warning(
+    context: &Context,
+    on_trial: &[(u64, String)],
+    applied: &api::Applied,
+) -> Option<String> {
+    let has_own_trial = || parts_on_trial(context).iter().any(|(version, _)| *version == applied.version);
+    if on_trial.is_empty() || !applied.changed || applied.dry_run || has_own_trial() {
+        return None;
+    }
+    let versions = stored_versions(&context.cluster);
+    let new = versions
+        .iter()
+        .find(|own| own.stored.version == applied.version && own.note.source == Some(VersionSource::Api))?;
+    let (version, part) = on_trial.iter().find(|(_, part)| new.may_change(part))?;
+    Some(format!(
+        "version {version} was still on trial; once the part `{part}` has other entries, the cluster no longer reverts that part"
+    ))
+}
+
 impl DocumentText {
     /// Adds the version headers. If the text includes secrets, also marks the response for the audit log.
     pub(crate) fn add_version_and_audit_subject(&self, mut response: Response) -> Response {

@@ -52,13 +52,13 @@ impl RestoreLosses {
     }
 
     /// Returns one warning for each kind of loss. Call it on a blocking thread.
-    pub(super) fn warnings(self, now: Hour) -> Vec<String> {
-        let [consumers, keys, usage] = self.of_consumers(now);
+    pub(super) fn warnings(self, generated: &GeneratedPart, now: Hour) -> Vec<String> {
+        let [consumers, keys, usage, quotas, credits] = self.of_consumers(now);
         let (mut warnings, mut routes) = (Vec::new(), Tally::default());
         let texts = [self.documents.0.render(), self.documents.1];
         if !texts[0].is_empty() && texts[0] != texts[1] {
             let versions = Versions::new(texts, None);
-            let openings = versions.compare_access(&GeneratedPart::default()).openings;
+            let openings = versions.compare_access(generated).openings;
             warnings.extend(
                 (!openings.is_empty()).then(|| format!("the restore opens access: {}", summarize(&openings))),
             );
@@ -70,6 +70,8 @@ impl RestoreLosses {
             ("consumers", consumers),
             ("keys", keys),
             ("usage", usage),
+            ("changes of quotas", quotas),
+            ("credits", credits),
             ("routes", routes),
             ("instances", self.instances),
             ("sites", self.sites),
@@ -84,10 +86,10 @@ impl RestoreLosses {
         warnings
     }
 
-    /// Returns the lost consumers, the lost keys of the other consumers, and the lost usage.
-    fn of_consumers(&self, now: Hour) -> [Tally; 3] {
-        let ([live, restored], [mut consumers, mut keys, mut usage]) =
-            (&self.catalogs, <[Tally; 3]>::default());
+    /// Returns the lost consumers, and the lost keys, usage, changes of quotas and credits of the other consumers.
+    fn of_consumers(&self, now: Hour) -> [Tally; 5] {
+        let ([live, restored], [mut consumers, mut keys, mut usage, mut quotas, mut credits]) =
+            (&self.catalogs, <[Tally; 5]>::default());
         let (first, last) = (self.made_at.min(now).period(PeriodUnit::Month), now.period(PeriodUnit::Month));
         let months: Vec<_> = (0..=PAST_PERIODS_MAX as u32)
             .map(|ago| last.earlier(ago))
@@ -101,6 +103,15 @@ impl RestoreLosses {
             for key in consumer.keys.iter().filter(|key| successor.key(&key.sha256).is_none()) {
                 keys.add(|| format!("{:08x} of {}", key.id, consumer.name));
             }
+            if live.ledger.own_quota(consumer.id) != restored.ledger.own_quota(successor.id) {
+                quotas.add(|| consumer.name.to_string());
+            }
+            let credited = |month| {
+                live.statement(consumer, month).credited.minus(restored.statement(successor, month).credited)
+            };
+            if months.iter().any(|month| credited(*month) != Amounts::default()) {
+                credits.add(|| consumer.name.to_string());
+            }
             let lost = months.iter().map(|month| {
                 live.amounts_used(consumer.id, *month).minus(restored.amounts_used(successor.id, *month))
             });
@@ -113,6 +124,6 @@ impl RestoreLosses {
                 }
             }
         }
-        [consumers, keys, usage]
+        [consumers, keys, usage, quotas, credits]
     }
 }

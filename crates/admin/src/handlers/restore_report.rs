@@ -5,7 +5,9 @@ use std::{collections::BTreeSet, sync::Arc};
 use gogate_api as api;
 use gogate_cluster::{
     Backup,
-    state::{RecordWrite, RestoreReport, State, WITHDRAWALS_SINCE, withdrawn_by_restore},
+    state::{
+        RecordWrite, RestoreReport, STORED_SECRET_PREFIX, State, WITHDRAWALS_SINCE, withdrawn_by_restore,
+    },
 };
 use gogate_config::{
     access::summarize,
@@ -77,23 +79,32 @@ pub(super) struct RestoreForecast {
     consumers: ConsumerState,
     removals: Removals,
     backup: Catalog,
+    /// The stored secrets for which the backup has another value.
+    replaced_secrets: Tally,
 }
 
 impl RestoreForecast {
     pub(super) fn read(state: &State, backup: &Backup) -> Self {
+        let mut replaced_secrets = Tally::default();
+        let names = backup.sealed.iter().flat_map(|sealed| &sealed.values).map(|(name, _)| name);
+        let common = names.filter(|name| state.sealed().values().contains_key(*name));
+        for name in common.filter_map(|name| name.strip_prefix(STORED_SECRET_PREFIX)) {
+            replaced_secrets.add(|| name.to_owned());
+        }
         Self {
+            replaced_secrets,
             consumers: state.consumers().clone(),
             removals: state.consumer_removals().clone(),
             backup: backup.consumers.clone(),
         }
     }
 
-    /// Returns the report about consumers, keys and bans for a restore that keeps withdrawals. Call it on a blocking thread.
+    /// Returns the report about consumers, keys, bans and replaced secrets for a restore that keeps withdrawals. Call it on a blocking thread.
     pub(super) fn report(mut self) -> Result<RestoreReport, ConsumerRefusal> {
         self.consumers.discard_restore();
         self.consumers.buffer_restored(self.backup.restore_items().collect())?;
         let consumers = self.consumers.finish_restore_keeping_withdrawals(&mut self.removals, false)?;
-        Ok(RestoreReport { consumers, ..RestoreReport::default() })
+        Ok(RestoreReport { consumers, replaced_secrets: self.replaced_secrets, ..RestoreReport::default() })
     }
 }
 

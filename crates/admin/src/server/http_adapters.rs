@@ -258,9 +258,11 @@ async fn run_config_change(
     query: &Query<'_>,
     change: impl Future<Output = Result<api::Applied, ApiError>>,
 ) -> Result<Response, ApiError> {
+    let on_trial = config::parts_on_trial(call.context);
     let applied = &with_message(call, &query.get("message")?.unwrap_or_default(), change).await?;
     ok_json(applied).map(|response| {
         let response = with_warning(response, config::gateway_file_warning(call.context, applied));
+        let response = with_warning(response, config::ended_trial_warning(call.context, &on_trial, applied));
         if applied.dry_run { response } else { with_version_headers(response, applied.version) }
     })
 }

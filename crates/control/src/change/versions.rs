@@ -102,12 +102,7 @@ impl Versions {
             return AccessChange::default();
         }
         let Some((before, after)) = self.before().zip(self.after()) else { return AccessChange::unknown() };
-        let mut documents = [before, after].map(Cow::Borrowed);
-        if !generated.fragments.is_empty() {
-            for document in &mut documents {
-                generated.add_to(document.to_mut());
-            }
-        }
+        let documents = [before, after].map(|document| with_generated(document, generated));
         AccessChange {
             openings: find_openings(&documents[0], &documents[1]),
             withdrawn: withdrawn_credentials(before, after),
@@ -128,4 +123,13 @@ impl Versions {
         }
         [DEFAULT_PART.into()].into()
     }
+}
+
+/// Returns the document together with the entries of containers.
+pub(crate) fn with_generated<'a>(document: &'a Document, generated: &GeneratedPart) -> Cow<'a, Document> {
+    let mut document = Cow::Borrowed(document);
+    if !generated.fragments.is_empty() {
+        generated.add_to(document.to_mut());
+    }
+    document
 }

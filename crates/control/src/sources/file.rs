@@ -22,6 +22,7 @@ use gogate_cluster::{
     Cluster,
     state::{ActivationStatus, Outcome, Refusal, VersionSource},
 };
+use gogate_config::document::generated::GeneratedPart;
 use gogate_http::memory::Ceiling;
 use tokio::sync::{Notify, watch};
 use tracing::{error, info, warn};
@@ -34,6 +35,7 @@ use self::{
 };
 use super::source::{Sink, Source, Task};
 use crate::change::{DescribedChange, MergeBase};
+use crate::published::ActiveConfigStatus;
 use gogate_config::{
     access::summarize,
     named_file::{self, LOST_ITS_NAME, Stamp},
@@ -113,7 +115,7 @@ impl Source for GatewayFile {
             hangup: self.hangup,
             refused: self.refused,
         };
-        vec![("reload", Box::pin(reload.run()))]
+        vec![("reload", Box::pin(reload.run_with(Some(Arc::clone(&sink.published)))))]
     }
 }
 
@@ -131,6 +133,11 @@ enum ReloadOutcome {
 impl Reload {
     /// Proposes the file at startup and after changes, until the task is dropped.
     pub async fn run(self) {
+        self.run_with(None).await;
+    }
+
+    /// `published` provides the routes of containers, whose protections the file must not bypass.
+    async fn run_with(self, published: Option<Arc<ActiveConfigStatus>>) {
         // Record the file's metadata before the first read, so that no change is missed.
         let first = named_file::stamp(&self.file);
         let mut changed = Box::pin(reader::wait_for_file_change(&self.file, first));
@@ -144,7 +151,8 @@ impl Reload {
                 self.report_error(format!("{}: {LOST_ITS_NAME}", self.file.display()));
                 ReloadOutcome::Settled
             } else {
-                self.reload(&mut saved, why).await
+                let generated = published.as_ref().map(|own| own.generated()).unwrap_or_default();
+                self.reload(&mut saved, generated, why).await
             };
             if outcome == ReloadOutcome::Unsubmitted && previous != outcome {
                 info!(file = %self.file.display(), why, "cannot submit the gateway file to the cluster yet; retrying");
@@ -235,7 +243,12 @@ impl Reload {
     }
 
     /// Reads the file and proposes it if necessary.
-    async fn reload(&self, saved: &mut ReloadState, why: &str) -> ReloadOutcome {
+    async fn reload(
+        &self,
+        saved: &mut ReloadState,
+        generated: Arc<GeneratedPart>,
+        why: &str,
+    ) -> ReloadOutcome {
         let file = self.file.display();
         let memory = match reader::claim_memory(&self.file).await {
             Ok(memory) => memory,
@@ -279,10 +292,12 @@ impl Reload {
                 self.report_error(String::new());
                 return ReloadOutcome::Settled;
             }
-            FileAction::Propose(current) => match self.propose(content.clone(), current, saved, why).await {
-                Ok(refused) => refused,
-                Err(outcome) => return outcome,
-            },
+            FileAction::Propose(current) => {
+                match self.propose(content.clone(), generated, current, saved, why).await {
+                    Ok(refused) => refused,
+                    Err(outcome) => return outcome,
+                }
+            }
             FileAction::AlreadyActive => {
                 info!(%file, why, "the gateway file matches the active configuration; nothing to do");
                 String::new()
@@ -290,15 +305,16 @@ impl Reload {
             FileAction::Unchanged => {
                 info!(%file, why, "the gateway file has not changed, so it is not applied; use `gogate config apply` to apply it anyway");
                 if self.active_revert().is_some()
-                    && let Some(waiting) = self.report_skipped_protections(&content, saved.version, why).await
+                    && let Some(waiting) =
+                        self.report_skipped_protections(&content, saved, saved.version, why).await
                 {
                     return waiting;
                 }
                 String::new()
             }
             FileAction::Replaced(version) => {
-                info!(%file, why, version, "skipping the changed gateway file, because it equals an earlier configuration version and would undo newer changes; use `gogate config apply` to apply it anyway");
-                if let Some(waiting) = self.report_skipped_protections(&content, version, why).await {
+                warn!(%file, why, version, "skipping the changed gateway file, because it equals an earlier configuration version and would undo newer changes; use `gogate config apply` to apply it anyway");
+                if let Some(waiting) = self.report_skipped_protections(&content, saved, version, why).await {
                     return waiting;
                 }
                 String::new()
@@ -347,6 +363,7 @@ impl Reload {
     async fn propose(
         &self,
         content: Arc<str>,
+        generated: Arc<GeneratedPart>,
         current: u64,
         saved: &mut ReloadState,
         why: &str,
@@ -356,9 +373,11 @@ impl Reload {
             Some(self.cluster.read(|state| (MergeBase::of(state), EarlierVersions::of(state))))
                 .filter(|(base, _)| base.version() == current)
                 .ok_or(ReloadOutcome::Unsubmitted)?;
-        let sha256 = sha256_hex(content.as_bytes());
-        let prepared = Ceiling::Required
-            .run_blocking(move || proposal::prepare(&base, &history, content, &last_applied));
+        let (sha256, proposed, last_version) =
+            (sha256_hex(content.as_bytes()), content.clone(), saved.version);
+        let prepared = Ceiling::Required.run_blocking(move || {
+            proposal::prepare(&base, &history, &generated, proposed, (&last_applied, last_version))
+        });
         match prepared.await.map_err(|_| ReloadOutcome::Unsubmitted)? {
             // The change that has removed the obstacle is newer than the file.
             Ok(_) if saved.waiting_sha256 == sha256 => {
@@ -388,10 +407,15 @@ impl Reload {
                     saved.waiting_sha256 = sha256;
                     saved.save(&self.memory).await;
                 }
+                let delayed = self
+                    .missing_protections(content, saved)
+                    .await
+                    .map(|missing| format!("; until then, {missing}"));
                 let reason = format!(
                     "{file} waits, because it would undo a protection that was applied in another way: {}; first make an edit that \
-                     only adds the protection to the file, or remove the protection with `gogate config apply {file}`",
-                    summarize(&openings)
+                     only adds the protection to the file, or remove the protection with `gogate config apply {file}`{}",
+                    summarize(&openings),
+                    delayed.unwrap_or_default()
                 );
                 Err(self.wait_for_operator(reason, current, why))
             }
@@ -402,19 +426,24 @@ impl Reload {
     async fn report_skipped_protections(
         &self,
         content: &Arc<str>,
+        saved: &ReloadState,
         version: u64,
         why: &str,
     ) -> Option<ReloadOutcome> {
-        let (base, content, file) = (self.cluster.read(MergeBase::of), content.clone(), self.file.display());
-        let current = base.version();
-        let missing = Ceiling::Optional
-            .run_blocking(move || proposal::missing_protections(base.text().render(), content))
-            .await;
+        let (current, file) = (self.current_version(), self.file.display());
+        let missing = self.missing_protections(content.clone(), saved).await?;
         let reason = format!(
-            "{file} is not applied, because it equals the earlier version {version}, and so {}; to apply it, run `gogate config apply {file}`",
-            summarize(&missing.ok().filter(|missing| !missing.is_empty())?)
+            "{file} is not applied, because it equals the earlier version {version}, and so {missing}; to apply it, run `gogate config apply {file}`"
         );
         Some(self.wait_for_operator(reason, current, why))
+    }
+
+    /// Describes the access that stays open as long as `content` is not applied. Returns `None` if there is none.
+    async fn missing_protections(&self, content: Arc<str>, saved: &ReloadState) -> Option<String> {
+        let (base, last_applied) = (self.cluster.read(MergeBase::of), self.last_applied(saved).await);
+        let compare = move || proposal::missing_protections(base.text().render(), content, last_applied);
+        let missing = Ceiling::Optional.run_blocking(compare).await.ok()?;
+        (!missing.is_empty()).then(|| summarize(&missing))
     }
 
     fn wait_for_operator(&self, reason: String, current: u64, why: &str) -> ReloadOutcome {

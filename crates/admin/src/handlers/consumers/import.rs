@@ -53,8 +53,10 @@ pub(crate) async fn import(
         .context
         .cluster
         .read(|state| state.documents().withdrawn_credentials().iter().map(|(own, _)| *own).collect());
-    let (count, warnings) =
-        (updates.len() as u64, describe_losses(&updates, state.catalog(), &withdrawn, deleted, options));
+    let (count, warnings) = (
+        updates.len() as u64,
+        describe_losses(&updates, &further, state.catalog(), &withdrawn, deleted, options),
+    );
     let summary = |created| api::ImportSummary { created, updated: count.saturating_sub(created), warnings };
     let put = ConsumerChange::Put { updates, document_version: table.version() };
     if options.is_dry_run {
@@ -82,6 +84,7 @@ fn with_stored_metadata(mut consumer: api::ImportedConsumer, directory: &Directo
 
 fn describe_losses(
     updates: &[ConsumerUpdate],
+    further: &[Vec<ConsumerChange>],
     catalog: &Catalog,
     withdrawn: &BTreeSet<u64>,
     deleted: Tally,
@@ -132,6 +135,7 @@ fn describe_losses(
         ("removes metadata, which --keep-metadata prevents", erased),
         ("accepts keys that were removed from the gateway document, for", returning),
         ("changes plans", moved),
+        ("changes quotas", replaced_quotas(further, catalog)),
         ("skips revoked keys of", revoked),
     ];
     let found = all.into_iter().filter(|(_, tally)| tally.count > 0);
@@ -140,4 +144,18 @@ fn describe_losses(
             format!("the import {effect}: {}", api::list_examples(tally.count, &tally.examples))
         })
         .collect()
+}
+
+fn replaced_quotas(changes: &[Vec<ConsumerChange>], catalog: &Catalog) -> Tally {
+    let mut replaced = Tally::default();
+    for change in changes.iter().flatten() {
+        if let ConsumerChange::SetQuota(name, Some(new)) = change
+            && let Some(old) =
+                catalog.directory.get(name).and_then(|stored| catalog.ledger.own_quota(stored.id))
+            && old != *new
+        {
+            replaced.add(|| format!("{name} (from {old} to {new})"));
+        }
+    }
+    replaced
 }

@@ -1,6 +1,7 @@
 //! Turns a valid gateway file into a change of the document, unless that change would undo a protection from another source.
 //!
-//! A protection is the file's own if the content that the file had when it was last applied has that protection too.
+//! A protection is the file's own if the content that the file had when it was last applied has that protection too. If this
+//! node has missed a version of the file, the version that another node has applied must have the protection as well.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -10,7 +11,7 @@ use gogate_config::{
     access::{Loss, Opening, Subject, overwritten_restrictions},
     check,
     document::generated::GeneratedPart,
-    named_parts::{Entries, sweeping_removals, truncation},
+    named_parts::{DEFAULT_PART, Entries, has_named_parts, sweeping_removals, text_of_part, truncation},
 };
 
 use super::{default_part::merge_file_into_document, returning_routes::EarlierVersions};
@@ -18,6 +19,7 @@ use crate::{
     change::{
         AccessChange, DescribedChange, MergeBase, Scope, ValidChange, Versions,
         foreign::{ForeignProtections, subjects_of},
+        with_generated,
     },
     compile,
 };
@@ -30,25 +32,34 @@ pub(super) enum Obstacle {
     ForeignProtections(Vec<Opening>),
 }
 
-/// Returns the change, and warnings about large removals. `last_applied` is empty if it is unknown. Call it on a blocking thread.
+/// Returns the change, and warnings about large removals. `last_applied` is the content of the file as of `last_version`,
+/// or empty if it is unknown. Call it on a blocking thread.
 pub(super) fn prepare(
     base: &MergeBase,
     history: &EarlierVersions,
+    generated: &GeneratedPart,
     content: Arc<str>,
-    last_applied: &Arc<str>,
+    (last_applied, last_version): (&Arc<str>, u64),
 ) -> Result<(DescribedChange, Vec<String>), Obstacle> {
     if let Some(problem) = truncation(&content).filter(|_| base.version() > 0) {
         return Err(Obstacle::Truncated(problem));
     }
     let current = base.text().render();
+    let missed = history.latest_file_after(last_version).and_then(|whole| match has_named_parts(&content) {
+        true => Some(whole),
+        false => text_of_part(&whole, DEFAULT_PART).ok().map(Arc::from),
+    });
     let (merged, document) = merge_file_into_document(&current, content).map_err(Obstacle::Conflict)?;
     let document = document.map(compile::ensure_document_compiles).transpose().map_err(Obstacle::Conflict)?;
     let removals = sweeping_removals(&current, &merged);
     let change = ValidChange::whole(base.clone(), Scope::Whole, merged, document).authorise_as_node();
-    let comparison = change.compare(&GeneratedPart::default());
-    let foreign = foreign_openings(base, history, change.versions(), &comparison.access, last_applied);
-    if !foreign.is_empty() {
-        return Err(Obstacle::ForeignProtections(foreign));
+    let comparison = change.compare(generated);
+    for earlier in [last_applied].into_iter().chain(&missed) {
+        let foreign =
+            foreign_openings(base, history, generated, change.versions(), &comparison.access, earlier);
+        if !foreign.is_empty() {
+            return Err(Obstacle::ForeignProtections(foreign));
+        }
     }
     let mut change = change.describe(VersionSource::File, comparison);
     // The publisher needs this memory while the proposal waits for the activation.
@@ -59,6 +70,7 @@ pub(super) fn prepare(
 fn foreign_openings(
     base: &MergeBase,
     history: &EarlierVersions,
+    generated: &GeneratedPart,
     versions: &Versions,
     access: &AccessChange,
     last_applied: &Arc<str>,
@@ -66,6 +78,7 @@ fn foreign_openings(
     let active = versions.text_before();
     if active.is_empty()
         || (active == last_applied
+            && generated.is_empty()
             && !history.has_other_sources()
             && access.openings.iter().all(|own| own.credential().is_none()))
     {
@@ -76,7 +89,9 @@ fn foreign_openings(
     // The old content may no longer fit the other parts, but it still shows its own protections.
     let as_left =
         own.as_ref().and_then(|_| parse(&merge_file_into_document(active, last_applied.clone()).ok()?.0));
-    let foreign = ForeignProtections::new(versions.before(), as_left.as_ref().or(own.as_ref()));
+    let [served, served_as_left] = [versions.before(), as_left.as_ref().or(own.as_ref())]
+        .map(|document| Some(with_generated(document?, generated)));
+    let foreign = ForeignProtections::new(served.as_deref(), served_as_left.as_deref());
     let [own_entries, remaining] =
         [own.as_ref(), versions.after()].map(|document| document.map(subjects_of).unwrap_or_default());
     let undone = access.openings.iter().filter(|opening| match (&opening.subject, opening.credential()) {
@@ -115,9 +130,19 @@ fn foreign_openings(
     openings.into_iter().collect()
 }
 
-/// Returns the protections that the file has and the `active` document lacks. Call it on a blocking thread.
-pub(super) fn missing_protections(active: Arc<str>, content: Arc<str>) -> Vec<Opening> {
+/// Returns the protections that the file has and the `active` document lacks, including the withdrawal of the credentials that the
+/// file had when it was last applied. Call it on a blocking thread.
+pub(super) fn missing_protections(
+    active: Arc<str>,
+    content: Arc<str>,
+    last_applied: Arc<str>,
+) -> Vec<Opening> {
     let Ok((merged, _)) = merge_file_into_document(&active, content) else { return Vec::new() };
-    let openings = Versions::new([merged, active], None).compare_access(&GeneratedPart::default()).openings;
-    openings.into_iter().filter(|opening| opening.credential().is_none()).collect()
+    let compare = |texts| Versions::new(texts, None).compare_access(&GeneratedPart::default());
+    let as_left =
+        merge_file_into_document(&active, last_applied.clone()).map_or(last_applied, |(text, _)| text);
+    let withdrawn = compare([as_left, merged.clone()]).withdrawn;
+    let mut openings = compare([merged, active]).openings;
+    openings.retain(|opening| opening.credential().is_none_or(|own| withdrawn.contains(&own.fingerprint)));
+    openings
 }

@@ -19,6 +19,7 @@ pub(super) struct EarlierVersions(Vec<EarlierVersion>);
 
 struct EarlierVersion {
     stored: Arc<StoredVersion>,
+    source: Option<VersionSource>,
     /// The source of the next retained version.
     replaced_by: Option<VersionSource>,
     /// The parts that the next retained version has changed, or `None` if they are unknown.
@@ -30,10 +31,11 @@ struct EarlierVersion {
 impl EarlierVersions {
     pub(super) fn of(state: &State) -> Self {
         let history = || state.documents().history_with_notes().rev();
-        let versions = history().skip(1).zip(history()).map(|((stored, _), (_, successor))| {
+        let versions = history().skip(1).zip(history()).map(|((stored, note), (_, successor))| {
             let with_gaps = successor.parts.iter().flatten().filter(|(_, own)| own.has_lost_predecessor);
             EarlierVersion {
                 stored: Arc::clone(stored),
+                source: note.source,
                 replaced_by: successor.source,
                 changed_parts: successor.parts.as_ref().map(|parts| parts.keys().cloned().collect()),
                 parts_with_gaps: with_gaps.map(|(part, _)| Arc::clone(part)).collect(),
@@ -45,6 +47,14 @@ impl EarlierVersions {
     /// Returns whether anything other than a file has created one of the retained versions.
     pub(super) fn has_other_sources(&self) -> bool {
         self.0.iter().any(|own| own.replaced_by.is_some_and(|source| source != VersionSource::File))
+    }
+
+    /// Returns the text of the newest version that a file has created after `version`.
+    pub(super) fn latest_file_after(&self, version: u64) -> Option<Arc<str>> {
+        // If a file has created the active version, all protections of that version belong to the file.
+        self.0.first().filter(|previous| previous.replaced_by != Some(VersionSource::File))?;
+        let mut newer = self.0.iter().take_while(|own| own.stored.version > version);
+        newer.find(|own| own.source == Some(VersionSource::File)).map(|own| own.stored.text.render())
     }
 
     /// Returns the foreign protections that the returning routes of `next` have had last, and now lack. `as_left` is the document
