@@ -8,6 +8,7 @@
 use std::{
     cell::Cell,
     future::poll_fn,
+    pin::pin,
     rc::Rc,
     task::Poll,
     time::{Duration, Instant},
@@ -621,12 +622,26 @@ async fn open_connection(
     let service = &*upstream.plan.service;
     // One timeout covers both waiting for a pool slot and connecting.
     let time = service.timeouts.connect;
-    let end = client.worker.deadlines.coarse_now() + time;
-    let limit = TimeLimit { time, until: Some(until.map_or(end, |until| until.min(end))) };
+    let new_limit = || {
+        let end = client.worker.deadlines.coarse_now() + time;
+        TimeLimit { time, until: Some(until.map_or(end, |until| until.min(end))) }
+    };
     let now = || log.map(|log| (log, Instant::now()));
     let queued = now();
     let late = if pool.is_opening() { ProxyError::ConnectTimeout } else { ProxyError::PoolOverload };
-    let pooled = client.deadline.run_with_timeout(limit, pool.take(&service.pool)).await;
+    let (mut limit, mut slot) = (new_limit(), pin!(pool.take(&service.pool)));
+    // A burst can need dozens of HTTP/2 connections, which are opened one by one. The timeout starts again as long as that succeeds.
+    let pooled = loop {
+        let established = pool.last_established_at();
+        let pooled = client.deadline.run_with_timeout(limit, slot.as_mut()).await;
+        let is_growing = pool.is_opening() && pool.last_established_at() > established;
+        if is_growing {
+            limit = new_limit();
+        }
+        if pooled.is_some() || !is_growing {
+            break pooled;
+        }
+    };
     if let Some((log, since)) = queued {
         log.add_pool_wait_time(since);
     }

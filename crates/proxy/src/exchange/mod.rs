@@ -26,6 +26,7 @@ pub(super) mod http3_request;
 mod internal_redirect;
 mod logged_headers;
 mod login;
+mod memory_admission;
 pub(super) mod mirror;
 mod model_call;
 mod model_response;

@@ -2,24 +2,15 @@
 
 use std::{future::poll_fn, pin::pin, rc::Rc, task::Poll};
 
-use gogate_http::{
-    framing::local_body::LocalBody,
-    head::{grpc, headers},
-    memory::{
-        Kind, is_full_of_quiet_requests, memory_max,
-        pressure::{self, Relief},
-        worker_part,
-    },
-    worker::error::ProxyError,
-};
-use http::{header::ACCEPT, request::Parts};
+use gogate_http::{framing::local_body::LocalBody, head::headers, worker::error::ProxyError};
+use http::request::Parts;
 
 use crate::{
     exchange::{
         action, automatic_https, bans,
         client::Client,
         context::RequestContext,
-        find_route, internal_redirect, login,
+        find_route, internal_redirect, login, memory_admission,
         reader::ClientBody,
         reply::Reply,
         response::ClientResponse,
@@ -43,13 +34,8 @@ use crate::{
         upgrade,
     },
     policy::recovery,
-    routing::{action::CompiledRoute, view::View},
+    routing::view::View,
 };
-
-/// A route is crowded if it has an open request for each this many bytes of the node's limit, which means 256 requests in 128 MiB.
-const MEMORY_PER_CROWDING_REQUEST: usize = 512 << 10;
-/// The worker and its views of the document also refer to a route's counters.
-const IDLE_ROUTE_REFERENCES_MAX: usize = 8;
 
 /// Generates the functions that run a list of stages. Only a stage that selects the request allocates a future.
 macro_rules! stages {
@@ -123,6 +109,9 @@ pub(crate) async fn respond(
         // error, because the client would treat any 2xx as an open WebSocket (RFC 8441, section 5).
         reply = Err(ProxyError::UpstreamMalformed);
     }
+    if reply.as_ref().is_ok_and(|reply| memory_admission::refuses_download(parts, reply)) {
+        reply = Err(ProxyError::OutOfMemory);
+    }
     context.respond(client, reply, parts)
 }
 
@@ -148,7 +137,7 @@ async fn run_request_pipeline(
         return login::serve_endpoint(endpoint, client, view, parts, context).await;
     }
     let mut request = RoutedRequest::from_route_lookup(client, view, parts, body.as_ref(), context)?;
-    if is_full_of_quiet_requests() && is_crowded(request.route, view) {
+    if memory_admission::refuses_route(request.route, view) {
         return Err(ProxyError::OutOfMemory);
     }
     if internal_redirect::may_happen(&request, client, view) {
@@ -160,31 +149,6 @@ async fn run_request_pipeline(
     if has_stages(exchange) { start(0, exchange).await } else { action::perform(exchange).await }
 }
 
-/// Returns whether the request opens a WebSocket, an event stream or a gRPC stream. The node never closes a quiet stream to free
-/// memory, so it must refuse new streams earlier than other requests. Otherwise streams could take all of its memory.
-fn opens_long_lived_stream(parts: &Parts) -> bool {
-    upgrade::requested_upgrade(parts).is_some()
-        || parts.headers.get(ACCEPT).is_some_and(|accepted| accepted == "text/event-stream")
-        || is_probably_grpc_stream(parts)
-}
-
-/// A gRPC request does not say whether it opens a stream. Calls without a deadline count as streams only while open requests take
-/// much of the memory, so that slow downloads do not cause the refusal of unary calls.
-fn is_probably_grpc_stream(parts: &Parts) -> bool {
-    grpc::is_grpc_request(parts)
-        && grpc::parse_timeout(&parts.headers).is_none()
-        && Kind::Requests.reserved_bytes() > pressure::share_of(Kind::Requests)
-}
-
-/// Returns whether a route has so many open requests that it must leave the last memory to other routes. No header
-/// identifies a long poll, but each open request holds a reference to its worker's counters for the route.
-#[cold]
-fn is_crowded(route: &CompiledRoute, view: &View) -> bool {
-    let references = route.all_counted.iter().map(|index| Rc::strong_count(&view.metrics[*index]));
-    let open: usize = references.map(|count| count.saturating_sub(IDLE_ROUTE_REFERENCES_MAX)).sum();
-    open > worker_part(memory_max() / MEMORY_PER_CROWDING_REQUEST)
-}
-
 /// Refuses a request that no route may receive.
 fn check_client(
     client: &Client,
@@ -192,7 +156,7 @@ fn check_client(
     parts: &Parts,
     context: &mut RequestContext,
 ) -> Result<(), ProxyError> {
-    if Relief::Degrade.is_needed() && (pressure::refuses_everything() || opens_long_lived_stream(parts)) {
+    if memory_admission::refuses_request(parts) {
         return Err(ProxyError::OutOfMemory);
     }
     if bans::is_address_banned(client, view, parts, &mut context.record) {

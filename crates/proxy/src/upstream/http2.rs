@@ -66,6 +66,7 @@ pub(crate) struct Http2Session {
     streams: Cell<usize>,
     /// The total number of requests assigned to this connection.
     carried: Cell<u64>,
+    opened_at: Instant,
     idle_since: Cell<Instant>,
     /// The number of request bodies that wait for the endpoint's flow-control windows.
     blocked_bodies: Cell<usize>,
@@ -168,12 +169,18 @@ impl Http2Session {
             bodies,
             streams: Cell::new(0),
             carried: Cell::new(0),
+            opened_at: Instant::now(),
             idle_since: Cell::new(Instant::now()),
             blocked_bodies: Cell::new(0),
             blocked_since: Cell::new(Instant::now()),
             is_over,
             driver,
         }))
+    }
+
+    /// Returns when the connection was opened, or `None` if the endpoint has not sent its SETTINGS.
+    pub(crate) fn established_at(&self) -> Option<Instant> {
+        (self.requests.current_max_send_streams() != STREAM_LIMIT_UNKNOWN).then_some(self.opened_at)
     }
 
     /// Returns whether the endpoint's stream limit allows another request.

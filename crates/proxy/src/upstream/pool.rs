@@ -260,6 +260,11 @@ impl Pool {
         self.is_opening.get()
     }
 
+    /// Returns when the newest working HTTP/2 connection was opened.
+    pub(crate) fn last_established_at(&self) -> Option<Instant> {
+        self.sessions.borrow().iter().rev().find_map(|session| session.established_at())
+    }
+
     /// Assigns free HTTP/2 streams to queued requests. If none is free, the first request may open another
     /// connection.
     fn dispatch_http2_waiters(self: &Rc<Self>) {
