@@ -361,6 +361,14 @@ fn a_node_that_has_missed_a_version_of_the_file_does_not_undo_the_repair_of_that
     eventually(Duration::from_secs(60), "the storage format is current", || {
         cluster.status(0).ok().filter(|status| status["format"] == FORMAT).map(drop).ok_or_else(String::new)
     });
+    // A node that still retries its first submission would submit the changed file instead.
+    for node in 0..2 {
+        eventually(Duration::from_secs(60), "the node has submitted its file", || {
+            let log = cluster.log(node);
+            let is_submitted = log.contains("gateway file activated") || log.contains("nothing to do");
+            is_submitted.then_some(()).ok_or(log)
+        });
+    }
     fs::write(&files[0], document("", &["ada"])).unwrap();
     cluster.await_log(0, &["gateway file activated", "the file changed"], 1);
     cluster.apply(0, &(document("office", &["ada"]) + "# The repair\n"));
@@ -379,4 +387,37 @@ fn a_change_that_ends_a_trial_gets_a_warning() {
         &["config", "apply", &save(&cluster, "next.yaml", &document("office", &["ada", "bob"]))],
     );
     assert!(output.contains("version 2 was still on trial"), "{output}");
+}
+
+#[test]
+fn a_route_that_was_protected_in_another_part_does_not_return_without_the_protection() {
+    let (cluster, file) = start_with_file(&document("", &["ada"]));
+    let protected = document("office", &["ada"]);
+    let (rest, route) = protected.split_at(protected.find("routes:").unwrap());
+    put(&cluster, "", rest);
+    put(&cluster, "/parts/shop", route);
+    run(&cluster, 0, &["config", "remove", "--part", "shop"]);
+    fs::write(&file, document("", &["ada", "bob"])).unwrap();
+    cluster.await_log(0, &[WAITS, "route `admin` is public"], 1);
+}
+
+#[test]
+fn a_file_may_delete_its_own_route_and_add_it_again_after_a_protection_was_lifted() {
+    let (cluster, file) = start_with_file(&document("", &["ada"]));
+    put(&cluster, "", &document("office", &["ada"]));
+    run(&cluster, 0, &["config", "rollback", "--previous"]);
+    fs::write(&file, document("", &["ada"]).replace("admin", "other")).unwrap();
+    cluster.await_log(0, &["gateway file activated"], 2);
+    fs::write(&file, document("", &["ada", "bob"])).unwrap();
+    cluster.await_log(0, &["gateway file activated"], 3);
+}
+
+#[test]
+fn a_file_may_adopt_a_protection_and_rename_its_route_in_one_edit() {
+    let (cluster, file) = start_with_file(&document("", &["ada"]));
+    put(&cluster, "", &document("office", &["ada"]));
+    fs::write(&file, document("", &["ada"]).replace("name: admin", "name: staff")).unwrap();
+    cluster.await_log(0, &[WAITS], 1);
+    fs::write(&file, document("office", &["ada"]).replace("name: admin", "name: staff")).unwrap();
+    cluster.await_log(0, &["gateway file activated"], 2);
 }

@@ -75,6 +75,8 @@ fn a_restore_and_an_import_name_the_quotas_that_they_overwrite() {
     assert!(output.contains("changes of quotas that the backup lacks: acme"), "{output}");
     let output = run(&cluster, 0, &["consumer", "import", &file, "--dry-run"]);
     assert!(output.contains("changes quotas: acme (from 500 to 100)"), "{output}");
+    let file = save(&cluster, "old.csv", "name,plan,disabled\nacme,pro,true\n");
+    assert!(run(&cluster, 0, &["consumer", "import", &file]).contains("disables consumers: acme"));
 }
 
 #[test]

@@ -493,3 +493,46 @@ fn a_patch_that_catches_the_excluded_requests_of_a_more_specific_route_is_an_ope
         assert_eq!(output.contains("takes requests from route `app`"), exit_code == 1, "{output}");
     }
 }
+
+#[test]
+fn a_blocked_route_cannot_drop_a_policy_that_another_source_has_narrowed() {
+    let file = document("office", &["ada"]).replace("respond: {}", "respond: { status: 403 }");
+    let [base, active, next] = [&file, &file.replace("/24", "/25"), &file.replace("office", "renamed")]
+        .map(|text| check::document(text).unwrap());
+    assert_eq!(
+        summarize(&overwritten_restrictions(&base, &active, &next)),
+        "route `admin` is no longer restricted by its `office`"
+    );
+}
+
+#[test]
+fn narrowed_files_survive_a_release_a_maintenance_page_and_other_routes() {
+    let text = |keys: &str| {
+        format!(
+            "{LISTENERS}policies: {{ public: {{ add_prefix: /public }} }}\nroutes:\n  - {{ name: site, {keys} }}\n"
+        )
+    };
+    let (wide, narrow) = ("files: { root: /srv/v1 }", "files: { root: /srv/v1/public }");
+    for (applied, next, count) in [
+        (narrow, "files: { root: /srv/v2 }", 1),
+        (narrow, "files: { root: /srv/v2/public }", 0),
+        (narrow, "respond: { status: 503 }", 1),
+        (&format!("{wide}, policies: [public]"), wide, 1),
+        (&format!("{wide}, policies: [public]"), narrow, 0),
+        (narrow, &format!("{wide}, policies: [public]"), 0),
+        ("files: { root: /srv/v2 }", wide, 0),
+    ] {
+        let [base, active, next] = [wide, applied, next].map(|keys| check::document(&text(keys)).unwrap());
+        assert_eq!(overwritten_restrictions(&base, &active, &next).len(), count, "{applied}");
+    }
+    let with_shop = text(wide) + &format!("  - {{ name: shop, match: {{ host: shop.test }}, {narrow} }}\n");
+    assert!(
+        describe(&with_shop, &text(wide))
+            .contains("takes requests from route `shop`, and publishes more files")
+    );
+    assert_eq!(describe(&text(wide), &with_shop), "");
+    let confined = text(&format!("{wide}, policies: [public]"));
+    assert!(
+        describe(&confined.replace("/public", "/public/dist"), &confined).contains("publishes more files")
+    );
+}

@@ -7,7 +7,7 @@ use super::{
     counterparts::Counterparts,
     credentials::{GainedCredentials, gained_credentials},
     exclusions::ExclusionComparison,
-    files::routes_with_further_files,
+    files::{routes_with_further_files, widened_keys_of_rival},
     listeners::{self, CLIENT_AUTH_KEY, requires_certificate},
     opening::{Loss, Opening, Subject},
     protection::{Losses, Protection},
@@ -92,7 +92,7 @@ pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
             findings.compare_with_stream(old, is_forwarded, &Protection::new(after, [], None));
         }
         let new = RouteTable::new(after, name);
-        if let Some(old) = old.filter(|old| !old.protections.iter().all(Protection::is_open)) {
+        if let Some(old) = old.filter(|old| old.routes.iter().any(|own| old.restricts(own))) {
             TableComparison { old, new: &new, losses: HashMap::new(), findings: &mut findings }.run();
         }
         if let Some(old) = old {
@@ -257,7 +257,7 @@ impl<'a> TableComparison<'_, 'a> {
             if self.findings.is_exhausted() {
                 return;
             }
-            if let Some(old) = old_table.get(name).filter(|old| !old_table.protection_of(old).is_open()) {
+            if let Some(old) = old_table.get(name).filter(|old| old_table.restricts(old)) {
                 new_table.near(&old.route.matches).into_iter().for_each(|new| self.compare(old, new));
             }
             if let Some(new) = new_table.get(name) {
@@ -272,7 +272,10 @@ impl<'a> TableComparison<'_, 'a> {
         self.findings.steps += 1;
         let (before, after) = (self.old.protection_of(old), self.new.protection_of(new));
         let served_by = Some(&new.route.name).filter(|name| **name != old.route.name);
-        if before.is_open()
+        let file_keys = served_by
+            .map(|_| widened_keys_of_rival((self.old.document, old.route), (self.new.document, new.route)))
+            .unwrap_or_default();
+        if (before.is_open() && file_keys.is_empty())
             || self.findings.is_exhausted()
             || (served_by.is_some() && !self.may_move_requests(old, new))
         {
@@ -280,7 +283,16 @@ impl<'a> TableComparison<'_, 'a> {
         }
         let losses =
             self.losses.entry((old.protection, new.protection)).or_insert_with(|| before.losses(after));
-        self.findings.add(&Subject::Route(old.route.name.clone()), served_by, losses);
+        let subject = Subject::Route(old.route.name.clone());
+        self.findings.add(&subject, served_by, losses);
+        // A protected listing beside public files is no opening.
+        if !file_keys.is_empty() && after.losses(before).is_empty() {
+            self.findings.add(
+                &subject,
+                served_by,
+                &file_keys.into_iter().map(|key| (key, Loss::FurtherFiles)).collect(),
+            );
+        }
     }
 
     /// Returns whether `new` may serve a request that `old` has received before.

@@ -143,6 +143,9 @@ impl fmt::Display for Opening {
                 write!(out, "accepts {} in the policy `{protection}` again", credential.description)
             }
             Loss::Reach => write!(out, "is no longer restricted by its `{protection}`"),
+            Loss::FurtherFiles if protection == "root" => {
+                write!(out, "publishes more files, because `root` has changed or has a shorter `add_prefix`")
+            }
             Loss::FurtherFiles => write!(out, "publishes more files, because `{protection}` has changed"),
             Loss::Deleted => write!(out, "is deleted, although it is protected by `{protection}`"),
             Loss::Reopened => write!(out, "opens a port again that was closed"),

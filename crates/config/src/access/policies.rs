@@ -19,9 +19,10 @@ pub(super) fn access_policies<'a>(
     policies.filter(|(_, policy)| policy.kinds.iter().any(PolicyKind::restricts_access))
 }
 
-/// Returns whether `names` include the given policy of another version, possibly under a new name.
-fn includes_policy(document: &Document, names: &[String], (name, policy): (&String, &Policy)) -> bool {
-    names.contains(name) || access_policies(document, names).any(|(_, own)| own.kinds == policy.kinds)
+/// Returns whether `names` include the given policy of the `active` version, or others that accept no further clients.
+fn includes_policy(document: &Document, names: &[String], active: &Document, name: &String) -> bool {
+    names.contains(name)
+        || Protection::new(active, [name], None).losses(&Protection::new(document, names, None)).is_empty()
 }
 
 /// Returns the protections that `route` has and its counterparts in another version lack, as if none of them blocked requests.
@@ -55,7 +56,11 @@ pub(super) fn detached_from_route<'a>(
     (active, route): (&'a Document, &Route),
     new: (&Document, &[&Route]),
 ) -> Option<&'a str> {
-    if matches!(old.1, [same] if same.policies == route.policies && same.without == route.without) {
+    let has_same_policies =
+        route.policies.iter().all(|name| old.0.policies.get(name) == active.policies.get(name));
+    if has_same_policies
+        && matches!(old.1, [same] if same.policies == route.policies && same.without == route.without)
+    {
         return None;
     }
     let gained = losses_in(active, route, old);
@@ -73,10 +78,10 @@ pub(super) fn detached_from_listeners(base: &Document, active: &Document, next: 
     for (name, listener) in &active.listeners {
         let has = |other: &Document, policy| {
             predecessor(other, name, listener)
-                .is_some_and(|own| includes_policy(other, &other.listeners[own].policies, policy))
+                .is_some_and(|own| includes_policy(other, &other.listeners[own].policies, active, policy))
         };
         let lost = access_policies(active, &listener.policies)
-            .filter(|policy| !has(base, *policy) && !has(next, *policy));
+            .filter(|(policy, _)| !has(base, *policy) && !has(next, *policy));
         openings.extend(
             lost.map(|(policy, _)| Opening::new(Subject::Listener(name.clone()), policy, Loss::Removed)),
         );

@@ -4,6 +4,7 @@ use super::{
     addresses::Addresses,
     conditions::has_exclusions,
     credentials::{credentials_of, fingerprints, relaxed_keys},
+    files::serves_files,
     listeners::requires_certificate,
     opening::Loss,
 };
@@ -35,12 +36,13 @@ pub(super) fn refusal_of(route: &Route) -> Option<u16> {
     if route.matches.is_internal() { Some(404) } else { route.refusal() }
 }
 
-/// Returns whether a route refuses some clients on any of its listeners.
+/// Returns whether a route refuses some clients on any of its listeners, or limits them to some files.
 pub(crate) fn is_protected(document: &Document, route: &Route) -> bool {
     let names = document.listeners.values().flat_map(|listener| &listener.policies).chain(&route.policies);
     let mut kinds = names.filter_map(|name| document.policies.get(name)).flat_map(|policy| &policy.kinds);
     let mut with_names = document.listeners.values().filter(|listener| !listener.server_names.is_empty());
     with_names.any(|listener| requires_certificate(listener, &route.matches.host))
+        || serves_files(route)
         || refusal_of(route).is_some()
         || has_exclusions(&route.matches)
         || kinds.any(PolicyKind::restricts_access)

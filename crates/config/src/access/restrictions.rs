@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use super::{
     conditions::{Conditions, Intersection, has_exclusions},
     counterparts::Counterparts,
-    files::{lists_directories, widened_file_keys},
+    files::{added_prefix, lists_directories, serves_files, widened_file_keys},
     listeners::{exposure, predecessor, reopened_ports},
     opening::{Loss, Opening, Subject},
     policies::{access_policies, detached_from_listeners, detached_from_route, relaxed_again},
@@ -175,11 +175,18 @@ fn overwritten_setting<'a>(
         has(active, route)
             && [old, new].iter().all(|(document, routes)| routes.iter().any(|other| !has(document, other)))
     };
-    let mut file_keys = old.1.iter().flat_map(|other| widened_file_keys(route, other));
-    if let Some(key) =
-        file_keys.find(|key| is_only_active(&|_, own| !widened_file_keys(route, own).contains(key)))
-    {
+    // Another action, such as a maintenance page, would erase the key, and the next change would then seem to undo nothing.
+    let widened = |document: &Document, own: &Route| widened_file_keys((active, route), (document, own));
+    let keeps_action = |own: &Route| serves_files(own) || !serves_files(route);
+    let mut file_keys = old.1.iter().flat_map(|other| widened(old.0, other));
+    if let Some(key) = file_keys.find(|key| {
+        is_only_active(&|document, own| keeps_action(own) && !widened(document, own).contains(key))
+    }) {
         return Some(key);
+    }
+    let depth = |document: &Document, own: &Route| added_prefix(document, own).components().count();
+    if !serves_files(route) && is_only_active(&|document, own| depth(document, own) >= depth(active, route)) {
+        return Some("add_prefix");
     }
     if is_only_active(&requires_https) {
         return Some("https_only");
@@ -208,6 +215,7 @@ fn protection_of<'a>(document: &'a Document, route: &Route) -> Option<&'a str> {
         ("respond", route.refusal().is_some()),
         ("internal", route.matches.is_internal()),
         ("listeners", avoids_listener),
+        ("add_prefix", added_prefix(document, route).file_name().is_some()),
     ];
     access_policies(document, &route.policies)
         .next()

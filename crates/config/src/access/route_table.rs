@@ -6,7 +6,10 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
 };
 
-use super::protection::{Protection, refusal_of};
+use super::{
+    files::serves_files,
+    protection::{Protection, refusal_of},
+};
 use crate::document::{Document, HostPattern, Match, PathPattern, Route};
 
 /// The router gives a request to the matching route with the highest rank. A property test compares both orders.
@@ -30,6 +33,7 @@ pub(super) struct RankedRoute<'a> {
 type Tree<'a, T> = BTreeMap<Vec<&'a str>, T>;
 
 pub(super) struct RouteTable<'a> {
+    pub(super) document: &'a Document,
     pub(super) routes: Vec<RankedRoute<'a>>,
     /// The distinct protections, which many routes share.
     pub(super) protections: Vec<Protection<'a>>,
@@ -115,7 +119,7 @@ impl<'a> RouteTable<'a> {
             routes.push(RankedRoute { route, rank: Rank::new(matches, position, first_use), protection });
         }
         let by_name = routes.iter().map(|own| own.route.name.as_str()).zip(0..).collect();
-        Self { routes, protections, by_name, by_host_and_path: OnceCell::new() }
+        Self { document, routes, protections, by_name, by_host_and_path: OnceCell::new() }
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&RankedRoute<'a>> {
@@ -124,6 +128,11 @@ impl<'a> RouteTable<'a> {
 
     pub(super) fn protection_of(&self, route: &RankedRoute<'_>) -> &Protection<'a> {
         &self.protections[route.protection]
+    }
+
+    /// Returns whether another route could grant more access to the requests of `route`.
+    pub(super) fn restricts(&self, route: &RankedRoute<'_>) -> bool {
+        !self.protection_of(route).is_open() || serves_files(route.route)
     }
 
     /// Returns the routes that `other` lacks, or has with other conditions or in another order. A request can move between two routes

@@ -28,7 +28,7 @@ impl DocumentIndex {
         let mut topics = BTreeSet::new();
         for id in change.scope.routes.iter().filter_map(|name| self.find(Section::Routes, name)) {
             let (_, route) = &*self.parse(id)?;
-            is_required |= child(route, "listeners").or(child(route, "files")).is_some();
+            is_required |= child(route, "listeners").is_some();
             self.add_competitors(&conditions_of(route), &mut topics)?;
         }
         for route in &change.document.routes {

@@ -35,7 +35,7 @@ pub(super) enum Topic<'a> {
     Part(&'a str),
     /// The entries that have the key `shared`.
     Shared,
-    /// The policies that refuse some clients.
+    /// The policies that refuse some clients, or confine them to a subdirectory.
     AccessPolicies,
     /// The routes with a canary.
     Canaries,
@@ -166,7 +166,10 @@ impl<'a> RelationFinder<'a> {
             Section::Policies => {
                 let kinds = &self.document.policies.get(&*entry.name)?.kinds;
                 topics.extend(
-                    kinds.iter().any(PolicyKind::restricts_access).then(|| (Topic::AccessPolicies.id(), 0)),
+                    kinds
+                        .iter()
+                        .any(|kind| kind.restricts_access() || matches!(kind, PolicyKind::AddPrefix(_)))
+                        .then(|| (Topic::AccessPolicies.id(), 0)),
                 );
                 let headers = kinds.iter().flat_map(PolicyKind::identity_headers).map(canonical_header_name);
                 topics.extend(headers.map(|header| (Topic::HeaderOwner(&header).id(), owner)));

@@ -90,7 +90,8 @@ fn describe_losses(
     deleted: Tally,
     options: ImportOptions,
 ) -> Vec<String> {
-    let [mut enabled, mut erased, mut moved, mut revoked, mut returning] = <[Tally; 5]>::default();
+    let [mut enabled, mut disabled, mut erased, mut moved, mut revoked, mut returning] =
+        <[Tally; 6]>::default();
     for update in updates {
         let hashes = || update.keys.iter().map(|key| &key.sha256);
         if hashes().any(|hash| catalog.is_revoked(hash)) {
@@ -116,6 +117,9 @@ fn describe_losses(
         if stored.is_disabled && update.is_disabled == Some(false) {
             enabled.add(|| stored.name.to_string());
         }
+        if !stored.is_disabled && update.is_disabled == Some(true) {
+            disabled.add(|| stored.name.to_string());
+        }
         if stored.plan != update.plan {
             moved.add(|| format!("{} (from {} to {})", stored.name, stored.plan, update.plan));
         }
@@ -132,6 +136,7 @@ fn describe_losses(
     let all = [
         (of_deleted, deleted),
         ("enables disabled consumers", enabled),
+        ("disables consumers", disabled),
         ("removes metadata, which --keep-metadata prevents", erased),
         ("accepts keys that were removed from the gateway document, for", returning),
         ("changes plans", moved),

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use gogate_cluster::state::VersionSource;
 use gogate_config::{
     Problem,
-    access::{Loss, Opening, Subject, overwritten_restrictions},
+    access::{Loss, Opening, Subject, overwritten_restrictions, routes_missing_from},
     check,
     document::generated::GeneratedPart,
     named_parts::{DEFAULT_PART, Entries, has_named_parts, sweeping_removals, text_of_part, truncation},
@@ -112,10 +112,14 @@ fn foreign_openings(
         }
     });
     // Deleting an entry opens nothing, but its protection would be gone when the file has the entry again.
-    let deleted = foreign
-        .added
-        .iter()
-        .filter(|added| own_entries.contains(&added.subject) && !remaining.contains(&added.subject));
+    let gone =
+        versions.before().zip(versions.after()).map(|(active, next)| routes_missing_from(active, next));
+    let is_renamed = |subject: &Subject| matches!((subject, &gone), (Subject::Route(name), Some(gone)) if !gone.contains(name.as_str()));
+    let deleted = foreign.added.iter().filter(|added| {
+        own_entries.contains(&added.subject)
+            && !remaining.contains(&added.subject)
+            && !is_renamed(&added.subject)
+    });
     let mut openings: BTreeSet<_> = undone.chain(deleted).cloned().collect();
     if let Some((active, next)) = versions.before().zip(versions.after()) {
         // If the file's earlier content is unknown, every restriction that the file lacks now counts as foreign.
@@ -125,7 +129,11 @@ fn foreign_openings(
         openings.extend(overwritten.into_iter().filter(|own| !reported.contains(&own.protection)));
         let entries = Entries::parse(last_applied).unwrap_or_default();
         let file_parts = entries.parts().into_keys().map(str::to_owned).collect();
-        openings.extend(history.lost_protections([as_left, active, next], &file_parts));
+        openings.extend(history.lost_protections(
+            [as_left, active, next],
+            versions.text_before(),
+            &file_parts,
+        ));
     }
     openings.into_iter().collect()
 }

@@ -1,4 +1,4 @@
-//! Checks the routes that a file brings back after another source has deleted them.
+//! Checks the routes that a file brings back after another source, or the file of another node, has deleted them.
 //!
 //! The active document no longer shows how such a route was protected, so the file is compared with the last version that had the route.
 
@@ -13,6 +13,9 @@ use gogate_config::{
 };
 
 use crate::change::foreign::ForeignProtections;
+
+/// Maximum number of names of routes that are searched in the versions of other parts and of files.
+const SEARCHED_NAMES_MAX: usize = 32;
 
 /// The retained versions before the active one, newest first.
 pub(super) struct EarlierVersions(Vec<EarlierVersion>);
@@ -62,22 +65,40 @@ impl EarlierVersions {
     pub(super) fn lost_protections(
         &self,
         [as_left, active, next]: [&Document; 3],
+        active_text: &str,
         file_parts: &BTreeSet<String>,
     ) -> Vec<Opening> {
         let mut returning = routes_missing_from(next, active);
         let concerns_file = |parts: &BTreeSet<Arc<str>>| {
             parts.iter().any(|part| &**part == DEFAULT_PART || file_parts.contains(&**part))
         };
-        let mut openings = Vec::new();
-        let foreign = self.0.iter().filter(|own| own.replaced_by != Some(VersionSource::File));
-        for version in foreign.filter(|own| own.changed_parts.as_ref().is_none_or(concerns_file)) {
+        let (added_by_file, mut openings) = (routes_missing_from(next, as_left), Vec::new());
+        let searched: Vec<_> = returning.iter().copied().take(SEARCHED_NAMES_MAX).collect();
+        let mentions =
+            |text: &str| searched.iter().map(|name| text.matches(name).count()).collect::<Vec<_>>();
+        let mut later_mentions = mentions(active_text);
+        for version in &self.0 {
             if returning.is_empty() || concerns_file(&version.parts_with_gaps) {
                 break;
             }
-            let Ok((mut earlier, _)) = check::stored_document(&version.stored.text.render()) else { break };
+            // Parsing every version would take too long, so only those are parsed that may be the last with one of the routes.
+            let text = version.stored.text.render();
+            let own_mentions = mentions(&text);
+            let loses_name = own_mentions.iter().zip(&later_mentions).any(|(own, later)| own > later);
+            later_mentions = own_mentions;
+            let is_deleted_by_file = version.replaced_by == Some(VersionSource::File);
+            if !loses_name
+                && (is_deleted_by_file || !version.changed_parts.as_ref().is_none_or(concerns_file))
+            {
+                continue;
+            }
+            let Ok((mut earlier, _)) = check::stored_document(&text) else { break };
             let missing = routes_missing_from(next, &earlier);
-            let found = &returning - &missing;
+            let mut found = &returning - &missing;
+            // A file can delete only a route whose protections are its own. If this node's file had deleted the route too, the route is new.
+            found.retain(|name| !(is_deleted_by_file && added_by_file.contains(name)));
             if !found.is_empty() {
+                openings.extend(lost_since(as_left, &earlier, next, &found));
                 // A policy may have become stricter after its route was deleted.
                 earlier.policies.extend(active.policies.clone());
                 openings.extend(lost_since(as_left, &earlier, next, &found));
@@ -86,9 +107,7 @@ impl EarlierVersions {
         }
         let is_complete = self.0.first().is_none_or(|newest| newest.stored.version == self.0.len() as u64);
         if !is_complete {
-            openings.extend(
-                returning.difference(&routes_missing_from(next, as_left)).copied().map(Opening::forgotten),
-            );
+            openings.extend(returning.difference(&added_by_file).copied().map(Opening::forgotten));
         }
         openings
     }
