@@ -73,7 +73,7 @@ impl Proxy {
                 ))
             })?;
         }
-        let file = config.data_dir.join("proxy.yaml");
+        let file = config.data_dir.join(gogate_control::sources::file::PROXY_FILE_NAME);
         let _lock =
             lock_directory_and_write_document(&config.data_dir, &file, &document).map_err(|problem| {
                 CliError::Failed(format!("{problem}; choose another folder with --set node.data_dir=FOLDER"))

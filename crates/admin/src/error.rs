@@ -104,6 +104,9 @@ pub enum ApiError {
     /// The operation is unsafe or not applicable in the current state.
     #[error("{0}")]
     Refused(String),
+    /// The caller has forbidden the openings that this summary lists.
+    #[error("the change would open access: {0}; nothing was changed")]
+    OpensAccess(String),
     /// The document version is not yet active on every node.
     #[error("{detail}")]
     NotYet {
@@ -214,6 +217,7 @@ impl ApiError {
             Self::Method { .. } => (StatusCode::METHOD_NOT_ALLOWED, "method not allowed", "method"),
             Self::Conflict { .. } => (StatusCode::CONFLICT, "conflict", "conflict"),
             Self::Refused(_) => (StatusCode::CONFLICT, "conflict", "conflict"),
+            Self::OpensAccess(_) => (StatusCode::CONFLICT, "the change opens access", "opens-access"),
             Self::NotYet { .. } => (StatusCode::GATEWAY_TIMEOUT, "not active on every node yet", "not-yet"),
             Self::Stale { .. } => (StatusCode::PRECONDITION_FAILED, "stale version", "stale"),
             Self::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "body too large", "too-large"),

@@ -15,6 +15,7 @@ mod opening;
 mod policies;
 mod protection;
 mod restrictions;
+mod rewrites;
 mod route_table;
 
 pub use self::{
@@ -24,4 +25,4 @@ pub use self::{
     opening::{Loss, Opening, Subject, summarize},
     restrictions::overwritten_restrictions,
 };
-pub(crate) use self::{conditions::has_exclusions, protection::is_protected};
+pub(crate) use self::{conditions::has_exclusions, protection::is_protected, rewrites::PathRewrite};

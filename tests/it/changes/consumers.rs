@@ -80,6 +80,26 @@ fn a_restore_and_an_import_name_the_quotas_that_they_overwrite() {
 }
 
 #[test]
+fn an_import_names_changed_metadata_and_a_restore_names_removed_services() {
+    let cluster = start();
+    let backup = cluster.dir.path().join("backup").display().to_string();
+    run(&cluster, 0, &["cluster", "backup", &backup]);
+    let import = |value: &str| {
+        let file = save(&cluster, "customers.csv", &format!("name,plan,metadata.region\nacme,pro,{value}\n"));
+        run(&cluster, 0, &["consumer", "import", &file])
+    };
+    import("north");
+    assert!(import("south").contains("changes metadata: `region` of acme"));
+    run(
+        &cluster,
+        0,
+        &["config", "apply", "--part", "data", &save(&cluster, "data.yaml", "services: { database: {} }")],
+    );
+    let output = run(&cluster, 0, &["cluster", "restore", &backup, "--dry-run"]);
+    assert!(output.contains("removes services that the backup lacks: database"), "{output}");
+}
+
+#[test]
 fn a_dry_run_names_the_withdrawals_that_a_restore_would_keep_or_undo() {
     let cluster = start();
     let backup = cluster.dir.path().join("backup").display().to_string();

@@ -536,3 +536,55 @@ fn narrowed_files_survive_a_release_a_maintenance_page_and_other_routes() {
         describe(&confined.replace("/public", "/public/dist"), &confined).contains("publishes more files")
     );
 }
+
+#[test]
+fn a_rewrite_that_reaches_a_protected_path_is_an_opening() {
+    let base = format!(
+        "{LISTENERS}services: {{ app: {{}}, other: {{}} }}
+policies:
+  office: {{ ip_allow: [192.0.2.0/24] }}
+  strip: {{ strip_prefix: /api }}
+  add: {{ add_prefix: /public }}
+  replace: {{ replace_path: {{ regex: '^/api(/.*)', with: '$1' }} }}
+routes:
+  - {{ name: rest, service: app }}
+  - {{ name: admin, match: {{ path_prefix: /admin }}, service: app, policies: [office] }}
+"
+    );
+    let block = "  - { name: block, match: { path_prefix: /api/admin }, respond: { status: 403 } }\n";
+    let cluster = TestCluster::start(1);
+    for base in [base.replace("service: app, policies: [office]", "respond: { status: 403 }"), base] {
+        cluster.apply(0, &base);
+        for (keys, more, opens) in [
+            ("service: app, policies: [strip]", "", true),
+            ("service: app, policies: [replace]", "", true),
+            ("service: app, policies: [strip]", block, false),
+            ("service: app, policies: [strip, add]", "", false),
+            ("service: other, policies: [strip]", "", false),
+        ] {
+            let routes = format!("  - {{ name: api, match: {{ path_prefix: /api }}, {keys} }}\n{more}");
+            let after = base.clone() + &routes;
+            assert_eq!(
+                describe(&base, &after).contains("route `api` takes requests from route `admin`"),
+                opens,
+                "{after}"
+            );
+            assert_eq!(describe(&after, &after.replace("name: api,", "name: api, timeout: 5s,")), "");
+            let path = "/v1/config/parts/team?dry_run&deny_opening";
+            let response = crate::harness::call(
+                cluster.admin(0),
+                "PUT",
+                path,
+                &[("content-type", "application/yaml")],
+                &format!("routes:\n{routes}"),
+            )
+            .unwrap();
+            assert_eq!(
+                response.text().contains("problem:opens-access"),
+                opens,
+                "{after}: {}",
+                response.text()
+            );
+        }
+    }
+}

@@ -11,10 +11,7 @@ const LISTED_MAX: usize = 1000;
 /// Returns the list for the response, or an error if the caller has forbidden openings.
 pub(super) fn check(call: Invocation<'_>, openings: &[Opening]) -> Result<Vec<api::Opening>, ApiError> {
     if call.denies_opening && !openings.is_empty() {
-        return Err(ApiError::Refused(format!(
-            "the change would open access: {}; nothing was changed",
-            summarize(openings)
-        )));
+        return Err(ApiError::OpensAccess(summarize(openings)));
     }
     Ok(openings.iter().take(LISTED_MAX).map(to_api_opening).collect())
 }

@@ -7,7 +7,10 @@ use gogate_cluster::{
     Backup,
     state::{SharedText, State, Table},
 };
-use gogate_config::{access::summarize, document::generated::GeneratedPart};
+use gogate_config::{
+    access::summarize,
+    document::{Document, generated::GeneratedPart},
+};
 use gogate_consumers::{Amounts, Catalog, Hour, PAST_PERIODS_MAX, PeriodUnit, Tally};
 use gogate_control::change::{MergeBase, Versions};
 
@@ -26,6 +29,17 @@ fn tally<'a>(names: impl Iterator<Item = &'a str>, retained: impl Iterator<Item 
     let (retained, mut lost) = (retained.collect::<BTreeSet<_>>(), Tally::default());
     names.filter(|name| !retained.contains(name)).for_each(|name| lost.add(|| name.to_owned()));
     lost
+}
+
+fn names_of_entries(document: Option<&Document>) -> [(&'static str, Vec<&str>); 5] {
+    let all = || document.into_iter();
+    [
+        ("routes", all().flat_map(|own| &own.routes).map(|route| &*route.name).collect()),
+        ("listeners", all().flat_map(|own| own.listeners.keys()).map(String::as_str).collect()),
+        ("services", all().flat_map(|own| own.services.keys()).map(String::as_str).collect()),
+        ("policies", all().flat_map(|own| own.policies.keys()).map(String::as_str).collect()),
+        ("plans", all().flat_map(|own| own.plans.keys()).map(String::as_str).collect()),
+    ]
 }
 
 impl RestoreLosses {
@@ -54,7 +68,7 @@ impl RestoreLosses {
     /// Returns one warning for each kind of loss. Call it on a blocking thread.
     pub(super) fn warnings(self, generated: &GeneratedPart, now: Hour) -> Vec<String> {
         let [consumers, keys, usage, quotas, credits] = self.of_consumers(now);
-        let (mut warnings, mut routes) = (Vec::new(), Tally::default());
+        let (mut warnings, mut entries) = (Vec::new(), Vec::new());
         let texts = [self.documents.0.render(), self.documents.1];
         if !texts[0].is_empty() && texts[0] != texts[1] {
             let versions = Versions::new(texts, None);
@@ -62,9 +76,12 @@ impl RestoreLosses {
             warnings.extend(
                 (!openings.is_empty()).then(|| format!("the restore opens access: {}", summarize(&openings))),
             );
-            let [old, new] = [versions.before(), versions.after()]
-                .map(|own| own.into_iter().flat_map(|own| &own.routes).map(|route| &*route.name));
-            routes = tally(old, new);
+            let [old, new] = [versions.before(), versions.after()].map(names_of_entries);
+            entries.extend(
+                old.into_iter()
+                    .zip(new)
+                    .map(|((kind, old), (_, new))| (kind, tally(old.into_iter(), new.into_iter()))),
+            );
         }
         let all = [
             ("consumers", consumers),
@@ -72,12 +89,13 @@ impl RestoreLosses {
             ("usage", usage),
             ("changes of quotas", quotas),
             ("credits", credits),
-            ("routes", routes),
             ("instances", self.instances),
             ("sites", self.sites),
             ("versions of the document", self.versions),
         ];
-        for (kind, Tally { count, examples }) in all.into_iter().filter(|(_, tally)| tally.count > 0) {
+        for (kind, Tally { count, examples }) in
+            all.into_iter().chain(entries).filter(|(_, tally)| tally.count > 0)
+        {
             warnings.push(format!(
                 "the restore removes {kind} that the backup lacks: {}",
                 api::list_examples(count, &examples)

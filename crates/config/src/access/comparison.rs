@@ -12,6 +12,7 @@ use super::{
     opening::{Loss, Opening, Subject},
     protection::{Losses, Protection},
     restrictions::routes_on_further_listeners,
+    rewrites::RewriteComparison,
     route_table::{RankedRoute, RouteTable},
 };
 use crate::document::{Document, HostPattern, Listener, Match, Route};
@@ -98,6 +99,11 @@ pub fn find_openings(before: &Document, after: &Document) -> Vec<Opening> {
         if let Some(old) = old {
             let Findings { conditions, steps, .. } = &mut findings;
             widened.extend(ExclusionComparison { old, new: &new, conditions, steps }.run(STEPS_MAX));
+            for (own, rival, losses) in
+                (RewriteComparison { old, new: &new, conditions, steps }).run(STEPS_MAX)
+            {
+                findings.add(&Subject::Route(own.name.clone()), Some(&rival.name), &losses);
+            }
         }
         let arrivals =
             new.routes.iter().filter(|own| old.is_none_or(|old| old.get(&own.route.name).is_none()));

@@ -10,6 +10,7 @@ use super::{
     text_layout::Section,
 };
 use crate::{
+    access::PathRewrite,
     document::{HostPattern, Match, PathPattern},
     given::child,
     named_parts::rights::{host_pattern_domain, parent_domains},
@@ -36,6 +37,12 @@ impl DocumentIndex {
             // The requests that a route with a higher precedence excludes fall through to this route.
             let excluding = exclusion_topics(route, &route.matches.host).into_iter();
             topics.extend(excluding.filter(|topic| self.relations.entries(*topic).next().is_some()));
+            // A rewrite on either side can lead to a path that another route protects.
+            let rewrites = PathRewrite::of(&change.document, route).changes_paths();
+            let services = route.responding_services().map(|own| Some(own.as_str())).chain([None]);
+            let protecting =
+                services.flat_map(|own| [true, !rewrites].map(|flag| Topic::ProtectedPaths(own, flag).id()));
+            topics.extend(protecting.filter(|topic| self.relations.entries(*topic).next().is_some()));
         }
         let stored = change.scope.policies.iter().filter_map(|name| self.find(Section::Policies, name));
         let mut relations = stored.map(|id| self.relations_of(id)).chain(change.update.relations.values());

@@ -13,7 +13,7 @@ use super::{
     text_layout::Section,
 };
 use crate::{
-    access::{has_exclusions, is_protected},
+    access::{PathRewrite, has_exclusions, is_protected},
     address::HostPattern,
     document::{
         Action, Document, PathPattern, PolicyKind, Route, declared_name,
@@ -53,6 +53,8 @@ pub(super) enum Topic<'a> {
     HostOwner(&'a HostPattern),
     /// The routes of a host that refuse some clients.
     Protected(&'a HostPattern),
+    /// The routes that protect a part of a service, or that block a path if there is no service. The flag is whether they rewrite paths.
+    ProtectedPaths(Option<&'a str>, bool),
     /// The routes whose `match` keeps some requests away from a service. See [`exclusion_topics`].
     Exclusions(&'a str, Option<&'a str>),
     /// The routes with a host below a domain. The variant is the part.
@@ -146,7 +148,18 @@ impl<'a> RelationFinder<'a> {
                 topics.extend(relations.certified_host.map(|topic| (topic, hash(&route.listeners))));
                 add_service_topics(route, flow, &mut topics);
                 topics.push((Topic::HostOwner(host).id(), hash((owner, self.restricts_access(route)))));
-                topics.extend(is_protected(self.document, route).then(|| (Topic::Protected(host).id(), 0)));
+                if is_protected(self.document, route) {
+                    topics.push((Topic::Protected(host).id(), 0));
+                    let rewrite = PathRewrite::of(self.document, route);
+                    let services = route
+                        .responding_services()
+                        .map(|own| Some(own.as_str()))
+                        .chain(route.refusal().map(|_| None));
+                    let services = services.filter(|_| rewrite.service_path(route).is_some());
+                    topics.extend(
+                        services.map(|own| (Topic::ProtectedPaths(own, rewrite.changes_paths()).id(), 0)),
+                    );
+                }
                 if has_exclusions(&route.matches) {
                     topics.extend(
                         [host, &HostPattern::Any]

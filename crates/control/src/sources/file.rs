@@ -67,6 +67,9 @@ const WAITING_PAUSE_FACTOR: u32 = 20;
 /// The reason that is logged for the first reload after startup.
 const STARTUP_RELOAD_REASON: &str = "start";
 
+/// The name of the gateway file that `gogate proxy` generates in the data directory.
+pub const PROXY_FILE_NAME: &str = "proxy.yaml";
+
 const STATE_FILE_NAME: &str = "gateway-file.json";
 
 /// Makes manual edits of a generated gateway file count as another source's changes. A program that generates the file calls this with
@@ -411,9 +414,14 @@ impl Reload {
                     .missing_protections(content, saved)
                     .await
                     .map(|missing| format!("; until then, {missing}"));
+                // `gogate proxy` writes this file again at each start.
+                let remedy = if self.file == self.memory.with_file_name(PROXY_FILE_NAME) {
+                    "restart with the earlier flags and use `gogate config edit`"
+                } else {
+                    "first make an edit that only adds the protection to the file"
+                };
                 let reason = format!(
-                    "{file} waits, because it would undo a protection that was applied in another way: {}; first make an edit that \
-                     only adds the protection to the file, or remove the protection with `gogate config apply {file}`{}",
+                    "{file} waits, because it would undo a protection that was applied in another way: {}; {remedy}, or remove the protection with `gogate config apply {file}`{}",
                     summarize(&openings),
                     delayed.unwrap_or_default()
                 );

@@ -111,6 +111,7 @@ fn describe_losses(
             returning.add(|| update.name.to_string());
         }
     }
+    let mut overwritten = Tally::default();
     for (update, stored) in
         updates.iter().filter_map(|update| Some((update, catalog.directory.get(&update.name)?)))
     {
@@ -123,7 +124,14 @@ fn describe_losses(
         if stored.plan != update.plan {
             moved.add(|| format!("{} (from {} to {})", stored.name, stored.plan, update.plan));
         }
-        for (name, _) in &*stored.metadata {
+        for (name, value) in &*stored.metadata {
+            if update
+                .metadata
+                .as_ref()
+                .is_some_and(|new| new.iter().any(|own| own.0 == *name && own.1 != *value))
+            {
+                overwritten.add(|| format!("`{name}` of {}", stored.name));
+            }
             if update.metadata.as_ref().is_some_and(|new| new.iter().all(|(own, _)| own != name)) {
                 erased.add(|| format!("`{name}` of {}", stored.name));
             }
@@ -139,6 +147,7 @@ fn describe_losses(
         ("disables consumers", disabled),
         ("removes metadata, which --keep-metadata prevents", erased),
         ("accepts keys that were removed from the gateway document, for", returning),
+        ("changes metadata", overwritten),
         ("changes plans", moved),
         ("changes quotas", replaced_quotas(further, catalog)),
         ("skips revoked keys of", revoked),
