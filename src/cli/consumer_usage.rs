@@ -17,6 +17,9 @@ use super::{
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 const TOKEN_COLUMNS: [&str; 3] = ["INPUT TOKENS", "OUTPUT TOKENS", "TOKEN QUOTA"];
+const MODEL_COLUMNS: [&str; 4] = ["MODEL", "REQUESTS", "INPUT TOKENS", "OUTPUT TOKENS"];
+const TARGET_COLUMNS: [&str; 7] =
+    ["SERVICE", "MODEL", "REQUESTS", "INPUT TOKENS", "CACHED INPUT", "CACHE WRITES", "OUTPUT TOKENS"];
 
 #[derive(Args)]
 pub(super) struct UsageOptions {
@@ -37,6 +40,9 @@ pub(super) struct UsageOptions {
     /// Print a row for each language model that a consumer has used, with its requests and tokens
     #[arg(long, conflicts_with = "by_plan")]
     by_model: bool,
+    /// Print a row for each service and provider's model that a consumer has used, with cached input and cache writes
+    #[arg(long, conflicts_with_all = ["by_plan", "by_model"])]
+    by_target: bool,
     /// Add the columns of tokens, which a table also has if any consumer has tokens or a token quota
     #[arg(long)]
     tokens: bool,
@@ -47,7 +53,7 @@ pub(super) struct UsageOptions {
     #[arg(long, value_name = "PERCENT", conflicts_with = "name", value_parser = parse_percentage)]
     above: Option<u64>,
     /// Keep running, and print each consumer that reaches the percentage
-    #[arg(long, requires = "above", conflicts_with_all = ["csv", "by_plan", "by_model", "ago"])]
+    #[arg(long, requires = "above", conflicts_with_all = ["csv", "by_plan", "by_model", "by_target", "ago"])]
     watch: bool,
 }
 
@@ -85,14 +91,20 @@ impl UsageOptions {
         if let Some(name) = &self.name {
             let call = Call::get(format!("/v1/consumers/{}/usage?{query}", encode(name)));
             let (usage, value) = fetch::<api::Usage>(client, &call).await?;
-            let is_detailed = self.by_plan || self.by_model || !self.metadata.is_empty();
+            self.check_targets(&usage)?;
+            let is_detailed = self.by_plan || self.by_model || self.by_target || !self.metadata.is_empty();
             return show(output, &value, || {
                 if is_detailed { self.table(&[usage]) } else { history_table(&usage, self.tokens) }
             });
         }
         let path = format!("/v1/usage?{query}");
         if self.csv {
-            let flags = [(self.by_plan, "&by_plan"), (self.by_model, "&by_model"), (self.tokens, "&tokens")];
+            let flags = [
+                (self.by_plan, "&by_plan"),
+                (self.by_model, "&by_model"),
+                (self.by_target, "&by_target"),
+                (self.tokens, "&tokens"),
+            ];
             let flags: String =
                 flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).collect();
             let reply = client.call(&Call::get(format!("{path}&format=csv{flags}"))).await?;
@@ -102,7 +114,17 @@ impl UsageOptions {
             return print_crossings(client, output, &path, percent).await;
         }
         let (all, value) = fetch_pages::<api::Usage>(client, &path, "consumer").await?;
+        all.iter().try_for_each(|usage| self.check_targets(usage))?;
         show(output, &value, || self.table(&all))
+    }
+
+    /// Fails if the node is too old for `--by-target`, because an empty table would suggest that nothing was used.
+    fn check_targets(&self, usage: &api::Usage) -> Result<(), CliError> {
+        if self.by_target && usage.targets.is_empty() && !usage.models.is_empty() {
+            let problem = "this node does not report usage by target: upgrade it, or use --by-model";
+            return Err(CliError::Failed(problem.to_owned()));
+        }
+        Ok(())
     }
 
     fn query(&self) -> String {
@@ -114,7 +136,10 @@ impl UsageOptions {
 
     fn table(&self, all: &[api::Usage]) -> Table {
         if self.by_model {
-            return self.models_table(all);
+            return self.breakdown_table(all, &MODEL_COLUMNS, model_rows);
+        }
+        if self.by_target {
+            return self.breakdown_table(all, &TARGET_COLUMNS, target_rows);
         }
         let shows_tokens = self.tokens || all.iter().any(has_tokens);
         let mut columns = vec!["CONSUMER", "PLAN", "USED", "QUOTA"];
@@ -173,15 +198,22 @@ impl UsageOptions {
         table
     }
 
-    fn models_table(&self, all: &[api::Usage]) -> Table {
-        let mut columns =
-            vec!["CONSUMER", "MODEL", "REQUESTS", "INPUT TOKENS", "OUTPUT TOKENS", "FROM", "UNTIL"];
+    /// Returns a table with several rows for each consumer. `rows_of` provides the cells of `own_columns`.
+    fn breakdown_table(
+        &self,
+        all: &[api::Usage],
+        own_columns: &[&'static str],
+        rows_of: fn(&api::Usage) -> Vec<Vec<String>>,
+    ) -> Table {
+        let mut columns = vec!["CONSUMER"];
+        columns.extend_from_slice(own_columns);
+        columns.extend(["FROM", "UNTIL"]);
         columns.extend((!self.metadata.is_empty()).then_some("METADATA"));
         let mut table = Table::new(&columns);
         for usage in all {
-            for api::ModelUsage { model, requests, tokens } in &usage.models {
-                let mut row = vec![usage.consumer.clone(), model.clone()];
-                row.extend([*requests, tokens.input, tokens.output].map(|count| count.to_string()));
+            for cells in rows_of(usage) {
+                let mut row = vec![usage.consumer.clone()];
+                row.extend(cells);
                 row.extend([usage.period_start.clone(), usage.period_end.clone()]);
                 row.extend(self.metadata_cell(usage));
                 table.row(row);
@@ -196,6 +228,24 @@ impl UsageOptions {
             usage.metadata.iter().map(|(name, value)| format!("{name}={value}")).collect();
         (!self.metadata.is_empty()).then(|| output::text_or_dash(&metadata.join(",")))
     }
+}
+
+fn model_rows(usage: &api::Usage) -> Vec<Vec<String>> {
+    let rows = usage.models.iter().map(|api::ModelUsage { model, requests, tokens }| {
+        vec![model.clone(), requests.to_string(), tokens.input.to_string(), tokens.output.to_string()]
+    });
+    rows.collect()
+}
+
+fn target_rows(usage: &api::Usage) -> Vec<Vec<String>> {
+    let rows = usage.targets.iter().map(|target| {
+        let api::Tokens { input, output } = target.tokens;
+        let counts = [target.requests, input, target.cached_input_tokens, target.cache_write_tokens, output];
+        let mut row = vec![target.service.clone(), target.model.clone()];
+        row.extend(counts.map(|count| count.to_string()));
+        row
+    });
+    rows.collect()
 }
 
 fn has_tokens(usage: &api::Usage) -> bool {

@@ -8,7 +8,10 @@ mod clock;
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::{BoxFuture, join5};
-use gogate_consumers::{ConsumerChange, ConsumerState, Contact, Enforcer, Reporter, UsageBatch, UsageReport};
+use gogate_consumers::{
+    ConsumerChange, ConsumerState, Contact, Enforcer, Reporter, UsageBatch, UsageReport,
+    internal::BatchWithTargets,
+};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until, timeout, timeout_at},
@@ -19,7 +22,7 @@ use crate::{
     error::ProposeError,
     handle::Cluster,
     platform,
-    state::{Command, LEASE},
+    state::{Command, LEASE, State, TARGET_USAGE_SINCE},
 };
 
 /// The topic for [`Cluster::wait_until_enforced`] after a change of consumers or bans.
@@ -85,8 +88,16 @@ impl Metering {
     /// Returns the batches that the cluster has not confirmed, in order. Call this after the last request of the process.
     #[must_use]
     pub fn unconfirmed_batches(&self) -> Vec<UsageBatch> {
+        self.unconfirmed_batches_with_targets().into_iter().map(|usage| usage.batch).collect()
+    }
+
+    /// Like [`Self::unconfirmed_batches`], but with the targets of the tokens if the storage format records them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unconfirmed_batches_with_targets(&self) -> Vec<BatchWithTargets> {
         self.enforcer.close_batch();
-        (0..).map_while(|position| self.enforcer.batch(position, self.reporter)).collect()
+        let batches = (0..).map_while(|position| self.enforcer.batch_with_targets(position, self.reporter));
+        batches.map(|usage| if self.records_targets() { usage } else { usage.batch.into() }).collect()
     }
 
     /// Like [`Self::unconfirmed_batches`], but returns only the counts of requests.
@@ -103,12 +114,27 @@ impl Metering {
 
     /// Commits a batch, which may be from an earlier process. Repeating the call never counts a request twice.
     pub async fn submit_batch(&self, batch: UsageBatch) -> Result<(), ProposeError> {
-        self.cluster.propose(Command::Consumers(batch.into()), CALL_TIMEOUT).await.map(drop)
+        self.submit_with_targets(batch.into()).await
+    }
+
+    /// Like [`Self::submit_batch`], but also commits the targets of the tokens if the storage format records them.
+    #[doc(hidden)]
+    pub async fn submit_with_targets(&self, usage: BatchWithTargets) -> Result<(), ProposeError> {
+        let command = if usage.has_targets() && self.records_targets() {
+            Command::RecordUsage(Box::new(usage))
+        } else {
+            Command::Consumers(usage.batch.into())
+        };
+        self.cluster.propose(command, CALL_TIMEOUT).await.map(drop)
     }
 
     /// Like [`Self::submit_batch`] for a batch without details.
     pub async fn submit(&self, report: UsageReport) -> Result<(), ProposeError> {
         self.submit_batch(UsageBatch { report, details: None }).await
+    }
+
+    fn records_targets(&self) -> bool {
+        self.cluster.read(State::format) >= TARGET_USAGE_SINCE
     }
 
     fn has_consumers(&self) -> bool {
@@ -225,16 +251,16 @@ impl Metering {
     fn report_closed_batches(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             while self.enforcer.has_closed_batch() {
-                let Some(batch) = self.enforcer.batch(0, self.reporter) else {
+                let Some(usage) = self.enforcer.batch_with_targets(0, self.reporter) else {
                     sleep(WORKER_PAUSE).await;
                     continue;
                 };
-                let (sequence, mut published) = (batch.report.sequence, self.published.subscribe());
+                let (sequence, mut published) = (usage.batch.report.sequence, self.published.subscribe());
                 let recorded = async {
                     let _ = published.wait_for(|state| state.last_sequence(self.reporter) >= sequence).await;
                 };
                 let attempt = async {
-                    let is_committed = self.submit_batch(batch).await.is_ok();
+                    let is_committed = self.submit_with_targets(usage).await.is_ok();
                     sleep(if is_committed { CALL_TIMEOUT } else { RETRY_PAUSE }).await;
                 };
                 tokio::select! {

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
-use gogate_consumers::{Catalog, Ledger};
+use gogate_consumers::{Catalog, Ledger, internal::TargetUsage};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -37,7 +37,8 @@ const VERSION_WITH_RECORDS: u8 = 4;
 /// The file version of a backup with the ledger of consumers or with tagged addresses, which are stored in this
 /// order after the consumers.
 const VERSION_WITH_LEDGER: u8 = 5;
-/// The file version of a backup with past withdrawals. Their records are stored last, because older builds do not know their table.
+/// The file version of a backup with past withdrawals or with usage by target, which are stored last and in this order. The
+/// withdrawals are separate from the other records, because older builds do not know their table.
 const VERSION_WITH_WITHDRAWALS: u8 = 6;
 pub(super) const HEADER_BYTES: usize = 8 + 1 + 8;
 pub(super) const CHECKSUM_BYTES: usize = 4;
@@ -125,7 +126,8 @@ impl Backup {
     /// Returns the oldest file version that can hold the backup.
     pub(super) fn file_version(&self) -> u8 {
         let has_consumer_state = self.consumers.restore_items().next().is_some();
-        if self.records.iter().any(is_past_withdrawal) {
+        let has_target_usage = *self.consumers.ledger.target_usage() != TargetUsage::default();
+        if has_target_usage || self.records.iter().any(is_past_withdrawal) {
             VERSION_WITH_WITHDRAWALS
         } else if self.consumers.ledger != Ledger::default()
             || self.consul.iter().any(|(_, details)| !details.tagged_addresses.is_empty())
@@ -159,7 +161,7 @@ impl Backup {
                 match version {
                     VERSION_WITH_RECORDS => encode_body(&with_records),
                     VERSION_WITH_LEDGER => encode_body(&with_ledger),
-                    _ => encode_body(&(with_ledger, withdrawals)),
+                    _ => encode_body(&(with_ledger, withdrawals, self.consumers.ledger.target_usage())),
                 }
             }
         };
@@ -210,9 +212,10 @@ impl Backup {
             TaggedAddresses::attach(addresses, &mut backup.consul);
             backup
         };
-        let with_withdrawals = |(rest, withdrawals): (_, Vec<RecordWrite>)| {
+        let with_withdrawals = |(rest, withdrawals, targets): (_, Vec<RecordWrite>, TargetUsage)| {
             let mut backup = with_ledger(rest);
             backup.records.extend(withdrawals);
+            backup.consumers.ledger.set_target_usage(targets);
             backup
         };
         let decoded =

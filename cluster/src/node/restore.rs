@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use gogate_consumers::{Ledger, RestoreItem};
+use gogate_consumers::{Ledger, RestoreItem, internal::TargetUsage};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -18,8 +18,8 @@ use crate::{
     platform,
     state::{
         Command, LEDGER_SINCE, Outcome, REVISIONS_SINCE, RecordWrite, Refusal, RestoreStep, RestoreTerms,
-        STORED_SECRET_PREFIX, SealedBackup, State, TAGGED_ADDRESSES_SINCE, TaggedAddresses, Version,
-        WITHDRAWALS_SINCE,
+        STORED_SECRET_PREFIX, SealedBackup, State, TAGGED_ADDRESSES_SINCE, TARGET_USAGE_SINCE,
+        TaggedAddresses, Version, WITHDRAWALS_SINCE,
         command_size::{health_checks_size, instance_size},
     },
 };
@@ -213,6 +213,10 @@ pub(crate) async fn restore(
     if node.replica.read(State::format) < REVISIONS_SINCE {
         // These formats do not remember the cluster's own withdrawn credentials either.
         backup.records.retain(|record| !is_past_withdrawal(record));
+    }
+    if node.replica.read(State::format) < TARGET_USAGE_SINCE {
+        // The tokens remain in the usage by model, like all tokens that are recorded in these formats.
+        backup.consumers.ledger.set_target_usage(TargetUsage::default());
     }
     let mut steps = backup.into_restore_steps(force);
     if node.replica.read(State::format) < TAGGED_ADDRESSES_SINCE {

@@ -23,5 +23,6 @@ mod recovery;
 mod released_effects;
 mod snapshots;
 mod state_properties;
+mod target_usage;
 mod three_nodes;
 mod upgrade;

@@ -95,6 +95,8 @@ responses! {
         pub token_overage: u64,
         /// The usage of each model, sorted by name. Credits do not reduce it.
         pub models: Vec<ModelUsage>,
+        /// The same tokens as in `models`, divided by the service and the model that have processed them.
+        pub targets: Vec<TargetUsage>,
     }
 
     /// A consumer's usage of one model.
@@ -104,6 +106,23 @@ responses! {
         /// The requests for which tokens were recorded.
         pub requests: u64,
         pub tokens: Tokens,
+    }
+
+    /// A consumer's usage of one model at one provider.
+    #[non_exhaustive]
+    pub struct TargetUsage => v1::TargetUsage {
+        /// The provider's service. It is `(other)` for all targets beyond the consumer's first 100, and `(unknown)` for usage
+        /// that was recorded without a target.
+        pub service: String,
+        /// The provider's name of the model, or `(other)` or `(unknown)` like `service`.
+        pub model: String,
+        /// The requests for which tokens of this target were recorded. One request can count for several targets.
+        pub requests: u64,
+        pub tokens: Tokens,
+        /// The part of `tokens.input` that the provider has read from its cache.
+        pub cached_input_tokens: u64,
+        /// The part of `tokens.input` that the provider has written to its cache.
+        pub cache_write_tokens: u64,
     }
 
     /// The usage of a consumer under one plan.

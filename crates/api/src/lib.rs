@@ -55,7 +55,7 @@ pub use self::{
     consumers::{
         Consumer, ConsumerImport, ConsumerKey, ConsumerSettings, CreditResult, IMPORT_BYTES_MAX,
         IMPORT_ITEMS_MAX, ImportSummary, ImportedConsumer, KeySettings, ModelUsage, NewCredit, NewKey,
-        PastUsage, Plan, PlanUsage, Tokens, Usage,
+        PastUsage, Plan, PlanUsage, TargetUsage, Tokens, Usage,
     },
     json::from_json,
     login::{LoginCallback, LoginOptions, LoginRedirect, LoginSession, SessionToken},

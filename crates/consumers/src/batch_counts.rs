@@ -3,14 +3,21 @@
 use std::{
     array,
     collections::BTreeMap,
-    sync::{OnceLock, atomic::Ordering::Relaxed},
+    sync::{Arc, OnceLock, atomic::Ordering::Relaxed},
 };
 
 use crate::{
     model_names::ModelNames,
     request_counts::RequestCounts,
     shared_map::SharedMap,
-    state::{amounts::Amounts, consumer::ConsumerId, token_report::TokenReport, usage::BatchDetails},
+    state::{
+        amounts::Amounts,
+        consumer::ConsumerId,
+        model_usage::{CountsByName, UsageName},
+        target_usage::TARGET_COUNTS,
+        token_report::TokenReport,
+        usage::BatchDetails,
+    },
     token_bucket::{REFILL_MAX_US, RateCost, time_until_full_us},
 };
 
@@ -41,9 +48,16 @@ pub(crate) enum Column {
     /// The input and output tokens of all models. Only the node's own decisions need this sum.
     UsedTokens,
     ReleasedTokens,
+    /// The requests for which a target was charged, by the key from [`ModelNames`]. The columns of targets follow those of models,
+    /// so that the recorded tokens of targets never exceed those of models while a split batch is reported.
+    TargetRequests,
+    TargetInputTokens,
+    TargetCachedInputTokens,
+    TargetCacheWriteTokens,
+    TargetOutputTokens,
 }
 
-const COLUMNS: [Column; 13] = [
+const COLUMNS: [Column; 18] = [
     Column::Requests,
     Column::Refunds,
     Column::LateRefunds,
@@ -57,6 +71,19 @@ const COLUMNS: [Column; 13] = [
     Column::ShareFullAt,
     Column::UsedTokens,
     Column::ReleasedTokens,
+    Column::TargetRequests,
+    Column::TargetInputTokens,
+    Column::TargetCachedInputTokens,
+    Column::TargetCacheWriteTokens,
+    Column::TargetOutputTokens,
+];
+
+pub(crate) const TARGET_COLUMNS: [Column; TARGET_COUNTS] = [
+    Column::TargetRequests,
+    Column::TargetInputTokens,
+    Column::TargetCachedInputTokens,
+    Column::TargetCacheWriteTokens,
+    Column::TargetOutputTokens,
 ];
 
 /// The number of columns before the first column of tokens.
@@ -143,19 +170,32 @@ impl BatchCounts {
         }
     }
 
-    /// Returns the batch's usage of models as a report without reservations. `nodes` is the number of nodes that share a rate.
-    pub(crate) fn token_report(&self, names: &ModelNames, nodes: u64, at_ms: u64) -> TokenReport {
-        let columns = [Column::ModelRequests, Column::ModelInputTokens, Column::ModelOutputTokens];
-        let mut by_key = BTreeMap::<u64, [u64; 3]>::new();
+    /// Returns the counts in `columns`, whose keys are from `names`.
+    pub(crate) fn by_name<Name: UsageName, const N: usize>(
+        &self,
+        names: &ModelNames<Name>,
+        columns: [Column; N],
+    ) -> CountsByName<Name, N> {
+        let mut by_key = BTreeMap::<u64, [u64; N]>::new();
         for (index, column) in columns.into_iter().enumerate() {
             self.column_entries(column)
-                .for_each(|(key, count)| by_key.entry(key).or_default()[index] = count);
+                .for_each(|(key, count)| by_key.entry(key).or_insert([0; N])[index] = count);
         }
+        let mut by_name = CountsByName::<Name, N>::new();
+        for (key, counts) in by_key {
+            let (consumer, name) = names.resolve(key);
+            by_name.entry(name).or_default().push((consumer, counts));
+        }
+        by_name
+    }
+
+    /// Returns the batch's usage of models as a report without reservations. `nodes` is the number of nodes that share a rate.
+    pub(crate) fn token_report(&self, names: &ModelNames<Arc<str>>, nodes: u64, at_ms: u64) -> TokenReport {
+        let columns = [Column::ModelRequests, Column::ModelInputTokens, Column::ModelOutputTokens];
         let mut report = TokenReport { at_ms, ..TokenReport::default() };
-        for (key, [requests, input_tokens, output_tokens]) in by_key {
-            let (consumer, model) = names.resolve(key);
-            let amounts = Amounts { requests, input_tokens, output_tokens };
-            report.models.entry(model).or_default().push((consumer, amounts));
+        for (model, usage) in self.by_name(names, columns) {
+            let usage = usage.into_iter().map(|(consumer, counts)| (consumer, Amounts::from_counts(counts)));
+            report.models.insert(model, usage.collect());
         }
         let costs = self.column_entries(Column::RateCosts).map(|(consumer, cost_us)| {
             let full_at_us = self.column(Column::ShareFullAt).get(consumer);

@@ -19,7 +19,7 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
 use crate::{
-    batch_counts::{BatchCounts, BatchEntry, Column, split_entries},
+    batch_counts::{BatchCounts, BatchEntry, Column, TARGET_COLUMNS, split_entries},
     model_names::ModelNames,
     period::Hour,
     request_counts::RequestCounts,
@@ -29,6 +29,7 @@ use crate::{
         catalog::Catalog,
         consumer::ConsumerId,
         reservations::RENEWAL_INTERVAL_MS,
+        target_usage::{BatchWithTargets, UsageTarget},
         token_report::TokenReport,
         usage::{BatchDetails, Reporter, UsageBatch, UsageReport},
     },
@@ -56,7 +57,8 @@ pub struct Enforcer {
     /// The refunds of requests that have outlasted a change of their plan or a reset, by the revision at their admission. Each is
     /// from a request that was in flight at such a transition, so they are few.
     overtaken_refunds: Mutex<BTreeMap<u64, Vec<(ConsumerId, Hour)>>>,
-    pub(crate) model_names: ModelNames,
+    pub(crate) model_names: ModelNames<Arc<str>>,
+    pub(crate) target_names: ModelNames<UsageTarget>,
     /// The cluster's Unix time at the last call of [`Self::tick`].
     time_ms: AtomicU64,
     /// The time of the last report that had this process's reservations.
@@ -90,6 +92,7 @@ impl Enforcer {
             sequence: Mutex::new(1),
             overtaken_refunds: Mutex::default(),
             model_names: ModelNames::default(),
+            target_names: ModelNames::default(),
             time_ms: AtomicU64::new(clock.unix_ms),
             reservations_reported_ms: AtomicU64::new(0),
         }
@@ -267,6 +270,13 @@ impl Enforcer {
     /// Returns `None` if there is no such batch, or if a worker may still add to it.
     #[must_use]
     pub fn batch(&self, position: usize, reporter: Reporter) -> Option<UsageBatch> {
+        self.batch_with_targets(position, reporter).map(|usage| usage.batch)
+    }
+
+    /// Like [`Self::batch`], but also returns the targets of the tokens.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn batch_with_targets(&self, position: usize, reporter: Reporter) -> Option<BatchWithTargets> {
         self.update(|view, sequence| {
             let batch = view.closed.get(position).filter(|batch| batch.writers.strong_count() == 0)?.clone();
             // The fence pairs with the release of the last write permit, and makes all additions visible.
@@ -282,7 +292,10 @@ impl Enforcer {
             let details = BatchDetails { tokens: self.token_report(view, position), ..details };
             let report =
                 UsageReport { reporter, sequence: *sequence + position as u64, hour: batch.hour, counts };
-            Some(UsageBatch { report, details: view.has_ledger.then_some(details) })
+            Some(BatchWithTargets {
+                batch: UsageBatch { report, details: view.has_ledger.then_some(details) },
+                targets: view.closed[position].counts.by_name(&self.target_names, TARGET_COLUMNS),
+            })
         })
     }
 

@@ -1,6 +1,9 @@
 //! Items that only gogate's own crates use. They may change in any release.
 
-pub use crate::state::removals::Deletion;
+pub use crate::state::{
+    removals::Deletion,
+    target_usage::{BatchWithTargets, TargetUsage},
+};
 use crate::target::Identity;
 
 /// Returns a hash of the client's consumer, or else of its token's subject. Returns `None` if the client has neither.

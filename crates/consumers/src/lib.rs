@@ -23,6 +23,8 @@ mod token_bucket;
 mod token_reservation;
 mod view;
 
+#[doc(hidden)]
+pub use self::state::target_usage::{PricedTokens, UsageTarget};
 pub use self::{
     enforcer::Enforcer,
     period::{Hour, Period, PeriodUnit},

@@ -1,7 +1,7 @@
 //! The guard that holds a request's reserved tokens, and records its usage when it ends.
 
 use std::{
-    fmt,
+    fmt, mem,
     sync::{
         Arc,
         atomic::Ordering::{Relaxed, Release},
@@ -10,13 +10,20 @@ use std::{
 };
 
 use crate::{
-    batch_counts::Column,
+    batch_counts::{Column, TARGET_COLUMNS},
     enforcer::Enforcer,
-    state::consumer::ConsumerId,
+    state::{
+        consumer::ConsumerId,
+        model_usage::UsageName,
+        target_usage::{PricedTokens, UsageTarget},
+    },
     token_admission::{Admission, TOKENS_PER_REQUEST_MAX, TokenEstimate, TokenLimits, TokenShortage},
     token_bucket::{REFILL_MAX_US, RateCost, refill_time_us, time_until_full_us},
     view::{Contact, EnforcerView, PartitionRule},
 };
+
+/// A target whose model has a longer name is counted as `(other)`, so that a report fits into a log entry.
+const TARGET_MODEL_BYTES_MAX: usize = 256;
 
 /// The tokens that a request has used.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -78,6 +85,46 @@ impl TokenReservation {
         self.usage = Some(usage);
     }
 
+    /// Like [`Self::settle`] with the sum of `charges`, but also records each charge under its target. The request counts once
+    /// for the client's model, and once for each distinct target.
+    #[doc(hidden)]
+    pub fn settle_by_target(mut self, charges: &[(UsageTarget, PricedTokens)]) {
+        let (view, mut sum) = (self.enforcer.view(), TokenUsage::default());
+        for (index, (target, tokens)) in charges.iter().enumerate() {
+            // The maximum applies to the sum, because the targets must add up to the usage of the model.
+            let input = tokens.input.min(TOKENS_PER_REQUEST_MAX - sum.input);
+            let output = tokens.output.min(TOKENS_PER_REQUEST_MAX - sum.output);
+            let cached_input = tokens.cached_input.min(input);
+            let cache_writes = tokens.cache_writes.min(input - cached_input);
+            let requests = u64::from(charges[..index].iter().all(|(earlier, _)| earlier != target));
+            let counts = [requests, input, cached_input, cache_writes, output];
+            let key = self.target_key(target);
+            for (column, count) in TARGET_COLUMNS.into_iter().zip(counts).filter(|(_, count)| *count > 0) {
+                view.open.column(column).counter(key).fetch_add(count, Relaxed);
+            }
+            sum = TokenUsage { input: sum.input + input, output: sum.output + output };
+        }
+        self.usage = Some(sum);
+        self.finish(&view);
+    }
+
+    fn target_key(&self, target: &UsageTarget) -> u64 {
+        let other = (target.model.len() > TARGET_MODEL_BYTES_MAX).then(UsageTarget::other);
+        self.enforcer.target_names.key(self.consumer, other.as_ref().unwrap_or(target))
+    }
+
+    /// Records the usage and releases the reservation. Both go through one view, so that they are reported in the same batch.
+    /// A second call has no effect.
+    fn finish(&mut self, view: &EnforcerView) {
+        if let Some(usage) = self.usage.take() {
+            self.record(view, usage);
+        }
+        let reserved = mem::take(&mut self.admission.reserved);
+        if reserved > 0 {
+            view.open.column(Column::ReleasedTokens).counter(self.consumer).fetch_add(reserved, Release);
+        }
+    }
+
     fn record(&self, view: &EnforcerView, usage: TokenUsage) {
         let [input, output] = [usage.input, usage.output].map(|tokens| tokens.min(TOKENS_PER_REQUEST_MAX));
         for (column, key, amount) in [
@@ -114,15 +161,8 @@ impl TokenReservation {
 
 impl Drop for TokenReservation {
     fn drop(&mut self) {
-        // The usage and the release go through one view, so that they are reported in the same batch.
         let view = self.enforcer.view();
-        if let Some(usage) = self.usage {
-            self.record(&view, usage);
-        }
-        if self.admission.reserved > 0 {
-            let released = view.open.column(Column::ReleasedTokens).counter(self.consumer);
-            released.fetch_add(self.admission.reserved, Release);
-        }
+        self.finish(&view);
     }
 }
 

@@ -14,8 +14,9 @@ use std::{
 
 use gogate_consumers::{
     Amounts, Clock, ConsumerChange, ConsumerState, ConsumerUpdate, Contact, Credit, Enforcer, Hour,
-    MODELS_PER_CONSUMER_MAX, OTHER_MODELS, PartitionRule, Period, PeriodUnit, Reporter, ShortageCause,
-    TokenEstimate, TokenLimitKind, TokenLimits, TokenReservation, TokenShortage, TokenUsage,
+    MODELS_PER_CONSUMER_MAX, OTHER_MODELS, PartitionRule, Period, PeriodUnit, PricedTokens, Reporter,
+    ShortageCause, TokenEstimate, TokenLimitKind, TokenLimits, TokenReservation, TokenShortage, TokenUsage,
+    UsageTarget,
 };
 
 const FEBRUARY_2028_MS: u64 = 1_832_976_000_000;
@@ -47,6 +48,14 @@ fn reporter(node: usize) -> Reporter {
 
 fn output(tokens: u64) -> TokenUsage {
     TokenUsage { input: 0, output: tokens }
+}
+
+fn charge(
+    service: &str,
+    [input, cached_input, cache_writes, output]: [u64; 4],
+) -> (UsageTarget, PricedTokens) {
+    let target = UsageTarget { service: service.into(), model: "large".into() };
+    (target, PricedTokens { input, cached_input, cache_writes, output })
 }
 
 impl Nodes {
@@ -95,9 +104,15 @@ impl Nodes {
     /// Records the batches of a node. Each is applied twice, like a report whose first outcome was unknown.
     fn report(&mut self, node: usize) {
         self.enforcers[node].close_batch();
-        while let Some(batch) = self.enforcers[node].batch(0, reporter(node)) {
-            self.state.apply(batch.clone().into(), None).unwrap();
-            self.apply(batch.into());
+        while let Some(usage) = self.enforcers[node].batch_with_targets(0, reporter(node)) {
+            for usage in [usage.clone(), usage] {
+                if usage.has_targets() {
+                    self.state.record_with_targets(usage);
+                } else {
+                    self.state.apply(usage.batch.into(), None).unwrap();
+                }
+            }
+            self.publish();
         }
     }
 
@@ -138,6 +153,21 @@ impl Nodes {
         self.reserve_for(0, model, TokenEstimate::default())
             .unwrap()
             .settle(TokenUsage { input: 7, output: 3 });
+    }
+
+    fn use_targets(&mut self, charges: &[(UsageTarget, PricedTokens)]) {
+        self.reserve(0, 500).unwrap().settle_by_target(charges);
+        self.report(0);
+    }
+
+    /// Returns the service, requests, input, cached input, cache writes and output of each target.
+    fn targets(&self, consumer: u64, period: Period) -> Vec<String> {
+        let rows = self.state.catalog().usage_by_target(consumer, period).into_iter();
+        let lines =
+            rows.map(|(target, requests, PricedTokens { input, cached_input, cache_writes, output })| {
+                format!("{} {requests} {input} {cached_input} {cache_writes} {output}", target.service)
+            });
+        lines.collect()
     }
 
     fn recorded(&self) -> u64 {
@@ -412,4 +442,68 @@ fn models_beyond_the_limit_are_summed_until_old_models_are_forgotten() {
     nodes.use_model("m999");
     nodes.report(0);
     assert_eq!(nodes.models(), [("m999".into(), Amounts { requests: 1, input_tokens: 7, output_tokens: 3 })]);
+}
+
+#[test]
+fn a_request_counts_once_for_its_model_and_once_for_each_target() {
+    let mut nodes = Nodes::new(QUOTA);
+    nodes.use_targets(&[
+        charge("local", [50, 0, 0, 0]),
+        charge("cloud", [50, 30, 5, 8]),
+        charge("cloud", [10, 0, 0, 2]),
+    ]);
+    assert_eq!(nodes.targets(nodes.acme(), nodes.month()), ["cloud 1 60 30 5 10", "local 1 50 0 0 0"]);
+    assert_eq!(
+        nodes.models(),
+        [("fast".into(), Amounts { requests: 1, input_tokens: 110, output_tokens: 10 })]
+    );
+    assert_eq!([880, 881].map(|tokens| nodes.refusal(0, tokens).is_some()), [false, true]);
+}
+
+#[test]
+fn targets_add_up_to_the_total_beyond_all_limits() {
+    let mut nodes = Nodes::new(UNLIMITED);
+    // These targets exceed the names of one process, and the last charges exceed the tokens of one request.
+    for number in 0..4200 {
+        nodes.reserve(0, 1).unwrap().settle_by_target(&[charge(&format!("s{number}"), [7, 5, 5, 3])]);
+    }
+    nodes.use_targets(&[charge("s0", [u64::MAX; 4]), charge("s1", [u64::MAX; 4])]);
+    let rows = nodes.state.catalog().usage_by_target(nodes.acme(), nodes.month());
+    assert!(rows.len() <= MODELS_PER_CONSUMER_MAX + 1);
+    assert_eq!(&*rows[0].0.service, OTHER_MODELS);
+    assert!(rows.iter().all(|(_, _, used)| used.cached_input + used.cache_writes == used.input));
+    assert_eq!(rows.iter().map(|(_, _, used)| used.input + used.output).sum::<u64>(), nodes.recorded());
+}
+
+#[test]
+fn a_restore_keeps_the_past_targets_of_deleted_consumers_with_the_same_name() {
+    let mut nodes = Nodes::new(UNLIMITED);
+    let february = nodes.month();
+    for service in ["first", "second"] {
+        nodes.use_targets(&[charge(service, [7, 4, 2, 3])]);
+        nodes.apply(ConsumerChange::Delete("acme".into()));
+        let update = ConsumerUpdate { name: "acme".into(), plan: "team".into(), ..Default::default() };
+        nodes.apply(ConsumerChange::Put { updates: vec![update], document_version: 1 });
+    }
+    for _ in 0..2 {
+        nodes.use_targets(&[charge("third", [7, 4, 2, 3])]);
+        nodes.advance(29 * DAY_S);
+    }
+    let items = nodes.state.catalog().restore_items().collect();
+    nodes.state.buffer_restored(items).unwrap();
+
+    let bytes =
+        postcard::to_stdvec(&(&nodes.state, nodes.state.ledgers(), nodes.state.target_usage())).unwrap();
+    let (mut loaded, ledgers, targets): (ConsumerState, _, _) = postcard::from_bytes(&bytes).unwrap();
+    loaded.load_ledgers(ledgers);
+    loaded.load_target_usage(targets);
+    assert_eq!(loaded, nodes.state);
+
+    nodes.state.finish_restore();
+    let ids: Vec<_> =
+        nodes.state.catalog().current_and_deleted_after("").map(|consumer| consumer.id).collect();
+    let rows: Vec<_> = ids.iter().map(|id| nodes.targets(*id, february)).collect();
+    assert_eq!(rows, [["first 1 7 4 2 3"], ["second 1 7 4 2 3"], ["third 1 7 4 2 3"]]);
+    nodes.apply(ConsumerChange::Erase("acme".into()));
+    assert_eq!(nodes.state.target_usage(), ConsumerState::default().target_usage());
 }

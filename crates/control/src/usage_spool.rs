@@ -13,7 +13,7 @@ use std::{
 };
 
 use gogate_cluster::{Metering, storage::codec};
-use gogate_consumers::{UsageBatch, UsageReport};
+use gogate_consumers::{UsageBatch, UsageReport, internal::BatchWithTargets};
 use tracing::warn;
 
 /// The extension of a file with [`UsageReport`]s, which release 0.4.0 can read too.
@@ -21,6 +21,9 @@ const REPORTS_EXTENSION: &str = "usage";
 
 /// The extension of a file with [`UsageBatch`]es.
 const BATCHES_EXTENSION: &str = "batches";
+
+/// The extension of a file with [`BatchWithTargets`], which is written only since storage format 9.
+const TARGETS_EXTENSION: &str = "targets";
 
 /// How long a stopping node tries to report its usage before it writes the file instead.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -50,7 +53,7 @@ impl UsageSpool {
 
     /// Writes the unreported counts to a file. Call this after the last request.
     pub async fn save(self) {
-        let batches = self.metering.unconfirmed_batches();
+        let batches = self.metering.unconfirmed_batches_with_targets();
         if let Err(error) = write_batches(&self.directory, &batches) {
             warn!(%error, "cannot save the unreported usage of consumers; these requests are not counted");
         }
@@ -63,7 +66,7 @@ impl UsageSpool {
                 tokio::task::spawn_blocking(move || read_any_file(&directory)).await
             {
                 for batch in batches {
-                    while self.metering.submit_batch(batch.clone()).await.is_err() {
+                    while self.metering.submit_with_targets(batch.clone()).await.is_err() {
                         tokio::time::sleep(CHECK_INTERVAL).await;
                     }
                 }
@@ -75,9 +78,12 @@ impl UsageSpool {
     }
 }
 
-fn write_batches(directory: &Path, batches: &[UsageBatch]) -> io::Result<()> {
+fn write_batches(directory: &Path, usage: &[BatchWithTargets]) -> io::Result<()> {
+    let batches: Vec<_> = usage.iter().map(|usage| &usage.batch).collect();
     let Some(first) = batches.first() else { return Ok(()) };
-    let (extension, bytes) = if batches.iter().any(|batch| batch.details.is_some()) {
+    let (extension, bytes) = if usage.iter().any(BatchWithTargets::has_targets) {
+        (TARGETS_EXTENSION, codec::encode(&usage))
+    } else if batches.iter().any(|batch| batch.details.is_some()) {
         (BATCHES_EXTENSION, codec::encode(&batches))
     } else {
         (REPORTS_EXTENSION, codec::encode(&batches.iter().map(|batch| &batch.report).collect::<Vec<_>>()))
@@ -89,18 +95,24 @@ fn write_batches(directory: &Path, batches: &[UsageBatch]) -> io::Result<()> {
     Ok(())
 }
 
-fn read_any_file(directory: &Path) -> Option<(PathBuf, Vec<UsageBatch>)> {
+fn read_any_file(directory: &Path) -> Option<(PathBuf, Vec<BatchWithTargets>)> {
     let has_extension =
         |file: &Path, wanted: &str| file.extension().is_some_and(|extension| extension == wanted);
     let mut files = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
-    let file = files
-        .find(|file| has_extension(file, REPORTS_EXTENSION) || has_extension(file, BATCHES_EXTENSION))?;
+    let extensions = [REPORTS_EXTENSION, BATCHES_EXTENSION, TARGETS_EXTENSION];
+    let file = files.find(|file| extensions.iter().any(|extension| has_extension(file, extension)))?;
     let bytes = fs::read(&file).ok()?;
-    let decoded = if has_extension(&file, BATCHES_EXTENSION) {
+    let decoded: Result<Vec<BatchWithTargets>, _> = if has_extension(&file, TARGETS_EXTENSION) {
         codec::decode("unreported usage", &bytes)
+    } else if has_extension(&file, BATCHES_EXTENSION) {
+        codec::decode("unreported usage", &bytes)
+            .map(|batches: Vec<UsageBatch>| batches.into_iter().map(BatchWithTargets::from).collect())
     } else {
         codec::decode("unreported usage", &bytes).map(|reports: Vec<UsageReport>| {
-            reports.into_iter().map(|report| UsageBatch { report, details: None }).collect()
+            reports
+                .into_iter()
+                .map(|report| BatchWithTargets::from(UsageBatch { report, details: None }))
+                .collect()
         })
     };
     let batches = decoded.unwrap_or_else(|error| {

@@ -209,6 +209,9 @@ impl State {
                 Outcome::Leased
             }
             Command::Seal(change) => self.change_secrets(change),
+            Command::RecordUsage(usage) => {
+                consumers::record_usage(&mut self.consumers, *usage, &self.members)
+            }
             Command::Consumers(change) => {
                 let removals =
                     (self.format() >= WITHDRAWALS_SINCE).then_some(&mut self.withdrawals.consumers);

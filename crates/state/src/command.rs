@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use gogate_consumers::{ConsumerChange, ConsumerRefusal, Receipt, RestoreItem};
+use gogate_consumers::{ConsumerChange, ConsumerRefusal, Receipt, RestoreItem, internal::BatchWithTargets};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -204,6 +204,8 @@ pub enum Command {
         /// The command that stages the document.
         command: Box<Command>,
     },
+    /// Records a batch of usage together with the targets of its tokens.
+    RecordUsage(Box<BatchWithTargets>),
     /// Like `Deregister`, but also increments a counter. Upgrade tests use it as a command of a future
     /// release.
     #[cfg(feature = "next-format")]

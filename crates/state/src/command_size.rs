@@ -57,6 +57,7 @@ pub fn estimated_size(command: &Command) -> usize {
                 Seal::Grant { public, wrap, .. } => public.len() + wrap.len(),
             },
             Command::Consumers(change) => change.bytes(),
+            Command::RecordUsage(usage) => usage.bytes(),
             Command::WriteRecords(writes) => writes.iter().map(RecordWrite::size).sum(),
             Command::Check(change) => health_check_change_size(change),
             Command::Restore { step, .. } => match step {

@@ -1,6 +1,8 @@
 //! Applies changes of consumers, usage and bans, whose rules are in `gogate_consumers`.
 
-use gogate_consumers::{ConsumerChange, ConsumerRefusal, ConsumerState, Removals};
+use gogate_consumers::{
+    ConsumerChange, ConsumerRefusal, ConsumerState, Removals, internal::BatchWithTargets,
+};
 
 use super::{
     command::{Outcome, Refusal},
@@ -26,4 +28,12 @@ pub(super) fn apply(
         None => state.apply(change, settled_document),
     };
     result.map_or_else(|refusal| Outcome::Refused(Refusal::Consumer(refusal)), Outcome::ConsumersChanged)
+}
+
+/// Records a batch with its targets. Like [`apply`], it refuses the batch of a removed node.
+pub(super) fn record_usage(state: &mut ConsumerState, usage: BatchWithTargets, members: &Members) -> Outcome {
+    if !members.has(usage.batch.report.reporter.node) {
+        return Outcome::Refused(Refusal::Consumer(ConsumerRefusal::UnknownReporter));
+    }
+    Outcome::ConsumersChanged(state.record_with_targets(usage))
 }

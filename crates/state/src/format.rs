@@ -19,7 +19,7 @@
 //! | 6 | [`Command::DeregisterEpoch`]; [`Command::HoldBack`], [`Command::Release`] and holds; hashes of past documents; the rolling log hash and its checkpoints; loopback instances from before the upgrade; [`Command::Seal`] and secrets; [`Command::Check`] and checks; leases of [`ANY_BUDGET`] |
 //! | 7 | [`Command::Rollout`], [`Command::EndTrial`] and trials; [`Command::WriteRecords`] and the record tables; [`Command::Consumers`], consumers, usage and bans; [`Command::ReplaceInstances`]; [`Command::PutDelta`]; the Consul attributes of instances; a restore keeps the registrations that send heartbeats; an instance can take its address back |
 //! | 8 | [`RestoreStep::Terms`]; compressed uploads; the tagged addresses of instances; the ledger of consumers; releases and deadlines of canaries, and watches of secrets; [`Command::EditDocument`], and a history that shares text and retains versions for each part; deleted consumers and stored secrets are remembered, and a restore keeps withdrawn access withdrawn; [`Command::RaiseFormat`] escapes `${secret:` and `${var:` in documents of formats 4 to 6 |
-//! | 9 | [`Command::TrimHistory`]; [`Command::Described`], the sources of versions and the revisions of parts; the recent plan changes and resets of consumers; past withdrawals in backups. Everything else that the next release adds shares this number |
+//! | 9 | [`Command::TrimHistory`]; [`Command::Described`], the sources of versions and the revisions of parts; the recent plan changes and resets of consumers; past withdrawals in backups; [`Command::RecordUsage`] and the usage by target. Everything else that the next release adds shares this number |
 //! | 10 | only with the feature `next-format`, to test an upgrade with two builds: `Command::DeregisterCounted` |
 
 use gogate_consumers::RestoreItem;
@@ -51,6 +51,9 @@ pub const CONSUMERS_SINCE: u8 = 7;
 
 /// The first storage format version that keeps the ledger of consumers.
 pub const LEDGER_SINCE: u8 = 8;
+
+/// The first storage format version that records usage by target.
+pub const TARGET_USAGE_SINCE: u8 = 9;
 
 /// The storage format version in which a cluster writes its log and snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,6 +93,12 @@ impl Command {
             | Self::Restore { step: RestoreStep::TaggedAddresses(_), .. } => TAGGED_ADDRESSES_SINCE,
             Self::Check(_) | Self::Restore { step: RestoreStep::Checks(_), .. } => 6,
             Self::Seal(_) | Self::Restore { step: RestoreStep::Sealed { .. }, .. } => SEALED_SINCE,
+            Self::RecordUsage(_) => TARGET_USAGE_SINCE,
+            Self::Restore { step: RestoreStep::Consumers(items), .. }
+                if items.iter().any(RestoreItem::is_target_usage) =>
+            {
+                TARGET_USAGE_SINCE
+            }
             Self::Consumers(change) if change.needs_ledger() => LEDGER_SINCE,
             Self::Restore { step: RestoreStep::Consumers(items), .. }
                 if items.iter().any(RestoreItem::needs_ledger) =>

@@ -76,6 +76,8 @@ pub use consul::{
 pub use decision::{Cause, Decision, Verdict};
 pub use delta::{DELTAS_SINCE, DocumentDelta};
 pub use edit::{DocumentEdit, EDITS_SINCE};
+#[doc(hidden)]
+pub use format::TARGET_USAGE_SINCE;
 pub use format::{CONSUMERS_SINCE, FORMAT, LEDGER_SINCE, OLDEST, SEALED_SINCE};
 use gogate_consumers::ConsumerState;
 pub use held::{Hold, HoldReason};

@@ -11,9 +11,10 @@ use std::{
     time::Duration,
 };
 
+use gogate_cluster::state::{State, TARGET_USAGE_SINCE};
 use gogate_consumers::{
-    Catalog, Enforcer, Hour, PartitionRule, PeriodUnit, Reporter, TokenEstimate, TokenLimits,
-    TokenReservation, TokenUsage,
+    Catalog, Enforcer, Hour, PartitionRule, Period, PeriodUnit, PricedTokens, Reporter, TokenEstimate,
+    TokenLimits, TokenReservation, UsageTarget,
 };
 use rand::{Rng, seq::IndexedRandom};
 use tokio::{
@@ -30,6 +31,9 @@ use crate::{
 /// The quota, or the tokens per minute.
 const LIMIT: u64 = 3000;
 const INPUT: u64 = 20;
+const CACHED_INPUT: u64 = 12;
+const CACHE_WRITES: u64 = 3;
+const SERVICES: [&str; 2] = ["cloud", "local"];
 const OUTPUT_MAX: u64 = 80;
 const ESTIMATE: u64 = INPUT + OUTPUT_MAX;
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
@@ -59,6 +63,8 @@ struct Round {
     admitted_requests: u64,
     /// Whether a request was refused although the estimates of all admitted requests left room for it.
     has_early_refusal: bool,
+    /// Whether a request was admitted in a storage format that does not record targets.
+    may_lack_targets: bool,
     /// The differences between the nodes' clocks and the simulation's time.
     clock_offsets_ms: Option<(i128, i128)>,
 }
@@ -85,6 +91,10 @@ struct Process {
 /// The tokens that one node's requests reserve in `duration`.
 fn traffic(duration: Duration) -> u64 {
     (duration.as_millis() / REQUEST_INTERVAL.as_millis()) as u64 * ESTIMATE
+}
+
+fn month() -> Period {
+    Hour::at(INITIAL_UNIX_TIME.as_millis() as u64).period(PeriodUnit::Month)
 }
 
 fn limits(round: usize) -> TokenLimits {
@@ -153,13 +163,19 @@ impl TokenWorkload {
             let model = *["fast", "smart"].choose(&mut client.rng).unwrap();
             let Some(reservation) = process.reserve(round, model) else { continue };
             let is_isolated = last_entry.elapsed() > Duration::from_secs(3);
+            let output = client.rng.random_range(OUTPUT_MAX / 2..=OUTPUT_MAX);
             let usage =
-                TokenUsage { input: INPUT, output: client.rng.random_range(OUTPUT_MAX / 2..=OUTPUT_MAX) };
+                PricedTokens { input: INPUT, cached_input: CACHED_INPUT, cache_writes: CACHE_WRITES, output };
+            let service = SERVICES[output as usize % SERVICES.len()];
+            let target = UsageTarget { service: service.into(), model: model.into() };
+            if client.cluster.read(State::format) < TARGET_USAGE_SINCE {
+                self.rounds.borrow_mut().entry(round).or_default().may_lack_targets = true;
+            }
             self.note_admission(round, id, nodes, is_isolated.then_some(usage.input + usage.output));
             let (process, duration) = (process.clone(), client.rng.random_range(REQUEST_DURATIONS));
             spawn_local(async move {
                 sleep(duration).await;
-                reservation.settle(usage);
+                reservation.settle_by_target(&[(target, usage)]);
                 let mut rounds = process.workload.rounds.borrow_mut();
                 let totals = rounds.entry(round).or_default().by_process.entry(id).or_default();
                 totals.reserved -= ESTIMATE;
@@ -209,10 +225,9 @@ impl TokenWorkload {
     /// Returns the recorded tokens of a round, and checks that they were really used.
     fn check_recorded(&self, catalog: &Catalog, round: usize) -> u64 {
         let Some(consumer) = catalog.directory.get(&self.consumers[round]) else { return 0 };
-        let month = Hour::at(INITIAL_UNIX_TIME.as_millis() as u64).period(PeriodUnit::Month);
-        let recorded = catalog.amounts_used(consumer.id, month).tokens();
+        let recorded = catalog.amounts_used(consumer.id, month()).tokens();
         let by_model: u64 =
-            catalog.usage_by_model(consumer.id, month).iter().map(|(_, used)| used.tokens()).sum();
+            catalog.usage_by_model(consumer.id, month()).iter().map(|(_, used)| used.tokens()).sum();
         let used = self.rounds.borrow().get(&round).map_or(0, Round::used);
         if recorded > used || by_model != recorded {
             violation(
@@ -220,7 +235,29 @@ impl TokenWorkload {
                 format_args!("c{round}: {recorded} recorded, {by_model} by model, {used} used"),
             );
         }
+        // After a restore or a fault, a node may have reported from a state with an older storage format.
+        self.check_targets(catalog, round, recorded, true);
         recorded
+    }
+
+    /// Checks that the targets of a round add up to its recorded tokens, and that their counts fit their requests.
+    fn check_targets(&self, catalog: &Catalog, round: usize, recorded: u64, may_lack_targets: bool) {
+        let Some(consumer) = catalog.directory.get(&self.consumers[round]) else { return };
+        let rows = catalog.usage_by_target(consumer.id, month());
+        let sum: u64 = rows.iter().map(|(_, _, used)| used.input + used.output).sum();
+        let are_rows_valid = rows.iter().all(|(target, requests, used)| {
+            if !SERVICES.contains(&&*target.service) {
+                return may_lack_targets;
+            }
+            let expected = [INPUT, CACHED_INPUT, CACHE_WRITES].map(|tokens| tokens * *requests);
+            [used.input, used.cached_input, used.cache_writes] == expected
+        });
+        if sum != recorded || !are_rows_valid {
+            violation(
+                "each recorded token has one target",
+                format_args!("c{round}: {recorded} recorded, by target {rows:?}"),
+            );
+        }
     }
 
     pub fn check_all_recorded(&self, catalog: &Catalog) {
@@ -242,6 +279,7 @@ impl TokenWorkload {
         }
         for (machine, enforcer) in enforcers {
             let recorded = self.check_recorded(&enforcer.view().catalog, number);
+            self.check_targets(&enforcer.view().catalog, number, recorded, round.may_lack_targets);
             if recorded != round.used() {
                 violation(
                     "without faults, the recorded tokens are exact",

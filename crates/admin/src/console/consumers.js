@@ -11,7 +11,12 @@ import { NONE, count, now, time } from './text.js';
 const WARNING_SHARE = 0.8;
 const KEY_LIFETIMES = [['', 'Never'], ['24h', 'In 1 day'], ['720h', 'In 30 days'], ['2160h', 'In 90 days'], ['8760h', 'In 1 year']];
 const EXPORTED_MONTHS = [['1', 'Last month'], ['0', 'This month so far'], ['2', 'Two months ago'], ['3', 'Three months ago']];
-const EXPORTED_ROWS = [['by_plan', 'Requests by plan'], ['by_plan&tokens', 'Requests and tokens by plan'], ['by_model', 'Tokens by model']];
+const EXPORTED_ROWS = [
+  ['by_plan', 'Requests by plan'],
+  ['by_plan&tokens', 'Requests and tokens by plan'],
+  ['by_model', 'Tokens by model'],
+  ['by_target', 'Tokens by target'],
+];
 
 const path = (name) => `/v1/consumers/${encodeURIComponent(name)}`;
 const utc = (at) => at.slice(0, 16).replace('T', ' ');
@@ -184,6 +189,22 @@ function modelSection({ models }) {
   ];
 }
 
+function targetSection({ targets }) {
+  const [inputColumn, outputColumn] = TOKEN_COUNT_COLUMNS;
+  return [
+    h('h2', {}, 'Targets', h('small', {}, 'input tokens include cached input and cache writes')),
+    table('Usage by target', [
+      { name: 'Service', cell: ({ service }) => service },
+      { name: 'Model', cell: ({ model }) => model },
+      { name: 'Requests', number: true, cell: ({ requests }) => count(requests) },
+      inputColumn,
+      { name: 'Cached input', number: true, cell: (target) => count(target.cached_input_tokens) },
+      { name: 'Cache writes', number: true, cell: (target) => count(target.cache_write_tokens) },
+      outputColumn,
+    ], targets, { key: ({ service, model }) => `${service} ${model}` }),
+  ];
+}
+
 function details({ name, consumer, usage, plans }, context) {
   const back = h('p', { class: 'hint' }, link('consumers', {}, 'All consumers'));
   if (!consumer || !usage) return [back, h('p', { class: 'empty' }, `There is no consumer ${name}.`)];
@@ -213,6 +234,7 @@ function details({ name, consumer, usage, plans }, context) {
     ], [usage, ...usage.previous], { key: (period) => period.period_start }),
     context.mayWrite() && creditForm(usage, context),
     usage.models.length > 0 && modelSection(usage),
+    usage.targets?.length > 0 && targetSection(usage),
     context.mayWrite() && settingsSection(consumer, plans, context),
   ];
 }

@@ -164,6 +164,7 @@ pub(super) const LIST_USAGE: Call = get("/v1/usage", Some(Read), |call| Box::pin
         AGO,
         boolean_parameter("by_plan", "In CSV, one row for each plan of a consumer, with the columns `credited`, `overage`, `final` and `deleted`."),
         boolean_parameter("by_model", "In CSV, one row for each model that a consumer has used, with its requests and tokens."),
+        boolean_parameter("by_target", "In CSV, one row for each service and provider's model that a consumer has used, with cached input and cache writes."),
         boolean_parameter("tokens", "In CSV, add the columns `input_tokens`, `output_tokens` and `token_quota`."),
         METADATA,
         ABOVE,

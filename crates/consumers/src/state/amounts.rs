@@ -26,6 +26,14 @@ impl Amounts {
         self.input_tokens.saturating_add(self.output_tokens)
     }
 
+    pub(crate) fn from_counts([requests, input_tokens, output_tokens]: [u64; 3]) -> Self {
+        Self { requests, input_tokens, output_tokens }
+    }
+
+    pub(super) fn counts(self) -> [u64; 3] {
+        [self.requests, self.input_tokens, self.output_tokens]
+    }
+
     pub(super) fn plus(self, other: Self) -> Self {
         self.combine(other, u64::saturating_add)
     }

@@ -100,16 +100,21 @@ impl Catalog {
         }
     }
 
+    /// Returns `false` if the consumer was erased, or never existed.
+    pub(super) fn is_current_or_deleted(&self, consumer: ConsumerId) -> bool {
+        self.directory.with_id(consumer).is_some() || self.ledger.lifetimes.get(&consumer).is_some()
+    }
+
     fn add_tokens(&mut self, hour: Hour, revision: u64, report: &TokenReport) {
         let mut totals = report.totals();
-        totals
-            .retain(|id, _| self.directory.with_id(*id).is_some() || self.ledger.lifetimes.get(id).is_some());
+        totals.retain(|id, _| self.is_current_or_deleted(*id));
         let (input, output): (Vec<_>, Vec<_>) =
             totals.iter().map(|(id, used)| ((*id, used.input_tokens), (*id, used.output_tokens))).unzip();
         self.ledger.input_tokens.add(hour, &input, |_| true);
         self.ledger.output_tokens.add(hour, &output, |_| true);
         for (model, usage) in &report.models {
-            let usage: Vec<_> = usage.iter().copied().filter(|(id, _)| totals.contains_key(id)).collect();
+            let usage = usage.iter().filter(|(id, _)| totals.contains_key(id));
+            let usage: Vec<_> = usage.map(|(id, used)| (*id, used.counts())).collect();
             self.ledger.models.add(hour, model, &usage);
         }
         self.assign_to_former_plans(hour, revision, totals.into_iter());

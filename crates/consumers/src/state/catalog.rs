@@ -12,6 +12,7 @@ use super::{
     ledger::{Ledger, LedgerEntries, Lifetime},
     recent_map::RecentMap,
     refusal::ConsumerRefusal,
+    target_usage::ExportedTargets,
     usage::{ConsumerUsage, Usage},
 };
 
@@ -47,6 +48,8 @@ enum Item {
     LedgerEntries(Arc<str>, Box<LedgerEntries>),
     DeletedConsumer(Arc<Consumer>, Option<ConsumerUsage>, Box<LedgerEntries>),
     Calendar(Arc<Calendar>),
+    /// The usage by target of the current or deleted consumer with this name that was added last.
+    TargetUsage(Arc<str>, ExportedTargets),
 }
 
 impl RestoreItem {
@@ -54,6 +57,13 @@ impl RestoreItem {
     #[must_use]
     pub fn needs_ledger(&self) -> bool {
         !matches!(self.0, Item::Consumer(..) | Item::Ban(..) | Item::RevokedKey(_))
+    }
+
+    /// Returns whether the item holds usage by target.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_target_usage(&self) -> bool {
+        matches!(self.0, Item::TargetUsage(..))
     }
 
     /// Returns an estimate of the encoded size.
@@ -66,6 +76,7 @@ impl RestoreItem {
             Item::LedgerEntries(name, entries) => name.len() + entries.bytes(),
             Item::DeletedConsumer(consumer, _, entries) => consumer.bytes() + entries.bytes(),
             Item::Calendar(_) => size_of::<Calendar>(),
+            Item::TargetUsage(name, targets) => name.len() + targets.bytes(),
         }
     }
 }
@@ -97,20 +108,23 @@ impl Catalog {
     /// Returns the items that recreate the catalog.
     pub fn restore_items(&self) -> impl Iterator<Item = RestoreItem> {
         // Deleted consumers come first, so that the new ids of consumers with the same name keep their order.
-        let deleted = self.ledger.deleted.after("").map(|consumer| {
-            Item::DeletedConsumer(
-                consumer.clone(),
-                self.usage.export(consumer.id),
-                self.ledger.export(consumer).into(),
-            )
+        let deleted = self.ledger.deleted.after("").flat_map(|consumer| {
+            let entries = Box::new(self.ledger.export(consumer));
+            let item = Item::DeletedConsumer(consumer.clone(), self.usage.export(consumer.id), entries);
+            [item].into_iter().chain(self.target_item(consumer))
         });
-        let consumers = self
-            .directory
-            .after("")
-            .map(|consumer| Item::Consumer(consumer.clone(), self.usage.export(consumer.id)));
+        let consumers = self.directory.after("").flat_map(|consumer| {
+            let item = Item::Consumer(consumer.clone(), self.usage.export(consumer.id));
+            [item].into_iter().chain(self.target_item(consumer))
+        });
         let bans = self.bans.after(0).map(|(id, ban)| Item::Ban(*id, ban.clone()));
         let revoked_keys = self.revoked_keys.keys().copied().map(Item::RevokedKey);
         deleted.chain(consumers).chain(bans).chain(revoked_keys).chain(self.ledger_items()).map(RestoreItem)
+    }
+
+    fn target_item(&self, consumer: &Consumer) -> Option<Item> {
+        let targets = self.ledger.targets.0.export(consumer.id);
+        (targets != ExportedTargets::default()).then(|| Item::TargetUsage(consumer.name.clone(), targets))
     }
 
     fn ledger_items(&self) -> impl Iterator<Item = Item> {
@@ -162,6 +176,13 @@ impl Catalog {
                 let consumer = self.restore_usage(consumer, usage, last_id, has_ledger);
                 self.ledger.deleted.insert(&consumer, entries.lifetime.unwrap_or(Lifetime::UNLIMITED).last);
                 self.ledger.restore(consumer.id, *entries);
+                Ok(())
+            }
+            Item::TargetUsage(name, targets) => {
+                let consumer = self.directory.get(&name).or_else(|| self.deleted_named(&name).last());
+                let id =
+                    consumer.map(|consumer| consumer.id).ok_or(ConsumerRefusal::UnknownConsumer(name))?;
+                self.ledger.targets.0.restore(id, targets);
                 Ok(())
             }
             Item::Calendar(calendar) => {

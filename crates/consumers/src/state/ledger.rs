@@ -15,6 +15,7 @@ use super::{
     directory::index_key,
     model_usage::{ExportedModels, ModelUsage},
     reservations::Reservations,
+    target_usage::TargetUsage,
     transitions::Transitions,
     usage::{ConsumerUsage, Usage},
 };
@@ -46,6 +47,8 @@ pub struct Ledger {
     pub(super) key_uses: SharedMap<u64, u32>,
     #[serde(skip)]
     pub(crate) transitions: Transitions,
+    #[serde(skip)]
+    pub(super) targets: TargetUsage,
 }
 
 /// The first and the last hour in which a consumer existed.
@@ -162,6 +165,7 @@ impl Ledger {
         self.input_tokens.remove(consumer.id);
         self.output_tokens.remove(consumer.id);
         self.models.remove(consumer.id);
+        self.targets.0.remove(consumer.id);
         self.token_buckets.remove(&consumer.id);
         consumer.keys.iter().for_each(|key| self.forget_key(key));
     }

@@ -20,6 +20,7 @@ pub(crate) mod removals;
 pub(crate) mod reservations;
 pub(crate) mod restore_merge;
 pub(crate) mod statement;
+pub(crate) mod target_usage;
 pub(crate) mod token_report;
 mod transitions;
 pub(crate) mod usage;

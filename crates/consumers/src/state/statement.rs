@@ -89,7 +89,8 @@ impl Catalog {
     /// Returns a consumer's usage of each model in `period`, sorted by name. Credits do not reduce it.
     #[must_use]
     pub fn usage_by_model(&self, consumer: ConsumerId, period: Period) -> Vec<(Arc<str>, Amounts)> {
-        self.ledger.models.used(consumer, period)
+        let models = self.ledger.models.used(consumer, period);
+        models.into_iter().map(|(model, counts)| (model, Amounts::from_counts(counts))).collect()
     }
 
     /// Returns the retained periods before `current` in which a consumer had requests or tokens, newest first.
@@ -102,10 +103,7 @@ impl Catalog {
             }
         }
         let newest = periods.into_iter().rev().take(PAST_PERIODS_MAX);
-        let amounts = newest.map(|(period, [requests, input_tokens, output_tokens])| {
-            (period, Amounts { requests, input_tokens, output_tokens })
-        });
-        amounts.collect()
+        newest.map(|(period, counts)| (period, Amounts::from_counts(counts))).collect()
     }
 
     /// Returns the usage that a consumer's credit with this id has subtracted, or `None` if there is no such credit.

@@ -32,6 +32,8 @@ pub(crate) enum CsvLayout {
     Plans { has_tokens: bool },
     /// One row for each model that a consumer has used.
     Models,
+    /// One row for each target that a consumer has used.
+    Targets,
 }
 
 /// The remaining rows of an export.
@@ -78,6 +80,7 @@ impl UsageExport {
         const REQUESTS: &str = "consumer,plan,used,quota,period_start,period_end";
         const INVOICE: &str = "credited,overage,final,deleted";
         const TOKENS: &str = "input_tokens,output_tokens,token_quota";
+        const PERIOD: &str = "period_start,period_end,final,deleted";
         let columns: &[&str] = match layout {
             CsvLayout::Consumers { has_tokens: false } => &[REQUESTS],
             CsvLayout::Consumers { has_tokens: true } => &[REQUESTS, TOKENS],
@@ -85,8 +88,11 @@ impl UsageExport {
             CsvLayout::Plans { has_tokens: true } => {
                 &[REQUESTS, INVOICE, TOKENS, "credited_tokens,token_overage"]
             }
-            CsvLayout::Models => &[
-                "consumer,plan,model,requests,input_tokens,output_tokens,period_start,period_end,final,deleted",
+            CsvLayout::Models => &["consumer,plan,model,requests,input_tokens,output_tokens", PERIOD],
+            CsvLayout::Targets => &[
+                "consumer,plan,service,model,requests",
+                "input_tokens,cached_input_tokens,cache_write_tokens,output_tokens",
+                PERIOD,
             ],
         };
         let metadata: String = self.query.metadata.iter().map(|name| format!(",metadata.{name}")).collect();
@@ -119,6 +125,7 @@ impl UsageExport {
                 usage.plans.iter().map(|plan| plan_cells(usage, plan, has_tokens)).collect()
             }
             CsvLayout::Models => usage.models.iter().map(|model| model_cells(usage, model)).collect(),
+            CsvLayout::Targets => usage.targets.iter().map(|target| target_cells(usage, target)).collect(),
         };
         rows.iter().map(|cells| format!("{},{cells}{metadata}\r\n", csv_text(&usage.consumer))).collect()
     }
@@ -152,8 +159,18 @@ fn plan_cells(usage: &api::Usage, plan: &api::PlanUsage, has_tokens: bool) -> St
 
 fn model_cells(usage: &api::Usage, api::ModelUsage { model, requests, tokens }: &api::ModelUsage) -> String {
     let (plan, model, api::Tokens { input, output }) = (csv_text(&usage.plan), csv_text(model), tokens);
-    let (start, end) = (&usage.period_start, &usage.period_end);
-    format!("{plan},{model},{requests},{input},{output},{start},{end},{},{}", usage.r#final, usage.deleted)
+    format!("{plan},{model},{requests},{input},{output},{}", period_cells(usage))
+}
+
+fn target_cells(usage: &api::Usage, target: &api::TargetUsage) -> String {
+    let names = [&usage.plan, &target.service, &target.model].map(|name| csv_text(name)).join(",");
+    let (requests, api::Tokens { input, output }) = (target.requests, target.tokens);
+    let (cached_input, cache_writes) = (target.cached_input_tokens, target.cache_write_tokens);
+    format!("{names},{requests},{input},{cached_input},{cache_writes},{output},{}", period_cells(usage))
+}
+
+fn period_cells(usage: &api::Usage) -> String {
+    format!("{},{},{},{}", usage.period_start, usage.period_end, usage.r#final, usage.deleted)
 }
 
 /// Quotes a text, and puts an apostrophe before a text that a spreadsheet would evaluate or reformat. A text that begins with an

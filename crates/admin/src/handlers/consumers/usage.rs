@@ -5,7 +5,8 @@ use std::sync::Arc;
 use gogate_api as api;
 use gogate_config::{check_name, problem::shown};
 use gogate_consumers::{
-    BillingSettings, Consumer, PAST_PERIODS_MAX, Period, PeriodUnit, PlanQuota, Statement,
+    BillingSettings, Consumer, PAST_PERIODS_MAX, Period, PeriodUnit, PlanQuota, PricedTokens, Statement,
+    UsageTarget,
 };
 use gogate_proxy::plan_quota;
 
@@ -58,6 +59,17 @@ impl UsageQuery {
         };
         Err(ApiError::Malformed(problem))
     }
+}
+
+fn describe_target((target, requests, tokens): &(UsageTarget, u64, PricedTokens)) -> api::TargetUsage {
+    let mut usage = api::TargetUsage::default();
+    usage.service = target.service.to_string();
+    usage.model = target.model.to_string();
+    usage.requests = *requests;
+    usage.tokens = api::Tokens { input: tokens.input, output: tokens.output };
+    usage.cached_input_tokens = tokens.cached_input;
+    usage.cache_write_tokens = tokens.cache_writes;
+    usage
 }
 
 impl ConsumerSnapshot {
@@ -212,6 +224,7 @@ impl ConsumerSnapshot {
             token_overage: plans.iter().map(|plan| plan.token_overage).sum(),
             plans,
             models: models.collect(),
+            targets: self.catalog.usage_by_target(consumer.id, period).iter().map(describe_target).collect(),
         }
     }
 

@@ -99,12 +99,14 @@ pub(super) async fn list_usage(request: Request<'_>) -> Result<Response, ApiErro
     let query = &request.query;
     let accept = request.head.headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok());
     let has_tokens = query.flag("tokens")?;
-    let csv = ExportFormat::Csv(match (query.flag("by_plan")?, query.flag("by_model")?) {
-        (false, false) => CsvLayout::Consumers { has_tokens },
-        (true, false) => CsvLayout::Plans { has_tokens },
-        (false, true) => CsvLayout::Models,
-        (true, true) => {
-            return Err(ApiError::Malformed("give either `by_plan` or `by_model`, not both".into()));
+    let rows = (query.flag("by_plan")?, query.flag("by_model")?, query.flag("by_target")?);
+    let csv = ExportFormat::Csv(match rows {
+        (false, false, false) => CsvLayout::Consumers { has_tokens },
+        (true, false, false) => CsvLayout::Plans { has_tokens },
+        (false, true, false) => CsvLayout::Models,
+        (false, false, true) => CsvLayout::Targets,
+        _ => {
+            return Err(ApiError::Malformed("give only one of `by_plan`, `by_model` and `by_target`".into()));
         }
     });
     let format = match text(query, "format")?.as_str() {
