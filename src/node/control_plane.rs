@@ -111,6 +111,10 @@ impl ControlPlane {
         }
         let secrets = Secrets::new(cluster.clone(), keys);
         components.start("secrets", secrets::keep(secrets.clone(), config.secrets.start_over));
+        components.start(
+            "response ids",
+            secrets::response_ids::keep(cluster.clone(), secrets.clone(), proxy.clone()),
+        );
         components.start("tickets", tickets::keep(cluster.clone(), secrets.clone(), proxy.clone()));
         components.start(
             "sessions",

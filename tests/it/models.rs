@@ -1,5 +1,10 @@
 //! Tests the `models` action: routing, fallback, the provider's key and the usage. `token_quotas` tests the limits.
 
+mod charges;
+mod fallback;
+mod plans;
+mod stored;
+
 use std::{
     io::Write,
     net::SocketAddr,
@@ -71,12 +76,26 @@ fn start(services: &[(&str, SocketAddr)], route: &str, more: &str) -> Gateway {
     Gateway::start(&yaml(&document(services, route, more)))
 }
 
+/// Starts a cluster whose route has `models` and accepts the keys of consumers. The plan `open` has no limits.
+fn start_cluster(nodes: usize, services: &[(&str, SocketAddr)], models: &str, plans: &str) -> TestCluster {
+    let cluster = TestCluster::start(nodes);
+    let more = format!(
+        "policies: {{ keys: {{ api_key: {{ consumers: true }} }} }}\nplans: {{ open: {{}}, {plans} }}"
+    );
+    cluster.apply(0, &document(services, &format!("policies: [keys], models: {{ {models} }}"), &more));
+    cluster
+}
+
+fn usage(cluster: &TestCluster, consumer: &str) -> Value {
+    harness::json(cluster.admin(0), "GET", &format!("/v1/consumers/{consumer}/usage"), "").1
+}
+
 fn chat(web: SocketAddr, model: &str, headers: &[(&str, &str)]) -> Response {
     call(web, "POST", CHAT, headers, &json!({ "model": model }).to_string()).unwrap()
 }
 
 fn open_stream(gateway: &Gateway) -> Peer {
-    let (mut client, body) = (gateway.client(), r#"{"model":"fast","stream":true}"#);
+    let (mut client, body) = (gateway.client(), r#"{"model":"fast","stream":true,"max_tokens":2}"#);
     client.send(&format!("POST {CHAT} HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n{body}", body.len()));
     client
 }
@@ -95,7 +114,7 @@ fn each_target_receives_its_own_model_host_and_key_and_a_mirror_receives_no_key(
         "models: { fast: [{ service: cloud, model: big-1 }, { service: local }] }, mirror: { service: copy }",
         "",
     );
-    let body = r#"{"tools": [{"model": "fast"}], "model" : "fast", "seed": 18446744073709551616}"#;
+    let body = r#"{"cars": [{"model": "fast"}], "model" : "fast", "seed": 18446744073709551616}"#;
     let headers =
         [("authorization", "Bearer mine"), ("x-api-key", "mine"), ("cookie", "a=mine"), ("x-kept", "1")];
     assert_eq!(call(gateway.address(), "POST", CHAT, &headers, body).unwrap().text(), COMPLETION);
@@ -169,7 +188,7 @@ fn events_pass_one_by_one_and_a_client_that_leaves_cancels_the_request_and_is_ch
     provider.request().unwrap();
     drop(client);
     assert!(provider.is_closed());
-    gateway.await_metric(&tokens_metric("cloud", "input", 70 + 2 * 8));
+    gateway.await_metric(&tokens_metric("cloud", "input", 70 + 2 * 12));
     gateway.await_metric(
         r#"gogate_model_requests_total{route="ai",service="cloud",model="fast",usage="estimated"} 2"#,
     );
@@ -178,7 +197,7 @@ fn events_pass_one_by_one_and_a_client_that_leaves_cancels_the_request_and_is_ch
 #[test]
 fn a_client_that_leaves_after_the_output_has_finished_is_charged_the_output_limit() {
     let finish = "data: {\"choices\":[{\"delta\":{},\"finish_reason\":\"stop\"}]}\n\n";
-    let lines = ("application/x-ndjson", "{\"response\":\"12345678\"}\n");
+    let lines = ("application/x-ndjson", "{\"response\":\"12345678\",\"eval_count\":2}\n");
     for ((media_type, first_chunk), output) in [(("text/event-stream", finish), 500), (lines, 2)] {
         let provider = Upstream::start(move |mut peer| {
             peer.request().unwrap();
@@ -201,7 +220,7 @@ fn a_client_that_leaves_after_the_output_has_finished_is_charged_the_output_limi
 }
 
 #[test]
-fn a_response_that_a_processor_refuses_at_its_headers_is_charged_the_output_limit() {
+fn a_response_that_a_processor_refuses_at_its_headers_is_charged_its_usage() {
     let provider = Provider::start(200, "", COMPLETION);
     let processor = start_processor(|request| match header_of(&request, ":status") {
         Some(_) => vec![immediately(403, "refused")],
@@ -214,7 +233,7 @@ fn a_response_that_a_processor_refuses_at_its_headers_is_charged_the_output_limi
     );
     let gateway = Gateway::start(&yaml(&text.replace("ext: { endpoints", "ext: { protocol: h2c, endpoints")));
     assert_eq!(chat(gateway.address(), "fast", &[]).text(), "refused");
-    gateway.await_metric(&tokens_metric("cloud", "output", 1024));
+    gateway.await_metric(&tokens_metric("cloud", "output", 30));
 }
 
 #[test]
@@ -266,6 +285,7 @@ fn refusals_have_the_shape_that_the_sdks_display() {
     for (method, body, status, code, message) in [
         ("POST", r#"{"model":"a\"b"}"#, 404, "unknown_model", "`a\"b`"),
         ("POST", r#"{"model":"fast","Model":"b"}"#, 400, "invalid_model_request", "repeats"),
+        ("POST", r#"{"x":{"model":"fast"}}"#, 400, "invalid_model_request", "needs a `model`"),
         ("POST", "", 400, "invalid_model_request", "JSON"),
         ("DELETE", r#"{"model":"fast"}"#, 405, "method_not_allowed", "method"),
     ] {
@@ -343,6 +363,8 @@ fn invalid_models_and_providers_are_rejected_without_quoting_the_key() {
         (text("models: { a: [{ service: cloud }] }, service: cloud"), "cannot both be set"),
         (text("models: { a: [{ service: cloud }] }, canary: { service: cloud }"), "canary"),
         (valid.replace(KEY, &format!("{KEY}ü")), "cannot be sent in a header"),
+        (valid.replace("key:", "host: 'https://a.test', key:"), "not a host"),
+        (valid.replace("key:", "base_path: v1, key:"), "base_path"),
         (valid.replace("key:", "header: Host, key:"), "reserved header"),
     ] {
         let problems = format!("{:?}", check::document(&document).unwrap_err());
@@ -392,4 +414,45 @@ fn a_requested_pause_ends_when_the_endpoint_or_the_key_changes() {
         assert_eq!([(); 2].map(|()| chat(gateway.address(), "fast", &[]).status), [200; 2]);
         assert_eq!(busy.take_requests().len(), attempts, "{text}");
     }
+}
+
+#[test]
+fn policies_without_an_effect_on_models_cause_warnings() {
+    for (policy, advice) in [
+        ("cache: {}", "caches nothing"),
+        ("request_headers: { set: { Host: a.test } }", "provider.host"),
+        ("request_headers: { set: { Authorization: a } }", "provider.key"),
+    ] {
+        let route = "models: { fast: [{ service: cloud }] }, policies: [extra]";
+        let text =
+            document(&[("cloud", free_address())], route, &format!("policies: {{ extra: {{ {policy} }} }}"));
+        assert!(format!("{:?}", check::document_and_warnings(&text).unwrap().1).contains(advice), "{policy}");
+    }
+}
+
+#[test]
+fn a_provider_has_its_own_base_path_and_host_and_only_the_operator_selects_its_account() {
+    let provider =
+        Provider::start(200, "openai-organization: ours\r\nx-ratelimit-limit-tokens: 9\r\n", COMPLETION);
+    let text = document(
+        &[("cloud", provider.address)],
+        "models: { fast: [{ service: cloud }] }, policies: [project]",
+        "policies: { project: { request_headers: { set: { OpenAI-Project: ours } } } }",
+    );
+    let gateway = Gateway::start(&yaml(
+        &text.replace("key:", "base_path: /v1beta/openai/, host: a.test, stream_options: false, key:"),
+    ));
+    let (headers, body) =
+        ([("openai-organization", "mine"), ("openai-project", "mine")], r#"{"model":"fast","stream":true}"#);
+    let response = call(gateway.address(), "POST", CHAT, &headers, body).unwrap();
+    assert_eq!(
+        ["openai-organization", "x-ratelimit-limit-tokens"].map(|name| response.header(name)),
+        [None; 2]
+    );
+    let request = &provider.take_requests()[0];
+    assert_eq!((&*request.start, &*request.text()), ("POST /v1beta/openai/chat/completions HTTP/1.1", body));
+    assert_eq!(
+        ["host", "openai-organization", "openai-project"].map(|name| request.field(name)),
+        [Some("a.test"), None, Some("ours")]
+    );
 }

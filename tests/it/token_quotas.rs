@@ -60,7 +60,7 @@ fn respond(mut stream: &TcpStream, requests: &AtomicUsize, gate: &RwLock<()>) ->
     reader.read_exact(&mut vec![0; length]).ok()?;
     requests.fetch_add(1, SeqCst);
     drop(gate.read());
-    let body = r#"{"choices":[],"usage":{"prompt_tokens":70,"completion_tokens":30}}"#;
+    let body = r#"{"choices":[],"usage":{"prompt_tokens":70,"completion_tokens":30,"prompt_tokens_details":{"cached_tokens":50}}}"#;
     let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close";
     stream.write_all(format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes()).ok()
 }
@@ -81,7 +81,7 @@ policies:
 routes:
   - name: ai
     policies: [all]
-    models: {{ fast: [{{ service: cloud }}], smart: [{{ service: cloud }}], costly: [{{ service: cloud }}] }}
+    models: {{ fast: [{{ service: cloud }}], smart: [{{ service: cloud, model: '@cf/large' }}], costly: [{{ service: cloud }}] }}
 ",
         provider.address
     );
@@ -204,7 +204,7 @@ fn a_running_request_limits_the_other_nodes_until_it_ends() {
 }
 
 #[test]
-fn tokens_are_exported_by_model_and_survive_a_restore_and_a_reset_returns_the_quota() {
+fn tokens_are_exported_by_model_and_target_and_survive_a_restore_and_a_reset_returns_the_quota() {
     let (cluster, _provider) = start(1);
     let key = new_key(&cluster, "acme", "small");
     let status = |model| chat(cluster.web(0), &key, model, 60).status;
@@ -221,6 +221,16 @@ fn tokens_are_exported_by_model_and_survive_a_restore_and_a_reset_returns_the_qu
         r#""acme","small","smart",1,70,30,false,false"#,
     ];
     assert_eq!(export(&cluster, "--by-model"), by_model);
+    let by_target = [
+        "consumer,plan,service,model,requests,input_tokens,cached_input_tokens,cache_write_tokens,output_tokens,final,deleted",
+        r#""acme","small","cloud","'@cf/large",1,70,50,0,30,false,false"#,
+        r#""acme","small","cloud","fast",1,70,50,0,30,false,false"#,
+    ];
+    assert_eq!(export(&cluster, "--by-target"), by_target);
+    let table = cli(&cluster, "consumer usage acme --by-target");
+    let first_row: Vec<_> = table.lines().nth(1).unwrap().split_whitespace().take(8).collect();
+    assert_eq!(first_row.join(" "), "acme cloud @cf/large 1 70 50 0 30");
+    assert_eq!(json(cluster.admin(0), "GET", "/v1/usage?by_model&by_target", "").0, 400);
     let totals = [
         "consumer,plan,used,quota,input_tokens,output_tokens,token_quota",
         r#""acme","small",2,,140,60,250"#,
@@ -239,6 +249,7 @@ fn tokens_are_exported_by_model_and_survive_a_restore_and_a_reset_returns_the_qu
     await_tokens(&cluster, 0, "acme", TOKENS);
     cli(&cluster, &format!("cluster restore {backup} --force"));
     assert_eq!((export(&cluster, "--by-model"), status("fast")), (by_model.map(str::to_owned).into(), 429));
+    assert_eq!(export(&cluster, "--by-target"), by_target);
 }
 
 #[test]
@@ -264,4 +275,5 @@ async fn a_watcher_receives_a_consumer_that_exceeds_a_soft_token_quota() {
     let usage = stream.message().await.unwrap().unwrap();
     assert_eq!((usage.tokens, usage.token_overage), (Some(v1::Tokens { input: 140, output: 60 }), 50));
     assert_eq!((&*usage.models[0].model, usage.models[0].requests), ("fast", 2));
+    assert_eq!((&*usage.targets[0].service, usage.targets[0].cached_input_tokens), ("cloud", 100));
 }

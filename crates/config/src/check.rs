@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::{
     document::{self, Document},
     field::{self, Field},
-    php_source,
+    model_policies, php_source,
     problem::{FileKey, Problem, Report},
     redact,
     references::resolve::{Resolver, SecretLookup},
@@ -48,6 +48,7 @@ pub fn document_and_warnings(text: &str) -> Result<(Document, Vec<Problem>), Vec
     let (document, mut warnings) = parse_and_validate(text, Report::default())?;
     warnings.extend(php_source::find_exposed_sources(&document));
     warnings.extend(release_links::find_unresolved_links(&document));
+    warnings.extend(model_policies::find_ineffective_policies(&document));
     Ok((document, warnings))
 }
 

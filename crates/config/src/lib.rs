@@ -51,6 +51,7 @@ mod key_formats;
 mod kind;
 mod layout;
 mod merge;
+mod model_policies;
 mod patch;
 pub mod path_regex;
 mod php_source;

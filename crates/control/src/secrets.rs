@@ -8,6 +8,7 @@
 mod keeper;
 mod key;
 mod key_files;
+pub mod response_ids;
 mod store;
 pub mod stored;
 pub mod tickets;

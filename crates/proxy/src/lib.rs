@@ -92,7 +92,10 @@ use crate::reloading::{ReloadProblem, ReloadStatus};
 
 pub use self::{
     cache::purge::Purge,
-    exchange::explain::{Explanation, split_shares},
+    exchange::{
+        explain::{Explanation, split_shares},
+        response_ids::ResponseIdKey,
+    },
     files::{site::ServedSite, sources::FileSources},
     limiter::{BudgetShare, ClusterBudget, ClusterBudgets, OwnerQuestion, client_rates::ClientRates},
     listeners::{PublishError, Reserved},
@@ -195,6 +198,7 @@ impl Proxy {
             enforcer: Arc::new(Enforcer::new(Clock { at: Instant::now(), unix_ms: wall_clock_ms() })),
             passwords: PasswordVerifier::default(),
             sessions: Arc::default(),
+            response_id_key: ResponseIdKey::default(),
             forbidden: Arc::new(ForbiddenAddresses::new(config.allows_loopback, config.own_ports.clone())),
         });
         let workers = (0..config.workers.max(1))
@@ -271,6 +275,16 @@ impl Proxy {
     /// Returns whether the active document has an `oidc` policy.
     pub fn has_oidc(&self) -> bool {
         self.table().routing.has_oidc
+    }
+
+    /// Returns the key that seals the ids of language models' stored responses.
+    pub fn response_id_key(&self) -> &ResponseIdKey {
+        &self.shared.response_id_key
+    }
+
+    /// Returns whether the active document has a route with `models`. This visits every route.
+    pub fn has_models(&self) -> bool {
+        self.table().routing.routes.iter().any(|route| route.models().is_some())
     }
 
     /// Returns whether any listener terminates TLS.

@@ -59,6 +59,10 @@ pub enum ProxyError {
     UnknownModel(Box<str>),
     /// The consumer's plan does not include the language model with this name.
     ModelNotAllowed(Arc<str>),
+    /// A request names a stored response of a language model that its consumer has not received on this route.
+    UnknownResponse,
+    /// This node lacks the key that seals the ids of stored responses.
+    NoResponseKey,
     /// A request to a language model exceeds a token limit of its consumer's plan.
     TokensExceeded(Box<TokenExcess>),
     /// A limit on concurrent requests is reached.
@@ -176,6 +180,8 @@ pub struct TokenExcess {
     pub limit: Arc<str>,
     /// Whether the limit is the quota, rather than the rate.
     pub is_quota: bool,
+    /// Whether the request is larger than the whole limit, so that no retry can succeed.
+    pub is_permanent: bool,
     /// The delay for `Retry-After` in seconds.
     pub retry_after_s: u64,
     /// The explanation that the client receives.
@@ -444,6 +450,20 @@ impl ProxyError {
             Self::UnknownModel(_) => {
                 row(404, "unknown_model", "destination_not_found", Client, "there is no such model")
             }
+            Self::UnknownResponse => row(
+                404,
+                "unknown_response",
+                "destination_not_found",
+                Client,
+                "this consumer has no stored response with this id",
+            ),
+            Self::NoResponseKey => row(
+                503,
+                "no_response_key",
+                "proxy_internal_error",
+                Gateway,
+                "this node cannot read the key for the ids of stored responses; try another node, or send `store: false`",
+            ),
             Self::ModelNotAllowed(_) => row(
                 403,
                 "model_not_allowed",

@@ -17,7 +17,7 @@ use crate::{
     exchange::{
         context::RequestContext,
         forward::{ForwardOptions, UpstreamResponse, forward},
-        models, record,
+        record,
         redirect_loops::UrlHash,
         reply::{EndpointBody, Reply, ReplyBody},
         request_summary::Target,
@@ -133,8 +133,9 @@ async fn respond_without_service(exchange: &mut Exchange<'_>) -> Result<Reply, P
             Ok(Reply::generated(response))
         }
         Action::Files(route, _) => Box::pin(exchange.file_request(route).respond()).await.map(Reply::stored),
-        Action::Models(route) => Box::pin(models::respond(exchange, route)).await,
-        Action::Send(_) | Action::Split(_) | Action::Canary(_) => Err(ProxyError::NoEndpoint),
+        Action::Send(_) | Action::Split(_) | Action::Canary(_) | Action::Models(_) => {
+            Err(ProxyError::NoEndpoint)
+        }
     }
 }
 

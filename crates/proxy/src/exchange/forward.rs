@@ -85,6 +85,9 @@ pub(crate) struct ForwardOptions<'a> {
     /// Whether the client's request may already occupy capacity at this service. The subrequest must not wait then, because
     /// requests that all hold capacity and wait for more would block each other.
     pub(crate) is_exempt_from_limit: bool,
+    /// Whether the service is a language model. The request then gets the provider's `Host`, and the caller reports the outcome to
+    /// the endpoint, because a successful head may be followed by an error.
+    pub(crate) is_for_model: bool,
     pub(crate) upload: Option<&'a Upload>,
     /// The flag that a caller with a timeout of its own sets before it cancels the request, so that the attempt counts as unanswered.
     pub(crate) has_timed_out: Option<&'a Cell<bool>>,
@@ -111,6 +114,7 @@ impl ForwardOptions<'_> {
             is_grpc: false,
             is_subrequest: true,
             is_exempt_from_limit: false,
+            is_for_model: false,
             upload: None,
             has_timed_out: None,
         }
@@ -184,6 +188,11 @@ pub(crate) async fn forward(
     // The stages may have taken a long time, for example to buffer an upload.
     let began = record.started.max(client.worker.deadlines.last_tick_time());
     let mut retry = RetryState::new(client, upstream, options, began);
+    if options.is_for_model
+        && let Some(call) = &record.model_call
+    {
+        retry.tried.clone_from(&call.tried_endpoints());
+    }
     let mut unsent = 0;
     let _open = (!options.is_subrequest).then(|| record.count_as_open());
     loop {
@@ -227,9 +236,10 @@ pub(crate) async fn forward(
                 if let Some(upload) = options.upload {
                     upload.begin_attempt(&selected);
                 }
-                if let Some(call) = record.model_call.as_ref().filter(|_| !options.is_subrequest) {
-                    call.mark_sent();
-                    outgoing.set_host(&selected.pool().target.host, service.tls.is_some());
+                if options.is_for_model {
+                    let host = service.provider.as_ref().and_then(|provider| provider.host.as_deref());
+                    outgoing.set_host(host.unwrap_or(&selected.pool().target.host), service.tls.is_some());
+                    record.model_call.as_ref().inspect(|call| call.mark_sent(selected.id()));
                 }
                 if let Some(deadline) = options.grpc_deadline.filter(|_| retry.now != began) {
                     outgoing.set_grpc_timeout(deadline.saturating_duration_since(Instant::now()));
@@ -269,7 +279,9 @@ pub(crate) async fn forward(
             (AttemptResult::Responded(head), Some(pooled)) => {
                 let status = if options.is_grpc { grpc::parse_status(&head.headers) } else { None };
                 let status = status.map_or(Status::Http(head.status), Status::Grpc);
-                selected.record_response_head(status, client.worker.deadlines.last_tick_time());
+                if !options.is_for_model {
+                    selected.record_response_head(status, client.worker.deadlines.last_tick_time());
+                }
                 let reason = status.retry_reason();
                 if head.status.is_server_error() {
                     record.record_failed_endpoint(address);

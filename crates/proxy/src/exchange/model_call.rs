@@ -1,111 +1,223 @@
-//! Charges a request to a language model exactly once, however the request ends.
+//! Charges each attempt of a request to a language model exactly once, by the attempt's outcome.
 //!
-//! The request's record and the filter of its response share a [`ModelCall`]. The filter settles it before the client
-//! receives the end of the response. If the response never ends, the record settles it with an estimate.
+//! The request's record and the body of its response share a [`ModelCall`]. The body settles the call before the client
+//! receives the end of the response. If the response never ends, the record settles the call with an estimate.
 
 use std::{
-    cell::{Cell, RefCell, RefMut},
+    cell::{RefCell, RefMut},
+    mem,
     rc::Rc,
     sync::Arc,
+    time::{Duration, Instant},
 };
 
-use gogate_consumers::{TokenReservation, TokenUsage};
+use gogate_consumers::{PricedTokens, TokenReservation, UsageTarget};
 use gogate_http::worker::metrics::RouteMetrics;
 use gogate_telemetry::access_log::ModelFields;
 use opentelemetry::KeyValue;
 
 use crate::{
-    exchange::trace::SpanLabel,
-    models::{
-        request::ModelRequest,
-        usage::{Estimate, Usage, UsageTally},
-    },
+    models::usage::{Estimate, Usage, UsageTally, Work},
+    upstream::outcome::{HealthEffect, Outcome},
 };
+
+/// A connection that breaks sooner, and before any output, was probably closed before the provider accepted the request.
+const ACCEPTED_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub(super) struct ModelCall {
     /// The name of the model, as the client sent it.
-    model: Arc<str>,
-    estimate: Estimate,
-    reservation: RefCell<Option<TokenReservation>>,
-    /// The counters of the current target. They are removed when that target fails, and when the call is settled.
-    target: RefCell<Option<Rc<RouteMetrics>>>,
-    /// Whether the current target may have received the request.
-    was_sent: Cell<bool>,
-    tally: RefCell<UsageTally>,
-    charged: Cell<Option<Usage>>,
+    pub(super) model: Arc<str>,
+    pub(super) estimate: Estimate,
+    pub(super) is_stream: bool,
+    state: RefCell<CallState>,
+}
+
+#[derive(Debug, Default)]
+struct CallState {
+    reservation: Option<TokenReservation>,
+    attempt: Attempt,
+    /// The endpoints of the current target that have received the request.
+    tried_endpoints: Vec<u64>,
+    charges: Vec<(UsageTarget, PricedTokens)>,
+    is_estimated: bool,
+    /// Whether a task waits for the usage of a background response, so that no estimate is needed.
+    is_followed: bool,
+}
+
+#[derive(Debug, Default)]
+struct Attempt {
+    /// The target and its counters, until the attempt is charged.
+    target: Option<(UsageTarget, Rc<RouteMetrics>)>,
+    sent_at: Option<Instant>,
+    first_output_at: Option<Instant>,
+    /// The attempt counts as abandoned until it has an outcome.
+    outcome: Option<Outcome>,
+    tally: UsageTally,
+}
+
+impl Attempt {
+    fn work(&self, is_stream: bool) -> Work {
+        let Some(sent_at) = self.sent_at else { return Work::Refused };
+        let silence = || self.first_output_at.unwrap_or_else(Instant::now) - sent_at;
+        match self.outcome.unwrap_or(Outcome::Abandoned) {
+            Outcome::Completed(_) => Work::Complete,
+            Outcome::NotSent(_)
+            | Outcome::Unreachable
+            | Outcome::Declined(_)
+            | Outcome::Refused(_)
+            | Outcome::ServerError(_) => Work::Refused,
+            Outcome::FailedBeforeOutput if silence() < ACCEPTED_AFTER && !self.tally.awaits_usage => {
+                Work::Refused
+            }
+            // A stream that times out before its first output has probably waited in the provider's queue.
+            Outcome::Unanswered if is_stream => Work::Interrupted { unseen: Duration::ZERO },
+            Outcome::Unanswered
+            | Outcome::Abandoned
+            | Outcome::FailedBeforeOutput
+            | Outcome::FailedAfterOutput => Work::Interrupted { unseen: silence() },
+        }
+    }
+}
+
+fn totals(charges: &[(UsageTarget, PricedTokens)]) -> (u64, u64) {
+    charges.iter().fold((0, 0), |(input, output), (_, own)| (input + own.input, output + own.output))
 }
 
 impl ModelCall {
     pub(super) fn new(
         model: Arc<str>,
         estimate: Estimate,
+        is_stream: bool,
         reservation: Option<TokenReservation>,
-        is_traced: bool,
     ) -> Self {
-        let mut tally = UsageTally::default();
-        tally.names = is_traced.then(Box::default);
         Self {
             model,
             estimate,
-            reservation: RefCell::new(reservation),
-            target: RefCell::default(),
-            was_sent: Cell::new(false),
-            tally: RefCell::new(tally),
-            charged: Cell::new(None),
+            is_stream,
+            state: RefCell::new(CallState { reservation, ..CallState::default() }),
         }
     }
 
-    pub(super) fn begin_target(&self, metrics: &Rc<RouteMetrics>) {
-        *self.target.borrow_mut() = Some(Rc::clone(metrics));
-        self.was_sent.set(false);
+    /// Charges the previous attempt, and begins the next. Without a `target`, the attempt is free whatever its response reports.
+    pub(super) fn begin_attempt(&self, target: Option<(UsageTarget, Rc<RouteMetrics>)>, reads_names: bool) {
+        let state = &mut *self.state.borrow_mut();
+        self.charge_attempt(state);
+        state.attempt = Attempt { target, ..Attempt::default() };
+        state.attempt.tally.names = reads_names.then(Box::default);
     }
 
-    pub(super) fn mark_sent(&self) {
-        self.was_sent.set(true);
+    pub(super) fn mark_sent(&self, endpoint: u64) {
+        let mut state = self.state.borrow_mut();
+        state.attempt.sent_at = Some(Instant::now());
+        state.tried_endpoints.push(endpoint);
     }
 
-    /// Records that the current target has failed or refused the request, which costs nothing.
-    pub(super) fn mark_failed(&self) {
-        self.target.take();
+    pub(super) fn sent_at(&self) -> Option<Instant> {
+        self.state.borrow().attempt.sent_at
+    }
+
+    pub(super) fn mark_first_output(&self) {
+        self.state.borrow_mut().attempt.first_output_at = Some(Instant::now());
+    }
+
+    pub(super) fn tried_endpoints(&self) -> RefMut<'_, Vec<u64>> {
+        RefMut::map(self.state.borrow_mut(), |state| &mut state.tried_endpoints)
     }
 
     pub(super) fn tally(&self) -> RefMut<'_, UsageTally> {
-        self.tally.borrow_mut()
+        RefMut::map(self.state.borrow_mut(), |state| &mut state.attempt.tally)
     }
 
-    /// Releases the reservation and records the usage. `is_complete` is whether the whole response was read. Only the first
-    /// call has an effect.
-    pub(super) fn settle(&self, is_complete: bool) {
-        let reservation = self.reservation.take();
-        let Some(metrics) = self.target.take().filter(|_| self.was_sent.get()) else { return };
-        let usage = self.tally().usage(self.estimate, is_complete);
-        let Usage { input, output, is_estimated } = usage;
-        if input + output == 0 {
+    /// Sets the outcome of the current attempt, unless the attempt has one.
+    pub(super) fn end_attempt(&self, outcome: Outcome) {
+        self.state.borrow_mut().attempt.outcome.get_or_insert(outcome);
+    }
+
+    pub(super) fn outcome(&self) -> Option<Outcome> {
+        self.state.borrow().attempt.outcome
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.outcome().is_some_and(|outcome| outcome.consequences().health == HealthEffect::Failure)
+    }
+
+    fn usage_of(&self, attempt: &mut Attempt) -> Usage {
+        let work = attempt.work(self.is_stream);
+        attempt.tally.usage(self.estimate, work)
+    }
+
+    fn charge_attempt(&self, CallState { attempt, charges, is_estimated, .. }: &mut CallState) {
+        let Some((target, metrics)) = attempt.target.take() else { return };
+        let (usage, earlier) = (self.usage_of(attempt), charges.len());
+        let at_service =
+            |(model, tokens)| (UsageTarget { service: Arc::clone(&target.service), model }, tokens);
+        charges.extend(attempt.tally.other_models().map(at_service));
+        charges.extend((usage.tokens != PricedTokens::default()).then_some((target, usage.tokens)));
+        if charges.len() > earlier {
+            let (input, output) = totals(&charges[earlier..]);
+            metrics.count_tokens(&self.model, input, output, usage.is_estimated);
+            *is_estimated |= usage.is_estimated;
+        }
+    }
+
+    /// Records the usage of all attempts, and releases the reservation. Further calls have no effect.
+    pub(super) fn settle(&self) {
+        let state = &mut *self.state.borrow_mut();
+        if state.is_followed && self.usage_of(&mut state.attempt).is_estimated {
             return;
         }
-        self.charged.set(Some(usage));
-        metrics.count_tokens(&self.model, input, output, is_estimated);
-        if let Some(reservation) = reservation {
-            reservation.settle(TokenUsage { input, output });
+        state.is_followed = false;
+        self.charge_attempt(state);
+        if let Some(reservation) = state.reservation.take().filter(|_| !state.charges.is_empty()) {
+            reservation.settle_by_target(&state.charges);
         }
+    }
+
+    /// Postpones an estimate until [`Self::end_following`].
+    pub(super) fn begin_following(&self) {
+        self.state.borrow_mut().is_followed = true;
+    }
+
+    pub(super) fn is_followed(&self) -> bool {
+        self.state.borrow().is_followed
+    }
+
+    /// Settles the call by the final state of its background response, or else by an estimate.
+    pub(super) fn end_following(self: &Rc<Self>, last: Option<UsageTally>) {
+        let was_followed = mem::take(&mut self.state.borrow_mut().is_followed);
+        if let Some(tally) = last.filter(|_| was_followed) {
+            let attempt = &mut self.state.borrow_mut().attempt;
+            // A response without usage has been cancelled or has failed, after working for all this time.
+            (attempt.tally, attempt.outcome, attempt.first_output_at) =
+                (tally, Some(Outcome::Abandoned), None);
+        } else if Rc::strong_count(self) > 1 {
+            // The client still reads the stream, which will report the usage.
+            return;
+        }
+        self.settle();
     }
 
     pub(super) fn log_fields(&self) -> ModelFields<'_> {
-        let (input_tokens, output_tokens, usage) = match self.charged.get() {
-            None => (0, 0, "none"),
-            Some(own) => (own.input, own.output, if own.is_estimated { "estimated" } else { "reported" }),
+        let state = self.state.borrow();
+        let ((input_tokens, output_tokens), usage) = match &state.charges[..] {
+            _ if state.is_followed => ((self.estimate.input, self.estimate.output), "estimated"),
+            [] => ((0, 0), "none"),
+            charges => (totals(charges), if state.is_estimated { "estimated" } else { "reported" }),
         };
         ModelFields { name: &self.model, input_tokens, output_tokens, usage }
     }
 
     /// Returns the span attributes that describe the response.
     pub(super) fn response_attributes(&self) -> Vec<KeyValue> {
-        let Some(usage) = self.charged.get() else { return Vec::new() };
+        let ModelFields { input_tokens, output_tokens, usage, .. } = self.log_fields();
+        if input_tokens + output_tokens == 0 {
+            return Vec::new();
+        }
         let mut attributes = vec![
-            KeyValue::new("gen_ai.usage.input_tokens", usage.input.cast_signed()),
-            KeyValue::new("gen_ai.usage.output_tokens", usage.output.cast_signed()),
-            KeyValue::new("gogate.usage.estimated", usage.is_estimated),
+            KeyValue::new("gen_ai.usage.input_tokens", input_tokens.cast_signed()),
+            KeyValue::new("gen_ai.usage.output_tokens", output_tokens.cast_signed()),
+            KeyValue::new("gogate.usage.estimated", usage == "estimated"),
         ];
         if let Some(names) = self.tally().names.take() {
             attributes.extend(names.id.map(|id| KeyValue::new("gen_ai.response.id", id)));
@@ -113,19 +225,4 @@ impl ModelCall {
         }
         attributes
     }
-}
-
-/// Returns the name and the attributes of an attempt's span. `model` is the provider's name for the model.
-pub(super) fn span_label(request: &ModelRequest, model: &str) -> SpanLabel {
-    let operation = request.api.operation_name();
-    let mut attributes = vec![
-        KeyValue::new("gen_ai.operation.name", operation),
-        KeyValue::new("gen_ai.provider.name", request.api.provider_name()),
-        KeyValue::new("gen_ai.request.model", model.to_owned()),
-        KeyValue::new("gogate.model", request.model.clone()),
-    ];
-    attributes.extend(
-        request.max_tokens.map(|count| KeyValue::new("gen_ai.request.max_tokens", count.cast_signed())),
-    );
-    SpanLabel { name: format!("{operation} {model}"), attributes }
 }

@@ -26,6 +26,7 @@ use crate::{
             ext_proc::ExternalProcessing,
             file_or_service::FileOrService,
             mirrors::Mirrors,
+            models::{ModelAdmission, ModelTargets},
             policies::{PoliciesAfterAuthentication, PoliciesBeforeAuthentication, RemoteRateLimits},
             script_links::ScriptLinks,
             traffic_split::TrafficSplit,
@@ -76,9 +77,13 @@ stages! {
     ExternalProcessing,
     Invalidation,
     Cache,
+    // A route with `models` knows its service only here, because a processor may change the model in the body.
+    ModelAdmission,
     // From here on, the request really goes to the service.
     Mirrors,
     Buffer,
+    // The action runs once for each target, which has its own key.
+    ModelTargets,
 }
 
 /// Handles one request. Errors and panics are turned into responses.

@@ -446,6 +446,13 @@ impl Drop for Record {
     fn drop(&mut self) {
         let now = Instant::now();
         let total = now.saturating_duration_since(self.started);
+        if let Some(call) = &self.model_call {
+            call.settle();
+            // A provider can report its failure in the body of a successful response.
+            if call.has_failed() && matches!(self.settlement.outcome(), Outcome::Completed(_)) {
+                self.record_truncation(false);
+            }
+        }
         if self.is_stream {
             self.metrics.count_stream(total);
         } else {
@@ -455,9 +462,6 @@ impl Drop for Record {
             list_if_failed(self, summary, total);
         }
         self.settlement.finish(&self.client, &self.metrics, self.is_stream.then_some(total));
-        if let Some(call) = &self.model_call {
-            call.settle(false);
-        }
         if self.is_grpc {
             self.metrics.count_grpc(self.final_grpc_status());
         }

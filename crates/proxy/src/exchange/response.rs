@@ -237,6 +237,9 @@ impl RequestContext {
         if let Some(port) = self.http3_port {
             alt_svc::announce(response, port);
         }
+        if self.is_for_model {
+            models::headers::prevent_long_retry(response);
+        }
         if let Some(edits) = &self.share_edits {
             edits.edit_response(response);
         }

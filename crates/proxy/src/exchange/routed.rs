@@ -22,6 +22,7 @@ use crate::{
         reader::ClientBody,
         upgrade::{self, UpgradeRequest},
     },
+    models,
     policy::{self, RoutePolicies},
     routing::route_match::LookupResult,
     routing::{
@@ -98,6 +99,9 @@ impl<'a> RoutedRequest<'a> {
         let (route, policies) = (&routing.routes[index], routes.policies(index));
         context.record.metrics = Rc::clone(&view.metrics[route.counted]);
         context.is_for_model = route.models().is_some();
+        if context.is_for_model {
+            models::headers::remove_account_headers(&mut parts.headers);
+        }
         let body_bytes_min = body.and_then(ClientBody::length).unwrap_or(0);
         let own_bytes_max = policies.and_then(|policies| policies.body_bytes_max());
         let body_bytes_max = own_bytes_max

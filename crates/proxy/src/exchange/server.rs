@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 
 use crate::{
     cache::store::ResponseCache,
-    exchange::{redirect_loops::RecentRedirects, stream_loops::OpenHellos},
+    exchange::{redirect_loops::RecentRedirects, response_ids::ResponseIdKey, stream_loops::OpenHellos},
     files::{lookup_cache::LookupCache, sources::FileSources},
     policy::{
         PasswordCache, PasswordVerifier,
@@ -41,6 +41,7 @@ pub(crate) struct NodeState {
     /// The thread pool that verifies passwords.
     pub(crate) passwords: PasswordVerifier,
     pub(crate) sessions: Arc<Sessions>,
+    pub(crate) response_id_key: ResponseIdKey,
     pub(crate) forbidden: Arc<ForbiddenAddresses>,
     /// The consumers and bans, and the count of admitted requests.
     pub(crate) enforcer: Arc<Enforcer>,
@@ -59,6 +60,8 @@ pub(crate) struct Server {
     pub(crate) files: LookupCache,
     pub(super) script_links: LinkResolver,
     pub(super) redirects: RecentRedirects,
+    /// Each task that follows a background response of a language model holds a clone, so that the tasks can be counted.
+    pub(super) background_responses: Rc<()>,
     view: RefCell<Rc<View>>,
 }
 
@@ -83,6 +86,7 @@ impl Server {
             files: LookupCache::default(),
             script_links: LinkResolver::default(),
             redirects: RecentRedirects::default(),
+            background_responses: Rc::default(),
             view: RefCell::new(Rc::new(view)),
         })
     }

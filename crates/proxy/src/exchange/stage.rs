@@ -25,6 +25,7 @@ pub(super) trait Stage<'a>: Sized {
 }
 
 /// The rest of the pipeline.
+#[derive(Clone, Copy)]
 pub(super) struct Next {
     /// The position of the first remaining stage.
     pub(super) position: usize,

@@ -17,6 +17,7 @@ use crate::{
         find_route::PreflightAmbiguity,
         forward::ForwardOptions,
         grpc_web::GrpcWeb,
+        model_dispatch::ModelDispatch,
         reader::ClientBody,
         record::{Record, http_version_name},
         resource_protection::ResourceProtection,
@@ -24,6 +25,7 @@ use crate::{
         upload::Upload,
     },
     files::{request::FileRequest, route::FileRoute},
+    models::api::KEY_HEADERS,
     policy::{Caller, PolicyInput, ResponsePolicies, RoutePolicies, Sender},
     routing::{action::Action, view::View},
     upstream::{
@@ -53,6 +55,10 @@ pub(super) struct Exchange<'a> {
     pub(super) pinned: Option<u64>,
     /// The addresses of the endpoints that an extension has picked.
     pub(super) picked: Option<Rc<[Box<str>]>>,
+    /// The admitted request to a language model, until it is sent to its targets.
+    pub(super) model: Option<Box<ModelDispatch<'a>>>,
+    /// Whether another service receives the request if this one fails.
+    pub(super) has_fallback: bool,
     /// The script that a route with `files.php` has found.
     pub(super) script: Option<Arc<Script>>,
     /// The state of internal redirects, if the request can have any.
@@ -93,6 +99,8 @@ impl<'a> Exchange<'a> {
             upstream,
             pinned: None,
             picked: None,
+            model: None,
+            has_fallback: false,
             script: None,
             protection: None,
             responding_endpoint: None,
@@ -119,6 +127,7 @@ impl<'a> Exchange<'a> {
             is_preflight: request.is_preflight,
             may_cache_preflight: request.ambiguity != Some(PreflightAmbiguity::Uncacheable),
             is_upgrade: request.upgrade.is_some(),
+            sdk_key_headers: if request.route.models().is_some() { &KEY_HEADERS } else { &[] },
             body_bytes_min: request.body_bytes_min,
             metrics: &client.worker.metrics,
             request_id: &request_id.id,
@@ -291,8 +300,8 @@ impl<'a> Exchange<'a> {
             (timeouts.request, timeouts.idle)
         };
         let response_timeout = route.timeout.unwrap_or(request_time);
-        if route.retries.as_ref().is_some_and(|retries| retries.on.timeout) {
-            // The route retries on timeouts, so cap each attempt at the service's request timeout. Otherwise the
+        if self.has_fallback || route.retries.as_ref().is_some_and(|retries| retries.on.timeout) {
+            // A timeout is retried, so cap each attempt at the service's request timeout. Otherwise the
             // first attempt could use up the route's overall timeout.
             return (response_timeout.min(request_time), idle);
         }
@@ -322,6 +331,7 @@ impl<'a> Exchange<'a> {
             is_grpc: self.context.is_grpc,
             is_subrequest: false,
             is_exempt_from_limit: false,
+            is_for_model: self.context.is_for_model,
             upload: None,
             has_timed_out: None,
         }

@@ -1,57 +1,197 @@
-//! Recognizes the API of a request by the end of its path.
+//! The table of the providers' APIs: their paths, their costs, the places in a request that matter, and their headers.
+//!
+//! The facts come from the specifications of OpenAI, Azure, Anthropic, OpenRouter, Groq, Mistral and Ollama, and from the servers of
+//! vLLM and llama.cpp. Places and headers apply to every path, because providers adopt each other's extensions. `counts` has the
+//! fields that report the usage.
 
+/// The tokens that a call is expected to use. Reported usage is charged in any case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Api {
-    ChatCompletions,
-    Completions,
-    Responses,
-    Messages,
-    Embeddings,
-    /// Rates or ranks its input, and generates no output.
-    Scoring,
-    /// Counts the tokens of a prompt, which providers do not charge for.
-    TokenCount,
-    Other,
+pub(super) enum Cost {
+    Nothing,
+    Input,
+    InputAndOutput,
+    /// Each item of the list `prompt` has its own output.
+    OutputPerPrompt,
 }
 
+#[derive(Debug)]
+pub(crate) struct Api {
+    /// The ends of the API's paths.
+    paths: &'static [&'static str],
+    pub(super) cost: Cost,
+    /// The value of OpenTelemetry's `gen_ai.operation.name`.
+    pub(crate) operation: &'static str,
+    /// The value of OpenTelemetry's `gen_ai.provider.name`, which names the origin of the format.
+    pub(crate) origin: &'static str,
+    /// Whether a stream reports its usage only if the request has `stream_options.include_usage`.
+    pub(super) needs_usage_option: bool,
+    /// Whether the provider stores the response, unless the request has `store: false`.
+    pub(super) stores_responses: bool,
+}
+
+const UNKNOWN: Api = Api {
+    paths: &[],
+    cost: Cost::InputAndOutput,
+    operation: "generate_content",
+    origin: "openai",
+    needs_usage_option: false,
+    stores_responses: false,
+};
+
 /// The first match applies.
-const PATH_SUFFIXES: [(&str, Api); 9] = [
-    ("/chat/completions", Api::ChatCompletions),
-    ("/completions", Api::Completions),
-    ("/responses", Api::Responses),
-    ("/messages", Api::Messages),
-    ("/embeddings", Api::Embeddings),
-    ("/moderations", Api::Scoring),
-    ("/rerank", Api::Scoring),
-    ("/messages/count_tokens", Api::TokenCount),
-    ("/responses/input_tokens", Api::TokenCount),
+static APIS: [Api; 8] = [
+    Api { paths: &["/chat/completions"], operation: "chat", needs_usage_option: true, ..UNKNOWN },
+    Api {
+        paths: &["/completions"],
+        cost: Cost::OutputPerPrompt,
+        operation: "text_completion",
+        needs_usage_option: true,
+        ..UNKNOWN
+    },
+    Api { paths: &["/responses"], operation: "chat", stores_responses: true, ..UNKNOWN },
+    Api { paths: &["/messages"], operation: "chat", origin: "anthropic", ..UNKNOWN },
+    Api {
+        paths: &["/embeddings", "/embedding", "/embed", "/pooling"],
+        cost: Cost::Input,
+        operation: "embeddings",
+        ..UNKNOWN
+    },
+    Api {
+        paths: &["/moderations", "/rerank", "/reranking", "/score", "/classify", "/classifications"],
+        cost: Cost::Input,
+        operation: "score",
+        ..UNKNOWN
+    },
+    Api {
+        paths: &[
+            "/messages/count_tokens",
+            "/responses/input_tokens",
+            "/tokenize",
+            "/detokenize",
+            "/apply-template",
+        ],
+        cost: Cost::Nothing,
+        operation: "count_tokens",
+        ..UNKNOWN
+    },
+    Api {
+        paths: &[
+            "/api/show",
+            "/api/pull",
+            "/api/push",
+            "/api/create",
+            "/models/load",
+            "/models/unload",
+            "/assistants",
+            "/agents",
+        ],
+        cost: Cost::Nothing,
+        operation: "manage",
+        ..UNKNOWN
+    },
 ];
 
+// A place is the list of keys that lead to a value, without the positions in arrays.
+
+/// The places, other than the top-level `model`, whose value selects a model or a set of models.
+pub(super) const MODEL_PLACES: [&str; 15] = [
+    "fallbacks",
+    "fallbacks.model",
+    "models",
+    "preset",
+    "moderation.model",
+    "svg.model",
+    "plugins.model",
+    "plugins.models",
+    "plugins.judge_model",
+    "plugins.analysis_models",
+    "plugins.allowed_models",
+    "plugins.preset",
+    "compound_custom.models.answering_model",
+    "compound_custom.models.reasoning_model",
+    "session.model",
+];
+
+/// The places that define a tool, and the places within such a definition that select a model.
+pub(super) const TOOL_PLACES: [&str; 6] = [
+    "tools",
+    "input.tools",
+    "input.tools.add.definition",
+    "input.tools.replace.definition",
+    "messages.content.tool.definition",
+    "messages.content.tool_changes.tool.definition",
+];
+pub(super) const TOOL_MODEL_PLACES: [&str; 4] =
+    [".model", ".svg.model", ".parameters.model", ".parameters.analysis_models"];
+
+/// The places with the id of a stored response that the request continues, and with ids that the request only mentions.
+pub(super) const CONTINUED_ID_PLACES: [&str; 2] = ["previous_response_id", "thread.previous_message_id"];
+pub(super) const MENTIONED_ID_PLACES: [&str; 2] =
+    ["prompt_cache_options.comparison_response_id", "diagnostics.previous_message_id"];
+
+/// The places that limit the output of one choice.
+pub(super) const OUTPUT_LIMIT_PLACES: [&str; 6] = [
+    "max_tokens",
+    "max_completion_tokens",
+    "max_output_tokens",
+    "n_predict",
+    "options.num_predict",
+    "fallbacks.max_tokens",
+];
+
+/// The keys at any depth whose value may be an image, a sound or a file in base64.
+pub(super) const EMBEDDED_MEDIA_KEYS: [&str; 10] = [
+    "url",
+    "image_url",
+    "audio_url",
+    "video_url",
+    "document_url",
+    "image",
+    "images",
+    "data",
+    "file_data",
+    "result",
+];
+
+/// The ends of the places that refer to an image or a file outside the request.
+pub(super) const LINKED_MEDIA_PLACES: [&str; 7] = [
+    ".image_url",
+    ".image_url.url",
+    ".source.url",
+    ".file_url",
+    ".content.file_id",
+    ".file.file_id",
+    ".source.file_id",
+];
+
+/// The headers in which the SDKs of Azure, Google and Anthropic send their key.
+pub(crate) const KEY_HEADERS: [&str; 3] = ["api-key", "x-goog-api-key", "x-api-key"];
+
+/// The request headers that select a model.
+pub(crate) const MODEL_HEADERS: [&str; 2] =
+    ["azureml-model-deployment", "x-ms-oai-image-generation-deployment"];
+
+/// The headers that select or reveal the account that pays. They cross the gateway in neither direction.
+pub(super) const ACCOUNT_HEADERS: [&str; 6] = [
+    "openai-organization",
+    "openai-project",
+    "anthropic-organization-id",
+    "anthropic-workspace-id",
+    "anthropic-user-profile-id",
+    "x-goog-user-project",
+];
+
+/// The beginnings of the response headers that describe the limits of that account, or the provider's own host.
+pub(super) const PROVIDER_HEADER_PREFIXES: [&str; 5] =
+    ["x-ratelimit-", "anthropic-ratelimit-", "anthropic-priority-", "alt-svc", "strict-transport-security"];
+
 impl Api {
-    pub(crate) fn of_path(path: &str) -> Self {
-        let path = path.trim_end_matches('/');
-        PATH_SUFFIXES.iter().find(|(suffix, _)| path.ends_with(suffix)).map_or(Self::Other, |(_, api)| *api)
+    pub(crate) fn of_path(path: &str) -> &'static Self {
+        APIS.iter().find(|api| api.start_in(path).is_some()).unwrap_or(&UNKNOWN)
     }
 
-    /// Returns whether a stream reports its usage only if the request has `stream_options.include_usage`.
-    pub(super) fn needs_usage_option(self) -> bool {
-        matches!(self, Self::ChatCompletions | Self::Completions)
-    }
-
-    /// Returns the value of OpenTelemetry's `gen_ai.operation.name`.
-    pub(crate) fn operation_name(self) -> &'static str {
-        match self {
-            Self::ChatCompletions | Self::Responses | Self::Messages => "chat",
-            Self::Completions => "text_completion",
-            Self::Embeddings => "embeddings",
-            Self::Scoring => "score",
-            Self::TokenCount => "count_tokens",
-            Self::Other => "generate_content",
-        }
-    }
-
-    /// Returns the value of OpenTelemetry's `gen_ai.provider.name`, which names the origin of the format.
-    pub(crate) fn provider_name(self) -> &'static str {
-        if self == Self::Messages { "anthropic" } else { "openai" }
+    /// Returns the position at which the API's own part of `path` begins.
+    pub(super) fn start_in(&self, path: &str) -> Option<usize> {
+        self.paths.iter().find_map(|end| path.trim_end_matches('/').strip_suffix(end)).map(str::len)
     }
 }

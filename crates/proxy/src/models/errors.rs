@@ -8,6 +8,9 @@ use serde_json::json;
 /// Renders an error of a route with `models`.
 pub(crate) fn error_response(error: &ProxyError, request_id: &HeaderValue) -> Response<Bytes> {
     let (mut response, info) = (error.response(request_id), error.report_info());
+    if matches!(error, ProxyError::TokensExceeded(excess) if excess.is_permanent) {
+        super::headers::prevent_retry(response.headers_mut());
+    }
     // The denial of an authorization service has no body.
     let Some(problem) = response.body().strip_suffix(b"}") else { return response };
     let message = match error {

@@ -25,6 +25,8 @@ pub(super) struct Item<'a> {
     /// The keys at depths 1 and 2 that lead to the value. Only the first `depth` of them are valid.
     pub(super) path: [Key; PATH_LENGTH],
     pub(super) key: Key,
+    /// The position of the key with its quotes. It is empty for an item of an array.
+    pub(super) key_range: Range<usize>,
     pub(super) value: Value<'a>,
     /// The position in the whole input. It includes the quotes of a string, and only the opening bracket of a container.
     pub(super) range: Range<usize>,
@@ -34,7 +36,7 @@ pub(super) struct Item<'a> {
 pub(super) enum Value<'a> {
     Object,
     Array,
-    /// A string. It has the start of the content if the key is `model` or `id`, and is empty otherwise.
+    /// A string. It has the start of the content if [`Key::has_short_text`], and is empty otherwise.
     Text(&'a [u8]),
     /// A number, with its value if it is written as an integer from 0 to `u64::MAX`.
     Number(Option<u64>),
@@ -50,6 +52,7 @@ pub(super) struct Scanner {
     objects: u128,
     path: [Key; PATH_LENGTH],
     key: Key,
+    key_range: Range<usize>,
     /// The number of bytes in earlier chunks.
     offset: usize,
     value_start: usize,
@@ -97,6 +100,7 @@ impl Default for Scanner {
             objects: 0,
             path: [Key::Other; PATH_LENGTH],
             key: Key::Other,
+            key_range: 0..0,
             offset: 0,
             value_start: 0,
             is_in_key: false,
@@ -159,11 +163,14 @@ impl Scanner {
         let is_in_object = self.objects & 1 == 1;
         match (self.state, byte) {
             (State::Start, b'{') => self.open(true)?,
-            (State::FirstKey | State::Key, b'"') => self.begin_text(true),
+            (State::FirstKey | State::Key, b'"') => {
+                self.value_start = position;
+                self.begin_text(true);
+            }
             (State::Colon, b':') => self.state = State::Value,
             (State::AfterValue, b',') if is_in_object => self.state = State::Key,
             (State::AfterValue, b',') => {
-                self.set_key(Key::Other);
+                self.set_key(Key::Other, 0..0);
                 self.state = State::Value;
             }
             (State::FirstKey | State::AfterValue, b'}') if is_in_object => self.close(),
@@ -200,7 +207,14 @@ impl Scanner {
     }
 
     fn item<'a>(&self, value: Value<'a>, end: usize) -> Item<'a> {
-        Item { depth: self.depth, path: self.path, key: self.key, value, range: self.value_start..end }
+        Item {
+            depth: self.depth,
+            path: self.path,
+            key: self.key,
+            key_range: self.key_range.clone(),
+            value,
+            range: self.value_start..end,
+        }
     }
 
     fn open(&mut self, is_object: bool) -> Result<(), InvalidJson> {
@@ -210,7 +224,7 @@ impl Scanner {
         self.depth += 1;
         self.objects = self.objects << 1 | u128::from(is_object);
         self.state = if is_object { State::FirstKey } else { State::FirstItem };
-        self.set_key(Key::Other);
+        self.set_key(Key::Other, 0..0);
         Ok(())
     }
 
@@ -220,8 +234,8 @@ impl Scanner {
         self.state = if self.depth == 0 { State::Complete } else { State::AfterValue };
     }
 
-    fn set_key(&mut self, key: Key) {
-        self.key = key;
+    fn set_key(&mut self, key: Key, range: Range<usize>) {
+        (self.key, self.key_range) = (key, range);
         if let Some(slot) = self.path.get_mut(self.depth - 1) {
             *slot = key;
         }
@@ -232,7 +246,7 @@ impl Scanner {
     }
 
     fn store_text(&mut self, bytes: &[u8]) {
-        if self.is_in_key || matches!(self.key, Key::Model | Key::Id) {
+        if self.is_in_key || self.key.has_short_text() {
             let count = bytes.len().min(TEXT_BYTES_MAX - self.text_length);
             self.text[self.text_length..][..count].copy_from_slice(&bytes[..count]);
             self.text_length += count;
@@ -252,7 +266,10 @@ impl Scanner {
             None => return Ok(length),
             Some(b'\\') => self.state = State::Escape,
             Some(b'"') if self.is_in_key => {
-                self.set_key(Key::of_name(&self.text[..self.text_length]));
+                self.set_key(
+                    Key::of_name(&self.text[..self.text_length]),
+                    self.value_start..position + length + 1,
+                );
                 self.state = State::Colon;
             }
             Some(b'"') => {

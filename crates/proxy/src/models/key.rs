@@ -19,10 +19,14 @@ pub(super) enum Key {
     BestOf,
     Background,
     Prompt,
-    /// A key whose value may be an image, a sound or a file in base64, or a list of these.
-    Media,
+    Store,
+    Thread,
 
     Id,
+    PreviousId,
+    Type,
+    Status,
+    Code,
     Error,
     Choices,
     FinishReason,
@@ -32,13 +36,20 @@ pub(super) enum Key {
     Text,
     Usage,
     Iterations,
+    ToolUsage,
+    /// The object with the usage of a stream from Groq.
+    GroqExtras,
     PromptTokens,
     CompletionTokens,
     InputTokens,
     OutputTokens,
     TotalTokens,
+    /// Anthropic's counts for its cache, which are not part of `input_tokens`.
     CacheReadTokens,
     CacheCreationTokens,
+    /// The other providers' counts for their caches, which are part of the input.
+    CachedTokens,
+    CacheWriteTokens,
     PromptEvalCount,
     EvalCount,
 }
@@ -65,8 +76,13 @@ impl Key {
             b"best_of" => Self::BestOf,
             b"background" => Self::Background,
             b"prompt" => Self::Prompt,
-            b"url" | b"image_url" | b"images" | b"data" | b"file_data" => Self::Media,
+            b"store" => Self::Store,
+            b"thread" => Self::Thread,
             b"id" => Self::Id,
+            b"previous_response_id" => Self::PreviousId,
+            b"type" => Self::Type,
+            b"status" => Self::Status,
+            b"code" => Self::Code,
             b"error" => Self::Error,
             b"choices" => Self::Choices,
             b"finish_reason" => Self::FinishReason,
@@ -83,10 +99,28 @@ impl Key {
             b"total_tokens" => Self::TotalTokens,
             b"cache_read_input_tokens" => Self::CacheReadTokens,
             b"cache_creation_input_tokens" => Self::CacheCreationTokens,
-            b"prompt_eval_count" => Self::PromptEvalCount,
-            b"eval_count" => Self::EvalCount,
+            b"cached_tokens" | b"prompt_cache_hit_tokens" => Self::CachedTokens,
+            b"cache_write_tokens" => Self::CacheWriteTokens,
+            b"tool_usage" => Self::ToolUsage,
+            b"x_groq" => Self::GroqExtras,
+            b"prompt_eval_count" | b"tokens_evaluated" => Self::PromptEvalCount,
+            b"eval_count" | b"tokens_predicted" => Self::EvalCount,
             _ => Self::Other,
         }
+    }
+
+    /// Returns whether the gateway reads the start of the key's string.
+    pub(super) fn has_short_text(self) -> bool {
+        matches!(
+            self,
+            Self::Model
+                | Self::Id
+                | Self::PreviousId
+                | Self::Type
+                | Self::Status
+                | Self::Code
+                | Self::Message
+        )
     }
 
     /// Returns whether the key determines the model of a request, or how the request is charged.
@@ -107,18 +141,19 @@ impl Key {
     }
 }
 
-/// Returns whether a lenient parser would read `name` as a setting. Servers in Go, such as Ollama, ignore case, and fold
-/// the long s and the Kelvin sign too. Parsers in C may end a name at a NUL.
+/// Returns whether a lenient parser would read `name` as a setting.
 fn is_ambiguous(name: &[u8]) -> bool {
-    if name.iter().all(|byte| matches!(byte, b'a'..=b'z' | b'_')) {
-        return false;
-    }
+    !name.iter().all(|byte| matches!(byte, b'a'..=b'z' | b'_'))
+        && Key::of_exact_name(fold_case(&String::from_utf8_lossy(name)).as_bytes()).is_request_setting()
+}
+
+/// Returns a key as a lenient parser reads it. Servers in Go, such as Ollama, ignore case, and fold the long s and the Kelvin sign
+/// too. Parsers in C may end a name at a NUL.
+pub(super) fn fold_case(name: &str) -> String {
     let fold = |character: char| match character {
         '\u{17f}' => 's',
         '\u{212a}' => 'k',
         other => other.to_ascii_lowercase(),
     };
-    let folded: String =
-        String::from_utf8_lossy(name).chars().take_while(|own| *own != '\0').map(fold).collect();
-    Key::of_exact_name(folded.as_bytes()).is_request_setting()
+    name.chars().take_while(|own| *own != '\0').map(fold).collect()
 }

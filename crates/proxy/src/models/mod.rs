@@ -1,15 +1,20 @@
-//! Parses the JSON of language model APIs: the model and token limits in a request, and the token counts in a response.
+//! The APIs of language models: the model and token limits in a request, and the token counts and errors in a response.
 //!
-//! These modules only read and edit bytes. `exchange::models` forwards the requests.
+//! These modules only read and edit bytes. `exchange::stages::models` forwards the requests.
 
 pub(crate) mod api;
+mod counts;
 pub(crate) mod decoder;
 pub(crate) mod errors;
+pub(crate) mod fault;
+pub(crate) mod headers;
 mod json;
 mod key;
-pub(crate) mod key_mask;
 pub(crate) mod listing;
+pub(crate) mod path;
+mod place;
 pub(crate) mod reader;
+pub(crate) mod replacer;
 pub(crate) mod request;
 pub(crate) mod retry_after;
 #[cfg(test)]

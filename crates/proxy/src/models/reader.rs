@@ -15,8 +15,10 @@ const DATA_FIELD: &[u8] = b"data:";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BodyFormat {
-    /// One JSON object, or one on each line.
-    Objects,
+    /// One JSON object.
+    Whole,
+    /// One JSON object on each line.
+    Lines,
     /// Server-sent events.
     Events { hides_usage: bool },
 }
@@ -70,7 +72,7 @@ impl ResponseReader {
     pub(crate) fn read(&mut self, chunk: Bytes, tally: &mut UsageTally) -> Bytes {
         let mut rest = &chunk[..];
         match self.format {
-            BodyFormat::Objects => self.read_objects(rest, tally),
+            BodyFormat::Whole | BodyFormat::Lines => self.read_objects(rest, tally),
             BodyFormat::Events { hides_usage: true } => return self.read_and_hide(&chunk, tally),
             BodyFormat::Events { hides_usage: false } => {
                 while !rest.is_empty() {

@@ -10,14 +10,16 @@ use gogate_http::{
     worker::error::ProxyError,
 };
 
+pub(crate) use super::place::ReferenceKind;
 use super::{
-    api::Api,
+    api::{Api, Cost, OUTPUT_LIMIT_PLACES},
     json::{Item, Scanner, Value, is_whitespace},
     key::Key,
+    place::Place,
     usage::{BYTES_PER_TOKEN, Estimate, TOKENS_MAX},
 };
 
-/// The size as which an embedded image, sound or file is estimated. Providers charge about 1,600 tokens for a large image.
+/// The size as which an image, sound or file is estimated. Providers charge about 1,600 tokens for a large image.
 const MEDIA_BYTES: usize = 6400;
 
 /// The beginning of a media string, which may be the type of a `data:` URL instead of base64.
@@ -25,6 +27,8 @@ const DATA_URL_PREFIX_BYTES_MAX: usize = 256;
 
 /// The output that is reserved for a request that sets no limit.
 const DEFAULT_OUTPUT_TOKENS: u64 = 1024;
+
+const REFERENCES_MAX: usize = 256;
 
 const NOT_AN_OBJECT: &str = "the body is not a JSON object in UTF-8, or is nested more than 128 levels deep";
 const AMBIGUOUS: &str =
@@ -34,15 +38,28 @@ const AMBIGUOUS: &str =
 #[derive(Debug)]
 pub(crate) struct ModelRequest {
     body: Bytes,
-    pub(crate) api: Api,
-    pub(crate) model: String,
-    model_range: Range<usize>,
+    pub(crate) api: &'static Api,
+    /// The top-level `model`, which Azure's clients may omit.
+    pub(crate) model: Option<Reference>,
+    /// The other models, and the stored responses, that the body names.
+    pub(crate) references: Vec<Reference>,
+    /// The estimated input that the request adds to its conversation, or `None` if the provider does not store the response.
+    pub(crate) stored_tokens: Option<u64>,
     pub(crate) is_stream: bool,
     /// The client's limit on the output of one choice.
     pub(crate) max_tokens: Option<u64>,
     pub(crate) estimate: Estimate,
     /// The edit that makes the provider report the usage of a stream, unless the client has requested that itself.
     usage_edit: Option<(Range<usize>, &'static str)>,
+}
+
+/// A string in the body that names a model or a stored response.
+#[derive(Debug)]
+pub(crate) struct Reference {
+    pub(crate) kind: ReferenceKind,
+    pub(crate) name: String,
+    /// The position of the string, without its quotes.
+    range: Range<usize>,
 }
 
 /// Reads a body in several steps, so that a large body does not delay the other requests of the worker.
@@ -59,7 +76,11 @@ struct Settings {
     /// One bit for each key that has occurred.
     seen: u64,
     problem: Option<&'static str>,
-    model: Option<Range<usize>>,
+    place: Place,
+    model: Option<Reference>,
+    references: Vec<Reference>,
+    /// Whether the response is stored, if the request decides that.
+    is_stored: Option<bool>,
     is_stream: bool,
     is_background: bool,
     usage_option: UsageOption,
@@ -67,10 +88,12 @@ struct Settings {
     choices: u64,
     /// The number of prompts in a batch for the completions API.
     prompts: u64,
-    /// The bytes of embedded media beyond `MEDIA_BYTES` each.
-    media_excess: usize,
-    /// The depth of the items of the current list of media, such as Ollama's `images`.
-    media_list_depth: Option<usize>,
+    /// The real size of the strings that hold or link media, and their number.
+    media_bytes: usize,
+    media_count: usize,
+    /// The size of the top-level members that a follow-up does not inherit, and the start of the current member if it is one of them.
+    unstored_bytes: usize,
+    unstored_start: Option<usize>,
 }
 
 /// The state of `stream_options.include_usage`.
@@ -102,8 +125,8 @@ impl RequestScanner {
         scanner.is_complete() || *scanned == body.len()
     }
 
-    pub(crate) fn finish(self, api: Api) -> Result<ModelRequest, ProxyError> {
-        let Self { body, scanned, scanner, settings } = self;
+    pub(crate) fn finish(self, api: &'static Api) -> Result<ModelRequest, ProxyError> {
+        let Self { body, scanned, scanner, mut settings } = self;
         let is_object = scanner.is_complete() && body[scanned..].iter().copied().all(is_whitespace);
         if !is_object || str::from_utf8(&body).is_err() {
             return Err(ProxyError::InvalidModelRequest(NOT_AN_OBJECT));
@@ -112,37 +135,76 @@ impl RequestScanner {
             return Err(ProxyError::InvalidModelRequest(problem));
         }
         let estimate = settings.estimate(api, body.len());
-        let (model, model_range) = settings
-            .model
-            .and_then(|range| Some((serde_json::from_slice(&body[range.clone()]).ok()?, range)))
-            .ok_or(ProxyError::InvalidModelRequest("the body needs a `model`, which must be a string"))?;
-        let (is_stream, max_tokens) = (settings.is_stream, settings.max_tokens);
-        let usage_edit =
-            settings.usage_option.into_edit(scanned - 1).filter(|_| is_stream && api.needs_usage_option());
-        Ok(ModelRequest { body, api, model, model_range, is_stream, max_tokens, estimate, usage_edit })
+        settings.end_member(body.len());
+        let stored_tokens = settings
+            .is_stored
+            .unwrap_or(api.stores_responses)
+            .then(|| estimate.input.saturating_sub(settings.unstored_bytes as u64 / BYTES_PER_TOKEN));
+        let Settings { model, references, is_stream, max_tokens, usage_option, .. } = settings;
+        let usage_edit = usage_option.into_edit(scanned - 1).filter(|_| is_stream && api.needs_usage_option);
+        Ok(ModelRequest {
+            body,
+            api,
+            model,
+            references,
+            stored_tokens,
+            is_stream,
+            max_tokens,
+            estimate,
+            usage_edit,
+        })
+    }
+}
+
+impl Reference {
+    /// A string with a lone surrogate gets the empty name, which no model has.
+    fn new(kind: ReferenceKind, item: &Item<'_>, text: &[u8]) -> Self {
+        Self {
+            kind,
+            name: serde_json::from_slice(text).unwrap_or_default(),
+            range: item.range.start + 1..item.range.end - 1,
+        }
     }
 }
 
 impl Settings {
     fn read(&mut self, item: &Item<'_>, body: &[u8]) {
         let text = &body[item.range.clone()];
-        self.media_list_depth = match (item.key, item.value) {
-            (Key::Media, Value::Array) => Some(item.depth + 1),
-            _ => self.media_list_depth.filter(|depth| *depth == item.depth),
-        };
+        self.place.move_to(item, body);
         match (item.depth, item.path[0], item.value) {
             (1, ..) => self.read_setting(item, text),
             (2, Key::StreamOptions, _) => self.read_stream_option(item),
             (2, Key::Prompt, Value::Text(_) | Value::Array) => self.prompts += 1,
-            (_, _, Value::Text(_))
-                if (item.key == Key::Media || self.media_list_depth.is_some())
-                    && text.len() > MEDIA_BYTES
-                    && is_base64(&text[DATA_URL_PREFIX_BYTES_MAX..]) =>
-            {
-                self.media_excess += text.len() - MEDIA_BYTES;
-            }
             _ => {}
         }
+        if self.place.is_in(&OUTPUT_LIMIT_PLACES) {
+            self.max_tokens = self.max_tokens.max(parse_count(text));
+        } else if matches!(item.value, Value::Text(_)) {
+            self.read_text(item, text);
+        }
+    }
+
+    fn read_text(&mut self, item: &Item<'_>, text: &[u8]) {
+        let is_media = if text.len() > MEDIA_BYTES {
+            self.place.may_embed_media() && is_base64(&text[DATA_URL_PREFIX_BYTES_MAX..])
+        } else {
+            self.place.may_link_media() && !text.starts_with(b"\"data:")
+        };
+        if is_media {
+            self.media_bytes += text.len();
+            self.media_count += 1;
+        }
+        match self.place.reference_kind() {
+            Some(_) if self.references.len() == REFERENCES_MAX => {
+                self.problem = Some("the body names more than 256 models");
+            }
+            Some(kind) => self.references.push(Reference::new(kind, item, text)),
+            None => {}
+        }
+    }
+
+    fn end_member(&mut self, end: usize) {
+        self.unstored_bytes += self.unstored_start.take().map_or(0, |start| end - start);
     }
 
     fn check_unique(&mut self, key: Key) {
@@ -154,11 +216,18 @@ impl Settings {
     }
 
     fn read_setting(&mut self, item: &Item<'_>, text: &[u8]) {
+        self.end_member(item.key_range.start);
+        self.unstored_start = (!self.place.is_in(&["input", "messages"])).then_some(item.key_range.start);
         if item.key != Key::IncludeUsage {
             self.check_unique(item.key);
         }
         match (item.key, item.value) {
-            (Key::Model, Value::Text(_)) => self.model = Some(item.range.clone()),
+            (Key::Model, Value::Text(_)) => {
+                self.model = Some(Reference::new(ReferenceKind::Model, item, text));
+            }
+            (Key::Model, _) => self.problem = Some("`model` must be a string"),
+            (Key::Store, Value::Boolean(false)) if !self.is_background => self.is_stored = Some(false),
+            (Key::Thread, Value::Object) => self.is_stored = Some(true),
             (Key::Stream, Value::Boolean(is_stream)) => self.is_stream = is_stream,
             (Key::Stream, Value::Null) => {}
             // Some servers would convert 1 or "true", and then send a stream without its usage.
@@ -170,13 +239,11 @@ impl Settings {
                 self.usage_option = UsageOption::Missing { start: item.range.end, has_others: false };
             }
             (Key::StreamOptions, _) => self.problem = Some("`stream_options` must be an object"),
-            (Key::MaxTokens | Key::MaxCompletionTokens | Key::MaxOutputTokens, _) => {
-                self.max_tokens = self.max_tokens.max(parse_count(text));
-            }
             (Key::ChoiceCount | Key::BestOf, _) => {
                 self.choices = self.choices.max(parse_count(text).unwrap_or(1));
             }
-            (Key::Background, value) => self.is_background = value == Value::Boolean(true),
+            // A background response can be fetched even with `store: false`.
+            (Key::Background, Value::Boolean(true)) => (self.is_background, self.is_stored) = (true, None),
             _ => {}
         }
     }
@@ -196,15 +263,22 @@ impl Settings {
         }
     }
 
-    fn estimate(&self, api: Api, body_bytes: usize) -> Estimate {
-        let input = ((body_bytes - self.media_excess) as u64).div_ceil(BYTES_PER_TOKEN);
-        let prompts = if api == Api::Completions { self.prompts.max(1) } else { 1 };
+    fn estimate(&self, api: &Api, body_bytes: usize) -> Estimate {
+        let input = ((body_bytes - self.media_bytes + self.media_count * MEDIA_BYTES) as u64)
+            .div_ceil(BYTES_PER_TOKEN);
+        let prompts = if api.cost == Cost::OutputPerPrompt { self.prompts.max(1) } else { 1 };
         let outputs = self.choices.max(1).saturating_mul(prompts);
         let output = self.max_tokens.unwrap_or(DEFAULT_OUTPUT_TOKENS).saturating_mul(outputs).min(TOKENS_MAX);
-        match api {
-            Api::TokenCount if !self.is_stream => Estimate::default(),
-            Api::Embeddings | Api::Scoring => Estimate { input, ..Estimate::default() },
-            _ => Estimate { input, output, is_background: self.is_background },
+        match api.cost {
+            Cost::Nothing => Estimate::default(),
+            Cost::Input => Estimate { input, ..Estimate::default() },
+            Cost::InputAndOutput | Cost::OutputPerPrompt => Estimate {
+                input,
+                output,
+                choices: self.choices.max(1),
+                prompts,
+                is_background: self.is_background,
+            },
         }
     }
 }
@@ -236,37 +310,36 @@ impl UsageOption {
 }
 
 impl ModelRequest {
-    /// Returns the body as the client sent it.
-    pub(crate) fn body(&self) -> &Bytes {
-        &self.body
-    }
-
     /// Returns the output that the request must be able to pay for, or `None` if its only choice has no limit.
     pub(crate) fn output_max(&self) -> Option<u64> {
         Some(self.estimate.output)
             .filter(|output| self.max_tokens.is_some() || *output != DEFAULT_OUTPUT_TOKENS)
     }
 
-    /// Returns whether the provider will send an event with the usage that the client does not expect.
+    /// Returns whether the gateway must request the usage of a stream, in an event that the client does not expect.
     pub(crate) fn hides_usage_event(&self) -> bool {
         self.usage_edit.is_some()
     }
 
-    /// Returns the body for a target that calls the model `name`, which must need no escaping.
-    pub(crate) fn body_for(&self, name: &str) -> Result<Bytes, ProxyError> {
-        let rename =
-            (name != self.model).then(|| (self.model_range.start + 1..self.model_range.end - 1, name));
-        if rename.is_none() && self.usage_edit.is_none() {
+    /// Returns the body for a target, with new names for some of its references. The names must need no escaping.
+    pub(crate) fn body_for<'a>(
+        &self,
+        names: impl Iterator<Item = (&'a Reference, &'a str)>,
+        requests_usage: bool,
+    ) -> Result<Bytes, ProxyError> {
+        let renames =
+            names.filter(|(own, name)| own.name != *name).map(|(own, name)| (own.range.clone(), name));
+        let mut edits: Vec<_> = renames.chain(self.usage_edit.clone().filter(|_| requests_usage)).collect();
+        if edits.is_empty() {
             return Ok(self.body.clone());
         }
-        let mut edits = [rename, self.usage_edit.clone()];
-        edits.sort_by_key(|edit| edit.as_ref().map(|(range, _)| range.start));
-        let added: usize = edits.iter().flatten().map(|(_, text)| text.len()).sum();
+        edits.sort_by_key(|(range, _)| range.start);
+        let added: usize = edits.iter().map(|(_, text)| text.len()).sum();
         let mut edited = ReservedVec::from_vec(Kind::Buffer, Vec::with_capacity(self.body.len() + added));
         let mut append =
             |bytes: &[u8]| edited.try_extend_from_slice(bytes).then_some(()).ok_or(ProxyError::OutOfMemory);
         let mut copied = 0;
-        for (range, text) in edits.into_iter().flatten() {
+        for (range, text) in edits {
             append(&self.body[copied..range.start])?;
             append(text.as_bytes())?;
             copied = range.end;

@@ -7,9 +7,9 @@ use std::{
 
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
-use gogate_config::document::{Provider, Secret};
+use gogate_consumers::PricedTokens;
 use gogate_http::worker::error::ProxyError;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
@@ -17,15 +17,17 @@ use serde_json::{Value, json};
 use super::{
     api::Api,
     decoder::Decoder,
+    fault::Fault,
     json::{Scanner, is_whitespace},
-    key_mask::KeyMask,
+    path,
     reader::{BodyFormat, ResponseReader},
+    replacer::Replacer,
     request::{ModelRequest, RequestScanner},
     retry_after::requested_delay,
-    usage::{Estimate, Usage, UsageTally},
+    usage::{Estimate, Usage, UsageTally, Work},
 };
 
-const ESTIMATE: Estimate = Estimate { input: 500, output: 200, is_background: false };
+const ESTIMATE: Estimate = Estimate { input: 500, output: 200, prompts: 1, choices: 1, is_background: false };
 const EVENTS: BodyFormat = BodyFormat::Events { hides_usage: false };
 
 const KEYS: [&str; 14] = [
@@ -105,7 +107,7 @@ fn random_chunks(rng: &mut StdRng, mut bytes: &[u8]) -> Vec<Bytes> {
     chunks
 }
 
-fn parse_request(body: impl AsRef<[u8]>, api: Api) -> Result<ModelRequest, ProxyError> {
+fn parse_request(body: impl AsRef<[u8]>, api: &'static Api) -> Result<ModelRequest, ProxyError> {
     let mut scanner = RequestScanner::new(Bytes::copy_from_slice(body.as_ref()));
     while !scanner.advance(13) {}
     scanner.finish(api)
@@ -121,7 +123,13 @@ fn read_response(format: BodyFormat, chunks: Vec<Bytes>, is_complete: bool) -> (
     if is_complete {
         output.extend(reader.finish(&mut tally));
     }
-    (output, tally.usage(ESTIMATE, is_complete))
+    (
+        output,
+        tally.usage(
+            ESTIMATE,
+            if is_complete { Work::Complete } else { Work::Interrupted { unseen: Duration::ZERO } },
+        ),
+    )
 }
 
 fn events(data: &[Value]) -> Vec<Bytes> {
@@ -129,11 +137,23 @@ fn events(data: &[Value]) -> Vec<Bytes> {
 }
 
 fn reported(input: u64, output: u64) -> Usage {
-    Usage { input, output, is_estimated: false }
+    Usage { tokens: PricedTokens { input, output, ..PricedTokens::default() }, is_estimated: false }
+}
+
+fn cached(usage: Usage, cached_input: u64, cache_writes: u64) -> Usage {
+    Usage { tokens: PricedTokens { cached_input, cache_writes, ..usage.tokens }, ..usage }
+}
+
+fn tally_of(data: &[Value]) -> UsageTally {
+    let (mut reader, mut tally) = (ResponseReader::new(EVENTS), UsageTally::default());
+    for event in events(data) {
+        reader.read(event, &mut tally);
+    }
+    tally
 }
 
 fn estimated(input: u64, output: u64) -> Usage {
-    Usage { input, output, is_estimated: true }
+    Usage { tokens: PricedTokens { input, output, ..PricedTokens::default() }, is_estimated: true }
 }
 
 #[test]
@@ -168,10 +188,11 @@ fn an_edited_request_differs_for_serde_json_only_in_its_model_and_usage_option()
         let start = *["{", r#"{"model":"a","#, r#"{"stream":true,"model":"a","#].choose(rng).unwrap();
         let object = random_object(rng, 2).replacen('{', start, 1);
         let bytes = mutate(rng, object);
-        let Ok(request) = parse_request(&bytes, Api::ChatCompletions) else { continue };
+        let Ok(request) = parse_request(&bytes, Api::of_path("/chat/completions")) else { continue };
         // The scanner also accepts lone surrogates and huge exponents, which a `Value` cannot hold.
         let Ok(mut expected) = serde_json::from_slice::<Value>(&bytes) else { continue };
-        assert_eq!(expected["model"], request.model, "{expected}");
+        assert_eq!(expected["model"].as_str(), request.model.as_ref().map(|own| &*own.name), "{expected}");
+        let Some(model) = &request.model else { continue };
         assert_eq!(expected["stream"] == true, request.is_stream, "{expected}");
         let lacks_usage = request.is_stream && expected["stream_options"]["include_usage"] != true;
         assert_eq!(request.hides_usage_event(), lacks_usage, "{expected}");
@@ -179,7 +200,13 @@ fn an_edited_request_differs_for_serde_json_only_in_its_model_and_usage_option()
         if lacks_usage {
             expected["stream_options"]["include_usage"] = true.into();
         }
-        assert_eq!(serde_json::from_slice::<Value>(&request.body_for("renamed").unwrap()).unwrap(), expected);
+        assert_eq!(
+            serde_json::from_slice::<Value>(
+                &request.body_for([(model, "renamed")].into_iter(), true).unwrap()
+            )
+            .unwrap(),
+            expected
+        );
         accepted += 1;
     }
     assert!(accepted > 500, "{accepted}");
@@ -223,7 +250,7 @@ fn event_streams_in_any_chunks_have_the_usage_that_serde_json_finds() {
             );
         }
         let damaged = mutate(rng, stream);
-        for format in [EVENTS, BodyFormat::Objects] {
+        for format in [EVENTS, BodyFormat::Whole] {
             assert_eq!(read_response(format, random_chunks(rng, &damaged), true).0, damaged);
         }
         read_response(BodyFormat::Events { hides_usage: true }, random_chunks(rng, &damaged), true);
@@ -246,15 +273,20 @@ fn ambiguous_and_invalid_requests_are_refused() {
         r#"{"model":"a","stream_options":{"include_usage":true,"Include_Usage":false}}"#,
         r#"{"model":"a"}{"model":"b"}"#,
         r#"{"model":["a"]}"#,
-        r#"{"x":{"model":"a"}}"#,
         r#"[{"model":"a"}]"#,
         "",
         &nested,
     ] {
-        assert!(matches!(parse_request(body, Api::Other), Err(ProxyError::InvalidModelRequest(_))), "{body}");
+        assert!(
+            matches!(parse_request(body, Api::of_path("/")), Err(ProxyError::InvalidModelRequest(_))),
+            "{body}"
+        );
     }
-    assert!(parse_request(b"{\"model\":\"a\",\"x\":\"\xff\"}", Api::Other).is_err());
-    assert_eq!(parse_request(r#"{"mod\u0065l":"a\/b"}"#, Api::Other).unwrap().model, "a/b");
+    assert!(parse_request(b"{\"model\":\"a\",\"x\":\"\xff\"}", Api::of_path("/")).is_err());
+    assert_eq!(
+        parse_request(r#"{"mod\u0065l":"a\/b"}"#, Api::of_path("/")).unwrap().model.unwrap().name,
+        "a/b"
+    );
 }
 
 #[test]
@@ -284,18 +316,18 @@ fn whole_responses_report_their_usage_in_every_format() {
     for (body, expected) in [
         (
             r#"{"usage":{"prompt_tokens":7,"completion_tokens":3,"prompt_tokens_details":{"cached_tokens":5}}}"#,
-            reported(7, 3),
+            cached(reported(7, 3), 5, 0),
         ),
         (
             r#"{"usage":{"prompt_tokens":7,"completion_tokens":3,"cache_read_input_tokens":5}}"#,
-            reported(7, 3),
+            cached(reported(7, 3), 5, 0),
         ),
         (r#"{"usage":{"prompt_tokens":7,"completion_tokens":3,"total_tokens":14}}"#, reported(7, 7)),
         (r#"{"data":[{"embedding":[0.5]}],"usage":{"prompt_tokens":7,"total_tokens":7}}"#, reported(7, 0)),
         (r#"{"usage":{"total_tokens":7}}"#, reported(7, 0)),
         (
             r#"{"usage":{"input_tokens":7,"cache_read_input_tokens":20,"cache_creation_input_tokens":100,"output_tokens":3}}"#,
-            reported(127, 3),
+            cached(reported(127, 3), 20, 100),
         ),
         (
             "{\"response\":\"Hello\"}\n{\"response\":\"\",\"prompt_eval_count\":7,\"eval_count\":3}\n",
@@ -310,7 +342,7 @@ fn whole_responses_report_their_usage_in_every_format() {
         (r#"{"error":{"message":"overloaded"}}"#, estimated(500, 0)),
         ("ID3 sound", estimated(500, 200)),
     ] {
-        assert_eq!(read_response(BodyFormat::Objects, vec![body.into()], true).1, expected, "{body}");
+        assert_eq!(read_response(BodyFormat::Whole, vec![body.into()], true).1, expected, "{body}");
     }
 }
 
@@ -325,7 +357,12 @@ fn streams_report_cumulative_usage_and_are_estimated_until_then() {
     let until = |count: usize| read_response(EVENTS, messages[..count].to_vec(), false).1;
     assert_eq!(
         [0, 1, 3, 4].map(until),
-        [estimated(500, 0), estimated(27, 1), estimated(27, 5), reported(27, 9)]
+        [
+            estimated(500, 0),
+            cached(estimated(27, 1), 20, 0),
+            cached(estimated(27, 5), 20, 0),
+            cached(reported(27, 9), 20, 0)
+        ]
     );
 
     for kind in ["response.completed", "response.incomplete", "response.failed"] {
@@ -344,7 +381,7 @@ fn a_stream_that_is_left_between_its_finish_reason_and_its_usage_costs_the_outpu
     assert_eq!([2, 3].map(|count| until(&stream, count)), [estimated(500, 4), estimated(500, 200)]);
     assert_eq!(read_response(EVENTS, stream.clone(), true).1, estimated(500, 6));
     stream.push("data: [DONE]\n\n".into());
-    assert!(until(&stream, 4).output < 10, "a provider without usage costs only the text");
+    assert!(until(&stream, 4).tokens.output < 10, "a provider without usage costs only the text");
     stream[3] = events(&[json!({ "usage": { "prompt_tokens": 7, "completion_tokens": 90 } })]).remove(0);
     assert_eq!(until(&stream, 4), reported(7, 90));
 }
@@ -358,7 +395,7 @@ fn ollamas_images_are_estimated_as_media_and_the_text_after_them_is_not() {
         (format!(r#""messages":[{{"images":[],"content":"{long}"}}]"#), 200),
         (format!(r#""images":[],"input":["{long}"]"#), 200),
     ] {
-        let request = parse_request(format!(r#"{{"model":"a",{members}}}"#), Api::Other).unwrap();
+        let request = parse_request(format!(r#"{{"model":"a",{members}}}"#), Api::of_path("/")).unwrap();
         assert_eq!(request.estimate.input / 100, hundreds);
     }
 }
@@ -375,15 +412,13 @@ fn a_large_event_is_not_withheld() {
 #[test]
 fn the_key_is_masked_in_any_chunks() {
     let (rng, key) = (&mut StdRng::seed_from_u64(4), "sk-sk-0123456789");
-    let value = HeaderValue::try_from(format!("Bearer {key}")).unwrap();
-    let provider = Provider { key: Secret(key.to_owned()), header: header::AUTHORIZATION, value };
     for _ in 0..1_000 {
         let text: String = (0..6).map(|_| *[key, "sk-", "sk-sk-01", "s", " "].choose(rng).unwrap()).collect();
-        let (mut mask, mut output) = (KeyMask::new(&provider, StatusCode::OK).unwrap(), Vec::new());
+        let (mut mask, mut output) = (Replacer::new(key, None), Vec::new());
         for chunk in random_chunks(rng, text.as_bytes()) {
-            output.extend(mask.apply(chunk));
+            output.extend(mask.apply(chunk, false));
         }
-        output.extend(mask.finish(Bytes::new()));
+        output.extend(mask.apply(Bytes::new(), true));
         assert_eq!(String::from_utf8_lossy(&output), text.replace(key, &"*".repeat(key.len())));
     }
 }
@@ -432,7 +467,7 @@ fn retry_after_is_read_in_all_its_forms() {
 #[test]
 fn a_failed_response_costs_no_output_and_a_compaction_is_counted() {
     let output_of = |event: Value| {
-        read_response(BodyFormat::Events { hides_usage: false }, events(&[event]), true).1.output
+        read_response(BodyFormat::Events { hides_usage: false }, events(&[event]), true).1.tokens.output
     };
     assert_eq!(
         output_of(json!({ "type": "response.failed", "response": { "error": { "code": "server_error" } } })),
@@ -456,4 +491,106 @@ fn a_request_reserves_all_its_choices_and_a_text_document_is_not_media() {
     assert_eq!(parse(json!({ "model": "m" }), "/moderations").output_max(), Some(0));
     let table = json!({ "model": "m", "messages": [{ "source": { "data": "1,2\n".repeat(10_000) } }] });
     assert!(parse(table, "/messages").estimate.input > 10_000);
+}
+
+#[test]
+fn models_are_found_in_tools_and_fallbacks_but_not_in_the_clients_own_data() {
+    let body = r#"{"model":"own","fallbacks":[{"model":"a"}],"Models":["b"],"to\u006fls":[{"type":"advisor","MODEL":"c"},
+        {"input_schema":{"properties":{"model":{"default":"x"}}}}],"metadata":{"model":"x"},"fallbacks":"d",
+        "messages":[{"model":"x","content":[{"input":{"model":"x"}},{"tool":{"definition":{"model":"e"}}}]}]}"#;
+    let request = parse_request(body, Api::of_path("/v1/messages")).unwrap();
+    assert_eq!(request.references.iter().map(|own| &*own.name).collect::<String>(), "abcde");
+}
+
+#[test]
+fn a_path_gets_the_targets_model_and_base_path() {
+    let azure = "/openai/deployments/fast/chat/completions?api-version=1";
+    for (uri, base_path, expected) in [
+        (azure, None, "/openai/deployments/org%2Fbig/chat/completions?api-version=1"),
+        (azure, Some("/v1"), "/v1/chat/completions"),
+        ("/ai/v1/chat/completions?a=1", Some("/v1beta/openai"), "/v1beta/openai/chat/completions?a=1"),
+        ("/chat/completions", Some("/api/v1"), "/api/v1/chat/completions"),
+        ("/v1/responses/resp_1", Some(""), "/responses/resp_1"),
+        ("/v1beta/models/fast:generateContent", None, "/v1beta/models/org%2Fbig:generateContent"),
+        ("/models/chat/completions", None, "/models/chat/completions"),
+        ("/engines/v1/completions", None, "/engines/v1/completions"),
+    ] {
+        let uri = http::Uri::from_static(uri);
+        let segment = path::find_model(uri.path()).unwrap().map(|range| (range, "org/big"));
+        assert_eq!(path::for_target(&uri, segment, base_path).unwrap(), expected);
+    }
+    assert!(path::find_model("/deployments/a/Deployments/b/completions").is_err());
+}
+
+#[test]
+fn errors_in_a_body_are_attributed_to_their_cause() {
+    for (event, fault) in [
+        (json!({ "type": "error", "error": { "type": "overloaded_error" } }), Some(Fault::Provider)),
+        (
+            json!({ "type": "error", "code": "context_length_exceeded", "message": "long" }),
+            Some(Fault::Client),
+        ),
+        (json!({ "response": { "error": { "code": "insufficient_quota" } } }), Some(Fault::Account)),
+        (
+            json!({ "error": { "type": "invalid_request_error", "message": "Your credit balance is too low." } }),
+            Some(Fault::Account),
+        ),
+        (json!({ "error": { "code": 400 } }), Some(Fault::Client)),
+        (json!({ "error": "out of memory" }), Some(Fault::Unknown)),
+        (json!({ "type": "response.created", "response": { "error": null } }), None),
+    ] {
+        let tally = tally_of(std::slice::from_ref(&event));
+        assert_eq!((tally.fault, tally.has_output), (fault, false), "{event}");
+    }
+}
+
+#[test]
+fn the_tokens_of_tools_and_of_the_providers_fallbacks_belong_to_their_own_models() {
+    let step =
+        |kind, input| json!({ "type": kind, "model": "large", "input_tokens": input, "output_tokens": 1 });
+    let steps =
+        |list: &[Value]| json!({ "usage": { "input_tokens": 7, "output_tokens": 1, "iterations": list } });
+    let tools = json!({ "image_gen": { "input_tokens": 50 }, "web_search": { "num_requests": 1 } });
+    for (event, own, other) in [
+        (steps(&[step("message", 7), step("advisor_message", 50)]), reported(7, 1), ("large", 50)),
+        (steps(&[step("fallback_message", 7)]), reported(0, 0), ("large", 7)),
+        (
+            json!({ "response": { "usage": step("", 7), "tool_usage": tools } }),
+            reported(7, 1),
+            ("(tools)", 50),
+        ),
+    ] {
+        let mut tally = tally_of(&[event.clone(), event]);
+        assert_eq!(tally.usage(ESTIMATE, Work::Complete), own);
+        let others: Vec<_> = tally.other_models().map(|(model, tokens)| (model, tokens.input)).collect();
+        assert_eq!(others, [(other.0.into(), other.1)]);
+    }
+}
+
+#[test]
+fn unseen_work_is_estimated_by_its_duration_up_to_the_output_limit() {
+    let after = |seconds| {
+        UsageTally::default().usage(ESTIMATE, Work::Interrupted { unseen: Duration::from_secs(seconds) })
+    };
+    assert_eq!([0, 1, 600].map(after), [0, 100, 200].map(|output| estimated(500, output)));
+}
+
+#[test]
+fn one_report_for_each_choice_is_added_up_and_repeated_text_is_not() {
+    let report = json!({ "usage": { "prompt_tokens": 3, "completion_tokens": 5, "total_tokens": 8 } });
+    let usage = |(prompts, choices)| {
+        tally_of(&vec![report.clone(); 3]).usage(Estimate { prompts, choices, ..ESTIMATE }, Work::Complete)
+    };
+    assert_eq!([(1, 1), (1, 3), (3, 1)].map(usage), [reported(3, 5), reported(3, 15), reported(9, 15)]);
+    let stream =
+        [json!({ "delta": "12345678" }), json!({ "type": "response.output_text.done", "text": "12345678" })];
+    assert_eq!(read_response(EVENTS, events(&stream), false).1, estimated(500, 2));
+}
+
+#[test]
+fn only_the_input_of_a_request_adds_to_its_stored_conversation() {
+    let body = json!({ "model": "m", "instructions": "word".repeat(900), "input": "word".repeat(100), "max_output_tokens": 900 });
+    let tokens =
+        parse_request(body.to_string(), Api::of_path("/v1/responses")).unwrap().stored_tokens.unwrap();
+    assert!((100..110).contains(&tokens), "{tokens}");
 }

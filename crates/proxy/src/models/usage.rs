@@ -1,15 +1,13 @@
-//! Adds up the usage that a response reports, and estimates what it does not report.
-//!
-//! | API | input | output | in a stream |
-//! |---|---|---|---|
-//! | completions, embeddings | `usage.prompt_tokens` | `usage.completion_tokens` | the last chunk, or every chunk |
-//! | responses | `usage.input_tokens` | `usage.output_tokens` | `response.usage` of the last event |
-//! | messages | the same, plus two counts of cached tokens | `usage.output_tokens` | `message.usage`, then `usage` |
-//! | Ollama's own | `prompt_eval_count` | `eval_count` | the last line |
-//!
-//! All repeated counts are cumulative, so the largest value of each applies.
+//! Follows the progress of a response, and estimates the usage that the response does not report.
 
+use std::{sync::Arc, time::Duration};
+
+use gogate_consumers::PricedTokens;
+
+pub(super) use super::counts::TOKENS_MAX;
 use super::{
+    counts::ReportedCounts,
+    fault::Fault,
     json::{Item, Value},
     key::Key,
 };
@@ -17,38 +15,69 @@ use super::{
 /// The average size of a token in English text.
 pub(super) const BYTES_PER_TOKEN: u64 = 4;
 
-/// The limit of every count, so that no sum can overflow. It is far above the context of any model.
-pub(super) const TOKENS_MAX: u64 = 1 << 30;
+/// The speed at which a model is assumed to generate while the gateway sees none of its output.
+const UNSEEN_TOKENS_PER_SECOND: u64 = 100;
+
+/// The types of the events that a provider sends before the model has generated anything.
+const PREAMBLE_EVENTS: [&[u8]; 9] = [
+    b"message_start",
+    b"content_block_start",
+    b"ping",
+    b"keepalive",
+    b"response.created",
+    b"response.queued",
+    b"response.in_progress",
+    b"response.output_item.added",
+    b"response.content_part.added",
+];
 
 /// The tokens that a request is expected to use at most.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Estimate {
     pub(crate) input: u64,
     pub(crate) output: u64,
+    /// The number of prompts, and of the outputs for each prompt.
+    pub(crate) prompts: u64,
+    pub(crate) choices: u64,
     /// Whether the provider continues to generate after its response has ended.
     pub(crate) is_background: bool,
 }
 
-/// The tokens for which a request is charged.
+/// The tokens of the requested model for which an attempt is charged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Usage {
-    pub(crate) input: u64,
-    pub(crate) output: u64,
+    pub(crate) tokens: PricedTokens,
     pub(crate) is_estimated: bool,
+}
+
+/// The work that a provider has done for an attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Work {
+    /// The provider has done no work beyond what it has reported.
+    Refused,
+    /// The response has not been read to its end. The model has worked for `unseen` without sending output.
+    Interrupted {
+        unseen: Duration,
+    },
+    Complete,
 }
 
 /// What the objects of a response have reported so far. An object is a whole body, a line, or the data of an event.
 #[derive(Debug, Default)]
 pub(crate) struct UsageTally {
-    counts: Counts,
+    counts: ReportedCounts,
     /// The estimated tokens of the text that has arrived since the output was last reported.
     unreported_output: u64,
     /// Whether the output was reported by anything but Anthropic's `message_start`, whose count is only a placeholder.
     is_output_reported: bool,
-    /// Whether the provider has reported an error, although its status was a success.
-    has_failed: bool,
+    /// The cause of the error that the body has reported.
+    pub(crate) fault: Option<Fault>,
+    /// Whether anything but a preamble has arrived before an error.
+    pub(crate) has_output: bool,
+    /// Whether the response's `status` shows that the provider has stopped working.
+    pub(crate) has_final_status: bool,
     /// Whether the model has finished its output, and the rest of the response may still report the usage.
-    awaits_usage: bool,
+    pub(crate) awaits_usage: bool,
     /// The size of the objects that could not be parsed.
     unreadable_bytes: u64,
     object: ObjectSummary,
@@ -56,140 +85,116 @@ pub(crate) struct UsageTally {
     pub(crate) names: Option<Box<ResponseNames>>,
 }
 
+/// The first 64 bytes of each name.
 #[derive(Debug, Default)]
 pub(crate) struct ResponseNames {
     pub(crate) id: Option<String>,
+    pub(crate) previous_id: Option<String>,
     pub(crate) model: Option<String>,
-}
-
-#[derive(Debug, Default)]
-struct Counts {
-    /// The input including cached tokens.
-    prompt: u64,
-    /// The input, which excludes cached tokens if these are reported next to it.
-    input: u64,
-    cache_read: u64,
-    cache_creation: u64,
-    output: u64,
-    total: u64,
-    /// The input of all of Anthropic's `iterations`. The other counts omit an iteration that compacts the conversation.
-    iterations_input: u64,
+    /// Whether the object with the id has ended.
+    pub(crate) are_complete: bool,
 }
 
 /// What the current object has contained so far.
 #[derive(Debug, Default)]
 struct ObjectSummary {
+    kind: ObjectKind,
     text_bytes: u64,
     has_usage: bool,
     reports_output: bool,
-    /// Whether the object has a choice or an error, which the client must receive.
-    has_content: bool,
-    iterations_input: u64,
-    iterations_output: u64,
+    /// Whether the object has a choice, which the client must receive.
+    has_choice: bool,
+    fault: Option<Fault>,
 }
 
-impl ObjectSummary {
-    fn add_iteration_count(&mut self, key: Key, count: u64) {
-        let sum = match key {
-            Key::InputTokens | Key::CacheReadTokens | Key::CacheCreationTokens => &mut self.iterations_input,
-            Key::OutputTokens => &mut self.iterations_output,
-            _ => return,
-        };
-        *sum = sum.saturating_add(count).min(TOKENS_MAX);
-    }
-}
-
-impl Counts {
-    fn input(&self) -> u64 {
-        match (self.prompt, self.input + self.cache_read + self.cache_creation) {
-            (0, 0) => self.total.saturating_sub(self.output),
-            (0, sum) => sum.max(self.iterations_input),
-            (prompt, _) => prompt,
-        }
-    }
+/// If several kinds fit an object, the later variant applies.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ObjectKind {
+    #[default]
+    Empty,
+    Other,
+    Completion,
+    Preamble,
+    /// An event that repeats the text of earlier events.
+    Repetition,
+    Error,
 }
 
 impl UsageTally {
     pub(super) fn read(&mut self, item: &Item<'_>) {
+        // Some events wrap the response in another object. `depth` is 0 for a member of the response itself.
         let [top, second] = item.path;
-        match (item.depth, item.value) {
-            (1, Value::Object) if top == Key::Usage => self.object.has_usage = true,
-            (1, Value::Object | Value::Text(_)) if top == Key::Error => {
-                (self.object.has_content, self.has_failed) = (true, true);
+        let is_wrapped = item.depth > 1 && matches!(top, Key::Message | Key::Response | Key::GroqExtras);
+        let (member, depth) = if is_wrapped { (second, item.depth - 2) } else { (top, item.depth - 1) };
+        let (object, mut kind) = (&mut self.object, ObjectKind::Other);
+        match (member, depth, item.value) {
+            (Key::Usage | Key::ToolUsage | Key::PromptEvalCount | Key::EvalCount, ..) => {
+                object.has_usage |= (item.depth, top, item.value) == (1, Key::Usage, Value::Object);
+                object.reports_output |= self.counts.read(member, depth, item) && top != Key::Message;
             }
-            // These are the responses API's events `error` and `response.failed`.
-            (1, Value::Text(_)) if top == Key::Message => self.has_failed = true,
-            (2, Value::Object) if item.path == [Key::Response, Key::Error] => self.has_failed = true,
-            (4, Value::Number(Some(count))) if item.path == [Key::Usage, Key::Iterations] => {
-                self.object.add_iteration_count(item.key, count);
+            (Key::Error, 0, Value::Object) | (Key::Type, 0, Value::Text(b"error" | b"response.failed")) => {
+                kind = ObjectKind::Error;
             }
-            (2, _) if top == Key::Choices => self.object.has_content = true,
-            (3, Value::Text(_)) if top == Key::Choices && item.key == Key::FinishReason => {
-                // Some servers send an empty string instead of `null` until they have finished.
+            (Key::Error, 0, Value::Text(_)) if item.range.len() > 2 => kind = ObjectKind::Error,
+            (Key::Choices, 2, Value::Object) if item.key == Key::Error => kind = ObjectKind::Error,
+            (Key::Error, 1, _) | (Key::Code, 0, _) => {
+                object.fault = object.fault.max(Fault::of_member(item.key, item.value));
+            }
+            (Key::Type, 0, Value::Text(name)) if PREAMBLE_EVENTS.contains(&name) => {
+                kind = ObjectKind::Preamble;
+            }
+            (Key::Type, 0, Value::Text(name)) if name.ends_with(b".done") => kind = ObjectKind::Repetition,
+            (Key::Status, 0, Value::Text(status)) => {
+                self.has_final_status = !matches!(status, b"queued" | b"in_progress");
+            }
+            (Key::Choices, 0 | 1, _) => (kind, object.has_choice) = (ObjectKind::Completion, depth == 1),
+            // Some servers send an empty string instead of `null` until they have finished.
+            (Key::Choices, 2, Value::Text(_)) if item.key == Key::FinishReason => {
                 self.awaits_usage |= item.range.len() > 2;
             }
-            (depth, Value::Number(Some(count))) => {
-                let is_usage = match depth {
-                    1 => matches!(top, Key::PromptEvalCount | Key::EvalCount),
-                    2 => top == Key::Usage,
-                    3 => matches!(top, Key::Message | Key::Response) && second == Key::Usage,
-                    _ => false,
-                };
-                if is_usage {
-                    self.read_count(item.key, count.min(TOKENS_MAX), top == Key::Message);
-                }
+            (Key::Id | Key::PreviousId | Key::Model, 0, Value::Text(text)) => self.read_name(member, text),
+            (Key::Choices | Key::Text | Key::Response, _, Value::Text(_))
+                if matches!(item.key, Key::Text | Key::Response) =>
+            {
+                object.text_bytes += item.range.len() as u64 - 2;
             }
-            (_, Value::Text(text)) => self.read_text(item, text),
             _ => {}
         }
+        self.object.kind = self.object.kind.max(kind);
     }
 
-    fn read_count(&mut self, key: Key, count: u64, is_placeholder: bool) {
-        let counts = &mut self.counts;
+    fn read_name(&mut self, key: Key, text: &[u8]) {
+        let Some(names) = &mut self.names else { return };
         let slot = match key {
-            Key::PromptTokens | Key::PromptEvalCount => &mut counts.prompt,
-            Key::InputTokens => &mut counts.input,
-            Key::CacheReadTokens => &mut counts.cache_read,
-            Key::CacheCreationTokens => &mut counts.cache_creation,
-            Key::TotalTokens => &mut counts.total,
-            Key::CompletionTokens | Key::OutputTokens | Key::EvalCount => {
-                // Some servers send zeros instead of omitting the usage.
-                self.object.reports_output |= count > 0 && !is_placeholder;
-                &mut counts.output
-            }
-            _ => return,
+            Key::Id => &mut names.id,
+            Key::PreviousId => &mut names.previous_id,
+            _ => &mut names.model,
         };
-        *slot = count.max(*slot);
-    }
-
-    fn read_text(&mut self, item: &Item<'_>, text: &[u8]) {
-        let top = item.path[0];
-        let is_in_output = matches!(top, Key::Choices | Key::Text | Key::Message | Key::Response);
-        if is_in_output && matches!(item.key, Key::Text | Key::Response) {
-            self.object.text_bytes += item.range.len() as u64 - 2;
-        } else if let Some(names) = &mut self.names
-            && (item.depth == 1 || (item.depth == 2 && matches!(top, Key::Message | Key::Response)))
-        {
-            let slot = match item.key {
-                Key::Id => &mut names.id,
-                Key::Model => &mut names.model,
-                _ => return,
-            };
-            slot.get_or_insert_with(|| String::from_utf8_lossy(text).into_owned());
-        }
+        slot.get_or_insert_with(|| String::from_utf8_lossy(text).into_owned());
     }
 
     /// Ends an object. Returns whether the object had nothing but the usage for the client.
     pub(super) fn end_object(&mut self) -> bool {
         let object = std::mem::take(&mut self.object);
-        self.counts.iterations_input = self.counts.iterations_input.max(object.iterations_input);
-        self.counts.output = self.counts.output.max(object.iterations_output);
         if object.reports_output {
             (self.is_output_reported, self.unreported_output) = (true, 0);
-        } else {
+        } else if object.kind != ObjectKind::Repetition {
             self.unreported_output += object.text_bytes.div_ceil(BYTES_PER_TOKEN);
         }
-        object.has_usage && !object.has_content
+        let is_output = match object.kind {
+            ObjectKind::Empty | ObjectKind::Preamble => false,
+            ObjectKind::Completion => object.text_bytes > 0 || object.reports_output || self.awaits_usage,
+            ObjectKind::Error => object.text_bytes > 0,
+            ObjectKind::Other | ObjectKind::Repetition => true,
+        };
+        self.has_output |= is_output && self.fault.is_none();
+        if object.kind == ObjectKind::Error {
+            self.fault = self.fault.max(object.fault).or(Some(Fault::Unknown));
+        }
+        if let Some(names) = &mut self.names {
+            names.are_complete = names.id.is_some();
+        }
+        object.has_usage && !object.has_choice && object.kind != ObjectKind::Error
     }
 
     /// Records that the model has generated its whole output, although the response has not been read yet.
@@ -200,32 +205,52 @@ impl UsageTally {
     /// Records bytes of the response that cannot be parsed, and that may therefore be generated output.
     pub(crate) fn add_unreadable(&mut self, bytes: usize) {
         self.unreadable_bytes += bytes as u64;
+        self.has_output |= self.fault.is_none();
         // No usage follows a stream's `[DONE]`, at which the SDKs close the connection.
         self.awaits_usage = false;
     }
 
-    /// Returns the reported usage, with estimates for what is missing. `is_complete` is whether the response has ended.
-    pub(crate) fn usage(&mut self, estimate: Estimate, is_complete: bool) -> Usage {
+    /// Returns the input and output that have been reported, or `None` if the output has not.
+    pub(crate) fn reported_total(&self) -> Option<u64> {
+        let tokens = self.counts.of_own_model();
+        self.is_output_reported.then_some(tokens.input + tokens.output)
+    }
+
+    /// Returns the tokens of the other models that the provider has run, with its names for those models.
+    pub(crate) fn other_models(&self) -> impl Iterator<Item = (Arc<str>, PricedTokens)> {
+        self.counts.of_other_models()
+    }
+
+    /// Returns the reported usage, with estimates for what is missing.
+    pub(crate) fn usage(&mut self, estimate: Estimate, work: Work) -> Usage {
         self.end_object();
-        let input = self.counts.input();
-        // The total is larger than the sum if a provider leaves reasoning out of the output.
-        let reported = self.counts.output.max(self.counts.total.saturating_sub(input));
-        let is_final = self.is_output_reported || (input > 0 && (is_complete || estimate.output == 0));
-        if is_final && self.unreported_output == 0 && input > 0 {
-            return Usage { input, output: reported, is_estimated: false };
+        self.counts.add_up_choices(estimate.prompts, estimate.choices);
+        let (tokens, has_input) = (self.counts.of_own_model(), self.counts.has_input());
+        let is_final =
+            self.is_output_reported || (has_input && (work == Work::Complete || estimate.output == 0));
+        let is_exact = is_final && self.unreported_output == 0 && has_input;
+        if is_exact || work == Work::Refused || estimate == Estimate::default() {
+            return Usage { tokens, is_estimated: false };
         }
-        let seen = reported + self.unreported_output;
+        let seen = tokens.output + self.unreported_output;
         // A complete response without text has other output, such as an image. A finished output may include hidden
         // reasoning, which only the unread usage would have shown.
-        let has_unseen_output = if is_complete { seen == 0 } else { self.awaits_usage };
+        let (may_be_at_limit, unseen) = match work {
+            Work::Interrupted { unseen } => (self.awaits_usage, unseen),
+            Work::Complete | Work::Refused => (seen == 0, Duration::ZERO),
+        };
         let output = if is_final {
             seen
-        } else if estimate.is_background || (has_unseen_output && !self.has_failed) {
+        } else if (estimate.is_background && !self.has_final_status)
+            || (may_be_at_limit && self.fault.is_none())
+        {
             seen.max(estimate.output)
         } else {
-            seen + self.unreadable_bytes.div_ceil(BYTES_PER_TOKEN).min(estimate.output)
+            let hidden =
+                self.unreadable_bytes.div_ceil(BYTES_PER_TOKEN) + unseen.as_secs() * UNSEEN_TOKENS_PER_SECOND;
+            seen + hidden.min(estimate.output.saturating_sub(seen))
         };
-        let input = if input > 0 { input } else { estimate.input };
-        Usage { input, output: output.min(TOKENS_MAX), is_estimated: true }
+        let input = if has_input { tokens.input } else { estimate.input };
+        Usage { tokens: PricedTokens { input, output: output.min(TOKENS_MAX), ..tokens }, is_estimated: true }
     }
 }

@@ -75,6 +75,28 @@ impl ApiKey {
         }
     }
 
+    /// Moves a valid key from one of the headers `names` to the policy's own header, unless that header is in use.
+    pub(super) fn adopt_sdk_key(
+        &self,
+        headers: &mut HeaderMap,
+        uri: &Uri,
+        names: &[&str],
+        sender: &Sender<'_>,
+    ) {
+        for name in names {
+            let scheme: &[u8] = if self.policy.header == header::AUTHORIZATION { b"Bearer " } else { b"" };
+            if let Some(key) = headers.get(*name).map(HeaderValue::as_bytes)
+                && !headers.contains_key(&self.policy.header)
+                && matches!(self.presented_key(headers, uri), Ok(None))
+                && self.owner_of_key(key, sender).is_some()
+                && let Ok(value) = HeaderValue::try_from([scheme, key].concat())
+            {
+                headers.remove(*name);
+                headers.insert(&self.policy.header, value);
+            }
+        }
+    }
+
     /// Verifies the request's API key. If `accepts_bearer_key` is set and the configured header or parameter
     /// is absent, the key may be sent as a bearer token.
     pub(super) fn verify_request(

@@ -62,6 +62,8 @@ pub(super) struct AuthRequest<'a> {
     pub(super) accepts_cookies: bool,
     /// Whether `Authorization` may hold an API key, because no other policy reads that header.
     pub(super) accepts_bearer_key: bool,
+    /// The further headers in which the route's clients may send an API key.
+    pub(super) sdk_key_headers: &'static [&'static str],
     /// The claims of the verified JWT.
     pub(super) claims: Option<Box<Claims>>,
     pub(super) sender: Sender<'a>,
@@ -326,6 +328,8 @@ async fn verify(
             Ok(grant)
         }
         CredentialVerifier::ApiKey(api_key) => {
+            let headers = &mut request.parts.headers;
+            api_key.adopt_sdk_key(headers, request.uri, request.sdk_key_headers, &request.sender);
             api_key.verify_request(headers, request.uri, request.accepts_bearer_key, &mut request.sender)
         }
         CredentialVerifier::Basic(basic_auth) => {

@@ -212,6 +212,7 @@ impl RoutePolicies {
         let mut auth_request = AuthRequest {
             authenticators: &self.authenticators,
             accepts_cookies: self.accepts_cookie_credentials(request),
+            sdk_key_headers: request.sdk_key_headers,
             accepts_bearer_key: !self.reads_authorization,
             request_id: request.request_id,
             login_cookies: if self.has_oidc() {

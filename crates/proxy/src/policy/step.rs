@@ -49,6 +49,8 @@ pub(crate) struct PolicyInput<'a> {
     pub(crate) may_cache_preflight: bool,
     /// Whether the client requests a WebSocket or another protocol upgrade.
     pub(crate) is_upgrade: bool,
+    /// The further headers in which the route's clients may send an API key.
+    pub(crate) sdk_key_headers: &'static [&'static str],
     /// The announced length of the body, or 0 if it is unknown.
     pub(crate) body_bytes_min: u64,
     pub(crate) metrics: &'a WorkerMetrics,

@@ -42,6 +42,7 @@ pub(crate) struct TokenRefusal {
     pub(crate) limit: Arc<str>,
     /// Whether the limit is the quota, rather than the rate.
     pub(crate) is_quota: bool,
+    pub(crate) is_permanent: bool,
     pub(crate) retry_after_s: u64,
     pub(crate) message: &'static str,
 }
@@ -95,7 +96,7 @@ impl TokenPlan {
         };
         let is_quota = limit == Quota;
         let limit = Arc::clone(if is_quota { &self.quota_name } else { &self.rate_name });
-        TokenRefusal { limit, is_quota, retry_after_s, message }
+        TokenRefusal { limit, is_quota, is_permanent: cause == RequestTooLarge, retry_after_s, message }
     }
 }
 
@@ -103,6 +104,16 @@ impl TokenAccount<'_> {
     /// Returns whether the consumer's plan includes the model that a client has named.
     pub(crate) fn allows_model(self, model: &str) -> bool {
         self.0.and_then(|(_, plan)| plan.models.as_ref()).is_none_or(|models| models.contains(model))
+    }
+
+    /// Returns the largest reservation that the consumer's plan can ever admit.
+    pub(crate) fn reservation_max(self) -> u64 {
+        self.0
+            .into_iter()
+            .flat_map(|(_, plan)| [plan.limits.quota, plan.limits.rate])
+            .flatten()
+            .min()
+            .unwrap_or(u64::MAX)
     }
 
     /// Reserves a request's estimated tokens, and counts the decision in the metrics. Returns `None` without a consumer.

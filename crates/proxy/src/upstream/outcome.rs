@@ -33,6 +33,8 @@ pub(crate) enum Outcome {
     FailedAfterOutput,
     /// The response reports a failure of the server.
     ServerError(Status),
+    /// The provider of a language model has failed, is overloaded or refuses the gateway's account, and has sent no output.
+    Declined(StatusCode),
     /// The response reports a fault of the client.
     Refused(Status),
     Completed(Status),
@@ -132,6 +134,15 @@ impl Outcome {
         }
     }
 
+    /// Returns whether a request to a language model goes on to another target.
+    pub(crate) fn needs_fallback(self) -> bool {
+        match self {
+            Self::NotSent(status) => status.is_server_error(),
+            Self::FailedAfterOutput => false,
+            _ => self.consequences().health == HealthEffect::Failure,
+        }
+    }
+
     #[inline]
     pub(crate) fn consequences(self) -> Consequences {
         use Billing::{Always, IfSent, IfSentAndErrorsCount};
@@ -155,6 +166,10 @@ impl Outcome {
                 // `count_server_errors` is defined by the HTTP status, which is 200 for a failed gRPC call.
                 let billing = if matches!(status, Status::Grpc(_)) { Always } else { IfSentAndErrorsCount };
                 (Some(status.retry_reason()), health, server_error, billing)
+            }
+            Self::Declined(status) => {
+                let billing = if status.is_server_error() { IfSentAndErrorsCount } else { Always };
+                (Some(RetryReason::Status(status)), Failure, by_status(Status::Http(status)), billing)
             }
             Self::Refused(status) | Self::Completed(status) => {
                 (Some(status.retry_reason()), Success, by_status(status), Always)

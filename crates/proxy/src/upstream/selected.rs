@@ -105,6 +105,20 @@ impl SelectedEndpoint {
         }
     }
 
+    /// Like [`Self::take_over`], but the new value also decides the trial of a half-open circuit breaker.
+    pub(crate) fn take_over_with_trial(&self) -> Self {
+        let successor = self.take_over();
+        successor.is_probe.set(self.is_probe.take());
+        successor
+    }
+
+    /// Ends the request's time in flight, and returns a value that still receives the outcome.
+    pub(crate) fn release_capacity(self) -> Self {
+        let successor = self.take_over_with_trial();
+        self.is_in_flight.set(successor.is_in_flight.take());
+        successor
+    }
+
     /// Records that more of the request body has been sent, so that a slow client does not count as a slow endpoint.
     pub(crate) fn record_upload_progress(&self) {
         self.latency_start.update(|start| start.map(|_| Instant::now()));
@@ -119,8 +133,12 @@ impl SelectedEndpoint {
     /// Logs why the request for `path` has failed, if the error has a cause that its response does not reveal.
     #[cold]
     pub(crate) fn log_cause(&self, error: &ProxyError, path: &str) {
-        if let Some(cause) = error.cause()
-            && let Some(selector) = self.selector.upgrade()
+        error.cause().inspect(|cause| self.log_failure(cause, Some(path)));
+    }
+
+    #[cold]
+    pub(crate) fn log_failure(&self, cause: &str, path: Option<&str>) {
+        if let Some(selector) = self.selector.upgrade()
             && self.endpoint.state.may_log_cause()
         {
             let (service, endpoint) = (&selector.borrow().plan.name, &*self.endpoint.address);
@@ -143,8 +161,7 @@ impl SelectedEndpoint {
         let (state, tick_ms, outcome) =
             (&self.endpoint.state, instant_to_ms(last_tick_time), Outcome::of_status(status));
         if let Some(error) = status.unavailability() {
-            state.record_response(self.was_down(), instant_to_ms(Instant::now()));
-            return self.settle(outcome, error);
+            return self.settle_unavailable(outcome, error);
         }
         self.announced.set(Some(outcome));
         let Some(selector) = self.selector.upgrade() else { return };
@@ -163,6 +180,13 @@ impl SelectedEndpoint {
             let now = Instant::now();
             state.load.record_response_time(now.saturating_duration_since(start), instant_to_ms(now));
         }
+    }
+
+    /// Ends an attempt whose response reports that the endpoint cannot serve requests.
+    #[cold]
+    pub(crate) fn settle_unavailable(&self, outcome: Outcome, error: &str) {
+        self.record_late_response();
+        self.settle(outcome, error);
     }
 
     /// Records the response to a request that has been cancelled. The response shows only that the endpoint works.

@@ -23,6 +23,10 @@ pub(in crate::exchange) struct Buffer<'a> {
 impl<'a> Stage<'a> for Buffer<'a> {
     fn select(exchange: &Exchange<'a>) -> Option<Self> {
         let (request, upstream) = (&exchange.request, exchange.upstream.filter(|_| exchange.has_body())?);
+        // The body for a language model is complete already.
+        if exchange.context.is_for_model {
+            return None;
+        }
         // A gRPC stream must pass a route with `spool` unbuffered.
         if request.policies.is_some_and(|own| own.spool == Some(true)) && !exchange.spools_bodies(upstream) {
             return None;

@@ -40,6 +40,7 @@ use crate::{
         metadata::{self, DESTINATION_KEY},
     },
     policy::{ExtProc, remove_underscore_aliases},
+    routing::action::models::ModelRoute,
     upstream::body::RequestBody,
 };
 
@@ -213,12 +214,19 @@ impl Processor<'_> {
 
     /// Makes the request try the listed endpoints first. Addresses outside the route's service are never used.
     fn pick_endpoints(&self, addresses: &str, exchange: &mut Exchange<'_>) {
-        let Some(upstream) = exchange.upstream else { return };
+        let models = exchange.request.route.models();
+        if exchange.upstream.is_none() && models.is_none() {
+            return;
+        }
+        let is_endpoint = |address: &&str| {
+            let targets = models
+                .into_iter()
+                .flat_map(ModelRoute::targets)
+                .map(|own| &exchange.view.upstreams[own.service.upstream]);
+            targets.chain(exchange.upstream).any(|upstream| upstream.plan.index_of_address(address).is_some())
+        };
         let listed = addresses.split(',').map(str::trim).take(PICKED_ENDPOINTS_MAX);
-        let picked: Rc<[Box<str>]> = listed
-            .filter(|address| upstream.plan.index_of_address(address).is_some())
-            .map(Box::from)
-            .collect();
+        let picked: Rc<[Box<str>]> = listed.filter(is_endpoint).map(Box::from).collect();
         if picked.is_empty() {
             let shown = addresses.split(',').next().unwrap_or_default().chars().take(100).collect::<String>();
             self.policy.extension.warn(

@@ -1,0 +1,46 @@
+//! Warns about policies that cannot take effect on a route with `models`.
+
+use http::header;
+
+use crate::{
+    document::{Action, Document, PolicyKind},
+    problem::Problem,
+};
+
+/// Returns the problem of a policy on such a route, and its remedy.
+fn problem_of(kind: &PolicyKind) -> Option<(&'static str, &'static str)> {
+    match kind {
+        PolicyKind::Cache(_) => Some((
+            "caches nothing, because each response of a model is new",
+            "remove the policy from this route",
+        )),
+        PolicyKind::RequestHeaders(edit) => edit.set.iter().chain(&edit.add).find_map(|(name, _)| {
+            if name == header::HOST {
+                return Some((
+                    "cannot set `Host`, because each target has its own",
+                    "set `provider.host` in the service",
+                ));
+            }
+            ["authorization", "x-api-key", "api-key", "x-goog-api-key"].contains(&name.as_str()).then_some((
+                "cannot set a key, because every target would receive that key",
+                "set `provider.key` in the service",
+            ))
+        }),
+        _ => None,
+    }
+}
+
+pub(crate) fn find_ineffective_policies(document: &Document) -> impl Iterator<Item = Problem> {
+    let routes =
+        document.routes.iter().enumerate().filter(|(_, route)| matches!(route.action, Action::Models(_)));
+    routes.flat_map(move |(index, route)| {
+        route.policies.iter().filter_map(move |name| {
+            let (problem, remedy) = document.policies.get(name)?.kinds.iter().find_map(problem_of)?;
+            let problem = format!("on the route `{}`, the policy `{name}` {problem}", route.name);
+            Some(Problem {
+                path: format!("routes[{index}].policies"),
+                ..Problem::general(problem, Some(remedy.into()))
+            })
+        })
+    })
+}

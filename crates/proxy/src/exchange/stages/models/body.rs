@@ -1,0 +1,350 @@
+//! The body of a language model's response, which decides the attempt's outcome, reads the usage and hides the provider's key and ids.
+
+use std::{
+    future::poll_fn,
+    io::{self, ErrorKind},
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll, ready},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use gogate_config::document::Provider;
+use gogate_http::{
+    memory::{Kind, ReservedVec},
+    worker::error::ProxyError,
+};
+use http::{StatusCode, header, response};
+use http_body::{Body, Frame};
+
+use crate::{
+    exchange::{
+        body_filter::FramePoll,
+        client::Client,
+        model_call::ModelCall,
+        model_dispatch::ModelDispatch,
+        reply::{EndpointBody, ReplyBody},
+        response_body::DetachedBody,
+        response_ids::SizeSlot,
+    },
+    models::{
+        decoder::Decoder,
+        fault::Fault,
+        headers,
+        reader::{BodyFormat, ResponseReader},
+        replacer::Replacer,
+    },
+    upstream::{
+        SelectedEndpoint,
+        outcome::{Outcome, Status},
+    },
+};
+
+/// Maximum number of chunks that one poll reads without a result, so that the worker's other tasks can run.
+const CHUNKS_PER_POLL_MAX: usize = 16;
+
+/// Maximum size of the start of a response that is withheld. The first events of a stream repeat the request's tools and instructions.
+const WITHHELD_BYTES_MAX: usize = 1 << 20;
+/// A whole response of this size is no error.
+const ERROR_BYTES_MAX: usize = 32 << 10;
+
+/// How long the start of a response is withheld. Clients and proxies need the provider's pings to keep waiting.
+const WITHHOLD_TIME_MAX: Duration = Duration::from_secs(10);
+const ERROR_BODY_TIMEOUT: Duration = Duration::from_millis(500);
+
+const ACCOUNT_MESSAGE: &str =
+    "the provider refuses the gateway's account; check `provider.key` and the account's credit";
+
+#[derive(Debug)]
+pub(super) struct ModelBody {
+    call: Rc<ModelCall>,
+    /// The endpoint, until the attempt has an outcome.
+    endpoint: Option<SelectedEndpoint>,
+    /// The endpoint, if it has failed in a way that the request itself may have caused.
+    pub(super) suspect: Option<Box<SelectedEndpoint>>,
+    pub(super) size_slot: Option<SizeSlot>,
+    status: StatusCode,
+    format: BodyFormat,
+    /// Whether an error in the body is that of an earlier request.
+    is_retrieval: bool,
+    source: DetachedBody,
+    decoder: Option<Box<Decoder>>,
+    /// The reader of the usage, or `None` if the response has an unsupported content coding.
+    reader: Option<ResponseReader>,
+    pub(super) replacers: Vec<Replacer>,
+    /// The bytes that have been read while the head was withheld.
+    pub(super) withheld: ReservedVec,
+    progress: Progress,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    BeforeOutput,
+    Output,
+    /// The source has ended or failed, and the client has not been informed yet.
+    SourceEnded(Option<ErrorKind>),
+    Ended,
+}
+
+/// The reasons for which the start of a response is withheld.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Wait {
+    /// The time by which the response must begin, if another attempt could follow.
+    pub(super) fallback_at: Option<Instant>,
+    pub(super) needs_id: bool,
+}
+
+impl ModelBody {
+    /// Also prepares the head, before any policy can change the headers that describe the body.
+    pub(super) fn new(
+        dispatch: &ModelDispatch<'_>,
+        provider: Option<&Provider>,
+        head: &mut response::Parts,
+        body: EndpointBody,
+        client: &Rc<Client>,
+    ) -> Self {
+        let (call, status, fields) = (Rc::clone(&dispatch.call), head.status, &mut head.headers);
+        headers::prepare_response(fields, status, provider);
+        fields.remove(header::CONTENT_LENGTH);
+        let coding = fields.get(header::CONTENT_ENCODING).filter(|coding| *coding != "identity");
+        let decoder = coding.and_then(|coding| Decoder::new(coding.as_bytes())).map(Box::new);
+        let is_readable = coding.is_none() || decoder.is_some();
+        if decoder.is_some() {
+            fields.remove(header::CONTENT_ENCODING);
+        }
+        let format = headers::body_format(
+            fields,
+            call.is_stream && status.is_success(),
+            dispatch.hides_usage_event(provider),
+        );
+        if format == BodyFormat::Whole {
+            call.tally().mark_generated();
+        }
+        Self {
+            call,
+            endpoint: Some(body.exchange.selected.take_over_with_trial()),
+            suspect: None,
+            size_slot: None,
+            status,
+            format,
+            is_retrieval: dispatch.request.is_none(),
+            source: DetachedBody::new(ReplyBody::Endpoint(body), Vec::new(), head, client),
+            decoder,
+            reader: is_readable.then(|| ResponseReader::new(format)),
+            replacers: headers::masked_key(provider, status)
+                .map(|key| Replacer::new(key, None))
+                .into_iter()
+                .collect(),
+            withheld: ReservedVec::new(Kind::Bodies),
+            progress: Progress::BeforeOutput,
+        }
+    }
+
+    /// Reads the response until its first output or its error, so that another target can still respond instead.
+    pub(super) async fn withhold_start(&mut self, wait: Wait) -> Result<(), ProxyError> {
+        let mut until = if self.status.is_success() {
+            wait.fallback_at
+        } else {
+            Some(Instant::now() + ERROR_BODY_TIMEOUT)
+        };
+        while self.must_withhold(wait) {
+            let next = poll_fn(|cx| self.poll_chunk(cx));
+            let chunk = match until {
+                Some(until) => tokio::time::timeout_at(until.into(), next).await.ok(),
+                None => Some(next.await),
+            };
+            let is_first = self.withheld.is_empty() && self.status.is_success();
+            match chunk {
+                Some(chunk) if is_first && !chunk.is_empty() => {
+                    until = Some(Instant::now() + WITHHOLD_TIME_MAX);
+                    self.withheld.extend_from_slice(&chunk);
+                }
+                Some(chunk) => self.withheld.extend_from_slice(&chunk),
+                None if is_first => self.end_source(Some(ErrorKind::TimedOut)),
+                None if wait.needs_id && self.lacks_id() && self.status.is_success() => until = None,
+                None => break,
+            }
+        }
+        if !self.status.is_success() {
+            self.conclude_error_status();
+        }
+        match self.call.outcome() {
+            Some(Outcome::Unanswered) => Err(ProxyError::UpstreamTimeout),
+            Some(Outcome::FailedBeforeOutput) if self.progress != Progress::SourceEnded(None) => {
+                Err(ProxyError::UpstreamReset)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn lacks_id(&self) -> bool {
+        self.call.tally().names.as_ref().is_some_and(|names| !names.are_complete)
+    }
+
+    fn must_withhold(&self, wait: Wait) -> bool {
+        match self.progress {
+            Progress::SourceEnded(_) | Progress::Ended => false,
+            _ if self.withheld.len() >= WITHHELD_BYTES_MAX => false,
+            _ if !self.status.is_success() => self.withheld.len() < ERROR_BYTES_MAX,
+            // The source's end is read too, because that needs no wait.
+            _ if self.source.is_end_stream() => true,
+            _ if self.endpoint.is_none() => false,
+            Progress::Output => false,
+            Progress::BeforeOutput if wait.needs_id && self.lacks_id() => true,
+            Progress::BeforeOutput if self.format == BodyFormat::Whole => {
+                self.withheld.len() < ERROR_BYTES_MAX
+            }
+            Progress::BeforeOutput => wait.fallback_at.is_some() && !self.call.estimate.is_background,
+        }
+    }
+
+    /// Passes the attempt's one outcome to the endpoint's health and to the charges. Only the first call has an effect.
+    fn conclude(&mut self, outcome: Outcome) {
+        let Some(endpoint) = self.endpoint.take() else { return };
+        self.call.end_attempt(outcome);
+        let fault = Fault::of_status(self.status).max(self.call.tally().fault);
+        match outcome {
+            Outcome::Declined(_) if fault <= Some(Fault::Client) => {
+                endpoint.record_late_response();
+                self.suspect = Some(Box::new(endpoint.release_capacity()));
+            }
+            // The endpoint still serves its other models.
+            Outcome::Declined(_) if fault == Some(Fault::Model) => {
+                endpoint.log_failure(
+                    "the provider lacks or refuses a model; check the `model` of this service's targets",
+                    None,
+                );
+                endpoint.record_response_head(Status::Http(StatusCode::NOT_FOUND), Instant::now());
+            }
+            Outcome::Declined(_) if fault == Some(Fault::Account) => {
+                endpoint.log_failure(ACCOUNT_MESSAGE, None);
+                endpoint.settle_unavailable(outcome, ACCOUNT_MESSAGE);
+            }
+            Outcome::Declined(_) if self.status.is_success() => {
+                endpoint.settle_unavailable(outcome, "it sent an error instead of output");
+            }
+            Outcome::Declined(status) => {
+                endpoint.settle_unavailable(outcome, &format!("it responded with {}", status.as_u16()));
+            }
+            Outcome::Completed(status) | Outcome::Refused(status) | Outcome::ServerError(status)
+                if self.progress != Progress::Output =>
+            {
+                endpoint.record_response_head(status, Instant::now());
+            }
+            _ => endpoint.settle(outcome, "it did not end its response"),
+        }
+    }
+
+    fn conclude_error_status(&mut self) {
+        let concerns_target = matches!(self.call.tally().fault, Some(Fault::Account | Fault::Model));
+        self.conclude(match Fault::of_status(self.status) {
+            Some(fault) if fault != Fault::Client || concerns_target => Outcome::Declined(self.status),
+            _ if self.status.is_server_error() => Outcome::ServerError(Status::Http(self.status)),
+            _ => Outcome::Refused(Status::Http(self.status)),
+        });
+    }
+
+    /// Reacts to the first output and to an error in the body of a successful response.
+    fn check_progress(&mut self) {
+        let Some(endpoint) = self.endpoint.as_ref().filter(|_| self.status.is_success()) else { return };
+        if self.progress == Progress::BeforeOutput && self.call.tally().has_output {
+            self.progress = Progress::Output;
+            self.call.mark_first_output();
+            endpoint.record_response_head(Status::Http(self.status), Instant::now());
+        }
+        let fault = self.call.tally().fault.filter(|_| !self.is_retrieval);
+        match (fault, self.progress == Progress::Output) {
+            (None, _) | (Some(Fault::Client), true) => {}
+            (Some(Fault::Client), false) => self.conclude(Outcome::of_http_status(StatusCode::BAD_REQUEST)),
+            (Some(_), false) => self.conclude(Outcome::Declined(StatusCode::BAD_GATEWAY)),
+            (Some(_), true) => self.conclude(Outcome::FailedAfterOutput),
+        }
+    }
+
+    fn end_source(&mut self, error: Option<ErrorKind>) {
+        let is_silent = self.progress == Progress::BeforeOutput;
+        match error {
+            _ if !self.status.is_success() => self.conclude_error_status(),
+            Some(ErrorKind::TimedOut) if is_silent => self.conclude(Outcome::Unanswered),
+            Some(_) if is_silent => self.conclude(Outcome::FailedBeforeOutput),
+            Some(_) => self.conclude(Outcome::FailedAfterOutput),
+            None if is_silent && self.call.is_stream => self.conclude(Outcome::FailedBeforeOutput),
+            None => self.conclude(Outcome::of_http_status(self.status)),
+        }
+        (self.progress, self.source) = (Progress::SourceEnded(error), DetachedBody::default());
+    }
+
+    fn poll_decoded(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
+        if let Some(chunk) = self.decoder.as_mut().map(|decoder| decoder.next_chunk()).transpose()?.flatten()
+        {
+            return Poll::Ready(Ok(Some(chunk)));
+        }
+        let frame = ready!(Pin::new(&mut self.source).poll_frame(cx)).transpose()?;
+        // Trailers are dropped, because the APIs have none and they could contain the key.
+        Poll::Ready(match (frame.and_then(|frame| frame.into_data().ok()), &mut self.decoder) {
+            (Some(chunk), Some(decoder)) => {
+                decoder.set_input(chunk);
+                Ok(Some(Bytes::new()))
+            }
+            (None, Some(decoder)) if !decoder.is_complete() => Err(ErrorKind::UnexpectedEof.into()),
+            (chunk, _) => Ok(chunk),
+        })
+    }
+
+    /// Reads the next chunk, and returns the bytes for the client, which may be none.
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Bytes> {
+        let (chunk, end) = match (ready!(self.poll_decoded(cx)), &mut self.reader) {
+            (Ok(Some(chunk)), Some(reader)) => (reader.read(chunk, &mut self.call.tally()), None),
+            (Ok(Some(chunk)), None) => {
+                self.call.tally().add_unreadable(chunk.len());
+                (chunk, None)
+            }
+            (Ok(None), Some(reader)) => (reader.finish(&mut self.call.tally()), Some(None)),
+            (result, _) => (Bytes::new(), Some(result.err().map(|error| error.kind()))),
+        };
+        self.check_progress();
+        if let Some(slot) = &self.size_slot
+            && let Some(tokens) = self.call.tally().reported_total()
+        {
+            slot.set(tokens);
+        }
+        if let Some(error) = end {
+            self.end_source(error);
+        }
+        Poll::Ready(chunk)
+    }
+}
+
+impl Body for ModelBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> FramePoll {
+        for _ in 0..CHUNKS_PER_POLL_MAX {
+            let chunk = match self.progress {
+                _ if !self.withheld.is_empty() => self.withheld.take().freeze(),
+                Progress::BeforeOutput | Progress::Output => ready!(self.poll_chunk(cx)),
+                Progress::SourceEnded(None) => Bytes::new(),
+                Progress::SourceEnded(Some(kind)) => return Poll::Ready(Some(Err(kind.into()))),
+                Progress::Ended => return Poll::Ready(None),
+            };
+            let is_last = self.progress == Progress::SourceEnded(None);
+            if is_last {
+                self.call.settle();
+                self.progress = Progress::Ended;
+            }
+            let chunk =
+                self.replacers.iter_mut().fold(chunk, |chunk, replacer| replacer.apply(chunk, is_last));
+            if !chunk.is_empty() {
+                return Poll::Ready(Some(Ok(Frame::data(chunk))));
+            }
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.progress == Progress::Ended
+    }
+}

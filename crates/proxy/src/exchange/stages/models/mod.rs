@@ -1,0 +1,9 @@
+//! The two stages of a route with `models`. The first admits a request and chooses its service, and the second tries the targets in turn.
+
+mod admission;
+mod background;
+mod body;
+mod sealing;
+mod targets;
+
+pub(in crate::exchange) use self::{admission::ModelAdmission, targets::ModelTargets};

@@ -1,0 +1,94 @@
+//! Decides whether an error of a provider concerns the request, the provider itself or the gateway's account.
+
+use http::StatusCode;
+
+use super::{json::Value, key::Key};
+
+/// The party that has caused an error. If the members of an error disagree, the later variant applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Fault {
+    Unknown,
+    Client,
+    /// The provider lacks the target's model, or does not let the account use it.
+    Model,
+    Provider,
+    Account,
+}
+
+/// Parts of an error's `type` or `code`. The first match applies.
+const CODES: [(Fault, &[&str]); 4] = [
+    (
+        Fault::Account,
+        &[
+            "billing",
+            "insufficient_quota",
+            "credit_balance",
+            "invalid_api_key",
+            "blocked_api_access",
+            "organization_restricted",
+        ],
+    ),
+    (Fault::Model, &["model_not_found", "model_decommissioned", "DeploymentNotFound", "permission_error"]),
+    (Fault::Provider, &["overloaded", "rate_limit", "unavailable"]),
+    (
+        Fault::Client,
+        &[
+            "invalid_",
+            "context_",
+            "policy",
+            "content_filter",
+            "image",
+            "not_found",
+            "too_large",
+            "BadRequest",
+        ],
+    ),
+];
+
+/// The starts of the messages with which Anthropic and Google report a problem of the account as an invalid request.
+const ACCOUNT_MESSAGES: [&str; 3] =
+    ["Your credit balance is too low", "You have reached your specified", "API key not valid"];
+
+impl Fault {
+    /// Returns `None` unless the status is an error that another provider might not have, or is the client's fault.
+    pub(crate) fn of_status(status: StatusCode) -> Option<Self> {
+        match status.as_u16() {
+            // Each hop of a loop would multiply the requests.
+            ..=399 | 508 => None,
+            401 | 402 => Some(Self::Account),
+            // Some servers also respond with 500 to a request that they do not support.
+            500 => Some(Self::Unknown),
+            408 | 429 | 501.. => Some(Self::Provider),
+            _ => Some(Self::Client),
+        }
+    }
+
+    /// Returns what one member of an error object reveals.
+    pub(super) fn of_member(key: Key, value: Value<'_>) -> Option<Self> {
+        match (key, value) {
+            (Key::Code, Value::Number(code)) => {
+                Self::of_status(StatusCode::from_u16(code?.try_into().ok()?).ok()?)
+            }
+            (Key::Code | Key::Type, Value::Text(text)) => {
+                let text = str::from_utf8(text).ok()?;
+                CODES
+                    .iter()
+                    .find(|(_, parts)| parts.iter().any(|part| text.contains(part)))
+                    .map(|(fault, _)| *fault)
+            }
+            // Anthropic, Ollama and vLLM report a missing model only in their messages.
+            (Key::Message, Value::Text(text))
+                if ["model: ", "model '", "model \"", "The model `"]
+                    .iter()
+                    .any(|start| text.starts_with(start.as_bytes())) =>
+            {
+                Some(Self::Model)
+            }
+            (Key::Message, Value::Text(text)) => ACCOUNT_MESSAGES
+                .iter()
+                .any(|start| text.starts_with(start.as_bytes()))
+                .then_some(Self::Account),
+            _ => None,
+        }
+    }
+}

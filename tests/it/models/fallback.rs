@@ -1,0 +1,106 @@
+//! Tests the choice among the targets of a model, and among the endpoints of a target.
+
+use super::{CHAT, COMPLETION, Provider, STREAM_HEAD, TEXT_EVENT, chat, document, start};
+use crate::{
+    extensions::server::{proceed, setting, start_processor},
+    harness::call,
+    upstream::{Gateway, Upstream, yaml},
+};
+
+const EVENTS: &str = "content-type: text/event-stream\r\n";
+const TWO_TARGETS: &str = "models: { fast: [{ service: first }, { service: spare }] }";
+
+fn stream(gateway: &Gateway) -> String {
+    call(gateway.address(), "POST", CHAT, &[], r#"{"model":"fast","stream":true}"#).unwrap().text()
+}
+
+/// Returns a document whose service `pair` has two endpoints and these further keys.
+fn with_replicas([one, other]: &[Provider; 2], keys: &str) -> String {
+    document(&[("pair", one.address)], "models: { fast: [{ service: pair }] }", "")
+        .replace("'], ", &format!("', '{}'], {keys}", other.address))
+}
+
+#[test]
+fn an_error_leads_to_the_next_target_unless_it_follows_output_or_is_the_clients_fault() {
+    let error = |kind| format!("data: {{\"type\":\"error\",\"error\":{{\"type\":\"{kind}\"}}}}\n\n");
+    let created = ": ping\n\ndata: {\"type\":\"response.created\"}\n\n".to_owned();
+    for (status, body, falls_back) in [
+        (200, created.clone() + &error("overloaded_error"), true),
+        (200, created, true),
+        (200, error("invalid_request_error"), false),
+        (200, TEXT_EVENT.to_owned() + &error("overloaded_error"), false),
+        (401, String::new(), true),
+        (402, String::new(), true),
+        (400, error("billing_hard_limit_reached"), true),
+        (404, error("model_not_found"), true),
+        (403, error("moderation"), false),
+    ] {
+        let (first, spare) =
+            (Provider::start(status, EVENTS, &body), Provider::start(200, EVENTS, TEXT_EVENT));
+        let gateway = start(&[("first", first.address), ("spare", spare.address)], TWO_TARGETS, "");
+        assert_eq!(stream(&gateway), if falls_back { TEXT_EVENT } else { &body }, "{status} {body}");
+    }
+}
+
+#[test]
+fn a_target_that_sends_only_headers_is_tried_last_after_three_timeouts() {
+    let silent = Upstream::start(|mut peer| {
+        peer.request();
+        peer.send(STREAM_HEAD);
+        peer.is_closed();
+    });
+    let spare = Provider::start(200, EVENTS, TEXT_EVENT);
+    let gateway = start(
+        &[("silent", silent.address), ("spare", spare.address)],
+        &TWO_TARGETS.replace("first", "silent"),
+        "",
+    );
+    assert_eq!([(); 6].map(|()| stream(&gateway)), [TEXT_EVENT; 6]);
+    gateway.await_metric(r#"gogate_retries_total{service="silent",reason="fallback"} 3"#);
+}
+
+#[test]
+fn a_failing_replica_costs_no_request_and_is_ejected() {
+    for (status, body) in [(500, ""), (429, ""), (200, r#"{"error":{"code":529}}"#)] {
+        let pair = [Provider::start(status, "", body), Provider::start(200, "", COMPLETION)];
+        let gateway = Gateway::start(&yaml(&with_replicas(&pair, "outlier: {}, ")));
+        assert!((0..30).all(|_| chat(gateway.address(), "fast", &[]).text() == COMPLETION), "{status}");
+        assert_eq!(pair[0].take_requests().len(), 5, "{status}");
+    }
+}
+
+#[test]
+fn a_sticky_cookie_keeps_its_replica_and_does_not_reach_it() {
+    let pair = [(); 2].map(|()| Provider::start(200, "", COMPLETION));
+    let gateway = Gateway::start(&yaml(&with_replicas(&pair, "sticky: { cookie: replica }, ")));
+    let first = chat(gateway.address(), "fast", &[]);
+    let cookie = first.header("set-cookie").unwrap().split(';').next().unwrap();
+    assert!((0..5).all(|_| chat(gateway.address(), "fast", &[("cookie", cookie)]).status == 200));
+    let requests = pair.iter().map(Provider::take_requests).find(|all| !all.is_empty()).unwrap();
+    assert_eq!(requests.iter().filter(|own| own.field("cookie").is_none()).count(), 6);
+}
+
+#[test]
+fn a_processor_picks_the_replica() {
+    let pair = [(); 2].map(|()| Provider::start(200, "", COMPLETION));
+    let picked = pair[1].address.to_string();
+    let processor = start_processor(move |request| {
+        vec![proceed(&request, setting(&[("x-gateway-destination-endpoint", &picked)]))]
+    });
+    let text = with_replicas(&pair, "").replace(
+        "routes: [{",
+        &format!("  ext: {{ protocol: h2c, endpoints: ['{processor}'] }}\nroutes: [{{ policies: [pick],"),
+    );
+    let gateway = Gateway::start(&yaml(
+        &(text + "policies: { pick: { ext_proc: { service: ext, picks_endpoint: true, timeout: 60s } } }"),
+    ));
+    assert!((0..4).all(|_| chat(gateway.address(), "fast", &[]).status == 200));
+    assert_eq!(pair.map(|own| own.take_requests().len()), [0, 4]);
+}
+
+#[test]
+fn a_request_that_every_replica_fails_with_500_opens_no_breaker() {
+    let pair = [(); 2].map(|()| Provider::start(500, "", r#"{"error":{"code":500,"type":"server_error"}}"#));
+    let gateway = Gateway::start(&yaml(&with_replicas(&pair, "circuit_breaker: {}, ")));
+    assert!((0..30).all(|_| chat(gateway.address(), "fast", &[]).status == 500));
+}

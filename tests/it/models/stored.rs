@@ -1,0 +1,127 @@
+//! Tests the responses that a provider stores: their owners, their targets and their charges.
+
+use std::{
+    net::SocketAddr,
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
+};
+
+use serde_json::{Value, json};
+
+use super::{Provider, TIMEOUT, start_cluster, usage};
+use crate::{
+    consumers::new_key,
+    harness::{Response, TestCluster, call, eventually},
+    upstream::Upstream,
+};
+
+const STORED: &str =
+    r#"{"id":"resp_1","status":"completed","usage":{"input_tokens":5000,"output_tokens":30}}"#;
+
+fn send(web: SocketAddr, key: &str, method: &str, path: &str, body: &Value) -> Response {
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    call(web, method, &format!("/v1/responses{path}"), &[("x-api-key", key)], &body).unwrap()
+}
+
+/// Waits until every node seals ids, which begins after the new cluster has switched to the current storage format.
+fn await_sealing(cluster: &TestCluster, nodes: usize) {
+    let key = new_key(cluster, "probe", "open");
+    for node in 0..nodes {
+        eventually(TIMEOUT, "ids are sealed", || {
+            let text = send(cluster.web(node), &key, "POST", "", &json!({ "model": "fast" })).text();
+            text.contains("resp_gogate").then_some(()).ok_or(text)
+        });
+    }
+}
+
+#[test]
+fn an_id_works_at_every_node_but_only_for_its_consumer_and_at_its_target() {
+    let (first, second) = (Provider::start(503, "", ""), Provider::start(200, "", STORED));
+    let services = [("first", first.address), ("second", second.address)];
+    let cluster = start_cluster(
+        2,
+        &services,
+        "fast: [{ service: first }, { service: second }]",
+        "tight: { token_quota: 8000 }",
+    );
+    await_sealing(&cluster, 2);
+    let [legal, sales, agent] = [("legal", "open"), ("sales", "open"), ("agent", "tight")]
+        .map(|(name, plan)| new_key(&cluster, name, plan));
+    let ask = |key, previous: &Value| {
+        send(cluster.web(0), key, "POST", "", &json!({ "model": "fast", "previous_response_id": previous }))
+    };
+    let id = ask(&legal, &Value::Null).json()["id"].clone();
+    let path = format!("/{}", id.as_str().unwrap());
+    first.take_requests();
+    for (method, path, body) in [
+        ("POST", "", json!({ "model": "fast", "previous_response_id": id })),
+        ("GET", &path, Value::Null),
+        ("POST", &format!("{path}/cancel"), Value::Null),
+        ("DELETE", &path, Value::Null),
+    ] {
+        second.take_requests();
+        assert_eq!(
+            send(cluster.web(1), &sales, method, path, &body).json()["error"]["code"],
+            "unknown_response"
+        );
+        assert_eq!(send(cluster.web(1), &legal, method, path, &body).json()["id"], id);
+        let received: Vec<_> = second.take_requests().iter().map(|own| own.text() + &own.start).collect();
+        assert!(received.len() == 1 && received[0].contains("resp_1"), "{received:?}");
+    }
+    assert!(first.take_requests().is_empty());
+    assert_eq!(send(cluster.web(0), &sales, "GET", "/resp_1", &Value::Null).status, 404);
+    assert_eq!(ask(&sales, &json!("resp_from_an_earlier_release")).status, 200);
+
+    let id = ask(&agent, &Value::Null).json()["id"].clone();
+    assert_eq!(
+        [&id, &Value::Null].map(|previous| ask(&agent, previous).status),
+        [429, 200],
+        "a follow-up reserves its conversation"
+    );
+}
+
+#[test]
+fn a_stream_has_one_sealed_id_in_all_its_events() {
+    let events = format!(
+        "data: {{\"type\":\"response.created\",\"response\":{{\"id\":\"resp_1\"}}}}\n\ndata: {{\"response\":{STORED}}}\n\n"
+    );
+    let provider = Provider::start(200, "content-type: text/event-stream\r\n", &events);
+    let cluster = start_cluster(1, &[("cloud", provider.address)], "fast: [{ service: cloud }]", "");
+    await_sealing(&cluster, 1);
+    let text = send(
+        cluster.web(0),
+        &new_key(&cluster, "ann", "open"),
+        "POST",
+        "",
+        &json!({ "model": "fast", "stream": true }),
+    )
+    .text();
+    let id = text.split('"').find(|word| word.starts_with("resp_gogate")).unwrap();
+    assert_eq!(text, events.replace("resp_1", id));
+}
+
+#[test]
+fn a_background_response_is_charged_its_final_usage_although_its_client_deletes_it_at_once() {
+    let is_deleted = AtomicBool::new(false);
+    let provider = Upstream::start(move |mut peer| {
+        while let Some(request) = peer.request() {
+            if is_deleted.fetch_or(request.start.starts_with("DELETE"), SeqCst) {
+                return peer.send("HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n");
+            }
+            let body = if request.start.starts_with("GET /v1/responses/resp_1 ") {
+                STORED
+            } else {
+                r#"{"id":"resp_1","status":"queued"}"#
+            };
+            peer.send(&format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()));
+        }
+    });
+    let cluster = start_cluster(1, &[("cloud", provider.address)], "fast: [{ service: cloud }]", "");
+    await_sealing(&cluster, 1);
+    let (key, body) = (new_key(&cluster, "ann", "open"), json!({ "model": "fast", "background": true }));
+    let path = format!("/{}", send(cluster.web(0), &key, "POST", "", &body).json()["id"].as_str().unwrap());
+    assert_eq!(send(cluster.web(0), &key, "DELETE", &path, &Value::Null).status, 200);
+    eventually(TIMEOUT, "the final usage is recorded", || {
+        let tokens = &usage(&cluster, "ann")["tokens"];
+        (tokens["input"] == 5000 && tokens["output"] == 30).then_some(()).ok_or(tokens.to_string())
+    });
+}
