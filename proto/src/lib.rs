@@ -23,7 +23,10 @@ pub mod extensions {
 
     pub use self::envoy::{
         config::core::v3 as common,
-        extensions::filters::http::ext_proc::v3::processing_mode::BodySendMode,
+        extensions::filters::http::ext_proc::v3::{
+            ProcessingMode,
+            processing_mode::{BodySendMode, HeaderSendMode},
+        },
         service::{auth::v3 as ext_authz, ext_proc::v3 as ext_proc},
         r#type::v3::HttpStatus,
     };

@@ -1,13 +1,19 @@
 //! Tests the policies `ext_authz` and `ext_proc`. `tests/e2e/test_extensions.py` runs them against a real gRPC server.
 
 mod authorization;
+mod encoding;
+mod modes;
 mod processing;
 pub mod server;
 
 use std::{net::SocketAddr, sync::mpsc};
 
-use gogate::config::check;
+use gogate::config::{
+    check,
+    document::{ExtAuthz, ExtProc, PolicyKind},
+};
 
+use self::server::{Answer, denial, header_of, immediately, start_authorizer, start_processor};
 use crate::upstream::{Gateway, Message, Peer, Upstream, yaml};
 
 /// A service that responds with the request's body, and hands each request to the test.
@@ -62,5 +68,54 @@ fn an_extension_needs_a_declared_service_with_http2() {
             let problems = format!("{:?}", check::document(&document).unwrap_err());
             assert!(problems.contains(problem), "{problems}");
         }
+    }
+}
+
+#[test]
+fn the_constructors_return_the_defaults_of_the_document() {
+    let document = yaml(
+        "services: { ext: { protocol: h2c } }\npolicies: { p: { ext_authz: { service: ext }, ext_proc: { service: ext } } }",
+    );
+    let expected =
+        [PolicyKind::ExtAuthz(ExtAuthz::new("ext".into())), PolicyKind::ExtProc(ExtProc::new("ext".into()))];
+    assert_eq!(document.policies["p"].kinds, expected);
+}
+
+#[test]
+fn a_client_cannot_forge_envoys_headers() {
+    const NAMES: [&str; 3] = ["x-envoy-external-address", "x-envoy-internal", "x_envoy_original_path"];
+    let (sender, seen) = mpsc::channel();
+    let processor_sender = sender.clone();
+    let authorizer = start_authorizer(move |check| {
+        let headers = check.attributes.unwrap().request.unwrap().http.unwrap().headers;
+        sender.send(NAMES.map(|name| headers.get(name).cloned())).unwrap();
+        vec![denial(403, &[], ""), Answer::End(0)]
+    });
+    let processor = start_processor(move |request| {
+        processor_sender.send(NAMES.map(|name| header_of(&request, name))).unwrap();
+        vec![immediately(403, "")]
+    });
+    for (kind, extension) in [("ext_authz", authorizer), ("ext_proc", processor)] {
+        let policy = format!("p: {{ {kind}: {{ service: ext }} }}");
+        let gateway = start_gateway(Application::start().address, extension, &policy, "policies: [p]");
+        for lines in [String::new(), NAMES.map(|name| format!("{name}: 192.0.2.9\r\n")).concat()] {
+            send(&mut gateway.client(), "GET /", &lines, "");
+            assert_eq!(seen.try_recv().unwrap(), [Some("127.0.0.1".to_owned()), None, None], "{kind}");
+        }
+    }
+}
+
+#[test]
+fn a_grpc_client_receives_the_explanation_of_a_refusal() {
+    let authorizer = start_authorizer(|_| vec![denial(429, &[], "100% used\n"), Answer::End(0)]);
+    let processor = start_processor(|_| vec![immediately(429, "100% used\n")]);
+    for (kind, extension) in [("ext_authz", authorizer), ("ext_proc", processor)] {
+        let policy = format!("p: {{ grpc_web: true, {kind}: {{ service: ext }} }}");
+        let gateway = start_gateway(Application::start().address, extension, &policy, "policies: [p]");
+        let response =
+            send(&mut gateway.client(), "POST /a.B/C", "Content-Type: application/grpc-web\r\n", "");
+        let status = (response.status(), response.field("grpc-status"), response.field("grpc-message"));
+        assert_eq!(status, (200, Some("14"), Some("100%25 used%0A")), "{kind}");
+        assert!(response.field("content-type").unwrap().starts_with("application/grpc-web"), "{kind}");
     }
 }

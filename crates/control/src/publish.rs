@@ -40,7 +40,7 @@ use gogate_proxy::{Proxy, Reserved, RoutingTable};
 use self::{
     activation::{
         Parsed, PreparedDocument, Preparer, reject_oversized_parts, reject_removal_of_plans_in_use,
-        reject_settings_newer_than_storage_format,
+        reject_repeated_authorizers, reject_settings_newer_than_storage_format,
     },
     changes::{
         DocumentChanges, PendingChanges, RETRY_INTERVAL, follow_canaries, follow_state_changes, retry_timer,
@@ -397,6 +397,7 @@ impl Publisher {
         let prepared = self.preparer(Ceiling::Optional).prepare(version, &escaped, parsed).await?;
         let document = prepared.parsed.document();
         reject_removal_of_plans_in_use(&self.cluster, document)?;
+        reject_repeated_authorizers(document, self.cluster.read(State::format))?;
         check_container_references(document, self.cluster.read(State::format))
             .map_err(PrepareError::Whole)?;
         reject_oversized_parts(&self.cluster, content, prepared).await

@@ -48,8 +48,8 @@ fn reaches_service(combination: &Combination) -> bool {
     combination.action.reaches_service && !combination.refuses_all()
 }
 
-/// Returns whether a large upload has two correct responses. The gateway reads the body for a `full_duplex` processor while
-/// it waits for the processor's response to the headers. If the body exceeds the limit first, the client receives 413.
+/// Returns whether a large upload has two correct responses. The gateway reads the body for a streaming processor while
+/// it holds back the request's head. If the body exceeds the limit first, the client receives 413.
 /// Otherwise, the client receives the response of the action, which does not read the body.
 fn races_with_body_limit(combination: &Combination) -> bool {
     combination.extras.iter().any(|sample| sample.reads_body_early)

@@ -105,7 +105,10 @@ samples!(POLICIES, samples_of_policy, PolicyKind {
     }],
     ExtProc(_) => [
         policy("ext-proc-buffered", "ext_proc: { service: processor, request_body: buffered, response_body: buffered, timeout: 60s }"),
-        policy("ext-proc-streamed", "ext_proc: { service: processor, request_body: streamed, response_body: streamed, timeout: 60s }"),
+        Sample {
+            reads_body_early: true,
+            ..policy("ext-proc-streamed", "ext_proc: { service: processor, request_body: streamed, response_body: streamed, timeout: 60s }")
+        },
         Sample {
             reads_body_early: true,
             ..policy("ext-proc-duplex", "ext_proc: { service: duplex, request_body: full_duplex, response_body: full_duplex, timeout: 60s }")

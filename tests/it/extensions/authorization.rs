@@ -49,6 +49,7 @@ fn the_service_receives_the_request_and_the_identity_of_earlier_policies() {
     assert_eq!(attributes.metadata_context.unwrap().filter_metadata["gogate"].fields["user"], "ada".into());
     let http = http_of(check);
     assert_eq!((&*http.path, &*http.body, http.size), ("/b?c", "order", 5));
+    assert_eq!(http.raw_body, "order");
     assert_eq!((&*http.headers["x-sent"], http.headers.get("x-private")), ("1,2", None));
     gateway.await_metric(r#"gogate_extension_calls_total{service="ext",result="continued"} 1"#);
 }
@@ -183,4 +184,51 @@ fn a_binary_body_keeps_its_size_in_the_message() {
     client.write_all(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\n\r\na\xFF\xFEb").unwrap();
     let http = checks.recv_timeout(TIMEOUT).unwrap();
     assert_eq!((&*http.body, &*http.raw_body), ("a!!b", &b"a\xFF\xFEb"[..]));
+}
+
+#[test]
+fn an_approval_keeps_encoded_parameters_and_appends_to_the_clients_lines() {
+    let application = Application::start();
+    let extension = start_authorizer(|_| {
+        let mut appended = headers(&[("cookie", "b=2"), ("x-roles", "buyer")]);
+        for option in &mut appended {
+            option.append = Some(true);
+        }
+        let parameter = |value: &str| QueryParameter { key: "to%5B%5D".into(), value: value.into() };
+        allow(OkHttpResponse {
+            headers: appended,
+            query_parameters_to_set: vec![parameter("first"), parameter("ann%40shop+1")],
+            ..OkHttpResponse::default()
+        })
+    });
+    let gateway =
+        start_gateway(application.address, extension, "p: { ext_authz: { service: ext } }", "policies: [p]");
+    send(&mut gateway.client(), "GET /?to%5b%5d=eve", "Cookie: a=1\r\nX-Roles: guest\r\n", "");
+    let request = application.received().unwrap();
+    assert_eq!(request.start, "GET /?to%5B%5D=ann%40shop+1 HTTP/1.1");
+    assert_eq!((request.field("cookie"), request.field("x-roles")), (Some("a=1; b=2"), Some("guest,buyer")));
+}
+
+#[test]
+fn a_request_must_pass_each_of_two_policies_in_order() {
+    let application = Application::start();
+    let extension = start_authorizer(|check| {
+        let name = check.attributes.as_ref().unwrap().context_extensions["name"].clone();
+        let http = http_of(check);
+        if http.body == name {
+            return vec![denial(403, &[], &name), Answer::End(0)];
+        }
+        let earlier = http.headers.get("x-passed").map_or("", String::as_str);
+        allow_with_headers(&[("x-passed", &format!("{earlier}{name}"))])
+    });
+    let policy = |name: &str| {
+        format!("{name}: {{ ext_authz: {{ service: ext, body: 9, context: {{ name: {name} }} }} }}")
+    };
+    let gateway =
+        start_gateway(application.address, extension, &["p", "q"].map(policy).join(", "), "policies: [q, p]");
+    for (body, status) in [("p", 403), ("q", 403), ("order", 200)] {
+        let response = send(&mut gateway.client(), "POST /", "", body);
+        assert_eq!((response.status(), response.text()), (status, body.into()));
+    }
+    assert_eq!(application.received().unwrap().field("x-passed"), Some("qp"));
 }

@@ -3,13 +3,14 @@
 use std::{net::SocketAddr, sync::mpsc, time::Duration};
 
 use gogate_proto::extensions::ext_proc::{
-    CommonResponse, ProcessingRequest, common_response::ResponseStatus,
+    CommonResponse, ProcessingRequest, body_mutation::Mutation, common_response::ResponseStatus,
 };
 
 use super::{
     Application, send,
     server::{
         Answer, chunk_of, header_of, immediately, proceed, setting, start_processor, with_body, with_chunk,
+        with_mutation,
     },
     start_gateway,
 };
@@ -329,4 +330,19 @@ fn a_streamed_body_above_the_limit_gets_413() {
     let mut client = gateway.client();
     client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n5\r\norder\r\n0\r\n\r\n");
     assert_eq!(client.response().status(), 413);
+}
+
+#[test]
+fn an_answer_to_the_head_keeps_the_body_if_clear_body_is_false() {
+    let extension = start_processor(|request| {
+        let status = ResponseStatus::ContinueAndReplace.into();
+        vec![proceed(&request, CommonResponse { status, ..with_mutation(Mutation::ClearBody(false)) })]
+    });
+    let gateway = start_gateway(
+        Application::start().address,
+        extension,
+        "p: { ext_proc: { service: ext } }",
+        "policies: [p]",
+    );
+    assert_eq!(send(&mut gateway.client(), "POST /", "", "order").text(), "order");
 }

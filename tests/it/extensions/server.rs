@@ -125,7 +125,10 @@ pub fn headers(lines: &[(&str, &str)]) -> Vec<HeaderValueOption> {
 
 pub fn allow(changes: OkHttpResponse) -> Vec<Answer> {
     vec![
-        message(&CheckResponse { status: None, http_response: Some(HttpResponse::OkResponse(changes)) }),
+        message(&CheckResponse {
+            http_response: Some(HttpResponse::OkResponse(changes)),
+            ..CheckResponse::default()
+        }),
         Answer::End(0),
     ]
 }
@@ -138,8 +141,10 @@ pub fn allow_with_headers(lines: &[(&str, &str)]) -> Vec<Answer> {
 pub fn denial(code: i32, lines: &[(&str, &str)], body: &str) -> Answer {
     let denied =
         DeniedHttpResponse { status: Some(HttpStatus { code }), headers: headers(lines), body: body.into() };
-    let mut response =
-        CheckResponse { status: None, http_response: Some(HttpResponse::DeniedResponse(denied)) };
+    let mut response = CheckResponse {
+        http_response: Some(HttpResponse::DeniedResponse(denied)),
+        ..CheckResponse::default()
+    };
     response.status.get_or_insert_default().code = 7;
     message(&response)
 }
@@ -148,6 +153,10 @@ pub fn denial(code: i32, lines: &[(&str, &str)], body: &str) -> Answer {
 
 /// Answers `request` with the changes in `common`.
 pub fn proceed(request: &ProcessingRequest, common: CommonResponse) -> Answer {
+    message(&answer_to(request, common))
+}
+
+pub fn answer_to(request: &ProcessingRequest, common: CommonResponse) -> ProcessingResponse {
     let trailers = TrailersResponse { header_mutation: common.header_mutation.clone() };
     let response = Some(common);
     let response = match request.request.as_ref().unwrap() {
@@ -158,7 +167,7 @@ pub fn proceed(request: &ProcessingRequest, common: CommonResponse) -> Answer {
         Request::RequestTrailers(_) => Response::RequestTrailers(trailers),
         Request::ResponseTrailers(_) => Response::ResponseTrailers(trailers),
     };
-    message(&ProcessingResponse { response: Some(response), ..ProcessingResponse::default() })
+    ProcessingResponse { response: Some(response), ..ProcessingResponse::default() }
 }
 
 pub fn setting(lines: &[(&str, &str)]) -> CommonResponse {
@@ -175,7 +184,7 @@ pub fn with_chunk(body: impl Into<Bytes>, end_of_stream: bool) -> CommonResponse
     with_mutation(Mutation::StreamedResponse(StreamedBodyResponse { body: body.into(), end_of_stream }))
 }
 
-fn with_mutation(mutation: Mutation) -> CommonResponse {
+pub fn with_mutation(mutation: Mutation) -> CommonResponse {
     CommonResponse {
         body_mutation: Some(BodyMutation { mutation: Some(mutation) }),
         ..CommonResponse::default()

@@ -176,7 +176,10 @@ pub(super) fn relaxed_keys(old: &PolicyKind, new: &PolicyKind) -> Vec<&'static s
             vec![("path", old.path != new.path), ("host", old.host != new.host)]
         }
         (PolicyKind::ExtAuthz(old), PolicyKind::ExtAuthz(new)) => {
-            vec![("context", BTreeSet::from_iter(&old.context) != BTreeSet::from_iter(&new.context))]
+            vec![
+                ("context", BTreeSet::from_iter(&old.context) != BTreeSet::from_iter(&new.context)),
+                ("allow_encoded", new.allow_encoded && !old.allow_encoded),
+            ]
         }
         _ => Vec::new(),
     };

@@ -24,6 +24,8 @@ section! {
         service: String = open(NAME).required("add service: with the name of one under `services`"),
         /// Sends request bodies up to this size to the service, and refuses larger ones with 413.
         body: Option<u64> as Option<Size> = open(BODY_SIZE),
+        /// Accepts compressed and otherwise encoded bodies, for a service that decodes them itself.
+        allow_encoded: bool = open(BOOLEAN).or("false"),
         /// Values that the service receives as `context_extensions`.
         context: Vec<(String, String)> = open(fn_parser(parse_context, scalar_map_schema)).or_empty(),
         /// Request headers to send to the service; by default all.
@@ -52,12 +54,53 @@ section! {
         max_body: u64 as Option<Size> = open(BODY_SIZE).or("1MiB"),
         /// Also sends the trailers of a `buffered` or `streamed` body. The mode `full_duplex` always sends them.
         trailers: bool = open(BOOLEAN).or("false"),
+        /// Lets the processor change the modes for one request, with `mode_override` in its answer to headers.
+        allow_mode_override: bool = open(BOOLEAN).or("false"),
+        /// Accepts compressed and otherwise encoded bodies, for a processor that decodes them itself.
+        allow_encoded: bool = open(BOOLEAN).or("false"),
         /// Lets the processor choose among the endpoints of the route's service.
         picks_endpoint: bool = open(BOOLEAN).or("false"),
         /// Timeout for the processor's response to each message.
         timeout: Duration = open(TIMEOUT).or("5s"),
         /// Lets requests and responses pass unprocessed while the processor fails.
         fail_open: bool = open(BOOLEAN).or("false"),
+    }
+}
+
+impl ExtAuthz {
+    /// Returns the default settings for calls to `service`.
+    #[must_use]
+    pub fn new(service: String) -> Self {
+        Self {
+            service,
+            body: None,
+            allow_encoded: false,
+            context: Vec::new(),
+            request_headers: None,
+            identity_headers: Vec::new(),
+            timeout: Duration::from_secs(5),
+            fail_open: false,
+        }
+    }
+}
+
+impl ExtProc {
+    /// Returns the default settings for calls to `service`.
+    #[must_use]
+    pub fn new(service: String) -> Self {
+        Self {
+            service,
+            request_body: BodyMode::None,
+            response_body: BodyMode::None,
+            response_headers: true,
+            max_body: 1 << 20,
+            trailers: false,
+            allow_mode_override: false,
+            allow_encoded: false,
+            picks_endpoint: false,
+            timeout: Duration::from_secs(5),
+            fail_open: false,
+        }
     }
 }
 

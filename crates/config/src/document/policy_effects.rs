@@ -78,6 +78,7 @@ impl PolicyKind {
                 changes_target: true,
                 lets_service_set_headers: true,
                 reads_body: authz.body.is_some(),
+                adds_up: true,
                 ..AUTHENTICATION
             },
             Self::ExtProc(processor) => PolicyEffects {
@@ -87,8 +88,10 @@ impl PolicyKind {
                 lets_service_set_headers: true,
                 reads_body: true,
                 changes_response_headers: processor.response_headers
-                    || processor.response_body == BodyMode::Buffered,
+                    || processor.allow_mode_override
+                    || matches!(processor.response_body, BodyMode::Buffered | BodyMode::Streamed),
                 changes_response_body: processor.response_headers
+                    || processor.allow_mode_override
                     || processor.response_body != BodyMode::None,
                 adds_up: true,
                 ..NONE

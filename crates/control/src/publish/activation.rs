@@ -4,7 +4,7 @@
 //! Preparation does not affect the running configuration. Reserved ports are held until the document is
 //! activated or discarded. A compiled table may only replace the table that it was compiled against.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use gogate_cluster::{
     Cluster,
@@ -12,7 +12,7 @@ use gogate_cluster::{
 };
 use gogate_config::{
     Problem, TEXT_BYTES_MAX, check, check_key_formats,
-    document::Document,
+    document::{Document, PolicyKind},
     incremental::{DocumentChange, DocumentIndex, Validation},
     problem::Cause,
 };
@@ -26,6 +26,9 @@ use crate::{
     secrets::stored::{STORED_SECRETS_SINCE, StoredSecrets},
     sources::dns::Discovery,
 };
+
+/// The storage formats of the releases that accept only one `ext_authz` policy on a route.
+const SINGLE_AUTHORIZER_FORMATS: Range<u8> = 4..9;
 
 /// A compiled document with its ports reserved, ready to be activated.
 pub(super) struct PreparedDocument {
@@ -243,6 +246,32 @@ pub(super) async fn reject_settings_newer_than_storage_format(
         .await
         .unwrap_or_else(|error| Err(format!("the document could not be read: {error}")))
         .map_err(|reason| PrepareError::Typed(Cause::NeedsUpgrade, reason))
+}
+
+/// Rejects several `ext_authz` policies on one route or listener, while a node may return to a release that cannot read them.
+pub(super) fn reject_repeated_authorizers(document: &Document, format: u8) -> Result<(), PrepareError> {
+    if !SINGLE_AUTHORIZER_FORMATS.contains(&format) {
+        return Ok(());
+    }
+    let is_authorizer = |name: &&String| {
+        let policy = document.policies.get(name.as_str());
+        policy.is_some_and(|policy| policy.kinds.iter().any(|kind| matches!(kind, PolicyKind::ExtAuthz(_))))
+    };
+    let of_listeners = document.listeners.values().map(|listener| &listener.policies);
+    let mut lists = of_listeners.chain(document.routes.iter().map(|route| &route.policies));
+    let second = lists.find_map(|list| list.iter().filter(is_authorizer).nth(1)).or_else(|| {
+        document.listeners.iter().find_map(|(name, listener)| {
+            let mut routes = document.routes.iter().filter(|route| route.is_on(name));
+            routes.find_map(|route| route.policies_with(&listener.policies).filter(is_authorizer).nth(1))
+        })
+    });
+    let Some(name) = second else { return Ok(()) };
+    let reason = format!(
+        "`{name}` is a second `ext_authz` policy, which requires the storage format {}: upgrade every node and run \
+         `gogate cluster upgrade --finish`",
+        SINGLE_AUTHORIZER_FORMATS.end
+    );
+    Err(PrepareError::Typed(Cause::NeedsUpgrade, reason))
 }
 
 /// Rejects a reference that `current` does not have. The cluster would take the reference for literal text, so that a

@@ -163,6 +163,10 @@ pub enum ExtensionFault {
     Aborted,
     /// A response body is too large to be buffered for the extension.
     ResponseTooLarge,
+    /// The request body has an encoding that would hide its content from the extension.
+    EncodedRequest,
+    /// The response body has an encoding that would hide its content from the extension.
+    EncodedResponse,
 }
 
 /// The authentication challenges of a 401 response.
@@ -397,6 +401,20 @@ impl ProxyError {
                 "proxy_internal_error",
                 Gateway,
                 "the response body is larger than the max_body of an extension",
+            ),
+            Self::Extension(_, ExtensionFault::EncodedRequest) => row(
+                415,
+                "request_encoded",
+                "http_request_denied",
+                Client,
+                "the request body must be sent without compression, and text in UTF-8",
+            ),
+            Self::Extension(_, ExtensionFault::EncodedResponse) => row(
+                502,
+                "response_encoded",
+                "proxy_internal_error",
+                Gateway,
+                "the response body has an encoding that an extension cannot read",
             ),
             Self::Login(login) => match login.status {
                 LoginStatus::Required => {

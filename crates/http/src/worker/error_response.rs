@@ -127,7 +127,10 @@ impl ProxyError {
         let headers = response.headers_mut();
         headers.remove(header::CONTENT_LENGTH);
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        headers.extend(self.grpc_trailers());
+        // The denial of an extension has its own status and explanation.
+        if !headers.contains_key(GRPC_STATUS) {
+            headers.extend(self.grpc_trailers());
+        }
         response
     }
 
@@ -145,7 +148,7 @@ impl ProxyError {
             400 => 3,
             401 => 16,
             403 => 7,
-            404 | 405 | 501 => 12,
+            404 | 405 | 415 | 501 => 12,
             408 | 504 => 4,
             413 | 414 | 429 | 431 => 8,
             500 => 13,

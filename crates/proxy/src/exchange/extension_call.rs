@@ -122,12 +122,18 @@ impl ExtensionCall {
     /// Continues to send the request, and polls for the next message. Yields `None` if the call has ended with the status OK.
     pub(super) fn poll_message<M: Message + Default>(
         &mut self,
+        extension: &Extension,
         cx: &mut Context<'_>,
     ) -> Poll<Result<Option<M>, CallFailure>> {
         loop {
             if let Some(message) = self.splitter.next_message()? {
-                let decoded = M::decode(message).map_err(|error| CallFailure::invalid(error.to_string()));
-                return Poll::Ready(decoded.map(Some));
+                let length = message.len();
+                let decoded = M::decode(message).map_err(|error| CallFailure::invalid(error.to_string()))?;
+                // Decoding drops the fields that our copy of the protocol lacks.
+                if decoded.encoded_len() < length {
+                    extension.log_ignored("a field that this version of gogate does not know");
+                }
+                return Poll::Ready(Ok(Some(decoded)));
             }
             let connection = self.exchange.pooled.connection().filter(|_| !self.has_ended);
             let Some(connection) = connection else { return Poll::Ready(Ok(None)) };

@@ -3,11 +3,14 @@
 use gogate_http::head::headers::is_https;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri, header, request::Parts};
 
+use crate::extension::envoy_headers::EXTERNAL_ADDRESS;
+
 /// The head of a request, as the service would receive it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PresentedRequest<'a> {
     pub(super) parts: &'a Parts,
     pub(super) uri: &'a Uri,
+    pub(super) client_address: &'a HeaderValue,
     /// The protocols to which the client wants to switch.
     pub(super) upgrade: Option<&'a HeaderValue>,
 }
@@ -37,7 +40,13 @@ impl<'a> PresentedRequest<'a> {
         let upgrade = self
             .upgrade
             .map(|protocols| [("connection", &b"Upgrade"[..]), ("upgrade", protocols.as_bytes())]);
-        pseudo.into_iter().chain(header_lines(&self.parts.headers)).chain(upgrade.into_iter().flatten())
+        let lacks_address = !self.parts.headers.contains_key(EXTERNAL_ADDRESS);
+        let address = lacks_address.then_some((EXTERNAL_ADDRESS, self.client_address.as_bytes()));
+        pseudo
+            .into_iter()
+            .chain(header_lines(&self.parts.headers))
+            .chain(address)
+            .chain(upgrade.into_iter().flatten())
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
         client::Client,
         context::RequestContext,
         redirect_loops::{self, UrlHash},
-        reply::{BodyOrigin, EndpointBody, Reply, ReplyBody, TransformedBody},
+        reply::{BodyOrigin, EndpointBody, PolicyResponse, Reply, ReplyBody, TransformedBody},
         request_summary::Target,
         response_body::ResponseBody,
         upgrade::{self, Tunnel},
@@ -192,7 +192,11 @@ impl RequestContext {
         mut body: LocalBody,
     ) -> Box<ResponseBody> {
         self.record.record_local_response(head.status);
-        if self.is_grpc {
+        if self.is_grpc && head.extensions.get::<PolicyResponse>().is_some() {
+            // A processor's response already has its gRPC status. It has kept its HTTP status for the metrics.
+            head.status = StatusCode::OK;
+            self.report_grpc_status(&mut head.headers);
+        } else if self.is_grpc {
             let mut response = Response::from_parts(head.clone(), body);
             if grpc::translate_http_error(&mut response) {
                 self.report_grpc_status(response.headers_mut());

@@ -3,7 +3,7 @@
 use std::{
     borrow::Cow,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -18,6 +18,9 @@ use http::HeaderValue;
 
 /// The minimum time between two warnings about one extension.
 const WARNING_INTERVAL_MS: u64 = 10_000;
+
+/// Maximum number of ignored fields that are remembered for one extension.
+const LOGGED_FIELDS_MAX: usize = 32;
 
 /// The size up to which gRPC servers and clients accept messages by default.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
@@ -37,6 +40,8 @@ pub(crate) struct Extension {
     /// Maximum size of a message from the extension.
     pub(crate) message_bytes_max: usize,
     last_warning_ms: AtomicU64,
+    /// The ignored fields that have been logged.
+    logged_fields: [OnceLock<Box<str>>; LOGGED_FIELDS_MAX],
 }
 
 /// The reason why a call of an extension has failed.
@@ -81,6 +86,7 @@ impl Extension {
             fails_open,
             message_bytes_max: MESSAGE_BYTES_MAX,
             last_warning_ms: AtomicU64::new(0),
+            logged_fields: [const { OnceLock::new() }; LOGGED_FIELDS_MAX],
         }
     }
 
@@ -97,6 +103,24 @@ impl Extension {
 
     pub(crate) fn error(&self, fault: ExtensionFault) -> ProxyError {
         ProxyError::Extension(Arc::clone(&self.name), fault)
+    }
+
+    /// Logs that a field of an answer has no effect. Each field is logged once, because an extension may set it in every answer.
+    pub(crate) fn log_ignored(&self, field: &str) {
+        const PROBLEM: &str = "ignored a field in an extension's answer";
+        let mut is_new = false;
+        let is_remembered = self.logged_fields.iter().any(|slot| {
+            let logged = slot.get_or_init(|| {
+                is_new = true;
+                field.into()
+            });
+            **logged == *field
+        });
+        if is_new {
+            tracing::warn!(policy = &*self.name, service = self.service, cause = field, "{PROBLEM}");
+        } else if !is_remembered {
+            self.warn(PROBLEM, field);
+        }
     }
 
     /// Logs a warning, unless this extension has caused one recently.

@@ -5,7 +5,7 @@
 
 use gogate_http::head::{headers::is_managed_by_gateway, path};
 use gogate_proto::extensions::common::{HeaderValueOption, header_value_option::HeaderAppendAction};
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header};
 
 use crate::extension::call::CallFailure;
 
@@ -67,7 +67,7 @@ impl HeaderEdits {
                 ":path" => self.target = Some(Box::new(parse_target(value)?)),
                 ":status" => self.status = Some(parse_status(value)?),
                 name if name.starts_with(':') => {}
-                name => self.set_header(name, value, action_of(option, default))?,
+                name => self.set_header(name, value, action_of(option, default)?)?,
             }
         }
         Ok(())
@@ -126,17 +126,41 @@ impl HeaderEdits {
                 Change::Remove => drop(headers.remove(name)),
                 Change::Set(_, AddIfAbsent) if headers.contains_key(name) => {}
                 Change::Set(_, OverwriteIfExists) if !headers.contains_key(name) => {}
-                Change::Set(value, AppendIfExistsOrAdd) => drop(headers.append(name, value.clone())),
+                Change::Set(value, AppendIfExistsOrAdd) => {
+                    headers.append(name, value.clone());
+                    // HTTP/1.1 allows only one line of cookies (RFC 6265, section 5.4).
+                    if name == header::COOKIE {
+                        join_lines(headers, name, b"; ");
+                    }
+                }
                 Change::Set(value, AddIfAbsent | OverwriteIfExists | OverwriteIfExistsOrAdd) => {
                     headers.insert(name, value.clone());
                 }
             }
         }
     }
+
+    /// Joins the lines of each changed header, so that a service that reads only the first line also sees an appended value.
+    pub(crate) fn join_changed_headers(&self, headers: &mut HeaderMap) {
+        for name in self.names() {
+            join_lines(headers, name, b",");
+        }
+    }
 }
 
-/// Returns the headers of a response that an extension sends in place of the service. A repeated header keeps all its values.
-pub(crate) fn response_headers(options: &[HeaderValueOption]) -> Result<HeaderMap, CallFailure> {
+fn join_lines(headers: &mut HeaderMap, name: &HeaderName, separator: &[u8]) {
+    if headers.get_all(name).iter().nth(1).is_none() {
+        return;
+    }
+    let lines: Vec<&[u8]> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
+    let joined = lines.join(separator);
+    if let Ok(value) = HeaderValue::from_bytes(joined.trim_ascii()) {
+        headers.insert(name, value);
+    }
+}
+
+/// Returns the headers of an authorization service's denial. A repeated header keeps all its values.
+pub(crate) fn denial_headers(options: &[HeaderValueOption]) -> Result<HeaderMap, CallFailure> {
     let mut edits = HeaderEdits::default();
     edits.set(options, DefaultAction::Append)?;
     let mut headers = HeaderMap::new();
@@ -162,9 +186,11 @@ fn check_count(count: usize) -> Result<(), CallFailure> {
     Ok(())
 }
 
-fn action_of(option: &HeaderValueOption, default: DefaultAction) -> HeaderAppendAction {
+fn action_of(option: &HeaderValueOption, default: DefaultAction) -> Result<HeaderAppendAction, CallFailure> {
+    let action = HeaderAppendAction::try_from(option.append_action)
+        .map_err(|_| CallFailure::invalid("a header has an unknown `append_action`"))?;
     // Protobuf cannot distinguish `AppendIfExistsOrAdd` from an action that is not set.
-    match (option.append, option.append_action(), default) {
+    Ok(match (option.append, action, default) {
         (Some(true), ..) | (None, HeaderAppendAction::AppendIfExistsOrAdd, DefaultAction::Append) => {
             HeaderAppendAction::AppendIfExistsOrAdd
         }
@@ -172,7 +198,7 @@ fn action_of(option: &HeaderValueOption, default: DefaultAction) -> HeaderAppend
             HeaderAppendAction::OverwriteIfExistsOrAdd
         }
         (None, action, _) => action,
-    }
+    })
 }
 
 /// The request target that a processor has set.

@@ -9,7 +9,7 @@ use serde_json::Map;
 const IDENTITY_NAMESPACE: &str = "gogate";
 
 /// The namespace of the Endpoint Picker Protocol.
-const BALANCER_NAMESPACE: &str = "envoy.lb";
+pub(super) const BALANCER_NAMESPACE: &str = "envoy.lb";
 /// The name of the header and of the metadata in which a picker lists its endpoints.
 pub(crate) const DESTINATION_KEY: &str = "x-gateway-destination-endpoint";
 const SERVED_KEY: &str = "x-gateway-destination-endpoint-served";

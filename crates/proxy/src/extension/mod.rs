@@ -2,6 +2,10 @@
 //! what an extension returns. The calls themselves are stages of `exchange::pipeline`.
 
 pub(crate) mod call;
+pub(crate) mod encoding;
+pub(crate) mod envoy_headers;
 pub(crate) mod framing;
+pub(crate) mod grpc_refusal;
 pub(crate) mod header_edits;
+pub(crate) mod ignored_fields;
 pub(crate) mod metadata;

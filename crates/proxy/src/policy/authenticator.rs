@@ -122,6 +122,10 @@ impl Authenticator {
         self.methods.iter().any(|method| matches!(method, AuthMethod::Service(_) | AuthMethod::Extension(_)))
     }
 
+    pub(super) fn has_extension(&self) -> bool {
+        self.methods.iter().any(|method| matches!(method, AuthMethod::Extension(_)))
+    }
+
     /// Returns the index of the service of an `ext_authz` policy that reads request bodies.
     pub(super) fn body_inspector(&self) -> Option<usize> {
         self.methods.iter().find_map(|method| match method {

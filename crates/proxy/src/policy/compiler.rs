@@ -15,6 +15,7 @@ use gogate_http::{head::networks::Networks, worker::error::ProxyError};
 use http::header;
 
 use crate::{
+    extension::envoy_headers,
     limiter::Limiter,
     policy::{
         authenticator::{AuthMethod, Authenticator},
@@ -297,6 +298,14 @@ impl RouteBuilder<'_, '_> {
         self.policies.keeps_trailers = self.kinds.iter().all(
             |(_, kind)| matches!(kind, PolicyKind::ExtProc(processor) if processor.request_body != BodyMode::None),
         );
+        if !self.policies.processors.is_empty()
+            || self.policies.authenticators.iter().any(Authenticator::has_extension)
+        {
+            self.policies.before_auth.push(Box::new(|request, _| {
+                envoy_headers::sanitize(&mut request.parts.headers, request.client);
+                Ok(None)
+            }));
+        }
         let protections = self.kinds.iter().filter(|(_, kind)| kind.restricts_access());
         self.policies.protections = protections.map(|(name, _)| (*name).to_owned()).collect();
         self.policies.has_only_oidc =

@@ -14,19 +14,22 @@ use gogate_proto::extensions::{
     ext_authz::{CheckResponse, DeniedHttpResponse, OkHttpResponse, check_response::HttpResponse},
 };
 use http::{HeaderMap, HeaderValue, StatusCode, Uri, header, request::Parts};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
 
 use crate::{
     extension::{
         call::{CallFailure, Extension},
         header_edits::{self, DefaultAction, HeaderEdits},
+        ignored_fields,
         metadata::VerifiedIdentity,
     },
     policy::credential::{remove_parameter, remove_underscore_aliases},
 };
 
-/// The characters that are percent-encoded in a query parameter.
-const PARAMETER_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+/// Envoy copies a query parameter as it is, so services encode it themselves. Only the characters that are invalid in a query,
+/// or that would begin another parameter, are percent-encoded.
+const VALUE_ESCAPES: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'#').add(b'&').add(b'<').add(b'>');
+const NAME_ESCAPES: &AsciiSet = &VALUE_ESCAPES.add(b'=');
 /// Maximum number of query parameters that one decision sets and removes.
 const QUERY_CHANGES_MAX: usize = 256;
 
@@ -82,6 +85,7 @@ impl ExtAuthz {
 
     /// Interprets the service's response. A denial is never a failure, so that `fail_open` cannot apply to it.
     pub(crate) fn decide(&self, response: CheckResponse) -> Result<Decision, CallFailure> {
+        ignored_fields::log_in_decision(&self.extension, &response);
         let is_allowed = response.status.is_none_or(|status| status.code == 0);
         match response.http_response {
             Some(HttpResponse::ErrorResponse(_)) => {
@@ -98,7 +102,10 @@ impl ExtAuthz {
 
     fn deny(&self, denied: DeniedHttpResponse) -> Decision {
         let status = denied.status.and_then(|status| header_edits::final_status(status.code));
-        let mut headers = header_edits::response_headers(&denied.headers).unwrap_or_else(|failure| {
+        if status.is_none() && denied.status.is_some_and(|status| status.code != 0) {
+            self.extension.log_ignored("a denied_response.status outside 200 to 599");
+        }
+        let mut headers = header_edits::denial_headers(&denied.headers).unwrap_or_else(|failure| {
             self.extension.warn("an extension's denial is sent without its headers", &failure.cause);
             HeaderMap::new()
         });
@@ -116,20 +123,26 @@ impl Approval {
         approval.request_headers.set(&changes.headers, DefaultAction::Replace)?;
         approval.request_headers.remove(&changes.headers_to_remove)?;
         approval.response_headers.set(&changes.response_headers_to_add, DefaultAction::Append)?;
-        let (set, mut removed) = (changes.query_parameters_to_set, changes.query_parameters_to_remove);
+        let (set, removed) = (changes.query_parameters_to_set, changes.query_parameters_to_remove);
         if set.len() + removed.len() > QUERY_CHANGES_MAX {
             return Err(CallFailure::invalid(format!(
                 "a decision changes more than {QUERY_CHANGES_MAX} query parameters"
             )));
         }
-        for QueryParameter { key, value } in set {
-            if !removed.contains(&key) {
-                let [name, value] = [&key, &value].map(|text| utf8_percent_encode(text, PARAMETER_ESCAPES));
+        for (index, QueryParameter { key, value }) in set.iter().enumerate() {
+            let is_set_again = set[index + 1..].iter().any(|later| later.key == *key);
+            if !is_set_again && !removed.contains(key) {
+                let (name, value) =
+                    (utf8_percent_encode(key, NAME_ESCAPES), utf8_percent_encode(value, VALUE_ESCAPES));
                 approval.added_parameters.push(format!("{name}={value}"));
-                approval.removed_parameters.push(key);
             }
         }
-        approval.removed_parameters.append(&mut removed);
+        for name in set.into_iter().map(|parameter| parameter.key).chain(removed) {
+            // The client's names are compared in their decoded form, and the service may have written either form.
+            let decoded = percent_decode_str(&name.replace('+', " ")).decode_utf8_lossy().into_owned();
+            approval.removed_parameters.extend((decoded != name).then_some(decoded));
+            approval.removed_parameters.push(name);
+        }
         Ok(approval)
     }
 
@@ -138,6 +151,7 @@ impl Approval {
         if !self.request_headers.is_empty() {
             remove_underscore_aliases(headers, || self.request_headers.names());
             self.request_headers.apply(headers);
+            self.request_headers.join_changed_headers(headers);
         }
         for name in &self.removed_parameters {
             remove_parameter(uri, name, None);

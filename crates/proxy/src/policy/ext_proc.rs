@@ -17,8 +17,8 @@ impl ExtProc {
         Self { extension: extension.with_body_size(settings.max_body as usize), settings: settings.clone() }
     }
 
-    /// Returns whether the processor receives any part of a response.
-    pub(crate) fn processes_responses(&self) -> bool {
-        self.settings.response_headers || self.settings.response_body != BodyMode::None
+    /// Returns whether the processor receives the bodies of responses, or can request them.
+    pub(crate) fn may_read_response_body(&self) -> bool {
+        self.settings.allow_mode_override || self.settings.response_body != BodyMode::None
     }
 }

@@ -386,7 +386,8 @@ impl ResponsePolicies {
         for cookie in &self.cookies {
             response.append(header::SET_COOKIE, cookie.clone());
         }
-        for edits in &self.header_edits {
+        // A response passes the `ext_authz` policies in reverse, as in Envoy.
+        for edits in self.header_edits.iter().rev() {
             edits.apply(response);
         }
         for (index, decision) in &self.state.decisions {

@@ -71,8 +71,9 @@ impl Authentication<'_> {
             .and_then(|service| exchange.optional_body_reader(&view.upstreams[service]));
         let body = RefCell::new(reader.map(Box::new).map_or(InspectedBody::None, InspectedBody::Unread));
         let upgrade = exchange.request.upgrade.as_ref().map(|upgrade| upgrade.protocols.clone());
+        let (has_body, is_grpc) = (exchange.has_body(), exchange.context.is_grpc);
         let (mut input, state, record) = exchange.policy_input(self.0);
-        let authorizer = RequestAuthorizer { client, view, record, upgrade, body: &body };
+        let authorizer = RequestAuthorizer { client, view, record, upgrade, has_body, is_grpc, body: &body };
         let send_subrequest = async |policy: &ForwardAuth, subrequest: HeaderMap| {
             call_auth_service(policy, &subrequest, client, view, record, until).await
         };

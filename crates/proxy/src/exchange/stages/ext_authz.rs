@@ -12,8 +12,11 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use gogate_http::{
-    head::grpc,
-    worker::{deadline::TimeLimit, error::ProxyError},
+    head::{grpc, headers::address_value},
+    worker::{
+        deadline::TimeLimit,
+        error::{ExtensionFault, ProxyError},
+    },
 };
 use gogate_proto::extensions::{
     common::{Address, SocketAddress},
@@ -36,7 +39,7 @@ use crate::{
     },
     extension::{
         call::{CallFailure, CallResult},
-        framing,
+        encoding, framing, grpc_refusal,
     },
     policy::ext_authz::{Approval, Authorizer, CheckedRequest, Decision, ExtAuthz},
     routing::view::View,
@@ -55,6 +58,8 @@ pub(super) struct RequestAuthorizer<'a> {
     pub(super) view: &'a View,
     pub(super) record: &'a Record,
     pub(super) upgrade: Option<HeaderValue>,
+    pub(super) has_body: bool,
+    pub(super) is_grpc: bool,
     pub(super) body: &'a RefCell<InspectedBody>,
 }
 
@@ -81,10 +86,21 @@ impl Authorizer for RequestAuthorizer<'_> {
                 Some(bytes_max) => self.read_body(bytes_max).await?,
                 None => None,
             };
+            if body.as_ref().is_some_and(|body| !body.is_empty())
+                && !policy.settings.allow_encoded
+                && encoding::is_encoded(&request.parts.headers)
+            {
+                return Err(policy.extension.error(ExtensionFault::EncodedRequest));
+            }
             let _span = self.record.begin_policy_span("ext_authz");
             let (result, outcome) = match self.call(policy, &request, body).await {
                 Ok(Decision::Allow(approval)) => (CallResult::Continued, Ok(Some(approval))),
-                Ok(Decision::Deny(denial)) => (CallResult::Responded, Err(ProxyError::AuthDenied(denial))),
+                Ok(Decision::Deny(mut denial)) => {
+                    if self.is_grpc {
+                        grpc_refusal::add_status(&mut denial.headers, denial.status, &denial.body);
+                    }
+                    (CallResult::Responded, Err(ProxyError::AuthDenied(denial)))
+                }
                 Err(failure) => match policy.extension.report(&failure) {
                     _ if policy.extension.fails_open => (CallResult::FailedOpen, Ok(None)),
                     error => (CallResult::Failed, Err(error)),
@@ -171,7 +187,13 @@ impl RequestAuthorizer<'_> {
         body: Option<Bytes>,
     ) -> HttpRequest {
         let (parts, text) = (request.parts, |bytes| String::from_utf8_lossy(bytes).into_owned());
-        let presented = PresentedRequest { parts, uri: request.uri, upgrade: self.upgrade.as_ref() };
+        let client_address = address_value(request.client);
+        let presented = PresentedRequest {
+            parts,
+            uri: request.uri,
+            client_address: &client_address,
+            upgrade: self.upgrade.as_ref(),
+        };
         let is_sent = |name: &str| match &policy.settings.request_headers {
             _ if name == PARTIAL_BODY_HEADER => false,
             Some(names) => name.starts_with(':') || names.iter().any(|listed| listed == name),
@@ -185,6 +207,7 @@ impl RequestAuthorizer<'_> {
         }
         headers.extend(body.as_ref().map(|_| (PARTIAL_BODY_HEADER.to_owned(), "false".to_owned())));
         let declared = || parts.headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
+        let undeclared = if self.has_body { -1 } else { 0 };
         HttpRequest {
             id: text(request.request_id.as_bytes()),
             method: parts.method.as_str().to_owned(),
@@ -192,10 +215,15 @@ impl RequestAuthorizer<'_> {
             path: presented.target().to_owned(),
             host: text(presented.authority()),
             scheme: presented.scheme().to_owned(),
-            size: body.as_ref().and_then(|body| body.len().try_into().ok()).or_else(declared).unwrap_or(-1),
+            size: body
+                .as_ref()
+                .and_then(|body| body.len().try_into().ok())
+                .or_else(declared)
+                .unwrap_or(undeclared),
             protocol: protocol_name(parts.version).to_owned(),
             body: body.as_deref().map(replace_invalid_bytes).unwrap_or_default(),
-            raw_body: body.filter(|body| str::from_utf8(body).is_err()).unwrap_or_default(),
+            // Some services read only this field, as OPA does for gRPC messages.
+            raw_body: body.unwrap_or_default(),
         }
     }
 }
@@ -213,10 +241,12 @@ fn replace_invalid_bytes(body: &[u8]) -> String {
 
 /// Only an approval has to be confirmed by the call's status, because a failure after a denial must not let the request pass.
 async fn receive_decision(policy: &ExtAuthz, call: &mut ExtensionCall) -> Result<Decision, CallFailure> {
-    let response = poll_fn(|cx| call.poll_message(cx)).await?;
+    let response = poll_fn(|cx| call.poll_message(&policy.extension, cx)).await?;
     let decision =
         policy.decide(response.ok_or(CallFailure::invalid("the call ended without a decision"))?)?;
-    if matches!(decision, Decision::Allow(_)) && poll_fn(|cx| call.poll_message::<()>(cx)).await?.is_some() {
+    if matches!(decision, Decision::Allow(_))
+        && poll_fn(|cx| call.poll_message::<()>(&policy.extension, cx)).await?.is_some()
+    {
         return Err(CallFailure::invalid("the call has several decisions"));
     }
     Ok(decision)

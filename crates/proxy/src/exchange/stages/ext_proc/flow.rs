@@ -17,8 +17,10 @@ use gogate_proto::extensions::ext_proc::{
 use http::HeaderMap;
 use http_body::Frame;
 
+use super::modes::BodyDelivery;
 use crate::extension::{
-    call::CallFailure,
+    call::{CallFailure, Extension},
+    encoding,
     header_edits::{DefaultAction, HeaderEdits},
 };
 
@@ -28,9 +30,12 @@ const CHUNK_BYTES_MAX: usize = 64 << 10;
 const UNANSWERED_CHUNKS_MAX: usize = 8;
 /// The memory that a queued chunk occupies in addition to its bytes.
 const CHUNK_OVERHEAD_BYTES: usize = 1 << 10;
+/// The amount of processed output at which the head of a `streamed` body stops waiting for the rest of the body.
+const HELD_OUTPUT_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Debug)]
 pub(super) struct Flow {
+    content: BodyContent,
     /// The mode is `None` if the processor does not receive the body, or no longer does.
     mode: BodyMode,
     buffered_bytes_max: usize,
@@ -38,6 +43,8 @@ pub(super) struct Flow {
     sends_trailers: bool,
     awaits_head: bool,
     has_answered_chunk: bool,
+    /// Whether the head has stopped waiting for the body, because the rest of the body has not arrived yet.
+    is_head_released: bool,
     /// The changes to the head, until the stage takes them.
     pub(super) edits: HeaderEdits,
     /// The beginning of a body in the `buffered` mode.
@@ -64,6 +71,27 @@ enum InputProgress {
     Finished,
 }
 
+/// Whether a message has a body that a processor can receive.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BodyContent {
+    Absent,
+    Readable,
+    /// The body has an encoding that would hide its content from the processor.
+    Encoded,
+}
+
+impl BodyContent {
+    pub(super) fn of_message(has_body: bool, headers: &HeaderMap, settings: &ExtProc) -> Self {
+        if !has_body {
+            Self::Absent
+        } else if !settings.allow_encoded && encoding::is_encoded(headers) {
+            Self::Encoded
+        } else {
+            Self::Readable
+        }
+    }
+}
+
 /// A message with a part of the body.
 pub(super) enum BodyMessage<'a> {
     Chunk(HttpBody),
@@ -78,19 +106,21 @@ pub(super) enum BufferError {
 }
 
 impl Flow {
-    /// Creates the flow of a message whose body the processor receives in `mode`. Pass `BodyMode::None` if there is no body.
-    pub(super) fn new(mode: BodyMode, settings: &ExtProc, awaits_head: bool) -> Self {
+    /// Creates the flow of a message. The processor does not receive the body until [`Self::set_delivery`] is called.
+    pub(super) fn new(content: BodyContent, settings: &ExtProc, awaits_head: bool) -> Self {
         Self {
-            mode,
+            content,
+            mode: BodyMode::None,
             buffered_bytes_max: settings.max_body as usize,
-            sends_trailers: settings.trailers || mode == BodyMode::FullDuplex,
+            sends_trailers: false,
+            is_head_released: false,
             has_answered_chunk: false,
             awaits_head,
             edits: HeaderEdits::default(),
             collected: ReservedVec::new(Kind::Buffer),
             unsent: Bytes::new(),
             unsent_trailers: None,
-            progress: if mode == BodyMode::None { InputProgress::Finished } else { InputProgress::Reading },
+            progress: InputProgress::Finished,
             unanswered: VecDeque::new(),
             is_body_withheld: false,
             output: VecDeque::new(),
@@ -99,14 +129,42 @@ impl Flow {
         }
     }
 
+    /// Sets how the processor receives the body. Call this only before any input has been added.
+    pub(super) fn set_delivery(&mut self, delivery: BodyDelivery) {
+        self.mode = if self.content == BodyContent::Absent { BodyMode::None } else { delivery.mode };
+        self.sends_trailers = delivery.sends_trailers || self.is_full_duplex();
+        self.progress =
+            if self.mode == BodyMode::None { InputProgress::Finished } else { InputProgress::Reading };
+    }
+
+    pub(super) fn is_head_answered(&self) -> bool {
+        !self.awaits_head
+    }
+
     pub(super) fn is_full_duplex(&self) -> bool {
         self.mode == BodyMode::FullDuplex
     }
 
     // === The original body ===
 
+    /// Returns whether more of the original body has to pass through this flow.
+    pub(super) fn is_reading(&self) -> bool {
+        self.progress == InputProgress::Reading
+    }
+
     pub(super) fn wants_input(&self) -> bool {
-        self.progress == InputProgress::Reading && self.unsent.is_empty() && self.may_send()
+        self.is_reading() && self.unsent.is_empty() && self.may_send()
+    }
+
+    /// Returns whether the processor is about to receive a body that it cannot read.
+    pub(super) fn wants_encoded_input(&self) -> bool {
+        self.content == BodyContent::Encoded && self.mode != BodyMode::None && self.wants_input()
+    }
+
+    /// Records that no input is available now. The head then waits only for the answer to a first chunk, because the
+    /// sender may not continue before the head has been delivered.
+    pub(super) fn record_input_pause(&mut self) {
+        self.is_head_released |= !self.awaits_head && (self.unanswered.is_empty() || self.has_answered_chunk);
     }
 
     fn may_send(&self) -> bool {
@@ -203,12 +261,14 @@ impl Flow {
         if !self.awaits_head {
             return Err(CallFailure::invalid("the processor answered headers that it had not received"));
         }
-        let replaces_body = answer.status() == ResponseStatus::ContinueAndReplace;
+        let status = ResponseStatus::try_from(answer.status)
+            .map_err(|_| CallFailure::invalid("an answer has an unknown `status`"))?;
+        let replaces_body = status == ResponseStatus::ContinueAndReplace;
         self.edits.append(parse_edits(answer.header_mutation)?);
         self.awaits_head = false;
-        match answer.body_mutation.and_then(|body| body.mutation).filter(|_| replaces_body) {
-            Some(mutation) => {
-                let body = replacement(mutation)?.unwrap_or_default();
+        let mutation = answer.body_mutation.and_then(|body| body.mutation).filter(|_| replaces_body);
+        match mutation.map(replacement).transpose()?.flatten() {
+            Some(body) => {
                 self.discard_input();
                 (self.mode, self.is_replaced) = (BodyMode::Buffered, true);
                 self.push_output(Frame::data(body));
@@ -223,7 +283,18 @@ impl Flow {
         Ok(())
     }
 
-    pub(super) fn accept_chunk(&mut self, answer: CommonResponse) -> Result<(), CallFailure> {
+    pub(super) fn accept_chunk(
+        &mut self,
+        answer: CommonResponse,
+        extension: &Extension,
+    ) -> Result<(), CallFailure> {
+        let may_edit_head = self.mode == BodyMode::Buffered
+            || (self.mode == BodyMode::Streamed && !self.is_head_released && !self.has_answered_chunk);
+        if !may_edit_head
+            && answer.header_mutation.as_ref().is_some_and(|own| *own != HeaderMutation::default())
+        {
+            extension.log_ignored("header_mutation in the answer to a streamed chunk");
+        }
         let mutation = answer.body_mutation.and_then(|body| body.mutation);
         if self.is_body_withheld && !self.awaits_head {
             let Some(Mutation::StreamedResponse(chunk)) = mutation else {
@@ -239,8 +310,7 @@ impl Flow {
             return Err(CallFailure::invalid("the processor answered a body out of order"));
         }
         let body = mutation.map(replacement).transpose()?.flatten();
-        // The head of a streamed body has already been sent.
-        if self.mode == BodyMode::Buffered {
+        if may_edit_head {
             self.edits.append(parse_edits(answer.header_mutation)?);
         }
         if let Some(original) = self.unanswered.pop_front() {
@@ -306,9 +376,16 @@ impl Flow {
 
     // === The processed message ===
 
-    /// Returns whether the head may be sent. A buffered body holds it back, because the processor may still refuse the body.
+    /// Returns whether the head may be sent. The head waits for a buffered body, and for the beginning of a streamed body
+    /// if that has already arrived, because the processor may still refuse the body.
     pub(super) fn is_head_ready(&self) -> bool {
-        !self.awaits_head && (self.mode != BodyMode::Buffered || self.is_complete())
+        let may_precede_body = match self.mode {
+            BodyMode::None => true,
+            BodyMode::Buffered => false,
+            BodyMode::Streamed => self.is_head_released || self.output_memory >= HELD_OUTPUT_BYTES_MAX,
+            BodyMode::FullDuplex => self.is_head_released || self.has_output(),
+        };
+        !self.awaits_head && (may_precede_body || self.is_complete())
     }
 
     /// Returns whether the whole processed body is in the output, or has been taken.
@@ -321,10 +398,11 @@ impl Flow {
         self.mode == BodyMode::None && !self.has_answered_chunk
     }
 
-    /// Returns the length of a processed body that is held as a whole and has no trailers.
+    /// Returns the length of a processed body that is buffered or empty, and has no trailers.
     pub(super) fn buffered_length(&self) -> Option<u64> {
         let lengths = self.output.iter().map(|frame| frame.data_ref().map(|data| data.len() as u64));
-        (self.mode == BodyMode::Buffered && self.is_complete()).then(|| lengths.sum())?
+        let is_whole = self.mode == BodyMode::Buffered || (self.mode != BodyMode::None && !self.has_output());
+        (is_whole && self.is_complete()).then(|| lengths.sum())?
     }
 
     pub(super) fn has_output(&self) -> bool {

@@ -12,18 +12,16 @@ use gogate_proto::extensions::{
     },
 };
 use http::{StatusCode, header, response};
-use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
 use super::flow::BodyMessage;
 use crate::{
     exchange::extension_head::{PresentedRequest, header_lines},
-    extension::{call::CallFailure, header_edits},
+    extension::{
+        call::CallFailure,
+        grpc_refusal,
+        header_edits::{self, DefaultAction, HeaderEdits},
+    },
 };
-
-/// The characters that are percent-encoded in `grpc-message`. A space is included, because a value must not end with one.
-const GRPC_MESSAGE_ESCAPES: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
-/// Maximum number of bytes of a body that become `grpc-message`, because clients limit the size of trailers.
-const GRPC_MESSAGE_BYTES_MAX: usize = 1 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Direction {
@@ -102,22 +100,21 @@ pub(super) fn immediate_response(
     immediate: ImmediateResponse,
     is_grpc: bool,
 ) -> Result<LocalResponse, CallFailure> {
-    let mut status = match immediate.status.map_or(0, |status| status.code) {
+    let status = match immediate.status.map_or(0, |status| status.code) {
         0 => StatusCode::OK,
         code => header_edits::final_status(code)
             .ok_or_else(|| CallFailure::invalid(format!("an immediate response has the status {code}")))?,
     };
-    let mut headers = header_edits::response_headers(&immediate.headers.unwrap_or_default().set_headers)?;
+    let (mut edits, mut headers) = (HeaderEdits::default(), http::HeaderMap::new());
+    edits.set(&immediate.headers.unwrap_or_default().set_headers, DefaultAction::Append)?;
+    edits.apply(&mut headers);
     let mut body = immediate.body;
-    if let Some(grpc) = immediate.grpc_status.filter(|_| is_grpc) {
-        let message =
-            percent_encode(&body[..body.len().min(GRPC_MESSAGE_BYTES_MAX)], GRPC_MESSAGE_ESCAPES).to_string();
-        headers.insert(header::CONTENT_TYPE, http::HeaderValue::from_static("application/grpc"));
-        headers.insert("grpc-status", grpc.status.into());
-        if let Ok(message) = message.try_into() {
-            headers.insert("grpc-message", message);
+    if is_grpc {
+        if let Some(grpc) = immediate.grpc_status {
+            headers.insert("grpc-status", grpc.status.into());
         }
-        (status, body) = (StatusCode::OK, Bytes::new());
+        grpc_refusal::add_status(&mut headers, status, &body);
+        body = Bytes::new();
     } else if !body.is_empty() {
         headers.entry(header::CONTENT_TYPE).or_insert(http::HeaderValue::from_static("text/plain"));
     }

@@ -1,23 +1,23 @@
 //! The stage that lets the processors of `ext_proc` policies change a request and its response.
 //!
 //! A request passes the processors in the route's order, and its response passes them in reverse. A head is held back until
-//! the processor has answered it, and in the `buffered` mode until the processor has answered the body too.
+//! the processor has answered it, and the part of the body that `Flow::is_head_ready` waits for.
 
 mod bodies;
 mod flow;
 mod messages;
+mod modes;
 mod outbox;
 mod session;
 
 use std::{cell::Cell, future::poll_fn, mem, pin::pin, rc::Rc, sync::Arc, task::Poll, time::Duration};
 
-use gogate_config::document::BodyMode;
-use gogate_http::{framing::bodiless, worker::error::ProxyError};
+use gogate_http::{framing::bodiless, head::headers::address_value, worker::error::ProxyError};
 use http::{HeaderMap, Method, Version, header};
 
 use self::{
     bodies::{ProcessedRequestBody, ProcessedResponseBody},
-    flow::Flow,
+    flow::{BodyContent, Flow},
     messages::Direction,
     outbox::Outbox,
     session::{Interrupted, Session},
@@ -36,6 +36,7 @@ use crate::{
     },
     extension::{
         call::CallFailure,
+        encoding,
         header_edits::HeaderEdits,
         metadata::{self, DESTINATION_KEY},
     },
@@ -73,7 +74,7 @@ impl<'a> Stage<'a> for ExternalProcessing<'a> {
         let Ok(streamed) = Box::pin(processor.process_request(outbox, exchange)).await else {
             return processor.interrupted_reply(exchange);
         };
-        if streamed.is_none() && !policy.processes_responses() {
+        if streamed.is_none() && !processor.session.modes().includes_response() {
             drop(processor);
             return run_later(later, exchange, next).await;
         }
@@ -82,7 +83,7 @@ impl<'a> Stage<'a> for ExternalProcessing<'a> {
         };
         streamed.inspect(|body| body.mark_responded());
         let reply = result?;
-        if !policy.processes_responses() || processor.session.is_closed() {
+        if !processor.session.modes().includes_response() || processor.session.is_closed() {
             return Ok(reply);
         }
         processor.process_response(reply, exchange).await
@@ -117,22 +118,24 @@ impl Processor<'_> {
     ) -> Result<Option<Rc<ProcessedRequestBody>>, Interrupted> {
         let (extension, session) = (&self.policy.extension, &self.session);
         let upstream = &exchange.view.upstreams[extension.upstream];
-        let mode = self.begin_request(exchange);
-        let mut reader = match mode {
-            BodyMode::None => BodyReader::new(RequestBody::None, None, &exchange.client.deadline, None),
-            _ => exchange.take_body_reader(upstream),
+        self.begin_request(exchange);
+        let span = exchange.context.record.begin_policy_span("ext_proc");
+        // In the other modes, the answer to the head decides whether the body is read.
+        let is_full_duplex = session.flow(Direction::Request).is_full_duplex();
+        let mut reader = if is_full_duplex {
+            exchange.take_body_reader(upstream)
+        } else {
+            BodyReader::new(RequestBody::None, None, &exchange.client.deadline, None)
         };
-        let original_length = reader.length();
+        let mut original_length = reader.length();
         {
             let record = &exchange.context.record;
-            let _span = record.begin_policy_span("ext_proc");
             let call = (
                 PROCESS_METHOD,
                 call_headers(extension, &exchange.parts.headers),
                 RequestBody::StreamingBody(outbox),
             );
-            let timeout =
-                if mode == BodyMode::FullDuplex { FULL_DUPLEX_OPEN_TIMEOUT } else { extension.timeout };
+            let timeout = if is_full_duplex { FULL_DUPLEX_OPEN_TIMEOUT } else { extension.timeout };
             let has_timed_out = Cell::new(false);
             let options = ForwardOptions {
                 has_timed_out: Some(&has_timed_out),
@@ -147,20 +150,27 @@ impl Processor<'_> {
                 {
                     session.attach(call);
                 }
-                let polled = session.poll_until(Direction::Request, Flow::is_head_ready, &mut reader, cx);
+                let polled = session.poll_until(Direction::Request, Flow::is_head_answered, &mut reader, cx);
                 // Only the session's timeout closes a call that is still being opened.
                 has_timed_out.set(session.is_closed());
                 polled
             })
             .await?;
         }
+        let reads_body = is_full_duplex || session.flow(Direction::Request).is_reading();
+        if reads_body && !is_full_duplex {
+            reader = exchange.take_body_reader(upstream);
+            original_length = reader.length();
+        }
+        poll_fn(|cx| session.poll_until(Direction::Request, Flow::is_head_ready, &mut reader, cx)).await?;
+        drop(span);
         let mut flow = session.flow(Direction::Request);
         let edits = mem::take(&mut flow.edits);
         let mut streamed = None;
         if flow.buffered_length().is_some() {
             let body = flow.take_output().and_then(|frame| frame.into_data().ok());
             exchange.replace_body(body.unwrap_or_default());
-        } else if mode != BodyMode::None {
+        } else if reads_body {
             let length = original_length.filter(|_| flow.is_bypassed());
             let body = streamed.insert(ProcessedRequestBody::new(session, reader.without_timeout(), length));
             exchange.body = RequestBody::StreamingBody(Rc::clone(body) as _);
@@ -171,26 +181,35 @@ impl Processor<'_> {
         Ok(streamed)
     }
 
-    /// Queues the request's head. Returns the mode in which the processor receives this request's body.
-    fn begin_request(&self, exchange: &mut Exchange<'_>) -> BodyMode {
+    /// Queues the request's head.
+    fn begin_request(&self, exchange: &mut Exchange<'_>) {
         let settings = &self.policy.settings;
         if settings.picks_endpoint {
             exchange.parts.headers.remove(DESTINATION_KEY);
         }
-        // A client could otherwise read a response in parts that are too small for the processor to recognize anything.
-        if settings.response_body != BodyMode::None {
-            exchange.parts.headers.remove(header::RANGE);
+        if self.policy.may_read_response_body() {
+            encoding::request_whole_response(&mut exchange.parts.headers);
+            if !settings.allow_encoded {
+                encoding::request_plain_response(&mut exchange.parts.headers);
+            }
         }
+        let trusted = &exchange.view.table.routing.trusted_proxies;
+        let client_address =
+            address_value(exchange.context.record.client_address(&exchange.parts.headers, trusted));
         let upgrade = exchange.request.upgrade.as_ref().map(|upgrade| &upgrade.protocols);
         // In HTTP/2 and HTTP/3, an upgraded stream takes the place of the body. In HTTP/1.1, a request may have both.
         let has_body =
             exchange.has_body() && (upgrade.is_none() || exchange.parts.version <= Version::HTTP_11);
-        let request = PresentedRequest { parts: exchange.parts, uri: &exchange.request.uri, upgrade };
+        let request = PresentedRequest {
+            parts: exchange.parts,
+            uri: &exchange.request.uri,
+            client_address: &client_address,
+            upgrade,
+        };
         let head =
             messages::request_head(request, has_body, settings, exchange.caller().identity().to_metadata());
-        let mode = if has_body { settings.request_body } else { BodyMode::None };
-        self.session.begin(Direction::Request, Some(&head), mode);
-        mode
+        let content = BodyContent::of_message(has_body, &exchange.parts.headers, settings);
+        self.session.begin(Direction::Request, Some(&head), content);
     }
 
     fn edit_request(&self, edits: HeaderEdits, exchange: &mut Exchange<'_>) {
@@ -258,24 +277,32 @@ impl Processor<'_> {
         let has_body = may_have_body && body.length() != Some(0);
         // The gateway's own responses to gRPC calls are converted to a status later.
         let is_converted = exchange.context.is_grpc && matches!(body, ReplyBody::Generated(_));
-        let mode = if has_body && !is_converted { settings.response_body } else { BodyMode::None };
+        let content = BodyContent::of_message(has_body && !is_converted, &head.headers, settings);
         // The length in a response to HEAD is that of the unprocessed body. An empty body is never processed.
         let is_empty = head.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length == "0");
-        if settings.response_body != BodyMode::None && !may_have_body && !is_empty {
+        if self.policy.may_read_response_body() && !may_have_body && !is_empty {
             set_length(&mut head.headers, None);
         }
         let served_by =
             exchange.responding_address().filter(|_| settings.picks_endpoint).map(metadata::served_by);
-        let message = settings.response_headers.then(|| messages::response_head(&head, has_body, served_by));
-        session.begin(Direction::Response, message.as_ref(), mode);
+        let message =
+            session.modes().sends_response_head.then(|| messages::response_head(&head, has_body, served_by));
+        session.begin(Direction::Response, message.as_ref(), content);
         drop(message);
 
         let (origin, limit) = (body.origin(), body.time_limit(exchange.client.keep_alive));
         let (mut source, mut untouched) = (DetachedBody::default(), Some((body, filters)));
-        if let Some((body, filters)) = untouched.take_if(|_| mode != BodyMode::None) {
+        let span = exchange.context.record.begin_policy_span("ext_proc");
+        let has_final_mode: fn(&Flow) -> bool = |flow| flow.is_full_duplex() || flow.is_head_answered();
+        if poll_fn(|cx| session.poll_until(Direction::Response, has_final_mode, &mut source, cx))
+            .await
+            .is_err()
+        {
+            return self.interrupted_reply(exchange);
+        }
+        if let Some((body, filters)) = untouched.take_if(|_| session.flow(Direction::Response).is_reading()) {
             source = DetachedBody::new(body, filters, &mut head, exchange.client);
         }
-        let span = exchange.context.record.begin_policy_span("ext_proc");
         let answered =
             poll_fn(|cx| session.poll_until(Direction::Response, Flow::is_head_ready, &mut source, cx)).await;
         drop(span);

@@ -13,7 +13,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use gogate_config::document::BodyMode;
 use gogate_http::worker::{
     deadline::{Deadline, WaitTimer},
     error::{ExtensionFault, ProxyError},
@@ -25,15 +24,16 @@ use gogate_proto::extensions::ext_proc::{
 use http_body::Body;
 
 use super::{
-    flow::{BufferError, Flow},
+    flow::{BodyContent, BufferError, Flow},
     messages::{self, Direction},
+    modes::Modes,
     outbox::Outbox,
 };
 use crate::{
     exchange::{body_filter::BodyFailure, extension_call::ExtensionCall},
     extension::{
         call::{CallFailure, CallResult},
-        framing, metadata,
+        framing, ignored_fields, metadata,
     },
     policy::ExtProc,
 };
@@ -54,6 +54,7 @@ struct SessionState {
     metrics: Rc<ServiceMetrics>,
     outbox: Rc<Outbox>,
     call: CallState,
+    modes: Modes,
     /// The flows and their timers, by direction.
     flows: [Flow; 2],
     timers: [WaitTimer; 2],
@@ -90,7 +91,8 @@ impl Session {
             metrics: Rc::clone(metrics),
             outbox: Rc::clone(outbox),
             call: CallState::Opening,
-            flows: [(); 2].map(|()| Flow::new(BodyMode::None, &policy.settings, false)),
+            modes: Modes::new(&policy.settings),
+            flows: [(); 2].map(|()| Flow::new(BodyContent::Absent, &policy.settings, false)),
             timers: Default::default(),
             error: None,
             immediate_response: None,
@@ -100,9 +102,11 @@ impl Session {
     }
 
     /// Begins a direction. `head` is `None` if the processor does not receive the head.
-    pub(super) fn begin(&self, direction: Direction, head: Option<&ProcessingRequest>, mode: BodyMode) {
+    pub(super) fn begin(&self, direction: Direction, head: Option<&ProcessingRequest>, content: BodyContent) {
         let state = &mut *self.0.borrow_mut();
-        state.flows[direction as usize] = Flow::new(mode, &state.policy.settings, head.is_some());
+        let flow = &mut state.flows[direction as usize];
+        *flow = Flow::new(content, &state.policy.settings, head.is_some());
+        flow.set_delivery(state.modes.bodies[direction as usize]);
         head.inspect(|head| state.outbox.push(framing::encode(*head)));
     }
 
@@ -116,6 +120,10 @@ impl Session {
             }
             Err(failure) => state.fail(&failure),
         }
+    }
+
+    pub(super) fn modes(&self) -> Modes {
+        self.0.borrow().modes
     }
 
     pub(super) fn is_opening(&self) -> bool {
@@ -175,6 +183,10 @@ impl Session {
             if state.receive(direction, cx) || state.send(direction, cx) {
                 continue;
             }
+            if state.flows[direction as usize].wants_encoded_input() {
+                state.refuse_encoded_body(direction);
+                continue;
+            }
             if state.flows[direction as usize].wants_input() {
                 drop(state);
                 let polled = Pin::new(&mut *source).poll_frame(cx);
@@ -183,6 +195,7 @@ impl Session {
                     state.add_input(direction, frame.transpose(), source.is_end_stream());
                     continue;
                 }
+                state.flows[direction as usize].record_input_pause();
                 // Polling a response body also drives the request's flow, which may have received this flow's answer.
                 if state.error.is_some() || is_ready(&state.flows[direction as usize]) {
                     continue;
@@ -203,7 +216,7 @@ impl SessionState {
         if self.flows[direction.opposite() as usize].output_memory() > OUTPUT_MEMORY_MAX {
             return false;
         }
-        let Poll::Ready(message) = call.poll_message(cx) else { return false };
+        let Poll::Ready(message) = call.poll_message(&self.policy.extension, cx) else { return false };
         let result = message.and_then(|message| match message {
             Some(message) => self.accept(message),
             None => self.continue_without_processor(),
@@ -263,6 +276,14 @@ impl SessionState {
         self.error.get_or_insert(error);
     }
 
+    /// `fail_open` does not apply, because a client could otherwise bypass the processor at will.
+    fn refuse_encoded_body(&mut self, direction: Direction) {
+        self.error = Some(self.policy.extension.error(match direction {
+            Direction::Request => ExtensionFault::EncodedRequest,
+            Direction::Response => ExtensionFault::EncodedResponse,
+        }));
+    }
+
     fn has_timed_out(&mut self, direction: Direction, cx: &Context<'_>) -> bool {
         let (flow, timer) = (&self.flows[direction as usize], &mut self.timers[direction as usize]);
         let is_waiting = match self.call {
@@ -277,7 +298,33 @@ impl SessionState {
         is_waiting && timer.is_over(&self.deadline, cx, self.policy.extension.timeout)
     }
 
+    fn override_modes(&mut self, message: &ProcessingResponse) -> Result<(), CallFailure> {
+        let Some(new) = message.mode_override else { return Ok(()) };
+        let extension = &self.policy.extension;
+        let direction = match message.response {
+            Some(Response::RequestHeaders(_)) => Some(Direction::Request as usize),
+            Some(Response::ResponseHeaders(_)) => Some(Direction::Response as usize),
+            _ => None,
+        };
+        if !self.policy.settings.allow_mode_override {
+            extension.log_ignored("mode_override without the key allow_mode_override");
+        } else if self.modes.has_full_duplex() {
+            // Chunks may have been sent before this answer.
+            extension.log_ignored("mode_override in the mode full_duplex");
+        } else if let Some(index) = direction.filter(|index| !self.flows[*index].is_head_answered()) {
+            // As in Envoy, a second override starts from the policy again.
+            self.modes = Modes::new(&self.policy.settings).with_override(new, extension)?;
+            self.flows[index].set_delivery(self.modes.bodies[index]);
+        } else {
+            extension.log_ignored("mode_override outside the answer to headers");
+        }
+        Ok(())
+    }
+
     fn accept(&mut self, message: ProcessingResponse) -> Result<(), CallFailure> {
+        self.override_modes(&message)?;
+        let extension = &self.policy.extension;
+        ignored_fields::log_in_answer(extension, &message, self.policy.settings.picks_endpoint);
         if let Some(addresses) = message.dynamic_metadata.as_ref().and_then(metadata::picked_endpoints) {
             self.picked_endpoints = Some(addresses.to_owned());
         }
@@ -287,7 +334,7 @@ impl SessionState {
                 (Direction::Request, request.accept_head(answer.response.unwrap_or_default()))
             }
             Some(Response::RequestBody(answer)) => {
-                (Direction::Request, request.accept_chunk(answer.response.unwrap_or_default()))
+                (Direction::Request, request.accept_chunk(answer.response.unwrap_or_default(), extension))
             }
             Some(Response::RequestTrailers(answer)) => {
                 (Direction::Request, request.accept_trailers(answer.header_mutation))
@@ -296,7 +343,7 @@ impl SessionState {
                 (Direction::Response, response.accept_head(answer.response.unwrap_or_default()))
             }
             Some(Response::ResponseBody(answer)) => {
-                (Direction::Response, response.accept_chunk(answer.response.unwrap_or_default()))
+                (Direction::Response, response.accept_chunk(answer.response.unwrap_or_default(), extension))
             }
             Some(Response::ResponseTrailers(answer)) => {
                 (Direction::Response, response.accept_trailers(answer.header_mutation))
@@ -307,7 +354,7 @@ impl SessionState {
                 self.close();
                 return Ok(());
             }
-            None if message.override_message_timeout.is_some() => return Ok(()),
+            None if message.override_message_timeout.is_some() || message.request_drain => return Ok(()),
             None => return Err(CallFailure::invalid("a message of the processor is empty")),
         };
         self.timers[direction as usize].restart();
