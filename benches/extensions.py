@@ -14,7 +14,6 @@ import contextlib
 import http.client
 import http.server
 import itertools
-import json
 import shutil
 import statistics
 import sys
@@ -24,7 +23,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from harness import LOAD_CPU, PROXY_CPU, cpu_seconds, free_ports, pinned, require, server, verdict, write, wrk
+import envoy_config
+from harness import LOAD_CPU, cpu_seconds, free_ports, pinned, require, server, verdict, wrk
 from rig_servers import ORIGIN_PORT, origin
 from single_node import add_binary_argument, run_node
 
@@ -32,7 +32,6 @@ CPU_RATIO_MAX = 0.5
 GROWTH_MIB_MAX = 16
 MIB = 1 << 20
 READER_PAUSE_S = 2
-ENVOY_TYPE = "type.googleapis.com/envoy.extensions."
 REQUEST_HEADERS = ["User-Agent: bench/1.0", "Accept: application/json", "Accept-Language: en", f"Authorization: Bearer {'t' * 40}"]
 
 
@@ -48,39 +47,9 @@ def gogate_sections(origin_port: int, extension_port: int, policy: object) -> di
 
 
 def envoy_command(directory: Path, port: int, extension_port: int, kind: str) -> list[str]:
-    def address(port: int) -> object:
-        return {"socket_address": {"address": "127.0.0.1", "port_value": port}}
-
-    def cluster(name: str, port: int) -> dict[str, object]:
-        endpoints = [{"lb_endpoints": [{"endpoint": {"address": address(port)}}]}]
-        return {"name": name, "load_assignment": {"cluster_name": name, "endpoints": endpoints}}
-
-    def typed(name: str, type_name: str, **keys: object) -> object:
-        return {"name": name, "typed_config": {"@type": ENVOY_TYPE + type_name, **keys}}
-
-    service = {"envoy_grpc": {"cluster_name": "extension"}}
-    filters = {
-        "ext_authz": typed(kind, "filters.http.ext_authz.v3.ExtAuthz", grpc_service={**service, "timeout": "5s"}),
-        "ext_proc": typed(kind, "filters.http.ext_proc.v3.ExternalProcessor", grpc_service=service, message_timeout="5s"),
-    }
-    manager = typed(
-        "http",
-        "filters.network.http_connection_manager.v3.HttpConnectionManager",
-        stat_prefix="web",
-        use_remote_address=True,
-        route_config={
-            "virtual_hosts": [{"name": "all", "domains": ["*"], "routes": [{"match": {"prefix": "/"}, "route": {"cluster": "origin"}}]}]
-        },
-        http_filters=[filters[kind], typed("router", "filters.http.router.v3.Router")],
-    )
-    options = "upstreams.http.v3.HttpProtocolOptions"
-    http2 = {f"envoy.extensions.{options}": {"@type": ENVOY_TYPE + options, "explicit_http_config": {"http2_protocol_options": {}}}}
-    resources = {
-        "listeners": [{"address": address(port), "filter_chains": [{"filters": [manager]}]}],
-        "clusters": [cluster("origin", ORIGIN_PORT), {**cluster("extension", extension_port), "typed_extension_protocol_options": http2}],
-    }
-    config = write(directory / "envoy.json", json.dumps({"static_resources": resources}))
-    return pinned(PROXY_CPU, "envoy", "-c", config, "--concurrency", "1", "--disable-hot-restart", "-l", "error")
+    routes = [{"match": {"prefix": "/"}, "route": {"cluster": "origin"}}]
+    clusters = [envoy_config.cluster("origin", ORIGIN_PORT), envoy_config.cluster("extension", extension_port, is_http2=True)]
+    return envoy_config.command(directory, port, [envoy_config.extension_filter(kind, kind)], routes, clusters)
 
 
 def require_extension_header(response: http.client.HTTPResponse) -> None:
