@@ -195,8 +195,10 @@ async fn run_lifecycle(
             // Collect the proxy's listening sockets for the new process. They can no longer change, because
             // the task that activates configurations has stopped.
             node.sockets.extend(node.proxy.sockets().await);
+            let udp_sockets = node.proxy.udp_sockets().await;
             node.health_file.save(&node.proxy);
-            let handover = is_uninterrupted.then(|| Handover::new(successor, binary));
+            let handover =
+                is_uninterrupted.then(|| Handover::new(successor, binary).with_udp_sockets(udp_sockets));
             hand_over_sockets_and_drain(handover, node.sockets, &node.proxy, &mut signals).await;
             Ok(())
         }

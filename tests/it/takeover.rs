@@ -10,7 +10,10 @@ use std::{
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Connection, TestCluster, TestService, eventually, free_address, get};
+use crate::{
+    harness::{Connection, TestCluster, TestService, eventually, free_address, get},
+    udp,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const BASE_DOCUMENT: &str = "listeners: { web: { address: '127.0.0.1:0' } }\nservices: { hello: {} }";
@@ -270,4 +273,37 @@ routes:
     let _successor = SuccessorProcess::wait_for_start(cluster.file(0));
     cluster.await_successful_exit(0);
     assert_eq!(refusals(), expected);
+}
+
+#[test]
+fn the_new_process_inherits_the_sockets_of_a_udp_listener() {
+    let (service, (server, endpoint), address) =
+        (TestService::start("hello"), udp::endpoint(), free_address());
+    let document = format!(
+        "listeners:
+  web: {{ address: '127.0.0.1:0' }}
+  udp: {{ address: '{address}', protocol: udp, service: dns }}
+  tcp: {{ address: '{address}' }}
+services: {{ hello: {{}}, dns: {{ endpoints: ['{endpoint}'] }} }}
+routes: [{{ name: all, service: hello }}]"
+    );
+    let (mut cluster, binary) = start_single_node(&service, &document);
+    // The kernel can omit a socket from its list while other tests open and close sockets.
+    let find_inode = |wanted: Option<&str>| {
+        eventually(TIMEOUT, "the listener's socket is open", || {
+            let (table, port) =
+                (std::fs::read_to_string("/proc/net/udp").unwrap(), format!(":{:04X}", address.port()));
+            let mut rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+            let row = rows.find(|row| row[1].ends_with(&port) && wanted.is_none_or(|inode| inode == row[9]));
+            row.map(|row| row[9].to_owned()).ok_or_else(|| table.clone())
+        })
+    };
+    let inode = find_inode(None);
+    replace_binary(&binary);
+    cluster.signal(0, Signal::HUP);
+    let _successor = SuccessorProcess::wait_for_start(cluster.file(0));
+    cluster.await_successful_exit(0);
+    find_inode(Some(inode.as_str()));
+    udp::round_trip(&udp::client_of(address), &server, b"query");
+    assert_eq!(get(address, "/").unwrap().status, 200);
 }

@@ -1,5 +1,8 @@
 //! Tests `udp` listeners: datagrams, sessions, their limits, and changes of the document.
 
+mod failover;
+mod sockets;
+
 use std::{
     collections::BTreeSet,
     net::{SocketAddr, UdpSocket},
@@ -19,14 +22,14 @@ fn bind(address: &str) -> UdpSocket {
     socket
 }
 
-fn endpoint() -> (UdpSocket, SocketAddr) {
+pub fn endpoint() -> (UdpSocket, SocketAddr) {
     let socket = bind("127.0.0.1:0");
     let address = socket.local_addr().unwrap();
     (socket, address)
 }
 
 /// Returns a socket that accepts datagrams only from `address`.
-fn client_of(address: SocketAddr) -> UdpSocket {
+pub fn client_of(address: SocketAddr) -> UdpSocket {
     let socket = bind(if address.is_ipv4() { "127.0.0.1:0" } else { "[::1]:0" });
     socket.connect(address).unwrap();
     socket
@@ -47,7 +50,7 @@ fn receive(socket: &UdpSocket) -> (Vec<u8>, SocketAddr) {
 }
 
 /// Sends a datagram to `endpoint` and back, and returns the source address that the endpoint saw.
-fn round_trip(client: &UdpSocket, endpoint: &UdpSocket, datagram: &[u8]) -> SocketAddr {
+pub fn round_trip(client: &UdpSocket, endpoint: &UdpSocket, datagram: &[u8]) -> SocketAddr {
     client.send(datagram).unwrap();
     let (received, source) = receive(endpoint);
     assert!(received == datagram, "{} bytes arrived as {}", datagram.len(), received.len());

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gogate_cluster::state::{Instance, Registry};
+use gogate_cluster::state::{HoldReason, Instance, Registry};
 use gogate_config::{
     Problem, check,
     document::{Document, Endpoint, Listener, Route, Subset, declared_name},
@@ -66,6 +66,15 @@ pub(super) fn registered_service_endpoints(
         endpoint.is_checked &= is_checked;
     }
     endpoints.into_values().collect()
+}
+
+/// Returns the addresses of a service's instances that an operator has disabled.
+pub(super) fn disabled_addresses(registry: &Registry, name: &str) -> Vec<String> {
+    registry
+        .of_service(declared_name(name))
+        .filter(|instance| instance.held.is_some_and(|hold| hold.reason == HoldReason::Disabled))
+        .map(|instance| instance.address.clone())
+        .collect()
 }
 
 /// Returns all services that can receive traffic, including undeclared ones that a route or listener refers

@@ -16,9 +16,9 @@ use std::{
     collections::HashMap,
     io::{self, IoSlice, IoSliceMut, Read, Write},
     mem::MaybeUninit,
-    net::{SocketAddr, TcpListener},
+    net::{SocketAddr, TcpListener, UdpSocket},
     os::{
-        fd::AsFd,
+        fd::{AsFd, OwnedFd},
         unix::{fs::MetadataExt, net::UnixStream, process::CommandExt},
     },
     path::{Path, PathBuf},
@@ -30,7 +30,7 @@ use rustix::{
     cmsg_space,
     net::{
         RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-        SendFlags, recvmsg, sendmsg,
+        SendFlags, SocketType, recvmsg, sendmsg, sockopt::socket_type,
     },
     process::{Pid, Signal, kill_process},
 };
@@ -41,6 +41,10 @@ use crate::memory::Claim;
 
 /// The flag that makes a new process receive listening sockets over its standard input.
 const TAKE_OVER_FLAG: &str = "--take-over";
+
+/// The bit in a new process's first byte that announces support for UDP sockets. Release 0.5 ignores the byte and sends 0. It must
+/// not receive UDP sockets in a downgrade, because it would use them as TCP listeners.
+const ACCEPTS_UDP_SOCKETS: u8 = 1;
 
 /// The path of the running executable, which works even after its file was replaced or deleted.
 const RUNNING_EXECUTABLE_PATH: &str = "/proc/self/exe";
@@ -63,7 +67,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Inherited listening sockets by address, one for each worker of the previous process. They are retained
 /// until this process serves, so that they remain available if activating a routing table fails.
 #[derive(Debug, Default)]
-pub struct Sockets(HashMap<SocketAddr, Vec<TcpListener>>);
+pub struct Sockets {
+    tcp: HashMap<SocketAddr, Vec<TcpListener>>,
+    udp: HashMap<SocketAddr, Vec<UdpSocket>>,
+}
 
 /// The connection to the old process during a binary upgrade.
 #[derive(Debug)]
@@ -76,6 +83,7 @@ pub struct Successor {
     /// The memory that is kept free until the new process serves.
     memory: Option<Claim>,
     link: UnixStream,
+    accepts_udp_sockets: bool,
 }
 
 /// The executable that this process was started from, which an upgrade may replace.
@@ -92,6 +100,8 @@ pub struct Binary {
 pub struct Handover<'a> {
     binary: &'a Binary,
     successor: io::Result<Successor>,
+    /// These sockets are closed as soon as the handover ends, because a socket that nobody reads still receives datagrams.
+    udp_sockets: Vec<UdpSocket>,
 }
 
 impl Binary {
@@ -133,7 +143,7 @@ impl Sockets {
     /// Returns whether there are no inherited sockets.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.tcp.is_empty() && self.udp.is_empty()
     }
 
     /// Returns duplicates of the inherited sockets that listen on `address`.
@@ -141,7 +151,14 @@ impl Sockets {
     pub fn at(&self, address: SocketAddr) -> Vec<TcpListener> {
         // Skip a socket that cannot be duplicated. The caller then tries to bind the port and reports that it
         // is in use.
-        self.0.get(&address).into_iter().flatten().filter_map(|socket| socket.try_clone().ok()).collect()
+        self.tcp.get(&address).into_iter().flatten().filter_map(|socket| socket.try_clone().ok()).collect()
+    }
+
+    /// Returns duplicates of the inherited UDP sockets that are bound to `address`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn udp_at(&self, address: SocketAddr) -> Vec<UdpSocket> {
+        self.udp.get(&address).into_iter().flatten().filter_map(|socket| socket.try_clone().ok()).collect()
     }
 }
 
@@ -152,13 +169,19 @@ impl Predecessor {
     /// Fails if standard input is not a Unix socket, or if the old process has exited.
     pub fn meet() -> io::Result<(Self, Sockets)> {
         let mut link = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-        link.write_all(&[0])?;
+        link.write_all(&[ACCEPTS_UDP_SOCKETS])?;
         let mut count = [0; 4];
         link.read_exact(&mut count)?;
         let mut sockets = Sockets::default();
         for _ in 0..u32::from_be_bytes(count) {
-            let socket = receive_listener(&link)?;
-            sockets.0.entry(socket.local_addr()?).or_default().push(socket);
+            let socket = receive_socket(&link)?;
+            if socket_type(&socket)? == SocketType::DGRAM {
+                let socket = UdpSocket::from(socket);
+                sockets.udp.entry(socket.local_addr()?).or_default().push(socket);
+            } else {
+                let socket = TcpListener::from(socket);
+                sockets.tcp.entry(socket.local_addr()?).or_default().push(socket);
+            }
         }
         Ok((Self(link), sockets))
     }
@@ -170,7 +193,7 @@ impl Predecessor {
     }
 }
 
-fn receive_listener(link: &UnixStream) -> io::Result<TcpListener> {
+fn receive_socket(link: &UnixStream) -> io::Result<OwnedFd> {
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     recvmsg(link, &mut [IoSliceMut::new(&mut [0])], &mut control, RecvFlags::CMSG_CLOEXEC)?;
@@ -178,7 +201,7 @@ fn receive_listener(link: &UnixStream) -> io::Result<TcpListener> {
         RecvAncillaryMessage::ScmRights(mut sockets) => sockets.next(),
         _ => None,
     });
-    received.next().map(TcpListener::from).ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    received.next().ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
 impl Successor {
@@ -235,11 +258,14 @@ impl Successor {
             .arg0(binary)
             .args(arguments)
             .arg(TAKE_OVER_FLAG)
-            .stdin(Stdio::from(std::os::fd::OwnedFd::from(theirs)))
+            .stdin(Stdio::from(OwnedFd::from(theirs)))
             .spawn()?;
-        let mut successor = Self { process, link, memory: None };
+        let mut successor = Self { process, link, memory: None, accepts_udp_sockets: false };
         match successor.wait_for_startup_step(START_TIMEOUT).await {
-            Ok(()) => Ok(successor),
+            Ok(features) => {
+                successor.accepts_udp_sockets = features & ACCEPTS_UDP_SOCKETS != 0;
+                Ok(successor)
+            }
             Err(error) => Err(successor.kill_after_error(error)),
         }
     }
@@ -252,24 +278,29 @@ impl Successor {
 
     /// Sends the sockets to the new process and waits until it serves. Kills the new process on failure or
     /// timeout.
-    async fn send_sockets_and_await_ready(&mut self, sockets: &[TcpListener]) -> io::Result<()> {
-        let served = match self.send_sockets(sockets) {
-            Ok(()) => self.wait_for_startup_step(READY_TIMEOUT).await,
+    async fn send_sockets_and_await_ready(
+        &mut self,
+        sockets: &[TcpListener],
+        udp: &[UdpSocket],
+    ) -> io::Result<()> {
+        let served = match self.send_sockets(sockets, udp) {
+            Ok(()) => self.wait_for_startup_step(READY_TIMEOUT).await.map(drop),
             Err(error) => Err(error),
         };
         drop(self.memory.take());
         served.map_err(|error| self.kill_after_error(error))
     }
 
-    fn send_sockets(&mut self, sockets: &[TcpListener]) -> io::Result<()> {
+    fn send_sockets(&mut self, sockets: &[TcpListener], udp: &[UdpSocket]) -> io::Result<()> {
         self.link.set_nonblocking(false)?;
         self.link.set_write_timeout(Some(SEND_TIMEOUT))?;
-        let count = u32::try_from(sockets.len()).map_err(io::Error::other)?;
+        let udp = if self.accepts_udp_sockets { udp } else { &[] };
+        let count = u32::try_from(sockets.len() + udp.len()).map_err(io::Error::other)?;
         self.link.write_all(&count.to_be_bytes())?;
-        for socket in sockets {
+        for socket in sockets.iter().map(AsFd::as_fd).chain(udp.iter().map(AsFd::as_fd)) {
             let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
             let mut control = SendAncillaryBuffer::new(&mut space);
-            let socket = [socket.as_fd()];
+            let socket = [socket];
             control.push(SendAncillaryMessage::ScmRights(&socket));
             sendmsg(&self.link, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
         }
@@ -277,12 +308,12 @@ impl Successor {
     }
 
     /// Waits for the byte that the new process sends after each step of its startup.
-    async fn wait_for_startup_step(&self, timeout: Duration) -> io::Result<()> {
+    async fn wait_for_startup_step(&self, timeout: Duration) -> io::Result<u8> {
         let link = self.link.try_clone()?;
         link.set_nonblocking(true)?;
         let mut link = tokio::net::UnixStream::from_std(link)?;
         match tokio::time::timeout(timeout, link.read_u8()).await {
-            Ok(Ok(_)) => Ok(()),
+            Ok(Ok(byte)) => Ok(byte),
             Ok(Err(_)) => Err(io::Error::other("the new process exited; see its log lines above")),
             Err(_) => Err(io::Error::other(format!(
                 "the new process did not report ready within {} s",
@@ -316,7 +347,14 @@ impl<'a> Handover<'a> {
     /// Begins handing the listening sockets over to a new process. `successor` is the first process to try.
     #[must_use]
     pub fn new(successor: Successor, binary: &'a Binary) -> Self {
-        Self { binary, successor: Ok(successor) }
+        Self { binary, successor: Ok(successor), udp_sockets: Vec::new() }
+    }
+
+    /// Also passes the sockets of `udp` listeners, if the new process supports that.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_udp_sockets(self, udp_sockets: Vec<UdpSocket>) -> Self {
+        Self { udp_sockets, ..self }
     }
 
     /// Waits until a new process serves on `sockets`, and returns its process id.
@@ -324,8 +362,11 @@ impl<'a> Handover<'a> {
         let mut is_own_next = true;
         loop {
             if let Ok(successor) = &mut self.successor {
-                match successor.send_sockets_and_await_ready(sockets).await {
-                    Ok(()) => return successor.id(),
+                match successor.send_sockets_and_await_ready(sockets, &self.udp_sockets).await {
+                    Ok(()) => {
+                        self.udp_sockets.clear();
+                        return successor.id();
+                    }
                     Err(error) => self.successor = Err(error),
                 }
             }
@@ -341,6 +382,7 @@ impl<'a> Handover<'a> {
 
     /// Stops the most recently started replacement process.
     pub async fn stop(&mut self) {
+        self.udp_sockets.clear();
         if let Ok(successor) = &mut self.successor {
             successor.stop().await;
         }

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
     io,
-    net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket},
     sync::{Arc, atomic::Ordering},
 };
 
@@ -77,6 +77,14 @@ impl Proxy {
     pub async fn sockets(&self) -> Vec<TcpListener> {
         let mut sockets = Vec::new();
         self.query_responsive_workers(Command::Sockets, |own| sockets.extend(own)).await;
+        sockets
+    }
+
+    /// Returns duplicates of the sockets of all `udp` listeners.
+    #[doc(hidden)]
+    pub async fn udp_sockets(&self) -> Vec<UdpSocket> {
+        let mut sockets = Vec::new();
+        self.query_responsive_workers(Command::UdpSockets, |own| sockets.extend(own)).await;
         sockets
     }
 
@@ -250,7 +258,9 @@ impl Proxy {
             }
             if port.is_udp {
                 self.check_udp_port(table, name, address, UDP_KEY)?;
-                let bound = self.udp_ports.lock().bind_datagram_sockets(address, self.workers.len());
+                let inherited = self.taken_over.lock().udp_at(address);
+                let bound =
+                    self.udp_ports.lock().bind_datagram_sockets(address, self.workers.len(), inherited);
                 let (bound, sockets) =
                     bound.map_err(|error| PublishError::for_udp(name, address, UDP_KEY, &error))?;
                 let listener = self.new_open_listener(name_shared, &port, bound);
@@ -315,6 +325,10 @@ impl Proxy {
         address: SocketAddr,
         key: &str,
     ) -> Result<(), PublishError> {
+        // A socket that probes an inherited port would receive some of its datagrams, and discard them.
+        if !self.taken_over.lock().udp_at(address).is_empty() {
+            return Ok(());
+        }
         let is_shared =
             self.config.shares_ports || self.is_taking_over() || self.moves_within_port(table, address, true);
         self.udp_ports

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -25,7 +26,10 @@ use tokio::{sync::oneshot, time::timeout};
 
 use super::{
     Backends, Explanation, Proxy, RoutingTable, ServiceView,
-    downstream::thread::{Command, WorkerHandle},
+    downstream::{
+        thread::{Command, WorkerHandle},
+        udp::overflows::Overflows,
+    },
     exchange::{
         explain::explain,
         find_listener::{BoundListener, find_listener_for_url},
@@ -152,6 +156,7 @@ impl Proxy {
 
     /// Returns the counters for [`Self::metric_families`]. Waits while a worker is stalled.
     pub async fn scrape(&self) -> Traffic {
+        self.count_udp_overflows().await;
         let (mut sum, mut gone) = (self.dropped_telemetry_counts(), RetainedMetrics::default());
         let add = |(own, own_gone): (Traffic, _)| {
             sum.add(&own);
@@ -160,6 +165,20 @@ impl Proxy {
         self.query_all_workers(Command::Scrape, add).await;
         gone.merge_into(&mut sum, Instant::now());
         sum
+    }
+
+    /// Makes the workers count the datagrams that the kernel has dropped on their sockets.
+    async fn count_udp_overflows(&self) {
+        if !self.table().routing.listeners.values().any(Listener::is_udp) {
+            return;
+        }
+        let overflows = Arc::new(tokio::task::spawn_blocking(Overflows::read).await.unwrap_or_default());
+        if !overflows.is_empty() {
+            for worker in &self.workers {
+                // Ignore a send error, which means that the worker has exited.
+                let _ = worker.commands.send(Command::CountOverflows(Arc::clone(&overflows))).await;
+            }
+        }
     }
 
     /// Converts the workers' counters to Prometheus metrics, and adds the gauges of the whole proxy.

@@ -24,6 +24,8 @@ section! {
     pub struct HealthCheck: Default => HealthCheckSpec {
         /// `tcp` only connects; `grpc` calls `grpc.health.v1.Health/Check`.
         r#type: Probe as Option<String> = open(keywords(&[("http", Probe::Http), ("tcp", Probe::Tcp), ("grpc", Probe::Grpc)])).or("http"),
+        /// The TCP port to probe; by default the endpoint's port.
+        port: Option<u16> = open(integer_range(1, 65_535)),
         /// The path to request, with `type: http`.
         path: String = secret_query(fn_parser(parse_probe_path, path_schema)).or("/"),
         /// The `Host` header of probes; by default the only exact host of the service's routes, else the

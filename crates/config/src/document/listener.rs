@@ -53,6 +53,8 @@ section! {
         proxy_protocol: bool = open(BOOLEAN).or("false"),
         /// With `udp`: ends a session once the endpoint has sent this many datagrams for each datagram of the client.
         responses: Option<u32> = open(integer_range(0, 1_000_000)),
+        /// With `udp`: after this many datagrams, a client gets a new session and endpoint.
+        requests: Option<u32> = open(integer_range(1, 1_000_000_000)),
         /// Maximum number of concurrent connections per node; by default unlimited, and 10,000 sessions with `udp`.
         connections: Option<usize> = open(integer_range(1, 10_000_000)),
         /// How fast one client may open connections.
@@ -95,6 +97,8 @@ pub struct Listener {
     pub http3: bool,
     /// Whether connections from trusted proxies begin with a PROXY protocol header.
     pub proxy_protocol: bool,
+    /// The number of datagrams after which a client of a `udp` listener gets a new session, or `None` for no limit.
+    pub requests: Option<u32>,
     /// Maximum number of concurrent connections per node. If `None`, only the node-wide limit applies.
     pub connections: Option<usize>,
     /// How fast one client may open connections.
@@ -173,6 +177,7 @@ impl Listener {
             server_names: Vec::new(),
             http3: false,
             proxy_protocol: false,
+            requests: None,
             connections: None,
             connection_rate: None,
             budget: None,
@@ -321,6 +326,7 @@ fn parse_listener(
         server_names: server_names.unwrap_or_default(),
         http3: keys.http3,
         proxy_protocol: keys.proxy_protocol,
+        requests: keys.requests,
         connections: keys.connections,
         connection_rate: keys.connection_rate,
         budget: validate_connection_budget(keys.budget, &section, budgets),
@@ -365,11 +371,13 @@ fn resolve_protocol(
             Some("add protocol: tls_passthrough, or remove it".into()),
         );
     }
-    if let Some(field) = section.get("responses").filter(|_| keys.protocol != ProtocolKeyword::Udp) {
-        field.problem(
-            "only a `udp` listener counts responses",
-            Some("add protocol: udp, or remove it".into()),
-        );
+    for key in ["responses", "requests"] {
+        if let Some(field) = section.get(key).filter(|_| keys.protocol != ProtocolKeyword::Udp) {
+            field.problem(
+                format!("only a `udp` listener counts {key}"),
+                Some("add protocol: udp, or remove it".into()),
+            );
+        }
     }
     let declared = || check_service_reference(service?, keys.service.clone()?, services);
     let unassigned = |effect: &str| {

@@ -377,6 +377,11 @@ fn parse_service(field: &Field<'_>) -> Option<Service> {
             "add protocol: fastcgi, or remove them",
         );
     }
+    if service.health_check.as_ref().is_some_and(|check| check.port.is_some())
+        && service.endpoints.iter().any(|endpoint| endpoint.unix_socket().is_some())
+    {
+        problem("health_check", "a Unix socket has no port to probe", "remove `port`");
+    }
     if service.send_proxy_protocol.is_some() {
         // The PROXY header names one client, so the connection must not be reused for another.
         service.pool.max_idle = 0;

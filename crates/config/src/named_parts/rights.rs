@@ -373,6 +373,30 @@ impl<'a> ProposedChange<'a> {
             refusals.push((refused.into(), "`services` in the token's entry can grant it"));
         }
         refusals.extend(service_addresses(service).filter_map(|address| self.address_violation(address)));
+        if let Some(port) = service.health_check.as_ref().and_then(|check| check.port) {
+            self.check_probed_port(entry, service, port, refusals);
+        }
+    }
+
+    /// Checks `health_check.port` like the port of an endpoint, because a probe is a request with the caller's path and headers.
+    fn check_probed_port(
+        &self,
+        entry: &DocumentEntry,
+        service: &Service,
+        port: u16,
+        refusals: &mut PermissionViolations,
+    ) {
+        // The hosts of registered instances and of SRV records can change after this check.
+        if service_addresses(service).next().is_none()
+            || self.limited.registered.contains(&entry.name)
+            || matches!(service.discover, Some(DnsName::Srv(_)))
+        {
+            let refused = "set `health_check.port` for registered instances or SRV records";
+            refusals.push((refused.into(), ASK_ADMINISTRATOR_HINT));
+        }
+        for (host, _) in service_addresses(service).filter_map(|address| address.rsplit_once(':')) {
+            refusals.extend(self.address_violation(&format!("{host}:{port}")));
+        }
     }
 
     fn address_violation(&self, address: &str) -> Option<(String, &'static str)> {

@@ -350,7 +350,7 @@ fn aliases_are_followed_and_merge_keys_are_not() {
 fn listener_addresses_must_be_valid_and_unique() {
     check(
         "listeners: { a: }",
-        "f:1: listeners.a: expected a mapping with the keys `address`, `protocol`, `tls`, `http3`, `service`, `split`, `server_names`, `sni`, `proxy_protocol`, `responses`, `connections`, `connection_rate`, `budget`, `idle_timeout`, `policies` and `part`, found nothing",
+        "f:1: listeners.a: expected a mapping with the keys `address`, `protocol`, `tls`, `http3`, `service`, `split`, `server_names`, `sni`, `proxy_protocol`, `responses`, `requests`, `connections`, `connection_rate`, `budget`, `idle_timeout`, `policies` and `part`, found nothing",
     );
     check("listeners: { a: {} }", "f:1: listeners.a: `address` is missing (add address: \"0.0.0.0:8080\")");
     check(

@@ -139,6 +139,14 @@ fn send_proxy_protocol_disables_connection_reuse() {
 }
 
 #[test]
+fn requests_is_rejected_on_a_tcp_listener() {
+    assert_listener_problems(
+        "  t: { address: '127.0.0.1:1', protocol: tcp, service: a, requests: 1 }\n",
+        "f:3: listeners.t.requests: only a `udp` listener counts requests (add protocol: udp, or remove it)",
+    );
+}
+
+#[test]
 fn a_udp_listener_shares_its_address_only_with_tcp() {
     let udp = "  u: { address: '127.0.0.1:1', protocol: udp, service: a, responses: 1 }\n";
     let document = parse_valid_listeners(&format!("{udp}  w: {{ address: '127.0.0.1:1' }}\n"));

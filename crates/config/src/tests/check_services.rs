@@ -89,6 +89,7 @@ fn service_resilience_settings_are_parsed() {
         headers: vec![("x-probe".parse().unwrap(), "1".parse().unwrap())],
         expect: vec![200..=200, 300..=399],
         grpc_service: None,
+        port: None,
         interval: s_1,
         timeout: ms_250,
         unhealthy_after: 4,

@@ -222,6 +222,9 @@ fn a_part_token_cannot_bypass_another_parts_authentication() {
         (before_search(&format!("api_key: {{ {key}, header: X-Who }}")), "have its policy `p` set"),
         (service("tls: { cert_file: /a, key_file: /b }"), "name files"),
         (service("allow_loopback: true"), "set `allow_loopback`"),
+        (service("health_check: { port: 80 }"), "set `health_check.port`"),
+        (service("endpoints: ['10.0.0.1:81'], health_check: { port: 80 }"), "connect to `10.0.0.1:80`"),
+        (service("endpoints: ['10.0.0.9:81'], health_check: { port: 7070 }"), "connect to `10.0.0.9:7070`"),
         (
             service("endpoints: ['10.0.0.1:80']"),
             "connect to `10.0.0.1:80`, which is the service `admin` of the part",

@@ -151,6 +151,7 @@ impl Endpoints {
                 CanaryTargets::read(state, &before, is_affected, &can_reach),
             )
         });
+        let disabled = self.mark_disabled_instances(&before, &services);
         let change = |table: RoutingTable| {
             let table = canaries.add_releases_to(table.with_names(self.discovery.names()), &self.secrets);
             registered
@@ -160,12 +161,32 @@ impl Endpoints {
         self.proxy.publish_endpoints(change).await;
         canaries.set_percentages();
         let now = self.proxy.table();
+        // An enabled instance loses its mark only after it has become an endpoint again, so that its sessions continue.
+        for (service, addresses) in disabled {
+            now.set_disabled_instances(service, addresses);
+        }
         if !canaries.is_empty()
             || services.iter().any(|service| before.names_of(service) != now.names_of(service))
         {
             self.discovery.follow(now.names()).await;
         }
         true
+    }
+
+    /// Marks the disabled instances of `services` and returns their addresses. This must precede the publication of a table without
+    /// these instances, because their UDP sessions would otherwise move.
+    fn mark_disabled_instances<'a>(
+        &self,
+        table: &RoutingTable,
+        services: impl IntoIterator<Item = &'a String>,
+    ) -> Vec<(&'a str, Vec<String>)> {
+        let mut disabled = Vec::new();
+        for service in services {
+            let addresses = self.cluster.read(|state| compile::disabled_addresses(state.registry(), service));
+            table.add_disabled_instances(service, &addresses);
+            disabled.push((service.as_str(), addresses));
+        }
+        disabled
     }
 
     /// Activates the routing table of a new document.
@@ -180,6 +201,7 @@ impl Endpoints {
                 CanaryTargets::read(state, &table, |_| true, &can_reach),
             )
         });
+        self.mark_disabled_instances(&before, &changed);
         canaries.replace_in(&mut registered);
         let table = table.with_names(self.discovery.names()).following(&before, &registered);
         canaries.set_percentages();

@@ -107,9 +107,9 @@ impl ListenerState {
         self.handshakes.borrow().clone()
     }
 
-    /// Counts a datagram that a `udp` listener did not deliver.
-    pub fn count_dropped_datagram(&self, reason: &'static str) {
-        *self.dropped_datagrams.borrow_mut().entry(reason).or_default() += 1;
+    /// Counts datagrams that a `udp` listener did not deliver.
+    pub fn count_dropped_datagrams(&self, reason: &'static str, count: u64) {
+        *self.dropped_datagrams.borrow_mut().entry(reason).or_default() += count;
     }
 
     /// Returns the numbers of dropped datagrams by reason.

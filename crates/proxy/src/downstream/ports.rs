@@ -9,13 +9,13 @@ use std::{
 
 use socket2::{Domain, Socket, Type};
 
-use crate::downstream::{
-    http3::{sockets::WorkerSockets, steering},
-    udp::listener::BoundSocket,
+use crate::{
+    downstream::{
+        http3::{sockets::WorkerSockets, steering},
+        udp::{listener::BoundSocket, overflows::Overflows},
+    },
+    upstream::target::enlarge_datagram_buffers,
 };
-
-/// The requested size of a socket's kernel buffers. Linux caps it at `net.core.rmem_max` and `wmem_max`.
-const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// The UDP ports that this process has bound. A port stays bound until its last connection has ended.
 #[derive(Debug, Default)]
@@ -42,18 +42,25 @@ impl UdpPorts {
     }
 
     /// Binds one socket of a `udp` listener for each worker. Also returns the address, with the actual port if port 0 was
-    /// requested.
+    /// requested. The `inherited` sockets of the previous process are used first, so that their queued datagrams are not lost.
     pub(crate) fn bind_datagram_sockets(
         &mut self,
         mut address: SocketAddr,
         workers: usize,
+        inherited: Vec<UdpSocket>,
     ) -> io::Result<(SocketAddr, Vec<BoundSocket>)> {
         if address.port() == 0 {
             // With SO_REUSEPORT, the kernel could choose a port that other sockets with this option already share.
             address = UdpSocket::bind(address)?.local_addr()?;
         }
         let guard = self.guard(address);
-        let bind = |_| Ok(BoundSocket { socket: bind_udp(address)?, port_guard: Arc::clone(&guard) });
+        let overflows = if inherited.is_empty() { Overflows::default() } else { Overflows::read() };
+        let mut inherited = inherited.into_iter();
+        let bind = |_| -> io::Result<BoundSocket> {
+            let socket = inherited.next().map_or_else(|| bind_udp(address), Ok)?;
+            let earlier_overflows = overflows.total(&socket);
+            Ok(BoundSocket { socket, port_guard: Arc::clone(&guard), earlier_overflows })
+        };
         Ok((address, (0..workers).map(bind).collect::<io::Result<_>>()?))
     }
 
@@ -68,8 +75,7 @@ fn bind_udp(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
     socket.set_reuse_port(true)?;
     socket.set_nonblocking(true)?;
-    socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
-    socket.set_send_buffer_size(SOCKET_BUFFER_BYTES)?;
+    enlarge_datagram_buffers(&socket)?;
     socket.bind(&address.into())?;
     Ok(socket.into())
 }

@@ -7,7 +7,7 @@ use std::{
     cell::{OnceCell, RefCell},
     collections::BTreeMap,
     io,
-    net::TcpListener as StdListener,
+    net::{TcpListener as StdListener, UdpSocket},
     os::fd::AsFd,
     rc::Rc,
     sync::Arc,
@@ -32,10 +32,15 @@ use tokio::{
 
 use crate::{
     downstream::{
-        http3::{accept::Http3Handle, sockets::WorkerSockets},
+        http3::{accept::Http3Handle, ports::Http3Ports, sockets::WorkerSockets},
         listener,
         permit::{Listener, NodeListener, evict_for_memory},
-        udp::{self, listener::BoundSocket, socket::ReceiveBuffers},
+        udp::{
+            self,
+            listener::{BoundSocket, UdpHandle},
+            overflows::Overflows,
+            socket::ReceiveBuffers,
+        },
     },
     exchange::{
         bans::BanWatch,
@@ -59,6 +64,7 @@ struct WorkerThread {
     listeners: RefCell<BTreeMap<u64, ListenerEntry>>,
     /// The buffers are allocated when the first `udp` listener opens.
     datagram_buffers: OnceCell<Rc<ReceiveBuffers>>,
+    http3_ports: Http3Ports,
 }
 
 struct ListenerEntry {
@@ -75,6 +81,7 @@ struct AcceptHandle {
     socket: Option<Rc<TcpListener>>,
     listener: Listener,
     http3: Option<Http3Handle>,
+    udp: Option<UdpHandle>,
 }
 
 /// A message to a worker. Listeners are identified by id, because their names can change.
@@ -106,6 +113,10 @@ pub(crate) enum Command {
     Samples(oneshot::Sender<Vec<RequestSample>>),
     /// Return duplicates of the listening sockets.
     Sockets(oneshot::Sender<Vec<StdListener>>),
+    /// Return duplicates of the sockets of the `udp` listeners.
+    UdpSockets(oneshot::Sender<Vec<UdpSocket>>),
+    /// Add the kernel's drops to the metrics of the `udp` listeners.
+    CountOverflows(Arc<Overflows>),
     /// Stop accepting, and exit when all connections have closed or the deadline passes.
     Drain(Instant),
     /// Reply once all earlier commands have been executed.
@@ -164,6 +175,7 @@ fn run(
             memory: WorkerMemory::new(Instant::now()),
             listeners: RefCell::default(),
             datagram_buffers: OnceCell::new(),
+            http3_ports: Http3Ports::default(),
         };
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -251,6 +263,8 @@ impl WorkerThread {
                         listener.state.is_closed.set(true);
                     }
                 }
+                // This is the last command of a change, so both the old and the new users of each port are known.
+                self.for_each_udp_listener(|listener, _| self.http3_ports.release(listener.node.address));
             }
             // Errors from sending a reply are ignored, because the requester may have timed out.
             Command::Gather(reply) => {
@@ -282,6 +296,14 @@ impl WorkerThread {
             Command::Sockets(reply) => {
                 let _ = reply.send(self.duplicate_listening_sockets());
             }
+            Command::UdpSockets(reply) => {
+                let mut sockets = Vec::new();
+                self.for_each_udp_listener(|_, udp| sockets.extend(udp.duplicate_socket()));
+                let _ = reply.send(sockets);
+            }
+            Command::CountOverflows(overflows) => {
+                self.for_each_udp_listener(|_, udp| udp.count_overflows(&overflows));
+            }
             Command::Settle(reply) => {
                 self.server.view();
                 let _ = reply.send(());
@@ -303,16 +325,36 @@ impl WorkerThread {
         let (stop, stopped) = oneshot::channel();
         let accept = listener::accept(Rc::clone(&self.server), listener.clone(), Rc::clone(&socket), stopped);
         tokio::task::spawn_local(accept);
-        self.add_listener(AcceptHandle { _stop: stop, socket: Some(socket), listener, http3: None });
+        self.add_listener(AcceptHandle {
+            _stop: stop,
+            socket: Some(socket),
+            listener,
+            http3: None,
+            udp: None,
+        });
     }
 
     fn open_udp_listener(&self, listener: Listener, socket: BoundSocket) {
         let buffers = Rc::clone(self.datagram_buffers.get_or_init(Rc::default));
         match udp::listener::start(Rc::clone(&self.server), listener.clone(), socket, buffers) {
-            Ok(stop) => self.add_listener(AcceptHandle { _stop: stop, socket: None, listener, http3: None }),
+            Ok((stop, udp)) => self.add_listener(AcceptHandle {
+                _stop: stop,
+                socket: None,
+                listener,
+                http3: None,
+                udp: Some(udp),
+            }),
             // The kernel gives the datagrams to the other workers, because this worker's socket is closed.
             Err(error) => {
                 tracing::error!(address = %listener.node.address, %error, "a worker cannot receive datagrams");
+            }
+        }
+    }
+
+    fn for_each_udp_listener(&self, mut visit: impl FnMut(&Listener, &UdpHandle)) {
+        for open in self.listeners.borrow().values().filter_map(|listener| listener.open.as_ref()) {
+            if let Some(udp) = &open.udp {
+                visit(&open.listener, udp);
             }
         }
     }
@@ -328,7 +370,7 @@ impl WorkerThread {
         let started = sockets
             .map(|sockets| Http3Handle::start(Rc::clone(&self.server), open.listener.clone(), sockets));
         match started.transpose() {
-            Ok(handle) => open.http3 = handle,
+            Ok(handle) => open.http3 = handle.inspect(|handle| self.http3_ports.add(handle)),
             Err(error) => {
                 tracing::error!(address = %open.listener.node.address, %error, "a worker cannot serve HTTP/3");
             }

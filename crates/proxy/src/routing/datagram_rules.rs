@@ -16,6 +16,8 @@ pub(crate) struct DatagramRules {
     pub(crate) idle_timeout: Duration,
     /// The number of responses to each request after which a session ends.
     pub(crate) responses: Option<u32>,
+    /// The number of datagrams after which a client gets a new session.
+    pub(crate) requests: Option<u32>,
     allow_lists: Vec<Networks>,
     deny_lists: Vec<Networks>,
 }
@@ -25,7 +27,13 @@ impl DatagramRules {
     pub(super) fn new(listener: &Listener, document: &Document) -> Option<Self> {
         let Protocol::Udp { responses, .. } = listener.protocol else { return None };
         let idle_timeout = listener.idle_timeout.unwrap_or(IDLE_TIMEOUT_DEFAULT);
-        let mut rules = Self { idle_timeout, responses, allow_lists: Vec::new(), deny_lists: Vec::new() };
+        let mut rules = Self {
+            idle_timeout,
+            responses,
+            requests: listener.requests,
+            allow_lists: Vec::new(),
+            deny_lists: Vec::new(),
+        };
         for name in &listener.policies {
             // Validation admits only declared IP lists. A document that was built in code may have other policies, which
             // admit nobody rather than everybody.

@@ -253,6 +253,23 @@ impl RoutingTable {
         self
     }
 
+    /// Records the addresses of a service's disabled instances, which keep their open UDP sessions. Later tables inherit them.
+    #[doc(hidden)]
+    pub fn set_disabled_instances(&self, service: &str, addresses: Vec<String>) {
+        if let Some(upstream) = self.upstream(service) {
+            upstream.traffic.disabled.store(Arc::new(addresses.into_iter().collect()));
+        }
+    }
+
+    /// Like [`Self::set_disabled_instances`], but retains the earlier addresses.
+    #[doc(hidden)]
+    pub fn add_disabled_instances(&self, service: &str, addresses: &[String]) {
+        if let Some(upstream) = self.upstream(service).filter(|_| !addresses.is_empty()) {
+            let all = upstream.traffic.disabled.load().iter().chain(addresses).cloned().collect();
+            self.set_disabled_instances(service, all);
+        }
+    }
+
     /// Records that a service instance has re-registered with the same address and weight, without rebuilding
     /// the table. Returns `false` if a rebuild with [`RoutingTable::with_endpoints`] is needed.
     #[must_use]

@@ -243,6 +243,7 @@ async fn run_checks(
     permits: Arc<ProbePermits>,
     forbidden: Arc<ForbiddenAddresses>,
 ) {
+    let probed = check.port.map_or_else(|| target.clone(), |port| target.with_port(port));
     let mut streak = ProbeStreak::default();
     let mut due = Instant::now();
     // After an unhealthy endpoint registers again, it may have restarted. This counts down the probes during
@@ -265,11 +266,11 @@ async fn run_checks(
             let _permit = permits.acquire().await;
             let was_full = is_full();
             let probing = async {
-                let connected = target.connect(&forbidden).await;
+                let connected = probed.connect(&forbidden).await;
                 is_port_closed = connected.is_err();
                 match connected {
                     Ok(tcp) => {
-                        Some(handshake_and_probe(tcp, &target, &check, proxy_protocol, &transport).await)
+                        Some(handshake_and_probe(tcp, &probed, &check, proxy_protocol, &transport).await)
                     }
                     // It is not the endpoint's fault if this node has run out of file descriptors or ports.
                     Err(error) if error.is_local_resource_exhaustion() => None,

@@ -1,7 +1,8 @@
 //! The per-worker state of an endpoint: its connection pool, its metrics, and a copy of its availability.
 
 use std::{
-    cell::{Cell, OnceCell},
+    cell::{Cell, OnceCell, RefCell},
+    net::SocketAddr,
     rc::Rc,
     sync::Arc,
     time::Instant,
@@ -42,6 +43,8 @@ pub(crate) struct LocalEndpoint {
     pub(super) is_candidate: Cell<bool>,
     /// Whether the endpoint and this node are known to be in different zones.
     pub(super) is_in_other_zone: Cell<bool>,
+    /// The addresses that have refused datagrams, if the endpoint is a name that is looked up for each session.
+    pub(crate) refused_addresses: RefCell<Vec<SocketAddr>>,
 }
 
 /// What an endpoint's [`Availability`] means for its selection. Workers update it whenever the service's version changes.
@@ -53,6 +56,25 @@ pub(super) enum Standing {
     LastResort(Option<Outage>),
     Down(Outage),
     /// The endpoint receives no requests, not even as a last resort.
+    Excluded,
+}
+
+/// What the health of a service's endpoints means for an open UDP session at one of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SessionStanding {
+    /// The endpoint receives new sessions.
+    Preferred,
+    /// The endpoint is a backup or in another zone, and the preferred endpoints are available.
+    Spare,
+    /// The endpoint's instance is disabled.
+    Draining,
+    /// No other endpoint would be better.
+    LastResort,
+    /// The endpoint refuses clients, and another endpoint is up.
+    Refusing,
+    /// The endpoint does not respond, and another endpoint is up.
+    Unresponsive,
+    /// The endpoint is unhealthy or ejected, or its circuit breaker is open.
     Excluded,
 }
 
@@ -111,6 +133,7 @@ impl LocalEndpoint {
             standing: Cell::new(Standing::Up),
             is_candidate: Cell::new(false),
             is_in_other_zone: Cell::new(false),
+            refused_addresses: RefCell::default(),
         }
     }
 

@@ -74,7 +74,7 @@ pub(crate) use self::{
 use crate::upstream::{
     clock::instant_to_ms,
     family::ServiceFamilies,
-    local_endpoint::LocalEndpoint,
+    local_endpoint::{LocalEndpoint, SessionStanding},
     plan::Upstream,
     queue::Grant,
     selector::{AdmittedRequest, EndpointSelector},
@@ -135,6 +135,15 @@ impl LocalUpstream {
             .filter_map(Weak::upgrade)
             .filter(|endpoint| *endpoint.address == *address);
         removed.chain(current.cloned()).map(|endpoint| u64::from(endpoint.in_flight())).sum()
+    }
+
+    /// Returns the current state of an open session's endpoint, or `None` if the endpoint was removed.
+    pub(crate) fn session_standing(
+        &self,
+        selected: &SelectedEndpoint,
+        now: Instant,
+    ) -> Option<SessionStanding> {
+        self.selector.borrow_mut().session_standing(selected.endpoint(), instant_to_ms(now))
     }
 
     /// Retires a service that was removed from the routing table at `since`.

@@ -18,7 +18,7 @@ const TRIAL_PAUSE_DOUBLINGS_MAX: u64 = 3;
 const EXPIRY_MS: u64 = 30_000;
 
 /// The number of consecutive failures without any response that begin an outage.
-const FAILURES_WITHOUT_RESPONSE_MAX: u32 = 5;
+pub(super) const FAILURES_WITHOUT_RESPONSE_MAX: u32 = 5;
 
 /// The way in which an endpoint is down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

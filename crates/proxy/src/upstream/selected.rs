@@ -12,6 +12,7 @@ use http::StatusCode;
 use crate::upstream::{
     clock::instant_to_ms,
     local_endpoint::{LocalEndpoint, Standing},
+    outage::FAILURES_WITHOUT_RESPONSE_MAX,
     outcome::{HealthEffect, Outcome, Status},
     pool::Pool,
     selector::{AdmittedRequest, EndpointSelector},
@@ -112,11 +113,42 @@ impl SelectedEndpoint {
         successor
     }
 
-    /// Ends the request's time in flight, and returns a value that still receives the outcome.
-    pub(crate) fn release_capacity(self) -> Self {
-        let successor = self.take_over_with_trial();
-        self.is_in_flight.set(successor.is_in_flight.take());
-        successor
+    /// Stops counting the attempt as in flight, although its outcome is not known yet.
+    pub(crate) fn release_capacity(&self) {
+        let released = self.take_over();
+        self.is_settled.set(released.is_settled.replace(true));
+    }
+
+    /// Returns whether the attempt is the undecided trial of a half-open circuit breaker.
+    pub(crate) fn is_breaker_trial(&self) -> bool {
+        self.is_probe.get()
+    }
+
+    /// Returns whether the endpoint has responded to any client after `since`.
+    pub(crate) fn has_responded_since(&self, since: Instant) -> bool {
+        self.endpoint.state.stall.has_responded_since(instant_to_ms(since))
+    }
+
+    /// Returns whether the endpoint has ever responded on this node.
+    pub(crate) fn has_ever_responded(&self) -> bool {
+        self.endpoint.state.stall.has_responded_since(0)
+    }
+
+    /// Records a response of a UDP session that the endpoint has already accepted.
+    pub(crate) fn record_further_response(&self, last_tick_time: Instant) {
+        self.endpoint.state.record_response(false, instant_to_ms(last_tick_time));
+    }
+
+    /// Records that the responses to `count` datagrams are overdue. Each datagram counts towards an outage like a request, unless
+    /// the endpoint has responded to any client after `since`.
+    #[cold]
+    pub(crate) fn record_unanswered_datagrams(&self, count: u64, since: Instant) {
+        let error = ProxyError::UpstreamTimeout.report_info().detail;
+        let (since_ms, now_ms) = (instant_to_ms(since), instant_to_ms(Instant::now()));
+        for _ in 0..count.min(u64::from(FAILURES_WITHOUT_RESPONSE_MAX)) {
+            self.endpoint.state.record_failure_without_response(error, since_ms, now_ms);
+        }
+        self.settle(Outcome::Unanswered, error);
     }
 
     /// Records that more of the request body has been sent, so that a slow client does not count as a slow endpoint.

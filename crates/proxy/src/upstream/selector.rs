@@ -16,7 +16,7 @@ use crate::upstream::{
     clock::instant_to_ms,
     family::ServiceFamilies,
     load::counts_requests_in_flight,
-    local_endpoint::{LocalEndpoint, Standing},
+    local_endpoint::{LocalEndpoint, SessionStanding, Standing},
     outage::Outage,
     plan::{PlannedEndpoint, Upstream},
     pool::Pool,
@@ -291,6 +291,33 @@ impl EndpointSelector {
             first_refusal.get_or_insert(result);
         }
         first_refusal
+    }
+
+    /// Returns the current state of an open session's endpoint, or `None` if the endpoint has left the service and is not merely disabled.
+    pub(super) fn session_standing(
+        &mut self,
+        selected: &LocalEndpoint,
+        now_ms: u64,
+    ) -> Option<SessionStanding> {
+        self.refresh_if_outdated(now_ms);
+        let endpoint = if !selected.is_removed() {
+            selected
+        } else if let Some(returned) = self.endpoint_at(&selected.address) {
+            &**returned
+        } else {
+            let is_disabled = self.plan.traffic.disabled.load().contains(&*selected.pool()?.target.host);
+            return is_disabled.then_some(SessionStanding::Draining);
+        };
+        Some(match endpoint.standing.get() {
+            Standing::Excluded => SessionStanding::Excluded,
+            _ if self.candidates.is_last_resort || self.endpoints.len() == 1 => SessionStanding::LastResort,
+            standing => match standing.outage() {
+                Some(Outage::Refusing) => SessionStanding::Refusing,
+                Some(Outage::Dropping | Outage::Hanging) => SessionStanding::Unresponsive,
+                None if endpoint.is_candidate.get() => SessionStanding::Preferred,
+                None => SessionStanding::Spare,
+            },
+        })
     }
 
     fn endpoint_at(&self, address: &str) -> Option<&Rc<LocalEndpoint>> {

@@ -27,6 +27,9 @@ use crate::upstream::{balance::ring::stable_hash, forbidden::ForbiddenAddresses,
 /// How long to wait before connecting again to a Unix socket whose queue of connections is full.
 const FULL_QUEUE_PAUSE: Duration = Duration::from_millis(10);
 
+/// The requested size of a UDP socket's kernel buffers. Linux caps it at `net.core.rmem_max` and `wmem_max`.
+const DATAGRAM_BUFFER_BYTES: usize = 4 << 20;
+
 /// The parsed address of an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Target {
@@ -107,6 +110,20 @@ impl Target {
         Target { address, host: Arc::clone(&found.host), location, id, is_checked }
     }
 
+    /// Returns the target for another port of the same host, which is subject to the same SSRF check.
+    pub(super) fn with_port(&self, port: u16) -> Target {
+        let mut target = self.clone();
+        if let TargetResolution::Address(address) = &mut target.location {
+            address.set_port(port);
+        }
+        for text in [&mut target.address, &mut target.host] {
+            if let Some((host, _)) = text.rsplit_once(':') {
+                *text = format!("{host}:{port}").into();
+            }
+        }
+        target
+    }
+
     /// Returns whether the host is `localhost` or a subdomain of it. Such names are resolved at each connect,
     /// because a server may listen on only IPv4 or IPv6.
     pub(crate) fn is_localhost(&self) -> bool {
@@ -123,8 +140,11 @@ impl Target {
     }
 
     /// Opens a UDP socket that is connected to the endpoint. The caller must hold a pool slot and apply a timeout.
+    ///
+    /// The `refused` addresses of a name are skipped, because connecting a UDP socket succeeds even if nothing listens there.
     pub(crate) async fn open_datagram_socket(
         &self,
+        refused: &[SocketAddr],
         forbidden: &ForbiddenAddresses,
     ) -> Result<UdpSocket, ProxyError> {
         if Descriptors::are_exhausted() {
@@ -134,7 +154,16 @@ impl Target {
             TargetResolution::Address(address) if !self.is_checked => dial_udp(address),
             TargetResolution::Unknown => return Err(ProxyError::DnsError),
             TargetResolution::Socket(_) => return Err(ProxyError::ConnectFailed),
-            _ => Box::pin(self.resolve_and_connect(forbidden, |address| ready(dial_udp(address)))).await,
+            _ => {
+                let dial_unless_refused = |address: SocketAddr| {
+                    ready(if refused.contains(&address) {
+                        Err(ConnectError::Connection(io::ErrorKind::ConnectionRefused.into()))
+                    } else {
+                        dial_udp(address)
+                    })
+                };
+                Box::pin(self.resolve_and_connect(forbidden, dial_unless_refused)).await
+            }
         };
         opened.map_err(ConnectError::into_proxy_error)
     }
@@ -194,8 +223,15 @@ async fn dial(address: SocketAddr) -> Result<TcpStream, ConnectError> {
     })
 }
 
+/// Lets a UDP socket hold a burst of datagrams. The kernel uses the memory only while datagrams are queued.
+pub(crate) fn enlarge_datagram_buffers(socket: &Socket) -> io::Result<()> {
+    socket.set_recv_buffer_size(DATAGRAM_BUFFER_BYTES)?;
+    socket.set_send_buffer_size(DATAGRAM_BUFFER_BYTES)
+}
+
 fn dial_udp(address: SocketAddr) -> Result<UdpSocket, ConnectError> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), None)?;
+    enlarge_datagram_buffers(&socket)?;
     socket.connect(&address.into()).map_err(|error| match error.kind() {
         io::ErrorKind::WouldBlock => ConnectError::NoLocalPort,
         _ => ConnectError::Connection(error),

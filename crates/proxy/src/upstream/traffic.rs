@@ -1,6 +1,11 @@
 //! The state of a service's traffic that all workers share. It survives reloads for as long as the service exists.
 
-use std::sync::{Arc, OnceLock, atomic::AtomicU64};
+use std::{
+    collections::HashSet,
+    sync::{Arc, OnceLock, atomic::AtomicU64},
+};
+
+use arc_swap::ArcSwap;
 
 use crate::upstream::{family::ServiceFamily, queue::WaitQueue, retry::Budget, stall::ServiceResponses};
 
@@ -9,6 +14,8 @@ pub(crate) struct ServiceTraffic {
     pub(super) turns: BalancerTurns,
     pub(super) responses: ServiceResponses,
     pub(crate) queue: WaitQueue,
+    /// The registered addresses of the disabled instances, which are no endpoints but keep their UDP sessions.
+    pub(crate) disabled: ArcSwap<HashSet<String>>,
     /// The family is set when a worker begins to count the service's requests in flight.
     pub(crate) family: OnceLock<Arc<ServiceFamily>>,
     /// The budget is allocated by the first request of a route with `retries`.

@@ -48,7 +48,7 @@ const UNIDIRECTIONAL_STREAMS_MAX: u32 = 8;
 const IDLE_TIMEOUT_MARGIN: Duration = Duration::from_secs(15);
 
 /// A running endpoint, which closes gracefully when this handle is dropped.
-pub(crate) struct Http3Handle(Rc<Endpoint>);
+pub(crate) struct Http3Handle(pub(super) Rc<Endpoint>);
 
 struct Receiver {
     endpoint: Rc<Endpoint>,

@@ -7,6 +7,7 @@
 pub(super) mod accept;
 mod connection;
 pub(super) mod endpoint;
+pub(super) mod ports;
 mod server_names;
 pub(crate) mod sockets;
 pub(super) mod steering;

@@ -31,6 +31,11 @@ impl Backlog {
         true
     }
 
+    /// Returns the oldest datagram.
+    pub(super) fn front(&self) -> Option<&ReservedVec> {
+        self.datagrams.front()
+    }
+
     /// Puts a datagram that an endpoint has refused before all others.
     pub(super) fn push_front(&mut self, datagram: ReservedVec) {
         self.bytes += datagram.len();

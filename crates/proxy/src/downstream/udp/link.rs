@@ -1,25 +1,25 @@
-//! The socket that connects a session to one endpoint.
+//! The socket that connects a session to one endpoint, and what its traffic shows about that endpoint.
 
 use std::{
     cell::{Cell, RefCell},
     io,
+    net::SocketAddr,
     sync::Arc,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use gogate_http::{memory::ReservedVec, worker::error::ProxyError};
 use socket2::SockRef;
-use tokio::net::UdpSocket;
+use tokio::{net::UdpSocket, sync::Notify};
 
 use super::backlog::copy_datagram;
-use crate::{
-    routing::{listener::StreamSplit, view::View},
-    upstream::{
-        LocalUpstream, SelectedEndpoint, clock::instant_to_ms, endpoint::Availability,
-        forbidden::ForbiddenAddresses, outcome::Outcome, pool::StreamPermit,
-    },
+use crate::upstream::{
+    LocalUpstream, SelectedEndpoint, forbidden::ForbiddenAddresses, local_endpoint::SessionStanding,
+    outcome::Outcome, pool::StreamPermit, target::TargetResolution,
 };
 
+/// The most addresses of one name that are tried.
+pub(super) const ADDRESSES_MAX: usize = 8;
 /// The size of the largest first datagram that is kept for another endpoint.
 const RETRIED_BYTES_MAX: usize = 2048;
 
@@ -28,7 +28,22 @@ const RETRIED_BYTES_MAX: usize = 2048;
 pub(super) struct Link {
     pub(super) socket: UdpSocket,
     pub(super) endpoint: SelectedEndpoint,
-    service: Arc<str>,
+    pub(super) service: Arc<str>,
+    /// Wakes the session's task when the link has become unusable or the listener has closed.
+    pub(super) changed: Notify,
+    /// Whether the endpoint was a spare from the start, because the preferred endpoints were full.
+    began_as_spare: bool,
+    has_response: Cell<bool>,
+    /// Whether the sessions of other clients send on this link too.
+    pub(super) is_shared: Cell<bool>,
+    /// The responses that the listener's `responses` still expects.
+    pub(super) responses_due: Cell<u64>,
+    /// When the first datagram after the last response or timeout was sent.
+    pub(super) waiting_since: Cell<Option<Instant>>,
+    /// Whether a response has timed out, and none has arrived since.
+    pub(super) is_overdue: Cell<bool>,
+    /// The kernel's drops on this socket that the metrics already include.
+    pub(super) counted_overflows: Cell<u32>,
     /// Whether a send has reported that the endpoint refuses datagrams.
     pub(super) is_refused: Cell<bool>,
     has_sent: Cell<bool>,
@@ -38,6 +53,15 @@ pub(super) struct Link {
     /// receive it without a duplicate.
     pub(super) only_datagram: RefCell<Option<ReservedVec>>,
     _slot: StreamPermit,
+}
+
+/// Where the next datagram of a session goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NextHop {
+    SameEndpoint,
+    OtherEndpoint,
+    /// The client gets a new session, while the old session still relays responses.
+    NewSession,
 }
 
 impl Link {
@@ -50,15 +74,26 @@ impl Link {
         let pool = endpoint.pool();
         let slot =
             pool.try_acquire_relay_permit(&upstream.plan.service.pool).ok_or(ProxyError::PoolOverload)?;
-        let socket = pool.target.open_datagram_socket(forbidden).await.inspect_err(|error| {
+        let refused = endpoint.endpoint().refused_addresses.borrow().clone();
+        let socket = pool.target.open_datagram_socket(&refused, forbidden).await.inspect_err(|error| {
             if matches!(error, ProxyError::DnsError | ProxyError::ConnectFailed) {
+                endpoint.endpoint().refused_addresses.take();
                 endpoint.settle(Outcome::Unreachable, error.report_info().detail);
             }
         })?;
+        let standing = upstream.session_standing(&endpoint, endpoint.selected_at());
         Ok(Self {
             socket: UdpSocket::from_std(socket).map_err(|_| ProxyError::TooManyConnections)?,
             endpoint,
             service: Arc::clone(&upstream.plan.name),
+            changed: Notify::new(),
+            began_as_spare: standing == Some(SessionStanding::Spare),
+            has_response: Cell::new(false),
+            is_shared: Cell::new(false),
+            responses_due: Cell::new(0),
+            waiting_since: Cell::new(None),
+            is_overdue: Cell::new(false),
+            counted_overflows: Cell::new(0),
             is_refused: Cell::new(false),
             has_sent: Cell::new(false),
             is_confirmed: Cell::new(false),
@@ -67,24 +102,88 @@ impl Link {
         })
     }
 
-    /// Returns whether the listener still uses the service, and the endpoint is still a healthy part of that service.
-    pub(super) fn is_usable(&self, view: &View, split: &StreamSplit, now: Instant) -> bool {
-        let mut plans = split.upstreams.iter().flatten().map(|index| &view.upstreams[*index].plan);
-        let Some(plan) = plans.find(|plan| plan.name == self.service) else { return false };
-        let endpoint = self.endpoint.endpoint();
-        !endpoint.is_removed()
-            && !matches!(
-                endpoint.state.availability(&plan.service, instant_to_ms(now)),
-                Availability::Unhealthy | Availability::Ejected(_) | Availability::Open(_)
-            )
+    /// Returns whether the datagrams would arrive at this node's own `listener`.
+    pub(super) fn leads_to(&self, listener: SocketAddr) -> bool {
+        let Some(peer) = self.socket.peer_addr().ok().filter(|peer| peer.port() == listener.port()) else {
+            return false;
+        };
+        let ip = peer.ip().to_canonical();
+        if !listener.ip().is_unspecified() {
+            return ip == listener.ip();
+        }
+        // The kernel uses a local destination as the source address too.
+        let is_local = ip.is_loopback() || self.socket.local_addr().is_ok_and(|own| own.ip() == peer.ip());
+        is_local && (listener.is_ipv6() || ip.is_ipv4())
     }
 
-    pub(super) fn send(&self, datagram: &[u8]) -> io::Result<()> {
+    /// Decides whether the session stays at its endpoint. `responses` is the listener's setting.
+    pub(super) fn next_hop(&self, standing: SessionStanding, responses: Option<u32>) -> NextHop {
+        let is_trial = self.endpoint.was_down() && !self.is_confirmed.get();
+        // An endpoint that responds may have state for the client, so the session stays like a TCP stream.
+        let is_stateless = responses.is_some() || (self.is_confirmed.get() && !self.has_response.get());
+        match standing {
+            SessionStanding::LastResort => NextHop::SameEndpoint,
+            SessionStanding::Excluded => NextHop::OtherEndpoint,
+            _ if self.is_overdue.get() => NextHop::OtherEndpoint,
+            SessionStanding::Unresponsive if responses.is_some() => NextHop::OtherEndpoint,
+            // Machines limit the rate of their ICMP errors, so this socket may never receive a refusal itself.
+            SessionStanding::Refusing if !is_trial && !self.has_response.get() => NextHop::OtherEndpoint,
+            SessionStanding::Spare if is_stateless && !self.began_as_spare => NextHop::NewSession,
+            _ => NextHop::SameEndpoint,
+        }
+    }
+
+    /// Returns whether a response is probably on its way.
+    pub(super) fn awaits_response(&self) -> bool {
+        let is_one_way = self.is_shared.get() || (self.is_confirmed.get() && !self.has_response.get());
+        self.responses_due.get() > 0 || (self.waiting_since.get().is_some() && !is_one_way)
+    }
+
+    /// Sends a datagram, to which the endpoint then owes this many `responses`.
+    pub(super) fn send(&self, datagram: &[u8], responses: u32, now: Instant) -> io::Result<()> {
         // tokio would refuse to send until it has seen that the new socket is writable.
         SockRef::from(&self.socket).send(datagram)?;
+        self.responses_due.update(|due| due.saturating_add(responses.into()));
+        self.waiting_since.update(|since| since.or(Some(now)));
         let is_kept = !self.has_sent.replace(true) && datagram.len() <= RETRIED_BYTES_MAX;
         *self.only_datagram.borrow_mut() = is_kept.then(|| copy_datagram(datagram)).flatten();
         Ok(())
+    }
+
+    pub(super) fn record_response(&self, now: Instant) {
+        if self.is_confirmed.get() {
+            self.endpoint.record_further_response(now);
+        }
+        self.confirm(now);
+        self.has_response.set(true);
+        self.is_overdue.set(false);
+        self.waiting_since.set(None);
+        self.responses_due.update(|due| due.saturating_sub(1));
+    }
+
+    /// Records that no response has arrived for `timeout`, although each datagram should get this many `responses`.
+    pub(super) fn record_timeout(&self, timeout: Duration, responses: u32) {
+        let Some(since) = self.waiting_since.take() else { return };
+        // Only the second half of the wait counts, because the endpoint's last responses to others can arrive after the wait began.
+        let since = since + timeout / 2;
+        let unanswered = self.responses_due.get().div_ceil(u64::from(responses.max(1)));
+        // An endpoint that works may ignore a datagram, and the network may lose one.
+        if !self.has_response.get() || (unanswered > 1 && !self.endpoint.has_responded_since(since)) {
+            self.is_overdue.set(true);
+            self.endpoint.record_unanswered_datagrams(unanswered, since);
+        }
+    }
+
+    /// Makes later links avoid the address that has refused this link. Returns `false` if the endpoint cannot have another address.
+    pub(super) fn skip_address(&self) -> bool {
+        let is_name = self.endpoint.pool().target.location == TargetResolution::Name;
+        let Some(address) = self.socket.peer_addr().ok().filter(|_| is_name) else { return false };
+        let mut refused = self.endpoint.endpoint().refused_addresses.borrow_mut();
+        if !refused.contains(&address) {
+            refused.insert(0, address);
+            refused.truncate(ADDRESSES_MAX);
+        }
+        true
     }
 
     /// Records once that the endpoint accepts datagrams, for outlier detection and the circuit breaker.

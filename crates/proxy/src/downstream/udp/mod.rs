@@ -10,14 +10,20 @@
 mod backlog;
 mod link;
 pub(crate) mod listener;
+pub(crate) mod overflows;
+mod selection;
 mod session;
+mod sessions;
 pub(super) mod socket;
+mod trial;
 
 /// The `reason` labels of dropped datagrams. A datagram that a policy or an unavailable service stops has the reason of that
 /// error instead.
 mod drop_reason {
     /// A socket's send buffer or a session's backlog was full.
     pub(super) const BUFFER_FULL: &str = "buffer_full";
+    /// The kernel dropped the datagram, because a socket's receive buffer was full.
+    pub(super) const RECEIVE_BUFFER_FULL: &str = "receive_buffer_full";
     /// The datagram exceeds the largest size of the other side's IP version.
     pub(super) const TOO_LARGE: &str = "too_large";
     /// The kernel could not send a response, for example for lack of a route.

@@ -1,85 +1,55 @@
-//! The session of one client address: its choice of an endpoint, its responses and its end.
+//! The session of one client address: its datagrams, its responses and its end.
 
 use std::{
     cell::{Cell, RefCell},
-    collections::HashMap,
     future::poll_fn,
-    net::IpAddr,
-    rc::{Rc, Weak},
+    rc::Rc,
     task::{Context, Poll},
     time::{Duration, Instant},
 };
 
-use gogate_config::document::{Balance, HashOn};
 use gogate_http::{
     memory::{CLOSED_FOR_MEMORY_REASON, is_closing_connection, spawn_connection},
     worker::{deadline::Deadline, descriptors::UdpSessionSlot, error::ProxyError},
 };
-use tokio::{io::Interest, sync::Notify};
+use tokio::io::Interest;
 
 use super::{
     backlog::Backlog,
     drop_reason,
-    link::Link,
-    socket::{ClientPath, ListenerSocket, ReceiveBuffers, local_drop_reason},
+    link::{Link, NextHop},
+    selection::Attempts,
+    sessions::{Rules, Sessions},
+    socket::{ClientPath, local_drop_reason},
 };
 use crate::{
-    downstream::{
-        large::box_pin_in_place,
-        permit::{Listener, Permit},
-    },
-    exchange::{server::Server, stream_record::StreamLogRecord},
-    routing::{
-        datagram_rules::DatagramRules,
-        listener::{CompiledListener, Destination, StreamSplit},
-        view::View,
-    },
-    upstream::{EndpointQuery, balance::hash_client, outcome::Outcome},
+    downstream::{large::box_pin_in_place, permit::Permit},
+    exchange::stream_record::StreamLogRecord,
 };
 
-/// The most endpoints that a session tries in a row without receiving a response.
-const ATTEMPTS_MAX: usize = 3;
 /// An endpoint that need not respond, such as a syslog server, counts as working if it has refused nothing for this long.
 const SILENT_ACCEPTANCE_TIME: Duration = Duration::from_secs(1);
 
-/// One worker's sessions of a listener, and what they share.
-pub(super) struct Sessions {
-    pub(super) server: Rc<Server>,
-    pub(super) listener: Listener,
-    pub(super) buffers: Rc<ReceiveBuffers>,
-    socket: Weak<ListenerSocket>,
-    /// The permits of the sessions bound this map. The task of a session removes its entry.
-    by_path: RefCell<HashMap<ClientPath, Rc<Session>>>,
-}
-
-/// The settings of the listener in one routing table.
-pub(super) struct Rules<'a> {
-    view: &'a View,
-    pub(super) listener: &'a CompiledListener,
-    datagrams: &'a DatagramRules,
-    split: &'a StreamSplit,
-}
-
 /// The state that the listener's task and the session's task share.
 pub(super) struct Session {
-    sessions: Rc<Sessions>,
-    path: ClientPath,
+    pub(super) sessions: Rc<Sessions>,
+    pub(super) path: ClientPath,
     /// The socket to the endpoint, or `None` while the session's task must select an endpoint.
     link: RefCell<Option<Rc<Link>>>,
-    backlog: RefCell<Backlog>,
-    /// Wakes the session's task when `link` was cleared or the listener has closed.
-    changed: Notify,
+    pub(super) backlog: RefCell<Backlog>,
     last_active: Cell<Instant>,
-    /// The responses that the listener's `responses` still expects.
-    responses_due: Cell<u64>,
-    record: Option<Rc<StreamLogRecord>>,
+    /// The number of datagrams that the client has sent.
+    requests: Cell<u32>,
+    /// The permit is released early by a session that only waits for a refusal.
+    permit: Cell<Option<Permit>>,
+    pub(super) record: Option<Rc<StreamLogRecord>>,
 }
 
 /// The reason why a session stops relaying to its current endpoint.
 enum Interruption {
     /// The endpoint has refused a datagram, or is unreachable.
     Refused,
-    /// The endpoint was removed or is unhealthy.
+    /// The endpoint was removed, is unhealthy or does not respond.
     Unusable,
     Ended(Result<(), ProxyError>),
 }
@@ -89,59 +59,7 @@ struct Registration {
     session: Rc<Session>,
     /// The reason under which the rest of the backlog is counted.
     drop_reason: &'static str,
-    _permit: Permit,
     _slot: UdpSessionSlot,
-}
-
-impl Sessions {
-    pub(super) fn new(
-        server: Rc<Server>,
-        listener: Listener,
-        socket: &Rc<ListenerSocket>,
-        buffers: Rc<ReceiveBuffers>,
-    ) -> Rc<Self> {
-        Rc::new(Self {
-            server,
-            listener,
-            buffers,
-            socket: Rc::downgrade(socket),
-            by_path: RefCell::default(),
-        })
-    }
-
-    /// Returns the listener's settings, or `None` if the listener has left the routing table.
-    pub(super) fn rules<'a>(&self, view: &'a View) -> Option<Rules<'a>> {
-        let listener: &CompiledListener = view.table.listener(self.listener.state.id)?;
-        let Destination::Streams(split) = &listener.destination else { return None };
-        Some(Rules { view, listener, datagrams: listener.datagrams.as_ref()?, split })
-    }
-
-    /// Applies the listener's IP lists and the network bans.
-    pub(super) fn check_client(
-        &self,
-        rules: &Rules<'_>,
-        path: ClientPath,
-        now: Instant,
-    ) -> Result<(), ProxyError> {
-        let address = path.client.ip().to_canonical();
-        if self.server.node.enforcer.is_address_banned(|| address, now) {
-            return Err(ProxyError::Banned);
-        }
-        if rules.datagrams.admits(address) { Ok(()) } else { Err(ProxyError::IpDenied) }
-    }
-
-    pub(super) fn get(&self, path: ClientPath) -> Option<Rc<Session>> {
-        self.by_path.borrow().get(&path).cloned()
-    }
-
-    pub(super) fn count_drop(&self, reason: &'static str) {
-        self.listener.state.count_dropped_datagram(reason);
-    }
-
-    /// Makes every session notice that the listener's socket has closed.
-    pub(super) fn wake_all(&self) {
-        self.by_path.borrow().values().for_each(|session| session.changed.notify_one());
-    }
 }
 
 impl Session {
@@ -159,39 +77,63 @@ impl Session {
             path,
             link: RefCell::default(),
             backlog: RefCell::default(),
-            changed: Notify::new(),
             last_active: Cell::new(now),
-            responses_due: Cell::new(0),
+            requests: Cell::new(0),
+            permit: Cell::new(Some(permit)),
             record: StreamLogRecord::new(worker, &sessions.listener.state, address, "UDP"),
         });
-        sessions.by_path.borrow_mut().insert(path, Rc::clone(&session));
+        sessions.insert(&session);
         let drop_reason = drop_reason::LISTENER_CLOSED;
-        spawn_connection(
-            Registration { session: Rc::clone(&session), drop_reason, _permit: permit, _slot: slot }.run(),
-        );
+        spawn_connection(Registration { session: Rc::clone(&session), drop_reason, _slot: slot }.run());
         session
     }
 
-    /// Sends a client's datagram to the endpoint, or queues it until there is an endpoint.
-    pub(super) fn forward(&self, datagram: &[u8], rules: &Rules<'_>, now: Instant) {
-        self.last_active.set(now);
-        let is_handled = self.link.borrow().as_ref().is_some_and(|link| {
-            link.is_usable(rules.view, rules.split, now) && self.send_to_endpoint(link, datagram)
+    /// Returns the link to the endpoint, or `None` while the session selects an endpoint.
+    pub(super) fn link(&self) -> Option<Rc<Link>> {
+        self.link.borrow().clone()
+    }
+
+    pub(super) fn has_backlog(&self) -> bool {
+        self.backlog.borrow().front().is_some()
+    }
+
+    /// Sends a client's datagram to the endpoint, or queues it until there is an endpoint. Returns `false` if a new session must
+    /// take the datagram, which is never the case for a session's first datagram.
+    pub(super) fn forward(&self, datagram: &[u8], rules: &Rules<'_>, now: Instant) -> bool {
+        let (link, responses) = (self.link(), rules.datagrams.responses);
+        let next_hop = link.as_ref().and_then(|link| {
+            let standing = rules.upstream_of(link)?.session_standing(&link.endpoint, now)?;
+            Some(link.next_hop(standing, responses))
         });
-        if !is_handled {
-            if self.link.take().is_some() {
-                self.changed.notify_one();
-            }
-            if !self.backlog.borrow_mut().push(datagram) {
-                return self.sessions.count_drop(drop_reason::BUFFER_FULL);
-            }
+        if next_hop == Some(NextHop::NewSession)
+            || rules.datagrams.requests.is_some_and(|limit| self.requests.get() >= limit.max(1))
+        {
+            self.sessions.detach(self);
+            return false;
         }
-        self.responses_due.update(|due| due.saturating_add(rules.datagrams.responses.unwrap_or(0).into()));
+        self.last_active.set(now);
+        self.requests.update(|count| count.saturating_add(1));
+        if let Some(link) = link {
+            if next_hop == Some(NextHop::SameEndpoint)
+                && self.send_to_endpoint(&link, datagram, responses.unwrap_or(0))
+            {
+                return true;
+            }
+            self.link.take();
+            link.changed.notify_one();
+        }
+        if !self.backlog.borrow_mut().push(datagram) {
+            self.sessions.count_drop(drop_reason::BUFFER_FULL);
+        }
+        true
     }
 
     /// Returns `false` if the endpoint has refused an earlier datagram, in which case this datagram was not sent.
-    fn send_to_endpoint(&self, link: &Link, datagram: &[u8]) -> bool {
-        match link.send(datagram).map_err(|error| local_drop_reason(&error)) {
+    fn send_to_endpoint(&self, link: &Link, datagram: &[u8], responses: u32) -> bool {
+        match link
+            .send(datagram, responses, self.last_active.get())
+            .map_err(|error| local_drop_reason(&error))
+        {
             Ok(()) => {
                 self.sessions.listener.state.bytes_in.add(datagram.len() as u64);
                 if let Some(record) = &self.record {
@@ -199,96 +141,74 @@ impl Session {
                 }
             }
             Err(Some(reason)) => self.sessions.count_drop(reason),
-            Err(None) => link.is_refused.set(true),
+            Err(None) => {
+                link.is_refused.set(true);
+                link.changed.notify_one();
+            }
         }
         !link.is_refused.get()
-    }
-
-    fn client_ip(&self) -> IpAddr {
-        self.path.client.ip().to_canonical()
     }
 
     /// Relays through one endpoint after another, until the session ends.
     async fn run(&self) -> Result<(), ProxyError> {
         let deadline = self.sessions.server.worker.deadlines.add();
-        let mut tried = Vec::new();
+        let (mut attempts, mut refused) = (Attempts::default(), None);
         loop {
             // The box keeps the state for a DNS lookup out of the task, which lives as long as the session.
-            let Some(link) = box_pin_in_place(|| self.open_link(&mut tried, &deadline)).await? else {
+            let Some(link) =
+                box_pin_in_place(|| self.open_link(refused.take(), &mut attempts, &deadline)).await?
+            else {
                 return Ok(());
             };
-            let interruption = if self.send_backlog(&link) {
-                *self.link.borrow_mut() = Some(Rc::clone(&link));
+            let interruption = if self.activate(&link) {
                 self.relay_responses(&link, &deadline).await
             } else {
                 Interruption::Refused
             };
             self.link.take();
             if link.is_confirmed.get() || matches!(interruption, Interruption::Unusable) {
-                tried.clear();
+                attempts = Attempts::default();
             }
             match interruption {
                 Interruption::Ended(result) => return result,
-                Interruption::Unusable => {}
+                Interruption::Unusable => {
+                    attempts.tried.extend(link.is_overdue.get().then(|| link.endpoint.id()))
+                }
                 Interruption::Refused => {
-                    let error = ProxyError::ConnectFailed.report_info();
-                    link.endpoint.settle(Outcome::Unreachable, error.detail);
-                    tried.push(link.endpoint.id());
                     match link.only_datagram.take() {
                         Some(datagram) => self.backlog.borrow_mut().push_front(datagram),
-                        None => self.sessions.count_drop(error.reason),
+                        None => self.sessions.count_drop(ProxyError::ConnectFailed.report_info().reason),
                     }
+                    refused = Some(link);
                 }
             }
         }
     }
 
-    /// Opens a socket to an endpoint that is not in `tried`. Returns `None` if the listener has closed.
-    async fn open_link(
-        &self,
-        tried: &mut Vec<u64>,
-        deadline: &Deadline,
-    ) -> Result<Option<Rc<Link>>, ProxyError> {
-        let server = &self.sessions.server;
-        let view = server.view();
-        let Some(rules) = self.sessions.rules(&view) else { return Ok(None) };
-        let upstream = &view.upstreams[rules.split.next_upstream().ok_or(ProxyError::NoEndpoint)?];
-        let service = &*upstream.plan.service;
-        if let Some(record) = &self.record {
-            record.set_service(&upstream.plan.name);
+    /// Sends the queued datagrams on a new link, and makes it the session's link. Returns `false` if the endpoint refuses them.
+    fn activate(&self, link: &Rc<Link>) -> bool {
+        let view = self.sessions.server.view();
+        let responses = self.sessions.rules(&view).and_then(|rules| rules.datagrams.responses);
+        if !self.send_backlog(link, responses.unwrap_or(0)) {
+            return false;
         }
-        let hashes_client = matches!(service.balance, Balance::ConsistentHash(HashOn::ClientIp));
-        let hash = hashes_client.then(|| hash_client(self.client_ip()));
-        let mut failure = (!tried.is_empty()).then_some(ProxyError::ConnectFailed);
-        while tried.len() < ATTEMPTS_MAX {
-            let query = EndpointQuery { hash, tried, is_stream: true, ..EndpointQuery::any(Instant::now()) };
-            let endpoint = match upstream.choose(&query) {
-                Ok(endpoint) => endpoint,
-                Err(refusal) => return Err(failure.unwrap_or_else(|| refusal.into())),
-            };
-            if failure.is_some() {
-                upstream.metrics.count_retry("connect");
-            }
-            if let Some(record) = &self.record {
-                record.record_attempt(&endpoint.endpoint().address);
-            }
-            let id = endpoint.id();
-            let opening = Link::open(upstream, endpoint, &server.node.forbidden);
-            match deadline.run_with_timeout(service.timeouts.connect, opening).await {
-                Some(Ok(link)) => return Ok(Some(Rc::new(link))),
-                Some(Err(error)) => failure = Some(error),
-                None => failure = Some(ProxyError::ConnectTimeout),
-            }
-            tried.push(id);
+        *self.link.borrow_mut() = Some(Rc::clone(link));
+        if responses == Some(0) {
+            // The session is over for its client and for all limits. It remains only to notice a refusal.
+            self.sessions.detach(self);
+            self.sessions.share_link(link);
+            link.is_shared.set(true);
+            link.endpoint.release_capacity();
+            self.permit.take();
         }
-        Err(failure.unwrap_or(ProxyError::NoEndpoint))
+        true
     }
 
     /// Sends the queued datagrams in order. Returns `false` if the endpoint refuses them.
-    fn send_backlog(&self, link: &Link) -> bool {
+    pub(super) fn send_backlog(&self, link: &Link, responses: u32) -> bool {
         let mut backlog = self.backlog.borrow_mut();
         while let Some(datagram) = backlog.pop() {
-            if !self.send_to_endpoint(link, &datagram) {
+            if !self.send_to_endpoint(link, &datagram, responses) {
                 backlog.push_front(datagram);
                 return false;
             }
@@ -303,7 +223,7 @@ impl Session {
                 interruption = poll_fn(|cx| self.poll_interruption(link, deadline, cx)) => return interruption,
                 // A refusal arrives as an ICMP message, which the kernel reports as an error of the socket.
                 Ok(ready) = link.socket.ready(Interest::READABLE | Interest::ERROR) => ready,
-                () = self.changed.notified() => continue,
+                () = link.changed.notified() => continue,
             };
             match self.relay_batch(link, if ready.is_error() { Interest::ERROR } else { Interest::READABLE })
             {
@@ -320,9 +240,12 @@ impl Session {
         let socket = socket.upgrade().ok_or(Interruption::Ended(Ok(())))?;
         let now = server.worker.deadlines.coarse_now();
         let relay = |_, datagram: &[u8]| {
-            link.confirm(now);
+            // A response on a shared link may be meant for another client.
+            if link.is_shared.get() {
+                return;
+            }
+            link.record_response(now);
             self.last_active.set(now);
-            self.responses_due.update(|due| due.saturating_sub(1));
             if let Err(reason) = socket.respond(self.path, datagram) {
                 return self.sessions.count_drop(reason);
             }
@@ -351,24 +274,51 @@ impl Session {
         } else if link.is_refused.get() {
             Interruption::Refused
         } else if self.link.borrow().is_none() {
-            Interruption::Unusable
-        } else if rules.datagrams.responses.is_some() && self.responses_due.get() == 0 {
-            Interruption::Ended(Ok(()))
-        } else if deadline.is_reached(self.last_active.get() + rules.datagrams.idle_timeout, cx) {
-            if rules.datagrams.responses.is_some() && !link.is_confirmed.get() {
-                link.endpoint
-                    .settle(Outcome::FailedBeforeOutput, ProxyError::UpstreamTimeout.report_info().detail);
+            // A refusal that has not been read yet means that a datagram must be sent again or counted.
+            if matches!(link.socket.take_error(), Ok(Some(_))) {
+                Interruption::Refused
+            } else {
+                Interruption::Unusable
             }
-            Interruption::Ended(Err(ProxyError::StreamIdle))
         } else {
-            let may_be_silent = rules.datagrams.responses.is_none() && !link.is_confirmed.get();
-            if may_be_silent && deadline.is_reached(link.endpoint.selected_at() + SILENT_ACCEPTANCE_TIME, cx)
-            {
-                link.confirm(now);
-            }
-            return Poll::Pending;
+            return self.poll_end(link, &rules, deadline, cx).map(Interruption::Ended);
         };
         Poll::Ready(interruption)
+    }
+
+    /// Records what the passing of time shows about the endpoint, and returns the result of the session once it is over.
+    fn poll_end(
+        &self,
+        link: &Link,
+        rules: &Rules<'_>,
+        deadline: &Deadline,
+        cx: &Context<'_>,
+    ) -> Poll<Result<(), ProxyError>> {
+        let (timers, responses) = (&self.sessions.server.worker.deadlines, rules.datagrams.responses);
+        if (responses.is_none() || link.is_shared.get())
+            && !link.is_confirmed.get()
+            && deadline.is_reached(link.endpoint.selected_at() + SILENT_ACCEPTANCE_TIME, cx)
+        {
+            link.confirm(timers.last_tick_time());
+        }
+        if link.is_shared.get() {
+            return if link.is_confirmed.get() { Poll::Ready(Ok(())) } else { Poll::Pending };
+        }
+        if responses.is_some() && link.responses_due.get() == 0 {
+            return Poll::Ready(Ok(()));
+        }
+        if let Some(timeout) = rules.upstream_of(link).and_then(|upstream| rules.response_timeout(upstream)) {
+            // The link stays open after a timeout, so that a late response still reaches a client that waits for it.
+            if link.waiting_since.get().is_some_and(|since| deadline.is_reached(since + timeout, cx)) {
+                link.record_timeout(timeout, responses.unwrap_or(1));
+            }
+            // A datagram can begin a wait without waking this task, so the task wakes at least once in each timeout.
+            deadline.is_reached(timers.coarse_now() + timeout, cx);
+        }
+        if deadline.is_reached(self.last_active.get() + rules.datagrams.idle_timeout, cx) {
+            return Poll::Ready(Err(ProxyError::StreamIdle));
+        }
+        Poll::Pending
     }
 }
 
@@ -386,8 +336,8 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        let Session { sessions, path, backlog, .. } = &*self.session;
-        sessions.by_path.borrow_mut().remove(path);
+        let Session { sessions, backlog, .. } = &*self.session;
+        sessions.remove(&self.session);
         let reason = if is_closing_connection() { CLOSED_FOR_MEMORY_REASON } else { self.drop_reason };
         while backlog.borrow_mut().pop().is_some() {
             sessions.count_drop(reason);

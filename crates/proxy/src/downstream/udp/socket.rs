@@ -1,7 +1,7 @@
 //! The system calls of a `udp` listener: receiving in batches, and responding from the address that a client used.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     io::{self, IoSlice, IoSliceMut},
     net::{IpAddr, Ipv6Addr, SocketAddr},
 };
@@ -44,6 +44,8 @@ pub(crate) struct ReceiveBuffers(RefCell<ReservedVec>);
 pub(super) struct ListenerSocket {
     pub(super) socket: UdpSocket,
     state: UdpSocketState,
+    /// The kernel's drops on this socket that the metrics already include.
+    pub(super) counted_overflows: Cell<u32>,
 }
 
 impl Default for ReceiveBuffers {
@@ -53,14 +55,18 @@ impl Default for ReceiveBuffers {
 }
 
 impl ListenerSocket {
-    pub(super) fn new(socket: std::net::UdpSocket) -> io::Result<Self> {
+    pub(super) fn new(socket: std::net::UdpSocket, counted_overflows: u32) -> io::Result<Self> {
         let state = UdpSocketState::new((&socket).into())?;
         // `quinn-udp` forbids fragmentation, as QUIC requires. Other protocols, such as DNS, rely on fragmentation.
         sockopt::set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::WANT)?;
         if socket.local_addr()?.is_ipv6() {
             sockopt::set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::WANT)?;
         }
-        Ok(Self { socket: UdpSocket::from_std(socket)?, state })
+        Ok(Self {
+            socket: UdpSocket::from_std(socket)?,
+            state,
+            counted_overflows: Cell::new(counted_overflows),
+        })
     }
 
     /// Receives one batch from `socket`, which is the listener's or a session's, and calls `handle` for each datagram. Returns

@@ -34,9 +34,10 @@ pub(super) async fn handshake(
     }
 }
 
-/// Returns whether a successful probe shows that requests can connect. A TCP probe leaves out the TLS handshake.
+/// Returns whether a successful probe shows that requests can connect. A TCP probe leaves out the TLS handshake, and a probe
+/// of another port does not show that the endpoint's own port is open.
 pub(super) fn covers_handshake(check: &HealthCheck, transport: &Transport) -> bool {
-    check.r#type != Probe::Tcp || transport.tls.is_none()
+    check.port.is_none() && (check.r#type != Probe::Tcp || transport.tls.is_none())
 }
 
 pub(super) fn connection_error(error: &io::Error) -> String {

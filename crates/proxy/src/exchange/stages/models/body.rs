@@ -207,7 +207,8 @@ impl ModelBody {
         match outcome {
             Outcome::Declined(_) if fault <= Some(Fault::Client) => {
                 endpoint.record_late_response();
-                self.suspect = Some(Box::new(endpoint.release_capacity()));
+                endpoint.release_capacity();
+                self.suspect = Some(Box::new(endpoint));
             }
             // The endpoint still serves its other models.
             Outcome::Declined(_) if fault == Some(Fault::Model) => {

@@ -1,0 +1,177 @@
+//! The table of one worker's sessions of a listener.
+
+use std::{
+    cell::RefCell,
+    collections::{HashMap, hash_map::Entry},
+    rc::{Rc, Weak},
+    time::{Duration, Instant},
+};
+
+use gogate_http::worker::error::ProxyError;
+
+use super::{
+    drop_reason,
+    link::Link,
+    overflows::Overflows,
+    session::Session,
+    socket::{ClientPath, ListenerSocket, ReceiveBuffers},
+    trial::Trials,
+};
+use crate::{
+    downstream::permit::Listener,
+    exchange::server::Server,
+    routing::{
+        datagram_rules::DatagramRules,
+        listener::{CompiledListener, Destination, StreamSplit},
+        view::View,
+    },
+    upstream::{LocalUpstream, SelectedEndpoint, local_endpoint::LocalEndpoint},
+};
+
+/// One worker's sessions of a listener, and what they share.
+pub(super) struct Sessions {
+    pub(super) server: Rc<Server>,
+    pub(super) listener: Listener,
+    pub(super) buffers: Rc<ReceiveBuffers>,
+    pub(super) trials: Trials,
+    pub(super) socket: Weak<ListenerSocket>,
+    /// The permits of the sessions bound this map. The task of a session removes its entry.
+    by_path: RefCell<HashMap<ClientPath, Rc<Session>>>,
+    /// The sessions that take no more datagrams from their clients. The slots of the sessions bound this map.
+    detached: RefCell<HashMap<*const Session, Rc<Session>>>,
+    /// With `responses: 0`, the link to each endpoint on which all sessions send. A socket must stay open to receive a refusal,
+    /// and a socket for each datagram would use up the open files.
+    shared_links: RefCell<HashMap<*const LocalEndpoint, Weak<Link>>>,
+}
+
+/// The settings of the listener in one routing table.
+pub(super) struct Rules<'a> {
+    pub(super) view: &'a View,
+    pub(super) listener: &'a CompiledListener,
+    pub(super) datagrams: &'a DatagramRules,
+    pub(super) split: &'a StreamSplit,
+}
+
+impl Rules<'_> {
+    /// Returns the service of a link, or `None` if the listener no longer uses that service.
+    pub(super) fn upstream_of(&self, link: &Link) -> Option<&LocalUpstream> {
+        let mut upstreams = self.split.upstreams.iter().flatten().map(|index| &*self.view.upstreams[*index]);
+        upstreams.find(|upstream| upstream.plan.name == link.service)
+    }
+
+    /// Returns how long an endpoint may take to respond, or `None` if it need not respond.
+    pub(super) fn response_timeout(&self, upstream: &LocalUpstream) -> Option<Duration> {
+        let timeout = self.datagrams.idle_timeout.min(upstream.plan.service.timeouts.request);
+        self.datagrams.responses.is_some_and(|responses| responses > 0).then_some(timeout)
+    }
+}
+
+impl Sessions {
+    pub(super) fn new(
+        server: Rc<Server>,
+        listener: Listener,
+        socket: &Rc<ListenerSocket>,
+        buffers: Rc<ReceiveBuffers>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            server,
+            listener,
+            buffers,
+            socket: Rc::downgrade(socket),
+            by_path: RefCell::default(),
+            detached: RefCell::default(),
+            shared_links: RefCell::default(),
+            trials: Trials::default(),
+        })
+    }
+
+    /// Returns the listener's settings, or `None` if the listener has left the routing table.
+    pub(super) fn rules<'a>(&self, view: &'a View) -> Option<Rules<'a>> {
+        let listener: &CompiledListener = view.table.listener(self.listener.state.id)?;
+        let Destination::Streams(split) = &listener.destination else { return None };
+        Some(Rules { view, listener, datagrams: listener.datagrams.as_ref()?, split })
+    }
+
+    /// Applies the listener's IP lists and the network bans.
+    pub(super) fn check_client(
+        &self,
+        rules: &Rules<'_>,
+        path: ClientPath,
+        now: Instant,
+    ) -> Result<(), ProxyError> {
+        let address = path.client.ip().to_canonical();
+        if self.server.node.enforcer.is_address_banned(|| address, now) {
+            return Err(ProxyError::Banned);
+        }
+        if rules.datagrams.admits(address) { Ok(()) } else { Err(ProxyError::IpDenied) }
+    }
+
+    pub(super) fn get(&self, path: ClientPath) -> Option<Rc<Session>> {
+        self.by_path.borrow().get(&path).cloned()
+    }
+
+    pub(super) fn insert(&self, session: &Rc<Session>) {
+        self.by_path.borrow_mut().insert(session.path, Rc::clone(session));
+    }
+
+    /// Makes the client's next datagram start a new session.
+    pub(super) fn detach(&self, session: &Session) {
+        let mut detached = self.detached.borrow_mut();
+        if let Entry::Vacant(entry) = detached.entry(std::ptr::from_ref(session))
+            && let Some(session) = self.by_path.borrow_mut().remove(&session.path)
+        {
+            entry.insert(session);
+        }
+    }
+
+    pub(super) fn remove(&self, session: &Session) {
+        if self.detached.borrow_mut().remove(&std::ptr::from_ref(session)).is_none() {
+            self.by_path.borrow_mut().remove(&session.path);
+        }
+    }
+
+    /// Lets other sessions send on `link` for as long as its own session keeps it open.
+    pub(super) fn share_link(&self, link: &Rc<Link>) {
+        let mut links = self.shared_links.borrow_mut();
+        links.retain(|_, link| link.strong_count() > 0);
+        links.insert(Rc::as_ptr(link.endpoint.endpoint()), Rc::downgrade(link));
+    }
+
+    pub(super) fn shared_link(&self, endpoint: &SelectedEndpoint) -> Option<Rc<Link>> {
+        let link = self.shared_links.borrow().get(&Rc::as_ptr(endpoint.endpoint()))?.upgrade();
+        link.filter(|link| !link.is_refused.get())
+    }
+
+    pub(super) fn count_drop(&self, reason: &'static str) {
+        self.listener.state.count_dropped_datagrams(reason, 1);
+    }
+
+    /// Adds the kernel's drops on the listener's socket and on the sockets of the open sessions to the metrics.
+    pub(super) fn count_overflows(&self, overflows: &Overflows) {
+        let Some(own) = self.socket.upgrade() else { return };
+        let mut count = overflows.take_new(&own.socket, &own.counted_overflows);
+        self.for_each_link(|link| count += overflows.take_new(&link.socket, &link.counted_overflows));
+        if count > 0 {
+            self.listener.state.count_dropped_datagrams(drop_reason::RECEIVE_BUFFER_FULL, count);
+        }
+    }
+
+    /// Returns whether any session still has datagrams to send, or waits for a response.
+    pub(super) fn are_busy(&self) -> bool {
+        let (attached, detached) = (self.by_path.borrow(), self.detached.borrow());
+        attached
+            .values()
+            .chain(detached.values())
+            .any(|session| session.link().is_none_or(|link| link.awaits_response()))
+    }
+
+    /// Makes every session notice that the listener's socket has closed.
+    pub(super) fn wake_all(&self) {
+        self.for_each_link(|link| link.changed.notify_one());
+    }
+
+    fn for_each_link(&self, visit: impl FnMut(Rc<Link>)) {
+        let (attached, detached) = (self.by_path.borrow(), self.detached.borrow());
+        attached.values().chain(detached.values()).filter_map(|session| session.link()).for_each(visit);
+    }
+}

@@ -1,0 +1,184 @@
+//! Tests when the clients of a `udp` listener change their endpoint.
+
+use std::{
+    net::{SocketAddr, TcpListener, ToSocketAddrs, UdpSocket},
+    time::Duration,
+};
+
+use super::{await_sessions, bind, client_of, document, endpoint, receive, refusing_endpoint, round_trip};
+use crate::{
+    harness::{TestCluster, free_address, has_metric},
+    upstream::{Gateway, eventually, yaml},
+};
+
+fn start(listener: &str, service: &str) -> Gateway {
+    let text = format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0', protocol: udp, service: s, idle_timeout: 10m{listener} }} }}
+services: {{ s: {{ {service} }} }}"
+    );
+    Gateway::start_with(1, Duration::ZERO, &yaml(&text))
+}
+
+fn with_backup(primary: SocketAddr, backup: SocketAddr) -> String {
+    format!("endpoints: ['{primary}', {{ address: '{backup}', priority: 1 }}]")
+}
+
+/// Returns the sender of a waiting datagram, without blocking.
+fn try_receive(socket: &UdpSocket) -> Result<SocketAddr, String> {
+    socket.set_nonblocking(true).unwrap();
+    let received = socket.recv_from(&mut [0; 64]);
+    socket.set_nonblocking(false).unwrap();
+    received.map(|(_, source)| source).map_err(|error| error.to_string())
+}
+
+fn respond_to_all(server: &UdpSocket) {
+    while let Ok(source) = try_receive(server) {
+        server.send_to(b"response", source).unwrap();
+    }
+}
+
+fn send_until_received(client: &UdpSocket, server: &UdpSocket) {
+    eventually("a datagram reaches the endpoint", || {
+        client.send(b"line").unwrap();
+        try_receive(server)
+    });
+}
+
+fn down_metric(address: SocketAddr) -> String {
+    format!(r#"gogate_backend_health{{service="s",endpoint="{address}"}} 0"#)
+}
+
+#[test]
+fn a_client_that_keeps_sending_leaves_a_silent_endpoint_and_loses_nothing_to_trials() {
+    let ((silent, primary), (server, backup)) = (endpoint(), endpoint());
+    let gateway =
+        start(", responses: 1", &format!("{}, timeouts: {{ request: 2s }}", with_backup(primary, backup)));
+    let client = client_of(gateway.address());
+    for _ in 0..5 {
+        client.send(b"unanswered").unwrap();
+    }
+    eventually("the backup responds", || {
+        client.send(b"query").unwrap();
+        respond_to_all(&server);
+        try_receive(&client)
+    });
+    gateway.await_metric(&down_metric(primary));
+    eventually("all requests are answered", || {
+        respond_to_all(&server);
+        let metrics = gateway.metrics();
+        if has_metric(&metrics, r#"gogate_connections_active{listener="web"} 0"#) {
+            Ok(())
+        } else {
+            Err(metrics)
+        }
+    });
+    while try_receive(&silent).is_ok() {}
+    let trial = eventually("the silent endpoint gets a copy of a request", || {
+        round_trip(&client_of(gateway.address()), &server, b"answered");
+        try_receive(&silent)
+    });
+    silent.send_to(b"response", trial).unwrap();
+    eventually("the endpoint returns", || {
+        client_of(gateway.address()).send(b"query").unwrap();
+        respond_to_all(&silent);
+        respond_to_all(&server);
+        let metrics = gateway.metrics();
+        if has_metric(&metrics, &down_metric(primary)) { Err(metrics) } else { Ok(()) }
+    });
+}
+
+#[test]
+fn a_late_response_still_reaches_its_client() {
+    let (server, address) = endpoint();
+    let gateway =
+        start(", responses: 1", &format!("endpoints: ['{address}'], timeouts: {{ request: 50ms }}"));
+    let client = client_of(gateway.address());
+    for _ in 0..5 {
+        client.send(b"query").unwrap();
+    }
+    gateway.await_metric(&down_metric(address));
+    server.send_to(b"late", receive(&server).1).unwrap();
+    assert_eq!(receive(&client).0, b"late");
+}
+
+#[test]
+fn one_way_datagrams_avoid_a_stopped_collector() {
+    let ((_closed, refusing), (server, address)) = (refusing_endpoint(), endpoint());
+    let gateway = Gateway::start(&document(", responses: 0", &[refusing, address]));
+    let client = client_of(gateway.address());
+    for number in 0..20 {
+        client.send(&[number]).unwrap();
+        assert_eq!(receive(&server).0, [number]);
+    }
+    gateway.await_metric(&down_metric(refusing));
+    await_sessions(&gateway, 0);
+}
+
+#[test]
+fn a_client_changes_its_endpoint_after_its_requests_and_receives_the_earlier_responses() {
+    let ((one, one_address), (other, other_address)) = (endpoint(), endpoint());
+    let gateway = Gateway::start(&document(", requests: 2, responses: 1", &[one_address, other_address]));
+    let client = client_of(gateway.address());
+    for number in 0..4 {
+        client.send(&[number]).unwrap();
+    }
+    let received = [&one, &one, &other, &other].map(|server| (server, receive(server)));
+    for (server, (datagram, source)) in received {
+        server.send_to(&datagram, source).unwrap();
+        assert_eq!(receive(&client).0, datagram);
+    }
+    await_sessions(&gateway, 0);
+}
+
+#[test]
+fn a_one_way_client_returns_from_the_backup_when_the_probed_port_opens_and_a_conversation_stays() {
+    let ((server, primary), spare, port) = (endpoint(), bind("127.0.0.2:0"), free_address().port());
+    let check =
+        format!("health_check: {{ type: tcp, port: {port}, interval: 1s, timeout: 1m, unhealthy_after: 1 }}");
+    let _spare_probes = TcpListener::bind(("127.0.0.2", port)).unwrap();
+    let gateway = start("", &format!("{}, {check}", with_backup(primary, spare.local_addr().unwrap())));
+    gateway.await_metric(&down_metric(primary));
+    let (sender, player) = (client_of(gateway.address()), client_of(gateway.address()));
+    let source = round_trip(&player, &spare, b"move");
+    send_until_received(&sender, &spare);
+    let _probes = TcpListener::bind(("127.0.0.1", port)).unwrap();
+    send_until_received(&sender, &server);
+    while try_receive(&spare).is_ok() {}
+    assert_eq!(round_trip(&player, &spare, b"move"), source);
+}
+
+#[test]
+fn a_name_reaches_a_server_at_any_of_its_addresses() {
+    for address in "localhost:0".to_socket_addrs().unwrap() {
+        let server = bind(&address.to_string());
+        let gateway = start("", &format!("endpoints: ['localhost:{}']", server.local_addr().unwrap().port()));
+        for _ in 0..2 {
+            round_trip(&client_of(gateway.address()), &server, b"query");
+        }
+    }
+}
+
+#[test]
+fn a_disabled_instance_keeps_its_sessions_until_it_is_deregistered() {
+    let ((old, old_address), (new, new_address), listener) = (endpoint(), endpoint(), free_address());
+    let cluster = TestCluster::start(1);
+    cluster.register(0, "old", "game", old_address);
+    let keys = format!("address: '{listener}', protocol: udp, service: game, idle_timeout: 10m");
+    cluster.apply(0, &format!("listeners: {{ web: {{ address: '127.0.0.1:0' }}, game: {{ {keys} }} }}\nservices: {{ game: {{}} }}"));
+    let player = client_of(listener);
+    let source = round_trip(&player, &old, b"join");
+    assert_eq!(cluster.cli(Some(0), &["service", "disable", "old"]).0, Some(0));
+    cluster.register(0, "new", "game", new_address);
+    eventually("new clients reach the new instance", || {
+        client_of(listener).send(b"join").unwrap();
+        try_receive(&new)
+    });
+    while try_receive(&old).is_ok() {}
+    assert_eq!(round_trip(&player, &old, b"move"), source);
+    assert_eq!(cluster.cli(Some(0), &["service", "deregister", "old"]).0, Some(0));
+    eventually("the player moves", || {
+        player.send(b"move").unwrap();
+        respond_to_all(&new);
+        try_receive(&player)
+    });
+}
