@@ -2,7 +2,7 @@
 //!
 //! These listeners cannot respond with 503, so a server that cannot be translated completely gets a note and no listener.
 
-use gogate_config::spec::{ListenerSpec, PolicySpec, ServiceSpec, Shorthand};
+use gogate_config::spec::{HealthCheckSpec, ListenerSpec, PolicySpec, ServiceSpec, Shorthand};
 
 use super::{
     content::{ip_rules, translate_ip_rules, upstream_service},
@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The directives that are marked when a server to which they apply has been translated.
-const SERVER_SETTINGS: &str = "listen proxy_pass proxy_responses proxy_timeout";
+const SERVER_SETTINGS: &str = "health_check listen proxy_pass proxy_requests proxy_responses proxy_timeout";
 
 /// The directives that only tune performance or logs, or that have no effect unless another directive refers to them.
 const INERT_DIRECTIVES: &str = "\
@@ -92,7 +92,12 @@ fn add_server(
     let scope = Scope::new(&[shared.stream.children(), server.children()]);
     let pass = server.children_named("proxy_pass").next();
     let pass = pass.ok_or_else(|| no_listener(server, "it has no `proxy_pass`"))?;
-    let service = target_service(shared.stream, pass)?;
+    let mut service = target_service(shared.stream, pass)?;
+    if let Some(check) = scope.last_directive_named("health_check") {
+        service.health_check = Some(
+            health_check(check).ok_or_else(|| no_listener(check, "write the service's `health_check`"))?,
+        );
+    }
     let mut listeners = Vec::new();
     for socket in sockets {
         let listener = socket.checked_listener(output, listener_settings(&scope, *socket)?, &service);
@@ -156,7 +161,7 @@ fn server_sockets(
     if sockets.is_empty() { Err(no_listener(server, "it has no `listen`")) } else { Ok(sockets) }
 }
 
-/// Translates `proxy_timeout` and `proxy_responses`.
+/// Translates `proxy_timeout`, `proxy_requests` and `proxy_responses`.
 fn listener_settings(scope: &Scope<'_>, socket: ListenSocket) -> Result<ListenerSpec, Note> {
     let idle_timeout = match scope.last_directive_named("proxy_timeout") {
         Some(timeout) => convert_duration(timeout.argument(0))
@@ -166,11 +171,36 @@ fn listener_settings(scope: &Scope<'_>, socket: ListenSocket) -> Result<Listener
     let responses = scope.last_directive_named("proxy_responses").filter(|_| socket.is_udp);
     let responses =
         responses.map(|count| count.argument(0).parse().map_err(|_| no_listener(count, "write `responses`")));
+    let requests = scope.last_directive_named("proxy_requests").filter(|_| socket.is_udp);
+    let requests = requests
+        .map(|count| count.argument(0).parse::<u64>().map_err(|_| no_listener(count, "write `requests`")));
     Ok(ListenerSpec {
+        // In nginx, 0 means no limit.
+        requests: requests.transpose()?.filter(|count| *count > 0),
         idle_timeout: Some(idle_timeout),
         responses: responses.transpose()?,
         ..Default::default()
     })
+}
+
+/// Translates a `health_check` of NGINX Plus. Returns `None` if the check does more than open a TCP connection.
+fn health_check(directive: &Directive) -> Option<HealthCheckSpec> {
+    let mut check = HealthCheckSpec {
+        r#type: Some("tcp".into()),
+        unhealthy_after: Some(1),
+        healthy_after: Some(1),
+        ..Default::default()
+    };
+    for argument in &directive.arguments {
+        match argument.split_once('=')? {
+            ("port", port) => check.port = Some(port.parse().ok()?),
+            ("interval", time) => check.interval = Some(convert_duration(time)?),
+            ("fails", count) => check.unhealthy_after = Some(count.parse().ok()?),
+            ("passes", count) => check.healthy_after = Some(count.parse().ok()?),
+            _ => return None,
+        }
+    }
+    Some(check)
 }
 
 /// Returns the policy for the `allow` and `deny` rules of a server, or `None` if the server admits all clients.

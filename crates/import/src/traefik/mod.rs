@@ -6,6 +6,7 @@
 
 mod alternatives;
 pub(super) mod compose;
+mod health_check;
 mod middlewares;
 mod patterns;
 pub mod routers;
@@ -271,6 +272,7 @@ impl<'a> TraefikTranslator<'a> {
             balancer.get("sticky.cookie").map(|cookie| cookie.text_at("name").unwrap_or(STICKY_COOKIE));
         let mut service =
             ServiceSpec { sticky: cookie.map(sticky_cookie_spec), ..service_with_max_timeout() };
+        service.health_check = health_check::translate(balancer);
         if trusts_all && is_https {
             service.tls.get_or_insert_default().verify = Some(false);
         }

@@ -189,11 +189,13 @@ fn health_checks_and_failover_settings_are_translated_or_named() {
     let text = nginx_config("proxy_next_upstream http_503;");
     assert_translation(Format::Nginx, &text, &["not translated: proxy_next_upstream", "service: "]);
     let text = traefik_config("routers: { r: { rule: 'Host(`a`)', service: s } }")
-        .replace("servers:", "healthCheck: { path: /up }, servers:");
+        .replace("servers:", "healthCheck: { path: /up, port: 8081 }, servers:");
+    assert_translation(Format::Traefik, &text, &["health_check:", "port: 8081", "!healthCheck"]);
+    let text = text.replace("port: 8081", "scheme: https");
     assert_translation(
         Format::Traefik,
         &text,
-        &["http.services.s.loadBalancer.healthCheck.path", "service: s"],
+        &["http.services.s.loadBalancer.healthCheck", "!health_check:", "service: s"],
     );
 }
 

@@ -213,3 +213,16 @@ fn an_untranslatable_traefik_udp_router_gets_a_note_and_no_listener() {
         assert_translation(Format::Traefik, &traefik_udp_config("", routers), &[&note, "!dns: {"]);
     }
 }
+
+#[test]
+fn proxy_requests_and_the_port_of_a_health_check_are_translated() {
+    let server = |inner: &str| format!("server {{ listen 53 udp; proxy_pass a:53; {inner} }}");
+    let text = stream_config(&server("proxy_requests 3; health_check port=8081;"));
+    assert_translation(Format::Nginx, &text, &["requests: 3", "type: tcp", "port: 8081", "!by hand"]);
+    assert_translation(
+        Format::Nginx,
+        &stream_config(&server("proxy_requests 0;")),
+        &["!requests:", "!by hand"],
+    );
+    assert_no_listener(&server("health_check udp;"), "health_check");
+}
