@@ -40,6 +40,7 @@ mod cache;
 #[cfg(test)]
 #[path = "../../../benches/cost.rs"]
 mod cost;
+mod decoder;
 mod downstream;
 mod exchange;
 mod extension;

@@ -1,12 +1,13 @@
 //! Tests that an encoding cannot hide a body from an extension.
 
-use std::net::SocketAddr;
+use std::{io::Write, net::SocketAddr};
 
+use flate2::{Compression, write::GzEncoder};
 use gogate_proto::extensions::ext_proc::CommonResponse;
 
 use super::{
     Application, send,
-    server::{allow_with_headers, proceed, start_authorizer, start_processor},
+    server::{allow_with_headers, chunk_of, proceed, start_authorizer, start_processor, with_body},
     start_gateway,
 };
 use crate::upstream::Upstream;
@@ -84,5 +85,62 @@ fn an_encoded_response_is_withheld_even_with_a_cache() {
         for _ in 0..2 {
             assert_eq!(gateway.client().get("/").status(), if is_allowed { 200 } else { 502 }, "{keys}");
         }
+    }
+}
+
+#[test]
+fn gzip_is_decompressed_for_both_kinds_of_extension_within_their_limits() {
+    let message = |start: &str, text: &str| {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+        encoder.write_all(text.as_bytes()).unwrap();
+        let body = encoder.finish().unwrap();
+        [
+            format!("{start}\r\nContent-Encoding: gzip\r\nContent-Length: {}\r\n\r\n", body.len())
+                .into_bytes(),
+            body,
+        ]
+        .concat()
+    };
+    let service = Upstream::start(move |mut peer| {
+        while let Some(request) = peer.request() {
+            let response = match request.field("x-seen") {
+                Some(seen) => {
+                    format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{seen}", seen.len()).into_bytes()
+                }
+                None => message("HTTP/1.1 200 OK", &(request.text() + " done")),
+            };
+            let _ = peer.0.get_mut().write_all(&response);
+        }
+    });
+    let authorizer = start_authorizer(|check| {
+        allow_with_headers(&[("x-seen", &check.attributes.unwrap().request.unwrap().http.unwrap().body)])
+    });
+    let processor = start_processor(|request| {
+        vec![proceed(
+            &request,
+            chunk_of(&request).map(|(chunk, _)| with_body(chunk.to_ascii_uppercase())).unwrap_or_default(),
+        )]
+    });
+    for (extension, policy, expected) in [
+        (authorizer, "ext_authz: { service: ext, body: 999 }", "order"),
+        (
+            processor,
+            "ext_proc: { service: ext, request_body: buffered, response_body: buffered, max_body: 999 }",
+            "ORDER DONE",
+        ),
+        (
+            processor,
+            "ext_proc: { service: ext, request_body: streamed, response_body: streamed }, body_limit: 999",
+            "ORDER DONE",
+        ),
+    ] {
+        let gateway =
+            start_gateway(service.address, extension, &format!("p: {{ {policy} }}"), "policies: [p]");
+        let post = |text: &str| {
+            let mut client = gateway.client();
+            client.0.get_mut().write_all(&message("POST / HTTP/1.1\r\nHost: a", text)).unwrap();
+            client.response()
+        };
+        assert_eq!((&*post("order").text(), post(&"a".repeat(9999)).status()), (expected, 413), "{policy}");
     }
 }

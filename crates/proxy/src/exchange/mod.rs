@@ -14,6 +14,7 @@ mod cache_fill;
 pub(super) mod client;
 mod client_target;
 pub(super) mod context;
+mod decoding;
 pub(super) mod early_rejection;
 pub(super) mod explain;
 mod extension_call;

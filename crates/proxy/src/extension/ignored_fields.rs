@@ -49,10 +49,10 @@ pub(crate) fn log_in_answer(extension: &Extension, message: &ProcessingResponse,
         Some(Response::RequestHeaders(own)) => log_in_common(extension, own.response.as_ref(), ":path", true),
         Some(Response::RequestBody(own)) => log_in_common(extension, own.response.as_ref(), ":path", false),
         Some(Response::ResponseHeaders(own)) => {
-            log_in_common(extension, own.response.as_ref(), ":status", true)
+            log_in_common(extension, own.response.as_ref(), ":status", true);
         }
         Some(Response::ResponseBody(own)) => {
-            log_in_common(extension, own.response.as_ref(), ":status", false)
+            log_in_common(extension, own.response.as_ref(), ":status", false);
         }
         Some(Response::RequestTrailers(own) | Response::ResponseTrailers(own)) => {
             log_in_mutation(extension, own.header_mutation.as_ref(), None);

@@ -128,7 +128,7 @@ impl ReportedCounts {
                     Key::PromptTokens => self.prompt_sum = self.prompt_sum.saturating_add(count),
                     Key::CompletionTokens => {
                         (self.reports, self.output_sum) =
-                            (self.reports + 1, self.output_sum.saturating_add(count))
+                            (self.reports + 1, self.output_sum.saturating_add(count));
                     }
                     _ => {}
                 }

@@ -4,7 +4,6 @@
 
 pub(crate) mod api;
 mod counts;
-pub(crate) mod decoder;
 pub(crate) mod errors;
 pub(crate) mod fault;
 pub(crate) mod headers;

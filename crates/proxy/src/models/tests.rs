@@ -16,7 +16,6 @@ use serde_json::{Value, json};
 
 use super::{
     api::Api,
-    decoder::Decoder,
     fault::Fault,
     json::{Scanner, is_whitespace},
     path,
@@ -26,6 +25,7 @@ use super::{
     retry_after::requested_delay,
     usage::{Estimate, Usage, UsageTally, Work},
 };
+use crate::decoder::Decoder;
 
 const ESTIMATE: Estimate = Estimate { input: 500, output: 200, prompts: 1, choices: 1, is_background: false };
 const EVENTS: BodyFormat = BodyFormat::Events { hides_usage: false };

@@ -172,7 +172,7 @@ impl Session {
             match interruption {
                 Interruption::Ended(result) => return result,
                 Interruption::Unusable => {
-                    attempts.tried.extend(link.is_overdue.get().then(|| link.endpoint.id()))
+                    attempts.tried.extend(link.is_overdue.get().then(|| link.endpoint.id()));
                 }
                 Interruption::Refused => {
                     match link.only_datagram.take() {

@@ -29,9 +29,11 @@ use http::{HeaderValue, Version, header};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::{
+    decoder::Decoder,
     exchange::{
         body_reader::BodyReader,
         client::Client,
+        decoding::decode_request,
         extension_call::{ExtensionCall, call_headers},
         extension_head::PresentedRequest,
         forward::ForwardOptions,
@@ -82,15 +84,27 @@ impl Authorizer for RequestAuthorizer<'_> {
         request: CheckedRequest<'a>,
     ) -> LocalBoxFuture<'a, Result<Option<Box<Approval>>, ProxyError>> {
         Box::pin(async move {
-            let body = match policy.settings.body {
+            let (mut request, mut decoded_head) = (request, None);
+            let mut body = match policy.settings.body {
                 Some(bytes_max) => self.read_body(bytes_max).await?,
                 None => None,
             };
-            if body.as_ref().is_some_and(|body| !body.is_empty())
+            if let Some((bytes, bytes_max)) =
+                body.as_mut().filter(|bytes| !bytes.is_empty()).zip(policy.settings.body)
                 && !policy.settings.allow_encoded
                 && encoding::is_encoded(&request.parts.headers)
             {
-                return Err(policy.extension.error(ExtensionFault::EncodedRequest));
+                // Only the extension's copy is decompressed. The route's service receives the original.
+                let head = decoded_head.insert(Box::new(request.parts.clone()));
+                let decoder =
+                    Decoder::take_from(&mut head.headers).filter(|_| !encoding::is_encoded(&head.headers));
+                let decoder =
+                    decoder.ok_or_else(|| policy.extension.error(ExtensionFault::EncodedRequest))?;
+                let plain = decode_request(decoder, RequestBody::from_buffered(bytes.clone()), bytes_max);
+                *bytes =
+                    BodyReader::new(plain, None, &self.client.deadline, None).read_to_end(bytes_max).await?;
+                head.headers.insert(header::CONTENT_LENGTH, bytes.len().into());
+                request.parts = head;
             }
             let _span = self.record.begin_policy_span("ext_authz");
             let (result, outcome) = match self.call(policy, &request, body).await {

@@ -12,6 +12,7 @@ mod session;
 
 use std::{cell::Cell, future::poll_fn, mem, pin::pin, rc::Rc, sync::Arc, task::Poll, time::Duration};
 
+use gogate_config::document::BodyMode;
 use gogate_http::{framing::bodiless, head::headers::address_value, worker::error::ProxyError};
 use http::{HeaderMap, Method, Version, header};
 
@@ -23,8 +24,10 @@ use self::{
     session::{Interrupted, Session},
 };
 use crate::{
+    decoder::Decoder,
     exchange::{
         body_reader::BodyReader,
+        decoding::decode_request,
         extension_call::{ExtensionCall, call_headers},
         extension_head::PresentedRequest,
         forward::ForwardOptions,
@@ -40,7 +43,7 @@ use crate::{
         header_edits::HeaderEdits,
         metadata::{self, DESTINATION_KEY},
     },
-    policy::{ExtProc, remove_underscore_aliases},
+    policy::{ExtProc, compress::weaken_etag, remove_underscore_aliases},
     routing::action::models::ModelRoute,
     upstream::body::RequestBody,
 };
@@ -118,6 +121,7 @@ impl Processor<'_> {
     ) -> Result<Option<Rc<ProcessedRequestBody>>, Interrupted> {
         let (extension, session) = (&self.policy.extension, &self.session);
         let upstream = &exchange.view.upstreams[extension.upstream];
+        self.decompress_request(exchange);
         self.begin_request(exchange);
         let span = exchange.context.record.begin_policy_span("ext_proc");
         // In the other modes, the answer to the head decides whether the body is read.
@@ -179,6 +183,26 @@ impl Processor<'_> {
         drop(flow);
         self.edit_request(edits, exchange);
         Ok(streamed)
+    }
+
+    fn decompress_request(&self, exchange: &mut Exchange<'_>) {
+        let settings = &self.policy.settings;
+        if (settings.request_body != BodyMode::None || settings.allow_mode_override)
+            && !settings.allow_encoded
+            && exchange.has_body()
+            && exchange.request.upgrade.is_none()
+            && let Some(decoder) = Decoder::take_from(&mut exchange.parts.headers)
+        {
+            let upstream =
+                exchange.upstream.unwrap_or(&exchange.view.upstreams[self.policy.extension.upstream]);
+            exchange.begin_upload(upstream).inspect(|upload| upload.disable_replay_buffer());
+            if let Some(mirrored) = &mut exchange.request.mirrored_headers {
+                mirrored.remove(header::CONTENT_ENCODING);
+            }
+            let body = mem::replace(&mut exchange.body, RequestBody::None);
+            exchange.body =
+                decode_request(decoder, body, exchange.request.body_bytes_max.unwrap_or(u64::MAX));
+        }
     }
 
     /// Queues the request's head.
@@ -270,13 +294,21 @@ impl Processor<'_> {
 
     async fn process_response(self, reply: Reply, exchange: &mut Exchange<'_>) -> Result<Reply, ProxyError> {
         let (settings, session) = (&self.policy.settings, &self.session);
-        let Reply { mut head, body, filters } = reply;
+        let Reply { mut head, body, mut filters } = reply;
         let is_tunnel = matches!(body, ReplyBody::Tunnel(_));
         let may_have_body =
             !is_tunnel && bodiless::has_body(exchange.parts.method == Method::HEAD, head.status);
         let has_body = may_have_body && body.length() != Some(0);
         // The gateway's own responses to gRPC calls are converted to a status later.
         let is_converted = exchange.context.is_grpc && matches!(body, ReplyBody::Generated(_));
+        if has_body
+            && self.policy.may_read_response_body()
+            && !settings.allow_encoded
+            && let Some(decoder) = Decoder::take_from(&mut head.headers)
+        {
+            weaken_etag(&mut head.headers);
+            filters.push(Box::new(decoder));
+        }
         let content = BodyContent::of_message(has_body && !is_converted, &head.headers, settings);
         // The length in a response to HEAD is that of the unprocessed body. An empty body is never processed.
         let is_empty = head.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length == "0");

@@ -19,6 +19,7 @@ use http::{StatusCode, header, response};
 use http_body::{Body, Frame};
 
 use crate::{
+    decoder::Decoder,
     exchange::{
         body_filter::FramePoll,
         client::Client,
@@ -29,7 +30,6 @@ use crate::{
         response_ids::SizeSlot,
     },
     models::{
-        decoder::Decoder,
         fault::Fault,
         headers,
         reader::{BodyFormat, ResponseReader},
@@ -69,7 +69,6 @@ pub(super) struct ModelBody {
     /// Whether an error in the body is that of an earlier request.
     is_retrieval: bool,
     source: DetachedBody,
-    decoder: Option<Box<Decoder>>,
     /// The reader of the usage, or `None` if the response has an unsupported content coding.
     reader: Option<ResponseReader>,
     pub(super) replacers: Vec<Replacer>,
@@ -107,12 +106,8 @@ impl ModelBody {
         let (call, status, fields) = (Rc::clone(&dispatch.call), head.status, &mut head.headers);
         headers::prepare_response(fields, status, provider);
         fields.remove(header::CONTENT_LENGTH);
-        let coding = fields.get(header::CONTENT_ENCODING).filter(|coding| *coding != "identity");
-        let decoder = coding.and_then(|coding| Decoder::new(coding.as_bytes())).map(Box::new);
-        let is_readable = coding.is_none() || decoder.is_some();
-        if decoder.is_some() {
-            fields.remove(header::CONTENT_ENCODING);
-        }
+        let filters = Decoder::take_from(fields).map(|decoder| Box::new(decoder) as _).into_iter().collect();
+        let is_readable = fields.get(header::CONTENT_ENCODING).is_none_or(|coding| coding == "identity");
         let format = headers::body_format(
             fields,
             call.is_stream && status.is_success(),
@@ -129,8 +124,7 @@ impl ModelBody {
             status,
             format,
             is_retrieval: dispatch.request.is_none(),
-            source: DetachedBody::new(ReplyBody::Endpoint(body), Vec::new(), head, client),
-            decoder,
+            source: DetachedBody::new(ReplyBody::Endpoint(body), filters, head, client),
             reader: is_readable.then(|| ResponseReader::new(format)),
             replacers: headers::masked_key(provider, status)
                 .map(|key| Replacer::new(key, None))
@@ -276,26 +270,13 @@ impl ModelBody {
         (self.progress, self.source) = (Progress::SourceEnded(error), DetachedBody::default());
     }
 
-    fn poll_decoded(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<Bytes>>> {
-        if let Some(chunk) = self.decoder.as_mut().map(|decoder| decoder.next_chunk()).transpose()?.flatten()
-        {
-            return Poll::Ready(Ok(Some(chunk)));
-        }
-        let frame = ready!(Pin::new(&mut self.source).poll_frame(cx)).transpose()?;
-        // Trailers are dropped, because the APIs have none and they could contain the key.
-        Poll::Ready(match (frame.and_then(|frame| frame.into_data().ok()), &mut self.decoder) {
-            (Some(chunk), Some(decoder)) => {
-                decoder.set_input(chunk);
-                Ok(Some(Bytes::new()))
-            }
-            (None, Some(decoder)) if !decoder.is_complete() => Err(ErrorKind::UnexpectedEof.into()),
-            (chunk, _) => Ok(chunk),
-        })
-    }
-
     /// Reads the next chunk, and returns the bytes for the client, which may be none.
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Bytes> {
-        let (chunk, end) = match (ready!(self.poll_decoded(cx)), &mut self.reader) {
+        // Trailers are dropped, because the APIs have none and they could contain the key.
+        let data = ready!(Pin::new(&mut self.source).poll_frame(cx))
+            .transpose()
+            .map(|frame| frame?.into_data().ok());
+        let (chunk, end) = match (data, &mut self.reader) {
             (Ok(Some(chunk)), Some(reader)) => (reader.read(chunk, &mut self.call.tally()), None),
             (Ok(Some(chunk)), None) => {
                 self.call.tally().add_unreadable(chunk.len());

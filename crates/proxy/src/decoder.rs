@@ -1,10 +1,11 @@
-//! Decompresses a response whose provider has ignored `Accept-Encoding: identity`.
+//! Decompresses a body that the gateway or an extension must read.
 
 use std::io;
 
 use bytes::{Buf, Bytes};
 use flate2::{Decompress, FlushDecompress, Status};
 use gogate_http::memory::{Kind, Reservation, reserve_chunk};
+use http::{HeaderMap, header};
 
 /// The size of the window and the tables of a decompressor.
 const STATE_BYTES: usize = 48 << 10;
@@ -34,6 +35,15 @@ impl Decoder {
             has_output: false,
             _memory: Reservation::new(Kind::Requests, STATE_BYTES),
         })
+    }
+
+    /// Removes `Content-Encoding` and `Content-Length` if the body has a single supported coding, and returns its decoder.
+    pub(crate) fn take_from(headers: &mut HeaderMap) -> Option<Self> {
+        let mut codings = headers.get_all(header::CONTENT_ENCODING).iter();
+        let decoder = Self::new(codings.next().filter(|_| codings.next().is_none())?.as_bytes())?;
+        headers.remove(header::CONTENT_ENCODING);
+        headers.remove(header::CONTENT_LENGTH);
+        Some(decoder)
     }
 
     /// Sets the next input. Call this only after [`Self::next_chunk`] has returned `None`.
