@@ -21,7 +21,6 @@ mod audit;
 pub mod auth;
 mod body;
 mod call;
-mod change_priority;
 pub mod console;
 pub mod consul;
 pub mod context;

@@ -12,11 +12,11 @@ use std::{
 use bytes::Bytes;
 use futures_util::future::join_all;
 use gogate_cluster::{Cluster, MemberReport, state::NodeId};
+use gogate_control::change_priority;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
-    change_priority,
     context::{Context, SharedStartupState},
     peer_capacity,
 };

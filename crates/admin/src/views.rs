@@ -12,6 +12,7 @@ use std::{
 use bytes::Bytes;
 use gogate_cluster::{Cluster, Member};
 use gogate_control::{
+    change_priority::ChangePriority,
     observation::{FAILURES, Fresh, endpoints::Selection},
     rollouts::measurements::Measurements,
 };
@@ -19,7 +20,7 @@ use gogate_telemetry::failures::FailedRequest;
 use parking_lot::Mutex;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::{change_priority::ChangePriority, peer_capacity::PeerCapacity, response::json_bytes};
+use super::{peer_capacity::PeerCapacity, response::json_bytes};
 
 /// Timeout for a node's report.
 const NODE_REPORT_TIMEOUT: Duration = Duration::from_millis(500);

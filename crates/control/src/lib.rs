@@ -26,6 +26,7 @@ pub mod cache_purges;
 pub mod catch_up;
 pub mod certificates;
 pub mod change;
+pub mod change_priority;
 pub mod compile;
 mod degraded_config;
 pub mod document_memory;

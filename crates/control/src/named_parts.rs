@@ -23,6 +23,7 @@ use tokio::time::Instant;
 
 use crate::{
     change::{MergeBase, Scope, ValidChange},
+    change_priority::PriorityRequest,
     compile,
     published::ActiveConfigStatus,
 };
@@ -124,9 +125,9 @@ pub async fn replace(
     deadline: Instant,
     make: impl Fn(&str) -> String + Send + Sync + 'static,
 ) -> Result<PartReplacementOutcome, ReplaceError> {
-    let make = Arc::new(make);
+    let (make, mut priority) = (Arc::new(make), PriorityRequest::new(cluster));
     loop {
-        let base = read_base(cluster, part, deadline).await?;
+        let (base, begun) = (read_base(cluster, part, deadline).await?, Instant::now());
         let (make, version, name) = (make.clone(), base.version(), Arc::<str>::from(part));
         let made = Ceiling::Optional.run_blocking(move || {
             let current = &*base.text().render();
@@ -147,12 +148,15 @@ pub async fn replace(
         }
         let command = change.staging_command(by.to_owned());
         let outcome = cluster.propose(command, time_until(deadline)).await;
+        let was_overtaken =
+            matches!(outcome, Ok(Outcome::Refused(Refusal::Staging { .. } | Refusal::StaleDocument { .. })));
+        priority.after_attempt(was_overtaken, begun.elapsed()).await;
         let version = match outcome.map_err(unavailable)? {
             Outcome::Staged { version } => version,
             Outcome::Documented { version, .. } => {
                 return Ok(PartReplacementOutcome { version, changed: false });
             }
-            Outcome::Refused(Refusal::Staging { .. } | Refusal::StaleDocument { .. }) => continue,
+            _ if was_overtaken => continue,
             outcome => return Err(unavailable(format!("the cluster responded with {outcome:?}"))),
         };
         change.audit(by, Some(version));

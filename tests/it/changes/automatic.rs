@@ -421,3 +421,22 @@ fn a_file_may_adopt_a_protection_and_rename_its_route_in_one_edit() {
     fs::write(&file, document("office", &["ada"]).replace("name: admin", "name: staff")).unwrap();
     cluster.await_log(0, &["gateway file activated"], 2);
 }
+
+#[test]
+fn a_busy_part_starves_neither_a_revert_nor_a_watched_file() {
+    let (cluster, file) = start_with_file(&document("", &["ada"]));
+    let routes = (0..300)
+        .map(|number| format!("{{ name: r{number}, match: {{ host: r{number}.test }}, respond: {{}} }}"));
+    put(&cluster, "/parts/large", &format!("routes: [{}]", routes.collect::<Vec<_>>().join(", ")));
+    std::thread::scope(|scope| {
+        let checks = scope.spawn(|| {
+            let version = put(&cluster, "/parts/shop?confirm_within=1s", &page("shop", 503));
+            assert_eq!(await_verdict(&cluster, version), "reverted");
+            fs::write(&file, document("office", &["ada"])).unwrap();
+            cluster.await_log(0, &["gateway file activated"], 2);
+        });
+        for status in [200, 201].into_iter().cycle().take_while(|_| !checks.is_finished()) {
+            put(&cluster, "/parts/blog", &page("blog", status));
+        }
+    });
+}

@@ -21,6 +21,7 @@ use gogate_cluster::state::{Command, NewDocument, Outcome, Refusal, VersionSourc
 use gogate_config::named_parts::DEFAULT_PART;
 use gogate_control::{
     change::{AuthorisedChange, DescribedChange, MergeBase},
+    change_priority::PriorityRequest,
     named_parts::{CONTENTION_TIMEOUT_MESSAGE, ReplaceError, read_base},
     rollouts::past_canaries::extend_rollback,
 };
@@ -29,7 +30,6 @@ use tokio::time::{Instant, timeout_at};
 pub(super) use self::content::{Content, OldPart, PartSource, WholeSource, part_not_found_error};
 use super::{activation::wait_for_activation, openings, trials};
 use crate::{
-    change_priority::PriorityRequest,
     error::ApiError,
     invocation::Invocation,
     once::IdempotencyKey,

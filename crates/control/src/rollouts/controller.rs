@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use gogate_cluster::{
     Changes, Cluster,
-    state::{ChangeKind, Command, Decision, Outcome, RolloutStep, Table, Verdict},
+    state::{ChangeKind, Command, Decision, Outcome, Refusal, RolloutStep, Table, Verdict},
 };
 use tracing::{debug, info, warn};
 
@@ -17,7 +17,7 @@ use super::{
     trials::active_trials,
     verdicts::due_decisions,
 };
-use crate::running_index::RunningIndex;
+use crate::{change_priority::PriorityRequest, running_index::RunningIndex};
 
 pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,7 +25,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Makes the decisions that are due while this node is the leader. Never returns.
 pub async fn run(cluster: Cluster, outlines: Arc<OutlineCache>, index: RunningIndex) {
     let (mut changes, mut idle_at, mut seen_version) = (cluster.changes(), None, 0);
-    let mut reports = LatestReports::default();
+    let (mut reports, mut priority) = (LatestReports::default(), PriorityRequest::new(&cluster));
     loop {
         // The timeout is the usual way for a round to begin.
         let _ = tokio::time::timeout(ROUND_INTERVAL, next_activation(&mut changes)).await;
@@ -39,7 +39,8 @@ pub async fn run(cluster: Cluster, outlines: Arc<OutlineCache>, index: RunningIn
             )
         });
         if cluster.leads() && idle_at != Some(position) {
-            idle_at = (!decide(&cluster, &outlines, &index, &mut seen_version, &mut reports).await)
+            idle_at = (!decide(&cluster, &outlines, &index, &mut seen_version, &mut reports, &mut priority)
+                .await)
                 .then_some(position);
         }
     }
@@ -62,7 +63,9 @@ async fn decide(
     index: &RunningIndex,
     seen_version: &mut u64,
     reports: &mut LatestReports,
+    priority: &mut PriorityRequest<'_>,
 ) -> bool {
+    let (begun, mut was_overtaken) = (tokio::time::Instant::now(), false);
     let canaries = Canaries::read(cluster, outlines, index).await.unwrap_or_default();
     if std::mem::replace(seen_version, canaries.version) != canaries.version
         && let Some(writes) = first_releases::preserve(cluster, &canaries, outlines, index).await
@@ -90,13 +93,15 @@ async fn decide(
         of_trials.chain(due_decisions(&canaries, &measurements)).collect::<Vec<_>>()
     });
     for command in commands.await.unwrap_or_default() {
-        propose(cluster, command).await;
+        was_overtaken |= propose(cluster, command).await;
     }
+    priority.after_attempt(was_overtaken, begun.elapsed() + ROUND_INTERVAL).await;
     is_busy
 }
 
-/// Proposes a command once. After a failure, the next round decides again from the state at that time.
-pub(super) async fn propose(cluster: &Cluster, command: Command) {
+/// Proposes a command once. After a failure, the next round decides again from the state at that time. Returns whether
+/// another change of the document came first.
+pub(super) async fn propose(cluster: &Cluster, command: Command) -> bool {
     let decision = match &command {
         Command::EndTrial(decision)
         | Command::Rollout {
@@ -108,10 +113,12 @@ pub(super) async fn propose(cluster: &Cluster, command: Command) {
     match cluster.propose(command, PROPOSE_TIMEOUT).await {
         Ok(Outcome::Refused(refusal)) => {
             debug!(%refusal, "a rollout decision was overtaken by another change");
+            return matches!(refusal, Refusal::StaleDocument { .. } | Refusal::Staging { .. });
         }
         Ok(_) => decision.iter().for_each(log_decision),
         Err(error) => warn!(%error, "cannot commit a rollout decision: retrying"),
     }
+    false
 }
 
 fn log_decision(decision: &Decision) {

@@ -34,8 +34,11 @@ use self::{
     state::{AppliedCopy, ReloadState},
 };
 use super::source::{Sink, Source, Task};
-use crate::change::{DescribedChange, MergeBase};
 use crate::published::ActiveConfigStatus;
+use crate::{
+    change::{DescribedChange, MergeBase},
+    change_priority::PriorityRequest,
+};
 use gogate_config::{
     access::summarize,
     named_file::{self, LOST_ITS_NAME, Stamp},
@@ -147,8 +150,10 @@ impl Reload {
         let mut saved = self.load_state().await;
         let mut secret_changes = self.cluster.sealed_changes();
         let (mut why, mut outcome) = (STARTUP_RELOAD_REASON, ReloadOutcome::Settled);
+        let mut priority = PriorityRequest::new(&self.cluster);
+        let version = || self.cluster.read(|state| state.documents().current_version());
         loop {
-            let (previous, begun) = (outcome, tokio::time::Instant::now());
+            let (previous, begun, base) = (outcome, tokio::time::Instant::now(), version());
             outcome = if Stamp::lost_its_name(first, reader::read_file_metadata(&self.file).await) {
                 error!(file = %self.file.display(), why, "cannot reload the gateway file: {LOST_ITS_NAME}");
                 self.report_error(format!("{}: {LOST_ITS_NAME}", self.file.display()));
@@ -157,6 +162,8 @@ impl Reload {
                 let generated = published.as_ref().map(|own| own.generated()).unwrap_or_default();
                 self.reload(&mut saved, generated, why).await
             };
+            let was_overtaken = outcome == ReloadOutcome::Unsubmitted && version() != base;
+            priority.after_attempt(was_overtaken, begun.elapsed() + RETRY_INTERVAL).await;
             if outcome == ReloadOutcome::Unsubmitted && previous != outcome {
                 info!(file = %self.file.display(), why, "cannot submit the gateway file to the cluster yet; retrying");
             }

@@ -12,9 +12,8 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::query::time_left;
-
-pub(crate) const TOPIC: &str = "change-priority";
+/// The topic of the calls that delay changes.
+pub const TOPIC: &str = "change-priority";
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// A quicker attempt soon succeeds by itself.
 const SLOW_ATTEMPT: Duration = Duration::from_millis(20);
@@ -22,22 +21,23 @@ const DELAY_MAX: Duration = Duration::from_secs(30);
 
 /// The time until which this node delays its own changes.
 #[derive(Debug, Default)]
-pub(crate) struct ChangePriority(watch::Sender<Option<Instant>>);
+pub struct ChangePriority(watch::Sender<Option<Instant>>);
 
 /// The priority of one change of this node. It expires if the caller leaves before it is released.
-pub(crate) struct PriorityRequest<'a> {
+pub struct PriorityRequest<'a> {
     cluster: &'a Cluster,
     is_requested: bool,
 }
 
 impl ChangePriority {
     /// Handles a call with [`TOPIC`], whose body is the delay.
-    pub(crate) fn delay_changes(&self, body: &[u8]) {
+    pub fn delay_changes(&self, body: &[u8]) {
         let delay: Duration = serde_json::from_slice(body).unwrap_or_default();
         self.0.send_replace(Some(Instant::now() + delay.min(DELAY_MAX)));
     }
 
-    pub(crate) async fn wait_for_others(&self) {
+    /// Waits until no other change has the priority.
+    pub async fn wait_for_others(&self) {
         let mut end = self.0.subscribe();
         loop {
             let Some(until) = end.borrow_and_update().filter(|until| *until > Instant::now()) else { return };
@@ -47,20 +47,34 @@ impl ChangePriority {
 }
 
 impl<'a> PriorityRequest<'a> {
-    pub(crate) fn new(cluster: &'a Cluster) -> Self {
+    /// Returns a value that has not requested the priority yet.
+    #[must_use]
+    pub fn new(cluster: &'a Cluster) -> Self {
         Self { cluster, is_requested: false }
     }
 
     /// Requests the priority after an attempt has failed, whose preparation `took` this long.
-    pub(crate) async fn request(&mut self, took: Duration, deadline: Instant) {
+    pub async fn request(&mut self, took: Duration, deadline: Instant) {
         if took >= SLOW_ATTEMPT {
             self.is_requested = true;
-            self.send((2 * (took + CALL_TIMEOUT)).min(time_left(deadline))).await;
+            self.send((2 * (took + CALL_TIMEOUT)).min(deadline.saturating_duration_since(Instant::now())))
+                .await;
         }
     }
 
-    pub(crate) async fn release(self) {
-        if self.is_requested {
+    /// Requests the priority if an attempt of an automatic change `was_overtaken`, and releases the priority otherwise. `time` is the
+    /// duration of the attempt and of the pause before the next one.
+    pub(crate) async fn after_attempt(&mut self, was_overtaken: bool, time: Duration) {
+        if was_overtaken {
+            self.request(time, Instant::now() + DELAY_MAX).await;
+        } else {
+            self.release().await;
+        }
+    }
+
+    /// Lets the delayed changes continue.
+    pub async fn release(&mut self) {
+        if std::mem::take(&mut self.is_requested) {
             self.send(Duration::ZERO).await;
         }
     }
