@@ -353,6 +353,7 @@ impl Node {
         }
         proxy.files().protected.store(Arc::new(protected_paths(&config, &data_dir)));
         proxy.set_spool_directory(config.data_dir.clone());
+        proxy.set_background_directory(config.data_dir.join("background-responses"));
         proxy.take_over(sockets);
         let health_file = HealthFile::in_directory(&data_dir);
         if takes_over {

@@ -200,6 +200,8 @@ impl Proxy {
             passwords: PasswordVerifier::default(),
             sessions: Arc::default(),
             response_id_key: ResponseIdKey::default(),
+            background_directory: OnceLock::new(),
+            resumes_responses: std::sync::Once::new(),
             forbidden: Arc::new(ForbiddenAddresses::new(config.allows_loopback, config.own_ports.clone())),
         });
         let workers = (0..config.workers.max(1))
@@ -249,6 +251,11 @@ impl Proxy {
     /// Sets the directory for bodies that do not fit into memory. This has an effect only before the first request.
     pub fn set_spool_directory(&self, directory: std::path::PathBuf) {
         self.shared.spool.set_directory(directory);
+    }
+
+    /// Sets the directory in which the background responses of language models survive a restart.
+    pub fn set_background_directory(&self, directory: std::path::PathBuf) {
+        self.shared.background_directory.get_or_init(|| directory);
     }
 
     /// Sets the size of the response cache. This has an effect only before the first table is published.

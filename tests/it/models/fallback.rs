@@ -43,7 +43,7 @@ fn an_error_leads_to_the_next_target_unless_it_follows_output_or_is_the_clients_
 }
 
 #[test]
-fn a_target_that_sends_only_headers_is_tried_last_after_three_timeouts() {
+fn a_target_that_sends_only_headers_is_tried_last_after_three_timeouts_and_a_trial() {
     let silent = Upstream::start(|mut peer| {
         peer.request();
         peer.send(STREAM_HEAD);
@@ -56,7 +56,7 @@ fn a_target_that_sends_only_headers_is_tried_last_after_three_timeouts() {
         "",
     );
     assert_eq!([(); 6].map(|()| stream(&gateway)), [TEXT_EVENT; 6]);
-    gateway.await_metric(r#"gogate_retries_total{service="silent",reason="fallback"} 3"#);
+    gateway.await_metric(r#"gogate_retries_total{service="silent",reason="fallback"} 4"#);
 }
 
 #[test]
@@ -103,4 +103,23 @@ fn a_request_that_every_replica_fails_with_500_opens_no_breaker() {
     let pair = [(); 2].map(|()| Provider::start(500, "", r#"{"error":{"code":500,"type":"server_error"}}"#));
     let gateway = Gateway::start(&yaml(&with_replicas(&pair, "circuit_breaker: {}, ")));
     assert!((0..30).all(|_| chat(gateway.address(), "fast", &[]).status == 500));
+}
+
+#[test]
+fn a_target_that_fails_with_500_cools_down_without_opening_the_breaker_of_its_service() {
+    let [first, spare] = [500, 200].map(|status| Provider::start(status, "", COMPLETION));
+    let route = TWO_TARGETS.replace("fast:", "only: [{ service: first }], fast:");
+    let text = document(&[("first", first.address), ("spare", spare.address)], &route, "");
+    let gateway = Gateway::start(&yaml(&text.replace("provider:", "circuit_breaker: {}, provider:")));
+    assert!((0..30).all(|_| chat(gateway.address(), "fast", &[]).status == 200));
+    assert_eq!((first.take_requests().len(), chat(gateway.address(), "only", &[]).status), (4, 500));
+}
+
+#[test]
+fn consistent_hash_reads_a_cookie_that_the_provider_does_not_receive() {
+    let pair = [(); 2].map(|()| Provider::start(200, "", COMPLETION));
+    let gateway =
+        Gateway::start(&yaml(&with_replicas(&pair, "balance: consistent_hash, hash_on: 'cookie:user', ")));
+    assert!((0..6).all(|_| chat(gateway.address(), "fast", &[("cookie", "user=ann")]).status == 200));
+    assert!(pair.iter().any(|own| own.take_requests().len() == 6));
 }

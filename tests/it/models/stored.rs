@@ -7,7 +7,7 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::{Provider, TIMEOUT, start_cluster, usage};
+use super::{KEY, Provider, TIMEOUT, start_cluster, usage};
 use crate::{
     consumers::new_key,
     harness::{Response, TestCluster, call, eventually},
@@ -124,4 +124,41 @@ fn a_background_response_is_charged_its_final_usage_although_its_client_deletes_
         let tokens = &usage(&cluster, "ann")["tokens"];
         (tokens["input"] == 5000 && tokens["output"] == 30).then_some(()).ok_or(tokens.to_string())
     });
+}
+
+#[test]
+fn a_background_response_is_charged_after_a_crash_and_with_a_new_key_and_service_name() {
+    let provider = Upstream::start(|mut peer| {
+        while let Some(request) = peer.request() {
+            let body = if request.field("authorization") == Some("Bearer new") {
+                STORED
+            } else {
+                r#"{"id":"resp_1","status":"queued"}"#
+            };
+            peer.send(&format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()));
+        }
+    });
+    let mut cluster = start_cluster(1, &[("cloud", provider.address)], "fast: [{ service: cloud }]", "");
+    await_sealing(&cluster, 1);
+    let (key, body) = (new_key(&cluster, "ann", "open"), json!({ "model": "fast", "background": true }));
+    let path = format!("/{}", send(cluster.web(0), &key, "POST", "", &body).json()["id"].as_str().unwrap());
+    let directory = cluster.data_dir(0).join("background-responses");
+    let saved = || {
+        std::fs::read_dir(&directory)
+            .ok()?
+            .flatten()
+            .find(|file| file.metadata().is_ok_and(|own| own.len() > 0))
+    };
+    eventually(TIMEOUT, "the response is saved", || saved().ok_or_else(String::new));
+    cluster.kill(0);
+    cluster.start_node(0);
+    cluster.wait_until_ready();
+    cluster
+        .apply(0, &cluster.cli(None, &["config", "get"]).1.replace(KEY, "new").replace("cloud", "renamed"));
+    assert_eq!(send(cluster.web(0), &key, "GET", &path, &Value::Null).json()["status"], "completed");
+    eventually(TIMEOUT, "the final usage is recorded", || {
+        let tokens = &usage(&cluster, "ann")["tokens"];
+        (tokens["input"] == 5000).then_some(()).ok_or(tokens.to_string())
+    });
+    assert!(saved().is_none());
 }

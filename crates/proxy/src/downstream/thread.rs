@@ -177,6 +177,12 @@ fn run(
             datagram_buffers: OnceCell::new(),
             http3_ports: Http3Ports::default(),
         };
+        let resume = || {
+            drop(tokio::task::spawn_local(crate::exchange::stages::models::background::resume(Rc::clone(
+                &thread.server,
+            ))));
+        };
+        thread.server.node.resumes_responses.call_once(resume);
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut swept = Instant::now();

@@ -68,6 +68,8 @@ pub(crate) struct ForwardOptions<'a> {
     pub(crate) pinned: Option<u64>,
     /// The addresses of the endpoints that an extension has picked, in its order of preference.
     pub(crate) picked: Option<&'a [Box<str>]>,
+    /// The address of the endpoint that has the request's stored state, and that is therefore tried first whatever its health.
+    pub(crate) storing_endpoint: Option<&'a str>,
     pub(crate) retries: Option<&'a Retries>,
     /// The timeout of one attempt, from the last request byte to the response head.
     pub(crate) response_timeout: Duration,
@@ -105,6 +107,7 @@ impl ForwardOptions<'_> {
             hash: None,
             pinned: None,
             picked: None,
+            storing_endpoint: None,
             retries: None,
             response_timeout: timeout,
             idle: upstream.plan.service.timeouts.idle,
@@ -237,8 +240,7 @@ pub(crate) async fn forward(
                     upload.begin_attempt(&selected);
                 }
                 if options.is_for_model {
-                    let host = service.provider.as_ref().and_then(|provider| provider.host.as_deref());
-                    outgoing.set_host(host.unwrap_or(&selected.pool().target.host), service.tls.is_some());
+                    outgoing.set_provider_host(service, &selected.pool().target.host);
                     record.model_call.as_ref().inspect(|call| call.mark_sent(selected.id()));
                 }
                 if let Some(deadline) = options.grpc_deadline.filter(|_| retry.now != began) {
@@ -430,6 +432,11 @@ impl<'a> RetryState<'a> {
             let selected = self.upstream.select(&endpoint, self.now)?;
             let private = self.take_private_connection(&selected);
             return Ok((selected, private));
+        }
+        if let Some(address) = self.options.storing_endpoint.filter(|_| self.tried.is_empty())
+            && let Some(selected) = self.upstream.select_address(address, self.now)
+        {
+            return Ok((selected?, None));
         }
         let ForwardOptions { hash, pinned, picked, retries, is_exempt_from_limit, .. } = *self.options;
         let query = EndpointQuery {

@@ -5,7 +5,6 @@
 
 use std::{
     cell::{RefCell, RefMut},
-    mem,
     rc::Rc,
     sync::Arc,
     time::{Duration, Instant},
@@ -17,7 +16,7 @@ use gogate_telemetry::access_log::ModelFields;
 use opentelemetry::KeyValue;
 
 use crate::{
-    models::usage::{Estimate, Usage, UsageTally, Work},
+    models::usage::{Estimate, UsageTally, Work},
     upstream::outcome::{HealthEffect, Outcome},
 };
 
@@ -41,7 +40,7 @@ struct CallState {
     tried_endpoints: Vec<u64>,
     charges: Vec<(UsageTarget, PricedTokens)>,
     is_estimated: bool,
-    /// Whether a task waits for the usage of a background response, so that no estimate is needed.
+    /// Whether a task waits for the usage of a background response, and will settle the call.
     is_followed: bool,
 }
 
@@ -142,14 +141,10 @@ impl ModelCall {
         self.outcome().is_some_and(|outcome| outcome.consequences().health == HealthEffect::Failure)
     }
 
-    fn usage_of(&self, attempt: &mut Attempt) -> Usage {
-        let work = attempt.work(self.is_stream);
-        attempt.tally.usage(self.estimate, work)
-    }
-
     fn charge_attempt(&self, CallState { attempt, charges, is_estimated, .. }: &mut CallState) {
         let Some((target, metrics)) = attempt.target.take() else { return };
-        let (usage, earlier) = (self.usage_of(attempt), charges.len());
+        let work = attempt.work(self.is_stream);
+        let (usage, earlier) = (attempt.tally.usage(self.estimate, work), charges.len());
         let at_service =
             |(model, tokens)| (UsageTarget { service: Arc::clone(&target.service), model }, tokens);
         charges.extend(attempt.tally.other_models().map(at_service));
@@ -164,29 +159,24 @@ impl ModelCall {
     /// Records the usage of all attempts, and releases the reservation. Further calls have no effect.
     pub(super) fn settle(&self) {
         let state = &mut *self.state.borrow_mut();
-        if state.is_followed && self.usage_of(&mut state.attempt).is_estimated {
+        if state.is_followed {
             return;
         }
-        state.is_followed = false;
         self.charge_attempt(state);
         if let Some(reservation) = state.reservation.take().filter(|_| !state.charges.is_empty()) {
             reservation.settle_by_target(&state.charges);
         }
     }
 
-    /// Postpones an estimate until [`Self::end_following`].
+    /// Postpones the charge until [`Self::end_following`].
     pub(super) fn begin_following(&self) {
         self.state.borrow_mut().is_followed = true;
     }
 
-    pub(super) fn is_followed(&self) -> bool {
-        self.state.borrow().is_followed
-    }
-
     /// Settles the call by the final state of its background response, or else by an estimate.
     pub(super) fn end_following(self: &Rc<Self>, last: Option<UsageTally>) {
-        let was_followed = mem::take(&mut self.state.borrow_mut().is_followed);
-        if let Some(tally) = last.filter(|_| was_followed) {
+        self.state.borrow_mut().is_followed = false;
+        if let Some(tally) = last {
             let attempt = &mut self.state.borrow_mut().attempt;
             // A response without usage has been cancelled or has failed, after working for all this time.
             (attempt.tally, attempt.outcome, attempt.first_output_at) =

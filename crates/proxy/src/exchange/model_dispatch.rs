@@ -118,15 +118,12 @@ impl ModelDispatch<'_> {
         provider: Option<&Provider>,
         headers: &mut HeaderMap,
     ) {
-        headers::prepare_request(headers);
+        headers::prepare_request(headers, provider);
         for name in MODEL_HEADERS {
             let renamed = headers.get(name).and_then(|model| self.name_at(target, model.to_str().ok()?));
             if let Some(Ok(model)) = renamed.map(HeaderValue::from_str) {
                 headers.insert(name, model);
             }
-        }
-        if let Some(provider) = provider.filter(|own| !own.key.0.is_empty()) {
-            headers.insert(&provider.header, provider.value.clone());
         }
     }
 

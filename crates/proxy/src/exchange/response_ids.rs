@@ -14,7 +14,10 @@ use arc_swap::ArcSwapOption;
 use gogate_http::worker::error::ProxyError;
 use tokio::sync::Notify;
 
-use crate::policy::{Caller, oidc::SessionKey};
+use crate::{
+    policy::{Caller, oidc::SessionKey},
+    upstream::plan::Upstream,
+};
 
 /// Follows the provider's own prefix, such as `resp`, in a sealed id.
 const MARK: &str = "_gogate";
@@ -70,6 +73,17 @@ pub(super) fn short_hash(name: &str) -> u32 {
 
 pub(super) fn is_sealed(id: &str) -> bool {
     id.contains(MARK)
+}
+
+impl StoredResponse {
+    /// Returns the address of the endpoint that has the response, if `service` still has that endpoint.
+    pub(super) fn endpoint_in<'a>(&self, service: &'a Upstream) -> Option<&'a str> {
+        service
+            .endpoints
+            .iter()
+            .map(|own| &*own.target.address)
+            .find(|address| short_hash(address) == self.endpoint)
+    }
 }
 
 impl ResponseIdKey {

@@ -42,6 +42,10 @@ pub(crate) struct NodeState {
     pub(crate) passwords: PasswordVerifier,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) response_id_key: ResponseIdKey,
+    /// The directory of the background responses that have not been charged yet.
+    pub(crate) background_directory: OnceLock<std::path::PathBuf>,
+    /// Whether a worker resumes those responses.
+    pub(crate) resumes_responses: std::sync::Once,
     pub(crate) forbidden: Arc<ForbiddenAddresses>,
     /// The consumers and bans, and the count of admitted requests.
     pub(crate) enforcer: Arc<Enforcer>,

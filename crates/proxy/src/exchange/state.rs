@@ -57,6 +57,10 @@ pub(super) struct Exchange<'a> {
     pub(super) picked: Option<Rc<[Box<str>]>>,
     /// The admitted request to a language model, until it is sent to its targets.
     pub(super) model: Option<Box<ModelDispatch<'a>>>,
+    /// The address of the endpoint that has stored the conversation with a language model.
+    pub(super) storing_endpoint: Option<&'a str>,
+    /// The key for `consistent_hash`, if a stage has computed it before removing headers.
+    pub(super) hash: Option<u64>,
     /// Whether another service receives the request if this one fails.
     pub(super) has_fallback: bool,
     /// The script that a route with `files.php` has found.
@@ -100,6 +104,8 @@ impl<'a> Exchange<'a> {
             pinned: None,
             picked: None,
             model: None,
+            storing_endpoint: None,
+            hash: None,
             has_fallback: false,
             script: None,
             protection: None,
@@ -313,6 +319,7 @@ impl<'a> Exchange<'a> {
         let (response_timeout, idle) = self.timeouts(upstream);
         let (request, headers) = (&self.request, &self.parts.headers);
         let hash = match &upstream.plan.service.balance {
+            Balance::ConsistentHash(_) if self.hash.is_some() => self.hash,
             Balance::ConsistentHash(on) => hash_key(on, headers, request.uri.path(), || {
                 self.context.record.client_address(headers, &self.view.table.routing.trusted_proxies)
             }),
@@ -322,6 +329,7 @@ impl<'a> Exchange<'a> {
             hash,
             pinned: self.pinned,
             picked: None,
+            storing_endpoint: self.storing_endpoint,
             retries: request.route.retries.as_ref(),
             response_timeout,
             idle,

@@ -172,7 +172,7 @@ pub(crate) const MODEL_HEADERS: [&str; 2] =
     ["azureml-model-deployment", "x-ms-oai-image-generation-deployment"];
 
 /// The headers that select or reveal the account that pays. They cross the gateway in neither direction.
-pub(super) const ACCOUNT_HEADERS: [&str; 6] = [
+pub(crate) const ACCOUNT_HEADERS: [&str; 6] = [
     "openai-organization",
     "openai-project",
     "anthropic-organization-id",

@@ -25,7 +25,7 @@ pub(crate) fn remove_account_headers(headers: &mut HeaderMap) {
     }
 }
 
-pub(crate) fn prepare_request(headers: &mut HeaderMap) {
+pub(crate) fn prepare_request(headers: &mut HeaderMap, provider: Option<&Provider>) {
     for name in api::KEY_HEADERS {
         headers.remove(name);
     }
@@ -38,6 +38,9 @@ pub(crate) fn prepare_request(headers: &mut HeaderMap) {
     headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
     // Each attempt fills in the address of its endpoint.
     headers.insert(header::HOST, HeaderValue::from_static(""));
+    if let Some(provider) = provider.filter(|own| !own.key.0.is_empty()) {
+        headers.insert(&provider.header, provider.value.clone());
+    }
 }
 
 /// Returns the provider's key if it must be masked in a response with this status. Some providers quote the key in their errors.

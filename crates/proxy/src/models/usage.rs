@@ -197,6 +197,10 @@ impl UsageTally {
         object.has_usage && !object.has_choice && object.kind != ObjectKind::Error
     }
 
+    pub(crate) fn forget_counts(&mut self) {
+        self.counts = ReportedCounts::default();
+    }
+
     /// Records that the model has generated its whole output, although the response has not been read yet.
     pub(crate) fn mark_generated(&mut self) {
         self.awaits_usage = true;

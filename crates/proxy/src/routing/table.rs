@@ -380,7 +380,11 @@ impl RoutingTable {
     }
 
     pub(crate) fn upstream(&self, service: &str) -> Option<&Arc<Upstream>> {
-        self.upstreams.get(*self.routing.services.get(service)?)
+        self.upstreams.get(self.upstream_index(service)?)
+    }
+
+    pub(crate) fn upstream_index(&self, service: &str) -> Option<usize> {
+        self.routing.services.get(service).copied()
     }
 
     fn services(&self) -> PreviousServices<'_> {

@@ -187,6 +187,17 @@ impl LocalUpstream {
         })
     }
 
+    /// Like [`Self::select`], for the endpoint at `address`. Returns `None` if the service has no such endpoint.
+    #[cold]
+    pub(crate) fn select_address(
+        &self,
+        address: &str,
+        now: Instant,
+    ) -> Option<Result<SelectedEndpoint, Refusal>> {
+        self.choose_among(&[address], &EndpointQuery::any(now))
+            .or_else(|| Some(self.select(self.endpoints().iter().find(|own| *own.address == *address)?, now)))
+    }
+
     /// Starts a request that has waited in the queue. Returns `None` if the granted endpoint has since been removed or excluded.
     pub(crate) fn accept(&self, grant: Grant) -> Option<SelectedEndpoint> {
         let (mut selector, now) = (self.selector.borrow_mut(), Instant::now());

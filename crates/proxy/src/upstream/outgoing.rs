@@ -5,6 +5,7 @@
 
 use std::{rc::Rc, time::Duration};
 
+use gogate_config::document::Service;
 use gogate_http::{
     head::{
         connection_login, grpc,
@@ -147,7 +148,9 @@ impl OutgoingRequest {
     }
 
     /// Replaces the host with an endpoint's `host:port`, without the default port of the scheme.
-    pub(crate) fn set_host(&mut self, endpoint: &str, is_secure: bool) {
+    pub(crate) fn set_provider_host(&mut self, service: &Service, endpoint: &str) {
+        let endpoint = service.provider.as_ref().and_then(|own| own.host.as_deref()).unwrap_or(endpoint);
+        let is_secure = service.tls.is_some();
         let host = endpoint.strip_suffix(if is_secure { ":443" } else { ":80" }).unwrap_or(endpoint);
         match &mut self.head {
             EncodedRequestHead::Http1(head) => {

@@ -10,7 +10,7 @@ mod ext_authz;
 pub(super) mod ext_proc;
 pub(super) mod file_or_service;
 pub(super) mod mirrors;
-pub(super) mod models;
+pub(crate) mod models;
 pub(super) mod policies;
 pub(super) mod script_links;
 pub(super) mod traffic_split;

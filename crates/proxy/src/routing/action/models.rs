@@ -16,7 +16,7 @@ use gogate_consumers::UsageTarget;
 use super::service::ServiceTarget;
 use crate::upstream::clock::instant_to_ms;
 
-/// A target that has left this many requests in a row unanswered is tried last, except for one trial in each interval.
+/// A target that has left this many requests in a row unanswered, or has failed them, is tried last, except for one trial in each interval.
 const SILENCES_MAX: u32 = 3;
 const TRIAL_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -122,12 +122,13 @@ impl ModelTarget {
     }
 
     /// Records an unanswered request. If the target has answered another request meanwhile, the answer was merely a long one.
-    pub(crate) fn record_silence(&self, service: &Service, sent: Instant, now: Instant) {
+    pub(crate) fn record_silence(&self, service: &Service, sent: Instant) {
         let pause = self.pause_of(service);
         if pause.responded_ms.load(Ordering::Relaxed) <= instant_to_ms(sent)
             && pause.silences.fetch_add(1, Ordering::Relaxed) < SILENCES_MAX
         {
-            pause.next_trial_ms.store(instant_to_ms(now + TRIAL_INTERVAL), Ordering::Relaxed);
+            // The first trial is due at once, because one client's unusual requests may have caused all failures.
+            pause.next_trial_ms.store(0, Ordering::Relaxed);
         }
     }
 }

@@ -99,9 +99,16 @@ impl<'a> ModelAdmission<'a> {
         {
             tokio::time::sleep(DELETION_DELAY).await;
         }
-        let target = conversation
-            .continued()
-            .and_then(|stored| self.0.targets().find(|own| has_response(own, stored)));
+        let target = conversation.continued().and_then(|stored| {
+            // A renamed service is recognized by its endpoint.
+            let has_endpoint = |own: &&ModelTarget| {
+                stored.endpoint_in(&exchange.view.upstreams[own.service.upstream].plan).is_some()
+            };
+            self.0
+                .targets()
+                .find(|own| has_response(own, stored))
+                .or_else(|| self.0.targets().find(has_endpoint))
+        });
         Ok(Box::new(ModelDispatch {
             route: self.0,
             call: Rc::new(ModelCall::new(Arc::default(), Estimate::default(), false, None)),

@@ -3,129 +3,212 @@
 use std::{
     future::poll_fn,
     rc::Rc,
-    task::Poll,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use gogate_http::memory::{Kind, Reservation};
-use http::{HeaderMap, Method, StatusCode, Uri, header};
-use http_body_util::BodyExt;
+use gogate_consumers::{
+    PartitionRule, PeriodUnit, TokenEstimate, TokenLimits, TokenReservation, UsageTarget,
+};
+use gogate_http::{framing::response::ResponsePart, worker::metrics::RouteMetrics};
+use gogate_telemetry::clock::wall_clock_ms;
+use http::{HeaderMap, Method, StatusCode};
+use tokio::{
+    task::{spawn_blocking, spawn_local},
+    time::{sleep, timeout},
+};
+use tracing::warn;
 
+use super::pending::{PendingFile, PendingResponse};
 use crate::{
-    exchange::{
-        client::Client,
-        forward::{ForwardOptions, forward},
-        model_call::ModelCall,
-        record::Record,
-        reply::Reply,
-        response_body::DetachedBody,
-    },
+    exchange::{model_call::ModelCall, server::Server},
     models::{
-        fault::Fault,
+        headers,
         reader::{BodyFormat, ResponseReader},
-        usage::UsageTally,
+        usage::{Estimate, UsageTally},
     },
-    upstream::{LocalUpstream, body::RequestBody, outcome::Status, outgoing::OutgoingRequest},
+    upstream::{EndpointQuery, body::RequestBody, outcome::Status, outgoing::OutgoingRequest},
 };
 
 /// Maximum number of responses that one worker follows. Further responses are charged by their estimate.
-const FOLLOWED_MAX: usize = 1024;
-const TASK_BYTES: usize = 8 << 10;
+const FOLLOWED_MAX: usize = 512;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(250);
 const INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// How long the deletion of a background response waits, so that the node that follows the response can still read its usage.
 pub(super) const DELETION_DELAY: Duration = INTERVAL_MAX.saturating_mul(2);
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
-const FOLLOWING_TIME_MAX: Duration = Duration::from_secs(6 * 3600);
+const FOLLOWING_TIME_MAX_MS: u64 = 6 * 3600 * 1000;
+/// The number of polls that must fail to find a response before the response counts as deleted.
+const MISSES_MAX: u32 = 3;
 
-/// Dropping the value settles the call.
-pub(super) struct BackgroundResponse {
-    pub(super) call: Rc<ModelCall>,
-    pub(super) upstream: Rc<LocalUpstream>,
-    pub(super) endpoint: Box<str>,
-    pub(super) uri: Uri,
-    /// The headers of the request that has created the response, with the provider's key.
-    pub(super) headers: HeaderMap,
+/// The interval between searches for the responses of an earlier process, which may still be draining.
+const RESUME_INTERVAL: Duration = Duration::from_secs(5);
+
+struct Follower {
+    server: Rc<Server>,
+    call: Rc<ModelCall>,
+    pending: PendingResponse,
+    _slot: Rc<()>,
 }
 
-impl BackgroundResponse {
-    /// Starts a task that ends with the response, after a time limit, or when the worker drains.
-    pub(super) fn follow(mut self, client: &Client) {
-        let slot = Rc::clone(&client.server.background_responses);
-        if Rc::strong_count(&slot) > FOLLOWED_MAX {
-            return;
+fn free_slots(server: &Server) -> usize {
+    FOLLOWED_MAX.saturating_sub(Rc::strong_count(&server.background_responses))
+}
+
+/// Starts a task that ends with the response, after a time limit, or with the worker.
+pub(super) fn follow(server: &Rc<Server>, call: &Rc<ModelCall>, pending: PendingResponse) {
+    if free_slots(server) == 0 {
+        return;
+    }
+    let directory = server.node.background_directory.get().cloned();
+    let follower = Follower::new(server, Rc::clone(call), pending.clone());
+    let saving = spawn_blocking(move || {
+        let file = PendingFile::create(&directory?, &pending);
+        file.inspect_err(
+            |error| warn!(%error, "cannot save a background response; a restart would lose its usage"),
+        )
+        .ok()
+    });
+    spawn_local(async move { follower.run(saving.await.ok().flatten()).await });
+}
+
+/// Follows the responses that an earlier process has left. Runs until the worker drains.
+pub(crate) async fn resume(server: Rc<Server>) {
+    while !server.worker.is_draining() {
+        sleep(RESUME_INTERVAL).await;
+        let Some(directory) = server.node.background_directory.get().cloned() else { continue };
+        let count_max = if server.view().table.version() == 0 { 0 } else { free_slots(&server) };
+        for (file, pending) in
+            spawn_blocking(move || PendingFile::adopt(&directory, count_max)).await.unwrap_or_default()
+        {
+            spawn_local(Follower::new(&server, resumed_call(&server, &pending), pending).run(Some(file)));
         }
-        self.headers.remove(header::CONTENT_LENGTH);
-        self.call.begin_following();
-        let record = Record::for_background_request(client.clone_for_stream());
-        tokio::task::spawn_local(async move {
-            let _held = (slot, Reservation::new(Kind::Requests, TASK_BYTES));
-            let last = self.wait_for_end(&record).await;
-            self.call.end_following(last);
-        });
+    }
+}
+
+/// Returns a call that reserves nothing, because its request has been admitted already.
+fn resumed_call(server: &Server, pending: &PendingResponse) -> Rc<ModelCall> {
+    let limits = TokenLimits {
+        quota: None,
+        unit: PeriodUnit::Month,
+        is_quota_soft: false,
+        rate: None,
+        on_partition: PartitionRule::Allow,
+    };
+    let (model, (input, output)) = (Arc::from(&*pending.model), pending.estimate);
+    let reserve = |consumer| {
+        TokenReservation::new(
+            &server.node.enforcer,
+            consumer,
+            &model,
+            &limits,
+            TokenEstimate::default(),
+            Instant::now(),
+        )
+        .ok()
+    };
+    let reservation = pending.consumer.and_then(reserve);
+    let call = ModelCall::new(
+        model,
+        Estimate { input, output, is_background: true, ..Estimate::default() },
+        false,
+        reservation,
+    );
+    let target = UsageTarget { service: (*pending.service).into(), model: (*pending.target_model).into() };
+    call.begin_attempt(Some((target, Rc::new(RouteMetrics::new(&Arc::default(), &Arc::default())))), false);
+    call.mark_sent(0);
+    Rc::new(call)
+}
+
+impl Follower {
+    fn new(server: &Rc<Server>, call: Rc<ModelCall>, pending: PendingResponse) -> Self {
+        call.begin_following();
+        Self { server: Rc::clone(server), call, pending, _slot: Rc::clone(&server.background_responses) }
+    }
+
+    async fn run(self, file: Option<PendingFile>) {
+        let last = self.wait_for_end().await;
+        // A file that stays would be resumed, and then charged again.
+        if let Some(file) = file
+            && let Ok(Err(error)) = spawn_blocking(|| file.remove()).await
+        {
+            return warn!(%error, "cannot remove the file of a background response; its usage is recorded later");
+        }
+        self.call.end_following(last);
     }
 
     /// Returns the final state of the response, or `None` if the provider does not reveal that state.
-    async fn wait_for_end(&self, record: &Record) -> Option<UsageTally> {
-        let (client, mut interval) = (record.client(), INTERVAL_MIN);
-        while record.started.elapsed() < FOLLOWING_TIME_MAX {
-            let due = Instant::now() + interval;
-            poll_fn(|cx| {
-                if client.worker.is_draining() || client.deadline.is_reached(due, cx) {
-                    Poll::Ready(())
-                } else {
-                    Poll::Pending
-                }
-            })
-            .await;
-            if client.worker.is_draining() || !self.call.is_followed() {
-                break;
-            }
-            match Box::pin(self.fetch(record)).await {
+    async fn wait_for_end(&self) -> Option<UsageTally> {
+        let (mut interval, mut misses) = (INTERVAL_MIN, 0);
+        loop {
+            sleep(interval).await;
+            match Box::pin(timeout(POLL_TIMEOUT, self.fetch())).await.ok().flatten() {
                 Some((status, tally)) if status.is_success() && tally.has_final_status => return Some(tally),
-                Some((status, _))
-                    if matches!(Fault::of_status(status), Some(Fault::Client | Fault::Account)) =>
-                {
-                    break;
-                }
-                _ => interval = (interval * 2).min(INTERVAL_MAX),
+                Some((
+                    StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED,
+                    _,
+                )) => misses += 1,
+                _ => {}
             }
+            if misses == MISSES_MAX
+                || wall_clock_ms().saturating_sub(self.pending.started_ms) > FOLLOWING_TIME_MAX_MS
+            {
+                return None;
+            }
+            interval = (interval * 2).min(INTERVAL_MAX);
         }
-        None
     }
 
-    async fn fetch(&self, record: &Record) -> Option<(StatusCode, UsageTally)> {
-        let (client, upstream) = (record.client(), &self.upstream);
-        let (scratch, transport) = (&client.worker.buffers.scratch, &upstream.plan.transport);
+    async fn fetch(&self) -> Option<(StatusCode, UsageTally)> {
+        let (server, pending, now) = (&self.server, &self.pending, Instant::now());
+        let view = server.view();
+        let named = view.table.upstream_index(&pending.service).and_then(|index| view.upstreams.get(index));
+        let renamed =
+            || view.upstreams.iter().find(|own| own.plan.index_of_address(&pending.endpoint).is_some());
+        let Some(upstream) = named.or_else(renamed) else {
+            return Some((StatusCode::NOT_FOUND, UsageTally::default()));
+        };
+        let selected = upstream
+            .select_address(&pending.endpoint, now)
+            .unwrap_or_else(|| upstream.choose(&EndpointQuery::any(now)))
+            .ok()?;
+
+        let (service, pool) = (&upstream.plan.service, selected.pool());
+        let mut fields: HeaderMap = pending
+            .headers
+            .iter()
+            .filter_map(|(name, value)| Some((name.parse().ok()?, value.parse().ok()?)))
+            .collect();
+        headers::prepare_request(&mut fields, service.provider.as_ref());
+        let (scratch, transport) = (&server.worker.buffers.scratch, &upstream.plan.transport);
         let mut request = OutgoingRequest::new(
             Method::GET,
-            &self.uri,
-            &self.headers,
+            &pending.uri.parse().ok()?,
+            &fields,
             None,
             RequestBody::None,
             scratch,
             transport,
         );
-        let options = ForwardOptions {
-            picked: Some(std::slice::from_ref(&self.endpoint)),
-            is_for_model: true,
-            ..ForwardOptions::for_subrequest(upstream, POLL_TIMEOUT, None)
-        };
-        let response = forward(client, upstream, &mut request, &options, record).await.ok()?;
-        response.exchange.selected.record_response_head(Status::Http(response.head.status), Instant::now());
-        let Reply { mut head, body, filters } = Reply::from_subrequest(response, POLL_TIMEOUT.into());
-        let mut body = DetachedBody::new(body, filters, &mut head, client);
-        let (mut reader, mut tally) = (ResponseReader::new(BodyFormat::Whole), UsageTally::default());
-        while let Some(frame) = body.frame().await {
-            reader.read(frame.ok()?.into_data().unwrap_or_default(), &mut tally);
-        }
-        Some((head.status, tally))
-    }
-}
+        request.set_provider_host(service, &pool.target.host);
 
-impl Drop for BackgroundResponse {
-    fn drop(&mut self) {
-        self.call.end_following(None);
+        let mut pooled = match pool.take_idle(&service.pool, now, true) {
+            Some(pooled) => pooled,
+            None => pool.take(&service.pool).await.ok()?,
+        };
+        if pooled.connection().is_none() {
+            pooled.connect(None, &server.worker, &server.node.forbidden).await.ok()?;
+        }
+        let connection = pooled.connection()?;
+        connection.begin(&request);
+        let status = poll_fn(|cx| connection.poll_head(cx, drop)).await.ok()?.status;
+        selected.record_response_head(Status::Http(status), Instant::now());
+        let (mut reader, mut tally) = (ResponseReader::new(BodyFormat::Whole), UsageTally::default());
+        while let Some(ResponsePart::Body(frame)) = poll_fn(|cx| connection.poll_part(cx)).await.ok()? {
+            reader.read(frame.into_data().unwrap_or_default(), &mut tally);
+        }
+        pooled.give_back();
+        Some((status, tally))
     }
 }

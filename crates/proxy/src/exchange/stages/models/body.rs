@@ -238,6 +238,9 @@ impl ModelBody {
             _ if self.status.is_server_error() => Outcome::ServerError(Status::Http(self.status)),
             _ => Outcome::Refused(Status::Http(self.status)),
         });
+        // An error status is free, whatever its body reports.
+        self.call.tally().forget_counts();
+        self.reader = None;
     }
 
     /// Reacts to the first output and to an error in the body of a successful response.

@@ -1,8 +1,9 @@
 //! The two stages of a route with `models`. The first admits a request and chooses its service, and the second tries the targets in turn.
 
 mod admission;
-mod background;
+pub(crate) mod background;
 mod body;
+mod pending;
 mod sealing;
 mod targets;
 

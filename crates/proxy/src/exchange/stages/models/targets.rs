@@ -7,12 +7,15 @@ use std::{
 };
 
 use gogate_config::document::Service;
+use gogate_consumers::ConsumerId;
 use gogate_http::worker::error::ProxyError;
+use gogate_telemetry::clock::wall_clock_ms;
 use http::{HeaderMap, StatusCode, Uri};
 
 use super::{
-    background::BackgroundResponse,
+    background,
     body::{ModelBody, Wait},
+    pending::PendingResponse,
     sealing::seal_ids,
 };
 use crate::{
@@ -22,12 +25,11 @@ use crate::{
         provenance::Responder,
         reply::{BodyOrigin, Reply, ReplyBody, TransformedBody},
         request_summary::Target,
-        response_ids::short_hash,
         stage::{Next, Stage},
         stages::affinity::Affinity,
         state::Exchange,
     },
-    models::{path, retry_after::requested_delay},
+    models::{api::ACCOUNT_HEADERS, path, retry_after::requested_delay},
     routing::action::models::ModelTarget,
     upstream::{LocalUpstream, SelectedEndpoint, outcome::Outcome},
 };
@@ -50,6 +52,7 @@ struct Attempts<'a> {
     uri: Uri,
     headers: HeaderMap,
     picked: Option<Rc<[Box<str>]>>,
+    consumer: Option<ConsumerId>,
     next: Next,
     /// The endpoints whose failures count only if another endpoint can serve the request, so that no client can open a breaker for all.
     suspects: Vec<SelectedEndpoint>,
@@ -68,7 +71,7 @@ impl Drop for SilenceWatch<'_> {
         let (Some(sent), now) = (self.call.sent_at(), Instant::now()) else { return };
         let is_long = now - sent >= if self.call.is_stream { STREAM_SILENCE } else { WHOLE_SILENCE };
         if self.call.outcome() == Some(Outcome::Unanswered) || (!self.has_ended && is_long) {
-            self.target.record_silence(self.service, sent, now);
+            self.target.record_silence(self.service, sent);
         } else if self.has_ended && !self.call.has_failed() {
             self.target.record_response(now);
         }
@@ -88,12 +91,20 @@ impl<'a> Stage<'a> for ModelTargets {
         targets.sort_by_cached_key(|target| {
             target.is_avoided(&view.upstreams[target.service.upstream].plan.service, now)
         });
-        let Exchange { parts, request, context, picked, .. } = exchange;
+        let Exchange { parts, request, context, .. } = exchange;
         context.record.summarize(context.request_id(), Target::of_client(request.host.as_ref(), &parts.uri));
         view.table.routing.credentials.redact_query(&mut request.uri);
         let (uri, headers) = (mem::take(&mut request.uri), mem::take(&mut parts.headers));
-        let mut attempts =
-            Attempts { dispatch, uri, headers, picked: picked.take(), next, suspects: Vec::new() };
+        let consumer = exchange.consumer().map(|own| own.id);
+        let mut attempts = Attempts {
+            dispatch,
+            uri,
+            headers,
+            consumer,
+            picked: exchange.picked.take(),
+            next,
+            suspects: Vec::new(),
+        };
         for (index, target) in targets.iter().enumerate() {
             exchange.has_fallback = index + 1 < targets.len();
             let result = attempts.send_to_target(exchange, target).await;
@@ -141,6 +152,13 @@ impl<'a> Attempts<'a> {
                 result = again;
             }
         }
+        // Another target has another model, so its success says nothing about these endpoints. Only this target cools down.
+        let service = &upstream.plan.service;
+        if !mem::take(&mut self.suspects).is_empty()
+            && (service.outlier.is_some() || service.circuit_breaker.is_some())
+        {
+            target.record_silence(service, Instant::now());
+        }
         if let Ok(reply) = &result
             && self.dispatch.call.outcome().is_some_and(Outcome::needs_fallback)
             && let Some(delay) = requested_delay(&reply.head.headers, SystemTime::now())
@@ -179,9 +197,13 @@ impl<'a> Attempts<'a> {
         call.begin_attempt(charged, trace.is_some() || self.needs_id());
         exchange.context.record.metrics = Rc::clone(metrics);
         (exchange.upstream, exchange.pinned) = (Some(upstream), None);
-        exchange.picked = self.storing_endpoint(upstream).or_else(|| self.picked.clone());
+        let stored = self.dispatch.conversation.continued();
+        (exchange.picked, exchange.storing_endpoint) =
+            (self.picked.clone(), stored.and_then(|own| own.endpoint_in(&upstream.plan)));
         let may_repeat = exchange.has_fallback || upstream.plan.endpoints.len() > 1;
         exchange.parts.headers = if may_repeat { self.headers.clone() } else { mem::take(&mut self.headers) };
+        (exchange.request.uri, exchange.hash) = (self.uri.clone(), None);
+        exchange.hash = exchange.forward_options(upstream).hash;
         let affinity = Affinity::select(exchange).map(|stage| (stage.read_cookie(exchange), stage));
 
         let mut watch = SilenceWatch { target, service: &upstream.plan.service, call, has_ended: false };
@@ -198,13 +220,6 @@ impl<'a> Attempts<'a> {
 
     fn needs_id(&self) -> bool {
         self.dispatch.request.as_ref().is_none_or(|request| request.stored_tokens.is_some())
-    }
-
-    /// Returns the address of the endpoint that has stored the conversation, because replicas may not share their stores.
-    fn storing_endpoint(&self, upstream: &LocalUpstream) -> Option<Rc<[Box<str>]>> {
-        let stored = self.dispatch.conversation.continued()?;
-        let mut addresses = upstream.plan.endpoints.iter().map(|own| &*own.target.address);
-        Some(Rc::new([addresses.find(|address| short_hash(address) == stored.endpoint)?.into()]))
     }
 
     async fn send(
@@ -244,12 +259,24 @@ impl<'a> Attempts<'a> {
         }
 
         let id = seal_ids(dispatch, &mut body, [&target.names.service, &endpoint]);
-        if let Some((id, sent)) =
-            id.zip(background).filter(|_| head.status.is_success() && !call.has_failed())
+        if let Some((id, sent)) = id
+            .zip(background)
+            .filter(|_| head.status.is_success() && !call.has_failed() && !call.tally().has_final_status)
         {
-            let (uri, headers) = (path::of_stored_response(&sent.0, &id)?, sent.1);
-            let (call, upstream, endpoint) = (Rc::clone(call), Rc::clone(upstream), (*endpoint).into());
-            BackgroundResponse { call, upstream, endpoint, uri, headers }.follow(exchange.client);
+            let text_of =
+                |name: &&str| Some(((*name).to_owned(), sent.1.get(*name)?.to_str().ok()?.to_owned()));
+            let pending = PendingResponse {
+                consumer: self.consumer,
+                model: call.model.to_string(),
+                service: target.names.service.to_string(),
+                target_model: target.names.model.to_string(),
+                endpoint: endpoint.to_string(),
+                uri: path::of_stored_response(&sent.0, &id)?.to_string(),
+                headers: ACCOUNT_HEADERS.iter().filter_map(text_of).collect(),
+                estimate: (call.estimate.input, call.estimate.output),
+                started_ms: wall_clock_ms(),
+            };
+            background::follow(&exchange.client.server, call, pending);
         }
         Ok(Reply::new(
             head,
