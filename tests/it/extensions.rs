@@ -1,7 +1,9 @@
 //! Tests the policies `ext_authz` and `ext_proc`. `tests/e2e/test_extensions.py` runs them against a real gRPC server.
 
 mod authorization;
+mod compression;
 mod encoding;
+mod large_bodies;
 mod modes;
 mod processing;
 pub mod server;

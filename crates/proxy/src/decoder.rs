@@ -1,6 +1,6 @@
 //! Decompresses a body that the gateway or an extension must read.
 
-use std::io;
+use std::{fmt, io};
 
 use bytes::{Buf, Bytes};
 use flate2::{Decompress, FlushDecompress, Status};
@@ -12,6 +12,18 @@ const STATE_BYTES: usize = 48 << 10;
 /// Maximum size of a decompressed chunk, so that a small input cannot fill the memory.
 const CHUNK_BYTES_MAX: usize = 32 << 10;
 const WINDOW_BITS: u8 = 15;
+
+/// A decompressor that takes and yields a body in chunks.
+pub(crate) trait Decode: fmt::Debug {
+    /// Sets the next input. Call this only after [`Self::next_chunk`] has returned `None`.
+    fn set_input(&mut self, input: Bytes);
+
+    /// Returns whether the input so far is a complete stream, and all its output has been taken.
+    fn is_complete(&self) -> bool;
+
+    /// Returns the next decompressed chunk, which may be empty, or `None` if more input is needed.
+    fn next_chunk(&mut self) -> io::Result<Option<Bytes>>;
+}
 
 #[derive(Debug)]
 pub(crate) struct Decoder {
@@ -45,25 +57,25 @@ impl Decoder {
         headers.remove(header::CONTENT_LENGTH);
         Some(decoder)
     }
+}
 
-    /// Sets the next input. Call this only after [`Self::next_chunk`] has returned `None`.
-    pub(crate) fn set_input(&mut self, input: Bytes) {
+impl Decode for Decoder {
+    fn set_input(&mut self, input: Bytes) {
         self.input = input;
     }
 
-    /// Returns whether the input so far is a complete stream.
-    pub(crate) fn is_complete(&self) -> bool {
-        self.member.is_none()
+    fn is_complete(&self) -> bool {
+        self.member.is_none() && self.input.is_empty()
     }
 
-    /// Returns the next decompressed chunk, which may be empty, or `None` if more input is needed.
-    pub(crate) fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
+    fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         if self.input.is_empty() && !self.has_output {
             return Ok(None);
         }
         let member = self.member.get_or_insert_with(|| match self.is_gzip {
             true => Decompress::new_gzip(WINDOW_BITS),
-            false => Decompress::new(true),
+            // Some senders omit the zlib header, whose first byte has the method 8 and a window size below 8 (RFC 1950).
+            false => Decompress::new(self.input.first().is_some_and(|byte| byte & 0x8f == 0x08)),
         });
         let (mut output, before) = (Vec::with_capacity(CHUNK_BYTES_MAX), member.total_in());
         let status = member.decompress_vec(&self.input, &mut output, FlushDecompress::None)?;

@@ -24,6 +24,7 @@ fn the_service_is_asked_for_a_whole_and_plain_response() {
         ("response_body: buffered", "identity", false),
         ("allow_mode_override: true", "identity", false),
         ("response_body: buffered, allow_encoded: true", "br", false),
+        ("allow_mode_override: true, response_headers: false", "br", true),
         ("response_body: none", "br", true),
     ] {
         let policy = format!("p: {{ ext_proc: {{ service: ext, {keys} }} }}");
@@ -56,6 +57,9 @@ fn an_encoded_request_is_refused_unless_the_extension_decodes_it() {
         for (lines, status) in [
             ("Content-Encoding: identity\r\nContent-Type: text/plain; charset=\"UTF-8\"\r\n", 200),
             ("Content-Encoding: identity\r\nContent-Encoding: gzip\r\n", status),
+            ("Content-Encoding: none\r\nContent-Type: text/csv; charset=cp932\r\n", 200),
+            ("Content-Encoding: UTF-8\r\nContent-Type: image/png; charset=\r\n", 200),
+            ("Content-Type: text/plain; charset=IBM037\r\n", status),
             ("Grpc-Encoding: gzip\r\n", status),
             ("Content-Type: application/grpc-web-text\r\n", status),
             ("Content-Type: application/json; charset=utf-8; Charset=utf-16\r\n", status),

@@ -59,6 +59,22 @@ fn an_override_can_skip_the_response_head() {
 }
 
 #[test]
+fn an_override_that_skips_the_response_keeps_ranges_and_compression() {
+    let modes =
+        ProcessingMode { response_header_mode: HeaderSendMode::Skip.into(), ..ProcessingMode::default() };
+    let extension = start_processor(move |request| {
+        let answer = answer_to(&request, CommonResponse::default());
+        vec![message(&ProcessingResponse { mode_override: Some(modes), ..answer })]
+    });
+    let application = Application::start();
+    let policy = "p: { ext_proc: { service: ext, allow_mode_override: true, response_body: buffered } }";
+    let gateway = start_gateway(application.address, extension, policy, "policies: [p]");
+    send(&mut gateway.client(), "GET /", "Range: bytes=0-1\r\nAccept-Encoding: br\r\n", "");
+    let request = application.received().unwrap();
+    assert_eq!((request.field("range"), request.field("accept-encoding")), (Some("bytes=0-1"), Some("br")));
+}
+
+#[test]
 fn an_override_with_an_unknown_mode_fails_the_request() {
     let modes = ProcessingMode { request_body_mode: 5, ..ProcessingMode::default() };
     assert_eq!(post_with_override("allow_mode_override: true", ":path", modes).status(), 503);

@@ -25,6 +25,9 @@ const LOGGED_FIELDS_MAX: usize = 32;
 /// The size up to which gRPC servers and clients accept messages by default.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
+/// The gRPC statuses with which servers refuse a large message: `RESOURCE_EXHAUSTED`, and `OUT_OF_RANGE` in tonic.
+const OVERSIZE_STATUSES: [u8; 2] = [8, 11];
+
 /// The service that a policy calls, and the rules for its failures.
 #[derive(Debug)]
 pub(crate) struct Extension {
@@ -36,7 +39,7 @@ pub(crate) struct Extension {
     /// The `:authority` of the calls.
     pub(crate) authority: HeaderValue,
     pub(crate) timeout: Duration,
-    pub(crate) fails_open: bool,
+    fails_open: bool,
     /// Maximum size of a message from the extension.
     pub(crate) message_bytes_max: usize,
     last_warning_ms: AtomicU64,
@@ -99,6 +102,20 @@ impl Extension {
     pub(crate) fn report(&self, failure: &CallFailure) -> ProxyError {
         self.warn("an extension failed", &failure.cause);
         self.error(failure.fault)
+    }
+
+    /// Returns whether the request continues after `failure`. A body that may have been refused for its size never does,
+    /// because a client could otherwise bypass the extension by padding the body.
+    pub(crate) fn may_fail_open(&self, failure: &CallFailure, has_sent_body: bool) -> bool {
+        let is_oversize =
+            has_sent_body && failure.grpc_status.is_some_and(|status| OVERSIZE_STATUSES.contains(&status));
+        self.fails_open && !is_oversize
+    }
+
+    /// Logs the header that makes a body unreadable, and returns the error for the client.
+    pub(crate) fn refuse_encoded_body(&self, fault: ExtensionFault, label: &str) -> ProxyError {
+        self.warn("refused a body with an encoding that an extension cannot read", label);
+        self.error(fault)
     }
 
     pub(crate) fn error(&self, fault: ExtensionFault) -> ProxyError {

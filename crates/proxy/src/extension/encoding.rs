@@ -2,7 +2,11 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-use crate::policy::remove_underscore_aliases;
+use crate::{
+    decoder::{Decode, Decoder},
+    extension::{message_decoder::MessageDecoder, opaque_labels::is_opaque},
+    policy::remove_underscore_aliases,
+};
 
 /// The headers that request a part of a response, or its difference from an earlier version.
 static PARTIAL_CONTENT_HEADERS: [HeaderName; 4] = [
@@ -20,25 +24,22 @@ static NEGOTIATION_HEADERS: [(HeaderName, &str); 4] = [
     (header::ACCEPT_CHARSET, "utf-8"),
 ];
 
-/// The beginnings of the names of character sets in which ASCII text keeps its bytes, without punctuation.
-const READABLE_CHARSETS: [&str; 17] = [
-    "utf8",
-    "usascii",
-    "ascii",
-    "binary",
-    "iso8859",
-    "latin",
-    "windows125",
-    "cp125",
-    "windows31j",
-    "windows874",
-    "tis620",
-    "koi8",
-    "gb",
-    "big5",
-    "euc",
-    "shiftjis",
-    "sjis",
+/// The headers that become wrong when a body is decompressed.
+const ENCODED_BYTES_HEADERS: &[&str] = &[
+    "content-encoding",
+    "grpc-encoding",
+    "connect-content-encoding",
+    "content-length",
+    "content-md5",
+    "digest",
+    "content-digest",
+    "repr-digest",
+    "x-goog-hash",
+    "x-amz-checksum-crc32",
+    "x-amz-checksum-crc32c",
+    "x-amz-checksum-crc64nvme",
+    "x-amz-checksum-sha1",
+    "x-amz-checksum-sha256",
 ];
 
 /// Requests the whole response, because a client could read it in parts that are too small for a processor to recognize anything.
@@ -59,28 +60,39 @@ pub(crate) fn request_plain_response(headers: &mut HeaderMap) {
     }
 }
 
-/// Returns whether the receiver of a message with these headers would decode the body before reading it.
-pub(crate) fn is_encoded(headers: &HeaderMap) -> bool {
-    headers.iter().any(|(name, value)| match name.as_str() {
-        // A CGI-style service treats `_` as `-`.
-        "content-encoding" | "content_encoding" | "grpc-encoding" | "connect-content-encoding" => {
-            let mut codings = value.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii);
-            codings.any(|coding| !coding.is_empty() && !coding.eq_ignore_ascii_case(b"identity"))
+/// Returns the decoder that makes a body readable, or `None` if it needs none. `message_bytes_max` limits a decompressed
+/// gRPC message. The error is the header that makes the body unreadable, for the log.
+pub(crate) fn select_decoder(
+    headers: &HeaderMap,
+    message_bytes_max: usize,
+) -> Result<Option<Box<dyn Decode>>, String> {
+    let mut selected: Option<Box<dyn Decode>> = None;
+    for (name, value) in headers.iter().filter(|(name, value)| is_opaque(name, value)) {
+        let is_only_coding = selected.is_none() && headers.get_all(name).iter().count() == 1;
+        match (name.as_str(), Decoder::new(value.as_bytes()).filter(|_| is_only_coding)) {
+            ("content-encoding", Some(decoder)) => selected = Some(Box::new(decoder)),
+            ("grpc-encoding" | "connect-content-encoding", Some(decoder)) if has_framed_messages(headers) => {
+                selected = Some(Box::new(MessageDecoder::new(decoder, message_bytes_max)));
+            }
+            _ => return Err(format!("{name}: {:.200}", String::from_utf8_lossy(value.as_bytes()))),
         }
-        "content-type" => is_encoded_type(&String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase()),
-        _ => false,
-    })
+    }
+    Ok(selected)
 }
 
-/// Checks every `charset` parameter, because parsers disagree on which of several applies.
-fn is_encoded_type(content_type: &str) -> bool {
-    let parameters = content_type.split([';', ',']).filter_map(|parameter| parameter.split_once('='));
-    let mut charsets = parameters.filter(|(name, _)| name.trim_start().starts_with("charset"));
-    // This variant of gRPC-Web uses Base64.
-    content_type.starts_with("application/grpc-web-text")
-        || charsets.any(|(name, value)| {
-            let charset: String = value.chars().filter(char::is_ascii_alphanumeric).collect();
-            // The value of `charset*` has an encoding of its own (RFC 2231).
-            name.contains('*') || !READABLE_CHARSETS.iter().any(|known| charset.starts_with(*known))
-        })
+/// Returns whether the body consists of messages with gRPC's prefix.
+pub(crate) fn has_framed_messages(headers: &HeaderMap) -> bool {
+    let content_type = headers.get(header::CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
+    content_type.starts_with(b"application/grpc") || content_type.starts_with(b"application/connect+")
+}
+
+pub(crate) fn describes_encoded_bytes(name: &HeaderName) -> bool {
+    ENCODED_BYTES_HEADERS.contains(&name.as_str())
+}
+
+/// Removes the encoding, the length and the digests of a body that is decompressed.
+pub(crate) fn mark_decoded(headers: &mut HeaderMap) {
+    for name in ENCODED_BYTES_HEADERS {
+        headers.remove(*name);
+    }
 }

@@ -6,7 +6,7 @@ use prost::Message;
 
 use crate::extension::call::CallFailure;
 
-const PREFIX_BYTES: usize = 5;
+pub(super) const PREFIX_BYTES: usize = 5;
 
 /// Splits the body of a gRPC response into messages.
 #[derive(Debug)]

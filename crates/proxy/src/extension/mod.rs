@@ -8,4 +8,6 @@ pub(crate) mod framing;
 pub(crate) mod grpc_refusal;
 pub(crate) mod header_edits;
 pub(crate) mod ignored_fields;
+mod message_decoder;
 pub(crate) mod metadata;
+mod opaque_labels;

@@ -25,7 +25,7 @@ use super::{
     retry_after::requested_delay,
     usage::{Estimate, Usage, UsageTally, Work},
 };
-use crate::decoder::Decoder;
+use crate::decoder::{Decode, Decoder};
 
 const ESTIMATE: Estimate = Estimate { input: 500, output: 200, prompts: 1, choices: 1, is_background: false };
 const EVENTS: BodyFormat = BodyFormat::Events { hides_usage: false };

@@ -17,6 +17,11 @@ impl ExtProc {
         Self { extension: extension.with_body_size(settings.max_body as usize), settings: settings.clone() }
     }
 
+    /// Returns whether the processor receives the bodies of requests, or can request them.
+    pub(crate) fn may_read_request_body(&self) -> bool {
+        self.settings.allow_mode_override || self.settings.request_body != BodyMode::None
+    }
+
     /// Returns whether the processor receives the bodies of responses, or can request them.
     pub(crate) fn may_read_response_body(&self) -> bool {
         self.settings.allow_mode_override || self.settings.response_body != BodyMode::None

@@ -25,11 +25,10 @@ use gogate_proto::extensions::{
         attribute_context::{HttpRequest, Peer, Request, TlsSession},
     },
 };
-use http::{HeaderValue, Version, header};
+use http::{HeaderMap, HeaderValue, Version, header};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
 use crate::{
-    decoder::Decoder,
     exchange::{
         body_reader::BodyReader,
         client::Client,
@@ -54,6 +53,8 @@ const PARTIAL_BODY_HEADER: &str = "x-envoy-auth-partial-body";
 /// The characters that Envoy percent-encodes in a certificate.
 const PEM_ESCAPES: &AsciiSet = &CONTROLS.add(b' ').add(b'+').add(b'/').add(b'=');
 const PEM_LINE_BYTES: usize = 48;
+/// Maximum size of a body that is sent in both `body` and `raw_body`. Most gRPC servers refuse messages above 4 MiB.
+const DUPLICATED_BODY_BYTES_MAX: usize = 1536 << 10;
 
 pub(super) struct RequestAuthorizer<'a> {
     pub(super) client: &'a Client,
@@ -92,20 +93,19 @@ impl Authorizer for RequestAuthorizer<'_> {
             if let Some((bytes, bytes_max)) =
                 body.as_mut().filter(|bytes| !bytes.is_empty()).zip(policy.settings.body)
                 && !policy.settings.allow_encoded
-                && encoding::is_encoded(&request.parts.headers)
+                && let Some(decoder) = encoding::select_decoder(&request.parts.headers, bytes_max as usize)
+                    .map_err(|label| {
+                        policy.extension.refuse_encoded_body(ExtensionFault::EncodedRequest, &label)
+                    })?
             {
                 // Only the extension's copy is decompressed. The route's service receives the original.
                 let head = decoded_head.insert(Box::new(request.parts.clone()));
-                let decoder =
-                    Decoder::take_from(&mut head.headers).filter(|_| !encoding::is_encoded(&head.headers));
-                let decoder =
-                    decoder.ok_or_else(|| policy.extension.error(ExtensionFault::EncodedRequest))?;
-                let plain = decode_request(decoder, RequestBody::from_buffered(bytes.clone()), bytes_max);
-                *bytes =
-                    BodyReader::new(plain, None, &self.client.deadline, None).read_to_end(bytes_max).await?;
+                *bytes = decode_request(decoder, bytes.clone(), bytes_max).await?;
+                encoding::mark_decoded(&mut head.headers);
                 head.headers.insert(header::CONTENT_LENGTH, bytes.len().into());
                 request.parts = head;
             }
+            let sends_body = body.as_ref().is_some_and(|bytes| !bytes.is_empty());
             let _span = self.record.begin_policy_span("ext_authz");
             let (result, outcome) = match self.call(policy, &request, body).await {
                 Ok(Decision::Allow(approval)) => (CallResult::Continued, Ok(Some(approval))),
@@ -116,7 +116,9 @@ impl Authorizer for RequestAuthorizer<'_> {
                     (CallResult::Responded, Err(ProxyError::AuthDenied(denial)))
                 }
                 Err(failure) => match policy.extension.report(&failure) {
-                    _ if policy.extension.fails_open => (CallResult::FailedOpen, Ok(None)),
+                    _ if policy.extension.may_fail_open(&failure, sends_body) => {
+                        (CallResult::FailedOpen, Ok(None))
+                    }
                     error => (CallResult::Failed, Err(error)),
                 },
             };
@@ -222,6 +224,9 @@ impl RequestAuthorizer<'_> {
         headers.extend(body.as_ref().map(|_| (PARTIAL_BODY_HEADER.to_owned(), "false".to_owned())));
         let declared = || parts.headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
         let undeclared = if self.has_body { -1 } else { 0 };
+        let size =
+            body.as_ref().and_then(|body| body.len().try_into().ok()).or_else(declared).unwrap_or(undeclared);
+        let (body, raw_body) = body_fields(body.unwrap_or_default(), &parts.headers);
         HttpRequest {
             id: text(request.request_id.as_bytes()),
             method: parts.method.as_str().to_owned(),
@@ -229,16 +234,30 @@ impl RequestAuthorizer<'_> {
             path: presented.target().to_owned(),
             host: text(presented.authority()),
             scheme: presented.scheme().to_owned(),
-            size: body
-                .as_ref()
-                .and_then(|body| body.len().try_into().ok())
-                .or_else(declared)
-                .unwrap_or(undeclared),
+            size,
             protocol: protocol_name(parts.version).to_owned(),
-            body: body.as_deref().map(replace_invalid_bytes).unwrap_or_default(),
-            // Some services read only this field, as OPA does for gRPC messages.
-            raw_body: body.unwrap_or_default(),
+            body,
+            raw_body,
         }
+    }
+}
+
+/// Returns `body` and `raw_body`. Both are filled if they fit, because some services read only one of them.
+fn body_fields(body: Bytes, headers: &HeaderMap) -> (String, Bytes) {
+    // The type counts too, because one invalid byte would otherwise hide a JSON document from a service that reads `body`.
+    let is_text_type = |value: &HeaderValue| {
+        let name = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
+        name.split(|c: char| !c.is_ascii_alphabetic())
+            .any(|word| matches!(word, "text" | "json" | "xml" | "form"))
+    };
+    if body.len() <= DUPLICATED_BODY_BYTES_MAX {
+        (replace_invalid_bytes(&body), body)
+    } else if !encoding::has_framed_messages(headers)
+        && (headers.get_all(header::CONTENT_TYPE).iter().any(is_text_type) || str::from_utf8(&body).is_ok())
+    {
+        (replace_invalid_bytes(&body), Bytes::new())
+    } else {
+        (String::new(), body)
     }
 }
 

@@ -20,6 +20,7 @@ use crate::{
     exchange::{
         body_filter::{BodyFailure, FramePoll},
         body_reader::BodyReader,
+        decoding::DecodedBody,
         response_body::DetachedBody,
     },
     upstream::body::StreamingBody,
@@ -28,7 +29,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct ProcessedRequestBody {
     session: Rc<Session>,
-    source: RefCell<BodyReader>,
+    source: RefCell<DecodedBody<BodyReader>>,
     /// The body's length, which is known only if the body bypasses the processor.
     length: Option<u64>,
     has_begun: Cell<bool>,
@@ -39,11 +40,15 @@ pub(super) struct ProcessedRequestBody {
 #[derive(Debug)]
 pub(super) struct ProcessedResponseBody {
     pub(super) session: Rc<Session>,
-    pub(super) source: DetachedBody,
+    pub(super) source: DecodedBody<DetachedBody>,
 }
 
 impl ProcessedRequestBody {
-    pub(super) fn new(session: &Rc<Session>, source: BodyReader, length: Option<u64>) -> Rc<Self> {
+    pub(super) fn new(
+        session: &Rc<Session>,
+        source: DecodedBody<BodyReader>,
+        length: Option<u64>,
+    ) -> Rc<Self> {
         let (has_begun, is_stage_waiting) = (Cell::new(false), Cell::new(true));
         Rc::new(Self {
             session: Rc::clone(session),

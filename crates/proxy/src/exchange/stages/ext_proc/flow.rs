@@ -20,7 +20,6 @@ use http_body::Frame;
 use super::modes::BodyDelivery;
 use crate::extension::{
     call::{CallFailure, Extension},
-    encoding,
     header_edits::{DefaultAction, HeaderEdits},
 };
 
@@ -43,6 +42,7 @@ pub(super) struct Flow {
     sends_trailers: bool,
     awaits_head: bool,
     has_answered_chunk: bool,
+    has_changed_chunk: bool,
     /// Whether the head has stopped waiting for the body, because the rest of the body has not arrived yet.
     is_head_released: bool,
     /// The changes to the head, until the stage takes them.
@@ -72,24 +72,12 @@ enum InputProgress {
 }
 
 /// Whether a message has a body that a processor can receive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) enum BodyContent {
     Absent,
     Readable,
-    /// The body has an encoding that would hide its content from the processor.
-    Encoded,
-}
-
-impl BodyContent {
-    pub(super) fn of_message(has_body: bool, headers: &HeaderMap, settings: &ExtProc) -> Self {
-        if !has_body {
-            Self::Absent
-        } else if !settings.allow_encoded && encoding::is_encoded(headers) {
-            Self::Encoded
-        } else {
-            Self::Readable
-        }
-    }
+    /// The body has an encoding that would hide its content from the processor. The string is the header that names it.
+    Encoded(String),
 }
 
 /// A message with a part of the body.
@@ -115,6 +103,7 @@ impl Flow {
             sends_trailers: false,
             is_head_released: false,
             has_answered_chunk: false,
+            has_changed_chunk: false,
             awaits_head,
             edits: HeaderEdits::default(),
             collected: ReservedVec::new(Kind::Buffer),
@@ -156,9 +145,10 @@ impl Flow {
         self.is_reading() && self.unsent.is_empty() && self.may_send()
     }
 
-    /// Returns whether the processor is about to receive a body that it cannot read.
-    pub(super) fn wants_encoded_input(&self) -> bool {
-        self.content == BodyContent::Encoded && self.mode != BodyMode::None && self.wants_input()
+    /// Returns the header that names the encoding, if the processor is about to receive a body that it cannot read.
+    pub(super) fn unreadable_input_label(&self) -> Option<&str> {
+        let BodyContent::Encoded(label) = &self.content else { return None };
+        (self.mode != BodyMode::None && self.wants_input()).then_some(label.as_str())
     }
 
     /// Records that no input is available now. The head then waits only for the answer to a first chunk, because the
@@ -314,6 +304,7 @@ impl Flow {
             self.edits.append(parse_edits(answer.header_mutation)?);
         }
         if let Some(original) = self.unanswered.pop_front() {
+            self.has_changed_chunk |= body.is_some() && body.as_ref() != original.data_ref();
             self.push_output(body.map_or(original, Frame::data));
         }
         self.has_answered_chunk = true;
@@ -396,6 +387,24 @@ impl Flow {
     /// Returns whether the whole body passes unprocessed, so that its length stays the same.
     pub(super) fn is_bypassed(&self) -> bool {
         self.mode == BodyMode::None && !self.has_answered_chunk
+    }
+
+    /// Returns whether the processor has not changed the body, and no longer can. Call this only when the head is ready.
+    pub(super) fn stays_unchanged(&self) -> bool {
+        matches!(self.mode, BodyMode::None | BodyMode::Buffered)
+            && !self.has_changed_chunk
+            && !self.is_replaced
+    }
+
+    /// Replaces all chunks in the output, and keeps the trailers.
+    pub(super) fn replace_output_data(&mut self, data: Bytes) {
+        let trailers = self.output.pop_back().filter(Frame::is_trailers);
+        self.output.clear();
+        self.output_memory = 0;
+        self.push_output(Frame::data(data));
+        if let Some(trailers) = trailers {
+            self.push_output(trailers);
+        }
     }
 
     /// Returns the length of a processed body that is buffered or empty, and has no trailers.

@@ -4,6 +4,7 @@
 //! the processor has answered it, and the part of the body that `Flow::is_head_ready` waits for.
 
 mod bodies;
+mod compression;
 mod flow;
 mod messages;
 mod modes;
@@ -12,22 +13,20 @@ mod session;
 
 use std::{cell::Cell, future::poll_fn, mem, pin::pin, rc::Rc, sync::Arc, task::Poll, time::Duration};
 
-use gogate_config::document::BodyMode;
 use gogate_http::{framing::bodiless, head::headers::address_value, worker::error::ProxyError};
 use http::{HeaderMap, Method, Version, header};
 
 use self::{
     bodies::{ProcessedRequestBody, ProcessedResponseBody},
-    flow::{BodyContent, Flow},
+    flow::Flow,
     messages::Direction,
     outbox::Outbox,
     session::{Interrupted, Session},
 };
 use crate::{
-    decoder::Decoder,
     exchange::{
         body_reader::BodyReader,
-        decoding::decode_request,
+        decoding::{DecodedBody, Decoding},
         extension_call::{ExtensionCall, call_headers},
         extension_head::PresentedRequest,
         forward::ForwardOptions,
@@ -121,17 +120,17 @@ impl Processor<'_> {
     ) -> Result<Option<Rc<ProcessedRequestBody>>, Interrupted> {
         let (extension, session) = (&self.policy.extension, &self.session);
         let upstream = &exchange.view.upstreams[extension.upstream];
-        self.decompress_request(exchange);
-        self.begin_request(exchange);
+        let decoding = self.begin_request(exchange);
         let span = exchange.context.record.begin_policy_span("ext_proc");
         // In the other modes, the answer to the head decides whether the body is read.
         let is_full_duplex = session.flow(Direction::Request).is_full_duplex();
-        let mut reader = if is_full_duplex {
+        let source = if is_full_duplex {
             exchange.take_body_reader(upstream)
         } else {
             BodyReader::new(RequestBody::None, None, &exchange.client.deadline, None)
         };
-        let mut original_length = reader.length();
+        let mut original_length = source.length();
+        let mut reader = DecodedBody { source, decoding };
         {
             let record = &exchange.context.record;
             let call = (
@@ -163,12 +162,20 @@ impl Processor<'_> {
         }
         let reads_body = is_full_duplex || session.flow(Direction::Request).is_reading();
         if reads_body && !is_full_duplex {
-            reader = exchange.take_body_reader(upstream);
-            original_length = reader.length();
+            reader.source = exchange.take_body_reader(upstream);
+            original_length = reader.source.length();
         }
         poll_fn(|cx| session.poll_until(Direction::Request, Flow::is_head_ready, &mut reader, cx)).await?;
         drop(span);
         let mut flow = session.flow(Direction::Request);
+        compression::restore_if_unchanged(&mut flow, &mut reader);
+        if reader.decoding.is_some() {
+            original_length = None;
+            encoding::mark_decoded(&mut exchange.parts.headers);
+            if let Some(mirrored) = exchange.request.mirrored_headers.as_deref_mut() {
+                encoding::mark_decoded(mirrored);
+            }
+        }
         let edits = mem::take(&mut flow.edits);
         let mut streamed = None;
         if flow.buffered_length().is_some() {
@@ -176,46 +183,38 @@ impl Processor<'_> {
             exchange.replace_body(body.unwrap_or_default());
         } else if reads_body {
             let length = original_length.filter(|_| flow.is_bypassed());
-            let body = streamed.insert(ProcessedRequestBody::new(session, reader.without_timeout(), length));
+            reader.source = reader.source.without_timeout();
+            let body = streamed.insert(ProcessedRequestBody::new(session, reader, length));
             exchange.body = RequestBody::StreamingBody(Rc::clone(body) as _);
             set_length(&mut exchange.parts.headers, length);
         }
         drop(flow);
         self.edit_request(edits, exchange);
+        // A processor that receives the response's head can still request the body in its answer to that head.
+        if self.policy.settings.allow_mode_override
+            && session.modes().includes_response()
+            && !session.is_closed()
+        {
+            self.request_readable_response(&mut exchange.parts.headers);
+        }
         Ok(streamed)
     }
 
-    fn decompress_request(&self, exchange: &mut Exchange<'_>) {
-        let settings = &self.policy.settings;
-        if (settings.request_body != BodyMode::None || settings.allow_mode_override)
-            && !settings.allow_encoded
-            && exchange.has_body()
-            && exchange.request.upgrade.is_none()
-            && let Some(decoder) = Decoder::take_from(&mut exchange.parts.headers)
-        {
-            let upstream =
-                exchange.upstream.unwrap_or(&exchange.view.upstreams[self.policy.extension.upstream]);
-            exchange.begin_upload(upstream).inspect(|upload| upload.disable_replay_buffer());
-            if let Some(mirrored) = &mut exchange.request.mirrored_headers {
-                mirrored.remove(header::CONTENT_ENCODING);
-            }
-            let body = mem::replace(&mut exchange.body, RequestBody::None);
-            exchange.body =
-                decode_request(decoder, body, exchange.request.body_bytes_max.unwrap_or(u64::MAX));
+    fn request_readable_response(&self, headers: &mut HeaderMap) {
+        encoding::request_whole_response(headers);
+        if !self.policy.settings.allow_encoded {
+            encoding::request_plain_response(headers);
         }
     }
 
-    /// Queues the request's head.
-    fn begin_request(&self, exchange: &mut Exchange<'_>) {
+    /// Queues the request's head. Returns the decoding that the body needs if the processor reads it.
+    fn begin_request(&self, exchange: &mut Exchange<'_>) -> Option<Box<Decoding>> {
         let settings = &self.policy.settings;
         if settings.picks_endpoint {
             exchange.parts.headers.remove(DESTINATION_KEY);
         }
-        if self.policy.may_read_response_body() {
-            encoding::request_whole_response(&mut exchange.parts.headers);
-            if !settings.allow_encoded {
-                encoding::request_plain_response(&mut exchange.parts.headers);
-            }
+        if !settings.allow_mode_override && self.policy.may_read_response_body() {
+            self.request_readable_response(&mut exchange.parts.headers);
         }
         let trusted = &exchange.view.table.routing.trusted_proxies;
         let client_address =
@@ -224,16 +223,24 @@ impl Processor<'_> {
         // In HTTP/2 and HTTP/3, an upgraded stream takes the place of the body. In HTTP/1.1, a request may have both.
         let has_body =
             exchange.has_body() && (upgrade.is_none() || exchange.parts.version <= Version::HTTP_11);
+        let (parts, bytes_max) = (&*exchange.parts, exchange.request.body_bytes_max);
+        let (content, decoding) =
+            compression::inspect(self.policy, Direction::Request, &parts.headers, has_body, bytes_max);
+        let decoded_head = decoding.is_some().then(|| {
+            let mut copy = parts.clone();
+            encoding::mark_decoded(&mut copy.headers);
+            copy
+        });
         let request = PresentedRequest {
-            parts: exchange.parts,
+            parts: decoded_head.as_ref().unwrap_or(parts),
             uri: &exchange.request.uri,
             client_address: &client_address,
             upgrade,
         };
         let head =
             messages::request_head(request, has_body, settings, exchange.caller().identity().to_metadata());
-        let content = BodyContent::of_message(has_body, &exchange.parts.headers, settings);
         self.session.begin(Direction::Request, Some(&head), content);
+        decoding
     }
 
     fn edit_request(&self, edits: HeaderEdits, exchange: &mut Exchange<'_>) {
@@ -294,22 +301,20 @@ impl Processor<'_> {
 
     async fn process_response(self, reply: Reply, exchange: &mut Exchange<'_>) -> Result<Reply, ProxyError> {
         let (settings, session) = (&self.policy.settings, &self.session);
-        let Reply { mut head, body, mut filters } = reply;
+        let Reply { mut head, body, filters } = reply;
         let is_tunnel = matches!(body, ReplyBody::Tunnel(_));
         let may_have_body =
             !is_tunnel && bodiless::has_body(exchange.parts.method == Method::HEAD, head.status);
         let has_body = may_have_body && body.length() != Some(0);
         // The gateway's own responses to gRPC calls are converted to a status later.
         let is_converted = exchange.context.is_grpc && matches!(body, ReplyBody::Generated(_));
-        if has_body
-            && self.policy.may_read_response_body()
-            && !settings.allow_encoded
-            && let Some(decoder) = Decoder::take_from(&mut head.headers)
-        {
-            weaken_etag(&mut head.headers);
-            filters.push(Box::new(decoder));
-        }
-        let content = BodyContent::of_message(has_body && !is_converted, &head.headers, settings);
+        let (content, decoding) = compression::inspect(
+            self.policy,
+            Direction::Response,
+            &head.headers,
+            has_body && !is_converted,
+            None,
+        );
         // The length in a response to HEAD is that of the unprocessed body. An empty body is never processed.
         let is_empty = head.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length == "0");
         if self.policy.may_read_response_body() && !may_have_body && !is_empty {
@@ -317,26 +322,33 @@ impl Processor<'_> {
         }
         let served_by =
             exchange.responding_address().filter(|_| settings.picks_endpoint).map(metadata::served_by);
-        let message =
-            session.modes().sends_response_head.then(|| messages::response_head(&head, has_body, served_by));
+        let message = session.modes().sends_response_head.then(|| {
+            let decoded_head = decoding.is_some().then(|| {
+                let mut copy = head.clone();
+                mark_response_decoded(&mut copy.headers);
+                copy
+            });
+            messages::response_head(decoded_head.as_ref().unwrap_or(&head), has_body, served_by)
+        });
         session.begin(Direction::Response, message.as_ref(), content);
         drop(message);
 
         let (origin, limit) = (body.origin(), body.time_limit(exchange.client.keep_alive));
-        let (mut source, mut untouched) = (DetachedBody::default(), Some((body, filters)));
+        let mut reader = DecodedBody { source: DetachedBody::default(), decoding };
+        let mut untouched = Some((body, filters));
         let span = exchange.context.record.begin_policy_span("ext_proc");
         let has_final_mode: fn(&Flow) -> bool = |flow| flow.is_full_duplex() || flow.is_head_answered();
-        if poll_fn(|cx| session.poll_until(Direction::Response, has_final_mode, &mut source, cx))
+        if poll_fn(|cx| session.poll_until(Direction::Response, has_final_mode, &mut reader, cx))
             .await
             .is_err()
         {
             return self.interrupted_reply(exchange);
         }
         if let Some((body, filters)) = untouched.take_if(|_| session.flow(Direction::Response).is_reading()) {
-            source = DetachedBody::new(body, filters, &mut head, exchange.client);
+            reader.source = DetachedBody::new(body, filters, &mut head, exchange.client);
         }
         let answered =
-            poll_fn(|cx| session.poll_until(Direction::Response, Flow::is_head_ready, &mut source, cx)).await;
+            poll_fn(|cx| session.poll_until(Direction::Response, Flow::is_head_ready, &mut reader, cx)).await;
         drop(span);
         if answered.is_err() {
             return self.interrupted_reply(exchange);
@@ -344,8 +356,17 @@ impl Processor<'_> {
 
         let (edits, is_replaced, length) = {
             let mut flow = session.flow(Direction::Response);
+            compression::restore_if_unchanged(&mut flow, &mut reader);
             (mem::take(&mut flow.edits), flow.is_replaced, flow.buffered_length())
         };
+        // A HEAD or 304 response must not promise an encoding that the processed body may lack.
+        let describes_decoded_body = !may_have_body
+            && !settings.allow_encoded
+            && session.modes().includes_response_body()
+            && matches!(encoding::select_decoder(&head.headers, 0), Ok(Some(_)));
+        if reader.decoding.is_some() || describes_decoded_body {
+            mark_response_decoded(&mut head.headers);
+        }
         edits.apply(&mut head.headers);
         if let Some(status) = edits.status.filter(|status| *status != head.status) {
             if is_tunnel || status.is_informational() {
@@ -363,7 +384,7 @@ impl Processor<'_> {
             return Ok(Reply { head, body, filters });
         }
         set_length(&mut head.headers, length);
-        let body = Box::new(ProcessedResponseBody { session: self.session, source });
+        let body = Box::new(ProcessedResponseBody { session: self.session, source: reader });
         Ok(Reply::new(head, ReplyBody::Transformed(TransformedBody { body, origin, limit })))
     }
 
@@ -378,6 +399,11 @@ impl Processor<'_> {
         exchange.context.record.set_responder(Responder::Gateway);
         Ok(Reply::generated(response))
     }
+}
+
+fn mark_response_decoded(headers: &mut HeaderMap) {
+    encoding::mark_decoded(headers);
+    weaken_etag(headers);
 }
 
 /// Makes `Content-Length` describe the processed body, for the later stages and processors.

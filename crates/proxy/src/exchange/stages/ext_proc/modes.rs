@@ -30,8 +30,12 @@ impl Modes {
 
     /// Returns whether the processor receives any part of the response.
     pub(super) fn includes_response(self) -> bool {
+        self.sends_response_head || self.includes_response_body()
+    }
+
+    pub(super) fn includes_response_body(self) -> bool {
         let [_, response] = self.bodies;
-        self.sends_response_head || response.mode != BodyMode::None
+        response.mode != BodyMode::None
     }
 
     pub(super) fn has_full_duplex(self) -> bool {

@@ -55,6 +55,7 @@ struct SessionState {
     outbox: Rc<Outbox>,
     call: CallState,
     modes: Modes,
+    has_sent_body: bool,
     /// The flows and their timers, by direction.
     flows: [Flow; 2],
     timers: [WaitTimer; 2],
@@ -92,6 +93,7 @@ impl Session {
             outbox: Rc::clone(outbox),
             call: CallState::Opening,
             modes: Modes::new(&policy.settings),
+            has_sent_body: false,
             flows: [(); 2].map(|()| Flow::new(BodyContent::Absent, &policy.settings, false)),
             timers: Default::default(),
             error: None,
@@ -183,8 +185,8 @@ impl Session {
             if state.receive(direction, cx) || state.send(direction, cx) {
                 continue;
             }
-            if state.flows[direction as usize].wants_encoded_input() {
-                state.refuse_encoded_body(direction);
+            if let Some(error) = state.encoding_error(direction) {
+                state.error = Some(error);
                 continue;
             }
             if state.flows[direction as usize].wants_input() {
@@ -239,6 +241,7 @@ impl SessionState {
         }
         let Some(message) = self.flows[direction as usize].next_message() else { return false };
         self.outbox.push(framing::encode(&messages::body_part(direction, message)));
+        self.has_sent_body = true;
         if self.flows[direction as usize].is_full_duplex() {
             self.timers[direction as usize].restart();
         }
@@ -276,12 +279,15 @@ impl SessionState {
         self.error.get_or_insert(error);
     }
 
-    /// `fail_open` does not apply, because a client could otherwise bypass the processor at will.
-    fn refuse_encoded_body(&mut self, direction: Direction) {
-        self.error = Some(self.policy.extension.error(match direction {
+    /// Returns the error for a body that the processor is about to receive and cannot read. `fail_open` does not apply,
+    /// because a client could otherwise bypass the processor at will.
+    fn encoding_error(&self, direction: Direction) -> Option<ProxyError> {
+        let label = self.flows[direction as usize].unreadable_input_label()?;
+        let fault = match direction {
             Direction::Request => ExtensionFault::EncodedRequest,
             Direction::Response => ExtensionFault::EncodedResponse,
-        }));
+        };
+        Some(self.policy.extension.refuse_encoded_body(fault, label))
     }
 
     fn has_timed_out(&mut self, direction: Direction, cx: &Context<'_>) -> bool {
@@ -376,7 +382,7 @@ impl SessionState {
         }
         let extension = &self.policy.extension;
         let error = extension.report(failure);
-        if extension.fails_open && self.flows.iter_mut().all(Flow::bypass) {
+        if extension.may_fail_open(failure, self.has_sent_body) && self.flows.iter_mut().all(Flow::bypass) {
             self.result = CallResult::FailedOpen;
         } else {
             (self.result, self.error) = (CallResult::Failed, Some(error));
