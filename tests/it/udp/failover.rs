@@ -1,6 +1,7 @@
 //! Tests when the clients of a `udp` listener change their endpoint.
 
 use std::{
+    cell::Cell,
     net::{SocketAddr, TcpListener, ToSocketAddrs, UdpSocket},
     time::Duration,
 };
@@ -176,6 +177,127 @@ fn a_disabled_instance_keeps_its_sessions_until_it_is_deregistered() {
     while try_receive(&old).is_ok() {}
     assert_eq!(round_trip(&player, &old, b"move"), source);
     assert_eq!(cluster.cli(Some(0), &["service", "deregister", "old"]).0, Some(0));
+    eventually("the player moves", || {
+        player.send(b"move").unwrap();
+        respond_to_all(&new);
+        try_receive(&player)
+    });
+}
+
+#[test]
+fn a_collector_receives_lines_again_only_after_several_unrefused_trials() {
+    for keys in [", responses: 0", ""] {
+        let (primary, (_spare, backup)) = (free_address(), endpoint());
+        let gateway = start(keys, &with_backup(primary, backup));
+        let client = client_of(gateway.address());
+        client.send(b"line").unwrap();
+        gateway.await_metric(&down_metric(primary));
+        let (collector, trials) = (bind(&primary.to_string()), Cell::new(0_u32));
+        collector.set_nonblocking(true).unwrap();
+        eventually("the collector receives a line", || {
+            client.send(b"line").unwrap();
+            while collector.recv(&mut [0; 64]).map_err(|error| error.to_string())? == 0 {
+                trials.update(|count| count + 1);
+            }
+            Ok::<_, String>(())
+        });
+        assert!(trials.get() >= 4, "{} trials", trials.get());
+    }
+}
+
+#[test]
+fn a_client_leaves_a_slow_endpoint_by_default_and_still_receives_its_response() {
+    let ((slow, primary), (server, backup)) = (endpoint(), endpoint());
+    let gateway = start(", responses: 1", &with_backup(primary, backup));
+    let client = client_of(gateway.address());
+    send_until_received(&client, &server);
+    slow.send_to(b"late", receive(&slow).1).unwrap();
+    assert_eq!(receive(&client).0, b"late");
+}
+
+#[test]
+fn a_long_session_at_the_backup_starts_trials() {
+    let (primary, (spare, backup)) = (free_address(), endpoint());
+    // The session never receives all its responses, so it stays open.
+    let gateway =
+        start(", responses: 2", &format!("{}, timeouts: {{ request: 5m }}", with_backup(primary, backup)));
+    let client = client_of(gateway.address());
+    let source = round_trip(&client, &spare, b"query");
+    let silent = bind(&primary.to_string());
+    eventually("the primary gets a copy of a request", || {
+        assert_eq!(round_trip(&client, &spare, b"query"), source);
+        try_receive(&silent)
+    });
+}
+
+#[test]
+fn a_conversation_leaves_a_silent_endpoint_after_a_configured_timeout() {
+    let ((server, primary), (spare, backup)) = (endpoint(), endpoint());
+    let gateway = start("", &format!("{}, timeouts: {{ request: 200ms }}", with_backup(primary, backup)));
+    let client = client_of(gateway.address());
+    round_trip(&client, &server, b"join");
+    send_until_received(&client, &spare);
+}
+
+#[test]
+fn the_old_sessions_of_a_client_do_not_fill_the_listener() {
+    for (limit, other_clients) in [(1, 0), (20, 8)] {
+        let (server, address) = endpoint();
+        let keys = format!(", requests: 1, connections: {limit}");
+        let gateway = Gateway::start_with(4, Duration::ZERO, &document(&keys, &[address]));
+        let client = client_of(gateway.address());
+        for number in 0..40 {
+            round_trip(&client, &server, &[number]);
+        }
+        for _ in 0..other_clients {
+            round_trip(&client_of(gateway.address()), &server, b"other");
+        }
+    }
+}
+
+#[test]
+fn a_refused_datagram_stays_in_its_service_of_a_split() {
+    let ((_closed, refusing), (one, backup), (other, address)) =
+        (refusing_endpoint(), endpoint(), endpoint());
+    let split = "split: [{ service: a, weight: 2 }, { service: b, weight: 1 }]";
+    let text = format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0', protocol: udp, {split} }} }}
+services: {{ a: {{ {} }}, b: {{ endpoints: ['{address}'] }} }}",
+        with_backup(refusing, backup)
+    );
+    let gateway = Gateway::start_with(1, Duration::ZERO, &yaml(&text));
+    let clients = [&one, &other, &one].map(|server| (client_of(gateway.address()), server));
+    for (client, server) in &clients {
+        round_trip(client, server, b"query");
+    }
+}
+
+#[test]
+fn a_disabled_instance_loses_stateless_clients_at_once_and_conversations_when_it_is_unhealthy() {
+    let [old_address, new_address, game, dns] = [(); 4].map(|()| free_address());
+    let [old, new] = [old_address, new_address].map(|address| bind(&address.to_string()));
+    let [old_probes, _new_probes] =
+        [old_address, new_address].map(|address| TcpListener::bind(address).unwrap());
+    let cluster = TestCluster::start(1);
+    cluster.register(0, "old", "s", old_address);
+    let text = format!(
+        "listeners:
+  web: {{ address: '127.0.0.1:0' }}
+  game: {{ address: '{game}', protocol: udp, service: s, idle_timeout: 10m }}
+  dns: {{ address: '{dns}', protocol: udp, service: s, idle_timeout: 10m, responses: 2 }}
+services:
+  s: {{ timeouts: {{ request: 5m }}, health_check: {{ type: tcp, interval: 1s, timeout: 1m, unhealthy_after: 1 }} }}"
+    );
+    cluster.apply(0, &text);
+    let (player, resolver) = (client_of(game), client_of(dns));
+    let source = round_trip(&player, &old, b"join");
+    round_trip(&resolver, &old, b"query");
+    assert_eq!(cluster.cli(Some(0), &["service", "disable", "old"]).0, Some(0));
+    cluster.register(0, "new", "s", new_address);
+    send_until_received(&resolver, &new);
+    while try_receive(&old).is_ok() {}
+    assert_eq!(round_trip(&player, &old, b"move"), source);
+    drop(old_probes);
     eventually("the player moves", || {
         player.send(b"move").unwrap();
         respond_to_all(&new);

@@ -55,7 +55,7 @@ pub struct Descriptors {
     /// Maximum number of client connections to the proxy, without UDP sessions.
     pub clients: usize,
     /// Maximum number of UDP sessions, each of which has one socket.
-    udp_sessions: usize,
+    pub udp_sessions: usize,
     /// Maximum number of admin API connections. Long-lived watch requests may exceed it, up to
     /// [`Self::watchers_max`].
     pub admin: usize,

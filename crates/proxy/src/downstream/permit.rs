@@ -85,6 +85,11 @@ impl NodeListener {
         }
     }
 
+    /// Returns the number of the listener's connections on all workers.
+    pub(super) fn open_connections(&self) -> usize {
+        self.open.load(Ordering::Relaxed)
+    }
+
     /// Counts a new connection against the listener's `connection_rate` and `budget`.
     #[inline]
     pub(super) fn check_connection_rate(

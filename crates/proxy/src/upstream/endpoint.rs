@@ -8,7 +8,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, Weak,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -18,11 +18,13 @@ use arc_swap::ArcSwapOption;
 use gogate_config::document::{Outlier as OutlierSettings, Service};
 use gogate_http::worker::warnings::WarningLimiter;
 use gogate_telemetry::clock::wall_clock_ms;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::upstream::{
     breaker::{Breaker, BreakerState},
     clock::instant_to_ms,
+    health::draining::DrainingCheck,
     idle_time::ObservedIdleTime,
     load::{Load, SlowStart},
     outage::{CurrentOutage, Outage, OutageState},
@@ -74,6 +76,8 @@ pub(crate) struct EndpointState {
     epoch: AtomicU64,
     /// Wakes the health checker when an unhealthy endpoint registers again.
     pub(crate) registered_again: Notify,
+    /// The health check that UDP sessions run while the instance is disabled.
+    pub(super) draining_check: Mutex<Weak<DrainingCheck>>,
     pub(super) service: Arc<ServiceState>,
 }
 
@@ -180,6 +184,7 @@ impl EndpointState {
             cause_warnings: WarningLimiter::new(),
             epoch: AtomicU64::new(0),
             registered_again: Notify::new(),
+            draining_check: Mutex::default(),
             service,
         }
     }

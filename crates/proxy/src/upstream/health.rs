@@ -5,6 +5,7 @@
 //! with hanging endpoints from starving the probes of other services. An endpoint that a reload does not
 //! change keeps its task, counts and schedule.
 
+pub(crate) mod draining;
 mod handshake;
 pub(crate) mod http2;
 pub(crate) mod monitor;

@@ -160,6 +160,17 @@ impl LocalUpstream {
         Ok(self.start_request(&selector, admitted, query.now, now_ms))
     }
 
+    /// Selects an endpoint other than `working` that is due for a trial.
+    pub(crate) fn choose_for_trial(
+        &self,
+        working: &SelectedEndpoint,
+        now: Instant,
+    ) -> Option<SelectedEndpoint> {
+        let mut selector = self.selector.borrow_mut();
+        let admitted = selector.choose_for_trial(working.id(), now)?;
+        Some(self.start_request(&selector, admitted, now, instant_to_ms(now)))
+    }
+
     /// Selects the first available endpoint that an extension has picked. Returns `None` if none of them is left.
     #[cold]
     pub(crate) fn choose_among(

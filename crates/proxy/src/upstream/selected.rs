@@ -148,7 +148,13 @@ impl SelectedEndpoint {
         for _ in 0..count.min(u64::from(FAILURES_WITHOUT_RESPONSE_MAX)) {
             self.endpoint.state.record_failure_without_response(error, since_ms, now_ms);
         }
-        self.settle(Outcome::Unanswered, error);
+    }
+
+    /// Records that the endpoint has refused a trial datagram. The pause between trials grows, because machines limit the rate of
+    /// their ICMP errors.
+    pub(crate) fn record_refused_trial(&self) {
+        let error = ProxyError::ConnectFailed.report_info().detail;
+        self.endpoint.state.record_connect_failure(error, false, instant_to_ms(Instant::now()));
     }
 
     /// Records that more of the request body has been sent, so that a slow client does not count as a slow endpoint.

@@ -293,6 +293,23 @@ impl EndpointSelector {
         first_refusal
     }
 
+    /// Selects an endpoint other than `working` whose outage or half-open circuit breaker is due for a trial.
+    pub(super) fn choose_for_trial(&mut self, working: u64, now: Instant) -> Option<AdmittedRequest> {
+        let now_ms = instant_to_ms(now);
+        self.refresh_if_outdated(now_ms);
+        if self.candidates.until_ms.is_none() && !self.candidates.has_tripped_breaker {
+            return None;
+        }
+        let query = EndpointQuery { is_stream: true, ..EndpointQuery::any(now) };
+        let mut admission = Admission::new(&self.plan, &query, false, now_ms);
+        let endpoint = self.candidates.list.iter().map(|candidate| &candidate.endpoint).find(|own| {
+            own.id != working
+                && matches!(own.standing.get(), Standing::Down(_) | Standing::HalfOpen)
+                && admission.admit(own)
+        })?;
+        Some(AdmittedRequest { endpoint: Rc::clone(endpoint), is_probe: admission.is_probe })
+    }
+
     /// Returns the current state of an open session's endpoint, or `None` if the endpoint has left the service and is not merely disabled.
     pub(super) fn session_standing(
         &mut self,

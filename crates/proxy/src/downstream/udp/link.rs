@@ -8,20 +8,28 @@ use std::{
     time::{Duration, Instant},
 };
 
-use gogate_http::{memory::ReservedVec, worker::error::ProxyError};
+use gogate_http::{
+    memory::ReservedVec,
+    worker::{deadline::Deadline, error::ProxyError},
+};
 use socket2::SockRef;
 use tokio::{net::UdpSocket, sync::Notify};
 
 use super::backlog::copy_datagram;
-use crate::upstream::{
-    LocalUpstream, SelectedEndpoint, forbidden::ForbiddenAddresses, local_endpoint::SessionStanding,
-    outcome::Outcome, pool::StreamPermit, target::TargetResolution,
+use crate::{
+    exchange::server::Server,
+    upstream::{
+        LocalUpstream, SelectedEndpoint, forbidden::ForbiddenAddresses, health::draining::DrainingCheck,
+        local_endpoint::SessionStanding, outcome::Outcome, pool::StreamPermit, target::TargetResolution,
+    },
 };
 
 /// The most addresses of one name that are tried.
 pub(super) const ADDRESSES_MAX: usize = 8;
 /// The size of the largest first datagram that is kept for another endpoint.
 const RETRIED_BYTES_MAX: usize = 2048;
+/// Without `responses`, this many datagrams may go unanswered, because a conversation can pause after a few acknowledgements.
+const UNANSWERED_IN_CONVERSATION_MAX: u64 = 4;
 
 /// A connected socket, so that the kernel discards datagrams from anyone but the endpoint.
 #[derive(Debug)]
@@ -40,6 +48,11 @@ pub(super) struct Link {
     pub(super) responses_due: Cell<u64>,
     /// When the first datagram after the last response or timeout was sent.
     pub(super) waiting_since: Cell<Option<Instant>>,
+    /// The number of datagrams since the last response.
+    unanswered: Cell<u64>,
+    /// The unanswered datagrams that do not count towards an outage yet: when the first was sent, and their number.
+    pub(super) silence: Cell<Option<(Instant, u64)>>,
+    draining_check: RefCell<Option<Arc<DrainingCheck>>>,
     /// Whether a response has timed out, and none has arrived since.
     pub(super) is_overdue: Cell<bool>,
     /// The kernel's drops on this socket that the metrics already include.
@@ -65,8 +78,23 @@ pub(super) enum NextHop {
 }
 
 impl Link {
+    /// Opens a link within the service's connect timeout, unless the link would lead back to `listener`.
+    pub(super) async fn connect(
+        server: &Server,
+        listener: SocketAddr,
+        upstream: &LocalUpstream,
+        endpoint: SelectedEndpoint,
+        deadline: &Deadline,
+    ) -> Result<Self, ProxyError> {
+        let opening = Self::open(upstream, endpoint, &server.node.forbidden);
+        let opened = deadline.run_with_timeout(upstream.plan.service.timeouts.connect, opening).await;
+        let link = opened.ok_or(ProxyError::ConnectTimeout)??;
+        // Each forwarded datagram would start another session, until the listener is full.
+        if link.leads_to(listener) { Err(ProxyError::LoopDetected) } else { Ok(link) }
+    }
+
     /// Opens a socket to `endpoint`. A failure that is the endpoint's fault counts against the endpoint.
-    pub(super) async fn open(
+    async fn open(
         upstream: &LocalUpstream,
         endpoint: SelectedEndpoint,
         forbidden: &ForbiddenAddresses,
@@ -92,6 +120,9 @@ impl Link {
             is_shared: Cell::new(false),
             responses_due: Cell::new(0),
             waiting_since: Cell::new(None),
+            unanswered: Cell::new(0),
+            silence: Cell::new(None),
+            draining_check: RefCell::default(),
             is_overdue: Cell::new(false),
             counted_overflows: Cell::new(0),
             is_refused: Cell::new(false),
@@ -103,7 +134,7 @@ impl Link {
     }
 
     /// Returns whether the datagrams would arrive at this node's own `listener`.
-    pub(super) fn leads_to(&self, listener: SocketAddr) -> bool {
+    fn leads_to(&self, listener: SocketAddr) -> bool {
         let Some(peer) = self.socket.peer_addr().ok().filter(|peer| peer.port() == listener.port()) else {
             return false;
         };
@@ -116,16 +147,41 @@ impl Link {
         is_local && (listener.is_ipv6() || ip.is_ipv4())
     }
 
+    /// Returns the state of the endpoint, or `None` if it was removed. Keeps the health check of a disabled instance running.
+    pub(super) fn standing(
+        &self,
+        upstream: &LocalUpstream,
+        forbidden: &Arc<ForbiddenAddresses>,
+        now: Instant,
+    ) -> Option<SessionStanding> {
+        let (standing, running) =
+            (upstream.session_standing(&self.endpoint, now), self.draining_check.take());
+        if standing != Some(SessionStanding::Draining) {
+            return standing;
+        }
+        let check =
+            running.or_else(|| DrainingCheck::get_or_start(&upstream.plan, &self.endpoint, forbidden));
+        let has_failed = check.as_deref().is_some_and(DrainingCheck::has_failed);
+        *self.draining_check.borrow_mut() = check;
+        if has_failed { Some(SessionStanding::Excluded) } else { standing }
+    }
+
+    /// Returns whether the client can change its endpoint without harm. Without `responses`, an endpoint that responds may have
+    /// state for the client.
+    pub(super) fn is_stateless(&self, responses: Option<u32>) -> bool {
+        responses.is_some() || (self.is_confirmed.get() && !self.has_response.get())
+    }
+
     /// Decides whether the session stays at its endpoint. `responses` is the listener's setting.
     pub(super) fn next_hop(&self, standing: SessionStanding, responses: Option<u32>) -> NextHop {
         let is_trial = self.endpoint.was_down() && !self.is_confirmed.get();
-        // An endpoint that responds may have state for the client, so the session stays like a TCP stream.
-        let is_stateless = responses.is_some() || (self.is_confirmed.get() && !self.has_response.get());
+        let is_stateless = self.is_stateless(responses);
         match standing {
             SessionStanding::LastResort => NextHop::SameEndpoint,
             SessionStanding::Excluded => NextHop::OtherEndpoint,
             _ if self.is_overdue.get() => NextHop::OtherEndpoint,
-            SessionStanding::Unresponsive if responses.is_some() => NextHop::OtherEndpoint,
+            SessionStanding::Unresponsive if responses.is_some() => NextHop::NewSession,
+            SessionStanding::Draining if is_stateless => NextHop::NewSession,
             // Machines limit the rate of their ICMP errors, so this socket may never receive a refusal itself.
             SessionStanding::Refusing if !is_trial && !self.has_response.get() => NextHop::OtherEndpoint,
             SessionStanding::Spare if is_stateless && !self.began_as_spare => NextHop::NewSession,
@@ -145,6 +201,9 @@ impl Link {
         SockRef::from(&self.socket).send(datagram)?;
         self.responses_due.update(|due| due.saturating_add(responses.into()));
         self.waiting_since.update(|since| since.or(Some(now)));
+        self.unanswered.update(|count| count + 1);
+        let (since, count) = self.silence.get().unwrap_or((now, 0));
+        self.silence.set(Some((since, count + 1)));
         let is_kept = !self.has_sent.replace(true) && datagram.len() <= RETRIED_BYTES_MAX;
         *self.only_datagram.borrow_mut() = is_kept.then(|| copy_datagram(datagram)).flatten();
         Ok(())
@@ -157,20 +216,35 @@ impl Link {
         self.confirm(now);
         self.has_response.set(true);
         self.is_overdue.set(false);
+        self.unanswered.set(0);
+        self.silence.set(None);
         self.waiting_since.set(None);
         self.responses_due.update(|due| due.saturating_sub(1));
     }
 
-    /// Records that no response has arrived for `timeout`, although each datagram should get this many `responses`.
-    pub(super) fn record_timeout(&self, timeout: Duration, responses: u32) {
+    /// Counts the datagrams of a silence that has lasted for `timeout` towards an outage of the endpoint.
+    pub(super) fn record_silence(&self, timeout: Duration) {
+        if let Some((since, count)) = self.silence.take() {
+            self.endpoint.record_unanswered_datagrams(count, second_half_of_wait(since, timeout));
+        }
+    }
+
+    /// Records that no response has arrived for `timeout`. `responses` is the listener's setting.
+    pub(super) fn record_timeout(&self, timeout: Duration, responses: Option<u32>) {
         let Some(since) = self.waiting_since.take() else { return };
-        // Only the second half of the wait counts, because the endpoint's last responses to others can arrive after the wait began.
-        let since = since + timeout / 2;
-        let unanswered = self.responses_due.get().div_ceil(u64::from(responses.max(1)));
         // An endpoint that works may ignore a datagram, and the network may lose one.
-        if !self.has_response.get() || (unanswered > 1 && !self.endpoint.has_responded_since(since)) {
+        let tolerated = if responses.is_some() { 1 } else { UNANSWERED_IN_CONVERSATION_MAX };
+        let has_failed = if self.has_response.get() {
+            self.unanswered.get() > tolerated
+                && !self.endpoint.has_responded_since(second_half_of_wait(since, timeout))
+        } else {
+            responses.is_some()
+        };
+        if has_failed {
             self.is_overdue.set(true);
-            self.endpoint.record_unanswered_datagrams(unanswered, since);
+            if responses.is_some() {
+                self.endpoint.settle_error(&ProxyError::UpstreamTimeout);
+            }
         }
     }
 
@@ -193,4 +267,10 @@ impl Link {
             self.endpoint.record_accepted_stream(now);
         }
     }
+}
+
+/// Returns the time from which a response to another client shows that an endpoint works. The first half of a wait does not count,
+/// because the last responses of a dead endpoint can arrive after the wait began.
+fn second_half_of_wait(since: Instant, timeout: Duration) -> Instant {
+    since + timeout / 2
 }

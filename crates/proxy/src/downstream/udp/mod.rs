@@ -15,6 +15,7 @@ mod selection;
 mod session;
 mod sessions;
 pub(super) mod socket;
+mod timeouts;
 mod trial;
 
 /// The `reason` labels of dropped datagrams. A datagram that a policy or an unavailable service stops has the reason of that

@@ -9,6 +9,7 @@ use super::{
     link::{ADDRESSES_MAX, Link},
     session::Session,
     sessions::Rules,
+    trial,
 };
 use crate::upstream::{EndpointQuery, LocalUpstream, SelectedEndpoint, balance::hash_client};
 
@@ -36,12 +37,13 @@ impl Session {
         let view = self.sessions.server.view();
         let Some(rules) = self.sessions.rules(&view) else { return Ok(None) };
         let mut failure = None;
+        let previous = refused.as_ref().and_then(|link| rules.upstream_of(link));
         if let Some(link) = refused {
-            let (id, upstream) = (link.endpoint.id(), rules.upstream_of(&link));
+            let id = link.endpoint.id();
             let may_continue = attempts.skipped_addresses < ADDRESSES_MAX && link.skip_address();
             let endpoint = link.endpoint.take_over_with_trial();
             drop(link);
-            if let Some(upstream) = upstream.filter(|_| may_continue) {
+            if let Some(upstream) = previous.filter(|_| may_continue) {
                 attempts.skipped_addresses += 1;
                 if let Ok(link) = self.connect(upstream, endpoint, deadline).await
                     && self.has_backlog()
@@ -58,18 +60,26 @@ impl Session {
         if !self.has_backlog() {
             return failure.map_or(Ok(None), Err);
         }
-        self.select(&rules, &mut attempts.tried, failure, deadline).await
+        // A retry stays in its service while that has other endpoints, so that refusals do not distort the weights of a split.
+        if let Some(upstream) = previous {
+            match self.select(&rules, upstream, &mut attempts.tried, failure, deadline).await {
+                Ok(link) => return Ok(link),
+                Err(error) => failure = Some(error),
+            }
+        }
+        let upstream = &view.upstreams[rules.split.next_upstream().ok_or(ProxyError::NoEndpoint)?];
+        self.select(&rules, upstream, &mut attempts.tried, failure, deadline).await
     }
 
     /// Opens a link to an endpoint that is not in `tried`. `failure` is the error of the previous attempt.
     async fn select(
         &self,
         rules: &Rules<'_>,
+        upstream: &Rc<LocalUpstream>,
         tried: &mut Vec<u64>,
         mut failure: Option<ProxyError>,
         deadline: &Deadline,
     ) -> Result<Option<Rc<Link>>, ProxyError> {
-        let upstream = &rules.view.upstreams[rules.split.next_upstream().ok_or(ProxyError::NoEndpoint)?];
         if let Some(record) = &self.record {
             record.set_service(&upstream.plan.name);
         }
@@ -95,18 +105,13 @@ impl Session {
                 Err(refusal) => return Err(failure.unwrap_or_else(|| refusal.into())),
             };
             if (endpoint.was_down() || endpoint.is_breaker_trial())
-                && let Some(timeout) = rules.response_timeout(upstream)
                 && let Ok(working) = choose(&[endpoint.id()])
                 && !working.was_down()
-                // If no endpoint responds, the protocol may be one-way despite `responses`, and a copy would be a duplicate.
-                && working.has_ever_responded()
+                && trial::may_accompany(rules, &working)
+                && let Some(datagram) = self.backlog.borrow().front()
             {
                 let suspect = std::mem::replace(&mut endpoint, working);
-                if let Ok(link) = self.connect(upstream, suspect, deadline).await
-                    && let Some(datagram) = self.backlog.borrow().front()
-                {
-                    self.sessions.trials.start(link, datagram, timeout);
-                }
+                trial::start(&self.sessions, rules, upstream, suspect, datagram);
             }
             if failure.is_some() {
                 upstream.metrics.count_retry("connect");
@@ -135,14 +140,13 @@ impl Session {
         endpoint: SelectedEndpoint,
         deadline: &Deadline,
     ) -> Result<Link, ProxyError> {
-        let opening = Link::open(upstream, endpoint, &self.sessions.server.node.forbidden);
-        let opened = deadline.run_with_timeout(upstream.plan.service.timeouts.connect, opening).await;
-        let link = opened.ok_or(ProxyError::ConnectTimeout)??;
-        // Each forwarded datagram would start another session, until the listener is full.
-        if link.leads_to(self.sessions.listener.node.address) {
-            Err(ProxyError::LoopDetected)
-        } else {
-            Ok(link)
-        }
+        Link::connect(
+            &self.sessions.server,
+            self.sessions.listener.node.address,
+            upstream,
+            endpoint,
+            deadline,
+        )
+        .await
     }
 }

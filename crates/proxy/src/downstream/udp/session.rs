@@ -21,14 +21,19 @@ use super::{
     selection::Attempts,
     sessions::{Rules, Sessions},
     socket::{ClientPath, local_drop_reason},
+    timeouts::ResponseTimeouts,
+    trial,
 };
 use crate::{
     downstream::{large::box_pin_in_place, permit::Permit},
     exchange::stream_record::StreamLogRecord,
+    upstream::{LocalUpstream, local_endpoint::SessionStanding},
 };
 
 /// An endpoint that need not respond, such as a syslog server, counts as working if it has refused nothing for this long.
 const SILENT_ACCEPTANCE_TIME: Duration = Duration::from_secs(1);
+/// How often a busy session checks whether another endpoint is due for a trial.
+const TRIAL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The state that the listener's task and the session's task share.
 pub(super) struct Session {
@@ -38,9 +43,12 @@ pub(super) struct Session {
     link: RefCell<Option<Rc<Link>>>,
     pub(super) backlog: RefCell<Backlog>,
     last_active: Cell<Instant>,
+    last_trial_check: Cell<Instant>,
+    /// The session's key among the listener's detached sessions, or `None` while it takes its client's datagrams.
+    pub(super) detached_key: Cell<Option<u64>>,
     /// The number of datagrams that the client has sent.
     requests: Cell<u32>,
-    /// The permit is released early by a session that only waits for a refusal.
+    /// The permit is released early by a session that only waits for a refusal, or is evicted.
     permit: Cell<Option<Permit>>,
     pub(super) record: Option<Rc<StreamLogRecord>>,
 }
@@ -78,6 +86,8 @@ impl Session {
             link: RefCell::default(),
             backlog: RefCell::default(),
             last_active: Cell::new(now),
+            last_trial_check: Cell::new(now),
+            detached_key: Cell::new(None),
             requests: Cell::new(0),
             permit: Cell::new(Some(permit)),
             record: StreamLogRecord::new(worker, &sessions.listener.state, address, "UDP"),
@@ -102,12 +112,20 @@ impl Session {
     pub(super) fn forward(&self, datagram: &[u8], rules: &Rules<'_>, now: Instant) -> bool {
         let (link, responses) = (self.link(), rules.datagrams.responses);
         let next_hop = link.as_ref().and_then(|link| {
-            let standing = rules.upstream_of(link)?.session_standing(&link.endpoint, now)?;
+            let upstream = rules.upstream_of(link)?;
+            let standing = link.standing(upstream, &self.sessions.server.node.forbidden, now)?;
+            if standing == SessionStanding::Preferred && link.is_stateless(responses) {
+                self.start_due_trial(rules, upstream, link, datagram, now);
+            }
             Some(link.next_hop(standing, responses))
         });
         if next_hop == Some(NextHop::NewSession)
             || rules.datagrams.requests.is_some_and(|limit| self.requests.get() >= limit.max(1))
         {
+            // Without `responses`, detached sessions accumulate until their idle timeout.
+            if responses.is_none() {
+                self.sessions.trim_detached(rules);
+            }
             self.sessions.detach(self);
             return false;
         }
@@ -125,6 +143,36 @@ impl Session {
         if !self.backlog.borrow_mut().push(datagram) {
             self.sessions.count_drop(drop_reason::BUFFER_FULL);
         }
+        true
+    }
+
+    /// Starts the trial of another endpoint if one is due. Otherwise, the outages of a service with only long sessions would
+    /// expire untested.
+    fn start_due_trial(
+        &self,
+        rules: &Rules<'_>,
+        upstream: &Rc<LocalUpstream>,
+        link: &Link,
+        datagram: &[u8],
+        now: Instant,
+    ) {
+        if now < self.last_trial_check.get() + TRIAL_CHECK_INTERVAL {
+            return;
+        }
+        self.last_trial_check.set(now);
+        if trial::may_accompany(rules, &link.endpoint)
+            && let Some(suspect) = upstream.choose_for_trial(&link.endpoint, now)
+        {
+            trial::start(&self.sessions, rules, upstream, suspect, datagram);
+        }
+    }
+
+    /// Releases the permit and the link of a detached session, whose task then ends. Returns `false` if the session has no link of
+    /// its own, for example because its datagrams are still queued.
+    pub(super) fn evict(&self) -> bool {
+        let Some(link) = self.link.borrow_mut().take_if(|link| !link.is_shared.get()) else { return false };
+        link.changed.notify_one();
+        self.permit.take();
         true
     }
 
@@ -307,13 +355,21 @@ impl Session {
         if responses.is_some() && link.responses_due.get() == 0 {
             return Poll::Ready(Ok(()));
         }
-        if let Some(timeout) = rules.upstream_of(link).and_then(|upstream| rules.response_timeout(upstream)) {
+        if let Some(upstream) = rules.upstream_of(link)
+            && let Some(ResponseTimeouts { overdue, silence }) =
+                ResponseTimeouts::new(rules.datagrams, upstream)
+        {
+            if let Some(timeout) = silence
+                && link.silence.get().is_some_and(|(since, _)| deadline.is_reached(since + timeout, cx))
+            {
+                link.record_silence(timeout);
+            }
             // The link stays open after a timeout, so that a late response still reaches a client that waits for it.
-            if link.waiting_since.get().is_some_and(|since| deadline.is_reached(since + timeout, cx)) {
-                link.record_timeout(timeout, responses.unwrap_or(1));
+            if link.waiting_since.get().is_some_and(|since| deadline.is_reached(since + overdue, cx)) {
+                link.record_timeout(overdue, responses);
             }
             // A datagram can begin a wait without waking this task, so the task wakes at least once in each timeout.
-            deadline.is_reached(timers.coarse_now() + timeout, cx);
+            deadline.is_reached(timers.coarse_now() + silence.unwrap_or(overdue), cx);
         }
         if deadline.is_reached(self.last_active.get() + rules.datagrams.idle_timeout, cx) {
             return Poll::Ready(Err(ProxyError::StreamIdle));

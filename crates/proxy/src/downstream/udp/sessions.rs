@@ -2,12 +2,12 @@
 
 use std::{
     cell::RefCell,
-    collections::{HashMap, hash_map::Entry},
+    collections::{BTreeMap, HashMap},
     rc::{Rc, Weak},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
-use gogate_http::worker::error::ProxyError;
+use gogate_http::worker::{descriptors::Descriptors, error::ProxyError};
 
 use super::{
     drop_reason,
@@ -37,8 +37,8 @@ pub(super) struct Sessions {
     pub(super) socket: Weak<ListenerSocket>,
     /// The permits of the sessions bound this map. The task of a session removes its entry.
     by_path: RefCell<HashMap<ClientPath, Rc<Session>>>,
-    /// The sessions that take no more datagrams from their clients. The slots of the sessions bound this map.
-    detached: RefCell<HashMap<*const Session, Rc<Session>>>,
+    /// The sessions that take no more datagrams from their clients, oldest first. The slots of the sessions bound this map.
+    detached: RefCell<BTreeMap<u64, Rc<Session>>>,
     /// With `responses: 0`, the link to each endpoint on which all sessions send. A socket must stay open to receive a refusal,
     /// and a socket for each datagram would use up the open files.
     shared_links: RefCell<HashMap<*const LocalEndpoint, Weak<Link>>>,
@@ -54,15 +54,14 @@ pub(super) struct Rules<'a> {
 
 impl Rules<'_> {
     /// Returns the service of a link, or `None` if the listener no longer uses that service.
-    pub(super) fn upstream_of(&self, link: &Link) -> Option<&LocalUpstream> {
-        let mut upstreams = self.split.upstreams.iter().flatten().map(|index| &*self.view.upstreams[*index]);
+    pub(super) fn upstream_of(&self, link: &Link) -> Option<&Rc<LocalUpstream>> {
+        let mut upstreams = self.split.upstreams.iter().flatten().map(|index| &self.view.upstreams[*index]);
         upstreams.find(|upstream| upstream.plan.name == link.service)
     }
 
-    /// Returns how long an endpoint may take to respond, or `None` if it need not respond.
-    pub(super) fn response_timeout(&self, upstream: &LocalUpstream) -> Option<Duration> {
-        let timeout = self.datagrams.idle_timeout.min(upstream.plan.service.timeouts.request);
-        self.datagrams.responses.is_some_and(|responses| responses > 0).then_some(timeout)
+    /// Returns whether an endpoint must respond to each datagram.
+    pub(super) fn requires_responses(&self) -> bool {
+        self.datagrams.responses.is_some_and(|responses| responses > 0)
     }
 }
 
@@ -117,17 +116,33 @@ impl Sessions {
     /// Makes the client's next datagram start a new session.
     pub(super) fn detach(&self, session: &Session) {
         let mut detached = self.detached.borrow_mut();
-        if let Entry::Vacant(entry) = detached.entry(std::ptr::from_ref(session))
+        if session.detached_key.get().is_none()
             && let Some(session) = self.by_path.borrow_mut().remove(&session.path)
         {
-            entry.insert(session);
+            let key = detached.last_key_value().map_or(0, |(last, _)| last + 1);
+            session.detached_key.set(Some(key));
+            detached.insert(key, session);
         }
     }
 
     pub(super) fn remove(&self, session: &Session) {
-        if self.detached.borrow_mut().remove(&std::ptr::from_ref(session)).is_none() {
+        if let Some(key) = session.detached_key.get() {
+            self.detached.borrow_mut().remove(&key);
+        } else {
             self.by_path.borrow_mut().remove(&session.path);
         }
+    }
+
+    /// Ends this worker's oldest detached session. Returns `false` if no session can be evicted.
+    pub(super) fn evict_detached(&self) -> bool {
+        self.detached.borrow().values().any(|session| session.evict())
+    }
+
+    /// Evicts detached sessions well before a limit is reached, because other workers and listeners cannot evict them.
+    pub(super) fn trim_detached(&self, rules: &Rules<'_>) {
+        let node_max = rules.view.table.routing.limits.connections.min(Descriptors::get().udp_sessions);
+        let threshold = (rules.listener.connections_max / 2).min(node_max / 4);
+        while self.listener.node.open_connections() > threshold && self.evict_detached() {}
     }
 
     /// Lets other sessions send on `link` for as long as its own session keeps it open.

@@ -1,0 +1,38 @@
+//! Decides how long a session waits for a response.
+
+use std::{sync::LazyLock, time::Duration};
+
+use gogate_config::document::Timeouts;
+
+use crate::{routing::datagram_rules::DatagramRules, upstream::LocalUpstream};
+
+/// The default of `timeouts.request` suits HTTP, and would keep clients at a dead name server for a minute.
+static REQUEST_TIMEOUT_DEFAULT: LazyLock<Duration> = LazyLock::new(|| Timeouts::default().request);
+const SILENCE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
+
+/// The timeouts of a listener's sessions at one service.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ResponseTimeouts {
+    /// The time after which the session has failed at its endpoint.
+    pub(super) overdue: Duration,
+    /// The time after which unanswered datagrams count towards an outage, or `None` if the endpoint need not respond. This time
+    /// can be short even for a slow protocol, because an outage loses no responses and ends with the next response.
+    pub(super) silence: Option<Duration>,
+}
+
+impl ResponseTimeouts {
+    /// Returns `None` if sessions do not wait for responses.
+    pub(super) fn new(rules: &DatagramRules, upstream: &LocalUpstream) -> Option<Self> {
+        let request = upstream.plan.service.timeouts.request;
+        let is_configured = request != *REQUEST_TIMEOUT_DEFAULT;
+        match rules.responses {
+            None => is_configured.then_some(Self { overdue: request, silence: None }),
+            Some(0) => None,
+            Some(_) => {
+                let overdue = request.min(rules.idle_timeout);
+                let silence = if is_configured { overdue } else { overdue.min(SILENCE_TIMEOUT_DEFAULT) };
+                Some(Self { overdue, silence: Some(silence) })
+            }
+        }
+    }
+}
