@@ -98,7 +98,10 @@ def check_hostile_loads(node: LimitedNode, names: list[str], requests: int, seco
         f"still reserved {remaining or 0}; refused {node.metric('gogate_rejections_total')}"
     )
     is_accurate = abs(reserved / growth - 1) <= ERROR_MAX or len(names) > 1 or workers > 2
-    return success >= SUCCESS_MIN and is_accurate and not remaining, report
+    # A node that only resets running downloads would keep accepting new ones in their place.
+    rejections = node.metric("gogate_rejections_total")
+    refuses_downloads = names != ["downloads"] or "out_of_memory" in rejections or rejections.get("closed_for_memory", 0) < requests / 2
+    return success >= SUCCESS_MIN and is_accurate and refuses_downloads and not remaining, report
 
 
 def browsing_error(site: Site) -> str | None:

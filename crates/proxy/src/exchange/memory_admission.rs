@@ -30,8 +30,6 @@ const MEMORY_PER_CROWDING_REQUEST: usize = 512 << 10;
 const IDLE_ROUTE_REFERENCES_MAX: usize = 8;
 /// A response of more than this size is a download, which a slow client keeps open for long.
 const PAGE_BYTES_MAX: u64 = 1 << 20;
-/// Transfers fill the node if their buffers take more than its limit divided by this number.
-const TRANSFERS_DIVISOR: usize = 3;
 
 /// Returns whether a request must be refused before it is routed.
 #[inline]
@@ -54,7 +52,7 @@ pub(super) fn refuses_download(request: &Parts, reply: &Reply) -> bool {
         && reply.head.status.is_success()
         && matches!(reply.body, ReplyBody::Endpoint(_))
         && length() > Some(PAGE_BYTES_MAX)
-        && Kind::Bodies.reserved_bytes() > memory_max() / TRANSFERS_DIVISOR
+        && Kind::Bodies.reserved_bytes() > pressure::share_of(Kind::Bodies)
 }
 
 /// Returns whether the request opens a WebSocket, an event stream or a gRPC stream. The node never closes a quiet stream to free
