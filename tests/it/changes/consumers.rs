@@ -83,7 +83,20 @@ fn a_restore_and_an_import_name_the_quotas_that_they_overwrite() {
 fn an_import_names_changed_metadata_and_a_restore_names_removed_services() {
     let cluster = start();
     let backup = cluster.dir.path().join("backup").display().to_string();
+    let set_disabled = |value: bool| {
+        run(
+            &cluster,
+            0,
+            &[
+                "consumer",
+                "import",
+                &save(&cluster, "state.csv", &format!("name,plan,disabled\nlate,pro,{value}\n")),
+            ],
+        )
+    };
+    set_disabled(true);
     run(&cluster, 0, &["cluster", "backup", &backup]);
+    set_disabled(false);
     let import = |value: &str| {
         let file = save(&cluster, "customers.csv", &format!("name,plan,metadata.region\nacme,pro,{value}\n"));
         run(&cluster, 0, &["consumer", "import", &file])
@@ -97,6 +110,7 @@ fn an_import_names_changed_metadata_and_a_restore_names_removed_services() {
     );
     let output = run(&cluster, 0, &["cluster", "restore", &backup, "--dry-run"]);
     assert!(output.contains("removes services that the backup lacks: database"), "{output}");
+    assert!(output.contains("late is disabled again"), "{output}");
 }
 
 #[test]

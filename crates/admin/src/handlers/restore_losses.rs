@@ -67,7 +67,7 @@ impl RestoreLosses {
 
     /// Returns one warning for each kind of loss. Call it on a blocking thread.
     pub(super) fn warnings(self, generated: &GeneratedPart, now: Hour) -> Vec<String> {
-        let [consumers, keys, usage, quotas, credits] = self.of_consumers(now);
+        let [consumers, keys, usage, quotas, credits, access] = self.of_consumers(now);
         let (mut warnings, mut entries) = (Vec::new(), Vec::new());
         let texts = [self.documents.0.render(), self.documents.1];
         if !texts[0].is_empty() && texts[0] != texts[1] {
@@ -86,6 +86,7 @@ impl RestoreLosses {
         let all = [
             ("consumers", consumers),
             ("keys", keys),
+            ("access", access),
             ("usage", usage),
             ("changes of quotas", quotas),
             ("credits", credits),
@@ -104,10 +105,10 @@ impl RestoreLosses {
         warnings
     }
 
-    /// Returns the lost consumers, and the lost keys, usage, changes of quotas and credits of the other consumers.
-    fn of_consumers(&self, now: Hour) -> [Tally; 5] {
-        let ([live, restored], [mut consumers, mut keys, mut usage, mut quotas, mut credits]) =
-            (&self.catalogs, <[Tally; 5]>::default());
+    /// Returns the lost consumers, and the lost keys, usage, changes of quotas, credits and access of the other consumers.
+    fn of_consumers(&self, now: Hour) -> [Tally; 6] {
+        let ([live, restored], [mut consumers, mut keys, mut usage, mut quotas, mut credits, mut access]) =
+            (&self.catalogs, <[Tally; 6]>::default());
         let (first, last) = (self.made_at.min(now).period(PeriodUnit::Month), now.period(PeriodUnit::Month));
         let months: Vec<_> = (0..=PAST_PERIODS_MAX as u32)
             .map(|ago| last.earlier(ago))
@@ -120,6 +121,16 @@ impl RestoreLosses {
             };
             for key in consumer.keys.iter().filter(|key| successor.key(&key.sha256).is_none()) {
                 keys.add(|| format!("{:08x} of {}", key.id, consumer.name));
+            }
+            if successor.is_disabled && !consumer.is_disabled {
+                access.add(|| format!("{} is disabled again", consumer.name));
+            }
+            for key in consumer
+                .keys
+                .iter()
+                .filter(|key| successor.key(&key.sha256).is_some_and(|old| old.expires_ms < key.expires_ms))
+            {
+                access.add(|| format!("the key {:08x} of {} expires earlier", key.id, consumer.name));
             }
             if live.ledger.own_quota(consumer.id) != restored.ledger.own_quota(successor.id) {
                 quotas.add(|| consumer.name.to_string());
@@ -142,6 +153,6 @@ impl RestoreLosses {
                 }
             }
         }
-        [consumers, keys, usage, quotas, credits]
+        [consumers, keys, usage, quotas, credits, access]
     }
 }
