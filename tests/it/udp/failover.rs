@@ -231,12 +231,38 @@ fn a_long_session_at_the_backup_starts_trials() {
 }
 
 #[test]
-fn a_conversation_leaves_a_silent_endpoint_after_a_configured_timeout() {
-    let ((server, primary), (spare, backup)) = (endpoint(), endpoint());
-    let gateway = start("", &format!("{}, timeouts: {{ request: 200ms }}", with_backup(primary, backup)));
+fn a_client_keeps_trying_all_endpoints_while_all_are_silent() {
+    let ((first, primary), (_second, backup)) = (endpoint(), endpoint());
+    let gateway =
+        start(", responses: 1", &format!("{}, timeouts: {{ request: 200ms }}", with_backup(primary, backup)));
     let client = client_of(gateway.address());
-    round_trip(&client, &server, b"join");
-    send_until_received(&client, &spare);
+    eventually("both endpoints are down", || {
+        client.send(b"query").unwrap();
+        let metrics = gateway.metrics();
+        [primary, backup]
+            .iter()
+            .all(|own| has_metric(&metrics, &down_metric(*own)))
+            .then_some(())
+            .ok_or(metrics)
+    });
+    while try_receive(&first).is_ok() {}
+    send_until_received(&client, &first);
+    gateway.await_metric(&down_metric(primary));
+}
+
+#[test]
+fn tcp_connections_do_not_hide_that_a_server_is_silent_on_udp() {
+    let address = free_address();
+    let (_silent, tcp) = (UdpSocket::bind(address).unwrap(), TcpListener::bind(address).unwrap());
+    let stream = free_address();
+    let listeners = format!(", responses: 1 }}, stream: {{ address: '{stream}', protocol: tcp, service: s");
+    let gateway = start(&listeners, &format!("endpoints: ['{address}'], timeouts: {{ request: 500ms }}"));
+    eventually("the endpoint is down", || {
+        client_of(gateway.address()).send(b"query").unwrap();
+        let _connection = (std::net::TcpStream::connect(stream).unwrap(), tcp.accept().unwrap());
+        let metrics = gateway.metrics();
+        has_metric(&metrics, &down_metric(address)).then_some(()).ok_or(metrics)
+    });
 }
 
 #[test]

@@ -231,7 +231,7 @@ impl UnroutedConnection {
                     ProxyError::ConnectFailed
                 }
                 Some(Ok(endpoint)) => {
-                    selected.record_accepted_stream(self.worker.deadlines.last_tick_time());
+                    selected.record_tcp_connection(self.worker.deadlines.last_tick_time());
                     return Ok(Some((endpoint, slot, selected)));
                 }
                 Some(Err(error @ ProxyError::TooManyConnections)) => return Err(error),

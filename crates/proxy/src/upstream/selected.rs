@@ -145,6 +145,7 @@ impl SelectedEndpoint {
     pub(crate) fn record_unanswered_datagrams(&self, count: u64, since: Instant) {
         let error = ProxyError::UpstreamTimeout.report_info().detail;
         let (since_ms, now_ms) = (instant_to_ms(since), instant_to_ms(Instant::now()));
+        self.record_missed_datagram();
         for _ in 0..count.min(u64::from(FAILURES_WITHOUT_RESPONSE_MAX)) {
             self.endpoint.state.record_failure_without_response(error, since_ms, now_ms);
         }
@@ -181,6 +182,17 @@ impl SelectedEndpoint {
         {
             let (service, endpoint) = (&selector.borrow().plan.name, &*self.endpoint.address);
             tracing::warn!(%service, endpoint, path, cause, "a request to an endpoint failed");
+        }
+    }
+
+    pub(crate) fn record_missed_datagram(&self) {
+        self.endpoint.state.stall.record_missed_datagram(instant_to_ms(Instant::now()));
+    }
+
+    /// Records a TCP connection, unless that would hide that the same server has stopped responding to datagrams.
+    pub(crate) fn record_tcp_connection(&self, last_tick_time: Instant) {
+        if !self.endpoint.state.stall.misses_datagrams(instant_to_ms(last_tick_time)) {
+            self.record_accepted_stream(last_tick_time);
         }
     }
 

@@ -31,6 +31,8 @@ const LONG_REQUEST_MS: u64 = 750;
 /// How long a service counts as having long requests after the last one.
 const LONG_REQUESTS_MEMORY_MS: u64 = 300_000;
 
+const MISSED_DATAGRAM_MEMORY_MS: u64 = 30_000;
+
 /// The precision of [`ServiceResponses::newest_answered_ms`], which limits how often that field is written.
 const ANSWERED_PRECISION_MS: u64 = 10;
 
@@ -57,6 +59,7 @@ pub(crate) struct StallDetector {
     unanswered: UnansweredRequests,
     trials: AtomicU32,
     last_trial_ms: AtomicU64,
+    misses_datagrams_until_ms: AtomicU64,
 }
 
 /// Whether an endpoint should receive a request, given its unanswered requests.
@@ -120,6 +123,16 @@ impl StallDetector {
         if self.unanswered.record_response(now_ms) {
             self.trials.store(0, Relaxed);
         }
+    }
+
+    pub(super) fn record_missed_datagram(&self, now_ms: u64) {
+        self.misses_datagrams_until_ms.store(now_ms + MISSED_DATAGRAM_MEMORY_MS, Relaxed);
+    }
+
+    /// Returns whether the endpoint has left a datagram unanswered, and has responded to nothing since.
+    pub(super) fn misses_datagrams(&self, now_ms: u64) -> bool {
+        let until_ms = self.misses_datagrams_until_ms.load(Relaxed);
+        now_ms < until_ms && !self.has_responded_since(until_ms - MISSED_DATAGRAM_MEMORY_MS)
     }
 
     /// Returns whether the endpoint has responded to any request after `since_ms`.

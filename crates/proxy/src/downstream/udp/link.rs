@@ -28,8 +28,6 @@ use crate::{
 pub(super) const ADDRESSES_MAX: usize = 8;
 /// The size of the largest first datagram that is kept for another endpoint.
 const RETRIED_BYTES_MAX: usize = 2048;
-/// Without `responses`, this many datagrams may go unanswered, because a conversation can pause after a few acknowledgements.
-const UNANSWERED_IN_CONVERSATION_MAX: u64 = 4;
 
 /// A connected socket, so that the kernel discards datagrams from anyone but the endpoint.
 #[derive(Debug)]
@@ -177,7 +175,6 @@ impl Link {
         let is_trial = self.endpoint.was_down() && !self.is_confirmed.get();
         let is_stateless = self.is_stateless(responses);
         match standing {
-            SessionStanding::LastResort => NextHop::SameEndpoint,
             SessionStanding::Excluded => NextHop::OtherEndpoint,
             _ if self.is_overdue.get() => NextHop::OtherEndpoint,
             SessionStanding::Unresponsive if responses.is_some() => NextHop::NewSession,
@@ -229,22 +226,15 @@ impl Link {
         }
     }
 
-    /// Records that no response has arrived for `timeout`. `responses` is the listener's setting.
-    pub(super) fn record_timeout(&self, timeout: Duration, responses: Option<u32>) {
+    /// Records that no response has arrived for `timeout`.
+    pub(super) fn record_timeout(&self, timeout: Duration) {
         let Some(since) = self.waiting_since.take() else { return };
         // An endpoint that works may ignore a datagram, and the network may lose one.
-        let tolerated = if responses.is_some() { 1 } else { UNANSWERED_IN_CONVERSATION_MAX };
-        let has_failed = if self.has_response.get() {
-            self.unanswered.get() > tolerated
-                && !self.endpoint.has_responded_since(second_half_of_wait(since, timeout))
-        } else {
-            responses.is_some()
-        };
-        if has_failed {
+        let has_stopped = self.unanswered.get() > 1
+            && !self.endpoint.has_responded_since(second_half_of_wait(since, timeout));
+        if has_stopped || !self.has_response.get() {
             self.is_overdue.set(true);
-            if responses.is_some() {
-                self.endpoint.settle_error(&ProxyError::UpstreamTimeout);
-            }
+            self.endpoint.settle_error(&ProxyError::UpstreamTimeout);
         }
     }
 

@@ -359,17 +359,15 @@ impl Session {
             && let Some(ResponseTimeouts { overdue, silence }) =
                 ResponseTimeouts::new(rules.datagrams, upstream)
         {
-            if let Some(timeout) = silence
-                && link.silence.get().is_some_and(|(since, _)| deadline.is_reached(since + timeout, cx))
-            {
-                link.record_silence(timeout);
+            if link.silence.get().is_some_and(|(since, _)| deadline.is_reached(since + silence, cx)) {
+                link.record_silence(silence);
             }
             // The link stays open after a timeout, so that a late response still reaches a client that waits for it.
             if link.waiting_since.get().is_some_and(|since| deadline.is_reached(since + overdue, cx)) {
-                link.record_timeout(overdue, responses);
+                link.record_timeout(overdue);
             }
             // A datagram can begin a wait without waking this task, so the task wakes at least once in each timeout.
-            deadline.is_reached(timers.coarse_now() + silence.unwrap_or(overdue), cx);
+            deadline.is_reached(timers.coarse_now() + silence, cx);
         }
         if deadline.is_reached(self.last_active.get() + rules.datagrams.idle_timeout, cx) {
             return Poll::Ready(Err(ProxyError::StreamIdle));

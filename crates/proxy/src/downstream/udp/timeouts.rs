@@ -15,9 +15,9 @@ const SILENCE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 pub(super) struct ResponseTimeouts {
     /// The time after which the session has failed at its endpoint.
     pub(super) overdue: Duration,
-    /// The time after which unanswered datagrams count towards an outage, or `None` if the endpoint need not respond. This time
+    /// The time after which unanswered datagrams count towards an outage. This time
     /// can be short even for a slow protocol, because an outage loses no responses and ends with the next response.
-    pub(super) silence: Option<Duration>,
+    pub(super) silence: Duration,
 }
 
 impl ResponseTimeouts {
@@ -26,12 +26,11 @@ impl ResponseTimeouts {
         let request = upstream.plan.service.timeouts.request;
         let is_configured = request != *REQUEST_TIMEOUT_DEFAULT;
         match rules.responses {
-            None => is_configured.then_some(Self { overdue: request, silence: None }),
-            Some(0) => None,
+            None | Some(0) => None,
             Some(_) => {
                 let overdue = request.min(rules.idle_timeout);
                 let silence = if is_configured { overdue } else { overdue.min(SILENCE_TIMEOUT_DEFAULT) };
-                Some(Self { overdue, silence: Some(silence) })
+                Some(Self { overdue, silence })
             }
         }
     }

@@ -52,11 +52,11 @@ pub(super) fn start(
         return;
     }
     let request = match ResponseTimeouts::new(rules.datagrams, upstream) {
-        Some(timeouts) if rules.requires_responses() => {
+        Some(timeouts) => {
             let Some(copy) = copy_datagram(datagram) else { return };
             Some((copy, timeouts.overdue))
         }
-        _ => None,
+        None => None,
     };
     suspect.release_capacity();
     let (server, upstream) = (Rc::clone(&sessions.server), Rc::clone(upstream));
@@ -116,6 +116,7 @@ fn record_failure(link: &Link, error: &ProxyError) {
     if is_refused && link.skip_address() {
         return;
     }
+    link.endpoint.record_missed_datagram();
     // The failed trial of an outage must not eject the endpoint. The outage would expire during the ejection, and clients would
     // then be sent to the endpoint.
     if link.endpoint.is_breaker_trial() {
