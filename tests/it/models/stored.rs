@@ -130,6 +130,10 @@ fn a_background_response_is_charged_its_final_usage_although_its_client_deletes_
 fn a_background_response_is_charged_after_a_crash_and_with_a_new_key_and_service_name() {
     let provider = Upstream::start(|mut peer| {
         while let Some(request) = peer.request() {
+            if request.start.contains("/refused") {
+                return peer
+                    .send("HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+            }
             let body = if request.field("authorization") == Some("Bearer new") {
                 STORED
             } else {
@@ -138,9 +142,17 @@ fn a_background_response_is_charged_after_a_crash_and_with_a_new_key_and_service
             peer.send(&format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()));
         }
     });
-    let mut cluster = start_cluster(1, &[("cloud", provider.address)], "fast: [{ service: cloud }]", "");
+    let mut cluster = start_cluster(
+        1,
+        &[("cloud", provider.address)],
+        "fast: [{ service: cloud }]",
+        "tight: { token_quota: 9000000 }",
+    );
     await_sealing(&cluster, 1);
-    let (key, body) = (new_key(&cluster, "ann", "open"), json!({ "model": "fast", "background": true }));
+    let (key, body) = (
+        new_key(&cluster, "ann", "tight"),
+        json!({ "model": "fast", "background": true, "max_output_tokens": 5_000_000 }),
+    );
     let path = format!("/{}", send(cluster.web(0), &key, "POST", "", &body).json()["id"].as_str().unwrap());
     let directory = cluster.data_dir(0).join("background-responses");
     let saved = || {
@@ -153,6 +165,16 @@ fn a_background_response_is_charged_after_a_crash_and_with_a_new_key_and_service
     cluster.kill(0);
     cluster.start_node(0);
     cluster.wait_until_ready();
+    eventually(TIMEOUT, "the tokens are reserved again", || {
+        let response = send(
+            cluster.web(0),
+            &key,
+            "POST",
+            "/refused",
+            &json!({ "model": "fast", "max_output_tokens": 5_000_000 }),
+        );
+        (response.status == 429).then_some(()).ok_or(response.text())
+    });
     cluster
         .apply(0, &cluster.cli(None, &["config", "get"]).1.replace(KEY, "new").replace("cloud", "renamed"));
     assert_eq!(send(cluster.web(0), &key, "GET", &path, &Value::Null).json()["status"], "completed");
@@ -161,4 +183,39 @@ fn a_background_response_is_charged_after_a_crash_and_with_a_new_key_and_service
         (tokens["input"] == 5000).then_some(()).ok_or(tokens.to_string())
     });
     assert!(saved().is_none());
+}
+
+#[test]
+fn a_background_stream_costs_what_has_passed_if_its_final_state_has_no_usage() {
+    let provider = Upstream::start(|mut peer| {
+        while let Some(request) = peer.request() {
+            let created =
+                |id| format!("data: {{\"type\":\"response.created\",\"response\":{{\"id\":\"{id}\"}}}}\n\n");
+            let body = match (request.start.split(' ').nth(1).unwrap(), request.text()) {
+                ("/v1/responses/failed", _) => {
+                    r#"{"status":"failed","error":{"code":"rate_limit_exceeded"}}"#.to_owned()
+                }
+                ("/v1/responses/cancelled", _) => r#"{"status":"cancelled"}"#.to_owned(),
+                (_, text) if text.contains("stream") => {
+                    created("cancelled") + &format!("data: {}\n\n", json!({ "delta": "word".repeat(200) }))
+                }
+                _ => r#"{"id":"failed","status":"queued"}"#.to_owned(),
+            };
+            peer.send(&format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()));
+        }
+    });
+    let cluster = start_cluster(1, &[("cloud", provider.address)], "fast: [{ service: cloud }]", "");
+    let key = new_key(&cluster, "ann", "open");
+    for body in [
+        json!({ "model": "fast", "background": true, "input": "word".repeat(9000) }),
+        json!({ "model": "fast", "background": true, "stream": true, "max_output_tokens": 200 }),
+    ] {
+        assert_eq!(send(cluster.web(0), &key, "POST", "", &body).status, 200);
+    }
+    eventually(TIMEOUT, "only the stream is charged", || {
+        let tokens = &usage(&cluster, "ann")["tokens"];
+        (tokens["input"].as_u64() < Some(100) && tokens["output"] == 200)
+            .then_some(())
+            .ok_or(tokens.to_string())
+    });
 }

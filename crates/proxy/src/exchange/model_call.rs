@@ -13,6 +13,7 @@ use std::{
 use gogate_consumers::{PricedTokens, TokenReservation, UsageTarget};
 use gogate_http::worker::metrics::RouteMetrics;
 use gogate_telemetry::access_log::ModelFields;
+use http::StatusCode;
 use opentelemetry::KeyValue;
 
 use crate::{
@@ -56,6 +57,21 @@ struct Attempt {
 }
 
 impl Attempt {
+    /// Adds the final state of a background response. A response that was cancelled or has failed may have no usage.
+    fn merge_final_state(&mut self, last: UsageTally) {
+        let has_streamed_more =
+            self.tally.seen_output() > last.seen_output() && last.reported_total().is_none();
+        let is_refused = last.fault.is_some() && !last.has_output && !has_streamed_more;
+        self.outcome =
+            Some(if is_refused { Outcome::Declined(StatusCode::BAD_GATEWAY) } else { Outcome::Abandoned });
+        if has_streamed_more {
+            self.tally.has_final_status = true;
+        } else {
+            // The model has worked unseen until now.
+            (self.tally, self.first_output_at) = (last, None);
+        }
+    }
+
     fn work(&self, is_stream: bool) -> Work {
         let Some(sent_at) = self.sent_at else { return Work::Refused };
         let silence = || self.first_output_at.unwrap_or_else(Instant::now) - sent_at;
@@ -177,10 +193,7 @@ impl ModelCall {
     pub(super) fn end_following(self: &Rc<Self>, last: Option<UsageTally>) {
         self.state.borrow_mut().is_followed = false;
         if let Some(tally) = last {
-            let attempt = &mut self.state.borrow_mut().attempt;
-            // A response without usage has been cancelled or has failed, after working for all this time.
-            (attempt.tally, attempt.outcome, attempt.first_output_at) =
-                (tally, Some(Outcome::Abandoned), None);
+            self.state.borrow_mut().attempt.merge_final_state(tally);
         } else if Rc::strong_count(self) > 1 {
             // The client still reads the stream, which will report the usage.
             return;

@@ -197,6 +197,11 @@ impl UsageTally {
         object.has_usage && !object.has_choice && object.kind != ObjectKind::Error
     }
 
+    /// Returns the reported output, and the estimate of the text that has arrived since.
+    pub(crate) fn seen_output(&self) -> u64 {
+        self.counts.of_own_model().output + self.unreported_output
+    }
+
     pub(crate) fn forget_counts(&mut self) {
         self.counts = ReportedCounts::default();
     }
@@ -236,7 +241,7 @@ impl UsageTally {
         if is_exact || work == Work::Refused || estimate == Estimate::default() {
             return Usage { tokens, is_estimated: false };
         }
-        let seen = tokens.output + self.unreported_output;
+        let seen = self.seen_output();
         // A complete response without text has other output, such as an image. A finished output may include hidden
         // reasoning, which only the unread usage would have shown.
         let (may_be_at_limit, unseen) = match work {

@@ -140,7 +140,10 @@ impl<'a> ModelAdmission<'a> {
             estimate.input += if estimate == Estimate::default() { 0 } else { stored.tokens.min(stored_max) };
         }
         let wanted = TokenEstimate { input: estimate.input, output_max: request.output_max() };
-        let reservation = reserve(exchange, account, model, wanted)?;
+        let reservation = match reserve(exchange, account, model, wanted) {
+            Err(_) if estimate == Estimate::default() => None,
+            reservation => reservation?,
+        };
         let call = Rc::new(ModelCall::new(Arc::clone(model), estimate, request.is_stream, reservation));
         Ok(Box::new(ModelDispatch {
             route: self.0,

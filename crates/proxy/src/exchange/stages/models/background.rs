@@ -76,7 +76,12 @@ pub(super) fn follow(server: &Rc<Server>, call: &Rc<ModelCall>, pending: Pending
 /// Follows the responses that an earlier process has left. Runs until the worker drains.
 pub(crate) async fn resume(server: Rc<Server>) {
     while !server.worker.is_draining() {
-        sleep(RESUME_INTERVAL).await;
+        // The first table ends the wait, so that the reservations are back when the first requests arrive.
+        let is_starting = server.view().table.version() == 0;
+        tokio::select! {
+            () = server.node.table_replaced.notified(), if is_starting => {}
+            () = sleep(RESUME_INTERVAL) => {}
+        }
         let Some(directory) = server.node.background_directory.get().cloned() else { continue };
         let count_max = if server.view().table.version() == 0 { 0 } else { free_slots(&server) };
         for (file, pending) in
@@ -87,12 +92,12 @@ pub(crate) async fn resume(server: Rc<Server>) {
     }
 }
 
-/// Returns a call that reserves nothing, because its request has been admitted already.
+/// Returns a call whose reservation cannot be refused, because its request has been admitted already.
 fn resumed_call(server: &Server, pending: &PendingResponse) -> Rc<ModelCall> {
     let limits = TokenLimits {
-        quota: None,
+        quota: Some(u64::MAX >> 16),
         unit: PeriodUnit::Month,
-        is_quota_soft: false,
+        is_quota_soft: true,
         rate: None,
         on_partition: PartitionRule::Allow,
     };
@@ -103,7 +108,7 @@ fn resumed_call(server: &Server, pending: &PendingResponse) -> Rc<ModelCall> {
             consumer,
             &model,
             &limits,
-            TokenEstimate::default(),
+            TokenEstimate { input, output_max: Some(output) },
             Instant::now(),
         )
         .ok()
@@ -143,6 +148,10 @@ impl Follower {
         let (mut interval, mut misses) = (INTERVAL_MIN, 0);
         loop {
             sleep(interval).await;
+            // The client's own stream has reported the usage.
+            if self.call.tally().reported_total().is_some() {
+                return None;
+            }
             match Box::pin(timeout(POLL_TIMEOUT, self.fetch())).await.ok().flatten() {
                 Some((status, tally)) if status.is_success() && tally.has_final_status => return Some(tally),
                 Some((
@@ -204,6 +213,12 @@ impl Follower {
         connection.begin(&request);
         let status = poll_fn(|cx| connection.poll_head(cx, drop)).await.ok()?.status;
         selected.record_response_head(Status::Http(status), Instant::now());
+        if !status.is_success() {
+            selected.log_failure(
+                &format!("a poll for the usage of a background response has received {status}"),
+                None,
+            );
+        }
         let (mut reader, mut tally) = (ResponseReader::new(BodyFormat::Whole), UsageTally::default());
         while let Some(ResponsePart::Body(frame)) = poll_fn(|cx| connection.poll_part(cx)).await.ok()? {
             reader.read(frame.into_data().unwrap_or_default(), &mut tally);
