@@ -308,3 +308,21 @@ def test_full_duplex_processor_replaces_bodies_and_trailers(cleanup, start_with_
     assert (stream.status, stream.reset) == (200, None)
     assert stream.body == b"<response><request>one two</request></response>"
     assert stream.trailers == ({b"x-checksum": b"7", b"x-request-length": b"7", b"x-response-length": b"26"} if has_trailers else {})
+
+
+@pytest.mark.parametrize("header", ["traceparent", "cdn-loop"])
+def test_a_long_header_does_not_make_a_call_fail_open(cleanup, start_with_extension, header):
+    class RefusingProcessor:
+        def Process(self, _messages, _context):
+            yield ProcessingResponse(immediate_response={"status": {"code": 403}})
+
+    server = grpc.server(ThreadPoolExecutor(1))
+    add_ExternalProcessorServicer_to_server(RefusingProcessor(), server)
+    extension_port = server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    cleanup.callback(server.stop, None)
+    policy = {"ext_proc": {"service": "extension", "fail_open": True, "timeout": "60s"}}
+    port = start_with_extension(free_ports(1)[0], {}, [extension_port], policy)
+    with contextlib.closing(http.client.HTTPConnection("localhost", port, timeout=TIMEOUT)) as client:
+        client.request("GET", "/", headers={header: "a" * 17_000})
+        assert client.getresponse().status == 403

@@ -191,6 +191,7 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 5] = [
             "plans.*.on_partition.<share>",
             "policies.*.buffer.spool",
             "policies.*.ext_authz.allow_encoded",
+            "policies.*.ext_authz.pack_as_bytes",
             "policies.*.ext_proc.allow_encoded",
             "policies.*.ext_proc.allow_mode_override",
             "routes.*.accel_redirect",

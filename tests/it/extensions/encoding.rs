@@ -61,6 +61,7 @@ fn an_encoded_request_is_refused_unless_the_extension_decodes_it() {
             ("Content-Encoding: UTF-8\r\nContent-Type: image/png; charset=\r\n", 200),
             ("Content-Type: text/plain; charset=IBM037\r\n", status),
             ("Grpc-Encoding: gzip\r\n", status),
+            ("Content-Type: application/x-www-form-urlencoded\r\nContent-Encoding: gzip\r\n", status),
             ("Content-Type: application/grpc-web-text\r\n", status),
             ("Content-Type: application/json; charset=utf-8; Charset=utf-16\r\n", status),
         ] {

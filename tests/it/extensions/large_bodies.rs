@@ -9,14 +9,19 @@ use super::{
 };
 
 #[test]
-fn a_large_body_is_sent_in_one_field_of_a_check() {
+fn pack_as_bytes_selects_the_field_of_a_large_body() {
     let extension = start_authorizer(|check| {
         let http = check.attributes.unwrap().request.unwrap().http.unwrap();
         vec![denial(403, &[], &format!("{} {}", http.body.len(), http.raw_body.len())), Answer::End(0)]
     });
-    let policy = "p: { ext_authz: { service: ext, body: 3MiB, timeout: 60s } }";
-    let gateway = start_gateway(Application::start().address, extension, policy, "policies: [p]");
-    for (lines, lengths) in [("", "2500000 0"), ("Content-Type: application/connect+json\r\n", "0 2500000")] {
+    for (keys, lines, lengths) in [
+        ("", "", "2500000 0"),
+        ("", "Content-Type: application/connect+json\r\n", "2500000 2500000"),
+        ("pack_as_bytes: true", "", "0 2500000"),
+        ("pack_as_bytes: false", "Content-Type: application/connect+json\r\n", "2500000 0"),
+    ] {
+        let policy = format!("p: {{ ext_authz: {{ service: ext, body: 3MiB, timeout: 60s, {keys} }} }}");
+        let gateway = start_gateway(Application::start().address, extension, &policy, "policies: [p]");
         assert_eq!(send(&mut gateway.client(), "POST /", lines, &"a".repeat(2_500_000)).text(), lengths);
     }
 }
@@ -30,12 +35,13 @@ fn a_body_that_is_refused_for_its_size_does_not_fail_open() {
             None => vec![proceed(&request, CommonResponse::default())],
         });
         for (kind, extension, keys) in
-            [("ext_authz", authorizer, "body: 9"), ("ext_proc", processor, "request_body: buffered")]
+            [("ext_authz", authorizer, "body: 1MiB"), ("ext_proc", processor, "request_body: buffered")]
         {
             let policy =
                 format!("p: {{ {kind}: {{ service: ext, fail_open: true, timeout: 60s, {keys} }} }}");
             let gateway = start_gateway(Application::start().address, extension, &policy, "policies: [p]");
-            let statuses = ["order", ""].map(|body| send(&mut gateway.client(), "POST /", "", body).status());
+            let statuses = [&"a".repeat(100_000), "order"]
+                .map(|body| send(&mut gateway.client(), "POST /", "", body).status());
             assert_eq!(statuses, [status, 200], "{kind} {code}");
         }
     }

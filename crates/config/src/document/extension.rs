@@ -26,6 +26,8 @@ section! {
         body: Option<u64> as Option<Size> = open(BODY_SIZE),
         /// Accepts compressed and otherwise encoded bodies, for a service that decodes them itself.
         allow_encoded: bool = open(BOOLEAN).or("false"),
+        /// Sends the body only in `raw_body` if true, and only in `body` if false; by default in both.
+        pack_as_bytes: Option<bool> = open(BOOLEAN),
         /// Values that the service receives as `context_extensions`.
         context: Vec<(String, String)> = open(fn_parser(parse_context, scalar_map_schema)).or_empty(),
         /// Request headers to send to the service; by default all.
@@ -68,12 +70,16 @@ section! {
 }
 
 impl ExtAuthz {
+    /// The size up to which a text is sent in both fields by default. Most gRPC servers refuse a message of more than 4 MiB.
+    pub const DUPLICATED_BODY_BYTES_MAX: u64 = 3 << 19;
+
     /// Returns the default settings for calls to `service`.
     #[must_use]
     pub fn new(service: String) -> Self {
         Self {
             service,
             body: None,
+            pack_as_bytes: None,
             allow_encoded: false,
             context: Vec::new(),
             request_headers: None,

@@ -466,6 +466,15 @@ fn parse_policy(
     if let (Some(pages), Some(field)) = (&keys.error_service, inside("error_service", "service")) {
         check_service_reference(&field, pages.service.clone(), services);
     }
+    if let (Some(authz), Some(field)) = (&keys.ext_authz, inside("ext_authz", "body"))
+        && authz.pack_as_bytes.is_none()
+        && authz.body > Some(ExtAuthz::DUPLICATED_BODY_BYTES_MAX)
+    {
+        let suggestion =
+            "set pack_as_bytes: true if the service reads `raw_body`, and false if it reads `body`";
+        field
+            .warning("a text of more than 1.5 MiB is sent only in the field `body`", Some(suggestion.into()));
+    }
     if let (Some(authz), Some(field)) = (&keys.ext_authz, inside("ext_authz", "service")) {
         check_extension_service(&field, &authz.service, services);
     }

@@ -52,6 +52,10 @@ pub(super) struct ExtensionCall {
     has_ended: bool,
 }
 
+/// gRPC servers refuse large or unprintable metadata. A client could otherwise make the call fail, and so pass a policy with `fail_open`.
+const COPIED_HEADER_BYTES_MAX: usize = 2048;
+const HEADER_OVERHEAD_BYTES: usize = 48;
+
 /// Returns the head of a call for the request that has the headers `original`.
 pub(super) fn call_headers(extension: &Extension, original: &HeaderMap) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(8);
@@ -60,8 +64,16 @@ pub(super) fn call_headers(extension: &Extension, original: &HeaderMap) -> Heade
     headers.insert(header::TE, HeaderValue::from_static("trailers"));
     // `CDN-Loop` ends the recursion if the extension's service leads back to the same route.
     for name in [TRACEPARENT, X_REQUEST_ID, CDN_LOOP] {
-        for value in original.get_all(&name) {
-            headers.append(&name, value.clone());
+        let values = original.get_all(&name);
+        if values.iter().map(|value| value.len() + HEADER_OVERHEAD_BYTES).sum::<usize>()
+            <= COPIED_HEADER_BYTES_MAX
+        {
+            headers.extend(
+                values
+                    .iter()
+                    .filter(|value| value.to_str().is_ok_and(|text| !text.contains('\t')))
+                    .map(|value| (name.clone(), value.clone())),
+            );
         }
     }
     headers

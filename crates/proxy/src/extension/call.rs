@@ -27,6 +27,8 @@ const MESSAGE_BYTES_MAX: usize = 4 << 20;
 
 /// The gRPC statuses with which servers refuse a large message: `RESOURCE_EXHAUSTED`, and `OUT_OF_RANGE` in tonic.
 const OVERSIZE_STATUSES: [u8; 2] = [8, 11];
+/// After a smaller body, these statuses mean an overload, unless their message reports a size.
+const OVERSIZE_BYTES_MIN: usize = 64 << 10;
 
 /// The service that a policy calls, and the rules for its failures.
 #[derive(Debug)]
@@ -106,9 +108,9 @@ impl Extension {
 
     /// Returns whether the request continues after `failure`. A body that may have been refused for its size never does,
     /// because a client could otherwise bypass the extension by padding the body.
-    pub(crate) fn may_fail_open(&self, failure: &CallFailure, has_sent_body: bool) -> bool {
-        let is_oversize =
-            has_sent_body && failure.grpc_status.is_some_and(|status| OVERSIZE_STATUSES.contains(&status));
+    pub(crate) fn may_fail_open(&self, failure: &CallFailure, body_bytes: usize) -> bool {
+        let is_oversize = (body_bytes >= OVERSIZE_BYTES_MIN || failure.cause.contains("large"))
+            && failure.grpc_status.is_some_and(|status| OVERSIZE_STATUSES.contains(&status));
         self.fails_open && !is_oversize
     }
 

@@ -1,6 +1,6 @@
 //! Keeps a client from hiding a body from an extension, by encoding the request or by requesting an encoded or partial response.
 
-use http::{HeaderMap, HeaderName, HeaderValue, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 
 use crate::{
     decoder::{Decode, Decoder},
@@ -43,7 +43,11 @@ const ENCODED_BYTES_HEADERS: &[&str] = &[
 ];
 
 /// Requests the whole response, because a client could read it in parts that are too small for a processor to recognize anything.
-pub(crate) fn request_whole_response(headers: &mut HeaderMap) {
+pub(crate) fn request_whole_response(method: &Method, headers: &mut HeaderMap) {
+    // In an upload, a range is the position at which to write.
+    if method == Method::PUT {
+        return;
+    }
     remove_underscore_aliases(headers, || PARTIAL_CONTENT_HEADERS.iter());
     for name in &PARTIAL_CONTENT_HEADERS {
         headers.remove(name);
@@ -94,5 +98,23 @@ pub(crate) fn describes_encoded_bytes(name: &HeaderName) -> bool {
 pub(crate) fn mark_decoded(headers: &mut HeaderMap) {
     for name in ENCODED_BYTES_HEADERS {
         headers.remove(*name);
+    }
+}
+
+/// Like [`select_decoder`], but refuses a compressed form. Parsers of forms ignore `Content-Encoding`, and would find fields in the
+/// compressed bytes that the extension never sees.
+pub(crate) fn select_request_decoder(
+    headers: &HeaderMap,
+    message_bytes_max: usize,
+) -> Result<Option<Box<dyn Decode>>, String> {
+    let is_form = |value: &HeaderValue| {
+        let name = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
+        name.contains("x-www-form") || name.contains("multipart/")
+    };
+    match select_decoder(headers, message_bytes_max)? {
+        Some(_) if headers.get_all(header::CONTENT_TYPE).iter().any(is_form) => {
+            Err("content-encoding of a form".into())
+        }
+        decoder => Ok(decoder),
     }
 }

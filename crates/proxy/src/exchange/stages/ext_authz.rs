@@ -11,6 +11,7 @@ use std::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use gogate_config::document;
 use gogate_http::{
     head::{grpc, headers::address_value},
     worker::{
@@ -53,8 +54,6 @@ const PARTIAL_BODY_HEADER: &str = "x-envoy-auth-partial-body";
 /// The characters that Envoy percent-encodes in a certificate.
 const PEM_ESCAPES: &AsciiSet = &CONTROLS.add(b' ').add(b'+').add(b'/').add(b'=');
 const PEM_LINE_BYTES: usize = 48;
-/// Maximum size of a body that is sent in both `body` and `raw_body`. Most gRPC servers refuse messages above 4 MiB.
-const DUPLICATED_BODY_BYTES_MAX: usize = 1536 << 10;
 
 pub(super) struct RequestAuthorizer<'a> {
     pub(super) client: &'a Client,
@@ -93,10 +92,10 @@ impl Authorizer for RequestAuthorizer<'_> {
             if let Some((bytes, bytes_max)) =
                 body.as_mut().filter(|bytes| !bytes.is_empty()).zip(policy.settings.body)
                 && !policy.settings.allow_encoded
-                && let Some(decoder) = encoding::select_decoder(&request.parts.headers, bytes_max as usize)
-                    .map_err(|label| {
-                        policy.extension.refuse_encoded_body(ExtensionFault::EncodedRequest, &label)
-                    })?
+                && let Some(decoder) =
+                    encoding::select_request_decoder(&request.parts.headers, bytes_max as usize).map_err(
+                        |label| policy.extension.refuse_encoded_body(ExtensionFault::EncodedRequest, &label),
+                    )?
             {
                 // Only the extension's copy is decompressed. The route's service receives the original.
                 let head = decoded_head.insert(Box::new(request.parts.clone()));
@@ -105,7 +104,7 @@ impl Authorizer for RequestAuthorizer<'_> {
                 head.headers.insert(header::CONTENT_LENGTH, bytes.len().into());
                 request.parts = head;
             }
-            let sends_body = body.as_ref().is_some_and(|bytes| !bytes.is_empty());
+            let body_bytes = body.as_ref().map_or(0, Bytes::len);
             let _span = self.record.begin_policy_span("ext_authz");
             let (result, outcome) = match self.call(policy, &request, body).await {
                 Ok(Decision::Allow(approval)) => (CallResult::Continued, Ok(Some(approval))),
@@ -116,7 +115,7 @@ impl Authorizer for RequestAuthorizer<'_> {
                     (CallResult::Responded, Err(ProxyError::AuthDenied(denial)))
                 }
                 Err(failure) => match policy.extension.report(&failure) {
-                    _ if policy.extension.may_fail_open(&failure, sends_body) => {
+                    _ if policy.extension.may_fail_open(&failure, body_bytes) => {
                         (CallResult::FailedOpen, Ok(None))
                     }
                     error => (CallResult::Failed, Err(error)),
@@ -226,7 +225,8 @@ impl RequestAuthorizer<'_> {
         let undeclared = if self.has_body { -1 } else { 0 };
         let size =
             body.as_ref().and_then(|body| body.len().try_into().ok()).or_else(declared).unwrap_or(undeclared);
-        let (body, raw_body) = body_fields(body.unwrap_or_default(), &parts.headers);
+        let (body, raw_body) =
+            body_fields(body.unwrap_or_default(), &parts.headers, policy.settings.pack_as_bytes);
         HttpRequest {
             id: text(request.request_id.as_bytes()),
             method: parts.method.as_str().to_owned(),
@@ -242,22 +242,15 @@ impl RequestAuthorizer<'_> {
     }
 }
 
-/// Returns `body` and `raw_body`. Both are filled if they fit, because some services read only one of them.
-fn body_fields(body: Bytes, headers: &HeaderMap) -> (String, Bytes) {
-    // The type counts too, because one invalid byte would otherwise hide a JSON document from a service that reads `body`.
-    let is_text_type = |value: &HeaderValue| {
-        let name = String::from_utf8_lossy(value.as_bytes()).to_ascii_lowercase();
-        name.split(|c: char| !c.is_ascii_alphabetic())
-            .any(|word| matches!(word, "text" | "json" | "xml" | "form"))
-    };
-    if body.len() <= DUPLICATED_BODY_BYTES_MAX {
-        (replace_invalid_bytes(&body), body)
-    } else if !encoding::has_framed_messages(headers)
-        && (headers.get_all(header::CONTENT_TYPE).iter().any(is_text_type) || str::from_utf8(&body).is_ok())
-    {
-        (replace_invalid_bytes(&body), Bytes::new())
-    } else {
-        (String::new(), body)
+/// Returns `body` and `raw_body`. By default both are filled, because some services read only one of them.
+fn body_fields(body: Bytes, headers: &HeaderMap, pack_as_bytes: Option<bool>) -> (String, Bytes) {
+    let is_large_text = body.len() as u64 > document::ExtAuthz::DUPLICATED_BODY_BYTES_MAX
+        && !encoding::has_framed_messages(headers)
+        && str::from_utf8(&body).is_ok();
+    match pack_as_bytes {
+        Some(true) => (String::new(), body),
+        None if !is_large_text => (replace_invalid_bytes(&body), body),
+        _ => (replace_invalid_bytes(&body), Bytes::new()),
     }
 }
 

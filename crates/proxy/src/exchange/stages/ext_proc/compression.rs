@@ -1,7 +1,7 @@
 //! Decides whether a body is decompressed for a processor, and in which form it is forwarded.
 
 use gogate_http::worker::error::{ExtensionFault, ProxyError};
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName};
 
 use super::{
     flow::{BodyContent, Flow},
@@ -12,6 +12,9 @@ use crate::{
     extension::encoding,
     policy::ExtProc,
 };
+
+/// The words in the names of headers that sign a body, such as `x-amz-content-sha256`.
+const DIGEST_WORDS: [&str; 7] = ["sha", "sign", "hmac", "hash", "digest", "checksum", "authorization"];
 
 /// Classifies a body. The decoding is `Some` if the body is compressed and the processor may read it.
 pub(super) fn inspect(
@@ -32,7 +35,12 @@ pub(super) fn inspect(
         return (BodyContent::Readable, None);
     }
     let message_bytes_max = policy.extension.message_bytes_max;
-    let decoder = match encoding::select_decoder(headers, message_bytes_max) {
+    let select = if direction == Direction::Request {
+        encoding::select_request_decoder
+    } else {
+        encoding::select_decoder
+    };
+    let decoder = match select(headers, message_bytes_max) {
         Ok(Some(decoder)) => decoder,
         Ok(None) => return (BodyContent::Readable, None),
         Err(label) => return (BodyContent::Encoded(label), None),
@@ -50,7 +58,11 @@ pub(super) fn inspect(
 pub(super) fn restore_if_unchanged<B>(flow: &mut Flow, body: &mut DecodedBody<B>) {
     let Some(original) = body.decoding.as_mut().and_then(|decoding| decoding.take_original()) else { return };
     // A digest or an encoding that the processor has set describes the bytes that it has read.
-    let is_relabelled = !original.is_empty() && flow.edits.names().any(encoding::describes_encoded_bytes);
+    let describes_body = |name: &HeaderName| {
+        encoding::describes_encoded_bytes(name)
+            || DIGEST_WORDS.iter().any(|word| name.as_str().contains(word))
+    };
+    let is_relabelled = !original.is_empty() && flow.edits.names().any(describes_body);
     if flow.stays_unchanged() && !is_relabelled {
         body.decoding = None;
         flow.replace_output_data(original);

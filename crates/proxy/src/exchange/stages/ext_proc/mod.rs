@@ -13,6 +13,7 @@ mod session;
 
 use std::{cell::Cell, future::poll_fn, mem, pin::pin, rc::Rc, sync::Arc, task::Poll, time::Duration};
 
+use gogate_config::document::BodyMode;
 use gogate_http::{framing::bodiless, head::headers::address_value, worker::error::ProxyError};
 use http::{HeaderMap, Method, Version, header};
 
@@ -195,13 +196,16 @@ impl Processor<'_> {
             && session.modes().includes_response()
             && !session.is_closed()
         {
-            self.request_readable_response(&mut exchange.parts.headers);
+            self.request_readable_response(exchange.parts);
         }
         Ok(streamed)
     }
 
-    fn request_readable_response(&self, headers: &mut HeaderMap) {
-        encoding::request_whole_response(headers);
+    fn request_readable_response(
+        &self,
+        http::request::Parts { method, headers, .. }: &mut http::request::Parts,
+    ) {
+        encoding::request_whole_response(method, headers);
         if !self.policy.settings.allow_encoded {
             encoding::request_plain_response(headers);
         }
@@ -214,7 +218,7 @@ impl Processor<'_> {
             exchange.parts.headers.remove(DESTINATION_KEY);
         }
         if !settings.allow_mode_override && self.policy.may_read_response_body() {
-            self.request_readable_response(&mut exchange.parts.headers);
+            self.request_readable_response(exchange.parts);
         }
         let trusted = &exchange.view.table.routing.trusted_proxies;
         let client_address =
@@ -315,11 +319,6 @@ impl Processor<'_> {
             has_body && !is_converted,
             None,
         );
-        // The length in a response to HEAD is that of the unprocessed body. An empty body is never processed.
-        let is_empty = head.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length == "0");
-        if self.policy.may_read_response_body() && !may_have_body && !is_empty {
-            set_length(&mut head.headers, None);
-        }
         let served_by =
             exchange.responding_address().filter(|_| settings.picks_endpoint).map(metadata::served_by);
         let message = session.modes().sends_response_head.then(|| {
@@ -343,6 +342,14 @@ impl Processor<'_> {
             .is_err()
         {
             return self.interrupted_reply(exchange);
+        }
+        // The length in a response to HEAD is that of the unprocessed body. An empty body is never processed.
+        let is_empty = head.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length == "0");
+        if session.modes().bodies[Direction::Response as usize].mode != BodyMode::None
+            && !may_have_body
+            && !is_empty
+        {
+            set_length(&mut head.headers, None);
         }
         if let Some((body, filters)) = untouched.take_if(|_| session.flow(Direction::Response).is_reading()) {
             reader.source = DetachedBody::new(body, filters, &mut head, exchange.client);

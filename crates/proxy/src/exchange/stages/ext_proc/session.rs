@@ -55,7 +55,7 @@ struct SessionState {
     outbox: Rc<Outbox>,
     call: CallState,
     modes: Modes,
-    has_sent_body: bool,
+    largest_chunk_bytes: usize,
     /// The flows and their timers, by direction.
     flows: [Flow; 2],
     timers: [WaitTimer; 2],
@@ -93,7 +93,7 @@ impl Session {
             outbox: Rc::clone(outbox),
             call: CallState::Opening,
             modes: Modes::new(&policy.settings),
-            has_sent_body: false,
+            largest_chunk_bytes: 0,
             flows: [(); 2].map(|()| Flow::new(BodyContent::Absent, &policy.settings, false)),
             timers: Default::default(),
             error: None,
@@ -240,8 +240,9 @@ impl SessionState {
             return false;
         }
         let Some(message) = self.flows[direction as usize].next_message() else { return false };
-        self.outbox.push(framing::encode(&messages::body_part(direction, message)));
-        self.has_sent_body = true;
+        let encoded = framing::encode(&messages::body_part(direction, message));
+        self.largest_chunk_bytes = self.largest_chunk_bytes.max(encoded.len());
+        self.outbox.push(encoded);
         if self.flows[direction as usize].is_full_duplex() {
             self.timers[direction as usize].restart();
         }
@@ -382,7 +383,9 @@ impl SessionState {
         }
         let extension = &self.policy.extension;
         let error = extension.report(failure);
-        if extension.may_fail_open(failure, self.has_sent_body) && self.flows.iter_mut().all(Flow::bypass) {
+        if extension.may_fail_open(failure, self.largest_chunk_bytes)
+            && self.flows.iter_mut().all(Flow::bypass)
+        {
             self.result = CallResult::FailedOpen;
         } else {
             (self.result, self.error) = (CallResult::Failed, Some(error));
