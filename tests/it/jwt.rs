@@ -1,5 +1,7 @@
 //! Tests the `jwt` policy: token validation and key sources.
 
+mod scopes;
+
 use std::{
     fs,
     net::SocketAddr,

@@ -258,7 +258,7 @@ fn cookies_stay_bounded_with_abandoned_logins_and_many_groups() {
 }
 
 #[test]
-fn a_refresh_token_is_sent_again_only_if_it_was_certainly_not_used() {
+fn a_refresh_token_is_sent_again_only_if_the_provider_was_unavailable() {
     let (mut cluster, provider, node) = start(1);
     provider.issue_expiring_tokens();
     let [mut uncertain, mut postponed] = [(); 2].map(|()| Browser::logged_in(node, &provider));

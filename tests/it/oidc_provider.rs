@@ -37,6 +37,10 @@ pub struct ProviderState {
     /// Claims that replace those of the next ID tokens.
     pub overrides: Value,
     pub breaks_signature: bool,
+    /// The path for which a proxy in front of the provider responds, and the status of its response.
+    pub outage: Option<(&'static str, u16)>,
+    /// Members that replace those of the token responses.
+    pub token_overrides: Value,
     pub key_id: String,
     /// The status and the error code with which the token endpoint refuses requests.
     pub refusal: Option<(u16, &'static str)>,
@@ -152,6 +156,9 @@ impl ProviderState {
         authorization: Option<&str>,
         form: &HashMap<String, String>,
     ) -> Option<(u16, Value)> {
+        if let Some((_, status)) = self.outage.filter(|(failing, _)| *failing == path) {
+            return Some((status, json!("unavailable")));
+        }
         let credentials = authorization.or(form.get("client_secret").map(String::as_str));
         let url = |path: &str| format!("{}{path}", self.issuer);
         let mut discovery = json!({
@@ -214,6 +221,7 @@ impl ProviderState {
         if let Some(scope) = self.granted_scope {
             tokens["scope"] = scope.into();
         }
+        extend(&mut tokens, &self.token_overrides);
         (200, tokens)
     }
 
@@ -221,7 +229,7 @@ impl ProviderState {
         json!({ "iss": self.issuer, "sub": "ada", "aud": "gateway", "iat": now(), "exp": now() + 3600.0, "team": "blue" })
     }
 
-    fn sign(&self, claims: Value) -> String {
+    pub fn sign(&self, claims: Value) -> String {
         let header = json!({ "alg": "EdDSA", "kid": self.key_id });
         let message = [header, claims].map(|json| URL_SAFE_NO_PAD.encode(json.to_string())).join(".");
         let key = EncodingKey::from_ed_pem(include_bytes!("../data/ed25519.private.pem")).unwrap();

@@ -37,6 +37,7 @@ pub(crate) mod policy;
 mod policy_effects;
 pub(crate) mod provider;
 pub(crate) mod redirect;
+pub(crate) mod resource_metadata;
 pub(crate) mod retries;
 pub(crate) mod route;
 pub(crate) mod route_match;
@@ -101,6 +102,7 @@ pub use self::{
     policy_effects::PolicyEffects,
     provider::Provider,
     redirect::{Part, Redirect},
+    resource_metadata::ResourceMetadata,
     retries::{GatewayStatuses, Retries, RetryOn},
     route::Route,
     route_match::{InternalRedirects, Match, PathPattern, Wanted, is_literal_path},

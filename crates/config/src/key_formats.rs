@@ -194,6 +194,7 @@ const KEYS_ADDED_BY_FORMAT: [(u8, &[&str]); 5] = [
             "policies.*.ext_authz.pack_as_bytes",
             "policies.*.ext_proc.allow_encoded",
             "policies.*.ext_proc.allow_mode_override",
+            "policies.*.jwt.resource_metadata",
             "routes.*.accel_redirect",
             "routes.*.follow_redirect",
             "routes.*.internal",

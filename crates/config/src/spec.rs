@@ -48,6 +48,7 @@ pub use super::{
         },
         provider::ProviderSpec,
         redirect::RedirectSpec,
+        resource_metadata::ResourceMetadataSpec,
         retries::RetriesSpec,
         route::RouteSpec,
         route_match::{ExclusionSpec, MatchSpec},

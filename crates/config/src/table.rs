@@ -15,7 +15,7 @@
 //!
 //! `=> NAME` also generates a spec type, with which programs build the section; export it from `spec.rs`. The type of a spec field
 //! follows from the parsed type. If that is impossible, state it with `as`: `balance: Balance as Option<String> = …`. Fields that have
-//! no key of their own follow in an `also { … }` block.
+//! no key of their own follow in an `also { … }` block. A new spec type needs `#[non_exhaustive]` after its name.
 //!
 //! Every key must state its secrecy, because only constructors such as [`open`] and [`secret`] turn a
 //! parser into a [`Rule`].
@@ -250,7 +250,7 @@ impl<T: Clone, K: ValueParser<T>> Rule<T> for DerivedField<K, T> {
 macro_rules! section {
     (@field $Type:ty) => { <$Type as $crate::spec_value::HasSpec>::Field };
     (@field $Type:ty as $Field:ty) => { $Field };
-    ($(#[doc = $about:literal])+ $visible:vis struct $Section:ident $(: $Default:ident)? => $Spec:ident {
+    ($(#[doc = $about:literal])+ $visible:vis struct $Section:ident $(: $Default:ident)? => $Spec:ident $(#[$spec_attribute:meta])? {
         $($(#[doc = $line:literal])+ $key:ident: $Type:ty $(as $Field:ty)? = $rule:expr,)+
     } $(also { $($derived:tt)+ })?) => {
         section! {
@@ -261,6 +261,7 @@ macro_rules! section {
 
         $(#[doc = $about])+
         #[derive(Debug, Clone, Default, PartialEq, Eq)]
+        $(#[$spec_attribute])?
         pub struct $Spec {
             $($(#[doc = $line])+ pub $key: section!(@field $Type $(as $Field)?),)+
         }

@@ -4,10 +4,10 @@ use std::net::SocketAddr;
 
 use serde_json::{Value, json};
 
-use super::{console::Console, document, start};
+use super::{await_status, console::Console, document, document_with, start};
 use crate::{
     harness::TestCluster,
-    oidc_provider::{Browser, Provider},
+    oidc_provider::{Browser, Provider, now},
 };
 
 /// Starts a node whose document needs only claims that the userinfo endpoint has.
@@ -121,4 +121,73 @@ fn a_withdrawn_role_stops_working_in_the_console_at_the_next_refresh() {
         [console.post("/refresh", &second).status, console.caller(&second["token"]).status],
         [401, 401]
     );
+}
+
+#[test]
+fn a_session_continues_after_an_outage_of_any_endpoint_and_uses_each_token_once() {
+    let (cluster, provider, node) = start(3);
+    cluster.apply(0, &document(&provider).replace(", team: X-Team", ""));
+    provider.issue_expiring_tokens();
+    for outage in [("/token", 502), ("/token", 504), ("/token", 404), ("/userinfo", 502), ("/keys", 502)] {
+        let mut browser = Browser::logged_in(node, &provider);
+        let mut state = provider.state.lock();
+        // A new key makes the node fetch the keys.
+        (state.outage, state.key_id) = (Some(outage), format!("{}-{}", outage.0, outage.1));
+        drop(state);
+        assert_eq!(browser.fetch(node, "/app").status, 401, "{outage:?}");
+        provider.state.lock().outage = None;
+        await_status(&browser, cluster.web(1), 200);
+    }
+    let refreshes = provider.state.lock().refreshes.clone();
+    assert_eq!(std::collections::BTreeSet::from_iter(&refreshes).len(), refreshes.len(), "{refreshes:?}");
+}
+
+#[test]
+fn a_session_continues_without_a_forwarded_claim_that_the_new_id_token_lacks() {
+    let (cluster, provider, node) = start(1);
+    cluster.apply(0, &document(&provider).replace("team: X-Team", "name: X-Name"));
+    provider.state.lock().overrides = json!({ "name": "Ada" });
+    provider.issue_expiring_tokens();
+    let mut browser = Browser::logged_in(node, &provider);
+    provider.state.lock().overrides = Value::Null;
+    let response = browser.fetch(node, "/app");
+    assert_eq!((response.status, &response.json()["x-name"]), (200, &Value::Null));
+}
+
+#[test]
+fn a_service_never_receives_a_token_whose_own_expiry_has_passed() {
+    let (cluster, provider, node) = start(1);
+    cluster.apply(0, &document_with(&provider, "forward_access_token: X-Token"));
+    let mut state = provider.state.lock();
+    state.token_overrides =
+        json!({ "access_token": state.sign(json!({ "exp": now() - 1.0 })), "expires_in": 3600 });
+    drop(state);
+    let [mut refused, mut refreshed] = [(); 2].map(|()| Browser::logged_in(node, &provider));
+    assert_eq!(refused.fetch(node, "/app").status, 401);
+    provider.state.lock().token_overrides = json!({ "access_token": "new" });
+    assert_eq!(refreshed.fetch(node, "/app").json()["x-token"], "new");
+}
+
+#[test]
+fn a_prefetch_neither_logs_in_nor_refreshes_nor_logs_out() {
+    let (_cluster, provider, node) = start(1);
+    let prefetch = |browser: &mut Browser, path: &str, header: (&str, &str)| {
+        let response = browser.send(node, "GET", path, &[header, ("accept", "text/html")]);
+        assert_eq!(response.header("set-cookie"), None, "{path}");
+        response.status
+    };
+    let (native, turbo) = (("sec-purpose", "prefetch;prerender"), ("x-sec-purpose", "prefetch"));
+    let mut browser = Browser::default();
+    assert_eq!(prefetch(&mut browser, "/app", native), 401);
+    provider.issue_expiring_tokens();
+    let callback = browser.begin_login(node, &provider, "/app");
+    assert_eq!(prefetch(&mut browser, &callback, native), 403);
+    assert_eq!(browser.open(node, &callback).status, 303);
+    assert_eq!(prefetch(&mut browser, "/app", native), 401);
+    assert!(provider.state.lock().refreshes.is_empty());
+    assert_eq!(browser.fetch(node, "/app").status, 200);
+    for header in [native, turbo, ("purpose", "prefetch"), ("next-router-prefetch", "1")] {
+        assert_eq!(prefetch(&mut browser, "/oauth2/logout", header), 403, "{header:?}");
+        assert_eq!(prefetch(&mut browser, "/app", header), 200, "{header:?}");
+    }
 }

@@ -130,3 +130,36 @@ fn an_email_domain_must_match_a_whole_domain_of_an_address_that_is_not_unverifie
         );
     }
 }
+
+#[test]
+fn policies_have_separate_sessions_only_if_their_login_parameters_can_change_the_tokens() {
+    let (cluster, provider, node) = start(1);
+    let with_parameters = |parameters: &str| {
+        let keys = format!("login_parameters: {{ {parameters} }}");
+        document(&provider).replace("require: { groups: admins }", &keys)
+    };
+    for (parameters, status) in
+        [("ui_locales: de, prompt: consent", 200), ("prompt: login", 401), ("audience: payroll", 401)]
+    {
+        cluster.apply(0, &with_parameters(parameters));
+        assert_eq!(Browser::logged_in(node, &provider).fetch(node, "/admin").status, status, "{parameters}");
+    }
+    let mut browser = Browser::logged_in(node, &provider);
+    assert_eq!(browser.log_in(node, &provider, "/admin").status, 303);
+    let statuses =
+        |browser: &Browser| ["/app", "/admin"].map(|path| browser.clone().fetch(node, path).status);
+    assert_eq!(statuses(&browser), [200, 200]);
+    browser.clone().open(node, "/oauth2/logout");
+    assert_eq!(statuses(&browser), [401, 401]);
+}
+
+#[test]
+fn a_session_ends_when_its_policy_requests_another_audience() {
+    let (cluster, provider, node) = start(1);
+    cluster.apply(0, &document_with(&provider, "login_parameters: { audience: wiki }"));
+    let mut browser = Browser::logged_in(node, &provider);
+    for (parameters, status) in [("audience: wiki, display: page", 200), ("audience: payroll", 401)] {
+        cluster.apply(0, &document_with(&provider, &format!("login_parameters: {{ {parameters} }}")));
+        assert_eq!(browser.fetch(node, "/app").status, status, "{parameters}");
+    }
+}

@@ -163,3 +163,11 @@ fn an_unverified_address_gives_neither_a_role_nor_a_name_in_the_console() {
     console.restart(&provider, &[("ROLES_READ", "staff")]);
     assert_eq!(console.caller(&token).json()["name"], "oidc:ada");
 }
+
+#[test]
+fn a_withheld_address_is_logged_with_its_remedy() {
+    let (cluster, provider, node) = start(1);
+    set_claims(&provider, Value::Null, &address(false));
+    assert_eq!(Browser::logged_in(node, &provider).fetch(node, "/app").json()["x-email"], Value::Null);
+    cluster.await_log(0, &["an unverified address is withheld", "`trust_unverified_email`", "staff"], 1);
+}

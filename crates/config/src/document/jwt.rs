@@ -19,7 +19,7 @@ use super::{
         percent::decoded_fully,
         problem::{Refusal, shown},
         secret_file::SecretFile,
-        table::{open, secret, secret_query, section},
+        table::{Shorthand, open, secret, secret_query, section},
         yaml,
     },
     auth::{
@@ -27,6 +27,10 @@ use super::{
     },
     balance::validate_cookie_name,
     consumer_access::{ConsumerAccess, reject_consumer_keys},
+    resource_metadata::{
+        RESOURCE_METADATA, ResourceMetadata, ResourceMetadataKeys, ResourceMetadataSpec,
+        complete_resource_metadata,
+    },
 };
 
 section! {
@@ -54,7 +58,7 @@ section! {
         issuer: Vec<String> = open(STRING_OR_LIST).or_empty(),
         /// Accepted values of the `aud` claim; by default any.
         audience: Vec<String> = open(STRING_OR_LIST).or_empty(),
-        /// Required claims and their accepted values. A claim that is a list must contain one of the values.
+        /// Required claims and their accepted values. A claim that is a list must contain one of the values, and so must the scopes in `scope` or `scp`.
         require: Vec<(String, Vec<String>)> = open(fn_parser(parse_required_claims, required_claims_schema)).or_empty(),
         /// Accepts an email address or a phone number that the token marks as unverified.
         trust_unverified_email: bool = open(BOOLEAN).or("false"),
@@ -86,6 +90,8 @@ section! {
         forward_credential: bool = open(BOOLEAN).or("true"),
         /// The realm in the `WWW-Authenticate` response header.
         realm: String = open(REALM).or("gogate"),
+        /// Publishes where clients obtain a token (RFC 9728), as MCP clients expect.
+        resource_metadata: Option<ResourceMetadataKeys> as Option<Shorthand<bool, ResourceMetadataSpec>> = open(RESOURCE_METADATA),
     }
 }
 
@@ -138,6 +144,49 @@ pub struct Jwt {
     pub forward_credential: bool,
     /// The realm in the `WWW-Authenticate` response header.
     pub realm: String,
+    /// The metadata that the gateway publishes about the policy's routes.
+    pub resource_metadata: Option<Box<ResourceMetadata>>,
+}
+
+impl Jwt {
+    /// Returns a policy with default settings.
+    #[must_use]
+    pub fn new(algorithms: Vec<Algorithm>, keys: JwtKeys) -> Self {
+        Self {
+            algorithms,
+            keys,
+            issuers: Vec::new(),
+            audiences: Vec::new(),
+            required: Vec::new(),
+            trust_unverified_email: false,
+            clock_skew: Duration::from_secs(60),
+            require_exp: true,
+            cookie: None,
+            query: None,
+            optional: false,
+            skip_paths: Vec::new(),
+            forward_claims: Vec::new(),
+            consumer: None,
+            forward_credential: true,
+            realm: "gogate".to_owned(),
+            resource_metadata: None,
+        }
+    }
+
+    /// Returns whether a claim holds OAuth scopes, which are separated by spaces. Entra ID and Okta use `scp`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_scope_claim(claim: &str) -> bool {
+        matches!(claim, "scope" | "scp")
+    }
+
+    /// Returns the scopes that a client should request, which are the first value that `require` accepts.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn suggested_scopes(&self) -> Option<&str> {
+        let (_, accepted) = self.required.iter().find(|(claim, _)| Self::is_scope_claim(claim))?;
+        accepted.first().map(String::as_str)
+    }
 }
 
 /// Where the keys of a [`Jwt`] come from.
@@ -286,7 +335,7 @@ pub(super) fn validate_jwt_policy(policy: JwtPolicy, section: &Section<'_>) -> O
             "consumer_claim",
         );
     }
-    Some(Jwt {
+    let jwt = Jwt {
         algorithms: policy.algorithms,
         keys,
         issuers: policy.issuer,
@@ -303,7 +352,12 @@ pub(super) fn validate_jwt_policy(policy: JwtPolicy, section: &Section<'_>) -> O
         consumer: policy.consumer_claim.map(|claim| Box::new((claim, access))),
         forward_credential: policy.forward_credential,
         realm: policy.realm,
-    })
+        resource_metadata: None,
+    };
+    let metadata = policy
+        .resource_metadata
+        .and_then(|keys| complete_resource_metadata(keys, &jwt.issuers, jwt.suggested_scopes(), section));
+    Some(Jwt { resource_metadata: metadata.map(Box::new), ..jwt })
 }
 
 /// Rejects a stored secret that is too short. An inline secret gets only a warning, because released documents

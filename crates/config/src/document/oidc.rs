@@ -20,6 +20,7 @@ use super::{
         CLOCK_SKEW_MAX, HttpUrl, parse_forward_claims, parse_http_url, parse_required_claims,
         required_claims_schema,
     },
+    resource_metadata::SCOPE,
     values::PATH,
 };
 
@@ -82,7 +83,7 @@ pub(crate) const ISSUER: FnParser<OidcUrl> = fn_parser(parse_issuer, text_schema
 pub(crate) const TENANTS: List<FnParser<String>> = list("tenant ids", fn_parser(parse_tenant, text_schema));
 const DOMAIN: FnParser<String> = fn_parser(parse_domain, text_schema);
 const TOKEN_HEADER: FnParser<HeaderName> = fn_parser(parse_token_header, text_schema);
-pub(crate) const SCOPES: List<FnParser<String>> = list("scopes", fn_parser(parse_scope, text_schema));
+pub(crate) const SCOPES: List<FnParser<String>> = list("scopes", SCOPE);
 pub(crate) const LOGIN_PARAMETERS: FnParser<Vec<(String, String)>> =
     fn_parser(parse_login_parameters, string_map_schema);
 pub(crate) const SESSION_LIFETIME: DurationRange =
@@ -214,16 +215,6 @@ fn parse_token_header(field: &Field<'_>) -> Option<HeaderName> {
         return Some(header::AUTHORIZATION);
     }
     IDENTITY_HEADER_NAME.read(field)
-}
-
-/// Accepts the characters of RFC 6749, section 3.3.
-fn parse_scope(field: &Field<'_>) -> Option<String> {
-    let text = field.text_as("a scope such as email")?;
-    if !text.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"\\".contains(&byte)) {
-        field.problem(format!("`{}` is not one scope", shown(text)), Some("write [email, groups]".into()));
-        return None;
-    }
-    Some(text.to_owned())
 }
 
 fn parse_login_parameters(field: &Field<'_>) -> Option<Vec<(String, String)>> {

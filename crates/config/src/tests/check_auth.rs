@@ -330,3 +330,35 @@ fn forward_auth_settings_are_parsed_and_validated() {
         check_policy(&format!("forward_auth: {{ {keys} }}"), expected);
     }
 }
+
+#[test]
+fn resource_metadata_takes_its_defaults_from_the_policy_and_needs_an_authorization_server() {
+    let policy = |keys: &str| {
+        format!("jwt: {{ algorithms: [RS256], jwks_url: 'https://id.test/keys', audience: api, {keys} }}")
+    };
+    let metadata = |keys: &str| match parse_valid_policy(&policy(keys)) {
+        PolicyKind::Jwt(jwt) => jwt
+            .resource_metadata
+            .map(|own| [own.authorization_servers.join(","), own.scopes_supported.join(",")]),
+        _ => panic!("unexpected policy kind"),
+    };
+    assert_eq!(metadata("resource_metadata: false"), None);
+    assert_eq!(
+        metadata("issuer: [id.test, 'https://id.test'], require: { scope: [read write, admin] }, resource_metadata: true").unwrap(),
+        ["https://id.test", "read,write"]
+    );
+    assert_eq!(
+        metadata(
+            "resource_metadata: { authorization_servers: ['https://a.test'], scopes_supported: [tools] }"
+        )
+        .unwrap(),
+        ["https://a.test", "tools"]
+    );
+    for (keys, expected) in [
+        ("issuer: me, resource_metadata: true", "add `authorization_servers`"),
+        ("issuer: 'https://id.test', resource_metadata: { resource: /mcp }", "`/mcp` is not an https://"),
+    ] {
+        let problems = crate::check::document(&document_with_policy(&policy(keys))).unwrap_err();
+        assert!(format!("{problems:?}").contains(expected), "{problems:?}");
+    }
+}

@@ -1,4 +1,4 @@
-//! Ensures that the cluster sends each refresh token to its provider at most once.
+//! Ensures that the cluster sends a refresh token again only if the provider was unavailable the first time.
 //!
 //! A node becomes the owner of one refresh by a compare-and-set of the session's [`Ownership`] record, before
 //! it calls the provider. All other nodes fetch the result from the owner. If the owner fails before it has
@@ -16,7 +16,9 @@ use gogate_cluster::{
     Cluster,
     state::{NodeId, RecordWrite, Table},
 };
-use gogate_proxy::oidc::{RefreshError, RelyingParty, Session, SessionEvent, SessionId, Sessions};
+use gogate_proxy::oidc::{
+    RefreshError, RefreshRecovery, RelyingParty, Session, SessionEvent, SessionId, Sessions,
+};
 use gogate_telemetry::clock::wall_clock_ms;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -124,10 +126,7 @@ impl Refresher {
     async fn advance(&self, party: &RelyingParty, session: &mut Session) -> Result<(), String> {
         while session.expires_ms() <= wall_clock_ms() {
             match self.find_owner(session).await? {
-                Owner::Caller(revision) => {
-                    *session = self.refresh_as_owner(party, session, revision).await?;
-                    break;
-                }
+                Owner::Caller(revision) => return self.refresh_as_owner(party, session, revision).await,
                 // The fetched generation may have expired too, if the browser has missed a new cookie.
                 Owner::Node(node) => *session = self.fetch_result(node, session).await?,
             }
@@ -183,19 +182,26 @@ impl Refresher {
     async fn refresh_as_owner(
         &self,
         party: &RelyingParty,
-        session: &Session,
+        session: &mut Session,
         revision: u64,
-    ) -> Result<Session, String> {
-        let result = party.refresh(session).await;
-        match &result {
-            Ok(_) => self.sessions.count(SessionEvent::Refresh),
-            // Give up the ownership, so that the session continues when the provider returns.
-            Err(RefreshError { is_token_unused: true, .. }) => {
+    ) -> Result<(), String> {
+        let RefreshError { cause, recovery } = match party.refresh(session).await {
+            Ok(successor) => {
+                self.sessions.count(SessionEvent::Refresh);
+                *session = successor;
+                return Ok(());
+            }
+            Err(error) => error,
+        };
+        match recovery {
+            RefreshRecovery::None => return Err(format!("{cause}; the user must log in again")),
+            // Give up the ownership, so that any node can repeat the refresh.
+            RefreshRecovery::SameToken => {
                 self.write_ownership(&session.id, session.generation, rand::random(), revision).await?;
             }
-            Err(_) => {}
+            RefreshRecovery::Successor(successor) => *session = *successor,
         }
-        result.map_err(|error| error.cause)
+        Err(format!("{cause}; the session continues when the provider returns"))
     }
 
     async fn fetch_result(&self, owner: NodeId, session: &Session) -> Result<Session, String> {

@@ -9,6 +9,18 @@ use crate::head::headers::{X_FORWARDED_HOST, X_FORWARDED_PROTO};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
+/// Returns the authority that a client has requested, in lower case, given `Host` or `X-Forwarded-Host`.
+pub fn client_authority(host: &[u8]) -> String {
+    String::from_utf8_lossy(host).split(',').next().unwrap_or_default().trim().to_ascii_lowercase()
+}
+
+/// Formats the origin that a client has requested, without a default port.
+pub fn client_origin(is_https: bool, host: &[u8]) -> String {
+    let (scheme, default_port) = if is_https { ("https", ":443") } else { ("http", ":80") };
+    let authority = client_authority(host);
+    format!("{scheme}://{}", authority.strip_suffix(default_port).unwrap_or(&authority))
+}
+
 /// Browser-controlled and safelisted headers, which need no preflight. `Sec-*` headers need none either.
 const NO_PREFLIGHT_HEADERS: [&str; 21] = [
     "accept",

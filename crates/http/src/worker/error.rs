@@ -30,6 +30,8 @@ pub enum ProxyError {
     SpoolFull,
     /// The request has no valid credentials.
     Unauthorized(Box<AuthChallenges>),
+    /// The request's token is valid, but lacks a required scope. The value is the challenge for `WWW-Authenticate`.
+    InsufficientScope(Box<HeaderValue>),
     /// The forward-auth service denied the request and supplied a response.
     AuthDenied(Box<Denial>),
     /// A dependency of authentication, such as a key set or the forward-auth service, is unavailable.
@@ -359,6 +361,13 @@ impl ProxyError {
             Self::Unauthorized(challenge) => {
                 row(401, "unauthorized", "http_request_denied", Client, challenge.reason)
             }
+            Self::InsufficientScope(_) => row(
+                403,
+                "insufficient_scope",
+                "http_request_denied",
+                Client,
+                "the token lacks a required scope",
+            ),
             Self::AuthDenied(response) => ErrorInfo {
                 status: response.status,
                 retry_after: false,

@@ -90,6 +90,9 @@ impl ProxyError {
                 headers.append(header::WWW_AUTHENTICATE, challenge.clone());
             }
         }
+        if let Self::InsufficientScope(challenge) = self {
+            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::clone(challenge));
+        }
         if let Self::Login(login) = self {
             headers.extend(login.headers.clone());
         }

@@ -3,14 +3,18 @@
 use std::{num::NonZeroU16, rc::Rc, sync::Arc};
 
 use gogate_http::{
-    head::{alt_svc, grpc, headers::RequestId},
+    head::{
+        alt_svc, grpc,
+        headers::{self, ClientFields, RequestId},
+    },
     worker::html::prefers_html,
 };
 use http::{HeaderMap, HeaderValue, StatusCode, request::Parts};
 
 use crate::{
     exchange::{
-        client::Client, grpc_web::GrpcWeb, record::Record, redirect_loops::UrlHash, request_summary::Target,
+        client::Client, find_route::request_host, grpc_web::GrpcWeb, record::Record, redirect_loops::UrlHash,
+        request_summary::Target,
     },
     policy::{ResponsePolicies, ShareEdits},
     routing::view::View,
@@ -38,6 +42,15 @@ pub(crate) struct RequestContext {
 }
 
 impl RequestContext {
+    /// Sets the forwarding headers of a request that has no route, so that they describe the URL that the client has requested.
+    pub(super) fn set_forwarding_headers(&mut self, client: &Client, view: &View, parts: &mut Parts) {
+        let (host, trusted_proxies) = (request_host(parts), &view.table.routing.trusted_proxies);
+        let is_proxied = view.table.is_trusted_proxy(client.address);
+        let vouched = is_proxied.then(|| self.record.client_address(&parts.headers, trusted_proxies));
+        let fields = ClientFields { peer: &client.peer, request_id: &self.request_id, host: host.as_ref() };
+        headers::prepare_request(&mut parts.headers, fields, vouched);
+    }
+
     pub(super) fn new(client: &Rc<Client>, view: &View, parts: &Parts) -> Self {
         let worker = &client.worker;
         let started = worker.deadlines.now();

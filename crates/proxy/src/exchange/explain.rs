@@ -29,6 +29,7 @@ use crate::{
         automatic_https,
         find_listener::BoundListener,
         find_route::{RouteMatch, Target, check_connection, preflight_method, request_host},
+        protected_resource,
     },
     policy::{PolicyStep, redirect_to_https, steps_in_execution_order},
     routing::{
@@ -178,6 +179,11 @@ impl Explanation {
                 None => "the gateway answers a CA's challenge",
             };
             self.response = Some(OwnResponse { location, ..OwnResponse::new(&response, detail) });
+            return Ok(());
+        }
+        if let Some(metadata) = protected_resource::find(table, TEMPORARY_LISTENER_ID, &parts) {
+            let detail = "the gateway serves the `resource_metadata` of a `jwt` policy";
+            self.response = Some(OwnResponse::new(&protected_resource::respond(metadata, &parts), detail));
             return Ok(());
         }
         headers::remove_underscore_aliases(&mut parts.headers);

@@ -3,11 +3,7 @@
 
 use std::{pin::Pin, rc::Rc};
 
-use gogate_http::{
-    framing::local_body::LocalBody,
-    head::headers::{self, ClientFields, without_port},
-    worker::error::ProxyError,
-};
+use gogate_http::{framing::local_body::LocalBody, head::headers::without_port, worker::error::ProxyError};
 use http::{HeaderValue, request::Parts};
 
 use crate::{
@@ -51,12 +47,7 @@ pub(super) fn serve_endpoint(
     context.record.settlement.login_route =
         endpoint.route.map(|index| Rc::clone(&view.metrics[view.table.routing.routes[index].counted]));
     Box::pin(async move {
-        let (host, trusted_proxies) = (request_host(parts), &view.table.routing.trusted_proxies);
-        let is_proxied = view.table.is_trusted_proxy(client.address);
-        let vouched = is_proxied.then(|| context.record.client_address(&parts.headers, trusted_proxies));
-        let fields =
-            ClientFields { peer: &client.peer, request_id: &context.request_id, host: host.as_ref() };
-        headers::prepare_request(&mut parts.headers, fields, vouched);
+        context.set_forwarding_headers(client, view, parts);
         let cookies = LoginCookies::take(&mut parts.headers);
         let site = Site::from_forwarding_headers(&parts.headers, &cookies);
         let request = BrowserRequest {

@@ -33,6 +33,7 @@ mod model_call;
 mod model_dispatch;
 pub(super) mod pipeline;
 pub(super) mod private_connections;
+mod protected_resource;
 mod provenance;
 pub(super) mod reader;
 pub(super) mod record;

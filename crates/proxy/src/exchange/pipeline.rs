@@ -10,7 +10,7 @@ use crate::{
         action, automatic_https, bans,
         client::Client,
         context::RequestContext,
-        find_route, internal_redirect, login, memory_admission,
+        find_route, internal_redirect, login, memory_admission, protected_resource,
         reader::ClientBody,
         reply::Reply,
         response::ClientResponse,
@@ -140,6 +140,10 @@ async fn run_request_pipeline(
     }
     if let Some(endpoint) = login::find_endpoint(client, view, parts) {
         return login::serve_endpoint(endpoint, client, view, parts, context).await;
+    }
+    if let Some(metadata) = protected_resource::find(&view.table, client.listener.id, parts) {
+        context.set_forwarding_headers(client, view, parts);
+        return Ok(Reply::generated(protected_resource::respond(metadata, parts).map(LocalBody::Full)));
     }
     let mut request = RoutedRequest::from_route_lookup(client, view, parts, body.as_ref(), context)?;
     if memory_admission::refuses_route(request.route, view) {

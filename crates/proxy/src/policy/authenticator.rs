@@ -6,7 +6,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use gogate_config::document::{CredentialPlace, PolicyKind};
+use gogate_config::document::{CredentialPlace, PolicyKind, ResourceMetadata};
 use gogate_http::{
     head::{networks::Networks, path::PathInterpretations},
     worker::error::ProxyError,
@@ -20,7 +20,9 @@ use crate::policy::{
     ext_authz::{Approval, Authorizer, CheckedRequest, ExtAuthz},
     forward_auth::ForwardAuth,
     jwt::Claims,
-    oidc::{BrowserRequest, LoginCookies, OidcPolicy, SessionContext, Site, is_navigation},
+    oidc::{
+        BrowserRequest, LoginCookies, OidcPolicy, SessionContext, Site, is_browser_prefetch, is_navigation,
+    },
     passwords::{PasswordCache, PasswordVerifier},
     resources::CredentialVerifier,
 };
@@ -130,6 +132,13 @@ impl Authenticator {
     pub(super) fn body_inspector(&self) -> Option<usize> {
         self.methods.iter().find_map(|method| match method {
             AuthMethod::Extension(policy) => policy.settings.body.map(|_| policy.extension.upstream),
+            _ => None,
+        })
+    }
+
+    pub(super) fn resource_metadata(&self) -> Option<&ResourceMetadata> {
+        self.methods.iter().find_map(|method| match method {
+            AuthMethod::Credential(CredentialVerifier::Jwt(jwt)) => jwt.resource_metadata(),
             _ => None,
         })
     }
@@ -307,8 +316,10 @@ async fn verify_session(
     context: SessionContext<'_>,
 ) -> Result<AuthGrant, Refusal> {
     let site = Site::from_forwarding_headers(&request.parts.headers, &request.login_cookies);
-    let identity =
-        policy.verify_request(site, request.accepts_cookies, context, request.session_cookies).await?;
+    let may_refresh = !is_browser_prefetch(&request.parts.headers);
+    let identity = policy
+        .verify_request(site, request.accepts_cookies, may_refresh, context, request.session_cookies)
+        .await?;
     request.claims = Some(Box::new(identity.claims.clone()));
     let user = Some(identity.subject.as_bytes().to_vec());
     Ok(AuthGrant { basis: AuthGrantReason::Session, user, fields: identity.headers.clone() })

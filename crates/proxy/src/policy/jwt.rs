@@ -2,39 +2,38 @@
 //!
 //! A token must use one of the policy's algorithms. Its claims are retained for rate limits keyed by a claim.
 
+mod challenge;
 mod jwks;
+pub(crate) mod resource_metadata;
 mod secret_file;
 pub(super) mod token;
 mod verified;
 
 use std::{borrow::Cow, sync::Arc, time::Duration};
 
-use gogate_config::document::{self, JwtKeys, Secret};
-use gogate_http::{
-    head::{cookie, path::PathInterpretations},
-    worker::error::ProxyError,
-};
+use gogate_config::document::{self, JwtKeys, ResourceMetadata, Secret};
+use gogate_http::head::{cookie, path::PathInterpretations};
 use gogate_telemetry::clock::wall_clock;
 use gogate_tls::jose::KeySet;
 use http::{HeaderMap, HeaderValue, Uri, header};
 
 use self::{
+    challenge::Rejection,
     jwks::Jwks,
     token::{Reason, Token, WRONG_ISSUER_REASON},
 };
 use crate::policy::{
     credential::{
-        self, AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
+        AuthGrant, AuthGrantReason, Refusal, RefusalCause, VerifiedCredential, credential,
         query_parameter_values,
     },
     refresher::{ParsedContent, Refreshable, WatchedFiles},
+    unverified_claims::WithheldClaimLog,
 };
 
 pub(super) use self::token::Claims;
 pub(crate) use self::verified::resize_token_cache;
 
-const KEYS_UNAVAILABLE_ERROR: ProxyError =
-    ProxyError::AuthUnavailable("the keys to verify tokens are not available yet");
 const CROSS_ORIGIN_COOKIE_REASON: Reason =
     "the token in the cookie does not count for this request of another origin";
 
@@ -42,6 +41,7 @@ const CROSS_ORIGIN_COOKIE_REASON: Reason =
 pub(super) struct Jwt {
     policy: document::Jwt,
     keys: VerificationKeySource,
+    withheld_claims: WithheldClaimLog,
 }
 
 #[derive(Debug)]
@@ -63,7 +63,15 @@ type PresentedToken<'a> = (Cow<'a, [u8]>, TokenSource);
 
 impl Jwt {
     pub(super) fn new(name: &str, policy: &document::Jwt) -> Result<Jwt, String> {
-        Ok(Jwt { keys: VerificationKeySource::new(name, policy)?, policy: policy.clone() })
+        Ok(Jwt {
+            keys: VerificationKeySource::new(name, policy)?,
+            policy: policy.clone(),
+            withheld_claims: WithheldClaimLog::new(name),
+        })
+    }
+
+    pub(super) fn resource_metadata(&self) -> Option<&ResourceMetadata> {
+        self.policy.resource_metadata.as_deref()
     }
 
     /// Returns the claim that names a consumer, and the settings for consumers.
@@ -92,37 +100,25 @@ impl Jwt {
         if readings.all_interpretations_satisfy(uri.path(), is_skipped) {
             return Ok((AuthGrant::without_user(AuthGrantReason::SkippedPath), None));
         }
+        let refuse = |rejection: Rejection| rejection.into_refusal(&self.policy, headers, uri);
         let (text, source) = match self.find_token(headers, uri) {
             Ok(Some((text, source))) if accepts_cookies || source != TokenSource::Cookie => (text, source),
             Ok(_) if self.policy.optional => {
                 return Ok((AuthGrant::without_user(AuthGrantReason::Optional), None));
             }
             Ok(Some(_)) => {
-                return Err(self.build_refusal(RefusalCause::Cookie, None, CROSS_ORIGIN_COOKIE_REASON));
-            }
-            Ok(None) if self.policy.cookie.is_some() => {
-                return Err(self.build_refusal(
-                    RefusalCause::NoCredential,
-                    None,
-                    "a token is required, as a bearer token or in a cookie",
-                ));
+                return Err(refuse(Rejection::NoToken(RefusalCause::Cookie, CROSS_ORIGIN_COOKIE_REASON)));
             }
             Ok(None) => {
-                return Err(self.build_refusal(
-                    RefusalCause::NoCredential,
-                    None,
-                    "a bearer token is required",
-                ));
+                let reason = match self.policy.cookie {
+                    Some(_) => "a token is required, as a bearer token or in a cookie",
+                    None => "a bearer token is required",
+                };
+                return Err(refuse(Rejection::NoToken(RefusalCause::NoCredential, reason)));
             }
-            Err(reason) => {
-                return Err(self.build_refusal(
-                    RefusalCause::WrongCredential,
-                    Some("invalid_request"),
-                    reason,
-                ));
-            }
+            Err(reason) => return Err(refuse(Rejection::InvalidRequest(reason))),
         };
-        let claims = self.verify(&text, source, wall_clock).await?;
+        let claims = self.verify(&text, source, wall_clock).await.map_err(refuse)?;
         let forwarded = self.policy.forward_claims.iter();
         let mut fields: Vec<_> = forwarded
             .filter_map(|(claim, field)| Some((field.clone(), claim_to_header_value(claim, &claims)?)))
@@ -166,21 +162,23 @@ impl Jwt {
         text: &[u8],
         source: TokenSource,
         clock: impl Fn() -> Duration,
-    ) -> Result<Claims, Refusal> {
-        let refuse = |cause, reason| {
-            let cause = if source == TokenSource::Cookie { RefusalCause::Cookie } else { cause };
-            self.build_refusal(cause, Some("invalid_token"), reason)
-        };
+    ) -> Result<Claims, Rejection> {
+        let unless_cookie = |cause| if source == TokenSource::Cookie { RefusalCause::Cookie } else { cause };
         let validate = |claims: Claims| {
+            let cause = unless_cookie(RefusalCause::Claims);
             claims
                 .check(&self.policy, clock().as_secs_f64())
-                .map(|()| claims)
-                .map_err(|reason| refuse(RefusalCause::Claims, reason))
+                .map_err(|reason| Rejection::InvalidToken(cause, reason))?;
+            if claims.has_required_scopes(&self.policy) {
+                Ok(claims)
+            } else {
+                Err(Rejection::InsufficientScope(cause))
+            }
         };
         if let Some(claims) = self.keys.cached_keys(None).ok().and_then(|keys| verified::get(&keys, text)) {
             return validate(claims);
         }
-        let wrong = |reason| refuse(RefusalCause::WrongCredential, reason);
+        let wrong = |reason| Rejection::InvalidToken(unless_cookie(RefusalCause::WrongCredential), reason);
         let text = std::str::from_utf8(text).map_err(|_| wrong("the token is malformed"))?;
         let token = Token::parse(text, &self.policy.algorithms).map_err(wrong)?;
         let keys = match self.keys.cached_keys(token.key_id.as_deref()) {
@@ -190,10 +188,13 @@ impl Jwt {
             Err(_) if !token.unverified_issuer_is_in(&self.policy.issuers) => {
                 return Err(wrong(WRONG_ISSUER_REASON));
             }
-            Err(jwks) => jwks.wait_for_key(token.key_id.as_deref()).await.ok_or(KEYS_UNAVAILABLE_ERROR)?,
+            Err(jwks) => {
+                jwks.wait_for_key(token.key_id.as_deref()).await.ok_or(Rejection::KeysUnavailable)?
+            }
         };
         let mut claims = token.verify(&keys).map_err(wrong)?;
         if !self.policy.trust_unverified_email {
+            self.withheld_claims.report(claims.as_map(), |claim| self.reads_claim(claim));
             claims.remove_unverified();
         }
         let claims = validate(claims)?;
@@ -201,19 +202,10 @@ impl Jwt {
         Ok(claims)
     }
 
-    /// Builds a 401 rejection. It has no error code if the request had no token (RFC 6750, section 3).
-    fn build_refusal(&self, cause: RefusalCause, error: Option<&str>, reason: Reason) -> Refusal {
-        let realm = &self.policy.realm;
-        let challenge = match error {
-            Some(error) => {
-                format!("Bearer realm=\"{realm}\", error=\"{error}\", error_description=\"{reason}\"")
-            }
-            None => format!("Bearer realm=\"{realm}\""),
-        };
-        Refusal {
-            error: ProxyError::unauthorized(credential::www_authenticate_value(&challenge), reason),
-            cause,
-        }
+    fn reads_claim(&self, claim: &str) -> bool {
+        self.policy.forward_claims.iter().any(|(name, _)| name == claim)
+            || self.policy.required.iter().any(|(name, _)| name == claim)
+            || self.consumer_settings().is_some_and(|(name, _)| name == claim)
     }
 }
 

@@ -67,7 +67,7 @@ pub(crate) use self::{
     forward_auth::ForwardAuth,
     headers::ShareEdits,
     https_only::redirect_to_https,
-    jwt::resize_token_cache,
+    jwt::{resize_token_cache, resource_metadata},
     passwords::{PasswordCache, PasswordVerifier},
     plan::plan_limit_names,
     rate_limit::RateLimit,

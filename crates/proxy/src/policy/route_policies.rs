@@ -3,7 +3,7 @@
 use std::{fmt, net::IpAddr, sync::Arc, time::Instant};
 
 use bytes::Bytes;
-use gogate_config::document::{BudgetKey, Compress, RequestIdPolicy};
+use gogate_config::document::{BudgetKey, Compress, RequestIdPolicy, ResourceMetadata};
 use gogate_http::{
     framing::local_body::LocalResponse,
     head::{cache_control::forbid_caching, origin, path::PathInterpretations},
@@ -186,6 +186,11 @@ impl RoutePolicies {
 
     pub(crate) fn has_oidc(&self) -> bool {
         !self.oidc.is_empty()
+    }
+
+    /// Returns the metadata of the route's first `jwt` policy that has some.
+    pub(crate) fn resource_metadata(&self) -> Option<&ResourceMetadata> {
+        self.authenticators.iter().find_map(Authenticator::resource_metadata)
     }
 
     /// Returns the route's `oidc` policy if the route has no other policy.

@@ -3,7 +3,12 @@
 //! Many providers let users enter any address, so an unverified one may belong to another person (OpenID
 //! Connect Core, section 5.1). The `jwt` and `oidc` policies and the admin API ignore such a claim.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use gogate_telemetry::clock::wall_clock;
 use serde_json::{Map, Value};
+
+const LOG_INTERVAL_S: u64 = 60;
 
 /// A claim whose verification the issuer reports in a second claim.
 #[derive(Clone, Copy)]
@@ -46,6 +51,39 @@ pub(super) fn remove_unverified(claims: &mut Map<String, Value>) {
     for claim in VERIFIABLE_CLAIMS {
         if claim.is_verified(claims) == Some(false) {
             claims.remove(claim.name);
+        }
+    }
+}
+
+/// Warns that a policy ignores an unverified claim. Some providers mark every address so, and services then never receive one.
+#[derive(Debug)]
+pub(super) struct WithheldClaimLog {
+    policy: String,
+    /// The number of the interval in which the latest line was logged.
+    logged_interval: AtomicU64,
+}
+
+impl WithheldClaimLog {
+    pub(super) fn new(policy: &str) -> Self {
+        Self { policy: policy.to_owned(), logged_interval: AtomicU64::new(0) }
+    }
+
+    /// Logs a line if `claims` has an unverified claim that the policy reads, at most once in each interval.
+    pub(super) fn report(&self, claims: &Map<String, Value>, is_read: impl Fn(&str) -> bool) {
+        let is_withheld = |claim: &VerifiableClaim| {
+            claim.is_verified(claims) == Some(false) && claims.contains_key(claim.name) && is_read(claim.name)
+        };
+        let Some(claim) = VERIFIABLE_CLAIMS.into_iter().find(is_withheld) else { return };
+        let interval = wall_clock().as_secs() / LOG_INTERVAL_S;
+        if self.logged_interval.swap(interval, Ordering::Relaxed) != interval {
+            let subject = claims.get("sub").and_then(Value::as_str);
+            tracing::warn!(
+                policy = self.policy,
+                claim = claim.name,
+                subject,
+                "an unverified address is withheld, because `{}` is not true; verify addresses at the provider, or set `trust_unverified_email`",
+                claim.flag
+            );
         }
     }
 }

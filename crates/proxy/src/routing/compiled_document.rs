@@ -77,6 +77,8 @@ pub struct Routing {
     pub(crate) auths: Arc<PolicyResources>,
     /// Whether the document has an `oidc` policy.
     pub(crate) has_oidc: bool,
+    /// Whether a `jwt` policy has `resource_metadata`.
+    pub(crate) has_resource_metadata: bool,
     /// Whether a listener has `server_names` or client authentication, so that a request must suit its connection.
     pub(crate) checks_handshakes: bool,
     pub(crate) credentials: Arc<CredentialRedactor>,
@@ -189,6 +191,9 @@ impl Routing {
 
     fn set_resources(&mut self, resources: PolicyResources) {
         self.has_oidc = resources.has_oidc();
+        self.has_resource_metadata = resources
+            .kinds()
+            .any(|kind| matches!(kind, PolicyKind::Jwt(jwt) if jwt.resource_metadata.is_some()));
         self.credentials = Arc::new(CredentialRedactor::new(resources.kinds()));
         self.auths = Arc::new(resources);
     }

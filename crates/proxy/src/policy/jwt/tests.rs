@@ -15,24 +15,7 @@ const SECRET: &[u8] = b"a secret of thirty-two bytes, ok";
 const NOW_UNIX_SECONDS: u32 = 1_700_000_000;
 
 fn jwt_policy(algorithms: &[Algorithm]) -> Jwt {
-    Jwt {
-        algorithms: algorithms.to_vec(),
-        keys: JwtKeys::Secret(Secret(String::new())),
-        issuers: Vec::new(),
-        audiences: Vec::new(),
-        required: Vec::new(),
-        trust_unverified_email: false,
-        clock_skew: Duration::from_secs(60),
-        require_exp: true,
-        cookie: None,
-        query: None,
-        optional: false,
-        skip_paths: Vec::new(),
-        consumer: None,
-        forward_claims: Vec::new(),
-        forward_credential: true,
-        realm: String::new(),
-    }
+    Jwt::new(algorithms.to_vec(), JwtKeys::Secret(Secret(String::new())))
 }
 
 fn encode_segment(json: &str) -> String {

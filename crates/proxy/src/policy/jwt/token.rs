@@ -95,6 +95,11 @@ impl<'a> Token<'a> {
     }
 }
 
+/// Returns the Unix time in `exp` without verifying the token, or `None` if `text` is not a JWT that expires.
+pub(crate) fn unverified_expiry(text: &str) -> Option<f64> {
+    decode_json_segment(text.split('.').nth(1)?).ok()?.get("exp")?.as_f64()
+}
+
 fn decode_json_segment(part: &str) -> Result<Map<String, Value>, Reason> {
     const MALFORMED_TOKEN_REASON: Reason = "the token is malformed";
     let json = URL_SAFE_NO_PAD.decode(part).map_err(|_| MALFORMED_TOKEN_REASON)?;
@@ -121,7 +126,7 @@ impl Claims {
         remove_unverified(Arc::make_mut(&mut self.0));
     }
 
-    /// Validates the claims against a policy at the Unix time `now`, in seconds.
+    /// Validates the claims against a policy at the Unix time `now`, in seconds. The scopes have [their own check](Self::has_required_scopes).
     pub(super) fn check(&self, policy: &Jwt, now: f64) -> Result<(), Reason> {
         let skew = policy.clock_skew.as_secs_f64();
         match self.timestamp_claim("exp")? {
@@ -145,12 +150,26 @@ impl Claims {
             return Err("the token is for another audience");
         }
         let is_good = |(claim, texts): &(String, Vec<String>)| {
-            self.claim_strings(claim, true).any(|text| texts.iter().any(|value| value == text))
+            Jwt::is_scope_claim(claim)
+                || self.claim_strings(claim, true).any(|text| texts.iter().any(|value| value == text))
         };
         if !policy.required.iter().all(is_good) {
             return Err("a claim of the token is not what is required");
         }
         Ok(())
+    }
+
+    /// Returns whether the token has all the scopes of one of the values that `require` accepts (RFC 9068, section 2.2.3).
+    pub(super) fn has_required_scopes(&self, policy: &Jwt) -> bool {
+        policy.required.iter().filter(|(claim, _)| Jwt::is_scope_claim(claim)).all(|(claim, accepted)| {
+            let is_granted = |scope: &str| {
+                self.claim_strings(claim, true).flat_map(|text| text.split(' ')).any(|own| own == scope)
+            };
+            accepted.iter().any(|scopes| {
+                let mut scopes = scopes.split(' ').filter(|scope| !scope.is_empty()).peekable();
+                scopes.peek().is_some() && scopes.all(is_granted)
+            })
+        })
     }
 
     /// Returns a string claim as it is and any other claim as JSON, or `None` if it is missing or null.

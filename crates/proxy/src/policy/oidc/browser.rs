@@ -22,6 +22,7 @@ use super::{
     form::with_query,
     key::SessionKey,
     policy::{OidcPolicy, Site},
+    prefetch::is_prefetch,
     relying_party::{CallbackQuery, LOGIN_TIMEOUT, PendingLogin},
     sessions::{SessionEvent, Sessions},
 };
@@ -65,6 +66,7 @@ pub(crate) fn is_navigation(parts: &Parts) -> bool {
             .is_some_and(|accept| memmem::find(accept.as_bytes(), b"application/xml;q=").is_some())
     };
     matches!(parts.method, Method::GET | Method::HEAD)
+        && !is_prefetch(headers)
         && match headers.get("sec-fetch-mode") {
             Some(mode) if mode == "navigate" => true,
             mode => prefers_html(headers) && !is_script() && (mode.is_none() || accepts_like_a_page()),
@@ -90,6 +92,15 @@ impl BrowserRequest<'_> {
             ("Log in again, if your access has changed", again),
             ("Log out, to use another account", logout),
         ];
+    }
+
+    /// Refuses the prefetch of a callback or a logout. The page has a link, in case the user sees this response after a click.
+    pub(super) fn refuse_prefetch(self) -> ProxyError {
+        let detail = "a prefetch cannot log in or out";
+        let mut response =
+            LoginResponse::new(LoginStatus::Denied, detail, response_headers(None, Vec::new()));
+        response.links.push(("Continue", self.site.origin() + self.target()));
+        ProxyError::Login(Box::new(response))
     }
 
     /// Returns the path and query of the request.

@@ -31,12 +31,25 @@ pub struct NeededClaims {
     whole: BTreeSet<String>,
     /// The claims that are only compared, each with the values that it is compared with.
     compared: BTreeMap<String, Vec<String>>,
+    /// The claims in `whole` without which a user may be refused.
+    required: BTreeSet<String>,
 }
 
 impl NeededClaims {
     /// Requires the complete value of `claim`, for example because it is forwarded.
     pub fn add_whole(&mut self, claim: &str) {
         self.whole.insert(claim.to_owned());
+    }
+
+    /// Requires the complete value of a claim that decides whether a user is admitted.
+    pub(super) fn add_required(&mut self, claim: &str) {
+        self.add_whole(claim);
+        self.required.insert(claim.to_owned());
+    }
+
+    /// Returns whether a user may be refused for the lack of a claim.
+    pub(super) fn decides_access(&self, claim: &str) -> bool {
+        self.compared.contains_key(claim) || self.required.contains(claim)
     }
 
     /// Requires `claim` only for a comparison with `values`.

@@ -14,6 +14,7 @@ use super::{
     browser::BrowserRequest,
     cookies::LoginCookies,
     policy::{OidcPolicy, Site},
+    prefetch::is_prefetch,
 };
 
 /// The callback and logout paths of one listener.
@@ -111,7 +112,7 @@ impl LoginEndpoints {
     }
 
     /// Returns the policies on any host that have the client and the `cookie_domain` of one of `policies`. A logout ends their
-    /// sessions too, which are separate if the policies differ in their scopes or forwarded tokens.
+    /// sessions too, which are separate if the policies differ in their scopes, login parameters or forwarded tokens.
     fn policies_of_same_domain(&self, policies: &[&OidcPolicy], logout_path: &str) -> Vec<&OidcPolicy> {
         let with_domain: Vec<_> = policies
             .iter()
@@ -148,6 +149,9 @@ impl LoginEndpoint<'_> {
     }
 
     pub(crate) async fn respond(self, request: BrowserRequest<'_>) -> Result<Response<Bytes>, ProxyError> {
+        if is_prefetch(&request.parts.headers) {
+            return Err(request.refuse_prefetch());
+        }
         let is_callback = |policy: &&OidcPolicy| policy.settings.callback_path == request.parts.uri.path();
         let (callbacks, logouts): (Vec<_>, Vec<_>) = self.policies.into_iter().partition(is_callback);
         match (callbacks.is_empty(), &request.parts.method) {

@@ -12,11 +12,13 @@ mod cookies;
 mod ended;
 mod endpoints;
 mod error;
+mod expiry;
 mod form;
 mod id_token;
 mod key;
 mod logout;
 mod policy;
+mod prefetch;
 mod provider;
 mod provider_logout;
 mod relying_party;
@@ -32,6 +34,7 @@ pub(crate) use self::{
     cookies::LoginCookies,
     endpoints::{LoginEndpoint, LoginEndpoints},
     policy::{OidcPolicy, SessionContext, Site},
+    prefetch::is_browser_prefetch,
 };
 pub use self::{
     claims::{ClaimMap, NeededClaims, describe_mismatch, has_any_value},
@@ -40,7 +43,9 @@ pub use self::{
     key::SessionKey,
     provider::{Provider, ProviderSettings},
     provider_logout::ProviderLogout,
-    relying_party::{CallbackQuery, ClientSettings, PendingLogin, RefreshError, RelyingParty},
+    relying_party::{
+        CallbackQuery, ClientSettings, PendingLogin, RefreshError, RefreshRecovery, RelyingParty,
+    },
     session::{Session, SessionId},
     sessions::{SessionEvent, SessionJob, Sessions},
 };

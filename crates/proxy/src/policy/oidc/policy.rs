@@ -4,7 +4,10 @@ use std::{rc::Rc, sync::Arc};
 
 use gogate_config::document::{BudgetKey, Document, Oidc, PolicyKind};
 use gogate_http::{
-    head::headers::{X_FORWARDED_HOST, is_https, without_port},
+    head::{
+        headers::{X_FORWARDED_HOST, is_https, without_port},
+        origin::{client_authority, client_origin},
+    },
     worker::error::{LoginResponse, LoginStatus, ProxyError},
 };
 use gogate_telemetry::clock::wall_clock_ms;
@@ -18,13 +21,14 @@ use super::{
     key::SessionKey,
     provider::Provider,
     relying_party::{ClientSettings, RelyingParty},
-    scope::SessionScope,
+    scope::{SessionScope, parameters_hash},
     session::Session,
     sessions::Sessions,
 };
 use crate::policy::{
     credential::{Refusal, RefusalCause},
     jwt::{Claims, claim_to_header_value},
+    unverified_claims::WithheldClaimLog,
 };
 
 /// The number of digits of the session scope that distinguish the cookies of different clients.
@@ -36,6 +40,7 @@ pub(crate) struct OidcPolicy {
     pub(super) party: Arc<RelyingParty>,
     /// Distinguishes this policy in the workers' caches, also from its versions in other documents.
     cache_id: u64,
+    withheld_claims: WithheldClaimLog,
 }
 
 /// The session state of the node and of the current worker.
@@ -77,20 +82,14 @@ impl<'a> Site<'a> {
     }
 
     pub(super) fn origin(&self) -> String {
-        let (scheme, default_port) = if self.is_https { ("https", ":443") } else { ("http", ":80") };
-        let authority = self.authority();
-        format!("{scheme}://{}", authority.strip_suffix(default_port).unwrap_or(&authority))
-    }
-
-    fn authority(&self) -> String {
-        String::from_utf8_lossy(self.host).split(',').next().unwrap_or_default().trim().to_ascii_lowercase()
+        client_origin(self.is_https, self.host)
     }
 
     /// Binds an encrypted value to this site. The port is left out, because cookies are not specific to a port.
     pub(super) fn purpose(&self, kind: &str) -> String {
         match self.jar.domain {
             Some(domain) => format!("domain {kind} {domain}"),
-            None => format!("route {kind} {}", without_port(&self.authority())),
+            None => format!("route {kind} {}", without_port(&client_authority(self.host))),
         }
     }
 }
@@ -107,6 +106,13 @@ impl OidcPolicy {
             Some(policy) => Arc::clone(&policy.party.provider),
             None => Provider::new(settings.into())?,
         };
+        let (mut scope, parameters) =
+            (SessionScope::of_policy(settings), parameters_hash(&settings.login_parameters));
+        let (sharing, separate): (Vec<_>, Vec<_>) = policies_of_scope(settings, document)
+            .partition(|other| parameters_hash(&other.login_parameters) == parameters);
+        if !separate.is_empty() {
+            scope.separate_by(&settings.login_parameters);
+        }
         let client = ClientSettings {
             name: name.to_owned(),
             id: settings.client_id.clone(),
@@ -116,13 +122,14 @@ impl OidcPolicy {
             login_parameters: settings.login_parameters.clone(),
             session_lifetime: settings.session_lifetime,
             clock_skew: settings.clock_skew,
-            needed_claims: needed_claims(settings, document),
+            needed_claims: needed_claims(&sharing, document),
             trusts_unverified: settings.trust_unverified_email,
         };
         Ok(Self {
             settings: settings.clone(),
-            party: RelyingParty::with_scope(provider, client, &SessionScope::of_policy(settings)),
+            party: RelyingParty::with_scope(provider, client, &scope),
             cache_id: rand::random(),
+            withheld_claims: WithheldClaimLog::new(name),
         })
     }
 
@@ -142,6 +149,7 @@ impl OidcPolicy {
         &self,
         site: Site<'_>,
         accepts_cookies: bool,
+        may_refresh: bool,
         context: SessionContext<'_>,
         set_cookies: &mut Vec<HeaderValue>,
     ) -> Result<Rc<Identity>, Refusal> {
@@ -160,6 +168,9 @@ impl OidcPolicy {
         let session = self.read_session(site, &key).filter(|session| sessions.is_open(&self.party, session));
         let session = session.ok_or_else(no_session)?;
         if wall_clock_ms() >= session.expires_ms() {
+            if !may_refresh {
+                return Err(no_session());
+            }
             let session = Box::pin(sessions.refresh(&self.party, session)).await.ok_or_else(no_session)?;
             let lines = self.session_cookies(site, &key, &session).map_err(|_| no_session())?;
             set_cookies.extend(lines.into_iter().filter_map(|line| HeaderValue::try_from(line).ok()));
@@ -188,6 +199,11 @@ impl OidcPolicy {
                 error: ProxyError::Login(Box::new(response)),
                 cause: RefusalCause::Claims,
             });
+        }
+        if !self.settings.trust_unverified_email {
+            let is_forwarded =
+                |claim: &str| self.settings.forward_claims.iter().any(|(name, _)| name == claim);
+            self.withheld_claims.report(&session.claims, is_forwarded);
         }
         let expires_ms = self.party.valid_until_ms(session);
         let (subject, claims) = (session.subject().to_owned(), Claims::from_map(claims));
@@ -273,19 +289,27 @@ fn unauthorized(cause: RefusalCause, reason: &'static str) -> Refusal {
     }
 }
 
-/// Collects the claims that rate limits read, and those of all policies that share sessions with `own`.
-fn needed_claims(own: &Oidc, document: &Document) -> NeededClaims {
-    let (own_scope, mut needed) = (SessionScope::of_policy(own), NeededClaims::default());
-    for kind in document.policies.values().flat_map(|policy| &policy.kinds) {
-        if let PolicyKind::Oidc(policy) = kind
-            && policy.client_id == own.client_id
-            && SessionScope::of_policy(policy) == own_scope
+/// Iterates over the policies whose sessions are like those of `own`, apart from their login parameters.
+fn policies_of_scope<'a>(own: &'a Oidc, document: &'a Document) -> impl Iterator<Item = &'a Oidc> {
+    let scope = SessionScope::of_policy(own);
+    document.policies.values().flat_map(|policy| &policy.kinds).filter_map(move |kind| match kind {
+        PolicyKind::Oidc(policy)
+            if policy.client_id == own.client_id && SessionScope::of_policy(policy) == scope =>
         {
-            policy.forward_claims.iter().for_each(|(claim, _)| needed.add_whole(claim));
-            policy.require.iter().for_each(|(claim, accepted)| needed.add_compared(claim, accepted));
-            if !policy.email_domains.is_empty() {
-                needed.add_whole("email");
-            }
+            Some(&**policy)
+        }
+        _ => None,
+    })
+}
+
+/// Collects the claims that rate limits read, and those of the policies that share their sessions.
+fn needed_claims(sharing: &[&Oidc], document: &Document) -> NeededClaims {
+    let mut needed = NeededClaims::default();
+    for policy in sharing {
+        policy.forward_claims.iter().for_each(|(claim, _)| needed.add_whole(claim));
+        policy.require.iter().for_each(|(claim, accepted)| needed.add_compared(claim, accepted));
+        if !policy.email_domains.is_empty() {
+            needed.add_required("email");
         }
     }
     for budget in document.budgets.values() {

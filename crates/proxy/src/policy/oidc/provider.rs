@@ -270,7 +270,7 @@ impl ProviderClient {
         self.throttling.observe(&response);
         match response.status() {
             StatusCode::OK => Ok(response.into_body()),
-            status => Err(LoginError::failed(format!("{url} responded with status {status}"))),
+            status => Err(LoginError::of_status(url, status)),
         }
     }
 

@@ -16,11 +16,12 @@ use super::{
     claims::{ClaimMap, NeededClaims},
     client_authentication::ClientCredentials,
     error::{LoginError, describe_refusal, quoted},
+    expiry::{TokenExpiry, add_duration},
     form::with_query,
     id_token::{IdToken, IdTokenRules, TokenBinding, nonce_hash},
     provider::{Discovery, Provider},
     provider_logout::{HINT_PARAMETER, ProviderLogout},
-    scope::{ForwardedTokens, SessionScope, scope_parameter},
+    scope::{ForwardedTokens, SessionScope, parameters_hash, scope_parameter},
     session::{Session, SessionId},
     token_response::{TokenError, TokenResponse},
     userinfo::{collect_claims, distrust_lost_flags, fetch_current_claims},
@@ -69,6 +70,7 @@ pub struct RelyingParty {
     /// The hash of the settings that clients must have in common to share sessions.
     pub session_scope: String,
     forwarded: ForwardedTokens,
+    parameters_hash: String,
     /// The beginning of every `state`, by which a callback finds its policy.
     pub(super) state_prefix: String,
     logins: Semaphore,
@@ -104,8 +106,18 @@ pub struct CompletedLogin {
 pub struct RefreshError {
     /// The reason, for the log.
     pub cause: String,
-    /// Whether the provider has certainly not consumed the refresh token, so that it may be sent again.
-    pub is_token_unused: bool,
+    /// The way in which the session can continue.
+    pub recovery: RefreshRecovery,
+}
+
+/// The way in which a session continues after a failed refresh.
+pub enum RefreshRecovery {
+    /// The user must log in again.
+    None,
+    /// The provider has not consumed the refresh token, so the token may be sent again.
+    SameToken,
+    /// The provider has replaced the refresh token, and failed afterwards. This successor has expired, and holds the new token.
+    Successor(Box<Session>),
 }
 
 impl RelyingParty {
@@ -123,6 +135,7 @@ impl RelyingParty {
         let state_prefix = sha256_hex(&client.name)[..16].to_owned();
         Arc::new(Self {
             provider,
+            parameters_hash: parameters_hash(&client.login_parameters),
             client,
             session_scope: scope.hash(),
             forwarded: scope.forwarded,
@@ -145,9 +158,13 @@ impl RelyingParty {
         session.expires_ms().min(self.session_end_ms(session))
     }
 
-    /// Returns `false` if the session stores only the claims that another configuration needed.
-    pub(super) fn has_needed_claims(&self, session: &Session) -> bool {
-        session.selected_by.as_ref().is_none_or(|rules| *rules == self.client.needed_claims.fingerprint())
+    /// Returns `false` if the session began with other login parameters, or stores only the claims that another configuration needed.
+    pub(super) fn suits(&self, session: &Session) -> bool {
+        session.parameters_hash.as_ref().is_none_or(|hash| *hash == self.parameters_hash)
+            && session
+                .selected_by
+                .as_ref()
+                .is_none_or(|rules| *rules == self.client.needed_claims.fingerprint())
     }
 
     /// Returns the claims that may identify the user or grant access. A needed nested claim is included under its path.
@@ -217,7 +234,7 @@ impl RelyingParty {
         let ends_ms = add_duration(login_ms, self.client.session_lifetime);
         let id = SessionId { login_ms, ends_ms, random: rand::random() };
         let claims = self.user_claims(&discovery, &tokens, id_token.claims).await?;
-        let session = self.build_session(id, &tokens, claims, id_token.lifetime)?;
+        let (session, _) = self.build_session(id, &tokens, claims, id_token.lifetime)?;
         let session = Session { nonce_hash: Some(nonce_hash(&nonce)), ..session };
         Ok(CompletedLogin { session, logout_hint: tokens.id_token })
     }
@@ -273,9 +290,9 @@ impl RelyingParty {
 
     /// Exchanges the session's refresh token. The caller must ensure that this happens once for each generation.
     pub async fn refresh(&self, session: &Session) -> Result<Session, RefreshError> {
-        let failure =
-            |error: LoginError, is_token_unused| RefreshError { cause: error.cause, is_token_unused };
-        let discovery = self.provider.discovery().await.map_err(|error| failure(error, true))?;
+        let failure = |error: LoginError, recovery| RefreshError { cause: error.cause, recovery };
+        let discovery =
+            self.provider.discovery().await.map_err(|error| failure(error, RefreshRecovery::SameToken))?;
         let grant = ("grant_type", "refresh_token");
         let token = ("refresh_token", session.refresh_token.as_deref().unwrap_or_default());
         // Some providers return an ID token only if the request has the scope `openid`. The request must not
@@ -286,8 +303,21 @@ impl RelyingParty {
         if tokens.as_ref().is_err_and(|refusal| refusal.may_concern_scope) {
             tokens = self.request_tokens(&discovery, &[grant, token]).await;
         }
-        let tokens = tokens.map_err(|refusal| failure(refusal.error, refusal.had_no_effect))?;
-        self.build_successor(session, &discovery, &tokens).await.map_err(|error| failure(error, false))
+        let tokens = tokens.map_err(|refusal| {
+            failure(
+                refusal.error,
+                if refusal.may_repeat { RefreshRecovery::SameToken } else { RefreshRecovery::None },
+            )
+        })?;
+        self.build_successor(session, &discovery, &tokens).await.map_err(|error| {
+            let recovery = match error.is_temporary {
+                true => RefreshRecovery::Successor(Box::new(
+                    session.expired_successor(tokens.new_refresh_token()),
+                )),
+                false => RefreshRecovery::None,
+            };
+            failure(error, recovery)
+        })
     }
 
     /// Builds the next generation of a session. It takes over no claim, because any may have been withdrawn.
@@ -310,13 +340,17 @@ impl RelyingParty {
                 tokens.lifetime().unwrap_or(DEFAULT_TOKEN_LIFETIME),
             ),
         };
-        // A missing claim was either withdrawn or merely omitted, and only a new login shows which.
+        // A missing claim was either withdrawn or merely omitted, and only a new login shows which. A claim that is only forwarded
+        // is not worth a login, unless the provider has left out the whole ID token.
         let lost = needed.lost_claims(&previous.claims, &claims);
         let lost_claim_error = |name: &str| {
             let reason = if has_id_token { "" } else { ", because its refresh returns no ID token" };
             LoginError::failed(format!("the provider no longer sends the claim `{name}`{reason}"))
         };
-        if let Some(name) = lost.iter().find(|name| needed.contains(name)) {
+        if let Some(name) = lost
+            .iter()
+            .find(|name| if has_id_token { needed.decides_access(name) } else { needed.contains(name) })
+        {
             return Err(lost_claim_error(name));
         }
         let had_flag = |claim: VerifiableClaim| {
@@ -325,7 +359,12 @@ impl RelyingParty {
         if let Some(flag) = distrust_lost_flags(&mut claims, needed, had_flag) {
             return Err(lost_claim_error(flag));
         }
-        let mut next = self.build_session(previous.id, tokens, claims, lifetime)?;
+        let (mut next, expiry) = self.build_session(previous.id, tokens, claims, lifetime)?;
+        if self.forwarded != ForwardedTokens::default() && expiry.expires_ms <= wall_clock_ms() {
+            return Err(LoginError::failed(
+                "the provider returned a token that has expired: check the clocks of this node and of the provider",
+            ));
+        }
         next.generation = previous.generation + 1;
         next.nonce_hash.clone_from(&previous.nonce_hash);
         next.refresh_token = next.refresh_token.or_else(|| previous.refresh_token.clone());
@@ -355,10 +394,9 @@ impl RelyingParty {
         tokens: &TokenResponse,
         mut claims: ClaimMap,
         lifetime: Duration,
-    ) -> Result<Session, LoginError> {
+    ) -> Result<(Session, TokenExpiry), LoginError> {
         let needed = &self.client.needed_claims;
         let selected_by = needed.select(&mut claims).then(|| needed.fingerprint());
-        let lifetime = tokens.lifetime().unwrap_or(Duration::MAX).min(lifetime);
         let granted_scope = tokens.granted_scopes().map(|scopes| scope_parameter(&scopes)).filter(|scope| {
             scope.len() <= GRANTED_SCOPE_BYTES_MAX && *scope != scope_parameter(&self.client.scopes)
         });
@@ -369,27 +407,29 @@ impl RelyingParty {
             }
             (true, _) => Err(LoginError::failed(format!("the provider sent no token for `{key}`"))),
         };
-        Ok(Session {
+        let access_token =
+            forwarded(self.forwarded.access_token, &tokens.access_token, "forward_access_token")?;
+        let id_token = forwarded(
+            self.forwarded.id_token,
+            tokens.id_token.as_deref().unwrap_or_default(),
+            "forward_id_token",
+        )?;
+        let expiry = TokenExpiry::new(tokens, lifetime, access_token.iter().chain(&id_token));
+        let session = Session {
             id,
             generation: 0,
-            tokens_expire_ms: add_duration(wall_clock_ms(), lifetime).min(id.ends_ms),
-            refresh_token: tokens.refresh_token.clone().filter(|token| !token.is_empty()),
+            tokens_expire_ms: expiry.refresh_ms.min(id.ends_ms),
+            refresh_token: tokens.new_refresh_token(),
             granted_scope,
             claims,
             selected_by,
             retains_flags: true,
             nonce_hash: None,
-            access_token: forwarded(
-                self.forwarded.access_token,
-                &tokens.access_token,
-                "forward_access_token",
-            )?,
-            id_token: forwarded(
-                self.forwarded.id_token,
-                tokens.id_token.as_deref().unwrap_or_default(),
-                "forward_id_token",
-            )?,
-        })
+            parameters_hash: Some(self.parameters_hash.clone()),
+            access_token,
+            id_token,
+        };
+        Ok((session, expiry))
     }
 
     async fn validate_id_token(
@@ -411,7 +451,10 @@ impl RelyingParty {
         grant: &[(&str, &str)],
     ) -> Result<TokenResponse, TokenError> {
         let credentials = ClientCredentials { id: &self.client.id, secret: self.client.secret.as_ref() };
-        credentials.request_tokens(&self.provider, discovery, grant).await
+        let requested_ms = wall_clock_ms();
+        let mut tokens = credentials.request_tokens(&self.provider, discovery, grant).await?;
+        tokens.requested_ms = requested_ms;
+        Ok(tokens)
     }
 
     /// Returns `None` if the provider has no logout. `home` replaces a missing `return_to` at providers that need a URL.
@@ -461,8 +504,4 @@ impl CallbackQuery {
         self.error.as_deref() == Some("temporarily_unavailable")
             && self.error_description.as_deref() == Some("authentication_expired")
     }
-}
-
-fn add_duration(time_ms: u64, duration: Duration) -> u64 {
-    time_ms.saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
 }

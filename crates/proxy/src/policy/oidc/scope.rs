@@ -6,6 +6,9 @@ use gogate_config::{document::Oidc, sha256_hex};
 
 use super::{form::encode_form, provider::ProviderSettings};
 
+/// Login parameters that affect only the provider's pages or the refresh token, and neither the user's claims nor the access token.
+const PRESENTATION_PARAMETERS: [&str; 5] = ["access_type", "display", "login_hint", "prompt", "ui_locales"];
+
 /// The settings that determine the contents of a session, and who may have issued it.
 #[derive(PartialEq, Eq)]
 pub(super) struct SessionScope {
@@ -43,6 +46,12 @@ impl SessionScope {
         scope
     }
 
+    /// Separates this scope from those with other login parameters. A scope needs that only if the document has such a
+    /// scope, so the sessions of earlier releases otherwise stay valid.
+    pub(super) fn separate_by(&mut self, parameters: &[(String, String)]) {
+        self.settings.push(("parameters", parameters_hash(parameters)));
+    }
+
     /// Settings that are not used do not contribute, so that the sessions of earlier releases stay valid.
     pub(super) fn hash(&self) -> String {
         let settings = self.settings.iter().map(|(name, value)| (*name, value.as_str()));
@@ -57,4 +66,16 @@ pub(super) fn scope_parameter(scopes: &[String]) -> String {
     let others: BTreeSet<&str> =
         scopes.iter().map(String::as_str).filter(|scope| *scope != "openid").collect();
     ["openid"].into_iter().chain(others).collect::<Vec<_>>().join(" ")
+}
+
+/// Hashes the login parameters that may determine the tokens, such as `audience`, `resource` or `organization`.
+pub(super) fn parameters_hash(parameters: &[(String, String)]) -> String {
+    let pairs = parameters.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    // A policy that makes its users enter their password again must not accept a session that began without that.
+    let demands_login =
+        |name: &str, value: &str| name == "prompt" && value.split(' ').any(|word| word == "login");
+    let significant: BTreeSet<_> = pairs
+        .filter(|(name, value)| !PRESENTATION_PARAMETERS.contains(name) || demands_login(name, value))
+        .collect();
+    sha256_hex(encode_form(significant))[..12].to_owned()
 }

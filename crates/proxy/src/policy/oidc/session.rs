@@ -29,7 +29,7 @@ pub struct Session {
     /// The number of refreshes since the login.
     #[serde(rename = "g")]
     pub generation: u64,
-    /// The Unix time at which the provider's tokens expire.
+    /// The Unix time at which the provider's tokens expire, or a little earlier if services receive them.
     #[serde(rename = "e")]
     pub(super) tokens_expire_ms: u64,
     #[serde(rename = "r")]
@@ -49,6 +49,9 @@ pub struct Session {
     /// The hash of the login's nonce, which the ID tokens of refreshes may repeat.
     #[serde(rename = "n", default, skip_serializing_if = "Option::is_none")]
     pub(super) nonce_hash: Option<String>,
+    /// The hash of the login's parameters. Release 0.5.0 omits it.
+    #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
+    pub(super) parameters_hash: Option<String>,
     /// The access token, if services receive it.
     #[serde(rename = "a", default, skip_serializing_if = "Option::is_none")]
     pub(super) access_token: Option<String>,
@@ -88,6 +91,12 @@ impl Session {
             remove_unverified(&mut claims);
         }
         claims
+    }
+
+    /// Returns the next generation of a session whose claims a refresh could not confirm. It admits no request until it is refreshed.
+    pub(super) fn expired_successor(&self, refresh_token: Option<String>) -> Self {
+        let refresh_token = refresh_token.or_else(|| self.refresh_token.clone());
+        Self { generation: self.generation + 1, tokens_expire_ms: 0, refresh_token, ..self.clone() }
     }
 
     /// Returns whether the session may hold an unverified address without the flag that marks it.

@@ -45,7 +45,7 @@ pub enum SessionEvent {
     LoginFailure,
     /// A session was refreshed.
     Refresh,
-    /// A refresh has failed, so the user must log in again.
+    /// A refresh has failed.
     RefreshFailure,
     /// A user has logged out.
     Logout,
@@ -152,7 +152,7 @@ impl Sessions {
         }
     }
 
-    /// Returns the successor of a session whose tokens have expired, or `None` if the user must log in again.
+    /// Returns the successor of a session whose tokens have expired, or `None` if the refresh fails.
     pub async fn refresh(&self, party: &Arc<RelyingParty>, session: Session) -> Option<Session> {
         session.refresh_token.as_ref()?;
         let session =
@@ -163,7 +163,7 @@ impl Sessions {
     /// Returns whether a session may be used or refreshed.
     pub fn is_open(&self, party: &RelyingParty, session: &Session) -> bool {
         wall_clock_ms() < party.session_end_ms(session)
-            && party.has_needed_claims(session)
+            && party.suits(session)
             && !self.has_ended(&session.id)
     }
 
@@ -193,7 +193,7 @@ impl Sessions {
     pub fn report_refresh_failure(&self, party: &RelyingParty, cause: &str) {
         self.count(SessionEvent::RefreshFailure);
         if self.failure_log.allows_line() {
-            tracing::info!(policy = party.name(), %cause, "OpenID Connect refresh failed; the user must log in again");
+            tracing::info!(policy = party.name(), %cause, "OpenID Connect refresh failed");
         }
     }
 

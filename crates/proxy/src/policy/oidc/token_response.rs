@@ -19,20 +19,23 @@ pub(super) struct TokenResponse {
     #[serde(default)]
     token_type: String,
     pub(super) id_token: Option<String>,
-    pub(super) refresh_token: Option<String>,
+    refresh_token: Option<String>,
     /// Some providers send this number as a string.
     #[serde(default)]
     expires_in: Value,
     /// The granted scopes. Some providers send a list instead of a string.
     #[serde(default)]
     scope: Value,
+    /// The Unix time before the request was sent, from which the lifetimes count.
+    #[serde(skip)]
+    pub(super) requested_ms: u64,
 }
 
 /// A request for tokens that did not succeed.
 pub(super) struct TokenError {
     pub(super) error: LoginError,
-    /// Whether it is certain that the provider has not acted on the request.
-    pub(super) had_no_effect: bool,
+    /// Whether the request may be sent again, because the provider has probably not acted on it.
+    pub(super) may_repeat: bool,
     /// Whether the provider has refused the request in a way that the parameter `scope` can cause.
     pub(super) may_concern_scope: bool,
     /// Whether the provider has not accepted the client's credentials.
@@ -41,7 +44,7 @@ pub(super) struct TokenError {
 
 impl From<RequestError> for TokenError {
     fn from(RequestError { error, had_no_effect }: RequestError) -> Self {
-        Self { error, had_no_effect, may_concern_scope: false, refuses_client: false }
+        Self { error, may_repeat: had_no_effect, may_concern_scope: false, refuses_client: false }
     }
 }
 
@@ -64,7 +67,10 @@ impl TokenResponse {
         );
         let error =
             if code == "invalid_grant" { LoginError::invalid(cause) } else { LoginError::failed(cause) };
-        let is_overloaded = matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
+        // While the provider restarts, the proxy in front of it responds with 502, or with a page such as a 404.
+        let is_unavailable = matches!(status.as_u16(), 429 | 502..=504)
+            || code == "temporarily_unavailable"
+            || (code.is_empty() && !matches!(status.as_u16(), 200 | 400 | 401));
         // Providers that find no credentials in the form report that in several ways.
         let refuses_client = !status.is_server_error()
             && match code {
@@ -78,10 +84,14 @@ impl TokenResponse {
         Err(TokenError {
             error,
             refuses_client,
-            had_no_effect: is_overloaded || code == "invalid_client",
+            may_repeat: is_unavailable || code == "invalid_client",
             may_concern_scope: !status.is_server_error()
                 && matches!(code, "invalid_scope" | "invalid_request"),
         })
+    }
+
+    pub(super) fn new_refresh_token(&self) -> Option<String> {
+        self.refresh_token.clone().filter(|token| !token.is_empty())
     }
 
     pub(super) fn lifetime(&self) -> Option<Duration> {

@@ -11,12 +11,6 @@ use super::{
 };
 use crate::policy::unverified_claims::{VERIFIABLE_CLAIMS, VerifiableClaim};
 
-struct UserinfoError {
-    error: LoginError,
-    /// Whether the endpoint is unreachable or overloaded, rather than unusable for this client.
-    is_temporary: bool,
-}
-
 /// Returns the claims of a validated ID token, together with those of the userinfo endpoint. If that endpoint
 /// refuses the client, as at AD FS and Entra ID, the ID token decides. An outage is tolerated only if the ID token has
 /// all the needed claims. Flags such as `email_verified` are among those, unless the client `trusts_unverified` addresses.
@@ -33,18 +27,19 @@ pub(super) async fn collect_claims(
             Err(LoginError::failed("the userinfo response has another subject than the ID token"))
         }
         Ok(userinfo) => Ok(merge(id_claims, userinfo.unwrap_or_default())),
-        Err(UserinfoError { error, is_temporary }) if !is_temporary || needed.are_all_in(&id_claims) => {
+        Err(error) if !error.is_temporary || needed.are_all_in(&id_claims) => {
             // A provider may put an address into the ID token, and its flag only into the userinfo response.
             let announced = discovery.metadata.claims_supported.as_array();
             let is_expected = |claim: VerifiableClaim| {
-                is_temporary && announced.is_none_or(|names| names.iter().any(|name| name == claim.flag))
+                error.is_temporary
+                    && announced.is_none_or(|names| names.iter().any(|name| name == claim.flag))
             };
             match distrust_lost_flags(&mut id_claims, needed, is_expected) {
                 Some(_) if !trusts_unverified => Err(error),
                 Some(_) | None => Ok(id_claims),
             }
         }
-        Err(failure) => Err(failure.error),
+        Err(error) => Err(error),
     }
 }
 
@@ -54,13 +49,13 @@ pub(super) async fn fetch_current_claims(
     access_token: &str,
     subject: &str,
 ) -> Result<ClaimMap, LoginError> {
-    let problem = match fetch(discovery, access_token).await {
+    let error = match fetch(discovery, access_token).await {
         Ok(Some(claims)) if claims.get("sub").is_some_and(|found| found == subject) => return Ok(claims),
-        Ok(Some(_)) => "the userinfo response has another subject than the session".to_owned(),
-        Ok(None) => "the provider has no userinfo endpoint".to_owned(),
-        Err(failure) => failure.error.cause,
+        Ok(Some(_)) => LoginError::failed("the userinfo response has another subject than the session"),
+        Ok(None) => LoginError::failed("the provider has no userinfo endpoint"),
+        Err(error) => error,
     };
-    Err(LoginError::failed(format!("the refresh returned no ID token, and {problem}")))
+    Err(LoginError { cause: format!("the refresh returned no ID token, and {}", error.cause), ..error })
 }
 
 /// Marks each address as unverified whose flag `is_expected` but missing. Returns the name of such a flag if it is
@@ -101,19 +96,16 @@ fn merge(mut id_claims: ClaimMap, mut userinfo: ClaimMap) -> ClaimMap {
 }
 
 /// Returns `None` if the provider has no userinfo endpoint, or has sent no access token for it.
-async fn fetch(discovery: &Discovery, access_token: &str) -> Result<Option<ClaimMap>, UserinfoError> {
+async fn fetch(discovery: &Discovery, access_token: &str) -> Result<Option<ClaimMap>, LoginError> {
     let Some(url) = discovery.metadata.userinfo_endpoint.as_ref().filter(|_| !access_token.is_empty()) else {
         return Ok(None);
     };
     let request = Request::get(url).header(header::AUTHORIZATION, format!("Bearer {access_token}"));
     let response = discovery.client.send(request, String::new()).await;
-    let (status, body) =
-        response.map_err(|failure| UserinfoError { error: failure.error, is_temporary: true })?;
-    let cause = match (status, serde_json::from_slice(&body)) {
-        (StatusCode::OK, Ok(StrictJson(Value::Object(claims)))) => return Ok(Some(claims)),
-        (StatusCode::OK, _) => format!("{url} did not respond with a JSON object"),
-        _ => format!("{url} responded with status {status}"),
-    };
-    let is_temporary = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
-    Err(UserinfoError { error: LoginError::failed(cause), is_temporary })
+    let (status, body) = response.map_err(|failure| failure.error)?;
+    match (status, serde_json::from_slice(&body)) {
+        (StatusCode::OK, Ok(StrictJson(Value::Object(claims)))) => Ok(Some(claims)),
+        (StatusCode::OK, _) => Err(LoginError::failed(format!("{url} did not respond with a JSON object"))),
+        _ => Err(LoginError::of_status(url, status)),
+    }
 }
