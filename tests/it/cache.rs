@@ -4,6 +4,8 @@
 mod keys;
 mod outcomes;
 mod ranges;
+mod stale;
+mod sticky;
 mod users;
 
 use std::{net::SocketAddr, sync::mpsc, time::Duration};

@@ -3,6 +3,7 @@
 //! Routes are generated from the [`samples`]. Two users and a stranger [`visit`] each route over all three protocols, and
 //! check the [`rules`]. [`comparison`] then compares routes with each other, and [`accounting`] checks the node's bookkeeping.
 //! [`failures`] interrupts requests in each of their phases, and [`other_names`] requests protected files through public routes.
+//! [`outages`] stops the services behind a cache, and [`own_cookies`] returns the gateway's cookies.
 //!
 //! `cargo test` runs every pair. This command runs random sets, and prints the seed that repeats them:
 //!
@@ -19,6 +20,8 @@ mod comparison;
 mod extensions;
 mod failures;
 mod other_names;
+mod outages;
+mod own_cookies;
 mod rules;
 mod samples;
 mod service;

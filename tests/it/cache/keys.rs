@@ -110,3 +110,35 @@ fn a_redirect_that_an_ignored_parameter_may_have_caused_is_not_stored() {
         assert_eq!(site.get("/news", "").status(), expected, "{target}");
     }
 }
+
+#[test]
+fn a_purge_finds_the_url_that_clients_request_from_a_trusted_proxy() {
+    let site = CachedSite::start("cache: {}");
+    let document = cache_document(site.service.address, "cache: { ignore_query: [ref] }");
+    site.gateway.publish(&yaml(&(document + "trusted_proxies: [127.0.0.1]")));
+    let (url, prefix) = (|text| Purge::url(text).unwrap(), |text| Purge::prefix(text).unwrap());
+    for (path, headers, purge, expected) in [
+        ("/a", "X-Forwarded-Host: WWW.test", url("https://www.test/a?ref=1"), "new"),
+        ("/b", "X-Forwarded-Host: www.test", url("http://shop.test/b"), "new"),
+        (
+            "/c",
+            "X-Forwarded-Host: www.test\r\nX-Forwarded-Prefix: /shop",
+            prefix("https://www.test/shop/"),
+            "new",
+        ),
+        ("/d", "Forwarded: for=192.0.2.1;host=www.test", url("https://www.test/d"), "new"),
+        ("/e", "X-Forwarded-Port: 8443", url("https://shop.test:8443/e"), "new"),
+        ("/f", "X-Forwarded-Host: www.test", url("https://other.test/f"), "old"),
+    ] {
+        site.prime(path, headers, FRESH);
+        assert_eq!(site.get(path, headers).text(), "old");
+        site.gateway.proxy.purge_cache(&[purge]);
+        assert_eq!(site.get(path, headers).text(), expected, "{path}");
+    }
+    let mut client = site.send("GET /g", "X-Forwarded-Host: www.test");
+    let pending = site.service.next_request();
+    site.gateway.proxy.purge_cache(&[url("https://www.test/g")]);
+    pending.reply(200, FRESH, "old");
+    assert_eq!(client.response().text(), "old");
+    assert_eq!(site.get("/g", "X-Forwarded-Host: www.test").text(), "new");
+}

@@ -33,7 +33,7 @@ async fn no_name_of_a_protected_file_serves_it_without_credentials() {
         samples::extras().into_iter().filter(|sample| sample.login.is_some() || sample.refuses_all)
     {
         for (action, path, names) in NAMES {
-            let action = samples::actions().into_iter().find(|sample| sample.name == action).unwrap();
+            let action = samples::named(action);
             let (name, combination) = (format!("r{}", routes.len()), Combination::new(action, [protection]));
             // A user with single sign-on logs in at the second path.
             entries += &route_entry(&name, &combination)

@@ -228,6 +228,10 @@ pub fn extras() -> Vec<&'static Sample> {
     POLICIES.iter().chain(OPTIONS).collect()
 }
 
+pub fn named(name: &str) -> &'static Sample {
+    actions().into_iter().chain(extras()).find(|sample| sample.name == name).unwrap()
+}
+
 impl Combination {
     pub fn new(action: &'static Sample, extras: impl IntoIterator<Item = &'static Sample>) -> Self {
         let mut extras: Vec<_> = extras.into_iter().collect();

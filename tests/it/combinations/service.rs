@@ -189,6 +189,11 @@ impl Services {
             }
             // A personal page that relies on a shared cache not storing responses to authenticated requests.
             "inbox" => (verified, "max-age=600", None),
+            // A public page that has expired when it arrives, and of which one user has a personal version.
+            "news" if verified.or(by_cookie) == Some("bob") => (Some("bob"), "private", None),
+            "news" => (None, "public, max-age=0", None),
+            // Only the policy's `ttl` gives this page a lifetime.
+            "plain" => (None, "public", None),
             "article" => (None, "max-age=600", None),
             _ => (None, "public, max-age=600", None),
         };

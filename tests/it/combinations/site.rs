@@ -129,7 +129,19 @@ impl Site {
         self.cluster.dir.path().join("files")
     }
 
-    pub fn apply_entries(&self, mut entries: String) {
+    /// Returns the combinations of `action` and `sample` with each further extra, except those that refuse all requests.
+    pub fn combinations_with(&self, action: &str, sample: &str) -> Vec<Combination> {
+        let (action, sample) = (samples::named(action), samples::named(sample));
+        let all = samples::extras().into_iter().map(|extra| Combination::new(action, [sample, extra]));
+        all.filter(|combination| self.accepts(combination) && !combination.refuses_all()).collect()
+    }
+
+    pub fn apply_entries(&self, entries: String) {
+        self.apply_edited(entries, |document| document);
+    }
+
+    /// Applies the document with these routes after `edit` has changed its text.
+    pub fn apply_edited(&self, mut entries: String, edit: impl Fn(String) -> String) {
         entries += &format!("  - {{ name: {WRITE_ROUTE}, match: {{ methods: [PUT] }}, service: app }}\n");
         // This route reaches every service, so that the identity header is reserved whichever routes the batch has.
         let shares =
@@ -138,8 +150,12 @@ impl Site {
             "  - {{ name: {CONSUMER_ROUTE}, match: {{ host: {} }}, policies: [consumers], split: [{{ service: app, weight: 1 }}, {shares}] }}\n",
             host_of(CONSUMER_ROUTE)
         );
-        let (status, response) =
-            harness::json(self.admin(), "PUT", "/v1/config?timeout=60s", &self.document(|_| true, &entries));
+        let (status, response) = harness::json(
+            self.admin(),
+            "PUT",
+            "/v1/config?timeout=60s",
+            &edit(self.document(|_| true, &entries)),
+        );
         assert_eq!(status, 200, "{response}");
     }
 

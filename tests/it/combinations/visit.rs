@@ -199,8 +199,16 @@ impl<'a> Visit<'a> {
                 )
             });
             self.check("the three protocols agree, and so do a hit and a miss", problem);
+            let problem = (first.cookies != answer.cookies)
+                .then(|| format!("{:?} against {:?}", first.cookies, answer.cookies));
+            self.check("a hit sets the same cookies as a miss", problem);
         }
         first.unwrap().1
+    }
+
+    /// Sends a request for which the rules of the visit's route do not hold, because it matches another route.
+    pub async fn send_to_neighbour(&mut self, probe: Probe) -> Answer {
+        self.exchange(&probe, self.route).await.0
     }
 
     async fn exchange(&mut self, probe: &Probe, route: &str) -> (Answer, Sent) {

@@ -7,6 +7,14 @@ pub fn value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
     cookie_pairs(headers).find_map(|pair| value_if_named(pair, name))
 }
 
+/// Iterates over the names and values of all cookies. A cookie without `=` has an empty name.
+pub fn iter(headers: &HeaderMap) -> impl Iterator<Item = (&[u8], &[u8])> {
+    cookie_pairs(headers).map(|pair| match pair.iter().position(|byte| *byte == b'=') {
+        Some(end) => (&pair[..end], &pair[end + 1..]),
+        None => (&[][..], pair),
+    })
+}
+
 /// Removes all cookies called `name`, including variant spellings that lenient parsers accept. A cookie with
 /// exactly this name and the value `kept` is preserved.
 pub fn remove(headers: &mut HeaderMap, name: &str, kept: Option<&[u8]>) {

@@ -18,16 +18,25 @@ const HEURISTIC_LIFETIME_MAX: Duration = Duration::from_secs(600);
 /// `Date` is rounded down to whole seconds, so a new response can appear to be this old.
 const DATE_RESOLUTION: Duration = Duration::from_secs(1);
 
-/// The conditions under which a stored response may be reused.
+/// The conditions under which a stored response may be reused. The policy's times are read at each request, so that an
+/// operator can extend them during an outage.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Freshness {
     /// The credentials that a request may have, both to store the response and to receive it.
     pub(super) allowed_credentials: Credentials,
     received: Instant,
     initial_age: Duration,
-    lifetime: Duration,
-    stale_while_revalidate: Duration,
-    stale_if_error: Duration,
+    lifetime: Lifetime,
+    /// The stale times that the response has determined, or `None` if the policy's keys apply.
+    stale_while_revalidate: Option<Duration>,
+    stale_if_error: Option<Duration>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Lifetime {
+    Fixed(Duration),
+    /// The policy's `ttl` applies, or else this estimate.
+    Default(Duration),
 }
 
 impl Freshness {
@@ -45,37 +54,34 @@ impl Freshness {
         }
         let date = parse_date(headers, &header::DATE).unwrap_or_else(SystemTime::now);
         let explicit = explicit_lifetime(headers, &control, date);
-        let lifetime = explicit.or_else(|| default_lifetime(status, headers, &control, settings, date))?;
-        let lifetime = if control.no_cache { Duration::ZERO } else { lifetime };
-        let stale_time = |declared: Option<Duration>, configured: Option<Duration>| {
+        let lifetime =
+            explicit.map(Lifetime::Fixed).or_else(|| default_lifetime(status, headers, &control, date))?;
+        let lifetime = if control.no_cache { Lifetime::Fixed(Duration::ZERO) } else { lifetime };
+        let stale_time = |declared: Option<Duration>| {
+            if control.no_cache || control.must_revalidate {
+                return Some(Duration::ZERO);
+            }
             // `s-maxage` implies `proxy-revalidate`, but a service that also declares a stale time intends
             // that time to be used.
-            let configured = configured.filter(|_| control.s_maxage.is_none());
-            declared
-                .or(configured)
-                .filter(|_| !control.no_cache && !control.must_revalidate)
-                .unwrap_or_default()
+            declared.or(control.s_maxage.map(|_| Duration::ZERO))
         };
         let is_public = control.public || control.s_maxage.is_some();
         let freshness = Self {
             allowed_credentials: Credentials {
-                cookies: explicit.is_some() && (is_public || !lifetime.is_zero()),
+                cookies: explicit.is_some_and(|time| is_public || !(control.no_cache || time.is_zero())),
                 authentication: is_public,
             },
             received: Instant::now(),
             // `Date` does not shorten `ttl`, because a service with a slow clock would disable the cache.
             initial_age: initial_age(headers, explicit.map(|_| date), delay),
             lifetime,
-            stale_while_revalidate: stale_time(
-                control.stale_while_revalidate,
-                settings.stale_while_revalidate.filter(|_| !lifetime.is_zero()),
-            ),
-            stale_if_error: stale_time(control.stale_if_error, settings.stale_if_error),
+            stale_while_revalidate: stale_time(control.stale_while_revalidate),
+            stale_if_error: stale_time(control.stale_if_error),
         };
         let has_validator = headers.contains_key(header::ETAG) || headers.contains_key(header::LAST_MODIFIED);
         let is_useful = has_validator
-            || freshness.was_usable_on_arrival()
-            || freshness.is_usable_on_error(freshness.received);
+            || freshness.was_usable_on_arrival(settings)
+            || freshness.is_usable_on_error(settings, freshness.received);
         is_useful.then_some(freshness)
     }
 
@@ -83,25 +89,34 @@ impl Freshness {
         self.initial_age + now.saturating_duration_since(self.received)
     }
 
-    pub(crate) fn is_fresh(&self, now: Instant) -> bool {
-        self.age(now) < self.lifetime
+    pub(crate) fn is_fresh(&self, settings: &Cache, now: Instant) -> bool {
+        self.age(now) < self.lifetime(settings)
     }
 
-    pub(crate) fn is_usable_during_refresh(&self, now: Instant) -> bool {
-        self.age(now) < self.lifetime + self.stale_while_revalidate
+    pub(super) fn is_usable_during_refresh(&self, settings: &Cache, now: Instant) -> bool {
+        let lifetime = self.lifetime(settings);
+        let configured = settings.stale_while_revalidate.filter(|_| !lifetime.is_zero());
+        self.age(now) < lifetime + self.stale_while_revalidate.or(configured).unwrap_or_default()
     }
 
-    pub(crate) fn is_usable_on_error(&self, now: Instant) -> bool {
-        self.age(now) < self.lifetime + self.stale_if_error
+    pub(crate) fn is_usable_on_error(&self, settings: &Cache, now: Instant) -> bool {
+        self.age(now) < self.lifetime(settings) + self.stale_if_error(settings)
     }
 
-    pub(super) fn has_stale_if_error(&self) -> bool {
-        !self.stale_if_error.is_zero()
+    pub(super) fn stale_if_error(&self, settings: &Cache) -> Duration {
+        self.stale_if_error.or(settings.stale_if_error).unwrap_or_default()
     }
 
     /// Returns `false` if every request has to contact the service, as with `no-cache`.
-    pub(super) fn was_usable_on_arrival(&self) -> bool {
-        self.is_usable_during_refresh(self.received)
+    pub(super) fn was_usable_on_arrival(&self, settings: &Cache) -> bool {
+        self.is_usable_during_refresh(settings, self.received)
+    }
+
+    fn lifetime(&self, settings: &Cache) -> Duration {
+        match self.lifetime {
+            Lifetime::Fixed(time) => time,
+            Lifetime::Default(estimate) => settings.ttl.unwrap_or(estimate),
+        }
     }
 }
 
@@ -143,19 +158,18 @@ fn default_lifetime(
     status: StatusCode,
     headers: &HeaderMap,
     control: &CacheControl,
-    settings: &Cache,
     date: SystemTime,
-) -> Option<Duration> {
+) -> Option<Lifetime> {
     let heuristic = || {
         let unchanged_for = date.duration_since(parse_date(headers, &header::LAST_MODIFIED)?).ok()?;
         Some((unchanged_for / HEURISTIC_LIFETIME_DIVISOR).min(HEURISTIC_LIFETIME_MAX))
     };
     match status.as_u16() {
         200 | 203 | 204 | 300 | 301 | 308 | 404 | 410 => {
-            Some(settings.ttl.or_else(heuristic).unwrap_or_default())
+            Some(Lifetime::Default(heuristic().unwrap_or_default()))
         }
-        405 | 414 | 501 => heuristic(),
-        _ => heuristic().filter(|_| control.public),
+        405 | 414 | 501 => heuristic().map(Lifetime::Fixed),
+        _ => heuristic().filter(|_| control.public).map(Lifetime::Fixed),
     }
 }
 

@@ -5,7 +5,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    request::{normalize_escapes, url_key},
+    request::{normalize_escapes, url_key, url_without_port},
     response::{StoredHead, is_tag_separator},
 };
 
@@ -64,7 +64,19 @@ impl Purge {
     pub(super) fn covers(&self, url: &str, response: &StoredHead) -> bool {
         match self {
             Self::Tag(purged) => response.tags().any(|tag| tag == purged.as_bytes()),
-            _ => self.covers_url(url),
+            _ => {
+                self.covers_url(url)
+                    || response.public_url.as_ref().is_some_and(|url| self.covers_public_url(url))
+            }
+        }
+    }
+
+    /// Ports are ignored, because proxies often report the port of an inner hop, and a needless purge does no harm.
+    fn covers_public_url(&self, url: &str) -> bool {
+        match self {
+            Self::Url(purged) => url == url_without_port(purged),
+            Self::Prefix(prefix) => url.starts_with(&*url_without_port(prefix)),
+            Self::Tag(_) | Self::Everything => false,
         }
     }
 }

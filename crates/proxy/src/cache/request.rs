@@ -1,8 +1,9 @@
 //! The properties of a request that determine which stored responses it may receive.
 
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
-use http::{HeaderMap, header};
+use gogate_http::head::{cookie, headers::without_port};
+use http::HeaderMap;
 
 use super::{credential_headers::is_credential_header, digest::Digest, directives::CacheControl};
 
@@ -46,11 +47,20 @@ pub(crate) struct Credentials {
 impl Credentials {
     /// Finds the credentials in the headers that the service receives. `is_authenticated` reports whether the
     /// gateway has authenticated the request, in which case the credentials may have been removed.
-    pub(crate) fn of_request(headers: &HeaderMap, is_authenticated: bool) -> Self {
+    /// `is_own_cookie` recognizes the gateway's own cookies by their name and value.
+    pub(crate) fn of_request(
+        headers: &HeaderMap,
+        is_authenticated: bool,
+        is_own_cookie: impl Fn(&[u8], &[u8]) -> bool,
+    ) -> Self {
         Self {
-            cookies: headers.contains_key(header::COOKIE),
+            cookies: cookie::iter(headers).any(|(name, value)| !is_own_cookie(name, value)),
             authentication: is_authenticated || headers.keys().any(is_credential_header),
         }
+    }
+
+    pub(super) fn are_present(self) -> bool {
+        self.cookies || self.authentication
     }
 
     pub(super) fn is_subset_of(self, allowed: Self) -> bool {
@@ -82,6 +92,13 @@ pub(crate) fn url_key(is_https: bool, authority: &str, path: &str, query: Option
     let mut key = [authority, path, query.map_or("", |_| "?"), query.unwrap_or_default()].concat();
     key[..authority.len()].make_ascii_lowercase();
     key
+}
+
+/// Removes the port from a URL in the form of [`url_key`].
+pub(crate) fn url_without_port(url: &str) -> Cow<'_, str> {
+    let (authority, target) = url.split_at(url.find('/').unwrap_or(url.len()));
+    let host = without_port(authority);
+    if host == authority { url.into() } else { [host, target].concat().into() }
 }
 
 /// Converts percent-escapes to upper case, so that a purge finds every spelling of a URL. Returns the original URL

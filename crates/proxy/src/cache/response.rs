@@ -1,7 +1,10 @@
 //! A response in the cache.
 
 use std::{
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant, SystemTime},
 };
 
@@ -36,6 +39,8 @@ pub(crate) struct StoredHead {
     pub(super) variant: Variant,
     /// The setting of the document that selected the response's endpoint, or `None` if that is unknown.
     origin: Option<u64>,
+    /// The request's [`FetchRequest::public_url`].
+    pub(super) public_url: Option<Box<str>>,
     reservation: Reservation,
 }
 
@@ -44,12 +49,16 @@ pub(crate) struct StoredResponse {
     pub(crate) head: StoredHead,
     body: Bytes,
     file_copy: FileCopy,
+    /// Whether the service has since given a request with credentials a response that could not be stored.
+    has_personal_version: AtomicBool,
 }
 
 /// A request whose response may be stored.
 #[derive(Debug)]
 pub(crate) struct FetchRequest {
     pub(crate) key: CacheKey,
+    /// The URL without a port that the client requested from a trusted proxy, if that may differ from the key's URL.
+    pub(crate) public_url: Option<Box<str>>,
     /// The headers that the service receives.
     pub(crate) headers: HeaderMap,
     /// The headers that the client sent, including its credentials. A stored response retains only a digest.
@@ -90,7 +99,8 @@ impl StoredHead {
         let headers = copy_headers(headers)?;
         let sizes =
             headers.iter().map(|(name, value)| HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len());
-        let url_bytes = key.url.len() + key.partition.spelling.as_deref().map_or(0, str::len);
+        let url_bytes = key.url.len()
+            + key.partition.spelling.iter().chain(&request.public_url).map(|url| url.len()).sum::<usize>();
         let bytes = RESPONSE_OVERHEAD_BYTES + url_bytes + variant.allocated_bytes() + sizes.sum::<usize>();
         let reservation = memory.reserve(bytes)?;
         Some(Self {
@@ -100,6 +110,7 @@ impl StoredHead {
             partition: key.partition.clone(),
             variant,
             origin,
+            public_url: request.public_url.clone(),
             reservation,
         })
     }
@@ -141,7 +152,18 @@ impl StoredHead {
 
 impl StoredResponse {
     pub(super) fn new(head: StoredHead, body: Bytes) -> Self {
-        Self { head, body, file_copy: FileCopy::default() }
+        Self { head, body, file_copy: FileCopy::default(), has_personal_version: AtomicBool::new(false) }
+    }
+
+    pub(super) fn note_personal_version(&self) {
+        self.has_personal_version.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether a request may receive this stale response while the response is refreshed. A visitor with a personal
+    /// version may not, because that visitor's refresh would never replace the response.
+    pub(crate) fn is_usable_during_refresh(&self, request: &FetchRequest, now: Instant) -> bool {
+        self.head.freshness.is_usable_during_refresh(&request.settings, now)
+            && !(request.key.credentials.are_present() && self.has_personal_version.load(Ordering::Relaxed))
     }
 
     /// Returns the body as a file for `sendfile`, if it is large and has been requested often.

@@ -9,7 +9,7 @@ use std::{
     hash::{BuildHasher, RandomState},
     sync::{
         Arc,
-        atomic::{AtomicU32, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -77,6 +77,8 @@ pub(crate) struct ResponseCache {
     fetches: Mutex<FetchTable>,
     /// The number of fetches in flight, by the hash of their URL. They let a write to an uncached URL avoid the lock.
     fetch_counts: Box<[AtomicU32]>,
+    /// Whether a fetch has had a public URL. The purge of a URL must then visit every response.
+    has_public_urls: AtomicBool,
     memory: Arc<CacheMemory>,
 }
 
@@ -128,6 +130,7 @@ impl ResponseCache {
             hasher: RandomState::new(),
             fetches: Mutex::default(),
             fetch_counts: (0..FETCH_COUNTERS).map(|_| AtomicU32::new(0)).collect(),
+            has_public_urls: AtomicBool::new(false),
             memory,
         })
     }
@@ -164,8 +167,9 @@ impl ResponseCache {
     ) -> Option<Arc<StoredResponse>> {
         let response = self.look_up_any_release(&request.key, &request.selector()).ok()?;
         let StoredHead { freshness, .. } = &response.head;
-        let is_usable = freshness.is_usable_on_error(now)
-            && (freshness.has_stale_if_error() || !response.head.is_superseded(&request.origins));
+        let is_usable = freshness.is_usable_on_error(&request.settings, now)
+            && (!freshness.stale_if_error(&request.settings).is_zero()
+                || !response.head.is_superseded(&request.origins));
         is_usable.then_some(response)
     }
 
@@ -197,7 +201,7 @@ impl ResponseCache {
                 .get(&key)
                 .is_none_or(|claimed| claimed.elapsed() >= COMPLETION_RETRY_INTERVAL)
             && StoredHead::new(request, StatusCode::OK, headers, None, Duration::ZERO, &self.memory)
-                .is_some_and(|head| head.freshness.was_usable_on_arrival());
+                .is_some_and(|head| head.freshness.was_usable_on_arrival(&request.settings));
         if is_worthwhile {
             self.completions.insert(key, Instant::now());
         }
@@ -245,6 +249,9 @@ impl ResponseCache {
         if let Some(leader) = group.as_ref().and_then(|group| fetches.leader(&key.url, group)) {
             return MissAction::Wait(leader);
         }
+        if request.public_url.is_some() {
+            self.has_public_urls.store(true, Ordering::SeqCst);
+        }
         self.fetch_count(&key.url).fetch_add(1, Ordering::SeqCst);
         let registration = fetches.register(&key.url, group);
         MissAction::Fetch(Box::new(Fetch {
@@ -274,12 +281,19 @@ impl ResponseCache {
     pub(crate) fn purge(&self, purges: &[Purge], filters: &BTreeSet<QueryFilter>) {
         let mut patterns = Vec::new();
         for purge in purges {
-            if let Purge::Url(url) = purge {
-                self.invalidate(url, filters);
-            } else {
-                self.fetches.lock().record_purge(purge);
-                patterns.push(purge);
+            let Purge::Url(url) = purge else {
+                patterns.push(purge.clone());
+                continue;
+            };
+            self.invalidate(url, filters);
+            if self.has_public_urls.load(Ordering::SeqCst) {
+                let stored_urls: BTreeSet<_> =
+                    filters.iter().filter_map(|filter| filter.stored_url(url)).collect();
+                patterns.extend(stored_urls.into_iter().map(Purge::Url).chain([purge.clone()]));
             }
+        }
+        for purge in &patterns {
+            self.fetches.lock().record_purge(purge);
         }
         if patterns.is_empty() {
             return;
@@ -340,7 +354,7 @@ fn full_capacity(memory: &CacheMemory) -> usize {
 }
 
 fn is_current(response: &StoredHead, request: &FetchRequest, now: Instant) -> bool {
-    response.freshness.is_fresh(now) && !response.is_superseded(&request.origins)
+    response.freshness.is_fresh(&request.settings, now) && !response.is_superseded(&request.origins)
 }
 
 /// Predicts from the stored responses which requests will receive the same response as `request`.
@@ -377,7 +391,7 @@ impl Fetch {
     /// Stores the response in place of its predecessors, unless it has been purged in the meantime.
     pub(crate) fn store(self, head: StoredHead, body: Bytes) {
         let (key, selector) = (&self.request.key, self.request.selector());
-        self.remember_sharing(head.freshness.was_usable_on_arrival());
+        self.remember_sharing(head.freshness.was_usable_on_arrival(&self.request.settings));
         let fetches = self.cache.fetches.lock();
         if !fetches.is_outdated(&key.url, &self.registration, &head) {
             self.cache.replace_variants(
@@ -402,6 +416,22 @@ impl Fetch {
             |old| old.matches(key, &selector) && !is_current(old, &self.request, now),
             None,
         );
+    }
+
+    /// Ends a fetch whose response is not for other clients. If the request's credentials may be the reason, the stale response
+    /// stays, because other clients need it during an outage.
+    pub(crate) fn end_unshared(mut self, status: StatusCode) {
+        let FetchRequest { key, .. } = &*self.request;
+        // A refusal may mean that the page was withdrawn from everybody.
+        let may_be_personal =
+            key.credentials.are_present() && !matches!(status.as_u16(), 401 | 403 | 404 | 410);
+        match self.cache.look_up_any_release(key, &self.request.selector()) {
+            Ok(stale) if may_be_personal && !stale.head.variant.depends_on_credentials() => {
+                stale.note_personal_version();
+            }
+            _ => return self.discard(),
+        }
+        self.stop_sharing();
     }
 
     /// Ends a fetch that the service has failed. The stale response stays in the cache.

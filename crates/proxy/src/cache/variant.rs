@@ -7,7 +7,11 @@ use std::{borrow::Cow, cell::RefCell, sync::Arc};
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-use super::{credential_headers::AuthenticationHeaders, digest::Digest, directives::list_items};
+use super::{
+    credential_headers::{AuthenticationHeaders, is_credential_header},
+    digest::Digest,
+    directives::list_items,
+};
 
 /// A response that varies by more headers is not stored.
 const VARY_HEADERS_MAX: usize = 32;
@@ -81,6 +85,11 @@ impl Variant {
         let mut latest = request.latest.borrow_mut();
         latest.take_if(|latest| latest.names != self.names);
         latest.get_or_insert_with(|| self.for_request(request)).values == self.values
+    }
+
+    /// Returns whether only requests with the same credentials match.
+    pub(super) fn depends_on_credentials(&self) -> bool {
+        self.names.iter().any(|name| name == header::COOKIE || is_credential_header(name))
     }
 
     pub(super) fn allocated_bytes(&self) -> usize {

@@ -87,6 +87,8 @@ pub(crate) struct ForwardOptions<'a> {
     /// Whether the client's request may already occupy capacity at this service. The subrequest must not wait then, because
     /// requests that all hold capacity and wait for more would block each other.
     pub(crate) is_exempt_from_limit: bool,
+    /// Whether the client receives a stale response after a failure, which is better than a wait for `timeouts.hold`.
+    pub(crate) has_stale_response: bool,
     /// Whether the service is a language model. The request then gets the provider's `Host`, and the caller reports the outcome to
     /// the endpoint, because a successful head may be followed by an error.
     pub(crate) is_for_model: bool,
@@ -96,6 +98,10 @@ pub(crate) struct ForwardOptions<'a> {
 }
 
 impl ForwardOptions<'_> {
+    fn may_hold(&self, upstream: &LocalUpstream) -> bool {
+        upstream.plan.service.timeouts.hold.is_some() && !self.has_stale_response
+    }
+
     /// Returns the options of a request that the gateway sends for itself, which ends after `timeout` or at `until`.
     pub(crate) fn for_subrequest(
         upstream: &LocalUpstream,
@@ -117,6 +123,7 @@ impl ForwardOptions<'_> {
             is_grpc: false,
             is_subrequest: true,
             is_exempt_from_limit: false,
+            has_stale_response: false,
             is_for_model: false,
             upload: None,
             has_timed_out: None,
@@ -327,7 +334,7 @@ pub(crate) async fn forward(
                 }
                 record.record_failed_endpoint(address);
                 selected.log_cause(&error, outgoing.path());
-                let may_hold = service.timeouts.hold.is_some() && waiting::is_temporary(&error);
+                let may_hold = options.may_hold(upstream) && waiting::is_temporary(&error);
                 if may_hold {
                     selected.record_outage(error.operator_detail());
                     // Only the first attempt of a held request is counted.
@@ -474,7 +481,7 @@ impl<'a> RetryState<'a> {
         log: Option<&LogFields>,
     ) -> Result<Option<SelectedEndpoint>, ProxyError> {
         let (client, upstream, begun) = (self.client, self.upstream, Instant::now());
-        let may_hold = upstream.plan.service.timeouts.hold.is_some()
+        let may_hold = self.options.may_hold(upstream)
             && (self.error.as_ref().is_none_or(waiting::is_temporary) || self.retries > 0);
         let is_full = matches!(refusal, Refusal::Full(_));
         let selected = match refusal {

@@ -63,6 +63,8 @@ pub(super) struct Exchange<'a> {
     pub(super) hash: Option<u64>,
     /// Whether another service receives the request if this one fails.
     pub(super) has_fallback: bool,
+    /// Whether the cache replaces a failure of the service with a stale response.
+    pub(super) has_stale_response: bool,
     /// The script that a route with `files.php` has found.
     pub(super) script: Option<Arc<Script>>,
     /// The state of internal redirects, if the request can have any.
@@ -107,6 +109,7 @@ impl<'a> Exchange<'a> {
             storing_endpoint: None,
             hash: None,
             has_fallback: false,
+            has_stale_response: false,
             script: None,
             protection: None,
             responding_endpoint: None,
@@ -339,6 +342,7 @@ impl<'a> Exchange<'a> {
             is_grpc: self.context.is_grpc,
             is_subrequest: false,
             is_exempt_from_limit: false,
+            has_stale_response: self.has_stale_response,
             is_for_model: self.context.is_for_model,
             upload: None,
             has_timed_out: None,

@@ -13,7 +13,7 @@ use crate::cache::query::QueryFilter;
 #[derive(Debug)]
 pub(crate) struct CachePolicy {
     pub(crate) settings: Arc<Cache>,
-    /// A hash of the settings that affect stored responses. Responses survive a change of the document only
+    /// A hash of the settings that affect the contents of stored responses. Responses survive a change of the document only
     /// if it stays the same.
     pub(crate) fingerprint: u64,
     /// Whether a policy of the route may identify the user.
@@ -34,7 +34,7 @@ impl CachePolicy {
         // A processor may identify the user, and remove the credential before the cache sees it.
         let authenticates = has_variable_path || effects.clone().any(|effects| effects.identifies_caller);
         let mut hasher = DefaultHasher::new();
-        (format!("{settings:?}"), authenticates).hash(&mut hasher);
+        (&settings.ignore_query, authenticates).hash(&mut hasher);
         for (_, kind) in kinds {
             let effects = kind.effects();
             if let PolicyKind::RequestHeaders(HeaderEdit { set, add, remove, replace }) = kind {

@@ -160,6 +160,11 @@ impl LocalUpstream {
         Ok(self.start_request(&selector, admitted, query.now, now_ms))
     }
 
+    /// Selects the endpoint of a sticky session that begins with a cached response, and returns its id.
+    pub(crate) fn choose_for_session(&self, hash: Option<u64>, now: Instant) -> Option<u64> {
+        self.selector.borrow_mut().choose_for_session(hash, instant_to_ms(now))
+    }
+
     /// Selects an endpoint other than `working` that is due for a trial.
     pub(crate) fn choose_for_trial(
         &self,

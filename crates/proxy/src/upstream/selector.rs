@@ -59,6 +59,19 @@ pub(super) struct EndpointSelector {
     pub(super) watcher: Option<Rc<Semaphore>>,
 }
 
+/// Admits every endpoint that is up, without reserving capacity.
+struct IsUp;
+
+impl EndpointFilter for IsUp {
+    fn may_admit(&self, endpoint: &LocalEndpoint) -> bool {
+        endpoint.standing.get() == Standing::Up
+    }
+
+    fn admit(&mut self, endpoint: &LocalEndpoint) -> bool {
+        self.may_admit(endpoint)
+    }
+}
+
 impl EndpointSelector {
     pub(super) fn new(plan: &Arc<Upstream>, zone: Option<Arc<str>>, families: Arc<ServiceFamilies>) -> Self {
         Self {
@@ -242,6 +255,26 @@ impl EndpointSelector {
                 Err(Refusal::Unavailable(ProxyError::NoHealthyEndpoint))
             }
         }
+    }
+
+    /// Selects the endpoint of a sticky session that begins without a request to the service, and returns its id.
+    pub(super) fn choose_for_session(&mut self, hash: Option<u64>, now_ms: u64) -> Option<u64> {
+        self.refresh_if_outdated(now_ms);
+        let (list, endpoints) = (&self.candidates.list, &self.endpoints);
+        let by_key = self.plan.ring.as_ref().zip(hash).and_then(|(ring, hash)| {
+            ring.endpoint_for_key(
+                hash,
+                |index| endpoints[index].is_candidate.get(),
+                |index| IsUp.may_admit(&endpoints[index]),
+            )
+        });
+        let mut context =
+            PickContext { turns: &self.plan.traffic.turns, rng: &mut self.rng, is_retry: false, now_ms };
+        let endpoint = by_key
+            .map(|index| &endpoints[index])
+            .or_else(|| Some(&list[self.balancer.pick(list, &mut context, &mut IsUp)?].endpoint));
+        // During an outage, any endpoint keeps the client on its side of a split.
+        endpoint.or(endpoints.first()).map(|endpoint| endpoint.id)
     }
 
     /// Selects the endpoint of the request's session or key. Returns `None` if the request must go to another endpoint.

@@ -4,6 +4,8 @@
 //! endpoint id that is the same on every node. It is replaced when its endpoint becomes unavailable. In a
 //! traffic split, a client stays with the service of its oldest pin.
 
+use std::sync::Arc;
+
 use gogate_config::document::{SameSite, Secure, Sticky};
 use gogate_http::head::cookie;
 use http::{HeaderMap, HeaderValue, header::SET_COOKIE};
@@ -69,11 +71,37 @@ impl<'a> Session<'a> {
 /// Returns the well-formed endpoint ids in the sticky cookie.
 fn pinned_endpoint_ids<'a>(sticky: &Sticky, headers: &'a HeaderMap) -> impl Iterator<Item = u64> + use<'a> {
     let value = cookie::value(headers, &sticky.cookie).unwrap_or_default();
-    value.split(|byte| *byte == b'.').take(PINNED_ENDPOINTS_MAX).filter_map(|pin| {
+    split_pins(value).take(PINNED_ENDPOINTS_MAX).flatten()
+}
+
+/// Yields `None` for each entry of a cookie's value that is not a pin.
+fn split_pins(value: &[u8]) -> impl Iterator<Item = Option<u64>> {
+    value.split(|byte| *byte == b'.').map(|pin| {
         let is_ours = pin.len() == 16 && pin.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
         let text = std::str::from_utf8(pin).ok().filter(|_| is_ours)?;
         u64::from_str_radix(text, 16).ok()
     })
+}
+
+/// Returns whether the gateway has set a cookie, for the request's service `own` or for one of `others`. Another service's cookie
+/// must hold one of that service's pins, because an application may use the same name for its sessions.
+pub(crate) fn is_sticky_cookie<'a>(
+    name: &[u8],
+    value: &[u8],
+    own: &Upstream,
+    mut others: impl Iterator<Item = &'a Arc<Upstream>>,
+) -> bool {
+    let has_name = |upstream: &Upstream| {
+        upstream.service.sticky.as_ref().is_some_and(|sticky| sticky.cookie.as_bytes() == name)
+    };
+    let has_pin = |upstream: &Upstream| {
+        split_pins(value)
+            .take(PINNED_ENDPOINTS_MAX)
+            .flatten()
+            .any(|pin| upstream.endpoint_index_for_sticky_value(pin).is_some())
+    };
+    split_pins(value).all(|pin| pin.is_some())
+        && (has_name(own) || others.any(|other| has_name(other) && has_pin(other)))
 }
 
 /// Chooses among the services of a traffic split by the client's sticky cookie. Returns the index of the

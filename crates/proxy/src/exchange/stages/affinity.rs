@@ -29,7 +29,8 @@ impl<'a> Stage<'a> for Affinity<'a> {
     async fn run(self, exchange: &mut Exchange<'a>, next: Next) -> Result<Reply, ProxyError> {
         let session = self.read_cookie(exchange);
         let mut reply = next.run(exchange).await?;
-        self.renew_cookie(session, exchange, &mut reply);
+        let endpoint = exchange.responding_endpoint.or_else(|| endpoint_after_cache_hit(exchange));
+        self.renew_cookie(session, endpoint, exchange.view, &mut reply);
         Ok(reply)
     }
 }
@@ -47,12 +48,26 @@ impl<'a> Affinity<'a> {
         session
     }
 
-    pub(super) fn renew_cookie(&self, session: Session<'_>, exchange: &Exchange<'_>, reply: &mut Reply) {
-        if let Some(endpoint) = exchange.responding_endpoint {
+    pub(super) fn renew_cookie(
+        &self,
+        session: Session<'_>,
+        endpoint: Option<u64>,
+        view: &View,
+        reply: &mut Reply,
+    ) {
+        if let Some(endpoint) = endpoint {
             let pin = self.service.sticky_cookie_value(endpoint);
-            session.renew(pin, |other| is_in_use(other, exchange.view), &mut reply.head.headers);
+            session.renew(pin, |other| is_in_use(other, view), &mut reply.head.headers);
         }
     }
+}
+
+/// Selects an endpoint for a new client whom the cache has answered, so that the client stays on the side of a canary whose page it
+/// has received. The endpoint that produced the page would not do, because all new clients would go there.
+fn endpoint_after_cache_hit(exchange: &mut Exchange<'_>) -> Option<u64> {
+    let is_new = exchange.pinned.is_none() && exchange.context.record.settlement.has_cache_responded;
+    let upstream = exchange.upstream.filter(|_| is_new)?;
+    upstream.choose_for_session(exchange.forward_options(upstream).hash, exchange.context.record.started)
 }
 
 /// Returns whether a pin belongs to a service that receives requests, or is the mark of a running step. The pins of a replaced

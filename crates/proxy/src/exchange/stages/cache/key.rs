@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use gogate_http::head::headers;
+use gogate_http::head::{
+    headers::{self, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PREFIX, without_port},
+    origin::client_authority,
+};
 use http::header;
 
 use crate::{
@@ -12,7 +15,7 @@ use crate::{
     },
     exchange::state::Exchange,
     policy::CachePolicy,
-    upstream::LocalUpstream,
+    upstream::{LocalUpstream, sticky},
 };
 
 pub(super) fn cache_key(exchange: &Exchange<'_>, policy: &CachePolicy, upstream: &LocalUpstream) -> CacheKey {
@@ -38,8 +41,29 @@ pub(super) fn cache_key(exchange: &Exchange<'_>, policy: &CachePolicy, upstream:
             queries: (has_other_query || other_path.is_some())
                 .then(|| Digest::of(queries.iter().map(|query| query.as_deref()).chain([other_path]))),
         },
-        credentials: Credentials::of_request(&parts.headers, policy.authenticates || has_certificate),
+        credentials: Credentials::of_request(
+            &parts.headers,
+            policy.authenticates || has_certificate,
+            |name, value| {
+                sticky::is_sticky_cookie(name, value, &upstream.plan, exchange.view.table.upstreams.iter())
+            },
+        ),
     }
+}
+
+/// Returns the URL without a port that the client requested from a trusted proxy, or `None` if that is the key's URL.
+pub(super) fn public_url(exchange: &Exchange<'_>, key: &CacheKey) -> Option<Box<str>> {
+    let presented = exchange.request.presented_headers.as_deref().filter(|_| key.partition.is_proxied)?;
+    // Only the forwarded headers have the host of a `Forwarded` header.
+    let host = presented.get(X_FORWARDED_HOST).or_else(|| exchange.parts.headers.get(X_FORWARDED_HOST))?;
+    let prefix = presented.get(X_FORWARDED_PREFIX).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    let authority = client_authority(host.as_bytes());
+    let mut url =
+        [without_port(&authority), prefix.trim_end_matches('/'), &key.url[key.url.find('/')?..]].concat();
+    normalize_escapes(&mut url);
+    let has_port =
+        exchange.parts.headers.get(X_FORWARDED_PORT).is_some_and(|port| port != "80" && port != "443");
+    (has_port || url != key.url).then(|| url.into())
 }
 
 /// Returns the host and the path that the client requested, followed by `query`.

@@ -10,7 +10,7 @@ use gogate_http::{
 use http::{Method, StatusCode, header};
 
 use super::{
-    key::cache_key,
+    key::{cache_key, public_url},
     miss::{Miss, Validators},
     refresh::Refresh,
 };
@@ -66,7 +66,7 @@ impl<'a> CacheLookup<'a, '_> {
             &self.upstream.plan.origins.ids,
         );
         match found {
-            Ok(stored) if stored.head.freshness.is_fresh(now) => {
+            Ok(stored) if stored.head.freshness.is_fresh(&self.policy.settings, now) => {
                 Ok(self.respond(&stored, CacheStatus::Hit, now))
             }
             // Boxed, so that a hit does not allocate the state for waiting.
@@ -92,10 +92,12 @@ impl<'a> CacheLookup<'a, '_> {
     }
 
     async fn resolve_miss(&mut self, key: CacheKey) -> Result<LookupResult, ProxyError> {
+        let public_url = public_url(self.exchange, &key);
         let (cache, routed) = (self.cache(), &mut self.exchange.request);
         let query = routed.uri.query();
         let request = Arc::new(FetchRequest {
             key,
+            public_url,
             headers: self.exchange.parts.headers.clone(),
             presented_headers: *routed.presented_headers.take().unwrap_or_default(),
             has_ignored_parameters: self.policy.query.significant_query(query).as_deref() != query,
@@ -143,9 +145,9 @@ impl<'a> CacheLookup<'a, '_> {
         now: Instant,
     ) -> Option<LookupResult> {
         let freshness = &stored.head.freshness;
-        let status = if freshness.is_fresh(now) {
+        let status = if freshness.is_fresh(&request.settings, now) {
             CacheStatus::Collapsed
-        } else if freshness.is_usable_during_refresh(now) {
+        } else if stored.is_usable_during_refresh(request, now) {
             if let Some(fetch) = self.cache().begin_refresh(request) {
                 let refresh = Refresh::new(self.exchange, self.upstream, Some(Arc::clone(stored)));
                 refresh.counted_in(&self.exchange.context.record.metrics).start(
@@ -155,7 +157,9 @@ impl<'a> CacheLookup<'a, '_> {
                 );
             }
             CacheStatus::StaleDuringRefresh
-        } else if last_fetch == FetchResult::ServiceFailed && freshness.is_usable_on_error(now) {
+        } else if last_fetch == FetchResult::ServiceFailed
+            && freshness.is_usable_on_error(&request.settings, now)
+        {
             CacheStatus::StaleAfterError
         } else {
             return None;
@@ -180,6 +184,8 @@ impl<'a> CacheLookup<'a, '_> {
         fetch: Option<Box<Fetch>>,
     ) -> LookupResult {
         let status = found.as_ref().err().copied().unwrap_or(CacheStatus::Expired);
+        self.exchange.has_stale_response = status == CacheStatus::Expired
+            && self.cache().look_up_after_error(&request, Instant::now()).is_some();
         // A range is forwarded unchanged, because the complete response may be far too large to store.
         let range = self.exchange.parts.headers.get(header::RANGE).cloned();
         let completion = (range.is_some() && self.may_store())

@@ -33,7 +33,7 @@ pub(super) fn renew(
     let updated = stale.updated_by(end_to_end_headers(&not_modified.head));
     match fetch.storable_head(updated.status(), updated.headers(), origin) {
         Some(head) => fetch.store(head, updated.body().clone()),
-        None => fetch.discard(),
+        None => fetch.end_unshared(updated.status()),
     }
     updated
 }
@@ -47,15 +47,19 @@ pub(super) fn offer(
     upstream: &LocalUpstream,
     idle_timeout: Duration,
 ) -> FetchedBody {
-    if let Some(head) = fetch.storable_head(status, headers, origin(&exchange, upstream))
+    let head = fetch.storable_head(status, headers, origin(&exchange, upstream));
+    let is_shared = head.is_some();
+    if let Some(head) = head
         && let Some(buffer) = fetch.body_buffer(exchange.pooled.data_left())
     {
         return FetchedBody::Filling(Fill { fetch, head, exchange, idle_timeout }.start(buffer));
     }
     if is_unrelated_to_resource(status) {
         fetch.stop_sharing();
-    } else {
+    } else if is_shared {
         fetch.discard();
+    } else {
+        fetch.end_unshared(status);
     }
     FetchedBody::NotStored(exchange)
 }

@@ -213,7 +213,7 @@ impl<'a> Attempts<'a> {
         watch.has_ended = true;
         let mut reply = result.inspect_err(|error| watch.call.end_attempt(Outcome::of_error(error)))?;
         if let Some((session, stage)) = affinity {
-            stage.renew_cookie(session, exchange, &mut reply);
+            stage.renew_cookie(session, exchange.responding_endpoint, exchange.view, &mut reply);
         }
         Ok(reply)
     }
