@@ -440,3 +440,21 @@ fn a_busy_part_starves_neither_a_revert_nor_a_watched_file() {
         }
     });
 }
+
+#[test]
+fn a_refused_file_stays_pending_while_only_other_parts_change() {
+    let (mut cluster, file) = start_with_file(&document("", &["ada"]));
+    put(&cluster, "/parts/blog", &page("blog", 200));
+    let route = "  - { name: blog, match: { path_prefix: /blog }, respond: {} }\n";
+    fs::write(&file, document("office", &["ada"]) + route).unwrap();
+    cluster.await_log(0, &["conflicts with other named parts"], 1);
+    run(&cluster, 0, &["config", "remove", "--part", "blog"]);
+    // A restart retries the file without the pause of a minute.
+    restart(&mut cluster);
+    cluster.await_log(0, &["gateway file activated"], 2);
+    assert_eq!(status(&cluster, "/admin", ""), 403);
+
+    // The earlier content was active after the refusal, but returning to it is no late arrival.
+    fs::write(&file, document("", &["ada"])).unwrap();
+    cluster.await_log(0, &["gateway file activated"], 3);
+}

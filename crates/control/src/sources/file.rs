@@ -338,7 +338,10 @@ impl Reload {
         let version = match saved.sha256 == sha256 {
             // The gateway file is unchanged, so keep the configuration version that was saved for it.
             // Advancing that version would hide that other configurations were applied after the file.
-            true if refused.is_empty() => saved.version,
+            // A successful retry is the exception, because the file is then newer than those configurations.
+            true if refused.is_empty() && (saved.refused.is_empty() || step == FileAction::Unchanged) => {
+                saved.version
+            }
             _ => self
                 .latest_version_with_hash(&sha256)
                 .filter(|_| refused.is_empty())

@@ -3,7 +3,7 @@
 //! A file that is unchanged, or that is deployed to this node later than to others, must never undo a newer
 //! configuration from another node or the admin API.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use gogate_cluster::{Cluster, state::Documents};
 
@@ -31,19 +31,38 @@ pub(super) async fn next_action(
     content: &Arc<str>,
     sha256: &str,
 ) -> FileAction {
-    let (action, versions) = cluster.read(|state| {
+    let (action, versions, changed_parts) = cluster.read(|state| {
         let versions: Vec<_> = state.documents().stored_recent().rev().cloned().collect();
-        (FileAction::decide(state.documents(), saved, sha256), versions)
+        let action = FileAction::decide(state.documents(), saved, sha256);
+        let is_rejected = action == FileAction::Unchanged && !saved.refused.is_empty();
+        let changed_parts = is_rejected.then(|| parts_changed_after(state.documents(), saved.version));
+        (action, versions, changed_parts.flatten())
     });
     let (current, file) = (versions.first().map_or(0, |current| current.version), content.clone());
-    match tokio::task::spawn_blocking(move || default_part::find_file_in_history(&versions, &file)).await {
-        Ok(HistoryMatch::Current) => FileAction::AlreadyActive,
-        Ok(HistoryMatch::First) => FileAction::Propose(current),
-        Ok(HistoryMatch::Was(version)) if version > saved.version && saved.sha256 != sha256 => {
+    let search = tokio::task::spawn_blocking(move || {
+        // A rejected file stays pending while only other parts change, because it cannot undo those changes.
+        let is_pending = changed_parts.is_some_and(|parts| default_part::replaces_none_of(&file, &parts));
+        (default_part::find_file_in_history(&versions, &file), is_pending)
+    });
+    match search.await {
+        Ok((HistoryMatch::Current, _)) => FileAction::AlreadyActive,
+        Ok((HistoryMatch::First, _) | (_, true)) => FileAction::Propose(current),
+        Ok((HistoryMatch::Was(version), _)) if version > saved.version && saved.sha256 != sha256 => {
             FileAction::Replaced(version)
         }
         _ => action,
     }
+}
+
+/// Returns the parts that have changed after `version`, or `None` if they are unknown or no version is newer.
+fn parts_changed_after(documents: &Documents, version: u64) -> Option<BTreeSet<Arc<str>>> {
+    let newer = documents.history_with_notes().rev().take_while(|(stored, _)| stored.version > version);
+    let mut parts = BTreeSet::new();
+    for (_, note) in newer {
+        let changed = note.parts.as_ref()?.iter().filter(|(_, revision)| revision.version > version);
+        parts.extend(changed.map(|(part, _)| Arc::clone(part)));
+    }
+    (documents.current_version() > version).then_some(parts)
 }
 
 impl FileAction {

@@ -3,7 +3,7 @@
 //!
 //! Call these functions on a blocking thread, because they are slow for a large document.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use gogate_cluster::state::StoredVersion;
 use gogate_config::{
@@ -50,6 +50,13 @@ pub(super) fn find_file_in_history(versions: &[Arc<StoredVersion>], file: &str) 
         is_first &= had.iter().all(|part| *part == json!({}));
     }
     if is_first { HistoryMatch::First } else { HistoryMatch::Inconclusive }
+}
+
+/// Returns whether applying the gateway `file` leaves all of these `parts` as they are.
+pub(super) fn replaces_none_of(file: &str, parts: &BTreeSet<Arc<str>>) -> bool {
+    let Ok(entries) = Entries::parse(file) else { return false };
+    let mentioned = entries.parts();
+    !parts.contains(DEFAULT_PART) && mentioned.keys().all(|part| !parts.contains(*part))
 }
 
 /// Returns the document that results from applying a valid `file` to `current`. A text that merging has produced comes with its parsed form.
