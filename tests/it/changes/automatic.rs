@@ -458,3 +458,14 @@ fn a_refused_file_stays_pending_while_only_other_parts_change() {
     fs::write(&file, document("", &["ada"])).unwrap();
     cluster.await_log(0, &["gateway file activated"], 3);
 }
+
+#[test]
+fn a_waiting_file_with_named_parts_warns_that_applying_it_deletes_other_parts() {
+    let with_part = |policies: &str| {
+        document(policies, &["ada"]) + "  - { name: news, part: news, match: { path: /news }, respond: {} }\n"
+    };
+    let (cluster, file) = start_with_file(&with_part(""));
+    put(&cluster, "", &with_part("office"));
+    fs::write(&file, with_part("") + "forwarded: true\n").unwrap();
+    cluster.await_log(0, &[WAITS, "deletes the parts that the file lacks"], 1);
+}

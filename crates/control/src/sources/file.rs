@@ -42,6 +42,7 @@ use crate::{
 use gogate_config::{
     access::summarize,
     named_file::{self, LOST_ITS_NAME, Stamp},
+    named_parts::has_named_parts,
     node::NodeConfig,
     sha256_hex,
     variables::Variables,
@@ -394,8 +395,9 @@ impl Reload {
         match prepared.await.map_err(|_| ReloadOutcome::Unsubmitted)? {
             // The change that has removed the obstacle is newer than the file.
             Ok(_) if saved.waiting_sha256 == sha256 => {
+                let apply = self.apply_command(&content).await;
                 let reason = format!(
-                    "{file} waits, because it would overwrite newer changes; edit it again, or run `gogate config apply {file}`"
+                    "{file} waits, because it would overwrite newer changes; edit it again, or run {apply}"
                 );
                 Err(self.wait_for_operator(reason, current, why))
             }
@@ -420,6 +422,7 @@ impl Reload {
                     saved.waiting_sha256 = sha256;
                     saved.save(&self.memory).await;
                 }
+                let apply = self.apply_command(&content).await;
                 let delayed = self
                     .missing_protections(content, saved)
                     .await
@@ -431,7 +434,7 @@ impl Reload {
                     "first make an edit that only adds the protection to the file"
                 };
                 let reason = format!(
-                    "{file} waits, because it would undo a protection that was applied in another way: {}; {remedy}, or remove the protection with `gogate config apply {file}`{}",
+                    "{file} waits, because it would undo a protection that was applied in another way: {}; {remedy}, or remove the protection with {apply}{}",
                     summarize(&openings),
                     delayed.unwrap_or_default()
                 );
@@ -450,10 +453,24 @@ impl Reload {
     ) -> Option<ReloadOutcome> {
         let (current, file) = (self.current_version(), self.file.display());
         let missing = self.missing_protections(content.clone(), saved).await?;
+        let apply = self.apply_command(content).await;
         let reason = format!(
-            "{file} is not applied, because it equals the earlier version {version}, and so {missing}; to apply it, run `gogate config apply {file}`"
+            "{file} is not applied, because it equals the earlier version {version}, and so {missing}; to apply it, run {apply}"
         );
         Some(self.wait_for_operator(reason, current, why))
+    }
+
+    /// Returns the command with which an operator applies `content`. Unlike a reload, that command replaces the whole document if the
+    /// file has named parts, so the text then includes a warning.
+    async fn apply_command(&self, content: &Arc<str>) -> String {
+        let content = Arc::clone(content);
+        let has_parts = tokio::task::spawn_blocking(move || has_named_parts(&content)).await.unwrap_or(true);
+        let warning = if has_parts {
+            " (which deletes the parts that the file lacks; to keep them, make the same change with `gogate config edit`)"
+        } else {
+            ""
+        };
+        format!("`gogate config apply {}`{warning}", self.file.display())
     }
 
     /// Describes the access that stays open as long as `content` is not applied. Returns `None` if there is none.
@@ -508,7 +525,7 @@ impl Reload {
             ActivationStatus::Refused { reason } => {
                 error!(%file, why, version, refused_by = %reason, "the gateway file was refused; keeping the current configuration");
                 Some(format!(
-                    "{file} was refused by {reason}; it is tried again each minute, and at once by `gogate config apply {file}`"
+                    "{file} was refused by {reason}; it is tried again each minute, and at once after SIGHUP"
                 ))
             }
             ActivationStatus::Staged | ActivationStatus::Unknown => {
