@@ -246,6 +246,11 @@ fn bypass_probe_requests(
         let remedy = format!("that path leads to the same resource as {path}, so protect it too");
         all.push(ProbeRequest { mount: Some(position), ..left(&own, &other, &method, remedy) });
     }
+    // This probe also finds a route that has a wildcard or no host.
+    if matches!(matches.host, HostPattern::Exact(_)) {
+        let alias = own.strip_prefix("www.").map_or_else(|| format!("www.{own}"), str::to_owned);
+        all.push(left(&alias, path, &method, "protect this path for every host of that route".into()));
+    }
     all
 }
 
@@ -344,6 +349,21 @@ routes:
             ),
             &[],
         );
+    }
+
+    #[test]
+    fn a_bypass_through_an_alias_of_the_host_is_reported() {
+        let routes = |other: &str| {
+            format!(
+                "  - {{ name: admin, match: {{ host: a.com, path_prefix: /admin }}, service: shop, policies: [office] }}
+  - {{ name: shop, {other} }}"
+            )
+        };
+        let warning = "routes[0]: GET www.a.com/admin goes to route `shop`, without office (protect this path for every host of that route)";
+        assert_warnings(&routes("match: { host: www.a.com }, service: shop"), &[warning]);
+        assert_warnings(&routes("service: shop"), &[warning]);
+        assert_warnings(&routes("match: { host: www.a.com }, service: blog"), &[]);
+        assert_warnings(&routes("match: { host: b.com }, service: shop"), &[]);
     }
 
     #[test]
