@@ -173,6 +173,25 @@ fn a_protected_page_is_also_protected_behind_the_name_of_a_fixed_script() {
 }
 
 #[test]
+fn an_encoded_slash_behind_a_script_does_not_bypass_the_protection_of_a_page() {
+    for (action, path, status) in [
+        ("FILES", "/index.php/admin%2Fusers", 403),
+        ("FILES", "/index.php/%2fadmin", 403),
+        ("FILES", "/app/admin%2Fusers", 403),
+        ("FILES", "/index.php/cart%2Fadmin", 200),
+        ("service: fixed", "/index.php/admin%2Fusers", 403),
+        ("service: fixed", "/index.php%2Fadmin", 403),
+        ("service: fixed", "/index.php/cart%2Fadmin", 200),
+    ] {
+        let (gateway, _root) = start(&format!(
+            "{{ name: admin, match: {{ path_prefix: /admin }}, {action}, policies: [office] }}, {{ name: site, {action} }},
+             {{ name: mount, match: {{ path_prefix: /app }}, {action}, policies: [strip] }}"
+        ));
+        assert_eq!(gateway.client().get(path).status(), status, "{action} {path}");
+    }
+}
+
+#[test]
 fn the_cache_does_not_store_the_permission_for_a_download() {
     let (gateway, _root) = start(
         "{ name: app, service: app, accel_redirect: true, policies: [cache] },

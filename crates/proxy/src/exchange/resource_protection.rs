@@ -65,6 +65,12 @@ pub(super) fn differing_prefixes<'p>(requested: &'p str, rewritten: &'p str) -> 
     (outer, inner)
 }
 
+/// Returns a normalized path as a script interprets it. `PATH_INFO` is decoded, so `%2F` separates segments there.
+fn with_decoded_slashes(path: &str) -> String {
+    let decoded = path.replace("%2F", "/");
+    normalize(&decoded).map_or_else(|_| decoded.clone(), |path| path.text.into_owned())
+}
+
 impl<'a> ResourceProtection<'a> {
     pub(super) fn new(view: &'a View, routes: &'a ListenerRoutes, head: Parts) -> Self {
         Self {
@@ -177,6 +183,8 @@ impl<'a> ResourceProtection<'a> {
         (name, kind): (&str, NameKind),
         usage: Usage,
     ) -> Option<usize> {
+        let page = (kind == NameKind::Page).then(|| with_decoded_slashes(path));
+        let path = page.as_deref().unwrap_or(path);
         let index = self.find_route(path)?;
         let other = &*self.routing.routes[index];
         let has_same_files = other.files().is_some_and(|own| own.source == files.source);
@@ -285,7 +293,8 @@ impl<'a> ResourceProtection<'a> {
     pub(super) fn find_page_of_fixed_script(&self) -> Result<Option<RouteMatch>, ProxyError> {
         let protected_page = || {
             let (path, (route, _)) = (normalize(self.target.path()).ok()?.text, self.passed.last()?);
-            let (script, page) = path.split_once(".php/")?;
+            let decoded = path.contains(".php").then(|| with_decoded_slashes(&path))?;
+            let (script, page) = decoded.split_once(".php/")?;
             let (directory, stem) = script.rsplit_once('/')?;
             let (name, page) = (format!("/{stem}.php"), format!("{directory}/{page}"));
             let index = self.find_route(&page).filter(|index| self.adds_protection(*index))?;
