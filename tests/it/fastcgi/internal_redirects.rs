@@ -192,6 +192,31 @@ fn an_encoded_slash_behind_a_script_does_not_bypass_the_protection_of_a_page() {
 }
 
 #[test]
+fn a_protected_page_of_a_fixed_script_is_protected_under_all_prefixes_of_the_service() {
+    const ADMIN: &str = "match: { path_prefix: /admin }, service: fixed, policies: [office]";
+    for (other, path, status) in [
+        (ADMIN, "/app/admin/users", 403),
+        (ADMIN, "/app/index.php/admin", 403),
+        (ADMIN, "/app/admin%2Fusers", 403),
+        (ADMIN, "/app/cart", 200),
+        (ADMIN, "/app", 200),
+        ("match: { path_prefix: /admin }, service: fixed, policies: [local]", "/app/admin", 200),
+        ("match: { path_prefix: /admin }, respond: { status: 403 }", "/app/admin", 403),
+        ("match: { path_prefix: /app/admin }, respond: { status: 403 }", "/admin", 403),
+        ("match: { path_regex: '/admin(/.*)?' }, service: fixed, policies: [office]", "/app/admin", 403),
+        ("match: { path_prefix: /app/admin }, service: fixed, policies: [office, strip]", "/admin", 403),
+        ("match: { path_prefix: /admin }, service: app, policies: [office]", "/app/admin", 200),
+        ("match: { path_regex: '/.*' }, service: fixed, policies: [office]", "/app/admin", 200),
+    ] {
+        let (gateway, _root) = start(&format!(
+            "{{ name: other, {other} }}, {{ name: shop, service: fixed }},
+             {{ name: mount, match: {{ path_prefix: /app }}, service: fixed, policies: [strip] }}"
+        ));
+        assert_eq!(gateway.client().get(path).status(), status, "{other} {path}");
+    }
+}
+
+#[test]
 fn the_cache_does_not_store_the_permission_for_a_download() {
     let (gateway, _root) = start(
         "{ name: app, service: app, accel_redirect: true, policies: [cache] },

@@ -22,6 +22,7 @@ use crate::{
         action::{Action, CompiledRoute},
         compiled_document::Routing,
         listener_routes::ListenerRoutes,
+        mounts::below,
         route_match::{LookupResult, MatchRequest},
         view::View,
     },
@@ -288,8 +289,53 @@ impl<'a> ResourceProtection<'a> {
         Some(RouteMatch { index, uri, readings, ambiguity: None })
     }
 
-    /// Returns the route that protects `/admin`, if the request is for `/index.php/admin` and the current route reaches a service
-    /// with that `fastcgi.script`. Returns an error if the request cannot be passed to that route.
+    /// Returns whether the route with this index publishes `service` under `prefix`.
+    fn publishes_service(&self, index: usize, service: usize, prefix: &str) -> bool {
+        self.routing.routes[index].action.main_service() == Some(service)
+            && self.routes.policies(index).map_or(Some(""), |policies| policies.mount_prefix())
+                == Some(prefix)
+    }
+
+    /// Returns the index of the route that protects the requested page of a `fastcgi.script` under another prefix of its service,
+    /// and the request's path under that prefix.
+    fn find_page_under_other_prefix(&self) -> Option<(usize, String)> {
+        let (route, protections) = *self.passed.last().filter(|(route, _)| !route.matches.is_internal())?;
+        let service = route.action.main_service()?;
+        let script = self.upstreams[service].transport.fastcgi.as_ref()?.script.as_deref()?;
+        let (prefix, path) = (self.prefix?, normalize(self.target.path()).ok()?.text);
+        let (prefix, rest) = below(&path, prefix).map_or(("", &*path), |rest| (prefix, rest));
+        let rest = if rest.is_empty() { "/" } else { rest };
+        let decoded = with_decoded_slashes(rest);
+        let page = match below(&decoded, &script[script.rfind('/')?..]) {
+            Some("") => "/",
+            Some(page) => page,
+            None => decoded.as_str(),
+        };
+        // The top is the page that the route's own settings name, whereas the client chooses the rest of the path.
+        let top = match &route.matches.path {
+            PathPattern::Exact(own) | PathPattern::Prefix(own) => below(own, prefix),
+            // An expression that selects pages for a protection of their own names all of these pages.
+            PathPattern::Regex(_) if !protections.is_empty() && !route.covers_path(&format!("{prefix}/")) => {
+                return None;
+            }
+            PathPattern::Any | PathPattern::Regex(_) => None,
+        };
+        let top = top.filter(|top| !top.is_empty()).unwrap_or("/");
+        self.routes.service_prefixes.of_service(service).filter(|other| *other != prefix).find_map(|other| {
+            let url = [other, page].concat();
+            let index = self.find_route(&url).filter(|index| self.adds_protection(*index))?;
+            let protecting = &*self.routing.routes[index];
+            // A fixed response names no service, so it belongs to the application that has the start page of its prefix.
+            let owner =
+                if blocks_page(protecting, &url) { self.find_route(&format!("{other}/"))? } else { index };
+            let is_deliberate = protecting.covers_path(&[other, top].concat());
+            (self.publishes_service(owner, service, other) && !is_deliberate)
+                .then(|| (index, [other, rest].concat()))
+        })
+    }
+
+    /// Returns the route that protects `/admin`, if the current route reaches a service with a `fastcgi.script`, and the request is
+    /// for `/index.php/admin` or for `/admin` below another prefix. Returns an error if the request cannot be passed to that route.
     pub(super) fn find_page_of_fixed_script(&self) -> Result<Option<RouteMatch>, ProxyError> {
         let protected_page = || {
             let (path, (route, _)) = (normalize(self.target.path()).ok()?.text, self.passed.last()?);
@@ -302,11 +348,12 @@ impl<'a> ResourceProtection<'a> {
             let is_same_application = self.runs_fixed_script(other, &name)
                 || other.files().is_some_and(|files| files.php.is_some());
             (self.runs_fixed_script(route, &name) && (is_same_application || blocks_page(other, &page)))
-                .then_some((index, path.to_string(), other.matches.is_internal()))
+                .then_some((index, path.to_string()))
         };
-        match protected_page() {
+        match protected_page().or_else(|| self.find_page_under_other_prefix()) {
             None => Ok(None),
-            Some((index, path, is_internal)) => {
+            Some((index, path)) => {
+                let is_internal = self.routing.routes[index].matches.is_internal();
                 self.redirect_to(index, path).filter(|_| !is_internal).map(Some).ok_or(ProxyError::NoRoute)
             }
         }

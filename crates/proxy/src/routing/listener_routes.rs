@@ -12,7 +12,7 @@ use crate::{
     policy::{RoutePolicies, oidc::LoginEndpoints},
     routing::{
         action::CompiledRoute,
-        mounts::Mounts,
+        mounts::{Mounts, ServicePrefixes},
         route_match::{LookupResult, MatchRequest, PreflightHeaders, RouteIndex},
     },
     shared::Slots,
@@ -31,6 +31,7 @@ pub(crate) struct ListenerRoutes {
     has_unannounced_conditions: bool,
     counts: RouteCounts,
     pub(crate) mounts: Mounts,
+    pub(crate) service_prefixes: ServicePrefixes,
     /// Whether a route with an `oidc` policy was added or removed since `login` was built.
     is_login_outdated: bool,
 }
@@ -80,6 +81,12 @@ impl ListenerRoutes {
             route.files().is_some() && !(is_protected && route.covers_path(&format!("{prefix}/")))
         }) {
             self.mounts.update(index, route, prefix, change > 0);
+        }
+        if let Some(service) = route.action.main_service()
+            && let Some(prefix) = policies.and_then(RoutePolicies::mount_prefix)
+            && !prefix.is_empty()
+        {
+            self.service_prefixes.update(service, prefix, change);
         }
         let is_unannounced = !matches.cookies.is_empty()
             || matches.not.iter().any(|not| !not.cookies.is_empty() || !not.headers.is_empty());

@@ -11,7 +11,7 @@ use std::{
 
 use gogate_config::document::{FileSource, HostPattern};
 
-use crate::routing::action::CompiledRoute;
+use crate::{routing::action::CompiledRoute, shared::Slots};
 
 /// The indexes of the routes of each mount, by its location and its prefix.
 type HostMounts = BTreeMap<(String, String), Vec<usize>>;
@@ -19,6 +19,10 @@ type HostMounts = BTreeMap<(String, String), Vec<usize>>;
 /// The mounts of one listener.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Mounts(Arc<HashMap<HostPattern, Arc<HostMounts>>>);
+
+/// The prefixes that the routes of one listener strip, by the index of their service. Each prefix has the number of its routes.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ServicePrefixes(Slots<Arc<BTreeMap<String, isize>>>);
 
 /// A mount that shares files with the mount of a request.
 pub(crate) struct OtherMount<'a> {
@@ -35,7 +39,7 @@ fn location_of(source: &FileSource) -> String {
 }
 
 /// Returns the rest of `path` after `directory`, which is empty or begins with a slash.
-fn below<'a>(path: &'a str, directory: &str) -> Option<&'a str> {
+pub(crate) fn below<'a>(path: &'a str, directory: &str) -> Option<&'a str> {
     path.strip_prefix(directory).filter(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
@@ -43,6 +47,28 @@ impl OtherMount<'_> {
     /// Returns the path in this mount of the file that has `name` in the request's mount.
     pub(crate) fn path_of(&self, name: &str) -> Option<String> {
         Some([self.prefix, &self.down, below(name, self.up)?].concat())
+    }
+}
+
+impl ServicePrefixes {
+    /// Adds `change` to the number of routes that strip `prefix` for a service.
+    pub(super) fn update(&mut self, service: usize, prefix: &str, change: isize) {
+        let mut prefixes = self.0.set(service, None).unwrap_or_default();
+        let counts = Arc::make_mut(&mut prefixes);
+        let count = counts.entry(prefix.to_owned()).or_default();
+        *count += change;
+        if *count == 0 {
+            counts.remove(prefix);
+        }
+        if !prefixes.is_empty() {
+            self.0.set(service, Some(prefixes));
+        }
+    }
+
+    /// Returns the prefixes under which a service may be published, beginning with the empty prefix.
+    pub(crate) fn of_service(&self, service: usize) -> impl Iterator<Item = &str> {
+        let stripped = self.0.get(service).into_iter().flat_map(|counts| counts.keys());
+        std::iter::once("").chain(stripped.map(String::as_str))
     }
 }
 

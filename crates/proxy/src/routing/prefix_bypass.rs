@@ -48,6 +48,16 @@ impl<'a> PublicRoutes<'a> {
         }
     }
 
+    /// Returns whether both routes have the same `service` with a `fastcgi.script`. The proxy itself protects the pages of such a
+    /// service under all of its prefixes.
+    fn share_fixed_script(&self, one: &Route, other: &Route) -> bool {
+        let (Action::Service(name), Action::Service(other_name)) = (&one.action, &other.action) else {
+            return false;
+        };
+        let fastcgi = self.document.services.get(name).and_then(|service| service.fastcgi.as_ref());
+        name == other_name && fastcgi.is_some_and(|fastcgi| fastcgi.script.is_some())
+    }
+
     /// Returns the positions of public routes, each with the path at which that route would serve the resource of `protected`.
     pub(super) fn other_paths(&self, protected: &Route) -> Vec<(usize, String)> {
         let (PathPattern::Exact(path) | PathPattern::Prefix(path)) = &protected.matches.path else {
@@ -60,7 +70,9 @@ impl<'a> PublicRoutes<'a> {
             self.by_host.get(&protected.matches.host).into_iter().flatten().take(COMPARED_ROUTES_MAX);
         public
             .filter_map(|(position, prefix)| {
-                let resource = shared_resource(protected, rest, &self.document.routes[*position])?;
+                let route = &self.document.routes[*position];
+                let resource = shared_resource(protected, rest, route)
+                    .filter(|_| !self.share_fixed_script(protected, route))?;
                 Some((*position, format!("{prefix}{resource}")))
             })
             .filter(|(_, other)| other != path)

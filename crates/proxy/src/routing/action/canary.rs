@@ -37,7 +37,7 @@ pub struct CanarySplit {
     pub settings: Canary,
     /// The route's own service.
     pub stable_service: String,
-    stable: ServiceTarget,
+    pub(super) stable: ServiceTarget,
     last_good: ServiceTarget,
     pub(crate) canary: ServiceTarget,
     /// The control plane updates the percentage in place, so that a step needs no new routing table.

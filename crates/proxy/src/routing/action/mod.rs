@@ -77,6 +77,15 @@ pub(crate) enum Action {
 }
 
 impl Action {
+    /// Returns the index in the table's upstreams of the route's `service`, or `None` for other actions.
+    pub(crate) fn main_service(&self) -> Option<usize> {
+        match self {
+            Self::Send(target) => Some(target.upstream),
+            Self::Canary(split) => Some(split.stable.upstream),
+            Self::Split(_) | Self::Local(_) | Self::Files(..) | Self::Models(_) => None,
+        }
+    }
+
     /// Returns whether this action currently sends requests to `service`, other than as a language model.
     pub(crate) fn sends_to(&self, service: &Arc<Upstream>, upstreams: &Slots<Arc<Upstream>>) -> bool {
         self.sends_to_any(|own| Arc::ptr_eq(own, service), upstreams)
