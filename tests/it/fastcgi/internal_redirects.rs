@@ -77,6 +77,8 @@ fn a_redirect_reaches_only_internal_routes_of_its_own_part_and_cannot_loop() {
     );
     for (target, status) in [
         ("/?/again?/vault/a+bill.pdf", 200),
+        ("/?/vault%2Fa+bill.pdf", 200),
+        ("/?/vault/ada%2F..%2Fa+bill.pdf", 502),
         ("/?/public.txt", 502),
         ("/?/vault/ada/%2e%2e/a+bill.pdf", 502),
         ("/team?/vault/a+bill.pdf", 502),

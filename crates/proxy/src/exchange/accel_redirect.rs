@@ -88,6 +88,9 @@ impl AccelRedirect {
     /// Refuses `..`, because the service may have built the path from a client's input, below the directory of that client.
     fn target(&self) -> Option<Uri> {
         let text = percent_encode(self.0.get(X_ACCEL_REDIRECT)?.as_bytes(), ESCAPED).to_string();
+        // Applications also encode a whole relative path, including its slashes.
+        let (path, query) = text.split_at(text.find('?').unwrap_or(text.len()));
+        let text = path.replace("%2F", "/").replace("%2f", "/") + query;
         let target: Uri = text.parse().ok().filter(|_| text.starts_with('/'))?;
         let has_parent =
             percent_decode_str(target.path()).decode_utf8_lossy().split('/').any(|segment| segment == "..");
