@@ -18,7 +18,7 @@ use crate::{
     output::Note,
     policies::Policy,
     syntax::Directive,
-    values::{convert_rewrite_target, list_contains, percent_encode_path, rewrite_regex},
+    values::{convert_rewrite_target, escape_regex, list_contains, percent_encode_path, rewrite_regex},
 };
 
 const ROOT_HINT: &str = "write `files` with an absolute `root`";
@@ -256,13 +256,21 @@ pub(super) fn find_root(location: &Directive, scope: &Scope<'_>) -> Option<(Stri
     // An inherited alias replaces the prefix of an enclosing location, which is not known here.
     location.children_named("alias").next().filter(|_| scope.rewrite.is_none())?;
     let prefix = matched_path(location).trim_end_matches('/');
-    // A location such as `/favicon.ico` is an alias for a single file.
-    let is_file = matched_path(location).rsplit('/').next()?.trim_start_matches('.').contains('.');
+    // A location with a dot may be an alias for a file, such as `/favicon.ico`, or for a directory, such as `/v1.2`.
+    let may_be_file = !root.ends_with('/')
+        && matched_path(location).rsplit('/').next()?.trim_start_matches('.').contains('.');
     match location.argument(0) {
         modifier if modifier.starts_with('@') => None,
-        modifier if modifier == "=" || is_file => {
+        "=" => {
             let (directory, name) = root.split_at(root.rfind('/')?);
             Some((directory.into(), Some(replace_path("^.*$", &percent_encode_path(name)))))
+        }
+        _ if may_be_file => {
+            let (directory, name) = root.split_at(root.rfind('/')?);
+            // The expression matches every path of the location, so that no other file of `directory` is served.
+            let regex = format!("^(?:{}(/.*)|.*)$", escape_regex(&percent_encode_path(prefix)));
+            let target = format!("{}${{1}}", percent_encode_path(name));
+            Some((directory.into(), Some(replace_path(&regex, &target))))
         }
         _ => {
             Some((root, (!prefix.is_empty()).then(|| PathRewrite::StripPrefix(percent_encode_path(prefix)))))

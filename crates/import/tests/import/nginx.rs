@@ -141,6 +141,17 @@ fn try_files_with_a_named_location_serves_files_before_the_application() {
 }
 
 #[test]
+fn an_alias_for_a_location_with_a_dot_may_be_a_directory() {
+    for (location, expected) in [
+        ("location /v1.2 { alias /docs/old/; }", &["root: /docs/old", "strip_prefix: /v1.2"][..]),
+        ("location /v1.2 { alias /docs/old; }", &["root: /docs }", "(/.*)|.*)$", "/old${1}"]),
+        ("location = /a.txt { alias /docs/b.txt; }", &["root: /docs }", "/b.txt", "!${1}"]),
+    ] {
+        assert_translation(Format::Nginx, &nginx_config(location), expected);
+    }
+}
+
+#[test]
 fn the_cache_control_of_files_replaces_only_the_default_for_pages() {
     for (more, expected) in [
         ("", "set: { Cache-Control: public }"),
