@@ -139,14 +139,18 @@ pub(super) fn parse_try_files<'a>(
 ) -> Result<Option<&'a str>, &'static str> {
     let suffix =
         |argument: &'a String| variables.iter().find_map(|variable| argument.strip_prefix(*variable));
-    if arguments.first().and_then(suffix) != Some("") {
+    let tried_count = arguments
+        .iter()
+        .take_while(|argument| matches!(suffix(argument), Some("" | "/" | "/index.html" | ".html")))
+        .count();
+    let (tried, others) = arguments.split_at(tried_count);
+    // Caddy keeps the request's path if it finds none of the files.
+    let keeps_path = variables.contains(&"{path}") && !tried.is_empty() && others.is_empty();
+    if !keeps_path && !tried.iter().any(|argument| suffix(argument) == Some("")) {
         return Err(TRY_FILES_HINT);
     }
-    let others = arguments
-        .iter()
-        .skip_while(|argument| matches!(suffix(argument), Some("" | "/" | "/index.html" | ".html")));
     let others: Vec<&str> =
-        others.filter_map(|other| other.trim_end_matches("$is_args$args").split('?').next()).collect();
+        others.iter().filter_map(|other| other.trim_end_matches("$is_args$args").split('?').next()).collect();
     match others[..] {
         [] | ["=404"] => Ok(None),
         ["/"] if variables.contains(&"{path}") => Ok(Some("/index.html")),

@@ -17,6 +17,8 @@ fn caddy_file_servers_use_the_root_that_applies_to_the_request() {
         ),
         ("root * /a\nfile_server {\nhide private\n}", &["status: 503", "!files: {"]),
         ("root * /a/{host}\nfile_server", &["status: 503", "!files: {"]),
+        ("root * /a\ntry_files {path}.html\nfile_server", &["pages: true", "!503"]),
+        ("root * /a\ntry_files {path}.html {path} =404\nfile_server", &["pages: true", "!503"]),
         ("file_server", &["status: 503", "!files: {"]),
     ] {
         assert_translation(Format::Caddy, &format!(":80 {{\n{directives}\n}}\n"), expected);

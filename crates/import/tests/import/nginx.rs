@@ -152,6 +152,18 @@ fn an_alias_for_a_location_with_a_dot_may_be_a_directory() {
 }
 
 #[test]
+fn try_files_may_look_for_the_page_before_the_path() {
+    for (files, expected) in [
+        ("$uri.html $uri $uri/ =404", &["pages: true", "!by hand"][..]),
+        ("$uri/index.html $uri.html $uri =404", &["pages: true", "!by hand"]),
+        ("$uri.html =404", &["status: 503", "!files: {"]),
+    ] {
+        let text = format!("server {{ root /srv; location / {{ try_files {files}; }} }}");
+        assert_translation(Format::Nginx, &text, expected);
+    }
+}
+
+#[test]
 fn the_cache_control_of_files_replaces_only_the_default_for_pages() {
     for (more, expected) in [
         ("", "set: { Cache-Control: public }"),
