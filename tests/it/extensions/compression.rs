@@ -1,9 +1,13 @@
 //! Tests the form in which a compressed body reaches an extension and is forwarded.
 
-use std::{io::Write, net::SocketAddr};
+use std::{
+    io::{Read, Write},
+    net::SocketAddr,
+};
 
 use flate2::{
     Compression,
+    read::DeflateDecoder,
     write::{DeflateEncoder, GzEncoder},
 };
 use gogate_proto::extensions::ext_proc::CommonResponse;
@@ -99,6 +103,26 @@ fn a_changed_upload_loses_its_encoding_and_digest() {
     {
         assert_eq!(post(&gateway, lines, &body).text(), "ORDER");
         assert_eq!(labels(&application.received().unwrap()), [None; 2]);
+    }
+}
+
+#[test]
+fn a_service_receives_the_content_of_a_deflate_upload_that_the_extension_has_read() {
+    // These bytes are valid JSON, and also a raw deflate stream with other content.
+    let body = b"{\"w27\":1,\"op\":\"evil\"} \t \t ";
+    let mut content = Vec::new();
+    DeflateDecoder::new(&body[..]).read_to_end(&mut content).unwrap();
+    let authorizer = start_authorizer(|_| allow_with_headers(&[]));
+    let processor = start_processor(|request| vec![proceed(&request, CommonResponse::default())]);
+    let application = Application::start();
+    for (extension, policy) in [
+        (authorizer, "p: { ext_authz: { service: ext, timeout: 60s, body: 9999 } }"),
+        (processor, "p: { ext_proc: { service: ext, timeout: 60s, request_body: buffered } }"),
+    ] {
+        let gateway = start_gateway(application.address, extension, policy, "policies: [p]");
+        post(&gateway, "Content-Encoding: deflate\r\n", body);
+        let request = application.received().unwrap();
+        assert_eq!((&request.body, labels(&request)), (&content, [None; 2]), "{policy}");
     }
 }
 

@@ -90,6 +90,14 @@ pub(crate) fn has_framed_messages(headers: &HeaderMap) -> bool {
     content_type.starts_with(b"application/grpc") || content_type.starts_with(b"application/connect+")
 }
 
+/// Returns whether a request body that an extension has read must be forwarded decompressed. Unlike gzip, a `deflate` stream
+/// can also be valid JSON or Protobuf, so a service that ignores `Content-Encoding` would read other content than the extension.
+pub(crate) fn is_ambiguous(headers: &HeaderMap) -> bool {
+    headers
+        .get(header::CONTENT_ENCODING)
+        .is_some_and(|coding| coding.as_bytes().eq_ignore_ascii_case(b"deflate"))
+}
+
 pub(crate) fn describes_encoded_bytes(name: &HeaderName) -> bool {
     ENCODED_BYTES_HEADERS.contains(&name.as_str())
 }

@@ -28,6 +28,7 @@ use crate::{
         stages::ext_authz::{InspectedBody, RequestAuthorizer},
         state::Exchange,
     },
+    extension::encoding,
     policy::{AuthFailure, ForwardAuth, RoutePolicies, Verifiers},
     routing::view::View,
     upstream::{body::RequestBody, outgoing::OutgoingRequest, pool::PooledConnection},
@@ -70,10 +71,20 @@ impl Authentication<'_> {
             .body_inspector()
             .and_then(|service| exchange.optional_body_reader(&view.upstreams[service]));
         let body = RefCell::new(reader.map(Box::new).map_or(InspectedBody::None, InspectedBody::Unread));
+        let decoded_body = RefCell::new(None);
         let upgrade = exchange.request.upgrade.as_ref().map(|upgrade| upgrade.protocols.clone());
         let (has_body, is_grpc) = (exchange.has_body(), exchange.context.is_grpc);
         let (mut input, state, record) = exchange.policy_input(self.0);
-        let authorizer = RequestAuthorizer { client, view, record, upgrade, has_body, is_grpc, body: &body };
+        let authorizer = RequestAuthorizer {
+            client,
+            view,
+            record,
+            upgrade,
+            has_body,
+            is_grpc,
+            body: &body,
+            decoded_body: &decoded_body,
+        };
         let send_subrequest = async |policy: &ForwardAuth, subrequest: HeaderMap| {
             call_auth_service(policy, &subrequest, client, view, record, until).await
         };
@@ -88,7 +99,13 @@ impl Authentication<'_> {
             .authenticate(&mut input, state, &verifiers, &|user, key_id| record.set_user(user, key_id))
             .await?;
         match body.take() {
-            InspectedBody::Whole(whole) => exchange.replace_body(whole),
+            InspectedBody::Whole(whole) => {
+                let decoded = decoded_body.take();
+                if decoded.is_some() {
+                    encoding::mark_decoded(&mut exchange.parts.headers);
+                }
+                exchange.replace_body(decoded.unwrap_or(whole));
+            }
             InspectedBody::Broken(error) => return Err(error.into()),
             InspectedBody::None | InspectedBody::Unread(_) => {}
         }

@@ -63,6 +63,8 @@ pub(super) struct RequestAuthorizer<'a> {
     pub(super) has_body: bool,
     pub(super) is_grpc: bool,
     pub(super) body: &'a RefCell<InspectedBody>,
+    /// The decompressed body, if the route's service must receive it in place of the original.
+    pub(super) decoded_body: &'a RefCell<Option<Bytes>>,
 }
 
 /// The request body, which is read only if the request reaches a policy with `body`.
@@ -97,9 +99,11 @@ impl Authorizer for RequestAuthorizer<'_> {
                         |label| policy.extension.refuse_encoded_body(ExtensionFault::EncodedRequest, &label),
                     )?
             {
-                // Only the extension's copy is decompressed. The route's service receives the original.
                 let head = decoded_head.insert(Box::new(request.parts.clone()));
                 *bytes = decode_request(decoder, bytes.clone(), bytes_max).await?;
+                if encoding::is_ambiguous(&head.headers) {
+                    self.decoded_body.replace(Some(bytes.clone()));
+                }
                 encoding::mark_decoded(&mut head.headers);
                 head.headers.insert(header::CONTENT_LENGTH, bytes.len().into());
                 request.parts = head;

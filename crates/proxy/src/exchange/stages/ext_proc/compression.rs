@@ -45,7 +45,10 @@ pub(super) fn inspect(
         Ok(None) => return (BodyContent::Readable, None),
         Err(label) => return (BodyContent::Encoded(label), None),
     };
-    let mut decoding = Decoding::new(decoder, bytes_max.unwrap_or(u64::MAX), message_bytes_max);
+    let is_ambiguous = direction == Direction::Request && encoding::is_ambiguous(headers);
+    // Without a copy of the original, the body is forwarded decompressed.
+    let original_bytes_max = if is_ambiguous { 0 } else { message_bytes_max };
+    let mut decoding = Decoding::new(decoder, bytes_max.unwrap_or(u64::MAX), original_bytes_max);
     if direction == Direction::Response {
         decoding.size_error = policy.extension.error(ExtensionFault::ResponseTooLarge);
         decoding.format_error = ProxyError::UpstreamUnparsable("the compressed body is truncated or corrupt");
