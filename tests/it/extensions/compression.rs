@@ -22,7 +22,7 @@ use crate::upstream::{Gateway, Message, Upstream};
 const GZIP_LINES: &str = "Content-Encoding: gzip\r\nContent-MD5: sum\r\n";
 const GRPC_LINES: &str = "Content-Type: application/grpc-web\r\nGrpc-Encoding: gzip\r\n";
 
-fn gzip(text: &str) -> Vec<u8> {
+pub(super) fn gzip(text: &str) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
     encoder.write_all(text.as_bytes()).unwrap();
     encoder.finish().unwrap()
@@ -36,13 +36,13 @@ fn http_message(start: &str, lines: &str, body: &[u8]) -> Vec<u8> {
     [format!("{start}\r\n{lines}Content-Length: {}\r\n\r\n", body.len()).as_bytes(), body].concat()
 }
 
-fn post(gateway: &Gateway, lines: &str, body: &[u8]) -> Message {
+pub(super) fn post(gateway: &Gateway, lines: &str, body: &[u8]) -> Message {
     let mut client = gateway.client();
     client.0.get_mut().write_all(&http_message("POST / HTTP/1.1\r\nHost: a", lines, body)).unwrap();
     client.response()
 }
 
-fn start_uppercasing_processor() -> SocketAddr {
+pub(super) fn start_uppercasing_processor() -> SocketAddr {
     start_processor(|request| {
         let common = chunk_of(&request).map(|(chunk, _)| with_body(chunk.to_ascii_uppercase()));
         vec![proceed(&request, common.unwrap_or_default())]

@@ -4,17 +4,19 @@
 //! route (`accel_redirect`), or if the route has `follow_redirect`. The new route starts again with the head that the client has sent,
 //! and applies all of its own policies.
 
-use std::rc::Rc;
+use std::{mem, rc::Rc};
 
+use bytes::Bytes;
 use gogate_http::worker::error::ProxyError;
-use http::request::Parts;
+use http::{HeaderMap, request::Parts};
 
 use crate::{
     exchange::{
-        accel_redirect::AccelRedirect, client::Client, context::RequestContext, find_route::request_host,
-        login, reader::ClientBody, reply::Reply, resource_protection::ResourceProtection,
-        routed::RoutedRequest, stage::Next, state::Exchange,
+        accel_redirect::AccelRedirect, body_reader::BodyReader, client::Client, context::RequestContext,
+        find_route::request_host, login, reader::ClientBody, reply::Reply,
+        resource_protection::ResourceProtection, routed::RoutedRequest, stage::Next, state::Exchange,
     },
+    extension::encoding,
     policy::ResponsePolicies,
     routing::{listener_routes::ListenerRoutes, view::View},
     upstream::body::RequestBody,
@@ -25,6 +27,46 @@ const REDIRECTS_MAX: usize = 5;
 
 const TOO_MANY_REDIRECTS: ProxyError =
     ProxyError::InternalRedirect("the request has caused too many internal redirects");
+
+/// Maximum size of a streamed body that is buffered for the next route.
+const BUFFERED_BODY_BYTES_MAX: u64 = 32 << 20;
+
+/// A request body that an extension of an earlier route has read, and may have changed or decompressed.
+struct BufferedBody {
+    bytes: Bytes,
+    /// The encoding and the digests of `bytes`, which replace those that the client has sent.
+    headers: HeaderMap,
+}
+
+impl BufferedBody {
+    /// Returns `None` if the route has not begun to read the body. A body that a processor is still streaming is read
+    /// to its end, because the extensions of the next route may need all of it.
+    async fn take_from(exchange: &mut Exchange<'_>) -> Result<Option<Self>, ProxyError> {
+        let bytes = match mem::replace(&mut exchange.body, RequestBody::None) {
+            RequestBody::None => return Ok(None),
+            RequestBody::Whole(bytes) => bytes,
+            body @ RequestBody::StreamingBody(_) => {
+                let (upload, until) = (exchange.upload.clone(), exchange.request.until);
+                let mut reader = BodyReader::new(body, upload, &exchange.client.deadline, until);
+                reader.read_to_end(BUFFERED_BODY_BYTES_MAX).await?
+            }
+        };
+        let lines = exchange.parts.headers.iter().filter(|(name, _)| encoding::describes_encoded_bytes(name));
+        let headers = lines.map(|(name, value)| (name.clone(), value.clone())).collect();
+        Ok(Some(Self { bytes, headers }))
+    }
+
+    /// Makes this the body of the next route's request. Fails if it exceeds the limit of that route.
+    fn pass_to(self, exchange: &mut Exchange<'_>) -> Result<(), ProxyError> {
+        if exchange.request.body_bytes_max.is_some_and(|bytes_max| self.bytes.len() as u64 > bytes_max) {
+            return Err(ProxyError::BodyTooLarge);
+        }
+        encoding::mark_decoded(&mut exchange.parts.headers);
+        exchange.parts.headers.extend(self.headers);
+        exchange.replace_body(self.bytes);
+        Ok(())
+    }
+}
 
 /// Returns whether the request needs [`run`], which copies its head.
 #[inline]
@@ -58,7 +100,7 @@ pub(super) async fn run<'a>(
         .filter(|_| !request.route.matches.is_internal())
         .ok_or(ProxyError::NoRoute)?;
     let mut protection = ResourceProtection::new(view, routes, parts.clone());
-    let (mut accel, mut inspected_body) = (None::<AccelRedirect>, None);
+    let (mut accel, mut buffered_body) = (None::<AccelRedirect>, None::<BufferedBody>);
     for _ in 0..=REDIRECTS_MAX {
         protection.enter(&request);
         let (route, identity, earlier_policies) =
@@ -72,17 +114,15 @@ pub(super) async fn run<'a>(
             exchange.context.policies =
                 Some(ResponsePolicies::continue_after_redirect(*earlier, exchange.context.policies.take()));
         }
-        if let Some(whole) = inspected_body.take() {
-            exchange.replace_body(whole);
+        if let Some(buffered) = buffered_body.take() {
+            buffered.pass_to(&mut exchange)?;
         }
         let page = protection.find_page_of_fixed_script()?;
         let result =
             if page.is_some() { Err(ProxyError::NoRoute) } else { stages().run(&mut exchange).await };
         let found = if let Some(found) = page.or_else(|| protection.take_redirect()) {
             body = exchange.unread_body.take();
-            if let RequestBody::Whole(whole) = &exchange.body {
-                inspected_body = Some(whole.clone());
-            }
+            buffered_body = BufferedBody::take_from(&mut exchange).await?;
             found
         } else {
             let mut reply = result?;

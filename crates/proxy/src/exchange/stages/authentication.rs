@@ -70,7 +70,11 @@ impl Authentication<'_> {
             .0
             .body_inspector()
             .and_then(|service| exchange.optional_body_reader(&view.upstreams[service]));
-        let body = RefCell::new(reader.map(Box::new).map_or(InspectedBody::None, InspectedBody::Unread));
+        let body = RefCell::new(match &exchange.body {
+            // The route before an internal redirect has read the body.
+            RequestBody::Whole(whole) => InspectedBody::Whole(whole.clone()),
+            _ => reader.map(Box::new).map_or(InspectedBody::None, InspectedBody::Unread),
+        });
         let decoded_body = RefCell::new(None);
         let upgrade = exchange.request.upgrade.as_ref().map(|upgrade| upgrade.protocols.clone());
         let (has_body, is_grpc) = (exchange.has_body(), exchange.context.is_grpc);

@@ -82,6 +82,8 @@ impl<'a> Stage<'a> for ExternalProcessing<'a> {
             return run_later(later, exchange, next).await;
         }
         let Ok(result) = processor.unless_interrupted(run_later(later, exchange, next)).await else {
+            // An internal redirect may still read the body, and must then receive the error.
+            streamed.inspect(|body| body.mark_responded());
             return processor.interrupted_reply(exchange);
         };
         streamed.inspect(|body| body.mark_responded());
