@@ -2,10 +2,12 @@
 
 use std::net::SocketAddr;
 
+use gogate_proto::extensions::ext_authz::OkHttpResponse;
+
 use super::{
     Application,
     compression::{gzip, post, start_uppercasing_processor},
-    server::{Answer, allow_with_headers, denial, start_authorizer},
+    server::{Answer, allow, allow_with_headers, denial, headers, start_authorizer},
 };
 use crate::upstream::{Gateway, yaml};
 
@@ -57,4 +59,15 @@ fn a_decompressed_body_loses_its_encoding_on_the_next_route() {
     let gateway = start_gateway(application.address, processor, first);
     assert_eq!(post(&gateway, "Content-Encoding: gzip\r\n", &gzip("order")).text(), "ORDER");
     assert_eq!(application.received().unwrap().field("content-encoding"), None);
+}
+
+#[test]
+fn a_cookie_from_the_first_routes_authorization_service_reaches_the_client() {
+    let authorizer = start_authorizer(|_| {
+        let response_headers_to_add = headers(&[("set-cookie", "session=refreshed")]);
+        allow(OkHttpResponse { response_headers_to_add, ..OkHttpResponse::default() })
+    });
+    let application = Application::start();
+    let gateway = start_gateway(application.address, authorizer, "ext_authz: { service: ext, timeout: 60s }");
+    assert_eq!(gateway.client().get("/").field("set-cookie"), Some("session=refreshed"));
 }

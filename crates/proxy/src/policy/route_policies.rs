@@ -74,7 +74,7 @@ pub(crate) struct RoutePolicies {
 pub(crate) struct ResponsePolicies {
     policies: Arc<RoutePolicies>,
     state: PolicyState,
-    /// The `Set-Cookie` values from the `forward_auth` service.
+    /// The `Set-Cookie` values from the `forward_auth` service, and from `ext_authz` services before an internal redirect.
     cookies: Vec<HeaderValue>,
     /// The `Set-Cookie` values of sessions that this request has refreshed.
     session_cookies: Vec<HeaderValue>,
@@ -346,7 +346,13 @@ impl ResponsePolicies {
     /// Takes over from the route before an internal redirect, so that the request is not counted twice and refreshed sessions
     /// reach the client. `next` is the state of the new route, if that route has policies.
     pub(crate) fn continue_after_redirect(self, next: Option<Box<Self>>) -> Box<Self> {
-        let Self { policies, state, cookies, session_cookies, .. } = self;
+        let Self { policies, state, mut cookies, session_cookies, header_edits } = self;
+        // Only cookies are retained, because an `ext_authz` policy of both routes would add its other headers twice.
+        let mut added = HeaderMap::new();
+        for edits in header_edits.iter().rev() {
+            edits.apply(&mut added);
+        }
+        cookies.extend(added.get_all(header::SET_COOKIE).iter().cloned());
         let (next_policies, mut next_state) = next.map(|own| (own.policies, own.state)).unwrap_or_default();
         let mut charges = state.earlier_charges.unwrap_or_default();
         charges.limiters.extend(policies.rate_limits.iter().map(|limit| Arc::clone(&limit.limiter)));
