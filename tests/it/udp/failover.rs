@@ -330,3 +330,23 @@ services:
         try_receive(&player)
     });
 }
+
+#[test]
+fn datagrams_lost_in_an_outage_do_not_open_the_breaker_after_the_recovery() {
+    let (server, address) = endpoint();
+    // The outage begins after 3 s, and the responses are overdue after the idle timeout.
+    let text = format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0', protocol: udp, service: s, responses: 1, idle_timeout: 10s }} }}
+services: {{ s: {{ endpoints: ['{address}'], circuit_breaker: {{ open_for: 10m }} }} }}"
+    );
+    let gateway = Gateway::start_with(1, Duration::ZERO, &yaml(&text));
+    let clients = [(); 8].map(|()| client_of(gateway.address()));
+    for client in &clients {
+        client.send(b"lost").unwrap();
+        receive(&server);
+    }
+    gateway.await_metric(&down_metric(address));
+    round_trip(&client_of(gateway.address()), &server, b"recovery");
+    await_sessions(&gateway, 0);
+    round_trip(&client_of(gateway.address()), &server, b"query");
+}

@@ -304,7 +304,11 @@ impl EndpointState {
             return;
         }
         self.stall.record_response(0);
-        if self.outage.end() | self.outlier.end_ejection(now_ms) | self.breaker.force_half_open() {
+        let has_recovered = self.outage.end();
+        if has_recovered {
+            self.stall.record_recovery(now_ms);
+        }
+        if has_recovered | self.outlier.end_ejection(now_ms) | self.breaker.force_half_open() {
             self.service.bump_version();
         }
         if self.health() == Health::Unhealthy {
@@ -415,6 +419,7 @@ impl EndpointState {
     pub(super) fn record_response(&self, is_trial: bool, now_ms: u64) {
         self.stall.record_response(now_ms);
         if self.outage.record_response(is_trial) {
+            self.stall.record_recovery(now_ms);
             self.service.bump_version();
         }
     }

@@ -129,6 +129,11 @@ impl SelectedEndpoint {
         self.endpoint.state.stall.has_responded_since(instant_to_ms(since))
     }
 
+    /// Returns whether an outage of the endpoint has ended after `since`.
+    pub(crate) fn has_recovered_since(&self, since: Instant) -> bool {
+        self.endpoint.state.stall.has_recovered_since(instant_to_ms(since))
+    }
+
     /// Returns whether the endpoint has ever responded on this node.
     pub(crate) fn has_ever_responded(&self) -> bool {
         self.endpoint.state.stall.has_responded_since(0)

@@ -60,6 +60,8 @@ pub(crate) struct StallDetector {
     trials: AtomicU32,
     last_trial_ms: AtomicU64,
     misses_datagrams_until_ms: AtomicU64,
+    /// When the endpoint's latest outage ended, or 0.
+    recovered_ms: AtomicU64,
 }
 
 /// Whether an endpoint should receive a request, given its unanswered requests.
@@ -123,6 +125,15 @@ impl StallDetector {
         if self.unanswered.record_response(now_ms) {
             self.trials.store(0, Relaxed);
         }
+    }
+
+    pub(super) fn record_recovery(&self, now_ms: u64) {
+        self.recovered_ms.store(now_ms, Relaxed);
+    }
+
+    /// Returns whether an outage of the endpoint has ended after `since_ms`.
+    pub(super) fn has_recovered_since(&self, since_ms: u64) -> bool {
+        self.recovered_ms.load(Relaxed) > since_ms
     }
 
     pub(super) fn record_missed_datagram(&self, now_ms: u64) {

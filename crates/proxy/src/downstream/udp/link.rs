@@ -234,7 +234,11 @@ impl Link {
             && !self.endpoint.has_responded_since(second_half_of_wait(since, timeout));
         if has_stopped || !self.has_response.get() {
             self.is_overdue.set(true);
-            self.endpoint.settle_error(&ProxyError::UpstreamTimeout);
+            // The timeout can expire long after an outage has ended. The datagrams that were lost in that outage would then open
+            // the circuit breaker of an endpoint that works.
+            if !self.endpoint.has_recovered_since(since) {
+                self.endpoint.settle_error(&ProxyError::UpstreamTimeout);
+            }
         }
     }
 
