@@ -50,6 +50,8 @@ pub(super) struct Link {
     unanswered: Cell<u64>,
     /// The unanswered datagrams that do not count towards an outage yet: when the first was sent, and their number.
     pub(super) silence: Cell<Option<(Instant, u64)>>,
+    /// Whether a silence has lasted for its timeout, and no response has arrived since.
+    pub(super) is_unresponsive: Cell<bool>,
     draining_check: RefCell<Option<Arc<DrainingCheck>>>,
     /// Whether a response has timed out, and none has arrived since.
     pub(super) is_overdue: Cell<bool>,
@@ -120,6 +122,7 @@ impl Link {
             waiting_since: Cell::new(None),
             unanswered: Cell::new(0),
             silence: Cell::new(None),
+            is_unresponsive: Cell::new(false),
             draining_check: RefCell::default(),
             is_overdue: Cell::new(false),
             counted_overflows: Cell::new(0),
@@ -213,6 +216,7 @@ impl Link {
         self.confirm(now);
         self.has_response.set(true);
         self.is_overdue.set(false);
+        self.is_unresponsive.set(false);
         self.unanswered.set(0);
         self.silence.set(None);
         self.waiting_since.set(None);
@@ -222,6 +226,7 @@ impl Link {
     /// Counts the datagrams of a silence that has lasted for `timeout` towards an outage of the endpoint.
     pub(super) fn record_silence(&self, timeout: Duration) {
         if let Some((since, count)) = self.silence.take() {
+            self.is_unresponsive.set(true);
             self.endpoint.record_unanswered_datagrams(count, second_half_of_wait(since, timeout));
         }
     }
@@ -234,6 +239,8 @@ impl Link {
             && !self.endpoint.has_responded_since(second_half_of_wait(since, timeout));
         if has_stopped || !self.has_response.get() {
             self.is_overdue.set(true);
+            // Like an HTTP request that has timed out, the session no longer counts for `pool.max_requests` or delays a drain.
+            self.endpoint.release_capacity();
             // The timeout can expire long after an outage has ended. The datagrams that were lost in that outage would then open
             // the circuit breaker of an endpoint that works.
             if !self.endpoint.has_recovered_since(since) {

@@ -125,12 +125,13 @@ fn dispatch(
     // The slot comes first, because acquiring a permit may evict an idle HTTP connection.
     let Some(slot) = UdpSessionSlot::acquire() else {
         // The evicted session's task must close its socket first, so only a later datagram gets the slot.
-        sessions.evict_detached();
+        sessions.evict_for_new_client();
         return Err(ProxyError::TooManyConnections);
     };
     let node_max = view.table.routing.limits.connections;
     let acquire = || Permit::new(server, listener, node_max, rules.listener.connections_max);
-    let permit = acquire().or_else(|error| if sessions.evict_detached() { acquire() } else { Err(error) })?;
+    let permit =
+        acquire().or_else(|error| if sessions.evict_for_new_client() { acquire() } else { Err(error) })?;
     Session::spawn(sessions, path, permit.without_descriptor(), slot, now).forward(datagram, &rules, now);
     Ok(())
 }

@@ -361,6 +361,7 @@ impl Session {
         {
             if link.silence.get().is_some_and(|(since, _)| deadline.is_reached(since + silence, cx)) {
                 link.record_silence(silence);
+                self.sessions.mark_unanswered(self);
             }
             // The link stays open after a timeout, so that a late response still reaches a client that waits for it.
             if link.waiting_since.get().is_some_and(|since| deadline.is_reached(since + overdue, cx)) {

@@ -2,7 +2,7 @@
 
 use std::{
     cell::RefCell,
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     rc::{Rc, Weak},
     time::Instant,
 };
@@ -39,6 +39,8 @@ pub(super) struct Sessions {
     by_path: RefCell<HashMap<ClientPath, Rc<Session>>>,
     /// The sessions that take no more datagrams from their clients, oldest first. The slots of the sessions bound this map.
     detached: RefCell<BTreeMap<u64, Rc<Session>>>,
+    /// The keys in `by_path` of the sessions that have waited too long for a response. Some may have received it since.
+    unanswered: RefCell<BTreeSet<ClientPath>>,
     /// With `responses: 0`, the link to each endpoint on which all sessions send. A socket must stay open to receive a refusal,
     /// and a socket for each datagram would use up the open files.
     shared_links: RefCell<HashMap<*const LocalEndpoint, Weak<Link>>>,
@@ -79,6 +81,7 @@ impl Sessions {
             socket: Rc::downgrade(socket),
             by_path: RefCell::default(),
             detached: RefCell::default(),
+            unanswered: RefCell::default(),
             shared_links: RefCell::default(),
             trials: Trials::default(),
         })
@@ -121,6 +124,7 @@ impl Sessions {
         {
             let key = detached.last_key_value().map_or(0, |(last, _)| last + 1);
             session.detached_key.set(Some(key));
+            self.unanswered.borrow_mut().remove(&session.path);
             detached.insert(key, session);
         }
     }
@@ -130,11 +134,39 @@ impl Sessions {
             self.detached.borrow_mut().remove(&key);
         } else {
             self.by_path.borrow_mut().remove(&session.path);
+            self.unanswered.borrow_mut().remove(&session.path);
         }
     }
 
+    /// Allows the eviction of a session that has waited too long for a response.
+    pub(super) fn mark_unanswered(&self, session: &Session) {
+        if session.detached_key.get().is_none() {
+            self.unanswered.borrow_mut().insert(session.path);
+        }
+    }
+
+    /// Ends a detached or unanswered session of this worker to admit a new client. Returns `false` if there is no such session.
+    pub(super) fn evict_for_new_client(&self) -> bool {
+        self.evict_detached() || self.evict_unanswered()
+    }
+
+    /// Ends a session that only waits for a late response. An outage leaves such a session for each lost request, and these
+    /// sessions would otherwise keep the listener full until their idle timeout.
+    fn evict_unanswered(&self) -> bool {
+        let next_path = || self.unanswered.borrow_mut().pop_first();
+        while let Some(path) = next_path() {
+            if let Some(session) = self.get(path)
+                && session.link().is_some_and(|link| link.is_unresponsive.get())
+            {
+                self.detach(&session);
+                return session.evict();
+            }
+        }
+        false
+    }
+
     /// Ends this worker's oldest detached session. Returns `false` if no session can be evicted.
-    pub(super) fn evict_detached(&self) -> bool {
+    fn evict_detached(&self) -> bool {
         self.detached.borrow().values().any(|session| session.evict())
     }
 

@@ -28,7 +28,7 @@ const IPV6_PKTINFO: i32 = 50;
 const IPV6_DONTFRAG: i32 = 62;
 
 /// The two addresses that identify a session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct ClientPath {
     pub(super) client: SocketAddr,
     /// The address of this machine to which the client sends.
