@@ -367,3 +367,34 @@ fn unanswered_sessions_give_their_capacity_to_new_clients() {
         send_until_received(&clients[2], &server);
     }
 }
+
+#[test]
+fn a_client_at_a_silent_endpoint_finds_another_that_recovers_while_all_are_down() {
+    let ((server, primary), (spare, backup)) = (endpoint(), endpoint());
+    let gateway = start(", responses: 1", &with_backup(primary, backup));
+    let client = client_of(gateway.address());
+    eventually("the backup responds", || {
+        client.send(b"query").unwrap();
+        respond_to_all(&spare);
+        try_receive(&client)
+    });
+    eventually("the backup is down too", || {
+        client.send(b"query").unwrap();
+        let metrics = gateway.metrics();
+        has_metric(&metrics, &down_metric(backup)).then_some(()).ok_or(metrics)
+    });
+    while try_receive(&server).is_ok() {}
+    let trial = eventually("the primary gets a copy of a request", || {
+        client.send(b"query").unwrap();
+        try_receive(&server)
+    });
+    while try_receive(&spare).is_ok() {}
+    send_until_received(&client, &spare);
+    server.send_to(b"response", trial).unwrap();
+    while try_receive(&client).is_ok() {}
+    eventually("the primary responds to the client", || {
+        client.send(b"query").unwrap();
+        respond_to_all(&server);
+        try_receive(&client)
+    });
+}

@@ -137,6 +137,11 @@ impl LocalUpstream {
         removed.chain(current.cloned()).map(|endpoint| u64::from(endpoint.in_flight())).sum()
     }
 
+    /// Returns whether any of the service's endpoints has ever responded on this node.
+    pub(crate) fn has_ever_responded(&self) -> bool {
+        self.plan.endpoints.iter().any(|endpoint| endpoint.state.stall.has_responded_since(0))
+    }
+
     /// Returns the current state of an open session's endpoint, or `None` if the endpoint was removed.
     pub(crate) fn session_standing(
         &self,

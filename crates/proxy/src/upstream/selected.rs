@@ -134,11 +134,6 @@ impl SelectedEndpoint {
         self.endpoint.state.stall.has_recovered_since(instant_to_ms(since))
     }
 
-    /// Returns whether the endpoint has ever responded on this node.
-    pub(crate) fn has_ever_responded(&self) -> bool {
-        self.endpoint.state.stall.has_responded_since(0)
-    }
-
     /// Records a response of a UDP session that the endpoint has already accepted.
     pub(crate) fn record_further_response(&self, last_tick_time: Instant) {
         self.endpoint.state.record_response(false, instant_to_ms(last_tick_time));

@@ -107,7 +107,7 @@ impl Session {
             if (endpoint.was_down() || endpoint.is_breaker_trial())
                 && let Ok(working) = choose(&[endpoint.id()])
                 && !working.was_down()
-                && trial::may_accompany(rules, &working)
+                && trial::may_accompany(rules, upstream)
                 && let Some(datagram) = self.backlog.borrow().front()
             {
                 let suspect = std::mem::replace(&mut endpoint, working);

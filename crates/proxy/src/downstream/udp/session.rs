@@ -114,7 +114,13 @@ impl Session {
         let next_hop = link.as_ref().and_then(|link| {
             let upstream = rules.upstream_of(link)?;
             let standing = link.standing(upstream, &self.sessions.server.node.forbidden, now)?;
-            if standing == SessionStanding::Preferred && link.is_stateless(responses) {
+            // While all endpoints are down, the client stays where it is, and only a trial shows that another endpoint is back.
+            let may_start_trial = match standing {
+                SessionStanding::Preferred => link.is_stateless(responses),
+                SessionStanding::LastResort => link.is_unresponsive.get(),
+                _ => false,
+            };
+            if may_start_trial {
                 self.start_due_trial(rules, upstream, link, datagram, now);
             }
             Some(link.next_hop(standing, responses))
@@ -160,7 +166,7 @@ impl Session {
             return;
         }
         self.last_trial_check.set(now);
-        if trial::may_accompany(rules, &link.endpoint)
+        if trial::may_accompany(rules, upstream)
             && let Some(suspect) = upstream.choose_for_trial(&link.endpoint, now)
         {
             trial::start(&self.sessions, rules, upstream, suspect, datagram);

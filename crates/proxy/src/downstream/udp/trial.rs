@@ -32,10 +32,10 @@ const UNREFUSED_ATTEMPTS_MIN: usize = 4;
 #[derive(Default)]
 pub(super) struct Trials(RefCell<JoinSet<()>>);
 
-/// Returns whether a trial may accompany a datagram that goes to `working`.
-pub(super) fn may_accompany(rules: &Rules<'_>, working: &SelectedEndpoint) -> bool {
+/// Returns whether a trial may accompany a datagram that goes to another endpoint of `upstream`.
+pub(super) fn may_accompany(rules: &Rules<'_>, upstream: &LocalUpstream) -> bool {
     // If no endpoint responds, the protocol may be one-way despite `responses`, and a copy would be a duplicate.
-    !rules.requires_responses() || working.has_ever_responded()
+    !rules.requires_responses() || upstream.has_ever_responded()
 }
 
 /// Starts a trial of `suspect` in the background. `datagram` is the client's current request.
