@@ -12,7 +12,10 @@ use simple_dns::{
     rdata::{RData, SRV},
 };
 
-use crate::harness::{TestCluster, TestService, eventually, free_address, get, gogate, json};
+use crate::{
+    harness::{TestCluster, TestService, eventually, free_address, get, gogate, json},
+    udp,
+};
 
 const TTL: u32 = 1;
 /// Twice the promised refresh delay (TTL plus one second), to allow for a busy machine.
@@ -188,6 +191,42 @@ fn instance_host_name_resolves_to_at_most_eight_endpoints() {
             other => Err(format!("{other:?}")),
         }
     });
+}
+
+#[test]
+fn service_wait_follows_the_addresses_of_an_instance_with_a_host_name() {
+    let (dns, (server, endpoint), listener) = (NameServer::start(), udp::endpoint(), free_address());
+    dns.set_loopback_a_records("game.internal", &[1]);
+    let (cluster, _services, _) = start_node_and_services(&dns, |_| {
+        format!(
+            "listeners:
+  web: {{ address: '127.0.0.1:0' }}
+  game: {{ address: '{listener}', protocol: udp, service: game, idle_timeout: 10m }}
+services: {{ game: {{ allow_loopback: true }} }}"
+        )
+    });
+    let instance = format!(
+        r#"{{"id": "old", "name": "game", "address": "game.internal:{}", "ttl": "10m"}}"#,
+        endpoint.port()
+    );
+    assert_eq!(json(cluster.admin(0), "POST", "/v1/services", &instance).0, 201);
+    eventually(TIMEOUT, "the name is resolved", || {
+        let backends = get(cluster.admin(0), "/v1/backends").unwrap().text();
+        backends.contains(&endpoint.to_string()).then_some(()).ok_or(backends)
+    });
+    let await_state = |state: &str, code: i32, message: &str| {
+        eventually(Duration::from_secs(60), state, || {
+            let (actual, _, errors) =
+                cluster.cli(Some(0), &["service", "wait", "old", "--until", state, "--timeout", "0s"]);
+            (actual == Some(code) && errors.contains(message)).then_some(()).ok_or(errors)
+        });
+    };
+    await_state("healthy", 0, "");
+    await_state("drained", 1, "must be disabled");
+    let player = udp::client_of(listener);
+    udp::round_trip(&player, &server, b"join");
+    assert_eq!(cluster.cli(Some(0), &["service", "disable", "old"]).0, Some(0));
+    await_state("drained", 1, "in flight: 1");
 }
 
 #[test]

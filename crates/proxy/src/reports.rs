@@ -83,11 +83,13 @@ impl Proxy {
         join_all(queries).await.into_iter().map(|count| count.map_or(1, Option::unwrap_or_default)).sum()
     }
 
-    /// Returns whether an endpoint is ready for requests, or `None` if the service does not have it.
+    /// Returns whether an endpoint is ready for requests, or `None` if the service does not have it. A host name is ready
+    /// if any of its IP addresses is.
     pub fn endpoint_readiness(&self, service: &str, address: &str) -> Option<Result<(), String>> {
         let table = self.table();
         let upstream = table.upstream(service)?;
-        Some(upstream.endpoints[upstream.index_of_address(address)?].state.readiness(&upstream.service))
+        let endpoints = upstream.endpoints.iter().filter(|endpoint| endpoint.target.belongs_to(address));
+        endpoints.map(|endpoint| endpoint.state.readiness(&upstream.service)).reduce(Result::or)
     }
 
     /// Returns the outcomes of the requests since the previous call. A route may appear once for each worker.

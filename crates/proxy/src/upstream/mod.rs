@@ -125,16 +125,19 @@ impl LocalUpstream {
         Rc::clone(&self.selector.borrow().endpoints)
     }
 
-    /// Returns the number of requests and streams that are open to `address`, even if the endpoint was removed.
+    /// Returns the number of requests and streams that are open to `address`, even if the endpoint was removed. For a host name,
+    /// the number includes all of its IP addresses.
     pub(crate) fn in_flight_to(&self, address: &str) -> u64 {
         let selector = self.selector.borrow();
-        let current = selector.plan.index_of_address(address).and_then(|index| selector.endpoints.get(index));
-        let removed = selector
-            .draining
-            .iter()
-            .filter_map(Weak::upgrade)
-            .filter(|endpoint| *endpoint.address == *address);
-        removed.chain(current.cloned()).map(|endpoint| u64::from(endpoint.in_flight())).sum()
+        let removed = selector.draining.iter().filter_map(Weak::upgrade);
+        removed
+            .chain(selector.endpoints.iter().cloned())
+            .filter(|endpoint| {
+                *endpoint.address == *address
+                    || endpoint.pool().is_some_and(|pool| pool.target.belongs_to(address))
+            })
+            .map(|endpoint| u64::from(endpoint.in_flight()))
+            .sum()
     }
 
     /// Returns whether any of the service's endpoints has ever responded on this node.

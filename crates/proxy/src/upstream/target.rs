@@ -124,6 +124,11 @@ impl Target {
         target
     }
 
+    /// Returns whether `address` is this target's address, or the `host:port` from which the target was resolved.
+    pub(crate) fn belongs_to(&self, address: &str) -> bool {
+        *self.address == *address || *self.host == *address
+    }
+
     /// Returns whether the host is `localhost` or a subdomain of it. Such names are resolved at each connect,
     /// because a server may listen on only IPv4 or IPv6.
     pub(crate) fn is_localhost(&self) -> bool {
