@@ -9,7 +9,7 @@ use std::{
     io::Write,
     net::SocketAddr,
     sync::{Arc, Mutex, mpsc},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use flate2::{Compression, write::GzEncoder};
@@ -192,6 +192,26 @@ fn events_pass_one_by_one_and_a_client_that_leaves_cancels_the_request_and_is_ch
     gateway.await_metric(
         r#"gogate_model_requests_total{route="ai",service="cloud",model="fast",usage="estimated"} 2"#,
     );
+}
+
+#[test]
+fn a_finish_reason_waits_up_to_a_second_for_the_usage_so_that_a_client_can_stop_there() {
+    let finish = "data: {\"choices\":[{\"delta\":{},\"finish_reason\":\"stop\"}]}\n\n";
+    for (rest, wait_min, output) in [(USAGE_EVENT, Duration::ZERO, 30), ("", Duration::from_secs(1), 2)] {
+        let provider = Upstream::start(move |mut peer| {
+            peer.request().unwrap();
+            peer.send(&[STREAM_HEAD, finish].concat());
+            peer.send(rest);
+            peer.is_closed();
+        });
+        let gateway = start(&[("cloud", provider.address)], "models: { fast: [{ service: cloud }] }", "");
+        let (started, mut client) = (Instant::now(), open_stream(&gateway));
+        client.head();
+        assert_eq!(client.chunk(), finish.as_bytes());
+        assert!(started.elapsed() >= wait_min);
+        drop(client);
+        gateway.await_metric(&tokens_metric("cloud", "output", output));
+    }
 }
 
 #[test]

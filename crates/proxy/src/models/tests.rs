@@ -387,6 +387,14 @@ fn a_stream_that_is_left_between_its_finish_reason_and_its_usage_costs_the_outpu
 }
 
 #[test]
+fn the_usage_is_due_from_the_finish_reason_of_the_last_choice_until_it_arrives() {
+    let finish = json!({ "choices": [{ "finish_reason": "stop" }] });
+    let stream = [finish.clone(), finish, json!({ "usage": { "completion_tokens": 9 } })];
+    let is_due = |count: usize| tally_of(&stream[..count]).is_usage_due(Estimate { choices: 2, ..ESTIMATE });
+    assert_eq!([0, 1, 2, 3].map(is_due), [false, false, true, false]);
+}
+
+#[test]
 fn ollamas_images_are_estimated_as_media_and_the_text_after_them_is_not() {
     let long = "AAAA".repeat(20_000);
     for (members, hundreds) in [

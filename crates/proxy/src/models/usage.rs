@@ -78,6 +78,8 @@ pub(crate) struct UsageTally {
     pub(crate) has_final_status: bool,
     /// Whether the model has finished its output, and the rest of the response may still report the usage.
     pub(crate) awaits_usage: bool,
+    /// The number of choices that have reported a `finish_reason`.
+    finished_choices: u64,
     /// The size of the objects that could not be parsed.
     unreadable_bytes: u64,
     object: ObjectSummary,
@@ -149,8 +151,9 @@ impl UsageTally {
             }
             (Key::Choices, 0 | 1, _) => (kind, object.has_choice) = (ObjectKind::Completion, depth == 1),
             // Some servers send an empty string instead of `null` until they have finished.
-            (Key::Choices, 2, Value::Text(_)) if item.key == Key::FinishReason => {
-                self.awaits_usage |= item.range.len() > 2;
+            (Key::Choices, 2, Value::Text(_)) if item.key == Key::FinishReason && item.range.len() > 2 => {
+                self.awaits_usage = true;
+                self.finished_choices += 1;
             }
             (Key::Id | Key::PreviousId | Key::Model, 0, Value::Text(text)) => self.read_name(member, text),
             (Key::Choices | Key::Text | Key::Response, _, Value::Text(_))
@@ -209,6 +212,13 @@ impl UsageTally {
     /// Records that the model has generated its whole output, although the response has not been read yet.
     pub(crate) fn mark_generated(&mut self) {
         self.awaits_usage = true;
+    }
+
+    /// Returns whether all choices of the request have finished, and the usage has not arrived yet.
+    pub(crate) fn is_usage_due(&self, estimate: Estimate) -> bool {
+        self.awaits_usage
+            && !self.is_output_reported
+            && self.finished_choices >= estimate.prompts.saturating_mul(estimate.choices)
     }
 
     /// Records bytes of the response that cannot be parsed, and that may therefore be generated output.

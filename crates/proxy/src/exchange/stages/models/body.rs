@@ -17,6 +17,7 @@ use gogate_http::{
 };
 use http::{StatusCode, header, response};
 use http_body::{Body, Frame};
+use tokio::time::{Sleep, sleep};
 
 use crate::{
     decoder::Decoder,
@@ -53,6 +54,9 @@ const ERROR_BYTES_MAX: usize = 32 << 10;
 const WITHHOLD_TIME_MAX: Duration = Duration::from_secs(10);
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// How long the event with a stream's last `finish_reason` waits for the usage that follows it.
+const USAGE_WAIT_MAX: Duration = Duration::from_secs(1);
+
 const ACCOUNT_MESSAGE: &str =
     "the provider refuses the gateway's account; check `provider.key` and the account's credit";
 
@@ -72,8 +76,9 @@ pub(super) struct ModelBody {
     /// The reader of the usage, or `None` if the response has an unsupported content coding.
     reader: Option<ResponseReader>,
     pub(super) replacers: Vec<Replacer>,
-    /// The bytes that have been read while the head was withheld.
+    /// The bytes that have been read while the head was withheld, or while the end of the output waits for the usage.
     pub(super) withheld: ReservedVec,
+    usage_timer: Option<Pin<Box<Sleep>>>,
     progress: Progress,
 }
 
@@ -131,6 +136,7 @@ impl ModelBody {
                 .into_iter()
                 .collect(),
             withheld: ReservedVec::new(Kind::Bodies),
+            usage_timer: None,
             progress: Progress::BeforeOutput,
         }
     }
@@ -191,6 +197,20 @@ impl ModelBody {
             }
             Progress::BeforeOutput => wait.fallback_at.is_some() && !self.call.estimate.is_background,
         }
+    }
+
+    /// Returns whether the end of a stream's output must be withheld until the usage arrives. Many clients close the
+    /// connection at `finish_reason`, and would otherwise be charged the output limit.
+    fn must_wait_for_usage(&mut self, cx: &mut Context<'_>) -> bool {
+        let is_due = self.progress == Progress::Output
+            && matches!(self.format, BodyFormat::Events { .. })
+            && self.withheld.len() < WITHHELD_BYTES_MAX
+            && self.call.tally().is_usage_due(self.call.estimate);
+        if !is_due {
+            return false;
+        }
+        let timer = self.usage_timer.get_or_insert_with(|| Box::pin(sleep(USAGE_WAIT_MAX)));
+        timer.as_mut().poll(cx).is_pending()
     }
 
     /// Passes the attempt's one outcome to the endpoint's health and to the charges. Only the first call has an effect.
@@ -307,9 +327,17 @@ impl Body for ModelBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> FramePoll {
         for _ in 0..CHUNKS_PER_POLL_MAX {
+            let is_waiting = self.must_wait_for_usage(cx);
             let chunk = match self.progress {
-                _ if !self.withheld.is_empty() => self.withheld.take().freeze(),
-                Progress::BeforeOutput | Progress::Output => ready!(self.poll_chunk(cx)),
+                _ if !self.withheld.is_empty() && !is_waiting => self.withheld.take().freeze(),
+                Progress::BeforeOutput | Progress::Output => {
+                    let chunk = ready!(self.poll_chunk(cx));
+                    if is_waiting || self.must_wait_for_usage(cx) {
+                        self.withheld.extend_from_slice(&chunk);
+                        continue;
+                    }
+                    chunk
+                }
                 Progress::SourceEnded(None) => Bytes::new(),
                 Progress::SourceEnded(Some(kind)) => return Poll::Ready(Some(Err(kind.into()))),
                 Progress::Ended => return Poll::Ready(None),
