@@ -43,6 +43,24 @@ fn an_error_leads_to_the_next_target_unless_it_follows_output_or_is_the_clients_
 }
 
 #[test]
+fn refusals_of_gemini_openrouter_and_groq_lead_to_the_next_target_unless_the_request_is_invalid() {
+    for (status, body, falls_back) in [
+        (400, r#"[{"error":{"code":400,"message":"API key not valid.","status":"INVALID_ARGUMENT"}}]"#, true),
+        (403, r#"[{"error":{"code":403,"status":"PERMISSION_DENIED"}}]"#, true),
+        (404, r#"[{"error":{"code":404,"status":"NOT_FOUND"}}]"#, true),
+        (400, r#"[{"error":{"code":400,"status":"INVALID_ARGUMENT"}}]"#, false),
+        (403, r#"{"error":{"message":"Key limit exceeded","code":403}}"#, true),
+        (404, r#"{"error":{"message":"No endpoints found for a/b.","code":404}}"#, true),
+        (413, r#"{"error":{"type":"tokens","code":"rate_limit_exceeded"}}"#, true),
+        (413, r#"{"error":{"code":"request_too_large"}}"#, false),
+    ] {
+        let (first, spare) = (Provider::start(status, "", body), Provider::start(200, EVENTS, TEXT_EVENT));
+        let gateway = start(&[("first", first.address), ("spare", spare.address)], TWO_TARGETS, "");
+        assert_eq!(stream(&gateway), if falls_back { TEXT_EVENT } else { body }, "{status} {body}");
+    }
+}
+
+#[test]
 fn a_target_that_sends_only_headers_is_tried_last_after_three_timeouts_and_a_trial() {
     let silent = Upstream::start(|mut peer| {
         peer.request();

@@ -15,7 +15,7 @@ pub(crate) enum Fault {
     Account,
 }
 
-/// Parts of an error's `type` or `code`. The first match applies.
+/// Parts of an error's `type`, `code` or `status`. The first match applies.
 const CODES: [(Fault, &[&str]); 4] = [
     (
         Fault::Account,
@@ -28,7 +28,17 @@ const CODES: [(Fault, &[&str]); 4] = [
             "organization_restricted",
         ],
     ),
-    (Fault::Model, &["model_not_found", "model_decommissioned", "DeploymentNotFound", "permission_error"]),
+    (
+        Fault::Model,
+        &[
+            "model_not_found",
+            "model_decommissioned",
+            "DeploymentNotFound",
+            "permission_error",
+            "NOT_FOUND",
+            "PERMISSION_DENIED",
+        ],
+    ),
     (Fault::Provider, &["overloaded", "rate_limit", "unavailable"]),
     (
         Fault::Client,
@@ -45,9 +55,22 @@ const CODES: [(Fault, &[&str]); 4] = [
     ),
 ];
 
-/// The starts of the messages with which Anthropic and Google report a problem of the account as an invalid request.
-const ACCOUNT_MESSAGES: [&str; 3] =
-    ["Your credit balance is too low", "You have reached your specified", "API key not valid"];
+/// The starts of the messages of errors whose status and code do not reveal the cause.
+const MESSAGES: [(Fault, &[&str]); 2] = [
+    // From Anthropic, Google and OpenRouter.
+    (
+        Fault::Account,
+        &[
+            "Your credit balance is too low",
+            "You have reached your specified",
+            "API key not valid",
+            "API key expired",
+            "Key limit exceeded",
+        ],
+    ),
+    // From Anthropic, Ollama, vLLM and OpenRouter.
+    (Fault::Model, &["model: ", "model '", "model \"", "The model `", "No endpoints found"]),
+];
 
 impl Fault {
     /// Returns `None` unless the status is an error that another provider might not have, or is the client's fault.
@@ -69,25 +92,17 @@ impl Fault {
             (Key::Code, Value::Number(code)) => {
                 Self::of_status(StatusCode::from_u16(code?.try_into().ok()?).ok()?)
             }
-            (Key::Code | Key::Type, Value::Text(text)) => {
+            (Key::Code | Key::Type | Key::Status, Value::Text(text)) => {
                 let text = str::from_utf8(text).ok()?;
                 CODES
                     .iter()
                     .find(|(_, parts)| parts.iter().any(|part| text.contains(part)))
                     .map(|(fault, _)| *fault)
             }
-            // Anthropic, Ollama and vLLM report a missing model only in their messages.
-            (Key::Message, Value::Text(text))
-                if ["model: ", "model '", "model \"", "The model `"]
-                    .iter()
-                    .any(|start| text.starts_with(start.as_bytes())) =>
-            {
-                Some(Self::Model)
-            }
-            (Key::Message, Value::Text(text)) => ACCOUNT_MESSAGES
+            (Key::Message, Value::Text(text)) => MESSAGES
                 .iter()
-                .any(|start| text.starts_with(start.as_bytes()))
-                .then_some(Self::Account),
+                .find(|(_, starts)| starts.iter().any(|start| text.starts_with(start.as_bytes())))
+                .map(|(fault, _)| *fault),
             _ => None,
         }
     }

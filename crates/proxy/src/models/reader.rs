@@ -17,6 +17,8 @@ const DATA_FIELD: &[u8] = b"data:";
 pub(crate) enum BodyFormat {
     /// One JSON object.
     Whole,
+    /// One JSON object with an error, which Gemini wraps in an array.
+    Error,
     /// One JSON object on each line.
     Lines,
     /// Server-sent events.
@@ -73,6 +75,11 @@ impl ResponseReader {
         let mut rest = &chunk[..];
         match self.format {
             BodyFormat::Whole | BodyFormat::Lines => self.read_objects(rest, tally),
+            BodyFormat::Error if rest.is_empty() => {}
+            BodyFormat::Error => {
+                self.format = BodyFormat::Whole;
+                self.read_objects(rest.strip_prefix(b"[").unwrap_or(rest), tally);
+            }
             BodyFormat::Events { hides_usage: true } => return self.read_and_hide(&chunk, tally),
             BodyFormat::Events { hides_usage: false } => {
                 while !rest.is_empty() {

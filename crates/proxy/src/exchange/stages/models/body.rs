@@ -118,6 +118,8 @@ impl ModelBody {
             call.is_stream && status.is_success(),
             dispatch.hides_usage_event(provider),
         );
+        let format =
+            if format == BodyFormat::Whole && !status.is_success() { BodyFormat::Error } else { format };
         if format == BodyFormat::Whole {
             call.tally().mark_generated();
         }
@@ -236,6 +238,10 @@ impl ModelBody {
                 endpoint.log_failure(ACCOUNT_MESSAGE, None);
                 endpoint.settle_unavailable(outcome, ACCOUNT_MESSAGE);
             }
+            // The endpoint still serves smaller requests.
+            Outcome::Declined(StatusCode::PAYLOAD_TOO_LARGE) => {
+                endpoint.record_response_head(Status::Http(self.status), Instant::now());
+            }
             Outcome::Declined(_) if self.status.is_success() => {
                 endpoint.settle_unavailable(outcome, "it sent an error instead of output");
             }
@@ -252,7 +258,12 @@ impl ModelBody {
     }
 
     fn conclude_error_status(&mut self) {
-        let concerns_target = matches!(self.call.tally().fault, Some(Fault::Account | Fault::Model));
+        let concerns_target = match self.call.tally().fault {
+            Some(Fault::Account | Fault::Model) => true,
+            // Groq responds with 413 to a request that exceeds the account's tokens per minute.
+            Some(Fault::Provider) => self.status == StatusCode::PAYLOAD_TOO_LARGE,
+            Some(Fault::Unknown | Fault::Client) | None => false,
+        };
         self.conclude(match Fault::of_status(self.status) {
             Some(fault) if fault != Fault::Client || concerns_target => Outcome::Declined(self.status),
             _ if self.status.is_server_error() => Outcome::ServerError(Status::Http(self.status)),
