@@ -4,8 +4,11 @@ use std::collections::BTreeMap;
 
 use gogate::telemetry::outcomes::ErrorClass;
 
-use super::{CachedSite, FRESH, STALE};
-use crate::upstream::eventually;
+use super::{CachedSite, FRESH, STALE, cache_document};
+use crate::{
+    harness::free_address,
+    upstream::{eventually, yaml},
+};
 
 /// Waits until the responses and server errors since the last call are as expected, by service.
 fn await_outcomes(site: &CachedSite, expected: &[(&str, [u64; 2])]) {
@@ -46,6 +49,29 @@ fn a_stale_response_does_not_hide_the_failure_of_the_service() {
         let endpoint = site.service.address;
         site.gateway.await_metric(&format!(r#"endpoint="{endpoint}",code="500"}} 1"#));
     }
+}
+
+#[test]
+fn a_background_request_is_held_in_place_of_the_clients_who_receive_a_stale_response() {
+    let policy = "cache: { stale_if_error: 1h }";
+    let site = CachedSite::start(policy);
+    let publish = |endpoint| {
+        let document = cache_document(endpoint, policy).replace("app: {", "app: { timeouts: { hold: 5m },");
+        site.gateway.publish(&yaml(&document));
+    };
+    site.prime("/", "", STALE);
+    await_outcomes(&site, &[("app", [1, 0])]);
+    publish(free_address());
+    for _ in 0..3 {
+        assert_eq!(site.send("GET /", "").response().text(), "old");
+    }
+    site.gateway.await_metric("gogate_held_requests{service=\"app\"} 1");
+    await_outcomes(&site, &[("", [3, 0])]);
+    publish(site.service.address);
+    let refresh = site.service.next_request();
+    // The client does not wait for the background request.
+    assert_eq!(site.send("GET /", "").response().text(), "old");
+    refresh.reply(200, FRESH, "new");
 }
 
 #[test]

@@ -59,6 +59,15 @@ pub(super) struct Registration {
     followers: Option<(RequestGroup, watch::Sender<FetchResult>)>,
 }
 
+impl Registration {
+    /// Reports a failure of the service to all requests that wait for this fetch, now or later. The fetch remains their leader.
+    pub(super) fn report_outage(&self) {
+        if let Some((_, sender)) = &self.followers {
+            sender.send_replace(FetchResult::ServiceFailed);
+        }
+    }
+}
+
 impl FetchWaiter {
     pub(crate) async fn wait(mut self) -> FetchResult {
         // A closed channel still holds the result.

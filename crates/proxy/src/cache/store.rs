@@ -439,6 +439,11 @@ impl Fetch {
         self.release_followers(FetchResult::ServiceFailed);
     }
 
+    /// Lets other requests receive the stale response at once, while this fetch waits for the service to return.
+    pub(crate) fn report_outage(&self) {
+        self.registration.report_outage();
+    }
+
     /// Forwards the requests that wait for this fetch, and lets later requests pass without waiting.
     pub(crate) fn stop_sharing(&mut self) {
         self.remember_sharing(false);

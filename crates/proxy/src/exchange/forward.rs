@@ -334,8 +334,9 @@ pub(crate) async fn forward(
                 }
                 record.record_failed_endpoint(address);
                 selected.log_cause(&error, outgoing.path());
-                let may_hold = options.may_hold(upstream) && waiting::is_temporary(&error);
-                if may_hold {
+                let may_be_restarting = service.timeouts.hold.is_some() && waiting::is_temporary(&error);
+                let may_hold = may_be_restarting && options.may_hold(upstream);
+                if may_be_restarting {
                     selected.record_outage(error.operator_detail());
                     // Only the first attempt of a held request is counted.
                     if !retry.is_held() {

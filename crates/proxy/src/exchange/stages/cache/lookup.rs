@@ -186,6 +186,9 @@ impl<'a> CacheLookup<'a, '_> {
         let status = found.as_ref().err().copied().unwrap_or(CacheStatus::Expired);
         self.exchange.has_stale_response = status == CacheStatus::Expired
             && self.cache().look_up_after_error(&request, Instant::now()).is_some();
+        let has_hold = self.upstream.plan.service.timeouts.hold.is_some();
+        let held_refresh = (self.exchange.has_stale_response && has_hold)
+            .then(|| Refresh::new(self.exchange, self.upstream, found.as_ref().ok().cloned()));
         // A range is forwarded unchanged, because the complete response may be far too large to store.
         let range = self.exchange.parts.headers.get(header::RANGE).cloned();
         let completion = (range.is_some() && self.may_store())
@@ -200,7 +203,7 @@ impl<'a> CacheLookup<'a, '_> {
             let stale = found.ok().filter(|stale| stale.head.add_validators(headers));
             stale.map_or(Validators::None, Validators::Stale)
         };
-        LookupResult::Miss(Box::new(Miss { request, status, fetch, validators, completion }))
+        LookupResult::Miss(Box::new(Miss { request, status, fetch, validators, completion, held_refresh }))
     }
 
     fn respond(&mut self, stored: &StoredResponse, status: CacheStatus, now: Instant) -> LookupResult {

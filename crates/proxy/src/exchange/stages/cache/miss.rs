@@ -22,6 +22,7 @@ use crate::{
         provenance::Responder,
         reply::{EndpointBody, Reply, ReplyBody},
         state::Exchange,
+        waiting,
     },
     upstream::LocalUpstream,
 };
@@ -35,6 +36,8 @@ pub(super) struct Miss {
     pub(super) validators: Validators,
     /// The request for the complete response, if the client has requested a range.
     pub(super) completion: Option<Refresh>,
+    /// The request that waits for `timeouts.hold` in place of a client who receives a stale response.
+    pub(super) held_refresh: Option<Refresh>,
 }
 
 /// The origin of the validators that the service receives.
@@ -55,6 +58,7 @@ impl Miss {
     ) -> (CacheStatus, Result<Reply, ProxyError>) {
         let has_failed = !matches!(&result, Ok(reply) if !reply.head.status.is_server_error());
         let fallback = if has_failed { self.stale_fallback(exchange) } else { None };
+        let has_skipped_hold = fallback.is_some() && result.as_ref().is_err_and(is_unavailable);
         let (status, result) = match (result, fallback) {
             (Ok(Reply { head, body: ReplyBody::Endpoint(body), filters }), None) if filters.is_empty() => {
                 let (status, reply) = self.accept(head, body, upstream, exchange);
@@ -68,6 +72,9 @@ impl Miss {
         };
         if let Some(fetch) = self.fetch.filter(|_| has_failed) {
             fetch.fail();
+        }
+        if let Some(refresh) = self.held_refresh.filter(|_| has_skipped_hold) {
+            hold_in_background(refresh, &self.request, exchange);
         }
         (status, result)
     }
@@ -130,6 +137,26 @@ impl Miss {
         {
             completion.start(fetch, exchange.client, self.request.headers.clone());
         }
+    }
+}
+
+/// Returns whether `timeouts.hold` lets a request wait after this error.
+fn is_unavailable(error: &ProxyError) -> bool {
+    waiting::is_temporary(error)
+        || matches!(error, ProxyError::NoEndpoint | ProxyError::NoHealthyEndpoint | ProxyError::BreakerOpen)
+}
+
+/// Lets one background request for each stale response wait for the service, so that an autoscaler sees a held request. Its outcome
+/// counts for rollouts instead of the client's failed attempt, because a restart within `timeouts.hold` is not an error.
+fn hold_in_background(refresh: Refresh, request: &Arc<FetchRequest>, exchange: &mut Exchange<'_>) {
+    exchange.context.record.settlement.last_attempt = None;
+    if let Some(fetch) = exchange.client.server.node.cache().begin_refresh(request) {
+        fetch.report_outage();
+        refresh.counted_in(&exchange.context.record.metrics).start(
+            fetch,
+            exchange.client,
+            request.headers.clone(),
+        );
     }
 }
 
