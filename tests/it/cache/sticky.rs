@@ -39,3 +39,22 @@ fn only_a_cookie_that_the_gateway_has_set_leaves_ttl_in_effect() {
         assert_eq!(site.get("/", cookies).text(), expected, "{cookies}");
     }
 }
+
+#[test]
+fn a_client_stays_with_its_service_if_the_route_removes_cookies() {
+    let site = CachedSite::start("cache: {}");
+    let document = cache_document(site.service.address, "cache: { ttl: 1h }")
+        .replace("{ endpoints:", "{ sticky: { cookie: pin }, endpoints:")
+        .replace("policies: { pages:", "policies: { bare: { request_headers: { remove: [Cookie] } }, pages:")
+        .replace(
+            "service: app, policies: [pages]",
+            "split: [{ service: app, weight: 1 }, { service: other, weight: 1 }], policies: [bare, pages]",
+        );
+    site.gateway.publish(&yaml(&document));
+    let own = cookie(&site.service.complete(site.send("GET /", ""), "", "old"));
+    for _ in 0..4 {
+        let response = site.get("/", &own);
+        assert_eq!(response.text(), "old");
+        assert!(response.field("set-cookie").is_none(), "{response:?}");
+    }
+}

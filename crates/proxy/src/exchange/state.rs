@@ -349,6 +349,15 @@ impl<'a> Exchange<'a> {
         }
     }
 
+    /// Returns the headers with the client's sticky cookie. A route with `cache` often removes `Cookie` so that `ttl` applies to all
+    /// visitors, which must not end their sessions.
+    pub(super) fn session_headers(&self) -> &http::HeaderMap {
+        let presented = self.request.presented_headers.as_deref();
+        presented
+            .filter(|_| !self.parts.headers.contains_key(http::header::COOKIE))
+            .unwrap_or(&self.parts.headers)
+    }
+
     /// Frees the request head before the wait for the endpoint, because freeing is cheaper while the memory is still in
     /// the CPU cache.
     #[inline]

@@ -37,8 +37,8 @@ impl<'a> Stage<'a> for Affinity<'a> {
 
 impl<'a> Affinity<'a> {
     pub(super) fn read_cookie(&self, exchange: &mut Exchange<'_>) -> Session<'a> {
-        let headers = &exchange.parts.headers;
-        let mut session = Session::from_request(self.settings, self.service, headers, is_https(headers));
+        let (headers, is_secure) = (exchange.session_headers(), is_https(&exchange.parts.headers));
+        let mut session = Session::from_request(self.settings, self.service, headers, is_secure);
         exchange.pinned = session.pinned;
         if let Action::Canary(split) = &exchange.request.route.action
             && let Some(mark) = split.step_mark()

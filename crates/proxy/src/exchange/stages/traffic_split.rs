@@ -38,7 +38,7 @@ impl<'a> Stage<'a> for TrafficSplit<'a> {
         let view = exchange.view;
         let (target, edits) = match self {
             Self::Canary(split) => (select_side(split, exchange), None),
-            Self::Weights(split) => match split.select(&view.table.upstreams, &exchange.parts.headers) {
+            Self::Weights(split) => match split.select(&view.table.upstreams, exchange.session_headers()) {
                 Branch::Service(target, edits) => (target, edits.as_ref()),
                 Branch::Status(status) => return Ok(Reply::generated(empty_response(*status))),
             },
@@ -55,12 +55,10 @@ impl<'a> Stage<'a> for TrafficSplit<'a> {
     }
 }
 
-fn select_side<'a>(
-    split: &'a CanarySplit,
-    Exchange { client, view, parts, .. }: &Exchange<'_>,
-) -> &'a ServiceTarget {
+fn select_side<'a>(split: &'a CanarySplit, exchange: &Exchange<'_>) -> &'a ServiceTarget {
+    let Exchange { client, view, .. } = exchange;
     let upstreams = &view.table.upstreams;
-    let choice = split.select(upstreams, &parts.headers);
+    let choice = split.select(upstreams, exchange.session_headers());
     if choice.avoids_broken_canary {
         let evidence = Outcome::Unreachable.consequences().rollouts;
         client.worker.metrics.count_outcome(&view.metrics[split.canary.counted], evidence, Duration::ZERO);
