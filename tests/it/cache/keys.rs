@@ -128,6 +128,8 @@ fn a_purge_finds_the_url_that_clients_request_from_a_trusted_proxy() {
         ),
         ("/d", "Forwarded: for=192.0.2.1;host=www.test", url("https://www.test/d"), "new"),
         ("/e", "X-Forwarded-Port: 8443", url("https://shop.test:8443/e"), "new"),
+        ("/h", "", url("http://shop.test:8080/h"), "new"),
+        ("/i", "", prefix("http://shop.test:8080/i"), "new"),
         ("/f", "X-Forwarded-Host: www.test", url("https://other.test/f"), "old"),
     ] {
         site.prime(path, headers, FRESH);

@@ -64,19 +64,17 @@ impl Purge {
     pub(super) fn covers(&self, url: &str, response: &StoredHead) -> bool {
         match self {
             Self::Tag(purged) => response.tags().any(|tag| tag == purged.as_bytes()),
-            _ => {
-                self.covers_url(url)
-                    || response.public_url.as_ref().is_some_and(|url| self.covers_public_url(url))
-            }
+            _ => self.covers_url(url) || response.public_url.as_ref().is_some_and(|url| self.covers_url(url)),
         }
     }
 
-    /// Ports are ignored, because proxies often report the port of an inner hop, and a needless purge does no harm.
-    fn covers_public_url(&self, url: &str) -> bool {
+    /// Returns the same purge for the URL without its port, or `None` if it has no port. Proxies often omit the port that a client
+    /// has used, and a needless purge does no harm.
+    pub(super) fn without_port(&self) -> Option<Self> {
         match self {
-            Self::Url(purged) => url == url_without_port(purged),
-            Self::Prefix(prefix) => url.starts_with(&*url_without_port(prefix)),
-            Self::Tag(_) | Self::Everything => false,
+            Self::Url(url) => url_without_port(url).map(Self::Url),
+            Self::Prefix(prefix) => url_without_port(prefix).map(Self::Prefix),
+            Self::Tag(_) | Self::Everything => None,
         }
     }
 }

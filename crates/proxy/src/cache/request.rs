@@ -1,6 +1,6 @@
 //! The properties of a request that determine which stored responses it may receive.
 
-use std::{borrow::Cow, sync::Arc};
+use std::sync::Arc;
 
 use gogate_http::head::{cookie, headers::without_port};
 use http::HeaderMap;
@@ -94,11 +94,11 @@ pub(crate) fn url_key(is_https: bool, authority: &str, path: &str, query: Option
     key
 }
 
-/// Removes the port from a URL in the form of [`url_key`].
-pub(crate) fn url_without_port(url: &str) -> Cow<'_, str> {
+/// Removes the port from a URL in the form of [`url_key`]. Returns `None` if the URL has no port.
+pub(super) fn url_without_port(url: &str) -> Option<String> {
     let (authority, target) = url.split_at(url.find('/').unwrap_or(url.len()));
     let host = without_port(authority);
-    if host == authority { url.into() } else { [host, target].concat().into() }
+    (host != authority).then(|| [host, target].concat())
 }
 
 /// Converts percent-escapes to upper case, so that a purge finds every spelling of a URL. Returns the original URL

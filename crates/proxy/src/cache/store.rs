@@ -280,7 +280,8 @@ impl ResponseCache {
     /// Applies purges. This may visit every response, so call it on a thread that may block.
     pub(crate) fn purge(&self, purges: &[Purge], filters: &BTreeSet<QueryFilter>) {
         let mut patterns = Vec::new();
-        for purge in purges {
+        let portless: Vec<_> = purges.iter().filter_map(Purge::without_port).collect();
+        for purge in purges.iter().chain(&portless) {
             let Purge::Url(url) = purge else {
                 patterns.push(purge.clone());
                 continue;

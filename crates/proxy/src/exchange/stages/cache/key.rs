@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use gogate_http::head::{
-    headers::{self, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PREFIX, without_port},
+    headers::{self, X_FORWARDED_HOST, X_FORWARDED_PREFIX, without_port},
     origin::client_authority,
 };
 use http::header;
@@ -61,9 +61,7 @@ pub(super) fn public_url(exchange: &Exchange<'_>, key: &CacheKey) -> Option<Box<
     let mut url =
         [without_port(&authority), prefix.trim_end_matches('/'), &key.url[key.url.find('/')?..]].concat();
     normalize_escapes(&mut url);
-    let has_port =
-        exchange.parts.headers.get(X_FORWARDED_PORT).is_some_and(|port| port != "80" && port != "443");
-    (has_port || url != key.url).then(|| url.into())
+    (url != key.url).then(|| url.into())
 }
 
 /// Returns the host and the path that the client requested, followed by `query`.
