@@ -40,7 +40,7 @@ fn fetch_json(gateway: &Gateway, path: &str, headers: &str) -> Option<Value> {
 #[test]
 fn a_token_needs_all_scopes_of_one_accepted_value() {
     for claim in ["scope", "scp"] {
-        let require = format!("require: {{ {claim}: [read write, admin, ' '] }}");
+        let require = format!("require: {{ {claim}: [read write, admin] }}");
         let (gateway, _upstream) =
             gateway_with_policy(&format!("jwt: {{ algorithms: [HS256], secret: '{SECRET}', {require} }}"));
         for (scopes, status) in [

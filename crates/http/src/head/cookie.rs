@@ -9,9 +9,11 @@ pub fn value<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a [u8]> {
 
 /// Iterates over the names and values of all cookies. A cookie without `=` has an empty name.
 pub fn iter(headers: &HeaderMap) -> impl Iterator<Item = (&[u8], &[u8])> {
-    cookie_pairs(headers).map(|pair| match pair.iter().position(|byte| *byte == b'=') {
-        Some(end) => (&pair[..end], &pair[end + 1..]),
-        None => (&[][..], pair),
+    cookie_pairs(headers).filter(|pair| !pair.is_empty()).map(|pair| {
+        match pair.iter().position(|byte| *byte == b'=') {
+            Some(end) => (&pair[..end], &pair[end + 1..]),
+            None => (&[][..], pair),
+        }
     })
 }
 

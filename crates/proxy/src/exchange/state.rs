@@ -6,7 +6,7 @@ use bytes::Bytes;
 use gogate_config::document::Balance;
 use gogate_consumers::Consumer;
 use gogate_http::head::protocol::Capabilities;
-use http::{header, request::Parts};
+use http::{HeaderMap, header, request::Parts};
 
 use crate::{
     exchange::{
@@ -351,11 +351,9 @@ impl<'a> Exchange<'a> {
 
     /// Returns the headers with the client's sticky cookie. A route with `cache` often removes `Cookie` so that `ttl` applies to all
     /// visitors, which must not end their sessions.
-    pub(super) fn session_headers(&self) -> &http::HeaderMap {
+    pub(super) fn session_headers(&self) -> &HeaderMap {
         let presented = self.request.presented_headers.as_deref();
-        presented
-            .filter(|_| !self.parts.headers.contains_key(http::header::COOKIE))
-            .unwrap_or(&self.parts.headers)
+        presented.filter(|_| !self.parts.headers.contains_key(header::COOKIE)).unwrap_or(&self.parts.headers)
     }
 
     /// Frees the request head before the wait for the endpoint, because freeing is cheaper while the memory is still in

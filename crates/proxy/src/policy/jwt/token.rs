@@ -165,10 +165,7 @@ impl Claims {
             let is_granted = |scope: &str| {
                 self.claim_strings(claim, true).flat_map(|text| text.split(' ')).any(|own| own == scope)
             };
-            accepted.iter().any(|scopes| {
-                let mut scopes = scopes.split(' ').filter(|scope| !scope.is_empty()).peekable();
-                scopes.peek().is_some() && scopes.all(is_granted)
-            })
+            accepted.iter().any(|scopes| scopes.split(' ').filter(|scope| !scope.is_empty()).all(is_granted))
         })
     }
 

@@ -58,8 +58,9 @@ pub(super) fn public_url(exchange: &Exchange<'_>, key: &CacheKey) -> Option<Box<
     let host = presented.get(X_FORWARDED_HOST).or_else(|| exchange.parts.headers.get(X_FORWARDED_HOST))?;
     let prefix = presented.get(X_FORWARDED_PREFIX).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let authority = client_authority(host.as_bytes());
-    let mut url =
-        [without_port(&authority), prefix.trim_end_matches('/'), &key.url[key.url.find('/')?..]].concat();
+    // Each proxy of a chain appends the prefix that it has stripped.
+    let prefix: String = prefix.split(',').map(|own| own.trim().trim_end_matches('/')).collect();
+    let mut url = [without_port(&authority), &prefix, &key.url[key.url.find('/')?..]].concat();
     normalize_escapes(&mut url);
     (url != key.url).then(|| url.into())
 }
