@@ -154,6 +154,24 @@ fn policies_have_separate_sessions_only_if_their_login_parameters_can_change_the
 }
 
 #[test]
+fn sessions_and_logouts_outlast_adding_or_removing_a_policy_with_another_audience() {
+    let (cluster, provider, node) = start(1);
+    let shared = document(&provider);
+    let separate = shared.replace("require: { groups: admins }", "login_parameters: { audience: payroll }");
+    for (before, after) in [(&shared, &separate), (&separate, &shared)] {
+        cluster.apply(0, before);
+        let mut browser = Browser::logged_in(node, &provider);
+        cluster.apply(0, after);
+        assert_eq!(browser.fetch(node, "/app").status, 200);
+        assert_ne!(browser.fetch(node, "/admin").status, 200);
+        // The clone leaves the cookies in `browser`, so that only the gateway can refuse them.
+        browser.clone().open(node, "/oauth2/logout");
+        cluster.apply(0, before);
+        assert_eq!(browser.fetch(node, "/app").status, 401);
+    }
+}
+
+#[test]
 fn a_session_ends_when_its_policy_requests_another_audience() {
     let (cluster, provider, node) = start(1);
     cluster.apply(0, &document_with(&provider, "login_parameters: { audience: wiki }"));

@@ -209,9 +209,7 @@ impl BrowserRequest<'_> {
         target: &mut String,
     ) -> Result<(), LoginError> {
         let (key, jar) = (self.sessions.require_key().await?, self.site.jar);
-        let current = policy
-            .read_session(self.site, &key)
-            .filter(|session| self.sessions.is_open(&policy.party, session));
+        let current = policy.find_open_session(self.site, &key, self.sessions).map(|(session, _)| session);
         let pending = jar.get(name).and_then(|value| key.decrypt(&self.site.purpose(name), value));
         let Some(LoginCookie { login, target: requested, round }) = pending else {
             // The back button repeats the callback of a user who is logged in.

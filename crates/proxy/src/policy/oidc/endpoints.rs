@@ -13,7 +13,7 @@ use http::{Method, Response, request::Parts};
 use super::{
     browser::BrowserRequest,
     cookies::LoginCookies,
-    policy::{OidcPolicy, Site},
+    policy::{OidcPolicy, Site, cookie_name_of},
     prefetch::is_prefetch,
 };
 
@@ -76,11 +76,8 @@ impl LoginEndpoints {
             let has_state =
                 || parts.uri.query().is_some_and(|query| query.contains(&policy.party.state_prefix));
             let has_session = |is_https| {
-                policy
-                    .session_site(Site::of_host(is_https, host.as_bytes(), &cookies))
-                    .jar
-                    .get(policy.cookie_name())
-                    .is_some()
+                let jar = policy.session_site(Site::of_host(is_https, host.as_bytes(), &cookies)).jar;
+                policy.scopes().into_iter().any(|scope| jar.get(cookie_name_of(scope)).is_some())
             };
             let is_logout = parts.uri.path() == policy.settings.logout_path;
             !has_own_routes || if is_logout { has_session(true) || has_session(false) } else { has_state() }

@@ -15,7 +15,7 @@ use super::{
     },
     cookies::VALUE_BYTES_MAX,
     key::SessionKey,
-    policy::{OidcPolicy, Site},
+    policy::{OidcPolicy, Site, cookie_name_of},
     relying_party::CompletedLogin,
 };
 
@@ -35,7 +35,11 @@ impl BrowserRequest<'_> {
         let hint = key.encrypt(&site.purpose(&login.session.id.to_string()), &login.logout_hint);
         let hint = if hint.len() <= HINT_BYTES_MAX { &hint } else { "" };
         site.jar
-            .set_chunked(&hint_cookie_name(policy), hint, policy.settings.session_lifetime)
+            .set_chunked(
+                &hint_cookie_name(&policy.party.session_scope),
+                hint,
+                policy.settings.session_lifetime,
+            )
             .unwrap_or_default()
     }
 
@@ -49,17 +53,23 @@ impl BrowserRequest<'_> {
             .map_err(|error| self.fail(first, &error, Vec::new(), self.target()))?;
         let (mut cookies, mut ended) = (Vec::new(), None);
         for &policy in policies {
-            let Some(session) = policy.read_session(self.site, &key) else { continue };
-            self.sessions.end(session.id).await;
-            let (site, hint_name) = (hint_site(policy, self.site), hint_cookie_name(policy));
-            for (site, name) in [(policy.session_site(self.site), policy.cookie_name()), (site, &hint_name)] {
-                cookies.extend(site.jar.set_chunked(name, "", Duration::ZERO).unwrap_or_default());
+            for scope in policy.scopes() {
+                let Some(session) = policy.read_session(self.site, &key, scope) else { continue };
+                self.sessions.end(session.id).await;
+                let (site, hint_name) = (hint_site(policy, self.site), hint_cookie_name(scope));
+                for (site, name) in
+                    [(policy.session_site(self.site), cookie_name_of(scope)), (site, &hint_name)]
+                {
+                    cookies.extend(site.jar.set_chunked(name, "", Duration::ZERO).unwrap_or_default());
+                }
+                cookies.push(self.site.jar.remove(&round_cookie_name(policy)));
+                // The hint stays under the scope of the login, even if a refresh has moved the session.
+                let hint = policy.scopes().into_iter().find_map(|login_scope| {
+                    let value = site.jar.get_chunked(&hint_cookie_name(login_scope))?;
+                    key.decrypt::<String>(&site.purpose(&session.id.to_string()), &value)
+                });
+                ended.get_or_insert((policy, hint));
             }
-            cookies.push(self.site.jar.remove(&round_cookie_name(policy)));
-            let hint = site.jar.get_chunked(&hint_name);
-            let hint =
-                hint.and_then(|value| key.decrypt::<String>(&site.purpose(&session.id.to_string()), &value));
-            ended.get_or_insert((policy, hint));
         }
         // Policies that share a session have produced the same lines.
         cookies.sort_unstable();
@@ -126,6 +136,6 @@ fn hint_site<'a>(policy: &'a OidcPolicy, site: Site<'a>) -> Site<'a> {
     site
 }
 
-fn hint_cookie_name(policy: &OidcPolicy) -> String {
-    format!("{}-logout", policy.cookie_name())
+fn hint_cookie_name(scope: &str) -> String {
+    format!("{}-logout", cookie_name_of(scope))
 }

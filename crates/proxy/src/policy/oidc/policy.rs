@@ -38,6 +38,9 @@ const COOKIE_NAME_DIGITS: usize = 8;
 pub(crate) struct OidcPolicy {
     pub(super) settings: Oidc,
     pub(super) party: Arc<RelyingParty>,
+    /// The session scope that this policy has in a document in which its scope is separated differently. Adding or removing a
+    /// policy with other login parameters swaps the two scopes, so sessions are read from the cookies of both.
+    alternate_scope: String,
     /// Distinguishes this policy in the workers' caches, also from its versions in other documents.
     cache_id: u64,
     withheld_claims: WithheldClaimLog,
@@ -106,13 +109,12 @@ impl OidcPolicy {
             Some(policy) => Arc::clone(&policy.party.provider),
             None => Provider::new(settings.into())?,
         };
-        let (mut scope, parameters) =
-            (SessionScope::of_policy(settings), parameters_hash(&settings.login_parameters));
+        let parameters = parameters_hash(&settings.login_parameters);
         let (sharing, separate): (Vec<_>, Vec<_>) = policies_of_scope(settings, document)
             .partition(|other| parameters_hash(&other.login_parameters) == parameters);
-        if !separate.is_empty() {
-            scope.separate_by(&settings.login_parameters);
-        }
+        let (common, mut separated) = (SessionScope::of_policy(settings), SessionScope::of_policy(settings));
+        separated.separate_by(&settings.login_parameters);
+        let (scope, alternate) = if separate.is_empty() { (common, separated) } else { (separated, common) };
         let client = ClientSettings {
             name: name.to_owned(),
             id: settings.client_id.clone(),
@@ -128,6 +130,7 @@ impl OidcPolicy {
         Ok(Self {
             settings: settings.clone(),
             party: RelyingParty::with_scope(provider, client, &scope),
+            alternate_scope: alternate.hash(),
             cache_id: rand::random(),
             withheld_claims: WithheldClaimLog::new(name),
         })
@@ -165,8 +168,7 @@ impl OidcPolicy {
         let (sessions, no_session) =
             (context.sessions, || unauthorized(RefusalCause::NoSession, "a login is required"));
         let key = sessions.key().ok_or_else(no_session)?;
-        let session = self.read_session(site, &key).filter(|session| sessions.is_open(&self.party, session));
-        let session = session.ok_or_else(no_session)?;
+        let (session, scope) = self.find_open_session(site, &key, sessions).ok_or_else(no_session)?;
         if wall_clock_ms() >= session.expires_ms() {
             if !may_refresh {
                 return Err(no_session());
@@ -177,6 +179,10 @@ impl OidcPolicy {
             return self.authorize(&session);
         }
         let identity = self.authorize(&session)?;
+        // The cache's key is the cookie of the current scope, so it must not lead to a session from the other cookie.
+        if scope != self.party.session_scope.as_str() {
+            return Ok(identity);
+        }
         let cookie = self.session_site(site).jar.get_chunked(self.cookie_name()).unwrap_or_default();
         context.cache.insert(
             CacheKey { policy: self.cache_id, host: site.host, cookie: &cookie },
@@ -249,13 +255,37 @@ impl OidcPolicy {
     }
 
     pub(super) fn cookie_name(&self) -> &str {
-        &self.party.session_scope[..COOKIE_NAME_DIGITS]
+        cookie_name_of(&self.party.session_scope)
     }
 
-    /// Decrypts the session of a request, which may have expired or ended.
-    pub(super) fn read_session(&self, site: Site<'_>, key: &SessionKey) -> Option<Session> {
+    /// Returns the scopes whose cookies may hold a session of this policy. New cookies have the first scope.
+    pub(super) fn scopes(&self) -> [&str; 2] {
+        [self.party.session_scope.as_str(), self.alternate_scope.as_str()]
+    }
+
+    /// Decrypts the session in the cookie of `scope`, which may have expired or ended.
+    pub(super) fn read_session(&self, site: Site<'_>, key: &SessionKey, scope: &str) -> Option<Session> {
         let site = self.session_site(site);
-        key.decrypt(&site.purpose(&self.party.session_scope), &site.jar.get_chunked(self.cookie_name())?)
+        key.decrypt(&site.purpose(scope), &site.jar.get_chunked(cookie_name_of(scope))?)
+    }
+
+    /// Returns the newest session of a request that may be used or refreshed, and the scope of its cookie.
+    pub(super) fn find_open_session(
+        &self,
+        site: Site<'_>,
+        key: &SessionKey,
+        sessions: &Sessions,
+    ) -> Option<(Session, &str)> {
+        let [current, alternate] = self.scopes();
+        // A session of release 0.5.0 does not record its login parameters, so it may belong to another policy.
+        let alternate_session =
+            self.read_session(site, key, alternate).filter(|session| session.parameters_hash.is_some());
+        // Of two equal sessions, `max_by_key` returns the last, which can be cached.
+        [(alternate_session, alternate), (self.read_session(site, key, current), current)]
+            .into_iter()
+            .filter_map(|(session, scope)| Some((session?, scope)))
+            .filter(|(session, _)| sessions.is_open(&self.party, session))
+            .max_by_key(|(session, _)| (session.id, session.generation))
     }
 
     pub(super) fn session_cookies(
@@ -273,6 +303,10 @@ impl OidcPolicy {
             ))
         })
     }
+}
+
+pub(super) fn cookie_name_of(scope: &str) -> &str {
+    &scope[..COOKIE_NAME_DIGITS]
 }
 
 fn token_header(name: &HeaderName, token: &str) -> Option<(HeaderName, HeaderValue)> {
