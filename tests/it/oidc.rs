@@ -261,16 +261,18 @@ fn cookies_stay_bounded_with_abandoned_logins_and_many_groups() {
 fn a_refresh_token_is_sent_again_only_if_the_provider_was_unavailable() {
     let (mut cluster, provider, node) = start(1);
     provider.issue_expiring_tokens();
-    let [mut uncertain, mut postponed] = [(); 2].map(|()| Browser::logged_in(node, &provider));
-    for (browser, status) in [(&mut uncertain, 500), (&mut postponed, 503)] {
-        provider.state.lock().refusal = Some((status, "server_error"));
+    let [mut refused, mut postponed] = [(); 2].map(|()| Browser::logged_in(node, &provider));
+    for (browser, refusal) in
+        [(&mut refused, (400, "invalid_grant")), (&mut postponed, (500, "server_error"))]
+    {
+        provider.state.lock().refusal = Some(refusal);
         assert_eq!(browser.fetch(node, "/app").status, 401);
     }
     provider.state.lock().refusal = None;
     cluster.kill(0);
     cluster.start_node(0);
     await_status(&postponed, node, 200);
-    assert_eq!(uncertain.fetch(node, "/app").status, 401);
+    assert_eq!(refused.fetch(node, "/app").status, 401);
     assert_eq!(provider.state.lock().refreshes.len(), 3);
 }
 

@@ -12,7 +12,7 @@ pub(crate) fn is_browser_prefetch(headers: &HeaderMap) -> bool {
 pub(super) fn is_prefetch(headers: &HeaderMap) -> bool {
     is_browser_prefetch(headers)
         || names_prefetch(headers, "x-sec-purpose")
-        || headers.contains_key("next-router-prefetch")
+        || ["next-router-prefetch", "hx-preloaded"].into_iter().any(|name| headers.contains_key(name))
 }
 
 fn names_prefetch(headers: &HeaderMap, name: &str) -> bool {

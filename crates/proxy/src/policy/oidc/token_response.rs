@@ -67,8 +67,10 @@ impl TokenResponse {
         );
         let error =
             if code == "invalid_grant" { LoginError::invalid(cause) } else { LoginError::failed(cause) };
-        // While the provider restarts, the proxy in front of it responds with 502, or with a page such as a 404.
-        let is_unavailable = matches!(status.as_u16(), 429 | 502..=504)
+        // While the provider restarts, the proxy in front of it responds with 502, or with a page such as a 404. While its
+        // database restarts, the provider itself responds with 500.
+        let is_unavailable = status.is_server_error()
+            || status == StatusCode::TOO_MANY_REQUESTS
             || code == "temporarily_unavailable"
             || (code.is_empty() && !matches!(status.as_u16(), 200 | 400 | 401));
         // Providers that find no credentials in the form report that in several ways.
