@@ -35,6 +35,7 @@ const LAYERS: [(&str, &[&str]); 2] = [
         &[
             "shared",
             "reloading",
+            "decoder",
             "limiter",
             "cache",
             "extension",

@@ -28,6 +28,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("LineSplitter", "it holds one line of a head or of trailers, which are reserved as a whole"),
     ("OutputBuffer", "`Session` reserves it"),
     ("PasswordAttempt", FROM_HEAD),
+    ("Place", "it holds a few short keys, and exists only while a buffered body is scanned"),
     ("RequestEncoder", "it borrows the scratch buffer of its worker"),
     ("ResponseBody", "`Http2Stream` reserves the stream's window"),
     ("ServedSite", "it is part of the configuration, which clients cannot enlarge"),

@@ -208,7 +208,11 @@ fn a_protected_page_of_a_fixed_script_is_protected_under_all_prefixes_of_the_ser
         ("match: { path_regex: '/admin(/.*)?' }, service: fixed, policies: [office]", "/app/admin", 403),
         ("match: { path_prefix: /app/admin }, service: fixed, policies: [office, strip]", "/admin", 403),
         ("match: { path_prefix: /admin }, service: app, policies: [office]", "/app/admin", 200),
-        ("match: { path_regex: '/.*' }, service: fixed, policies: [office]", "/app/admin", 200),
+        (
+            "match: { path_regex: '/.*', methods: [GET] }, service: fixed, policies: [office]",
+            "/app/admin",
+            200,
+        ),
     ] {
         let (gateway, _root) = start(&format!(
             "{{ name: other, {other} }}, {{ name: shop, service: fixed }},

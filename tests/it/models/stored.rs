@@ -175,8 +175,10 @@ fn a_background_response_is_charged_after_a_crash_and_with_a_new_key_and_service
         );
         (response.status == 429).then_some(()).ok_or(response.text())
     });
-    cluster
-        .apply(0, &cluster.cli(None, &["config", "get"]).1.replace(KEY, "new").replace("cloud", "renamed"));
+    cluster.apply(
+        0,
+        &cluster.cli(None, &["config", "get", "--secrets"]).1.replace(KEY, "new").replace("cloud", "renamed"),
+    );
     assert_eq!(send(cluster.web(0), &key, "GET", &path, &Value::Null).json()["status"], "completed");
     eventually(TIMEOUT, "the final usage is recorded", || {
         let tokens = &usage(&cluster, "ann")["tokens"];

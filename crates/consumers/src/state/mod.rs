@@ -24,6 +24,7 @@ pub(crate) mod target_usage;
 pub(crate) mod token_report;
 mod transitions;
 pub(crate) mod usage;
+mod usage_by_target;
 
 use std::sync::Arc;
 

@@ -99,7 +99,7 @@ impl Freshness {
         self.age(now) < lifetime + self.stale_while_revalidate.or(configured).unwrap_or_default()
     }
 
-    pub(crate) fn is_usable_on_error(&self, settings: &Cache, now: Instant) -> bool {
+    pub(super) fn is_usable_on_error(&self, settings: &Cache, now: Instant) -> bool {
         self.age(now) < self.lifetime(settings) + self.stale_if_error(settings)
     }
 

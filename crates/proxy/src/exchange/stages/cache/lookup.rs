@@ -113,10 +113,13 @@ impl<'a> CacheLookup<'a, '_> {
         loop {
             let (found, now) =
                 (cache.look_up(&request.key, &request.selector(), &request.origins), Instant::now());
-            if let Some(result) =
-                found.as_ref().ok().and_then(|stored| self.reuse(stored, &request, last_fetch, now))
-            {
+            if let Some(result) = found.as_ref().ok().and_then(|stored| self.reuse(stored, &request, now)) {
                 return Ok(result);
+            }
+            if last_fetch == FetchResult::ServiceFailed
+                && let Some(stale) = cache.look_up_after_error(&request, now)
+            {
+                return Ok(self.respond(&stale, CacheStatus::StaleAfterError, now));
             }
             if until.is_some_and(|until| until <= now) {
                 return Err(ProxyError::UpstreamTimeout);
@@ -141,11 +144,9 @@ impl<'a> CacheLookup<'a, '_> {
         &mut self,
         stored: &Arc<StoredResponse>,
         request: &Arc<FetchRequest>,
-        last_fetch: FetchResult,
         now: Instant,
     ) -> Option<LookupResult> {
-        let freshness = &stored.head.freshness;
-        let status = if freshness.is_fresh(&request.settings, now) {
+        let status = if stored.head.freshness.is_fresh(&request.settings, now) {
             CacheStatus::Collapsed
         } else if stored.is_usable_during_refresh(request, now) {
             if let Some(fetch) = self.cache().begin_refresh(request) {
@@ -157,10 +158,6 @@ impl<'a> CacheLookup<'a, '_> {
                 );
             }
             CacheStatus::StaleDuringRefresh
-        } else if last_fetch == FetchResult::ServiceFailed
-            && freshness.is_usable_on_error(&request.settings, now)
-        {
-            CacheStatus::StaleAfterError
         } else {
             return None;
         };
