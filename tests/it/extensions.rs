@@ -3,6 +3,7 @@
 mod authorization;
 mod compression;
 mod encoding;
+mod endpoints;
 mod internal_redirects;
 mod large_bodies;
 mod modes;

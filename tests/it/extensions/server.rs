@@ -16,7 +16,7 @@ use gogate_proto::extensions::{
     },
 };
 use http::HeaderMap;
-use http_body_util::{BodyExt, StreamBody};
+use http_body_util::{BodyExt, Empty, StreamBody};
 use hyper::{
     body::{Frame, Incoming},
     server::conn::http2,
@@ -65,6 +65,32 @@ fn start(handler: Arc<Handler>) -> SocketAddr {
                         .header("content-type", "application/grpc")
                         .body(StreamBody::new(frames)),
                 )
+            });
+            tokio::spawn(
+                http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service),
+            );
+        }
+    };
+    std::thread::spawn(|| {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(serve);
+    });
+    address
+}
+
+/// Starts an authorization service that ends each call with `status` in its response head, as gRPC libraries do before any message.
+pub fn start_failing_authorizer(status: u16) -> SocketAddr {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let address = listener.local_addr().unwrap();
+    let serve = async move {
+        let listener = tokio::net::TcpListener::from_std(listener).unwrap();
+        while let Ok((stream, _)) = listener.accept().await {
+            let service = service_fn(move |request: http::Request<Incoming>| async move {
+                drop(request.into_body().collect().await);
+                http::Response::builder()
+                    .header("content-type", "application/grpc")
+                    .header("grpc-status", status)
+                    .body(Empty::<Bytes>::new())
             });
             tokio::spawn(
                 http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service),

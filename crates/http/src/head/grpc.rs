@@ -24,6 +24,8 @@ const TIMEOUT_UNITS: [(u8, Duration); 6] = [
 ];
 /// The gRPC status of a call that the client cancelled.
 pub const CANCELLED: u8 = 1;
+/// The gRPC status of a call whose deadline has passed.
+pub const DEADLINE_EXCEEDED: u8 = 4;
 /// The gRPC status of a call that may succeed if it is retried.
 pub const UNAVAILABLE: u8 = 14;
 

@@ -104,7 +104,7 @@ impl ExtensionCall {
             transport,
         );
         drop(headers);
-        let options = ForwardOptions { is_grpc: true, ..options };
+        let options = ForwardOptions { is_grpc: true, is_for_extension: true, ..options };
         let UpstreamResponse { head, exchange } = forward(client, upstream, &mut outgoing, &options, record)
             .await
             .map_err(|error| match error {
@@ -199,6 +199,7 @@ impl ExtensionCall {
 fn check_status(headers: &HeaderMap) -> Result<(), CallFailure> {
     match grpc::parse_status(headers) {
         Some(0) => Ok(()),
+        Some(grpc::DEADLINE_EXCEEDED) => Err(CallFailure::TIMEOUT),
         Some(status) => {
             let message = headers.get("grpc-message").map_or(&[][..], HeaderValue::as_bytes);
             let message = percent_encoding::percent_decode(message).decode_utf8_lossy();

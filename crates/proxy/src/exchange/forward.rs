@@ -92,6 +92,8 @@ pub(crate) struct ForwardOptions<'a> {
     /// Whether the service is a language model. The request then gets the provider's `Host`, and the caller reports the outcome to
     /// the endpoint, because a successful head may be followed by an error.
     pub(crate) is_for_model: bool,
+    /// Whether the request is the call of an `ext_authz` or `ext_proc` policy.
+    pub(crate) is_for_extension: bool,
     pub(crate) upload: Option<&'a Upload>,
     /// The flag that a caller with a timeout of its own sets before it cancels the request, so that the attempt counts as unanswered.
     pub(crate) has_timed_out: Option<&'a Cell<bool>>,
@@ -125,6 +127,7 @@ impl ForwardOptions<'_> {
             is_exempt_from_limit: false,
             has_stale_response: false,
             is_for_model: false,
+            is_for_extension: false,
             upload: None,
             has_timed_out: None,
         }
@@ -730,7 +733,11 @@ async fn send_attempt(
     })
     .await;
     attempt.has_ended = true;
-    let error = match outcome {
+    // A gRPC library reports an expired deadline even if its handler hangs, so that status does not show that an extension works.
+    let is_timeout = |head: &response::Parts| {
+        options.is_for_extension && grpc::parse_status(&head.headers) == Some(grpc::DEADLINE_EXCEEDED)
+    };
+    let error = match outcome.filter(|result| !result.as_ref().is_ok_and(is_timeout)) {
         Some(Ok(head)) => return AttemptResult::Responded(head),
         None if upload.is_some_and(Upload::waits_for_client) => ProxyError::RequestTimeout,
         None => {

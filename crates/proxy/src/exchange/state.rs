@@ -344,6 +344,7 @@ impl<'a> Exchange<'a> {
             is_exempt_from_limit: false,
             has_stale_response: self.has_stale_response,
             is_for_model: self.context.is_for_model,
+            is_for_extension: false,
             upload: None,
             has_timed_out: None,
         }
