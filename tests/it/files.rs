@@ -67,6 +67,24 @@ fn errors_do_not_receive_the_lifetime_of_the_files() {
 }
 
 #[test]
+fn error_pages_of_a_site_do_not_receive_the_lifetime_of_the_files() {
+    let (cluster, web) =
+        serve(&[("a.js", "script"), ("404.html", "missing"), ("_redirects", "/gone /404.html 410")]);
+    let lifetime = r#""response_headers":{"set":{"Cache-Control":"max-age=31536000"}}"#;
+    let document = document(&json!({ "root": cluster.dir.path().join("www"), "pages": true }));
+    cluster.apply(0, &document.replace(r#""compress":{}"#, lifetime));
+    for (path, status, body, cache_control) in [
+        ("/docs/a.js", 200, "script", "max-age=31536000"),
+        ("/docs/b.js", 404, "missing", "no-store"),
+        ("/docs/gone", 410, "missing", "no-store"),
+    ] {
+        let response = fetch(web, path, &[]);
+        assert_eq!((response.status, response.header("cache-control")), (status, Some(cache_control)));
+        assert_eq!(response.text(), body);
+    }
+}
+
+#[test]
 fn route_list_shows_the_directory_of_a_files_route() {
     let (cluster, _) = serve(&[("index.html", "home")]);
     let table = cluster.cli(None, &["route", "list"]).1;

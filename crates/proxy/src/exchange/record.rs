@@ -257,6 +257,11 @@ impl Record {
         }
     }
 
+    /// Returns whether the client receives a response from the cache, even if the service had to revalidate it.
+    pub(crate) fn is_from_cache(&self) -> bool {
+        matches!(self.responder, Responder::Cache | Responder::StaleCache)
+    }
+
     /// Returns whether the cache has produced the response without calling the service.
     pub(crate) fn is_cache_hit(&self) -> bool {
         self.settlement.has_cache_responded && self.settlement.last_attempt.is_none()

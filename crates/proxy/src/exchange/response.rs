@@ -178,7 +178,10 @@ impl RequestContext {
     ) -> Box<ResponseBody> {
         self.record.record_local_response(head.status);
         self.finish_response_headers(&mut head.headers);
-        if matches!(head.status, StatusCode::PRECONDITION_FAILED | StatusCode::RANGE_NOT_SATISFIABLE) {
+        // An error page of a `files` route is the gateway's own error, whereas a cached 404 is the service's.
+        if matches!(head.status, StatusCode::PRECONDITION_FAILED | StatusCode::RANGE_NOT_SATISFIABLE)
+            || (head.status.is_client_error() && !self.record.is_from_cache())
+        {
             cancel_lifetime(&mut head.headers);
         }
         ResponseBody::from_local_body(body, client, self)
