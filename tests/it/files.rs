@@ -115,6 +115,15 @@ fn paths_resolve_to_files_indexes_listings_redirects_and_the_fallback() {
 }
 
 #[test]
+fn the_fallback_replaces_pages_whose_paths_cannot_name_a_file() {
+    let (_cluster, web) = serve(&[("index.html", "home"), (".env", "private"), ("a/b", "file")]);
+    for path in ["/package/@scope%2Fname", "/tags/.net", "/.env", "/a%2Fb"] {
+        assert_eq!(fetch(web, path, &[PAGE]).text(), "home", "{path}");
+        assert_eq!(fetch(web, path, &[]).status, 404, "{path}");
+    }
+}
+
+#[test]
 fn conditions_and_ranges_apply_to_files_of_every_size() {
     let large: String = (0..1_500_000).map(|number| number.to_string()).collect();
     let files = [("small.txt", &large[..100]), ("medium.txt", &large[..300_000]), ("large.txt", &large[..])];

@@ -183,7 +183,10 @@ impl FileRequest<'_> {
             _ if self.route.settings.php.is_some() => Target::PhpPath(path.to_owned()),
             Some(decoded) => Target::Path(decoded, path.ends_with('/')),
             None if path == RULES_KEY => Target::Rules,
-            None if self.route.settings.pages => return Ok(Ok((Resource::default(), 0))),
+            // The path cannot name a file, but a rule or the fallback may still apply to it.
+            None if self.route.settings.pages || self.fallback().is_some() => {
+                return Ok(Ok((Resource::default(), 0)));
+            }
             None => return Err(ProxyError::NoFile),
         };
         if Descriptors::are_exhausted() {
