@@ -35,8 +35,9 @@ pub(super) fn location_condition(regex: &str, ignore_case: bool, unknown: Condit
     };
     // Paths below `/.well-known` are exempt, unless a later segment also begins with a dot.
     let open = Path::Regex(format!("/\\.{open}(?:/(?:[^./][^/]*)?)*"));
-    let hidden = Condition::path(Path::Regex(".*/\\..*".to_owned()));
-    Condition::All(vec![Condition::path(open).not(), hidden])
+    // The exempt paths get no route of their own, because one route cannot combine them with the expression of a later location.
+    let not = vec![Match { path: open, ..Match::default() }];
+    Condition::Is(Match { path: Path::Regex(".*/\\..*".to_owned()), not, ..Match::default() })
 }
 
 /// Returns `None` if the expression is unsupported for another reason.

@@ -99,6 +99,22 @@ fn a_front_controller_site_runs_scripts_and_index_scripts() {
 }
 
 #[test]
+fn well_known_paths_stay_open_before_another_regular_expression() {
+    let text = r"server { root /srv; location ~ /\.(?!well-known).* { deny all; } location ~* \.(css|js)$ { root /assets; } }";
+    assert_translation(Format::Nginx, text, &["!by hand"]);
+    assert_routes(
+        Format::Nginx,
+        text,
+        &[
+            ("/.well-known/acme-challenge/token", "files /srv"),
+            ("/.well-known/a.css", "files /assets"),
+            ("/.well-known/.secret", "403"),
+            ("/a/.git/a.css", "403"),
+        ],
+    );
+}
+
+#[test]
 fn a_denied_script_runs_under_no_other_path() {
     let text = site(&format!(
         r"{FRONT} location = /setup.php {{ deny all; }} location ~* /uploads/.*\.php$ {{ deny all; }}
