@@ -169,6 +169,22 @@ fn a_service_never_receives_a_token_whose_own_expiry_has_passed() {
 }
 
 #[test]
+fn a_prerendered_page_refreshes_the_session_for_its_own_requests() {
+    let (_cluster, provider, node) = start(1);
+    for (purpose, destination, status) in [
+        ("prefetch;prerender", "empty", 200),
+        ("prefetch;prerender", "script", 200),
+        ("prefetch;prerender", "document", 401),
+        ("prefetch", "empty", 401),
+    ] {
+        provider.issue_expiring_tokens();
+        let headers = [("sec-purpose", purpose), ("purpose", "prefetch"), ("sec-fetch-dest", destination)];
+        let response = Browser::logged_in(node, &provider).send(node, "GET", "/app", &headers);
+        assert_eq!(response.status, status, "{purpose} {destination}");
+    }
+}
+
+#[test]
 fn a_prefetch_neither_logs_in_nor_refreshes_nor_logs_out() {
     let (_cluster, provider, node) = start(1);
     let prefetch = |browser: &mut Browser, path: &str, header: (&str, &str)| {

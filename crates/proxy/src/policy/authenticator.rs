@@ -21,7 +21,7 @@ use crate::policy::{
     forward_auth::ForwardAuth,
     jwt::Claims,
     oidc::{
-        BrowserRequest, LoginCookies, OidcPolicy, SessionContext, Site, is_browser_prefetch, is_navigation,
+        BrowserRequest, LoginCookies, OidcPolicy, SessionContext, Site, is_navigation, may_refresh_session,
     },
     passwords::{PasswordCache, PasswordVerifier},
     resources::CredentialVerifier,
@@ -316,7 +316,7 @@ async fn verify_session(
     context: SessionContext<'_>,
 ) -> Result<AuthGrant, Refusal> {
     let site = Site::from_forwarding_headers(&request.parts.headers, &request.login_cookies);
-    let may_refresh = !is_browser_prefetch(&request.parts.headers);
+    let may_refresh = may_refresh_session(&request.parts.headers);
     let identity = policy
         .verify_request(site, request.accepts_cookies, may_refresh, context, request.session_cookies)
         .await?;

@@ -34,7 +34,7 @@ pub(crate) use self::{
     cookies::LoginCookies,
     endpoints::{LoginEndpoint, LoginEndpoints},
     policy::{OidcPolicy, SessionContext, Site},
-    prefetch::is_browser_prefetch,
+    prefetch::may_refresh_session,
 };
 pub use self::{
     claims::{ClaimMap, NeededClaims, describe_mismatch, has_any_value},
