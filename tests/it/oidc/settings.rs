@@ -172,6 +172,23 @@ fn sessions_and_logouts_outlast_adding_or_removing_a_policy_with_another_audienc
 }
 
 #[test]
+fn a_session_that_moves_to_another_cookie_leaves_no_copy() {
+    let (cluster, provider, node) = start(1);
+    let shared = document(&provider);
+    let separate = shared.replace("require: { groups: admins }", "login_parameters: { audience: payroll }");
+    for (before, after) in [(&shared, &separate), (&separate, &shared)] {
+        cluster.apply(0, before);
+        provider.issue_expiring_tokens();
+        let mut browser = Browser::logged_in(node, &provider);
+        let earlier = browser.cookies.clone();
+        cluster.apply(0, after);
+        assert_eq!(browser.fetch(node, "/app").status, 200);
+        assert!(browser.cookies.keys().any(|name| !earlier.contains_key(name)));
+        assert_eq!(browser.cookies.len(), earlier.len());
+    }
+}
+
+#[test]
 fn a_session_ends_when_its_policy_requests_another_audience() {
     let (cluster, provider, node) = start(1);
     cluster.apply(0, &document_with(&provider, "login_parameters: { audience: wiki }"));

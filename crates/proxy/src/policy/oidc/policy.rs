@@ -1,6 +1,6 @@
 //! The `oidc` policy, which admits requests that have a session with the required claims.
 
-use std::{rc::Rc, sync::Arc};
+use std::{rc::Rc, sync::Arc, time::Duration};
 
 use gogate_config::document::{BudgetKey, Document, Oidc, PolicyKind};
 use gogate_http::{
@@ -288,20 +288,31 @@ impl OidcPolicy {
             .max_by_key(|(session, _)| (session.id, session.generation))
     }
 
+    /// Returns the `Set-Cookie` values that store a session, and that remove its predecessor from the cookie of the alternate scope.
     pub(super) fn session_cookies(
         &self,
         site: Site<'_>,
         key: &SessionKey,
         session: &Session,
     ) -> Result<Vec<String>, LoginError> {
+        // A cookie of release 0.5.0 is retained, because nodes that still run that release read no other cookie.
+        let has_predecessor = self.read_session(site, key, &self.alternate_scope).is_some_and(|other| {
+            other.parameters_hash.is_some() && other.parameters_hash == session.parameters_hash
+        });
         let site = self.session_site(site);
         let value = key.encrypt(&site.purpose(&self.party.session_scope), session);
-        site.jar.set_chunked(self.cookie_name(), &value, session.id.time_left(wall_clock_ms())).ok_or_else(|| {
+        let mut lines = site.jar.set_chunked(self.cookie_name(), &value, session.id.time_left(wall_clock_ms())).ok_or_else(|| {
             let (bytes, limit) = (value.len(), CHUNKS_MAX * VALUE_BYTES_MAX);
             LoginError::failed(format!(
                 "the session needs {bytes} bytes of cookies, and the limit is {limit}: forward fewer claims or tokens"
             ))
-        })
+        })?;
+        // Two copies of a large session would exceed the limit on the size of request headers.
+        if has_predecessor {
+            let name = cookie_name_of(&self.alternate_scope);
+            lines.extend(site.jar.set_chunked(name, "", Duration::ZERO).unwrap_or_default());
+        }
+        Ok(lines)
     }
 }
 
