@@ -189,6 +189,26 @@ fn a_session_that_moves_to_another_cookie_leaves_no_copy() {
 }
 
 #[test]
+fn a_pending_login_outlasts_other_policies_but_not_its_own() {
+    let (cluster, provider, node) = start(1);
+    let shared = document(&provider);
+    let separate = shared.replace("require: { groups: admins }", "login_parameters: { audience: payroll }");
+    for (before, after) in [(&shared, &separate), (&separate, &shared)] {
+        cluster.apply(0, before);
+        let mut browser = Browser::default();
+        let callback = browser.begin_login(node, &provider, "/app");
+        cluster.apply(0, after);
+        assert_eq!(browser.open(node, &callback).status, 303);
+        assert_eq!(browser.fetch(node, "/app").status, 200);
+    }
+    cluster.apply(0, &separate);
+    let mut browser = Browser::default();
+    let callback = browser.begin_login(node, &provider, "/admin");
+    cluster.apply(0, &shared.replace("admins", "board"));
+    assert_eq!(browser.open(node, &callback).status, 400);
+}
+
+#[test]
 fn a_session_ends_when_its_policy_requests_another_audience() {
     let (cluster, provider, node) = start(1);
     cluster.apply(0, &document_with(&provider, "login_parameters: { audience: wiki }"));

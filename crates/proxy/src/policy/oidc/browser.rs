@@ -263,9 +263,9 @@ impl BrowserRequest<'_> {
     }
 }
 
-/// The name depends on the session scope, so that a login cannot be finished after its policy has changed the provider.
+/// The name depends on the common scope, so that a login cannot be finished after its policy has changed the provider.
 fn login_cookie_name(policy: &OidcPolicy, state: &str) -> String {
-    format!("{LOGIN_COOKIE_PREFIX}{}", &sha256_hex(format!("{} {state}", policy.party.session_scope))[..16])
+    format!("{LOGIN_COOKIE_PREFIX}{}", &sha256_hex(format!("{} {state}", policy.common_scope))[..16])
 }
 
 pub(super) fn round_cookie_name(policy: &OidcPolicy) -> String {

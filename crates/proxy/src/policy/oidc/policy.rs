@@ -41,6 +41,8 @@ pub(crate) struct OidcPolicy {
     /// The session scope that this policy has in a document in which its scope is separated differently. Adding or removing a
     /// policy with other login parameters swaps the two scopes, so sessions are read from the cookies of both.
     alternate_scope: String,
+    /// The session scope without the login parameters, which depends neither on other policies nor on the node's release.
+    pub(super) common_scope: String,
     /// Distinguishes this policy in the workers' caches, also from its versions in other documents.
     cache_id: u64,
     withheld_claims: WithheldClaimLog,
@@ -114,6 +116,7 @@ impl OidcPolicy {
             .partition(|other| parameters_hash(&other.login_parameters) == parameters);
         let (common, mut separated) = (SessionScope::of_policy(settings), SessionScope::of_policy(settings));
         separated.separate_by(&settings.login_parameters);
+        let common_scope = common.hash();
         let (scope, alternate) = if separate.is_empty() { (common, separated) } else { (separated, common) };
         let client = ClientSettings {
             name: name.to_owned(),
@@ -131,6 +134,7 @@ impl OidcPolicy {
             settings: settings.clone(),
             party: RelyingParty::with_scope(provider, client, &scope),
             alternate_scope: alternate.hash(),
+            common_scope,
             cache_id: rand::random(),
             withheld_claims: WithheldClaimLog::new(name),
         })
