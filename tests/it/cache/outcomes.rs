@@ -53,13 +53,14 @@ fn a_stale_response_does_not_hide_the_failure_of_the_service() {
 
 #[test]
 fn a_background_request_is_held_in_place_of_the_clients_who_receive_a_stale_response() {
-    let policy = "cache: { stale_if_error: 1h }";
-    let site = CachedSite::start(policy);
+    let site = CachedSite::start("cache: { ttl: 1h }");
     let publish = |endpoint| {
+        // The shorter `ttl` expires the response. Requests would not share the fetch of a response that was stale on arrival.
+        let policy = "cache: { ttl: 1m, stale_if_error: 1h }";
         let document = cache_document(endpoint, policy).replace("app: {", "app: { timeouts: { hold: 5m },");
         site.gateway.publish(&yaml(&document));
     };
-    site.prime("/", "", STALE);
+    site.prime("/", "", "Age: 100");
     await_outcomes(&site, &[("app", [1, 0])]);
     publish(free_address());
     for _ in 0..3 {

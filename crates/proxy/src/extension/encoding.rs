@@ -1,11 +1,11 @@
 //! Keeps a client from hiding a body from an extension, by encoding the request or by requesting an encoded or partial response.
 
+use gogate_http::head::headers::remove_underscore_aliases_of;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 
 use crate::{
     decoder::{Decode, Decoder},
     extension::{message_decoder::MessageDecoder, opaque_labels::is_opaque},
-    policy::remove_underscore_aliases,
 };
 
 /// The headers that request a part of a response, or its difference from an earlier version.
@@ -48,7 +48,7 @@ pub(crate) fn request_whole_response(method: &Method, headers: &mut HeaderMap) {
     if method == Method::PUT {
         return;
     }
-    remove_underscore_aliases(headers, || PARTIAL_CONTENT_HEADERS.iter());
+    remove_underscore_aliases_of(headers, || PARTIAL_CONTENT_HEADERS.iter());
     for name in &PARTIAL_CONTENT_HEADERS {
         headers.remove(name);
     }
@@ -56,7 +56,7 @@ pub(crate) fn request_whole_response(method: &Method, headers: &mut HeaderMap) {
 
 /// Replaces the encodings that the client accepts. The headers stay, because their absence permits every encoding.
 pub(crate) fn request_plain_response(headers: &mut HeaderMap) {
-    remove_underscore_aliases(headers, || NEGOTIATION_HEADERS.iter().map(|(name, _)| name));
+    remove_underscore_aliases_of(headers, || NEGOTIATION_HEADERS.iter().map(|(name, _)| name));
     for (name, value) in &NEGOTIATION_HEADERS {
         if headers.contains_key(name) {
             headers.insert(name, HeaderValue::from_static(value));

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 
 use gogate_config::document::CredentialPlace;
 use gogate_http::{
-    head::headers::has_underscored_name,
+    head::headers::remove_underscore_aliases_of,
     head::{
         cookie,
         query::{decoded, parameters, remove_parameters},
@@ -104,31 +104,7 @@ pub(crate) fn remove_reserved_headers(headers: &mut HeaderMap, names: &[HeaderNa
     for name in names {
         headers.remove(name);
     }
-    remove_underscore_aliases(headers, || names.iter());
-}
-
-/// Removes headers that spell one of `names` with `_` for `-`, because CGI, WSGI and FastCGI servers map both
-/// spellings to the same variable.
-pub(crate) fn remove_underscore_aliases<'a, I: Iterator<Item = &'a HeaderName>>(
-    headers: &mut HeaderMap,
-    names: impl Fn() -> I,
-) {
-    if !has_underscored_name(headers) {
-        return;
-    }
-    let is_alias = |name: &HeaderName| {
-        let same = |candidate: &HeaderName| {
-            let dash = |byte: u8| if byte == b'_' { b'-' } else { byte };
-            candidate.as_str().bytes().map(dash).eq(name.as_str().bytes().map(dash))
-        };
-        names().any(same)
-    };
-    let has_underscore = |name: &&HeaderName| name.as_str().contains('_');
-    let aliases: Vec<HeaderName> =
-        headers.keys().filter(has_underscore).filter(|name| is_alias(name)).cloned().collect();
-    for alias in aliases {
-        headers.remove(alias);
-    }
+    remove_underscore_aliases_of(headers, || names.iter());
 }
 
 /// Returns the credential in `Authorization`, or `None` if the header is missing or has another scheme.

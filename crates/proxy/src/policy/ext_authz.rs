@@ -8,7 +8,10 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use gogate_config::document;
-use gogate_http::worker::error::{Denial, ProxyError};
+use gogate_http::{
+    head::headers::remove_underscore_aliases_of,
+    worker::error::{Denial, ProxyError},
+};
 use gogate_proto::extensions::{
     common::QueryParameter,
     ext_authz::{CheckResponse, DeniedHttpResponse, OkHttpResponse, check_response::HttpResponse},
@@ -23,7 +26,7 @@ use crate::{
         ignored_fields,
         metadata::VerifiedIdentity,
     },
-    policy::credential::{remove_parameter, remove_underscore_aliases},
+    policy::credential::remove_parameter,
 };
 
 /// Envoy copies a query parameter as it is, so services encode it themselves. Only the characters that are invalid in a query,
@@ -149,7 +152,7 @@ impl Approval {
     /// Changes the request. Fails if the new query makes the target too long.
     pub(super) fn apply(&self, headers: &mut HeaderMap, uri: &mut Uri) -> Result<(), ProxyError> {
         if !self.request_headers.is_empty() {
-            remove_underscore_aliases(headers, || self.request_headers.names());
+            remove_underscore_aliases_of(headers, || self.request_headers.names());
             self.request_headers.apply(headers);
             self.request_headers.join_changed_headers(headers);
         }

@@ -11,13 +11,11 @@ use gogate_config::{
     document::{HeaderEdit, PolicyKind},
     rewrite_regex,
 };
+use gogate_http::head::headers::remove_underscore_aliases_of;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use regex::Regex;
 
-use crate::policy::{
-    credential::remove_underscore_aliases,
-    step::{RequestStep, ResponseStep},
-};
+use crate::policy::step::{RequestStep, ResponseStep};
 
 /// A set of header edits with its regular expressions compiled.
 #[derive(Debug)]
@@ -38,7 +36,7 @@ impl CompiledHeaderEdit {
 
     fn apply_to_request(&self, headers: &mut HeaderMap) {
         let HeaderEdit { remove, set, .. } = &self.settings;
-        remove_underscore_aliases(headers, || remove.iter().chain(set.iter().map(|(name, _)| name)));
+        remove_underscore_aliases_of(headers, || remove.iter().chain(set.iter().map(|(name, _)| name)));
         self.apply(headers);
     }
 

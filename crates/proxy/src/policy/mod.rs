@@ -60,7 +60,7 @@ pub(crate) use self::{
     compress::accept_encoding_quality,
     consumer::Sender,
     cors::is_preflight,
-    credential::{remove_reserved_headers, remove_underscore_aliases},
+    credential::remove_reserved_headers,
     error_service::ErrorServicePolicy,
     explain::PolicyStep,
     ext_proc::ExtProc,

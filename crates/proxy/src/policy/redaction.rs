@@ -6,10 +6,11 @@
 use std::collections::{BTreeSet, HashSet};
 
 use gogate_config::document::{CredentialPlace, PolicyKind};
-use gogate_http::head::query::{decode_to_bytes, remove_parameters};
+use gogate_http::head::{
+    headers::remove_underscore_aliases_of,
+    query::{decode_to_bytes, remove_parameters},
+};
 use http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
-
-use crate::policy::credential::remove_underscore_aliases;
 
 #[derive(Debug, Default)]
 pub(crate) struct CredentialRedactor {
@@ -91,7 +92,7 @@ impl CredentialRedactor {
         for name in &self.fields {
             headers.remove(name);
         }
-        remove_underscore_aliases(headers, || self.fields.iter());
+        remove_underscore_aliases_of(headers, || self.fields.iter());
     }
 
     /// Returns whether a query parameter contains a credential. To also redact keys that a client sent

@@ -3,13 +3,10 @@
 //! Without the policy, the id is sent in `X-Request-ID`, and any well-formed id from a client is accepted.
 
 use gogate_config::document::{RequestIdPolicy, TrustId};
-use gogate_http::head::headers::{self, X_REQUEST_ID};
+use gogate_http::head::headers::{self, X_REQUEST_ID, remove_underscore_aliases_of};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::policy::{
-    credential::remove_underscore_aliases,
-    step::{RequestStep, ResponseStep},
-};
+use crate::policy::step::{RequestStep, ResponseStep};
 
 /// Returns the client's request id if it is trusted and well-formed, and otherwise a generated id.
 pub(super) fn choose_request_id(
@@ -36,7 +33,7 @@ pub(super) fn choose_request_id(
 
 pub(super) fn request_step(header: HeaderName) -> RequestStep {
     Box::new(move |request, _| {
-        remove_underscore_aliases(&mut request.parts.headers, || std::iter::once(&header));
+        remove_underscore_aliases_of(&mut request.parts.headers, || std::iter::once(&header));
         request.parts.headers.insert(header.clone(), request.request_id.clone());
         Ok(None)
     })

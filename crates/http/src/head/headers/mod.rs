@@ -18,5 +18,5 @@ pub use hop_by_hop::{
     CDN_LOOP, accepts_trailers, is_event_stream, is_managed_by_gateway, is_read_in_response,
     keep_alive_timeout, prepare_raw_response_headers, prepare_response,
 };
-pub use protected::{X_REAL_IP, has_underscored_name, prepare_trailers, remove_underscore_aliases};
+pub use protected::{X_REAL_IP, prepare_trailers, remove_underscore_aliases, remove_underscore_aliases_of};
 pub use request_id::{RequestId, X_REQUEST_ID, is_well_formed_request_id};

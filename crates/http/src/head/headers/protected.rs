@@ -33,9 +33,32 @@ pub fn remove_underscore_aliases(headers: &mut HeaderMap) {
     }
 }
 
+/// Removes headers that spell one of `names` with `_` for `-`, because CGI, WSGI and FastCGI servers map both
+/// spellings to the same variable.
+pub fn remove_underscore_aliases_of<'a, I: Iterator<Item = &'a HeaderName>>(
+    headers: &mut HeaderMap,
+    names: impl Fn() -> I,
+) {
+    if !has_underscored_name(headers) {
+        return;
+    }
+    let is_alias = |name: &HeaderName| {
+        let same = |candidate: &HeaderName| {
+            let dash = |byte: u8| if byte == b'_' { b'-' } else { byte };
+            candidate.as_str().bytes().map(dash).eq(name.as_str().bytes().map(dash))
+        };
+        names().any(same)
+    };
+    let has_underscore = |name: &&HeaderName| name.as_str().contains('_');
+    let aliases: Vec<HeaderName> =
+        headers.keys().filter(has_underscore).filter(|name| is_alias(name)).cloned().collect();
+    for alias in aliases {
+        headers.remove(alias);
+    }
+}
+
 /// Returns whether the name of any header contains `_`.
-#[must_use]
-pub fn has_underscored_name(headers: &HeaderMap) -> bool {
+fn has_underscored_name(headers: &HeaderMap) -> bool {
     // Without an early exit, the compiler compares all eight bytes with one instruction.
     let is_in = |word: &[u8; 8]| word.iter().fold(false, |is_found, byte| is_found | (*byte == b'_'));
     headers.keys().map(|name| name.as_str().as_bytes()).any(|name| match name.last_chunk() {

@@ -14,7 +14,11 @@ mod session;
 use std::{cell::Cell, future::poll_fn, mem, pin::pin, rc::Rc, sync::Arc, task::Poll, time::Duration};
 
 use gogate_config::document::BodyMode;
-use gogate_http::{framing::bodiless, head::headers::address_value, worker::error::ProxyError};
+use gogate_http::{
+    framing::bodiless,
+    head::headers::{address_value, remove_underscore_aliases_of},
+    worker::error::ProxyError,
+};
 use http::{HeaderMap, Method, Version, header};
 
 use self::{
@@ -43,7 +47,7 @@ use crate::{
         header_edits::HeaderEdits,
         metadata::{self, DESTINATION_KEY},
     },
-    policy::{ExtProc, compress::weaken_etag, remove_underscore_aliases},
+    policy::{ExtProc, compress::weaken_etag},
     routing::action::models::ModelRoute,
     upstream::body::RequestBody,
 };
@@ -253,7 +257,7 @@ impl Processor<'_> {
         let mirrored = exchange.request.mirrored_headers.as_deref_mut();
         for headers in [&mut exchange.parts.headers].into_iter().chain(mirrored).filter(|_| !edits.is_empty())
         {
-            remove_underscore_aliases(headers, || edits.names());
+            remove_underscore_aliases_of(headers, || edits.names());
             edits.apply(headers);
         }
         if self.policy.settings.picks_endpoint {
