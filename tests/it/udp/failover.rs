@@ -353,12 +353,14 @@ services: {{ s: {{ endpoints: ['{address}'], circuit_breaker: {{ open_for: 10m }
 
 #[test]
 fn unanswered_sessions_give_their_capacity_to_new_clients() {
-    for (listener, service) in [(", connections: 2", ""), ("", ", pool: { max_requests: 2 }")] {
+    for (listener, service) in [
+        (", connections: 2", "timeouts: { request: 200ms }"),
+        ("", "timeouts: { request: 200ms }, pool: { max_requests: 2 }"),
+        ("", "pool: { max_requests: 2 }"),
+    ] {
         let (server, address) = endpoint();
-        let gateway = start(
-            &format!(", responses: 1{listener}"),
-            &format!("endpoints: ['{address}'], timeouts: {{ request: 200ms }}{service}"),
-        );
+        let gateway =
+            start(&format!(", responses: 1{listener}"), &format!("endpoints: ['{address}'], {service}"));
         let clients = [(); 3].map(|()| client_of(gateway.address()));
         for client in &clients[..2] {
             client.send(b"lost").unwrap();

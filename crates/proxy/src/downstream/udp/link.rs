@@ -227,6 +227,8 @@ impl Link {
     pub(super) fn record_silence(&self, timeout: Duration) {
         if let Some((since, count)) = self.silence.take() {
             self.is_unresponsive.set(true);
+            // Like an HTTP request that has timed out, the session no longer counts for `pool.max_requests` or delays a drain.
+            self.endpoint.release_capacity();
             self.endpoint.record_unanswered_datagrams(count, second_half_of_wait(since, timeout));
         }
     }
@@ -239,8 +241,6 @@ impl Link {
             && !self.endpoint.has_responded_since(second_half_of_wait(since, timeout));
         if has_stopped || !self.has_response.get() {
             self.is_overdue.set(true);
-            // Like an HTTP request that has timed out, the session no longer counts for `pool.max_requests` or delays a drain.
-            self.endpoint.release_capacity();
             // The timeout can expire long after an outage has ended. The datagrams that were lost in that outage would then open
             // the circuit breaker of an endpoint that works.
             if !self.endpoint.has_recovered_since(since) {
