@@ -400,3 +400,23 @@ fn a_client_at_a_silent_endpoint_finds_another_that_recovers_while_all_are_down(
         try_receive(&client)
     });
 }
+
+#[test]
+fn datagrams_lost_without_an_outage_do_not_open_the_breaker_of_an_endpoint_that_responds() {
+    let (server, address) = endpoint();
+    // The datagram counts as unanswered after 3 s, and its response is overdue after the idle timeout.
+    let text = format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0', protocol: udp, service: s, responses: 1, idle_timeout: 10s }} }}
+services: {{ s: {{ endpoints: ['{address}'], circuit_breaker: {{ failures: 1, share: '0%', open_for: 10m }} }} }}"
+    );
+    let gateway = Gateway::start_with(1, Duration::ZERO, &yaml(&text));
+    let client = client_of(gateway.address());
+    client.send(b"lost").unwrap();
+    receive(&server);
+    eventually("the session of the lost datagram ends", || {
+        round_trip(&client_of(gateway.address()), &server, b"query");
+        let metrics = gateway.metrics();
+        has_metric(&metrics, r#"gogate_connections_active{listener="web"} 0"#).then_some(()).ok_or(metrics)
+    });
+    round_trip(&client_of(gateway.address()), &server, b"query");
+}

@@ -129,6 +129,12 @@ impl SelectedEndpoint {
         self.endpoint.state.stall.has_responded_since(instant_to_ms(since))
     }
 
+    /// Returns whether the endpoint has responded after `since`, and no datagram has been recorded as unanswered after that time.
+    pub(crate) fn has_been_reliable_since(&self, since: Instant) -> bool {
+        self.has_responded_since(since)
+            && !self.endpoint.state.stall.has_missed_datagram_since(instant_to_ms(since))
+    }
+
     /// Returns whether an outage of the endpoint has ended after `since`.
     pub(crate) fn has_recovered_since(&self, since: Instant) -> bool {
         self.endpoint.state.stall.has_recovered_since(instant_to_ms(since))

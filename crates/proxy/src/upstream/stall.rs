@@ -140,6 +140,11 @@ impl StallDetector {
         self.misses_datagrams_until_ms.store(now_ms + MISSED_DATAGRAM_MEMORY_MS, Relaxed);
     }
 
+    /// Returns whether a datagram has been recorded as unanswered after `since_ms`.
+    pub(super) fn has_missed_datagram_since(&self, since_ms: u64) -> bool {
+        self.misses_datagrams_until_ms.load(Relaxed) > since_ms + MISSED_DATAGRAM_MEMORY_MS
+    }
+
     /// Returns whether the endpoint has left a datagram unanswered, and has responded to nothing since.
     pub(super) fn misses_datagrams(&self, now_ms: u64) -> bool {
         let until_ms = self.misses_datagrams_until_ms.load(Relaxed);

@@ -237,13 +237,13 @@ impl Link {
     pub(super) fn record_timeout(&self, timeout: Duration) {
         let Some(since) = self.waiting_since.take() else { return };
         // An endpoint that works may ignore a datagram, and the network may lose one.
-        let has_stopped = self.unanswered.get() > 1
-            && !self.endpoint.has_responded_since(second_half_of_wait(since, timeout));
+        let midpoint = second_half_of_wait(since, timeout);
+        let has_stopped = self.unanswered.get() > 1 && !self.endpoint.has_responded_since(midpoint);
         if has_stopped || !self.has_response.get() {
             self.is_overdue.set(true);
-            // The timeout can expire long after an outage has ended. The datagrams that were lost in that outage would then open
-            // the circuit breaker of an endpoint that works.
-            if !self.endpoint.has_recovered_since(since) {
+            // The timeout can expire long after a fault has ended, even one that was too short for an outage. The datagrams that
+            // were lost in that fault would then open the circuit breaker of an endpoint that works.
+            if !self.endpoint.has_recovered_since(since) && !self.endpoint.has_been_reliable_since(midpoint) {
                 self.endpoint.settle_error(&ProxyError::UpstreamTimeout);
             }
         }
