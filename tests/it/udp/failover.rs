@@ -420,3 +420,28 @@ services: {{ s: {{ endpoints: ['{address}'], circuit_breaker: {{ failures: 1, sh
     });
     round_trip(&client_of(gateway.address()), &server, b"query");
 }
+
+#[test]
+fn a_half_open_breaker_admits_another_trial_when_its_trial_is_unanswered() {
+    let (server, address) = endpoint();
+    let with_service = |keys: &str| {
+        yaml(&format!(
+            "listeners: {{ web: {{ address: '127.0.0.1:0', protocol: udp, service: s, responses: 1, idle_timeout: 10m }} }}
+services: {{ s: {{ endpoints: ['{address}'], circuit_breaker: {{ failures: 1, open_for: 2s }}{keys} }} }}"
+        ))
+    };
+    let gateway = Gateway::start_with(1, Duration::ZERO, &with_service(", timeouts: { request: 100ms }"));
+    eventually("the breaker opens", || {
+        client_of(gateway.address()).send(b"lost").unwrap();
+        let metrics = gateway.metrics();
+        metrics.contains(r#"reason="breaker_open""#).then_some(()).ok_or(metrics)
+    });
+    gateway.publish(&with_service(""));
+    while try_receive(&server).is_ok() {}
+    for _ in 0..2 {
+        eventually("a trial reaches the endpoint", || {
+            client_of(gateway.address()).send(b"trial").unwrap();
+            try_receive(&server)
+        });
+    }
+}

@@ -120,8 +120,7 @@ impl Breaker {
         let word = self.word.load(Acquire);
         if let BreakerState::HalfOpen { successes, probing: true } = BreakerState::from_bits(word) {
             let idle = BreakerState::HalfOpen { successes, probing: false }.to_bits();
-            // Ignore the result of the compare-exchange, because no other request changes the breaker's state
-            // during a half-open trial.
+            // Ignore the result of the compare-exchange, because it fails only if the trial has already ended.
             let _ = self.word.compare_exchange(word, idle, AcqRel, Acquire);
         }
     }

@@ -124,6 +124,13 @@ impl SelectedEndpoint {
         self.is_probe.get()
     }
 
+    /// Lets a half-open circuit breaker admit another request if this attempt is its trial. Either request can then decide the trial.
+    pub(crate) fn allow_another_breaker_trial(&self) {
+        if self.is_probe.get() {
+            self.endpoint.state.breaker.release_probe_slot();
+        }
+    }
+
     /// Returns whether the endpoint has responded to any client after `since`.
     pub(crate) fn has_responded_since(&self, since: Instant) -> bool {
         self.endpoint.state.stall.has_responded_since(instant_to_ms(since))

@@ -368,6 +368,10 @@ impl Session {
             if link.silence.get().is_some_and(|(since, _)| deadline.is_reached(since + silence, cx)) {
                 link.record_silence(silence);
                 self.sessions.mark_unanswered(self);
+                // A lost trial would otherwise make a half-open breaker drop all datagrams until the response is overdue.
+                if silence < overdue {
+                    link.endpoint.allow_another_breaker_trial();
+                }
             }
             // The link stays open after a timeout, so that a late response still reaches a client that waits for it.
             if link.waiting_since.get().is_some_and(|since| deadline.is_reached(since + overdue, cx)) {
