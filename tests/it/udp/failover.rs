@@ -445,3 +445,18 @@ services: {{ s: {{ endpoints: ['{address}'], circuit_breaker: {{ failures: 1, op
         });
     }
 }
+
+#[test]
+fn a_conversation_leaves_an_unresponsive_endpoint_whose_refusals_reach_only_other_clients() {
+    let ((server, primary), (spare, backup)) = (endpoint(), endpoint());
+    let gateway = start("", &with_backup(primary, backup));
+    let player = client_of(gateway.address());
+    // The connected socket refuses only other clients, like a machine that limits the rate of its ICMP errors.
+    server.connect(round_trip(&player, &server, b"join")).unwrap();
+    round_trip(&client_of(gateway.address()), &spare, b"join");
+    eventually("the player moves", || {
+        player.send(b"move").unwrap();
+        respond_to_all(&spare);
+        try_receive(&player)
+    });
+}

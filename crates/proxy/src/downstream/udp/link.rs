@@ -15,7 +15,7 @@ use gogate_http::{
 use socket2::SockRef;
 use tokio::{net::UdpSocket, sync::Notify};
 
-use super::backlog::copy_datagram;
+use super::{backlog::copy_datagram, timeouts::SILENCE_TIMEOUT_DEFAULT};
 use crate::{
     exchange::server::Server,
     upstream::{
@@ -174,7 +174,12 @@ impl Link {
     }
 
     /// Decides whether the session stays at its endpoint. `responses` is the listener's setting.
-    pub(super) fn next_hop(&self, standing: SessionStanding, responses: Option<u32>) -> NextHop {
+    pub(super) fn next_hop(
+        &self,
+        standing: SessionStanding,
+        responses: Option<u32>,
+        now: Instant,
+    ) -> NextHop {
         let is_trial = self.endpoint.was_down() && !self.is_confirmed.get();
         let is_stateless = self.is_stateless(responses);
         match standing {
@@ -183,10 +188,22 @@ impl Link {
             SessionStanding::Unresponsive if responses.is_some() => NextHop::NewSession,
             SessionStanding::Draining if is_stateless => NextHop::NewSession,
             // Machines limit the rate of their ICMP errors, so this socket may never receive a refusal itself.
-            SessionStanding::Refusing if !is_trial && !self.has_response.get() => NextHop::OtherEndpoint,
+            SessionStanding::Refusing if !is_trial && !self.may_still_be_served(now) => {
+                NextHop::OtherEndpoint
+            }
             SessionStanding::Spare if is_stateless && !self.began_as_spare => NextHop::NewSession,
             _ => NextHop::SameEndpoint,
         }
+    }
+
+    /// Returns whether an endpoint that refuses other clients may still serve this session, as during a graceful shutdown. That is
+    /// assumed after a response, until the session waits in vain while the endpoint responds to no other client either.
+    fn may_still_be_served(&self, now: Instant) -> bool {
+        let has_stopped = now.checked_sub(SILENCE_TIMEOUT_DEFAULT).is_some_and(|cutoff| {
+            self.waiting_since.get().is_some_and(|since| since <= cutoff)
+                && !self.endpoint.has_responded_since(cutoff)
+        });
+        self.has_response.get() && !has_stopped
     }
 
     /// Returns whether a response is probably on its way.

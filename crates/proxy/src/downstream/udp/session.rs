@@ -123,7 +123,7 @@ impl Session {
             if may_start_trial {
                 self.start_due_trial(rules, upstream, link, datagram, now);
             }
-            Some(link.next_hop(standing, responses))
+            Some(link.next_hop(standing, responses, now))
         });
         if next_hop == Some(NextHop::NewSession)
             || rules.datagrams.requests.is_some_and(|limit| self.requests.get() >= limit.max(1))

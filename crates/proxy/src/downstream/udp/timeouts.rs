@@ -8,7 +8,7 @@ use crate::{routing::datagram_rules::DatagramRules, upstream::LocalUpstream};
 
 /// The default of `timeouts.request` suits HTTP, and would keep clients at a dead name server for a minute.
 static REQUEST_TIMEOUT_DEFAULT: LazyLock<Duration> = LazyLock::new(|| Timeouts::default().request);
-const SILENCE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
+pub(super) const SILENCE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 
 /// The timeouts of a listener's sessions at one service.
 #[derive(Debug, Clone, Copy)]
