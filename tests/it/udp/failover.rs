@@ -460,3 +460,16 @@ fn a_conversation_leaves_an_unresponsive_endpoint_whose_refusals_reach_only_othe
         try_receive(&player)
     });
 }
+
+#[test]
+fn a_client_receives_the_outstanding_response_of_a_removed_endpoint() {
+    let ((old, old_address), (new, new_address)) = (endpoint(), endpoint());
+    let gateway = Gateway::start(&document(", responses: 1", &[old_address]));
+    let client = client_of(gateway.address());
+    client.send(b"first").unwrap();
+    let source = receive(&old).1;
+    gateway.publish(&document(", responses: 1", &[new_address]));
+    round_trip(&client, &new, b"second");
+    old.send_to(b"late", source).unwrap();
+    assert_eq!(receive(&client).0, b"late");
+}

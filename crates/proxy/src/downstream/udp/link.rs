@@ -183,8 +183,9 @@ impl Link {
         let is_trial = self.endpoint.was_down() && !self.is_confirmed.get();
         let is_stateless = self.is_stateless(responses);
         match standing {
-            SessionStanding::Excluded => NextHop::OtherEndpoint,
             _ if self.is_overdue.get() => NextHop::OtherEndpoint,
+            SessionStanding::Excluded if self.responses_due.get() > 0 => NextHop::NewSession,
+            SessionStanding::Excluded => NextHop::OtherEndpoint,
             SessionStanding::Unresponsive if responses.is_some() => NextHop::NewSession,
             SessionStanding::Draining if is_stateless => NextHop::NewSession,
             // Machines limit the rate of their ICMP errors, so this socket may never receive a refusal itself.

@@ -111,19 +111,22 @@ impl Session {
     /// take the datagram, which is never the case for a session's first datagram.
     pub(super) fn forward(&self, datagram: &[u8], rules: &Rules<'_>, now: Instant) -> bool {
         let (link, responses) = (self.link(), rules.datagrams.responses);
-        let next_hop = link.as_ref().and_then(|link| {
-            let upstream = rules.upstream_of(link)?;
-            let standing = link.standing(upstream, &self.sessions.server.node.forbidden, now)?;
+        let next_hop = link.as_ref().map(|link| {
+            let upstream = rules.upstream_of(link);
+            // A session leaves a removed endpoint in the same way as an excluded endpoint.
+            let standing = upstream
+                .and_then(|upstream| link.standing(upstream, &self.sessions.server.node.forbidden, now))
+                .unwrap_or(SessionStanding::Excluded);
             // While all endpoints are down, the client stays where it is, and only a trial shows that another endpoint is back.
             let may_start_trial = match standing {
                 SessionStanding::Preferred => link.is_stateless(responses),
                 SessionStanding::LastResort => link.is_unresponsive.get(),
                 _ => false,
             };
-            if may_start_trial {
+            if may_start_trial && let Some(upstream) = upstream {
                 self.start_due_trial(rules, upstream, link, datagram, now);
             }
-            Some(link.next_hop(standing, responses, now))
+            link.next_hop(standing, responses, now)
         });
         if next_hop == Some(NextHop::NewSession)
             || rules.datagrams.requests.is_some_and(|limit| self.requests.get() >= limit.max(1))
