@@ -8,7 +8,7 @@
 //! | Ollama's own | `prompt_eval_count` | `eval_count` | the last line |
 //!
 //! OpenAI's `tool_usage` and Anthropic's `usage.iterations` list further steps. All repeated counts are cumulative, so the largest
-//! value of each applies.
+//! value of each applies. The exception is `input_tokens`, which Qwen and others lower at the end by the tokens from their cache.
 
 use std::sync::Arc;
 
@@ -51,6 +51,10 @@ struct Counts {
     cache_writes: u64,
     output: u64,
     total: u64,
+    /// Whether the latest report has `input_tokens: 0`, and whether that report has cached input. A zero without cached input is
+    /// only a placeholder.
+    reports_zero_input: bool,
+    reports_cached_input: bool,
 }
 
 #[derive(Debug, Default)]
@@ -82,6 +86,9 @@ fn combine(one: PricedTokens, other: PricedTokens, operation: fn(u64, u64) -> u6
 
 impl Counts {
     fn read(&mut self, key: Key, count: u64) {
+        self.reports_zero_input |= key == Key::InputTokens && count == 0;
+        self.reports_cached_input |=
+            matches!(key, Key::CacheReadTokens | Key::CacheCreationTokens) && count > 0;
         let slot = match key {
             Key::PromptTokens | Key::PromptEvalCount => &mut self.prompt,
             Key::InputTokens => &mut self.input,
@@ -93,11 +100,14 @@ impl Counts {
             Key::CompletionTokens | Key::OutputTokens | Key::EvalCount => &mut self.output,
             _ => return,
         };
-        *slot = count.min(TOKENS_MAX).max(*slot);
+        if count > *slot || (key == Key::InputTokens && count > 0) {
+            *slot = count.min(TOKENS_MAX);
+        }
     }
 
     fn tokens(&self) -> PricedTokens {
-        let input = match (self.prompt, self.input + self.cache_read + self.cache_creation) {
+        let uncached = if self.reports_zero_input && self.reports_cached_input { 0 } else { self.input };
+        let input = match (self.prompt, uncached + self.cache_read + self.cache_creation) {
             (0, 0) => self.total.saturating_sub(self.output),
             (0, sum) => sum,
             (prompt, _) => prompt,
@@ -118,6 +128,9 @@ impl ReportedCounts {
     pub(super) fn read(&mut self, member: Key, depth: usize, item: &Item<'_>) -> bool {
         match (member, depth, item.value) {
             (Key::ToolUsage, ..) => self.read_step(StepKind::Tool, depth, item),
+            (Key::Usage, 0, Value::Object) => {
+                (self.main.reports_zero_input, self.main.reports_cached_input) = (false, false);
+            }
             (Key::Usage, 1.., _) if item.path[1] == Key::Iterations => {
                 self.read_step(StepKind::Own, depth - 1, item);
             }

@@ -602,3 +602,26 @@ fn only_the_input_of_a_request_adds_to_its_stored_conversation() {
         parse_request(body.to_string(), Api::of_path("/v1/responses")).unwrap().stored_tokens.unwrap();
     assert!((100..110).contains(&tokens), "{tokens}");
 }
+
+#[test]
+fn the_last_input_of_a_stream_replaces_the_first_unless_it_is_a_placeholder() {
+    let usage = |(input, cache_read): (u64, u64)| json!({ "input_tokens": input, "cache_read_input_tokens": cache_read, "output_tokens": 9 });
+    for (first, last, input, cached_input) in [
+        ((900, 0), (20, 880), 900, 880),
+        ((900, 0), (0, 900), 900, 900),
+        ((900, 0), (700, 0), 700, 0),
+        ((20, 880), (0, 0), 900, 880),
+        ((20, 880), (120, 880), 1000, 880),
+        ((0, 0), (20, 880), 900, 880),
+    ] {
+        let mut tally = tally_of(&[
+            json!({ "type": "message_start", "message": { "usage": usage(first) } }),
+            json!({ "type": "message_delta", "usage": usage(last) }),
+        ]);
+        assert_eq!(
+            tally.usage(ESTIMATE, Work::Complete),
+            cached(reported(input, 9), cached_input, 0),
+            "{first:?} {last:?}"
+        );
+    }
+}
