@@ -1,6 +1,6 @@
 //! Tests the choice among the targets of a model, and among the endpoints of a target.
 
-use super::{CHAT, COMPLETION, Provider, STREAM_HEAD, TEXT_EVENT, chat, document, start};
+use super::{CHAT, COMPLETION, Provider, STREAM_HEAD, TEXT_EVENT, chat, document, start, tokens_metric};
 use crate::{
     extensions::server::{proceed, setting, start_processor},
     harness::call,
@@ -140,4 +140,24 @@ fn consistent_hash_reads_a_cookie_that_the_provider_does_not_receive() {
         Gateway::start(&yaml(&with_replicas(&pair, "balance: consistent_hash, hash_on: 'cookie:user', ")));
     assert!((0..6).all(|_| chat(gateway.address(), "fast", &[("cookie", "user=ann")]).status == 200));
     assert!(pair.iter().any(|own| own.take_requests().len() == 6));
+}
+
+#[test]
+fn a_whole_response_with_only_whitespace_falls_back_and_does_not_cost_the_output_limit() {
+    // The response breaks off if it is longer than its two line feeds.
+    for length in [2, 100] {
+        let first = Upstream::start(move |mut peer| {
+            peer.request().unwrap();
+            peer.send(&format!(
+                "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n\n\n"
+            ));
+        });
+        let spare = Provider::start(200, "", COMPLETION);
+        let gateway = start(&[("first", first.address), ("spare", spare.address)], TWO_TARGETS, "");
+        let response =
+            call(gateway.address(), "POST", CHAT, &[], r#"{"model":"fast","max_tokens":32000}"#).unwrap();
+        assert_eq!(response.text(), COMPLETION, "{length}");
+        gateway.await_metric(&tokens_metric("spare", "output", 30));
+        assert!(!gateway.metrics().contains(&tokens_metric("first", "output", 32000)), "{length}");
+    }
 }

@@ -72,6 +72,8 @@ pub(super) struct ModelBody {
     format: BodyFormat,
     /// Whether an error in the body is that of an earlier request.
     is_retrieval: bool,
+    /// Whether the body has had only whitespace so far, which DeepSeek and OpenRouter send while the request waits or runs.
+    is_blank: bool,
     source: DetachedBody,
     /// The reader of the usage, or `None` if the response has an unsupported content coding.
     reader: Option<ResponseReader>,
@@ -120,9 +122,6 @@ impl ModelBody {
         );
         let format =
             if format == BodyFormat::Whole && !status.is_success() { BodyFormat::Error } else { format };
-        if format == BodyFormat::Whole {
-            call.tally().mark_generated();
-        }
         Self {
             call,
             endpoint: Some(body.exchange.selected.take_over_with_trial()),
@@ -131,6 +130,7 @@ impl ModelBody {
             status,
             format,
             is_retrieval: dispatch.request.is_none(),
+            is_blank: true,
             source: DetachedBody::new(ReplyBody::Endpoint(body), filters, head, client),
             reader: is_readable.then(|| ResponseReader::new(format)),
             replacers: headers::masked_key(provider, status)
@@ -293,12 +293,16 @@ impl ModelBody {
 
     fn end_source(&mut self, error: Option<ErrorKind>) {
         let is_silent = self.progress == Progress::BeforeOutput;
+        // A call that runs no model may have an empty response.
+        let lacks_body = self.is_blank && self.status == StatusCode::OK && self.call.estimate.input > 0;
         match error {
             _ if !self.status.is_success() => self.conclude_error_status(),
             Some(ErrorKind::TimedOut) if is_silent => self.conclude(Outcome::Unanswered),
             Some(_) if is_silent => self.conclude(Outcome::FailedBeforeOutput),
             Some(_) => self.conclude(Outcome::FailedAfterOutput),
-            None if is_silent && self.call.is_stream => self.conclude(Outcome::FailedBeforeOutput),
+            None if is_silent && (self.call.is_stream || lacks_body) => {
+                self.conclude(Outcome::FailedBeforeOutput)
+            }
             None => self.conclude(Outcome::of_http_status(self.status)),
         }
         (self.progress, self.source) = (Progress::SourceEnded(error), DetachedBody::default());
@@ -310,6 +314,12 @@ impl ModelBody {
         let data = ready!(Pin::new(&mut self.source).poll_frame(cx))
             .transpose()
             .map(|frame| frame?.into_data().ok());
+        if self.is_blank && matches!(&data, Ok(Some(chunk)) if !chunk.trim_ascii_start().is_empty()) {
+            self.is_blank = false;
+            if self.format == BodyFormat::Whole {
+                self.call.tally().mark_generated();
+            }
+        }
         let (chunk, end) = match (data, &mut self.reader) {
             (Ok(Some(chunk)), Some(reader)) => (reader.read(chunk, &mut self.call.tally()), None),
             (Ok(Some(chunk)), None) => {
