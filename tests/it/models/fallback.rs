@@ -161,3 +161,16 @@ fn a_whole_response_with_only_whitespace_falls_back_and_does_not_cost_the_output
         assert!(!gateway.metrics().contains(&tokens_metric("first", "output", 32000)), "{length}");
     }
 }
+
+#[test]
+fn a_rate_limit_opens_no_breaker_for_the_other_models_of_its_service() {
+    let limited = r#"{"error":{"type":"tokens","code":"rate_limit_exceeded"}}"#;
+    for (status, body) in [(429, ""), (429, limited), (413, limited), (200, limited)] {
+        let first = Provider::start(status, "", body);
+        let route = "models: { large: [{ service: first }], small: [{ service: first }] }";
+        let text = document(&[("first", first.address)], route, "");
+        let gateway = Gateway::start(&yaml(&text.replace("provider:", "circuit_breaker: {}, provider:")));
+        assert!((0..30).all(|_| chat(gateway.address(), "large", &[]).status == status), "{status}");
+        assert_eq!(chat(gateway.address(), "small", &[]).status, status);
+    }
+}

@@ -9,6 +9,8 @@ use super::{json::Value, key::Key};
 pub(crate) enum Fault {
     Unknown,
     Client,
+    /// A rate limit, which usually applies to one model, and which one large request can exceed.
+    RateLimit,
     /// The provider lacks the target's model, or does not let the account use it.
     Model,
     Provider,
@@ -16,7 +18,7 @@ pub(crate) enum Fault {
 }
 
 /// Parts of an error's `type`, `code` or `status`. The first match applies.
-const CODES: [(Fault, &[&str]); 4] = [
+const CODES: [(Fault, &[&str]); 5] = [
     (
         Fault::Account,
         &[
@@ -39,7 +41,8 @@ const CODES: [(Fault, &[&str]); 4] = [
             "PERMISSION_DENIED",
         ],
     ),
-    (Fault::Provider, &["overloaded", "rate_limit", "unavailable"]),
+    (Fault::Provider, &["overloaded", "unavailable"]),
+    (Fault::RateLimit, &["rate_limit"]),
     (
         Fault::Client,
         &[
@@ -81,7 +84,8 @@ impl Fault {
             401 | 402 => Some(Self::Account),
             // Some servers also respond with 500 to a request that they do not support.
             500 => Some(Self::Unknown),
-            408 | 429 | 501.. => Some(Self::Provider),
+            429 => Some(Self::RateLimit),
+            408 | 501.. => Some(Self::Provider),
             _ => Some(Self::Client),
         }
     }

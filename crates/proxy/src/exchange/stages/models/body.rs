@@ -221,7 +221,7 @@ impl ModelBody {
         self.call.end_attempt(outcome);
         let fault = Fault::of_status(self.status).max(self.call.tally().fault);
         match outcome {
-            Outcome::Declined(_) if fault <= Some(Fault::Client) => {
+            Outcome::Declined(_) if fault <= Some(Fault::RateLimit) => {
                 endpoint.record_late_response();
                 endpoint.release_capacity();
                 self.suspect = Some(Box::new(endpoint));
@@ -237,10 +237,6 @@ impl ModelBody {
             Outcome::Declined(_) if fault == Some(Fault::Account) => {
                 endpoint.log_failure(ACCOUNT_MESSAGE, None);
                 endpoint.settle_unavailable(outcome, ACCOUNT_MESSAGE);
-            }
-            // The endpoint still serves smaller requests.
-            Outcome::Declined(StatusCode::PAYLOAD_TOO_LARGE) => {
-                endpoint.record_response_head(Status::Http(self.status), Instant::now());
             }
             Outcome::Declined(_) if self.status.is_success() => {
                 endpoint.settle_unavailable(outcome, "it sent an error instead of output");
@@ -261,8 +257,8 @@ impl ModelBody {
         let concerns_target = match self.call.tally().fault {
             Some(Fault::Account | Fault::Model) => true,
             // Groq responds with 413 to a request that exceeds the account's tokens per minute.
-            Some(Fault::Provider) => self.status == StatusCode::PAYLOAD_TOO_LARGE,
-            Some(Fault::Unknown | Fault::Client) | None => false,
+            Some(Fault::RateLimit) => self.status == StatusCode::PAYLOAD_TOO_LARGE,
+            Some(Fault::Unknown | Fault::Client | Fault::Provider) | None => false,
         };
         self.conclude(match Fault::of_status(self.status) {
             Some(fault) if fault != Fault::Client || concerns_target => Outcome::Declined(self.status),
