@@ -174,3 +174,21 @@ fn a_rate_limit_opens_no_breaker_for_the_other_models_of_its_service() {
         assert_eq!(chat(gateway.address(), "small", &[]).status, status);
     }
 }
+
+#[test]
+fn a_403_or_404_leads_to_the_next_target_unless_its_error_blames_the_request() {
+    for (status, body, falls_back) in [
+        (403, r#"{"error":{"code":"403","message":"Access denied due to firewall rules."}}"#, true),
+        (403, r#"{"error":{"code":"unsupported_country_region_territory"}}"#, true),
+        (403, "<html>blocked</html>", true),
+        (404, "", true),
+        (404, r#"{"detail":"Not Found"}"#, true),
+        (403, r#"{"error":{"code":403,"message":"Your input was flagged"}}"#, false),
+        (404, r#"{"error":{"type":"invalid_request_error"}}"#, false),
+        (400, "<html>invalid</html>", false),
+    ] {
+        let (first, spare) = (Provider::start(status, "", body), Provider::start(200, EVENTS, TEXT_EVENT));
+        let gateway = start(&[("first", first.address), ("spare", spare.address)], TWO_TARGETS, "");
+        assert_eq!(stream(&gateway), if falls_back { TEXT_EVENT } else { body }, "{status} {body}");
+    }
+}

@@ -50,6 +50,7 @@ const CODES: [(Fault, &[&str]); 5] = [
             "context_",
             "policy",
             "content_filter",
+            "moderation",
             "image",
             "not_found",
             "too_large",

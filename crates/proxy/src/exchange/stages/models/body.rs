@@ -258,7 +258,11 @@ impl ModelBody {
             Some(Fault::Account | Fault::Model) => true,
             // Groq responds with 413 to a request that exceeds the account's tokens per minute.
             Some(Fault::RateLimit) => self.status == StatusCode::PAYLOAD_TOO_LARGE,
-            Some(Fault::Unknown | Fault::Client | Fault::Provider) | None => false,
+            // Unless its error blames the request, such a status comes from a firewall, or from a proxy whose model server has stopped.
+            Some(Fault::Unknown) | None => {
+                !self.is_retrieval && matches!(self.status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND)
+            }
+            Some(Fault::Client | Fault::Provider) => false,
         };
         self.conclude(match Fault::of_status(self.status) {
             Some(fault) if fault != Fault::Client || concerns_target => Outcome::Declined(self.status),
