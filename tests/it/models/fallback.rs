@@ -192,3 +192,22 @@ fn a_403_or_404_leads_to_the_next_target_unless_its_error_blames_the_request() {
         assert_eq!(stream(&gateway), if falls_back { TEXT_EVENT } else { body }, "{status} {body}");
     }
 }
+
+#[test]
+fn a_web_page_or_a_stream_without_output_falls_back_and_does_not_cost_the_output_limit() {
+    for (headers, body) in [("", "\n<!DOCTYPE html><html></html>"), (EVENTS, "data: [DONE]\n\n")] {
+        let (first, spare) = (
+            Provider::start(200, headers, body),
+            Provider::start(200, "content-type: application/json\r\n", COMPLETION),
+        );
+        let gateway = start(&[("first", first.address), ("spare", spare.address)], TWO_TARGETS, "");
+        let request = format!(r#"{{"model":"fast","stream":{}}}"#, headers == EVENTS);
+        assert_eq!(
+            call(gateway.address(), "POST", CHAT, &[], &request).unwrap().text(),
+            COMPLETION,
+            "{body}"
+        );
+        gateway.await_metric(&tokens_metric("spare", "output", 30));
+        assert!(!gateway.metrics().contains(&tokens_metric("first", "output", 1024)), "{body}");
+    }
+}

@@ -18,6 +18,9 @@ pub(super) const BYTES_PER_TOKEN: u64 = 4;
 /// The speed at which a model is assumed to generate while the gateway sees none of its output.
 const UNSEEN_TOKENS_PER_SECOND: u64 = 100;
 
+/// The size of the data that ends a stream of completions, with the space before it and the end of its line.
+const END_MARKER_BYTES: u64 = " [DONE]\n".len() as u64;
+
 /// The types of the events that a provider sends before the model has generated anything.
 const PREAMBLE_EVENTS: [&[u8]; 9] = [
     b"message_start",
@@ -224,7 +227,7 @@ impl UsageTally {
     /// Records bytes of the response that cannot be parsed, and that may therefore be generated output.
     pub(crate) fn add_unreadable(&mut self, bytes: usize) {
         self.unreadable_bytes += bytes as u64;
-        self.has_output |= self.fault.is_none();
+        self.has_output |= self.fault.is_none() && self.unreadable_bytes > END_MARKER_BYTES;
         // No usage follows a stream's `[DONE]`, at which the SDKs close the connection.
         self.awaits_usage = false;
     }

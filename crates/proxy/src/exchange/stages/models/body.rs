@@ -57,6 +57,9 @@ const ERROR_BODY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the event with a stream's last `finish_reason` waits for the usage that follows it.
 const USAGE_WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// The beginnings of a web page, such as a maintenance notice. The media type is no evidence, because some servers label JSON as HTML.
+const WEB_PAGE_STARTS: [&str; 2] = ["<!doctype html", "<html"];
+
 const ACCOUNT_MESSAGE: &str =
     "the provider refuses the gateway's account; check `provider.key` and the account's credit";
 
@@ -301,11 +304,26 @@ impl ModelBody {
             Some(_) if is_silent => self.conclude(Outcome::FailedBeforeOutput),
             Some(_) => self.conclude(Outcome::FailedAfterOutput),
             None if is_silent && (self.call.is_stream || lacks_body) => {
-                self.conclude(Outcome::FailedBeforeOutput)
+                self.conclude(Outcome::FailedBeforeOutput);
             }
             None => self.conclude(Outcome::of_http_status(self.status)),
         }
         (self.progress, self.source) = (Progress::SourceEnded(error), DetachedBody::default());
+    }
+
+    /// Inspects the first bytes after the body's leading whitespace. A whole response begins only when its model has finished.
+    fn check_start(&mut self, start: &[u8]) {
+        self.is_blank = start.is_empty();
+        if self.is_blank || self.format != BodyFormat::Whole {
+            return;
+        }
+        let begins_with =
+            |tag: &&str| start.get(..tag.len()).is_some_and(|own| own.eq_ignore_ascii_case(tag.as_bytes()));
+        if WEB_PAGE_STARTS.iter().any(begins_with) {
+            self.call.tally().fault = Some(Fault::Unknown);
+        } else {
+            self.call.tally().mark_generated();
+        }
     }
 
     /// Reads the next chunk, and returns the bytes for the client, which may be none.
@@ -314,11 +332,10 @@ impl ModelBody {
         let data = ready!(Pin::new(&mut self.source).poll_frame(cx))
             .transpose()
             .map(|frame| frame?.into_data().ok());
-        if self.is_blank && matches!(&data, Ok(Some(chunk)) if !chunk.trim_ascii_start().is_empty()) {
-            self.is_blank = false;
-            if self.format == BodyFormat::Whole {
-                self.call.tally().mark_generated();
-            }
+        if self.is_blank
+            && let Ok(Some(chunk)) = &data
+        {
+            self.check_start(chunk.trim_ascii_start());
         }
         let (chunk, end) = match (data, &mut self.reader) {
             (Ok(Some(chunk)), Some(reader)) => (reader.read(chunk, &mut self.call.tally()), None),
