@@ -211,3 +211,16 @@ fn a_web_page_or_a_stream_without_output_falls_back_and_does_not_cost_the_output
         assert!(!gateway.metrics().contains(&tokens_metric("first", "output", 1024)), "{body}");
     }
 }
+
+#[test]
+fn a_target_whose_connections_time_out_is_tried_last_after_three_timeouts_and_a_trial() {
+    // The listener accepts no connection, so the TLS handshake never ends.
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let spare = Provider::start(200, EVENTS, TEXT_EVENT);
+    let text =
+        document(&[("first", listener.local_addr().unwrap()), ("spare", spare.address)], TWO_TARGETS, "");
+    let gateway =
+        Gateway::start(&yaml(&text.replace("provider:", "tls: {}, timeouts: { connect: 50ms }, provider:")));
+    assert_eq!([(); 6].map(|()| stream(&gateway)), [TEXT_EVENT; 6]);
+    gateway.await_metric(r#"gogate_retries_total{service="first",reason="fallback"} 4"#);
+}

@@ -209,6 +209,11 @@ impl<'a> Attempts<'a> {
         let mut watch = SilenceWatch { target, service: &upstream.plan.service, call, has_ended: false };
         trace.as_ref().inspect(|trace| trace.label_attempts(self.dispatch.span_label(target)));
         let result = self.send(exchange, target, upstream, may_repeat).await;
+        if matches!(result, Err(ProxyError::ConnectTimeout)) {
+            // The watch ignores this attempt, because no request was sent.
+            let (service, now) = (&upstream.plan.service, Instant::now());
+            target.record_silence(service, now.checked_sub(service.timeouts.connect).unwrap_or(now));
+        }
         trace.inspect(|trace| trace.label_attempts(None));
         watch.has_ended = true;
         let mut reply = result.inspect_err(|error| watch.call.end_attempt(Outcome::of_error(error)))?;
