@@ -19,12 +19,11 @@ use gogate_config::document::{Outlier as OutlierSettings, Service};
 use gogate_http::worker::warnings::WarningLimiter;
 use gogate_telemetry::clock::wall_clock_ms;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::{sync::Notify, task::AbortHandle};
 
 use crate::upstream::{
     breaker::{Breaker, BreakerState},
     clock::instant_to_ms,
-    health::draining::DrainingCheck,
     idle_time::ObservedIdleTime,
     load::{Load, SlowStart},
     outage::{CurrentOutage, Outage, OutageState},
@@ -160,6 +159,26 @@ impl Condition {
             Self::Ejected => "the endpoint is ejected after errors",
             Self::BreakerOpen => "the circuit breaker is open",
         })
+    }
+}
+
+/// The health check of one disabled instance, which the sessions of all workers share. It stops when it is dropped.
+#[derive(Debug)]
+pub(crate) struct DrainingCheck {
+    /// The results are separate from the endpoint's state, because the regular check resumes if the instance is enabled.
+    pub(super) results: Arc<EndpointState>,
+    pub(super) task: AbortHandle,
+}
+
+impl DrainingCheck {
+    pub(crate) fn has_failed(&self) -> bool {
+        self.results.health() == Health::Unhealthy
+    }
+}
+
+impl Drop for DrainingCheck {
+    fn drop(&mut self) {
+        self.task.abort();
     }
 }
 

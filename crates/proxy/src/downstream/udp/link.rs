@@ -19,8 +19,9 @@ use super::{backlog::copy_datagram, timeouts::SILENCE_TIMEOUT_DEFAULT};
 use crate::{
     exchange::server::Server,
     upstream::{
-        LocalUpstream, SelectedEndpoint, forbidden::ForbiddenAddresses, health::draining::DrainingCheck,
-        local_endpoint::SessionStanding, outcome::Outcome, pool::StreamPermit, target::TargetResolution,
+        LocalUpstream, SelectedEndpoint, endpoint::DrainingCheck, forbidden::ForbiddenAddresses,
+        health::draining, local_endpoint::SessionStanding, outcome::Outcome, pool::StreamPermit,
+        target::TargetResolution,
     },
 };
 
@@ -160,8 +161,7 @@ impl Link {
         if standing != Some(SessionStanding::Draining) {
             return standing;
         }
-        let check =
-            running.or_else(|| DrainingCheck::get_or_start(&upstream.plan, &self.endpoint, forbidden));
+        let check = running.or_else(|| draining::get_or_start(&upstream.plan, &self.endpoint, forbidden));
         let has_failed = check.as_deref().is_some_and(DrainingCheck::has_failed);
         *self.draining_check.borrow_mut() = check;
         if has_failed { Some(SessionStanding::Excluded) } else { standing }

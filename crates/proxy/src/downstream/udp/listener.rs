@@ -18,8 +18,8 @@ use tokio::{io::Interest, sync::oneshot};
 
 use super::{
     overflows::Overflows,
-    session::Session,
-    sessions::Sessions,
+    session::{Session, Sessions},
+    session_task,
     socket::{ClientPath, ListenerSocket, ReceiveBuffers},
 };
 use crate::{
@@ -132,6 +132,8 @@ fn dispatch(
     let acquire = || Permit::new(server, listener, node_max, rules.listener.connections_max);
     let permit =
         acquire().or_else(|error| if sessions.evict_for_new_client() { acquire() } else { Err(error) })?;
-    Session::spawn(sessions, path, permit.without_descriptor(), slot, now).forward(datagram, &rules, now);
+    let session = Session::register(sessions, path, permit.without_descriptor(), now);
+    session_task::spawn(&session, slot);
+    session.forward(datagram, &rules, now);
     Ok(())
 }

@@ -4,15 +4,17 @@
 //! same socket, so a worker keeps its sessions to itself.
 //!
 //! - One task per worker ([`listener`]) receives from the clients, and sends each datagram on the socket of its session.
-//! - One task per session ([`session`]) selects an endpoint, and sends its responses to the client.
+//! - One task per session ([`session_task`]) selects an endpoint, and sends its responses to the client.
 //! - Every datagram is checked against the active routing table, so a session holds no settings that could become outdated.
 
 mod backlog;
 mod link;
 pub(crate) mod listener;
 pub(crate) mod overflows;
+mod rules;
 mod selection;
 mod session;
+mod session_task;
 mod sessions;
 pub(super) mod socket;
 mod timeouts;

@@ -7,8 +7,8 @@ use gogate_http::worker::{deadline::Deadline, error::ProxyError};
 
 use super::{
     link::{ADDRESSES_MAX, Link},
+    rules::Rules,
     session::Session,
-    sessions::Rules,
     trial,
 };
 use crate::upstream::{EndpointQuery, LocalUpstream, SelectedEndpoint, balance::hash_client};
@@ -111,7 +111,7 @@ impl Session {
                 && let Some(datagram) = self.backlog.borrow().front()
             {
                 let suspect = std::mem::replace(&mut endpoint, working);
-                trial::start(&self.sessions, rules, upstream, suspect, datagram);
+                self.sessions.start_trial(rules, upstream, suspect, datagram);
             }
             if failure.is_some() {
                 upstream.metrics.count_retry("connect");

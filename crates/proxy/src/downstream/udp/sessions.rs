@@ -1,7 +1,7 @@
 //! The table of one worker's sessions of a listener.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet, HashMap},
     rc::{Rc, Weak},
     time::Instant,
@@ -13,7 +13,7 @@ use super::{
     drop_reason,
     link::Link,
     overflows::Overflows,
-    session::Session,
+    rules::Rules,
     socket::{ClientPath, ListenerSocket, ReceiveBuffers},
     trial::Trials,
 };
@@ -21,24 +21,23 @@ use crate::{
     downstream::permit::Listener,
     exchange::server::Server,
     routing::{
-        datagram_rules::DatagramRules,
-        listener::{CompiledListener, Destination, StreamSplit},
+        listener::{CompiledListener, Destination},
         view::View,
     },
     upstream::{LocalUpstream, SelectedEndpoint, local_endpoint::LocalEndpoint},
 };
 
 /// One worker's sessions of a listener, and what they share.
-pub(super) struct Sessions {
+pub(super) struct SessionTable<S> {
     pub(super) server: Rc<Server>,
     pub(super) listener: Listener,
     pub(super) buffers: Rc<ReceiveBuffers>,
-    pub(super) trials: Trials,
+    trials: Trials,
     pub(super) socket: Weak<ListenerSocket>,
     /// The permits of the sessions bound this map. The task of a session removes its entry.
-    by_path: RefCell<HashMap<ClientPath, Rc<Session>>>,
+    by_path: RefCell<HashMap<ClientPath, Rc<S>>>,
     /// The sessions that take no more datagrams from their clients, oldest first. The slots of the sessions bound this map.
-    detached: RefCell<BTreeMap<u64, Rc<Session>>>,
+    detached: RefCell<BTreeMap<u64, Rc<S>>>,
     /// The keys in `by_path` of the sessions that have waited too long for a response. Some may have received it since.
     unanswered: RefCell<BTreeSet<ClientPath>>,
     /// With `responses: 0`, the link to each endpoint on which all sessions send. A socket must stay open to receive a refusal,
@@ -46,28 +45,22 @@ pub(super) struct Sessions {
     shared_links: RefCell<HashMap<*const LocalEndpoint, Weak<Link>>>,
 }
 
-/// The settings of the listener in one routing table.
-pub(super) struct Rules<'a> {
-    pub(super) view: &'a View,
-    pub(super) listener: &'a CompiledListener,
-    pub(super) datagrams: &'a DatagramRules,
-    pub(super) split: &'a StreamSplit,
+/// The operations that the table needs from a session.
+pub(super) trait TableEntry {
+    fn path(&self) -> ClientPath;
+
+    /// Returns the session's key among the detached sessions, which is `None` while the session takes its client's datagrams.
+    fn detached_key(&self) -> &Cell<Option<u64>>;
+
+    /// Returns the link to the endpoint, or `None` while the session selects an endpoint.
+    fn link(&self) -> Option<Rc<Link>>;
+
+    /// Releases the permit and the link of a detached session, whose task then ends. Returns `false` if the session has no link of
+    /// its own, for example because its datagrams are still queued.
+    fn evict(&self) -> bool;
 }
 
-impl Rules<'_> {
-    /// Returns the service of a link, or `None` if the listener no longer uses that service.
-    pub(super) fn upstream_of(&self, link: &Link) -> Option<&Rc<LocalUpstream>> {
-        let mut upstreams = self.split.upstreams.iter().flatten().map(|index| &self.view.upstreams[*index]);
-        upstreams.find(|upstream| upstream.plan.name == link.service)
-    }
-
-    /// Returns whether an endpoint must respond to each datagram.
-    pub(super) fn requires_responses(&self) -> bool {
-        self.datagrams.responses.is_some_and(|responses| responses > 0)
-    }
-}
-
-impl Sessions {
+impl<S: TableEntry> SessionTable<S> {
     pub(super) fn new(
         server: Rc<Server>,
         listener: Listener,
@@ -108,40 +101,40 @@ impl Sessions {
         if rules.datagrams.admits(address) { Ok(()) } else { Err(ProxyError::IpDenied) }
     }
 
-    pub(super) fn get(&self, path: ClientPath) -> Option<Rc<Session>> {
+    pub(super) fn get(&self, path: ClientPath) -> Option<Rc<S>> {
         self.by_path.borrow().get(&path).cloned()
     }
 
-    pub(super) fn insert(&self, session: &Rc<Session>) {
-        self.by_path.borrow_mut().insert(session.path, Rc::clone(session));
+    pub(super) fn insert(&self, session: &Rc<S>) {
+        self.by_path.borrow_mut().insert(session.path(), Rc::clone(session));
     }
 
     /// Makes the client's next datagram start a new session.
-    pub(super) fn detach(&self, session: &Session) {
+    pub(super) fn detach(&self, session: &S) {
         let mut detached = self.detached.borrow_mut();
-        if session.detached_key.get().is_none()
-            && let Some(session) = self.by_path.borrow_mut().remove(&session.path)
+        if session.detached_key().get().is_none()
+            && let Some(session) = self.by_path.borrow_mut().remove(&session.path())
         {
             let key = detached.last_key_value().map_or(0, |(last, _)| last + 1);
-            session.detached_key.set(Some(key));
-            self.unanswered.borrow_mut().remove(&session.path);
+            session.detached_key().set(Some(key));
+            self.unanswered.borrow_mut().remove(&session.path());
             detached.insert(key, session);
         }
     }
 
-    pub(super) fn remove(&self, session: &Session) {
-        if let Some(key) = session.detached_key.get() {
+    pub(super) fn remove(&self, session: &S) {
+        if let Some(key) = session.detached_key().get() {
             self.detached.borrow_mut().remove(&key);
         } else {
-            self.by_path.borrow_mut().remove(&session.path);
-            self.unanswered.borrow_mut().remove(&session.path);
+            self.by_path.borrow_mut().remove(&session.path());
+            self.unanswered.borrow_mut().remove(&session.path());
         }
     }
 
     /// Allows the eviction of a session that has waited too long for a response.
-    pub(super) fn mark_unanswered(&self, session: &Session) {
-        if session.detached_key.get().is_none() {
-            self.unanswered.borrow_mut().insert(session.path);
+    pub(super) fn mark_unanswered(&self, session: &S) {
+        if session.detached_key().get().is_none() {
+            self.unanswered.borrow_mut().insert(session.path());
         }
     }
 
@@ -187,6 +180,17 @@ impl Sessions {
     pub(super) fn shared_link(&self, endpoint: &SelectedEndpoint) -> Option<Rc<Link>> {
         let link = self.shared_links.borrow().get(&Rc::as_ptr(endpoint.endpoint()))?.upgrade();
         link.filter(|link| !link.is_refused.get())
+    }
+
+    /// Starts a trial of `suspect` in the background. `datagram` is the client's current request.
+    pub(super) fn start_trial(
+        &self,
+        rules: &Rules<'_>,
+        upstream: &Rc<LocalUpstream>,
+        suspect: SelectedEndpoint,
+        datagram: &[u8],
+    ) {
+        self.trials.start(&self.server, self.listener.node.address, rules, upstream, suspect, datagram);
     }
 
     pub(super) fn count_drop(&self, reason: &'static str) {

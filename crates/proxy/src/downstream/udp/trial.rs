@@ -5,6 +5,7 @@
 
 use std::{
     cell::RefCell,
+    net::SocketAddr,
     rc::Rc,
     time::{Duration, Instant},
 };
@@ -13,13 +14,12 @@ use gogate_http::worker::error::ProxyError;
 use tokio::{io::Interest, task::JoinSet};
 
 use super::{
-    backlog::copy_datagram,
-    link::Link,
-    sessions::{Rules, Sessions},
-    socket::local_drop_reason,
-    timeouts::ResponseTimeouts,
+    backlog::copy_datagram, link::Link, rules::Rules, socket::local_drop_reason, timeouts::ResponseTimeouts,
 };
-use crate::upstream::{LocalUpstream, SelectedEndpoint};
+use crate::{
+    exchange::server::Server,
+    upstream::{LocalUpstream, SelectedEndpoint},
+};
 
 /// The most trials of one listener on one worker. The trials of endpoints that are skipped become due again.
 const TRIALS_MAX: usize = 64;
@@ -38,40 +38,45 @@ pub(super) fn may_accompany(rules: &Rules<'_>, upstream: &LocalUpstream) -> bool
     !rules.requires_responses() || upstream.has_ever_responded()
 }
 
-/// Starts a trial of `suspect` in the background. `datagram` is the client's current request.
-pub(super) fn start(
-    sessions: &Sessions,
-    rules: &Rules<'_>,
-    upstream: &Rc<LocalUpstream>,
-    suspect: SelectedEndpoint,
-    datagram: &[u8],
-) {
-    let mut tasks = sessions.trials.0.borrow_mut();
-    while tasks.try_join_next().is_some() {}
-    if tasks.len() >= TRIALS_MAX {
-        return;
-    }
-    let request = match ResponseTimeouts::new(rules.datagrams, upstream) {
-        Some(timeouts) => {
-            let Some(copy) = copy_datagram(datagram) else { return };
-            Some((copy, timeouts.overdue))
+impl Trials {
+    /// Starts a trial for the listener at the address `listener`, unless too many trials are running.
+    pub(super) fn start(
+        &self,
+        server: &Rc<Server>,
+        listener: SocketAddr,
+        rules: &Rules<'_>,
+        upstream: &Rc<LocalUpstream>,
+        suspect: SelectedEndpoint,
+        datagram: &[u8],
+    ) {
+        let mut tasks = self.0.borrow_mut();
+        while tasks.try_join_next().is_some() {}
+        if tasks.len() >= TRIALS_MAX {
+            return;
         }
-        None => None,
-    };
-    suspect.release_capacity();
-    let (server, upstream) = (Rc::clone(&sessions.server), Rc::clone(upstream));
-    let listener = sessions.listener.node.address;
-    tasks.spawn_local(async move {
-        let deadline = server.worker.deadlines.add();
-        let Ok(link) = Link::connect(&server, listener, &upstream, suspect, &deadline).await else { return };
-        let result = match request {
-            Some((copy, timeout)) => exchange(&link, &copy, timeout).await,
-            None => check_acceptance(&link).await,
+        let request = match ResponseTimeouts::new(rules.datagrams, upstream) {
+            Some(timeouts) => {
+                let Some(copy) = copy_datagram(datagram) else { return };
+                Some((copy, timeouts.overdue))
+            }
+            None => None,
         };
-        if let Err(error) = result {
-            record_failure(&link, &error);
-        }
-    });
+        suspect.release_capacity();
+        let (server, upstream) = (Rc::clone(server), Rc::clone(upstream));
+        tasks.spawn_local(async move {
+            let deadline = server.worker.deadlines.add();
+            let Ok(link) = Link::connect(&server, listener, &upstream, suspect, &deadline).await else {
+                return;
+            };
+            let result = match request {
+                Some((copy, timeout)) => exchange(&link, &copy, timeout).await,
+                None => check_acceptance(&link).await,
+            };
+            if let Err(error) = result {
+                record_failure(&link, &error);
+            }
+        });
+    }
 }
 
 /// Sends a datagram, and records the response if it arrives within `timeout`.
