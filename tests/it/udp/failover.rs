@@ -357,6 +357,7 @@ fn unanswered_sessions_give_their_capacity_to_new_clients() {
         (", connections: 2", "timeouts: { request: 200ms }"),
         ("", "timeouts: { request: 200ms }, pool: { max_requests: 2 }"),
         ("", "pool: { max_requests: 2 }"),
+        ("", "pool: { max_connections: 2 }"),
     ] {
         let (server, address) = endpoint();
         let gateway =

@@ -66,7 +66,8 @@ pub(super) struct Link {
     /// The only datagram so far, until the endpoint responds. A refusal must then be about this datagram, so another endpoint can
     /// receive it without a duplicate.
     pub(super) only_datagram: RefCell<Option<ReservedVec>>,
-    _slot: StreamPermit,
+    /// Counts the link for `pool.max_connections` until its datagrams count as unanswered.
+    stream_permit: RefCell<Option<StreamPermit>>,
 }
 
 /// Where the next datagram of a session goes.
@@ -131,7 +132,7 @@ impl Link {
             has_sent: Cell::new(false),
             is_confirmed: Cell::new(false),
             only_datagram: RefCell::default(),
-            _slot: slot,
+            stream_permit: RefCell::new(Some(slot)),
         })
     }
 
@@ -245,8 +246,9 @@ impl Link {
     pub(super) fn record_silence(&self, timeout: Duration) {
         if let Some((since, count)) = self.silence.take() {
             self.is_unresponsive.set(true);
-            // Like an HTTP request that has timed out, the session no longer counts for `pool.max_requests` or delays a drain.
+            // Like an HTTP request that has timed out, the session no longer counts for the pool's limits or delays a drain.
             self.endpoint.release_capacity();
+            self.stream_permit.take();
             self.endpoint.record_unanswered_datagrams(count, second_half_of_wait(since, timeout));
         }
     }
