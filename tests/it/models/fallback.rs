@@ -224,3 +224,26 @@ fn a_target_whose_connections_time_out_is_tried_last_after_three_timeouts_and_a_
     assert_eq!([(); 6].map(|()| stream(&gateway)), [TEXT_EVENT; 6]);
     gateway.await_metric(r#"gogate_retries_total{service="first",reason="fallback"} 4"#);
 }
+
+#[test]
+fn a_json_response_without_an_answer_or_usage_falls_back_and_is_free() {
+    let json = "content-type: application/json\r\n";
+    for (body, falls_back) in [
+        (r#"{"code":500,"msg":"404 NOT_FOUND","success":false}"#, true),
+        (r#"{"id":"a","choices":null,"base_resp":{"status_code":1008}}"#, true),
+        ("{}", true),
+        (r#"{"choices":[{"message":{"content":null},"finish_reason":"stop"}]}"#, false),
+        (r#"{"usage":{"prompt_tokens":70}}"#, false),
+        (r#"{"content":[]}"#, false),
+    ] {
+        let (first, spare) = (Provider::start(200, json, body), Provider::start(200, json, COMPLETION));
+        let gateway = start(&[("first", first.address), ("spare", spare.address)], TWO_TARGETS, "");
+        let expected = if falls_back { COMPLETION } else { body };
+        assert_eq!(chat(gateway.address(), "fast", &[]).text(), expected, "{body}");
+        assert_eq!(stream(&gateway), expected, "{body}");
+        if falls_back {
+            gateway.await_metric(&tokens_metric("spare", "output", 60));
+            assert!(!gateway.metrics().contains(r#"service="first",model="#), "{body}");
+        }
+    }
+}

@@ -190,6 +190,11 @@ impl Api {
         APIS.iter().find(|api| api.start_in(path).is_some()).unwrap_or(&UNKNOWN)
     }
 
+    /// Returns whether the API generates text in a format that the gateway knows.
+    pub(crate) fn generates_text(&self) -> bool {
+        matches!(self.operation, "chat" | "text_completion")
+    }
+
     /// Returns the position at which the API's own part of `path` begins.
     pub(super) fn start_in(&self, path: &str) -> Option<usize> {
         self.paths.iter().find_map(|end| path.trim_end_matches('/').strip_suffix(end)).map(str::len)

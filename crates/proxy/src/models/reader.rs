@@ -100,6 +100,7 @@ impl ResponseReader {
         while !input.is_empty() {
             input = &input[self.scan(input, tally)..];
             if self.scanner.as_ref().is_some_and(Scanner::is_complete) {
+                tally.check_answer();
                 self.end_object(tally);
             }
         }

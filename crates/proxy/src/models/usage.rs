@@ -77,6 +77,8 @@ pub(crate) struct UsageTally {
     pub(crate) fault: Option<Fault>,
     /// Whether anything but a preamble has arrived before an error.
     pub(crate) has_output: bool,
+    /// Whether the body must be an answer of a model that generates text, so that any other object is an error.
+    pub(crate) expects_answer: bool,
     /// Whether the response's `status` shows that the provider has stopped working.
     pub(crate) has_final_status: bool,
     /// Whether the model has finished its output, and the rest of the response may still report the usage.
@@ -109,6 +111,8 @@ struct ObjectSummary {
     reports_output: bool,
     /// Whether the object has a choice, which the client must receive.
     has_choice: bool,
+    /// Whether the object has the `content`, `output` or `status` of an answer, even an empty one.
+    has_answer_member: bool,
     fault: Option<Fault>,
 }
 
@@ -132,6 +136,10 @@ impl UsageTally {
         let is_wrapped = item.depth > 1 && matches!(top, Key::Message | Key::Response | Key::GroqExtras);
         let (member, depth) = if is_wrapped { (second, item.depth - 2) } else { (top, item.depth - 1) };
         let (object, mut kind) = (&mut self.object, ObjectKind::Other);
+        object.has_answer_member |= matches!(
+            (member, depth, item.value),
+            (Key::Text, 0, Value::Array | Value::Text(_)) | (Key::Status, 0, Value::Text(_))
+        );
         match (member, depth, item.value) {
             (Key::Usage | Key::ToolUsage | Key::PromptEvalCount | Key::EvalCount, ..) => {
                 object.has_usage |= (item.depth, top, item.value) == (1, Key::Usage, Value::Object);
@@ -177,6 +185,20 @@ impl UsageTally {
             _ => &mut names.model,
         };
         slot.get_or_insert_with(|| String::from_utf8_lossy(text).into_owned());
+    }
+
+    /// Marks the current object as an error if an answer is expected, and the object has neither an answer nor usage. Z.ai, MiniMax
+    /// and others report errors with the status 200 in formats of their own. The object must have been read to its end.
+    pub(super) fn check_answer(&mut self) {
+        let object = &mut self.object;
+        let is_answer = object.has_choice
+            || object.has_answer_member
+            || object.text_bytes > 0
+            || object.reports_output
+            || object.kind == ObjectKind::Preamble;
+        if self.expects_answer && !self.has_output && !is_answer && !self.counts.has_input() {
+            object.kind = ObjectKind::Error;
+        }
     }
 
     /// Ends an object. Returns whether the object had nothing but the usage for the client.

@@ -125,6 +125,8 @@ impl ModelBody {
         );
         let format =
             if format == BodyFormat::Whole && !status.is_success() { BodyFormat::Error } else { format };
+        call.tally().expects_answer =
+            status == StatusCode::OK && dispatch.request.as_ref().is_some_and(|own| own.api.generates_text());
         Self {
             call,
             endpoint: Some(body.exchange.selected.take_over_with_trial()),
