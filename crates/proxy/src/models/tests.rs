@@ -584,6 +584,20 @@ fn unseen_work_is_estimated_by_its_duration_up_to_the_output_limit() {
 }
 
 #[test]
+fn a_stream_that_is_closed_at_its_end_marker_is_not_charged_for_unseen_work() {
+    let finish = json!({ "choices": [{ "delta": {}, "finish_reason": "stop" }] });
+    let no_output = json!({ "usage": { "prompt_tokens": 70, "completion_tokens": 0 } });
+    // Without a report, the bytes of the marker count as two tokens.
+    for (stream, expected) in
+        [(vec![finish.clone(), no_output], reported(70, 0)), (vec![finish], estimated(500, 2))]
+    {
+        let mut tally = tally_of(&stream);
+        ResponseReader::new(EVENTS).read(Bytes::from_static(b"data: [DONE]\n\n"), &mut tally);
+        assert_eq!(tally.usage(ESTIMATE, Work::Interrupted { unseen: Duration::from_secs(1) }), expected);
+    }
+}
+
+#[test]
 fn one_report_for_each_choice_is_added_up_and_repeated_text_is_not() {
     let report = json!({ "usage": { "prompt_tokens": 3, "completion_tokens": 5, "total_tokens": 8 } });
     let usage = |(prompts, choices)| {

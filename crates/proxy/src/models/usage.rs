@@ -270,8 +270,10 @@ impl UsageTally {
         self.end_object();
         self.counts.add_up_choices(estimate.prompts, estimate.choices);
         let (tokens, has_input) = (self.counts.of_own_model(), self.counts.has_input());
-        let is_final =
-            self.is_output_reported || (has_input && (work == Work::Complete || estimate.output == 0));
+        // OpenAI's SDK closes the connection at `[DONE]`, often before the provider has ended the body. Nothing is missing then.
+        let has_end_marker = self.finished_choices > 0 && !self.awaits_usage;
+        let has_ended = work == Work::Complete || has_end_marker;
+        let is_final = self.is_output_reported || (has_input && (has_ended || estimate.output == 0));
         let is_exact = is_final && self.unreported_output == 0 && has_input;
         if is_exact || work == Work::Refused || estimate == Estimate::default() {
             return Usage { tokens, is_estimated: false };
@@ -280,6 +282,7 @@ impl UsageTally {
         // A complete response without text has other output, such as an image. A finished output may include hidden
         // reasoning, which only the unread usage would have shown.
         let (may_be_at_limit, unseen) = match work {
+            Work::Interrupted { .. } if has_end_marker => (false, Duration::ZERO),
             Work::Interrupted { unseen } => (self.awaits_usage, unseen),
             Work::Complete | Work::Refused => (seen == 0, Duration::ZERO),
         };
