@@ -247,3 +247,16 @@ fn a_json_response_without_an_answer_or_usage_falls_back_and_is_free() {
         }
     }
 }
+
+#[test]
+fn an_unusable_last_target_does_not_hide_a_failure_that_the_client_can_retry() {
+    for (statuses, expected) in
+        [([429, 401], 0), ([503, 404], 0), ([402, 401], 1), ([429, 503], 1), ([503, 400], 1)]
+    {
+        let bodies = ["first", "spare"];
+        let [first, spare] = [0, 1].map(|index: usize| Provider::start(statuses[index], "", bodies[index]));
+        let gateway = start(&[("first", first.address), ("spare", spare.address)], TWO_TARGETS, "");
+        let response = chat(gateway.address(), "fast", &[]);
+        assert_eq!((response.status, &*response.text()), (statuses[expected], bodies[expected]));
+    }
+}

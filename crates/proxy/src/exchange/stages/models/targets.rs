@@ -105,11 +105,22 @@ impl<'a> Stage<'a> for ModelTargets {
             next,
             suspects: Vec::new(),
         };
+        // The latest failure that a retry may overcome. SDKs do not retry the 401 or 404 of an unusable target, so that status must not hide it.
+        let mut transient_failure: Option<Box<Result<Reply, ProxyError>>> = None;
         for (index, target) in targets.iter().enumerate() {
             exchange.has_fallback = index + 1 < targets.len();
             let result = attempts.send_to_target(exchange, target).await;
+            let is_unusable = attempts.is_target_unusable();
             if !exchange.has_fallback || !attempts.go_on(exchange) {
-                return result;
+                return match transient_failure {
+                    Some(earlier) if is_unusable => *earlier,
+                    _ => result,
+                };
+            }
+            // A failed response with a successful status is dropped, because it may still occupy its connection.
+            let has_error_status = !result.as_ref().is_ok_and(|reply| reply.head.status.is_success());
+            if has_error_status && !is_unusable {
+                transient_failure = Some(Box::new(result));
             }
         }
         Err(ProxyError::PartUnavailable)
@@ -117,6 +128,11 @@ impl<'a> Stage<'a> for ModelTargets {
 }
 
 impl<'a> Attempts<'a> {
+    /// Returns whether the last attempt's target refuses the gateway's account, or lacks the model or the API.
+    fn is_target_unusable(&self) -> bool {
+        matches!(self.dispatch.call.outcome(), Some(Outcome::Declined(status)) if (400..=404).contains(&status.as_u16()))
+    }
+
     /// Returns whether the last attempt has failed in time for another one, and then counts that failure.
     fn go_on(&self, exchange: &mut Exchange<'_>) -> bool {
         let (call, now, record) = (&self.dispatch.call, Instant::now(), &mut exchange.context.record);
