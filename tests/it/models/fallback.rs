@@ -260,3 +260,24 @@ fn an_unusable_last_target_does_not_hide_a_failure_that_the_client_can_retry() {
         assert_eq!((response.status, &*response.text()), (statuses[expected], bodies[expected]));
     }
 }
+
+#[test]
+fn a_400_about_the_targets_model_or_the_account_leads_to_the_next_target() {
+    for (body, falls_back) in [
+        (r#"{"error":{"message":"a/b is not a valid model ID","code":400}}"#, true),
+        (r#"{"object":"error","message":"Invalid model: a","type":"invalid_model","code":"1500"}"#, true),
+        (r#"{"error":{"type":"invalid_request_error","code":"model_not_available"}}"#, true),
+        (r#"{"error":{"type":"invalid_request_error","code":"dedicated_endpoint_not_running"}}"#, true),
+        (r#"{"error":{"message":"Model Not Exist","type":"invalid_request_error"}}"#, true),
+        (
+            r#"{"error":{"type":"invalid_request_error","message":"This organization has been disabled."}}"#,
+            true,
+        ),
+        (r#"{"code":"Client specified an invalid argument","error":"Incorrect API key provided."}"#, true),
+        (r#"{"code":"Client specified an invalid argument","error":"The prompt is empty."}"#, false),
+    ] {
+        let (first, spare) = (Provider::start(400, "", body), Provider::start(200, EVENTS, TEXT_EVENT));
+        let gateway = start(&[("first", first.address), ("spare", spare.address)], TWO_TARGETS, "");
+        assert_eq!(stream(&gateway), if falls_back { TEXT_EVENT } else { body }, "{body}");
+    }
+}

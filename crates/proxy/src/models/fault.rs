@@ -1,6 +1,7 @@
 //! Decides whether an error of a provider concerns the request, the provider itself or the gateway's account.
 
 use http::StatusCode;
+use memchr::memmem;
 
 use super::{json::Value, key::Key};
 
@@ -34,7 +35,9 @@ const CODES: [(Fault, &[&str]); 5] = [
         Fault::Model,
         &[
             "model_not_found",
+            "model_not_available",
             "model_decommissioned",
+            "dedicated_endpoint_not_running",
             "DeploymentNotFound",
             "permission_error",
             "NOT_FOUND",
@@ -61,20 +64,28 @@ const CODES: [(Fault, &[&str]); 5] = [
 
 /// The starts of the messages of errors whose status and code do not reveal the cause.
 const MESSAGES: [(Fault, &[&str]); 2] = [
-    // From Anthropic, Google and OpenRouter.
+    // From Anthropic, Google, OpenRouter and xAI.
     (
         Fault::Account,
         &[
             "Your credit balance is too low",
             "You have reached your specified",
+            "This organization has been disabled",
+            "Incorrect API key provided",
             "API key not valid",
             "API key expired",
             "Key limit exceeded",
         ],
     ),
-    // From Anthropic, Ollama, vLLM and OpenRouter.
-    (Fault::Model, &["model: ", "model '", "model \"", "The model `", "No endpoints found"]),
+    // From Anthropic, Ollama, vLLM, OpenRouter and DeepSeek.
+    (
+        Fault::Model,
+        &["model: ", "model '", "model \"", "The model `", "No endpoints found", "Model Not Exist"],
+    ),
 ];
+
+/// Follows the name of the model in a message from OpenRouter.
+const INVALID_MODEL_MESSAGE: &[u8] = b" is not a valid model";
 
 impl Fault {
     /// Returns `None` unless the status is an error that another provider might not have, or is the client's fault.
@@ -104,7 +115,10 @@ impl Fault {
                     .find(|(_, parts)| parts.iter().any(|part| text.contains(part)))
                     .map(|(fault, _)| *fault)
             }
-            (Key::Message, Value::Text(text)) => MESSAGES
+            (Key::Message, Value::Text(text)) if memmem::find(text, INVALID_MODEL_MESSAGE).is_some() => {
+                Some(Self::Model)
+            }
+            (Key::Message | Key::Error, Value::Text(text)) => MESSAGES
                 .iter()
                 .find(|(_, starts)| starts.iter().any(|start| text.starts_with(start.as_bytes())))
                 .map(|(fault, _)| *fault),

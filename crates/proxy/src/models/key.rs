@@ -119,6 +119,7 @@ impl Key {
                 | Self::Type
                 | Self::Status
                 | Self::Code
+                | Self::Error
                 | Self::Message
         )
     }

@@ -148,7 +148,14 @@ impl UsageTally {
             (Key::Error, 0, Value::Object) | (Key::Type, 0, Value::Text(b"error" | b"response.failed")) => {
                 kind = ObjectKind::Error;
             }
-            (Key::Error, 0, Value::Text(_)) if item.range.len() > 2 => kind = ObjectKind::Error,
+            (Key::Error, 0, Value::Text(_)) if item.range.len() > 2 => {
+                kind = ObjectKind::Error;
+                object.fault = object.fault.max(Fault::of_member(Key::Error, item.value));
+            }
+            // Mistral's errors have no member `error`.
+            (Key::Type, 0, Value::Text(b"invalid_model")) => {
+                (kind, object.fault) = (ObjectKind::Error, Some(Fault::Model));
+            }
             (Key::Choices, 2, Value::Object) if item.key == Key::Error => kind = ObjectKind::Error,
             (Key::Error, 1, _) | (Key::Code, 0, _) => {
                 object.fault = object.fault.max(Fault::of_member(item.key, item.value));
