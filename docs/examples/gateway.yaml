@@ -194,6 +194,8 @@ policies:
       forward_claims: { sub: X-User, scope: X-Scope }
       forward_credential: false
       realm: shop
+      # Tells OAuth clients, such as those of MCP, where to obtain a token.
+      resource_metadata: { resource_name: Shop }
   partners:
     api_key:
       header: X-API-Key

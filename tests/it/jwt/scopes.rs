@@ -121,3 +121,16 @@ fn the_metadata_has_the_public_url_from_a_trusted_proxy_or_from_the_policy() {
         );
     }
 }
+
+#[test]
+fn the_metadata_contains_the_values_that_the_policy_sets() {
+    let metadata = r#"{ authorization_servers: ['https://login.test'], scopes_supported: [tools, files],
+        resource_name: 'The "tools"', resource_documentation: 'https://docs.test/mcp' }"#;
+    let (gateway, _upstream) = start_with_metadata(&metadata.replace('\n', ""), "");
+    let expected = json!({
+        "resource": "http://gate.example/mcp", "authorization_servers": ["https://login.test"],
+        "scopes_supported": ["tools", "files"], "bearer_methods_supported": ["header"],
+        "resource_name": "The \"tools\"", "resource_documentation": "https://docs.test/mcp",
+    });
+    assert_eq!(fetch_json(&gateway, &format!("{METADATA}/mcp"), ""), Some(expected));
+}
