@@ -19,6 +19,8 @@ from h2 import config, connection, events  # type: ignore[import-not-found]
 from parity_exchanges import Exchange, Message
 
 TIMEOUT_S = 10
+# For a client at 127.0.0.1, Envoy writes the machine's own address into X-Forwarded-For, if the machine has one.
+CLIENT_ADDRESS = "127.0.0.2"
 
 
 @dataclass
@@ -101,7 +103,7 @@ class Peers:
     def play(self, exchange: Exchange, port: int) -> Recording:
         self.exchange, self.recording = exchange, Recording()
         with (
-            socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as stream,
+            socket.create_connection(("127.0.0.1", port), TIMEOUT_S, (CLIENT_ADDRESS, 0)) as stream,
             contextlib.suppress(ConnectionError, TimeoutError, http.client.IncompleteRead),
         ):
             if exchange.is_http2:
