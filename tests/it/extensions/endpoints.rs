@@ -2,8 +2,11 @@
 
 use std::net::SocketAddr;
 
-use super::server::{Answer, start_authorizer, start_failing_authorizer};
-use crate::upstream::{Gateway, yaml};
+use super::server::{Answer, denial, start_authorizer, start_failing_authorizer};
+use crate::{
+    harness::TestCluster,
+    upstream::{Gateway, Peer, yaml},
+};
 
 /// Starts a gateway whose only route has a policy of this `kind`. `keys` are further keys of the extension's service.
 fn start_gateway(kind: &str, extension: SocketAddr, keys: &str) -> Gateway {
@@ -29,4 +32,27 @@ fn an_expired_deadline_counts_as_a_timeout_of_the_endpoint() {
             r#"gogate_circuit_breaker_state{{service="ext",endpoint="{extension}"}} 2"#
         ));
     }
+}
+
+#[test]
+fn a_proxy_that_routes_by_host_is_explained_and_then_reached_by_the_name_of_the_service() {
+    let authorizer = start_authorizer(|_| vec![denial(429, &[], ""), Answer::End(0)]);
+    let proxy = Gateway::start(&yaml(&format!(
+        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ s: {{ endpoints: ['{authorizer}'], protocol: h2c }} }}
+routes: [{{ name: r, match: {{ host: ext.example }}, service: s }}]"
+    )));
+    let cluster = TestCluster::start(1);
+    for (service, status) in [("ext", 503), ("ext.example", 429)] {
+        let document = format!(
+            "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ {service}: {{ endpoints: ['{}'], protocol: h2c }} }}
+policies: {{ p: {{ ext_authz: {{ service: {service}, timeout: 30s }} }} }}
+routes: [{{ name: r, respond: {{ status: 200 }}, policies: [p] }}]",
+            proxy.address()
+        );
+        cluster.apply(0, &document);
+        assert_eq!(Peer::connect(cluster.web(0)).get("/").status(), status, "{service}");
+    }
+    cluster.await_log(0, &["for the host `ext`", "name the service after that host"], 1);
 }

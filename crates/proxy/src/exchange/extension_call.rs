@@ -113,10 +113,8 @@ impl ExtensionCall {
             })?;
         exchange.selected.count(head.status);
         if head.status != StatusCode::OK {
-            return Err(CallFailure::unavailable(format!(
-                "the service responded with HTTP status {}",
-                head.status
-            )));
+            let cause = format!("the service responded with HTTP status {}", head.status);
+            return Err(extension.explain(CallFailure::unavailable(cause), head.status));
         }
         let content_type = head.headers.get(header::CONTENT_TYPE);
         if !content_type.is_some_and(|value| value.as_bytes().starts_with(GRPC_CONTENT_TYPE.as_bytes())) {
@@ -126,7 +124,7 @@ impl ExtensionCall {
         // A call without messages has its status in the head.
         let has_ended = exchange.pooled.data_left() == Some(0);
         if has_ended {
-            check_status(&head.headers)?;
+            check_status(&head.headers).map_err(|failure| extension.explain(failure, head.status))?;
         }
         Ok(Self { exchange, splitter: MessageSplitter::new(extension.message_bytes_max), has_ended })
     }

@@ -14,7 +14,7 @@ use gogate_http::worker::{
     metrics::ServiceMetrics,
 };
 use gogate_telemetry::clock::wall_clock_ms;
-use http::HeaderValue;
+use http::{HeaderValue, StatusCode};
 
 /// The minimum time between two warnings about one extension.
 const WARNING_INTERVAL_MS: u64 = 10_000;
@@ -98,6 +98,22 @@ impl Extension {
     /// Accepts messages that are large enough to replace a buffered body of `bytes`.
     pub(crate) fn with_body_size(self, bytes: usize) -> Self {
         Self { message_bytes_max: self.message_bytes_max + bytes, ..self }
+    }
+
+    /// Adds advice to a failure with which a proxy in front of the extension may be reporting an unknown host.
+    pub(crate) fn explain(&self, failure: CallFailure, status: StatusCode) -> CallFailure {
+        const UNIMPLEMENTED: u8 = 12;
+        let may_lack_route = matches!(status, StatusCode::NOT_FOUND | StatusCode::MISDIRECTED_REQUEST)
+            || failure.grpc_status == Some(UNIMPLEMENTED);
+        if !may_lack_route {
+            return failure;
+        }
+        let cause = format!(
+            "{}; the call was for the host `{}`: if the extension is behind a proxy that routes by host, name the service after that host",
+            failure.cause,
+            self.authority.to_str().unwrap_or_default()
+        );
+        CallFailure { cause: cause.into(), ..failure }
     }
 
     /// Logs a failure, and returns the error for the client.
