@@ -21,7 +21,8 @@ const RESPONSE_HEADERS: [(HeaderName, &str); 4] = [
     (header::ACCESS_CONTROL_ALLOW_HEADERS, "*"),
 ];
 
-/// Returns the metadata that a request asks for, or `None` if the request should be routed.
+/// Returns a `jwt` policy's OAuth metadata (RFC 9728) if the request is for its well-known URL.
+/// Returns `None` for every other request, which is then routed as usual.
 #[inline]
 pub(super) fn find<'a>(
     table: &'a RoutingTable,

@@ -60,7 +60,7 @@ pub(crate) struct StallDetector {
     trials: AtomicU32,
     last_trial_ms: AtomicU64,
     misses_datagrams_until_ms: AtomicU64,
-    /// When the endpoint's latest outage ended, or 0.
+    /// The time in milliseconds at which the endpoint last recovered from an outage, or 0 if it has had none.
     recovered_ms: AtomicU64,
 }
 

@@ -145,7 +145,8 @@ impl Session {
             }
         };
         match socket.receive_from(&link.socket, event, buffers, relay) {
-            // The kernel reports once that a router has asked for smaller packets, and then fragments the datagrams.
+            // This error does not mean that the endpoint is down. When a router asks for smaller packets, the kernel
+            // returns one error on the socket, and fragments later datagrams itself.
             Err(error) if local_drop_reason(&error).is_some() => Ok(true),
             received => received.map_err(|_| Interruption::Refused),
         }

@@ -54,7 +54,8 @@ const ERROR_BYTES_MAX: usize = 32 << 10;
 const WITHHOLD_TIME_MAX: Duration = Duration::from_secs(10);
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long the event with a stream's last `finish_reason` waits for the usage that follows it.
+/// The longest time for which the gateway holds back the event that finishes a streamed answer (its last `finish_reason`).
+/// Providers report the token usage in a later event, which would be lost if the client disconnected first.
 const USAGE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The beginnings of a web page, such as a maintenance notice. The media type is no evidence, because some servers label JSON as HTML.
