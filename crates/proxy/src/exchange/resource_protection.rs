@@ -311,7 +311,8 @@ impl<'a> ResourceProtection<'a> {
             Some(page) => page,
             None => decoded.as_str(),
         };
-        // The top is the page that the route's own settings name, whereas the client chooses the rest of the path.
+        // `top` is the part of the page's path that the route's `match` names. The operator has published that part
+        // deliberately, whereas the client chooses the rest of the path.
         let top = match &route.matches.path {
             PathPattern::Exact(own) | PathPattern::Prefix(own) => below(own, prefix),
             // An expression that selects pages for a protection of their own names all of these pages.

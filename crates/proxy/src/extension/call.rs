@@ -100,7 +100,7 @@ impl Extension {
         Self { message_bytes_max: self.message_bytes_max + bytes, ..self }
     }
 
-    /// Adds advice to a failure with which a proxy in front of the extension may be reporting an unknown host.
+    /// Adds advice to a failure that may come from a proxy in front of the extension, which has no route for the call's host.
     pub(crate) fn explain(&self, failure: CallFailure, status: StatusCode) -> CallFailure {
         const UNIMPLEMENTED: u8 = 12;
         let may_lack_route = matches!(status, StatusCode::NOT_FOUND | StatusCode::MISDIRECTED_REQUEST)

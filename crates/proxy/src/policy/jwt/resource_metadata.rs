@@ -26,7 +26,7 @@ struct MetadataDocument<'a> {
     resource_documentation: Option<&'a str>,
 }
 
-/// Returns the path of the resource whose metadata is at `path`, which is empty for the whole origin.
+/// Returns the path of the resource whose metadata is at `path`. The result is empty if the resource is the whole origin.
 pub(crate) fn described_path(path: &str) -> Option<&str> {
     path.strip_prefix(WELL_KNOWN_PATH).filter(|rest| rest.is_empty() || rest.starts_with('/'))
 }

@@ -38,8 +38,8 @@ const COOKIE_NAME_DIGITS: usize = 8;
 pub(crate) struct OidcPolicy {
     pub(super) settings: Oidc,
     pub(super) party: Arc<RelyingParty>,
-    /// The session scope that this policy has in a document in which its scope is separated differently. Adding or removing a
-    /// policy with other login parameters swaps the two scopes, so sessions are read from the cookies of both.
+    /// The session scope that this policy does not use at present. A scope includes the login parameters only while another
+    /// policy differs in them. Adding or removing that policy changes the scope, so sessions are read from the cookies of both.
     alternate_scope: String,
     /// The session scope without the login parameters, which depends neither on other policies nor on the node's release.
     pub(super) common_scope: String,
