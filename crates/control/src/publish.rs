@@ -577,6 +577,7 @@ impl Publisher {
         *self.published.failed_parts.lock() = failed;
         self.published.error.lock().clone_from(&error);
         self.cluster.report(version, error);
+        self.published.attempted.notify_waiters();
     }
 }
 

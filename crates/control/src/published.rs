@@ -12,7 +12,7 @@ use gogate_cluster::{CertificateReport, state::SharedText};
 use gogate_config::document::{Document, generated::GeneratedPart};
 use gogate_proxy::{Proxy, Routing};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::{
     degraded_config::FailedPart,
@@ -37,6 +37,8 @@ pub struct ActiveConfigStatus {
     pub refusals: RecentRefusals,
     pub(super) error: Mutex<String>,
     pub(super) failed_parts: Mutex<Vec<FailedPart>>,
+    /// Notified after each attempt to load a document into the proxy.
+    pub(super) attempted: Notify,
     services: Mutex<ServiceNames>,
     pub(super) expirations: AtomicU64,
     generated: Mutex<(u64, Arc<GeneratedPart>)>,
@@ -71,6 +73,17 @@ impl ActiveConfigStatus {
     pub async fn first(&self) {
         // The wait cannot fail, because `self` holds the sender.
         let _ = self.once.subscribe().wait_for(|once| *once).await;
+    }
+
+    /// Waits until this node runs `version` or a later one, or reports that it cannot run the active document.
+    pub(crate) async fn wait_until_loaded(&self, version: u64) {
+        loop {
+            let attempted = self.attempted.notified();
+            if self.version() >= version || !self.error.lock().is_empty() {
+                return;
+            }
+            attempted.await;
+        }
     }
 
     /// Returns whether the proxy has the cluster's state. `has_read` specifies whether a linearizable read has

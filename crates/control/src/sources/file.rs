@@ -22,7 +22,6 @@ use gogate_cluster::{
     Cluster,
     state::{ActivationStatus, Outcome, Refusal, VersionSource},
 };
-use gogate_config::document::generated::GeneratedPart;
 use gogate_http::memory::Ceiling;
 use tokio::sync::{Notify, watch};
 use tracing::{error, info, warn};
@@ -143,7 +142,7 @@ impl Reload {
         self.run_with(None).await;
     }
 
-    /// `published` provides the routes of containers, whose protections the file must not bypass.
+    /// `published` provides the version that the proxy runs, and the routes of containers, whose protections the file must not bypass.
     async fn run_with(self, published: Option<Arc<ActiveConfigStatus>>) {
         // Record the file's metadata before the first read, so that no change is missed.
         let first = named_file::stamp(&self.file);
@@ -160,8 +159,7 @@ impl Reload {
                 self.report_error(format!("{}: {LOST_ITS_NAME}", self.file.display()));
                 ReloadOutcome::Settled
             } else {
-                let generated = published.as_ref().map(|own| own.generated()).unwrap_or_default();
-                self.reload(&mut saved, generated, why).await
+                self.reload(&mut saved, published.as_deref(), why).await
             };
             let was_overtaken = outcome == ReloadOutcome::Unsubmitted && version() != base;
             priority.after_attempt(was_overtaken, begun.elapsed() + RETRY_INTERVAL).await;
@@ -257,7 +255,7 @@ impl Reload {
     async fn reload(
         &self,
         saved: &mut ReloadState,
-        generated: Arc<GeneratedPart>,
+        published: Option<&ActiveConfigStatus>,
         why: &str,
     ) -> ReloadOutcome {
         let file = self.file.display();
@@ -304,7 +302,7 @@ impl Reload {
                 return ReloadOutcome::Settled;
             }
             FileAction::Propose(current) => {
-                match self.propose(content.clone(), generated, current, saved, why).await {
+                match self.propose(content.clone(), published, current, saved, why).await {
                     Ok(refused) => refused,
                     Err(outcome) => return outcome,
                 }
@@ -377,7 +375,7 @@ impl Reload {
     async fn propose(
         &self,
         content: Arc<str>,
-        generated: Arc<GeneratedPart>,
+        published: Option<&ActiveConfigStatus>,
         current: u64,
         saved: &mut ReloadState,
         why: &str,
@@ -389,6 +387,7 @@ impl Reload {
                 .ok_or(ReloadOutcome::Unsubmitted)?;
         let (sha256, proposed, last_version) =
             (sha256_hex(content.as_bytes()), content.clone(), saved.version);
+        let generated = published.map(ActiveConfigStatus::generated).unwrap_or_default();
         let prepared = Ceiling::Required.run_blocking(move || {
             proposal::prepare(&base, &history, &generated, proposed, (&last_applied, last_version))
         });
@@ -404,7 +403,7 @@ impl Reload {
             Ok((change, removals)) => {
                 removals.iter().for_each(|removal| warn!(%file, why, "check the gateway file: {removal}"));
                 self.report_error(String::new());
-                self.stage(&change, why).await.ok_or(ReloadOutcome::Unsubmitted)
+                self.stage(&change, published, why).await.ok_or(ReloadOutcome::Unsubmitted)
             }
             Err(Obstacle::Truncated(problem)) => {
                 error!(%file, why, %problem, "incomplete gateway file; keeping the current configuration");
@@ -490,7 +489,12 @@ impl Reload {
     }
 
     /// Returns an empty string once the change is active, the reason if it was rejected, or `None` if it must be prepared again.
-    async fn stage(&self, change: &DescribedChange, why: &str) -> Option<String> {
+    async fn stage(
+        &self,
+        change: &DescribedChange,
+        published: Option<&ActiveConfigStatus>,
+        why: &str,
+    ) -> Option<String> {
         let file = self.file.display();
         let by = format!("{file} on {}", self.node);
         let version = match self
@@ -519,6 +523,12 @@ impl Reload {
         change.audit(&by, Some(version));
         match self.cluster.activation_status(version, ACTIVATION_TIMEOUT).await {
             ActivationStatus::Activated => {
+                // The proxy loads a version shortly after the cluster has activated it. A script that waits for the following log
+                // line expects this node to serve the file by then.
+                if let Some(published) = published {
+                    let _ =
+                        tokio::time::timeout(ACTIVATION_TIMEOUT, published.wait_until_loaded(version)).await;
+                }
                 info!(%file, why, version, "gateway file activated");
                 Some(String::new())
             }
