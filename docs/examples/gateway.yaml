@@ -172,7 +172,7 @@ routes:
 
 policies:
   authorize:
-    ext_authz: { service: extension, body: 64KiB, context: { host: shop } }
+    ext_authz: { service: extension, host: opa.example.com, body: 64KiB, context: { host: shop } }
   filter:
     ext_proc: { service: extension, request_body: buffered, response_body: streamed }
   login:

@@ -2,7 +2,9 @@
 
 use std::net::SocketAddr;
 
-use super::server::{Answer, denial, start_authorizer, start_failing_authorizer};
+use super::server::{
+    Answer, denial, immediately, start_authorizer, start_failing_authorizer, start_processor,
+};
 use crate::{
     harness::TestCluster,
     upstream::{Gateway, Peer, yaml},
@@ -35,24 +37,28 @@ fn an_expired_deadline_counts_as_a_timeout_of_the_endpoint() {
 }
 
 #[test]
-fn a_proxy_that_routes_by_host_is_explained_and_then_reached_by_the_name_of_the_service() {
+fn a_proxy_that_routes_by_host_is_explained_and_then_reached_with_host() {
     let authorizer = start_authorizer(|_| vec![denial(429, &[], ""), Answer::End(0)]);
-    let proxy = Gateway::start(&yaml(&format!(
-        "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
-services: {{ s: {{ endpoints: ['{authorizer}'], protocol: h2c }} }}
-routes: [{{ name: r, match: {{ host: ext.example }}, service: s }}]"
-    )));
-    let cluster = TestCluster::start(1);
-    for (service, status) in [("ext", 503), ("ext.example", 429)] {
-        let document = format!(
+    let processor = start_processor(|_| vec![immediately(429, ""), Answer::End(0)]);
+    for (kind, extension) in [("ext_authz", authorizer), ("ext_proc", processor)] {
+        let proxy = Gateway::start(&yaml(&format!(
             "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
+services: {{ s: {{ endpoints: ['{extension}'], protocol: h2c }} }}
+routes: [{{ name: r, match: {{ host: ext.example }}, service: s }}]"
+        )));
+        let cluster = TestCluster::start(1);
+        let cases = [("ext", "", 503), ("ext", ", host: 'ext.example:8443'", 429), ("ext.example", "", 429)];
+        for (service, keys, status) in cases {
+            let document = format!(
+                "listeners: {{ web: {{ address: '127.0.0.1:0' }} }}
 services: {{ {service}: {{ endpoints: ['{}'], protocol: h2c }} }}
-policies: {{ p: {{ ext_authz: {{ service: {service}, timeout: 30s }} }} }}
-routes: [{{ name: r, respond: {{ status: 200 }}, policies: [p] }}]",
-            proxy.address()
-        );
-        cluster.apply(0, &document);
-        assert_eq!(Peer::connect(cluster.web(0)).get("/").status(), status, "{service}");
+policies: {{ p: {{ {kind}: {{ service: {service}, timeout: 30s{keys} }} }} }}
+routes: [{{ name: r, service: {service}, policies: [p] }}]",
+                proxy.address()
+            );
+            cluster.apply(0, &document);
+            assert_eq!(Peer::connect(cluster.web(0)).get("/").status(), status, "{kind} {service}{keys}");
+        }
+        cluster.await_log(0, &["for the host `ext`", "set the policy's `host`"], 1);
     }
-    cluster.await_log(0, &["for the host `ext`", "name the service after that host"], 1);
 }

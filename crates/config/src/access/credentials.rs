@@ -178,6 +178,7 @@ pub(super) fn relaxed_keys(old: &PolicyKind, new: &PolicyKind) -> Vec<&'static s
         (PolicyKind::ExtAuthz(old), PolicyKind::ExtAuthz(new)) => {
             vec![
                 ("context", BTreeSet::from_iter(&old.context) != BTreeSet::from_iter(&new.context)),
+                ("host", old.host != new.host),
                 ("allow_encoded", new.allow_encoded && !old.allow_encoded),
             ]
         }

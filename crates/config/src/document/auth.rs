@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use http::{HeaderName, HeaderValue, header, uri::Authority};
+use http::{HeaderName, HeaderValue, header};
 use serde_json::json;
 
 use super::{
@@ -28,7 +28,7 @@ use super::{
     },
     consumer_access::{ConsumerAccess, reject_consumer_keys},
     redirect::{Part, REDIRECT_TARGET},
-    values::{EDITABLE_HEADER, parse_editable_header_name},
+    values::{EDITABLE_HEADER, HOST_HEADER, parse_editable_header_name},
 };
 
 section! {
@@ -101,7 +101,7 @@ section! {
         /// Redirects the client to this URL if the service responds with 401. Takes the placeholders of `redirect.to`.
         sign_in: Option<Vec<Part>> as Option<String> = open(REDIRECT_TARGET),
         /// The `Host` header of the authorization request.
-        host: Option<HeaderValue> = open(fn_parser(parse_forward_auth_host, text_schema)),
+        host: Option<HeaderValue> = open(HOST_HEADER),
         /// Also sends `X-Original-URL`, `X-Original-URI`, `X-Original-Method` and `X-Auth-Request-Redirect`.
         original_headers: bool = open(BOOLEAN).or("false"),
     }
@@ -372,16 +372,6 @@ fn parse_forward_auth_path(field: &Field<'_>) -> Option<String> {
         field.problem(format!("`{}` has a query that cannot be sent", shown(text)), None);
     }
     Some(text.to_owned())
-}
-
-fn parse_forward_auth_host(field: &Field<'_>) -> Option<HeaderValue> {
-    let text = field.text_as("a host such as auth.example.com")?;
-    if text.contains('@') || text.parse::<Authority>().is_err() {
-        let suggestion = "write a name with an optional port, such as auth.example.com";
-        field.problem(format!("`{}` is not a host", shown(text)), Some(suggestion.into()));
-        return None;
-    }
-    HeaderValue::from_str(text).ok()
 }
 
 // === shared parsers ===

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use http::HeaderName;
+use http::{HeaderName, HeaderValue};
 
 use super::{
     super::{
@@ -14,7 +14,7 @@ use super::{
         table::{Size, open, section},
     },
     service::{Service, ServiceProtocol, check_service_reference},
-    values::{EDITABLE_HEADER, HEADER},
+    values::{EDITABLE_HEADER, HEADER, HOST_HEADER},
 };
 
 section! {
@@ -22,6 +22,8 @@ section! {
     pub struct ExtAuthz => ExtAuthzSpec {
         /// The name of the authorization service, which must use HTTP/2.
         service: String = open(NAME).required("add service: with the name of one under `services`"),
+        /// The `:authority` of the calls; by default the name of the service.
+        host: Option<HeaderValue> = open(HOST_HEADER),
         /// Sends request bodies up to this size to the service, and refuses larger ones with 413.
         body: Option<u64> as Option<Size> = open(BODY_SIZE),
         /// Accepts compressed and otherwise encoded bodies, for a service that decodes them itself.
@@ -46,6 +48,8 @@ section! {
     pub struct ExtProc => ExtProcSpec {
         /// The name of the processor's service, which must use HTTP/2.
         service: String = open(NAME).required("add service: with the name of one under `services`"),
+        /// The `:authority` of the calls; by default the name of the service.
+        host: Option<HeaderValue> = open(HOST_HEADER),
         /// How the processor receives request bodies.
         request_body: BodyMode as Option<String> = open(BODY_MODE).or("none"),
         /// How the processor receives response bodies.
@@ -78,6 +82,7 @@ impl ExtAuthz {
     pub fn new(service: String) -> Self {
         Self {
             service,
+            host: None,
             body: None,
             pack_as_bytes: None,
             allow_encoded: false,
@@ -96,6 +101,7 @@ impl ExtProc {
     pub fn new(service: String) -> Self {
         Self {
             service,
+            host: None,
             request_body: BodyMode::None,
             response_body: BodyMode::None,
             response_headers: true,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use http::{HeaderName, HeaderValue, header};
+use http::{HeaderName, HeaderValue, header, uri::Authority};
 
 use super::super::{
     address::{self, IpNetwork},
@@ -45,6 +45,20 @@ pub(super) const HEADER: FnParser<HeaderName> =
 /// Parses the name of a header that policies may edit.
 pub(super) const EDITABLE_HEADER: FnParser<HeaderName> = fn_parser(
     |field| parse_editable_header_name(field, field.text_as("the name of a header field")?, &[]),
+    text_schema,
+);
+
+/// Parses the `Host` header of a request that the gateway itself sends.
+pub(super) const HOST_HEADER: FnParser<HeaderValue> = fn_parser(
+    |field| {
+        let text = field.text_as("a host such as auth.example.com")?;
+        if text.contains('@') || text.parse::<Authority>().is_err() {
+            let suggestion = "write a name with an optional port, such as auth.example.com";
+            field.problem(format!("`{}` is not a host", shown(text)), Some(suggestion.into()));
+            return None;
+        }
+        HeaderValue::from_str(text).ok()
+    },
     text_schema,
 );
 

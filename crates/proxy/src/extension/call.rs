@@ -95,6 +95,14 @@ impl Extension {
         }
     }
 
+    /// Sends `host` as the `:authority` of the calls, in place of the service's name.
+    pub(crate) fn with_host(mut self, host: Option<&HeaderValue>) -> Self {
+        if let Some(host) = host {
+            self.authority = host.clone();
+        }
+        self
+    }
+
     /// Accepts messages that are large enough to replace a buffered body of `bytes`.
     pub(crate) fn with_body_size(self, bytes: usize) -> Self {
         Self { message_bytes_max: self.message_bytes_max + bytes, ..self }
@@ -109,7 +117,7 @@ impl Extension {
             return failure;
         }
         let cause = format!(
-            "{}; the call was for the host `{}`: if the extension is behind a proxy that routes by host, name the service after that host",
+            "{}; the call was for the host `{}`: if the extension is behind a proxy that routes by host, set the policy's `host`",
             failure.cause,
             self.authority.to_str().unwrap_or_default()
         );

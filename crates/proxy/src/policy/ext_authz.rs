@@ -82,7 +82,8 @@ pub(crate) struct Approval {
 impl ExtAuthz {
     pub(super) fn new(name: &str, settings: &document::ExtAuthz, upstream: usize) -> Self {
         let extension =
-            Extension::new(name, &settings.service, upstream, settings.timeout, settings.fail_open);
+            Extension::new(name, &settings.service, upstream, settings.timeout, settings.fail_open)
+                .with_host(settings.host.as_ref());
         Self { extension, settings: settings.clone() }
     }
 

@@ -13,7 +13,8 @@ pub(crate) struct ExtProc {
 impl ExtProc {
     pub(super) fn new(name: &str, settings: &document::ExtProc, upstream: usize) -> Self {
         let extension =
-            Extension::new(name, &settings.service, upstream, settings.timeout, settings.fail_open);
+            Extension::new(name, &settings.service, upstream, settings.timeout, settings.fail_open)
+                .with_host(settings.host.as_ref());
         Self { extension: extension.with_body_size(settings.max_body as usize), settings: settings.clone() }
     }
 
