@@ -92,6 +92,17 @@ fn route_list_shows_the_directory_of_a_files_route() {
 }
 
 #[test]
+fn office_documents_have_their_media_types() {
+    let (_cluster, web) = serve(&[("offer.docx", ""), ("prices.ods", "")]);
+    for (path, media_type) in [
+        ("/docs/offer.docx", "application/vnd.openxmlformats-officedocument.wordprocessingml.document"),
+        ("/docs/prices.ods", "application/vnd.oasis.opendocument.spreadsheet"),
+    ] {
+        assert_eq!(fetch(web, path, &[]).header("content-type"), Some(media_type));
+    }
+}
+
+#[test]
 fn paths_resolve_to_files_indexes_listings_redirects_and_the_fallback() {
     let (_cluster, web) = serve(&[("index.html", "home"), ("a b/<i>#ä.JS", "script"), ("a b/.env", "")]);
     let script = fetch(web, "/docs/a%20b/%3Ci%3E%23%C3%A4.JS", &[]);
