@@ -223,6 +223,24 @@ fn a_protected_page_of_a_fixed_script_is_protected_under_all_prefixes_of_the_ser
 }
 
 #[test]
+fn every_action_that_reaches_a_fixed_script_keeps_its_protected_pages() {
+    let actions = [
+        "service: fixed",
+        "split: [{ service: app, weight: 1 }, { service: fixed, weight: 1 }]",
+        "files: { root: 'ROOT', fallback_service: fixed }",
+    ];
+    for (protected, public) in actions.into_iter().flat_map(|one| actions.map(|other| (one, other))) {
+        let (gateway, _root) = start(&format!(
+            "{{ name: admin, match: {{ path_prefix: /admin }}, {protected}, policies: [office] }},
+             {{ name: mount, match: {{ path_prefix: /app }}, {public}, policies: [strip] }}"
+        ));
+        let mut client = gateway.client();
+        assert_eq!(client.get("/app/admin/users").status(), 403, "{protected}; {public}");
+        assert_ne!(client.get("/app/cart").status(), 403, "{protected}; {public}");
+    }
+}
+
+#[test]
 fn the_cache_does_not_store_the_permission_for_a_download() {
     let (gateway, _root) = start(
         "{ name: app, service: app, accel_redirect: true, policies: [cache] },

@@ -291,16 +291,15 @@ impl<'a> ResourceProtection<'a> {
 
     /// Returns whether the route with this index publishes `service` under `prefix`.
     fn publishes_service(&self, index: usize, service: usize, prefix: &str) -> bool {
-        self.routing.routes[index].action.main_service() == Some(service)
+        self.routing.routes[index].action.services().any(|own| own == service)
             && self.routes.policies(index).map_or(Some(""), |policies| policies.mount_prefix())
                 == Some(prefix)
     }
 
-    /// Returns the index of the route that protects the requested page of a `fastcgi.script` under another prefix of its service,
-    /// and the request's path under that prefix.
-    fn find_page_under_other_prefix(&self) -> Option<(usize, String)> {
+    /// Returns the index of the route that protects the requested page under another prefix of `service`, and the request's path
+    /// under that prefix. Returns `None` if the service has no `fastcgi.script`.
+    fn find_page_under_other_prefix(&self, service: usize) -> Option<(usize, String)> {
         let (route, protections) = *self.passed.last().filter(|(route, _)| !route.matches.is_internal())?;
-        let service = route.action.main_service()?;
         let script = self.upstreams[service].transport.fastcgi.as_ref()?.script.as_deref()?;
         let (prefix, path) = (self.prefix?, normalize(self.target.path()).ok()?.text);
         let (prefix, rest) = below(&path, prefix).map_or(("", &*path), |rest| (prefix, rest));
@@ -351,7 +350,16 @@ impl<'a> ResourceProtection<'a> {
             (self.runs_fixed_script(route, &name) && (is_same_application || blocks_page(other, &page)))
                 .then_some((index, path.to_string()))
         };
-        match protected_page().or_else(|| self.find_page_under_other_prefix()) {
+        // The route has not chosen among its services yet, so the page must be public in all of them.
+        let under_other_prefix = || {
+            self.passed
+                .last()?
+                .0
+                .action
+                .services()
+                .find_map(|service| self.find_page_under_other_prefix(service))
+        };
+        match protected_page().or_else(under_other_prefix) {
             None => Ok(None),
             Some((index, path)) => {
                 let is_internal = self.routing.routes[index].matches.is_internal();

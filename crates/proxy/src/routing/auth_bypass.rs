@@ -274,7 +274,12 @@ mod tests {
 
     fn assert_warnings(routes: &str, expected: &[&str]) {
         let text = format!(
-            "services: {{ shop: {{}}, blog: {{}} }}
+            "services:
+  shop: {{}}
+  blog: {{}}
+  pool: {{ protocol: fastcgi, fastcgi: {{ script: /srv/index.php }} }}
+  admin-pool: {{ protocol: fastcgi, fastcgi: {{ script: /srv/index.php }} }}
+  wiki: {{ protocol: fastcgi, fastcgi: {{ script: /wiki/index.php }} }}
 policies: {{ v2: {{ strip_prefix: /v2 }}, office: {{ ip_allow: [10.0.0.0/8] }}, login: {{ jwt: {{ algorithms: [HS256], secret: {} }} }} }}
 routes:
 {routes}",
@@ -387,6 +392,17 @@ routes:
             + &route("/v2", "service: shop, policies: [v2]");
         assert_warnings(&versioned, &[&warning("/v2/admin", "r3", "/admin").replace(", v2", "")]);
         assert_warnings(&(versioned + &protected), &[]);
+
+        // The proxy itself protects the pages of one service with a fixed script.
+        let script = |action: &str| {
+            route("/v2/admin", "service: admin-pool, policies: [office, v2]") + &route("/", action)
+        };
+        assert_warnings(&script("service: pool"), &[&warning("/admin", "r1", "/v2/admin")]);
+        assert_warnings(&script("service: wiki"), &[]);
+        assert_warnings(
+            &script("split: [{ service: pool, weight: 1 }, { service: admin-pool, weight: 1 }]"),
+            &[],
+        );
 
         let files = route("/v2", "files: { root: /srv/private }, policies: [office, v2]")
             + &route("/", "files: { root: /srv }");

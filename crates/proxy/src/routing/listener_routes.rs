@@ -82,11 +82,10 @@ impl ListenerRoutes {
         }) {
             self.mounts.update(index, route, prefix, change > 0);
         }
-        if let Some(service) = route.action.main_service()
-            && let Some(prefix) = policies.and_then(RoutePolicies::mount_prefix)
-            && !prefix.is_empty()
+        if let Some(prefix) =
+            policies.and_then(RoutePolicies::mount_prefix).filter(|prefix| !prefix.is_empty())
         {
-            self.service_prefixes.update(service, prefix, change);
+            route.action.services().for_each(|service| self.service_prefixes.update(service, prefix, change));
         }
         let is_unannounced = !matches.cookies.is_empty()
             || matches.not.iter().any(|not| !not.cookies.is_empty() || !not.headers.is_empty());

@@ -48,14 +48,26 @@ impl<'a> PublicRoutes<'a> {
         }
     }
 
-    /// Returns whether both routes have the same `service` with a `fastcgi.script`. The proxy itself protects the pages of such a
-    /// service under all of its prefixes.
-    fn share_fixed_script(&self, one: &Route, other: &Route) -> bool {
-        let (Action::Service(name), Action::Service(other_name)) = (&one.action, &other.action) else {
-            return false;
+    fn fixed_script(&self, service: &str) -> Option<&'a str> {
+        self.document.services.get(service)?.fastcgi.as_ref()?.script.as_deref()
+    }
+
+    /// Returns whether both routes may reach one application, whose pages the proxy does not protect under all of its prefixes.
+    ///
+    /// The proxy does so for one service with a `fastcgi.script`. It cannot do so for two services with the same script, because they
+    /// may be two pools of one application as well as two applications in similar containers.
+    fn may_share_application(&self, one: &Route, other: &Route) -> bool {
+        let pairs = || {
+            one.responding_services()
+                .flat_map(|own| other.responding_services().map(move |other| (own, other)))
         };
-        let fastcgi = self.document.services.get(name).and_then(|service| service.fastcgi.as_ref());
-        name == other_name && fastcgi.is_some_and(|fastcgi| fastcgi.script.is_some())
+        let mut shared = pairs().filter(|(own, other)| own == other).peekable();
+        if shared.peek().is_some() {
+            return shared.any(|(service, _)| self.fixed_script(service).is_none());
+        }
+        pairs().any(|(own, other)| {
+            self.fixed_script(own).is_some_and(|script| self.fixed_script(other) == Some(script))
+        })
     }
 
     /// Returns the positions of public routes, each with the path at which that route would serve the resource of `protected`.
@@ -71,32 +83,26 @@ impl<'a> PublicRoutes<'a> {
         public
             .filter_map(|(position, prefix)| {
                 let route = &self.document.routes[*position];
-                let resource = shared_resource(protected, rest, route)
-                    .filter(|_| !self.share_fixed_script(protected, route))?;
+                let resource = self.shared_resource(protected, rest, route)?;
                 Some((*position, format!("{prefix}{resource}")))
             })
             .filter(|(_, other)| other != path)
             .collect()
     }
-}
 
-/// Returns the path that `public` must pass on in order to reach what `protected` passes on as `path`.
-fn shared_resource(protected: &Route, path: &str, public: &Route) -> Option<String> {
-    let is_whole = path.trim_end_matches('/').is_empty();
-    match (&protected.action, &public.action) {
-        // The proxy itself applies the protection of a part of a root. A protected listing usually shows public files on purpose.
-        (Action::Files(inner), Action::Files(outer)) => match (&inner.source, &outer.source) {
-            (FileSource::Root(directory), FileSource::Root(root)) if is_whole && !inner.browse => {
-                let below = directory.strip_prefix(root).ok()?.to_str()?;
-                (!below.is_empty()).then(|| format!("/{below}"))
-            }
-            _ => None,
-        },
-        _ => {
-            let is_shared = public
-                .responding_services()
-                .any(|service| protected.responding_services().any(|own| own == service));
-            (is_shared && !is_whole).then(|| path.to_owned())
+    /// Returns the path that `public` must pass on in order to reach what `protected` passes on as `path`.
+    fn shared_resource(&self, protected: &Route, path: &str, public: &Route) -> Option<String> {
+        let is_whole = path.trim_end_matches('/').is_empty();
+        match (&protected.action, &public.action) {
+            // The proxy itself applies the protection of a part of a root. A protected listing usually shows public files on purpose.
+            (Action::Files(inner), Action::Files(outer)) => match (&inner.source, &outer.source) {
+                (FileSource::Root(directory), FileSource::Root(root)) if is_whole && !inner.browse => {
+                    let below = directory.strip_prefix(root).ok()?.to_str()?;
+                    (!below.is_empty()).then(|| format!("/{below}"))
+                }
+                _ => None,
+            },
+            _ => (!is_whole && self.may_share_application(protected, public)).then(|| path.to_owned()),
         }
     }
 }

@@ -77,13 +77,19 @@ pub(crate) enum Action {
 }
 
 impl Action {
-    /// Returns the index in the table's upstreams of the route's `service`, or `None` for other actions.
-    pub(crate) fn main_service(&self) -> Option<usize> {
-        match self {
-            Self::Send(target) => Some(target.upstream),
-            Self::Canary(split) => Some(split.stable.upstream),
-            Self::Split(_) | Self::Local(_) | Self::Files(..) | Self::Models(_) => None,
-        }
+    /// Iterates over the indexes in the table's upstreams of the services that this action names, other than as language models.
+    pub(crate) fn services(&self) -> impl Iterator<Item = usize> {
+        let (targets, branches) = match self {
+            Self::Send(target) | Self::Files(_, Some(target)) => ([Some(target), None], &[][..]),
+            Self::Canary(split) => ([Some(&split.stable), Some(&split.canary)], &[][..]),
+            Self::Split(split) => ([None, None], &split.branches[..]),
+            Self::Local(_) | Self::Files(_, None) | Self::Models(_) => ([None, None], &[][..]),
+        };
+        targets
+            .into_iter()
+            .flatten()
+            .chain(branches.iter().filter_map(Branch::service))
+            .map(|target| target.upstream)
     }
 
     /// Returns whether this action currently sends requests to `service`, other than as a language model.
