@@ -66,6 +66,7 @@ fn built_in(extension: &[u8]) -> &'static str {
         b"woff" => "font/woff",
         b"woff2" => "font/woff2",
         b"ttf" => "font/ttf",
+        b"eot" => "application/vnd.ms-fontobject",
         b"otf" => "font/otf",
         b"mp3" => "audio/mpeg",
         b"m4a" => "audio/mp4",
