@@ -96,6 +96,12 @@ pub(crate) struct Admission {
     pub(crate) exceeds_soft_quota: bool,
 }
 
+/// Returns the key of the reservations that count only for a consumer's quota. Consumers are numbered from 1, so no consumer has this
+/// number. A node of an earlier release stores these reservations like any other, and never looks them up.
+pub(crate) fn quota_only_key(consumer: ConsumerId) -> u64 {
+    consumer | 1 << 63
+}
+
 impl TokenEstimate {
     /// Returns the input plus the output, which is `default_output` if the request does not limit it.
     fn total(self, default_output: u64) -> u64 {
@@ -106,6 +112,10 @@ impl TokenEstimate {
 impl Tokens {
     fn total(self) -> i128 {
         self.recorded + self.unreported
+    }
+
+    fn plus(self, other: Self) -> Self {
+        Self { recorded: self.recorded + other.recorded, unreported: self.unreported + other.unreported }
     }
 }
 
@@ -129,7 +139,10 @@ impl EnforcerView {
         loop {
             // Read the reservations before the usage. A request that ends meanwhile is then counted twice, and never missed.
             let reserved = self.reserved_tokens(consumer, open_reserved, now_ms);
-            let quota = self.check_token_quota(consumer, limits, reserved, needed, now_ms);
+            let key = quota_only_key(consumer);
+            let quota_only =
+                self.reserved_tokens(key, self.open.column(Column::ReservedTokens).get(key), now_ms);
+            let quota = self.check_token_quota(consumer, limits, reserved.plus(quota_only), needed, now_ms);
             if !limits.is_quota_soft {
                 quota?;
             }

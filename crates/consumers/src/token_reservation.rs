@@ -17,7 +17,9 @@ use crate::{
         model_usage::UsageName,
         target_usage::{PricedTokens, UsageTarget},
     },
-    token_admission::{Admission, TOKENS_PER_REQUEST_MAX, TokenEstimate, TokenLimits, TokenShortage},
+    token_admission::{
+        Admission, TOKENS_PER_REQUEST_MAX, TokenEstimate, TokenLimits, TokenShortage, quota_only_key,
+    },
     token_bucket::{REFILL_MAX_US, RateCost, refill_time_us, time_until_full_us},
     view::{Contact, EnforcerView, PartitionRule},
 };
@@ -42,6 +44,8 @@ pub struct TokenReservation {
     /// The key of the consumer and the model in the tables of a batch.
     model_key: u64,
     admission: Admission,
+    /// The key under which the tokens are reserved.
+    reservation_key: u64,
     rate: Option<u64>,
     on_partition: PartitionRule,
     usage: Option<TokenUsage>,
@@ -63,6 +67,7 @@ impl TokenReservation {
             consumer,
             model_key: enforcer.model_names.key(consumer, model),
             admission,
+            reservation_key: consumer,
             rate: limits.rate,
             on_partition: limits.on_partition,
             usage: None,
@@ -73,6 +78,19 @@ impl TokenReservation {
     #[must_use]
     pub fn exceeds_soft_quota(&self) -> bool {
         self.admission.exceeds_soft_quota
+    }
+
+    /// Stops counting the reserved tokens for the rate, because the request lasts longer than the rate's minute. The tokens stay
+    /// reserved from the quota, and the usage is still charged to both limits. Further calls have no effect.
+    #[doc(hidden)]
+    pub fn release_from_rate(&mut self) {
+        let (key, reserved) = (quota_only_key(self.consumer), self.admission.reserved);
+        if reserved > 0 && mem::replace(&mut self.reservation_key, key) != key {
+            // The new reservation comes first, so that a concurrent check of the quota never misses the tokens.
+            let view = self.enforcer.view();
+            view.open.column(Column::ReservedTokens).counter(key).fetch_add(reserved, Relaxed);
+            view.open.column(Column::ReleasedTokens).counter(self.consumer).fetch_add(reserved, Release);
+        }
     }
 
     /// Sets the usage that is recorded when the guard is dropped. With `None`, nothing is recorded.
@@ -121,7 +139,10 @@ impl TokenReservation {
         }
         let reserved = mem::take(&mut self.admission.reserved);
         if reserved > 0 {
-            view.open.column(Column::ReleasedTokens).counter(self.consumer).fetch_add(reserved, Release);
+            view.open
+                .column(Column::ReleasedTokens)
+                .counter(self.reservation_key)
+                .fetch_add(reserved, Release);
         }
     }
 

@@ -507,3 +507,21 @@ fn a_restore_keeps_the_past_targets_of_deleted_consumers_with_the_same_name() {
     nodes.apply(ConsumerChange::Erase("acme".into()));
     assert_eq!(nodes.state.target_usage(), ConsumerState::default().target_usage());
 }
+
+#[test]
+fn a_reservation_that_is_released_from_the_rate_still_counts_for_the_quota_on_every_node() {
+    let mut nodes = Nodes::new(TokenLimits { rate: RATE.rate, ..QUOTA });
+    let limit =
+        |nodes: &Nodes, node, tokens| nodes.reserve(node, tokens).err().map(|shortage| shortage.limit);
+    let mut waiting = nodes.reserve(0, 500).unwrap();
+    assert_eq!(limit(&nodes, 0, 400), Some(TokenLimitKind::Rate));
+    waiting.release_from_rate();
+    waiting.release_from_rate();
+    assert_eq!([400, 501].map(|tokens| limit(&nodes, 0, tokens)), [None, Some(TokenLimitKind::Quota)]);
+    nodes.report(0);
+    assert_eq!([400, 501].map(|tokens| limit(&nodes, 1, tokens)), [None, Some(TokenLimitKind::Quota)]);
+
+    waiting.settle(output(50));
+    nodes.report(0);
+    assert_eq!([550, 551].map(|tokens| limit(&nodes, 1, tokens)), [None, Some(TokenLimitKind::Rate)]);
+}

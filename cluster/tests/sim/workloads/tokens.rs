@@ -161,7 +161,7 @@ impl TokenWorkload {
                 continue;
             }
             let model = *["fast", "smart"].choose(&mut client.rng).unwrap();
-            let Some(reservation) = process.reserve(round, model) else { continue };
+            let Some(mut reservation) = process.reserve(round, model) else { continue };
             let is_isolated = last_entry.elapsed() > Duration::from_secs(3);
             let output = client.rng.random_range(OUTPUT_MAX / 2..=OUTPUT_MAX);
             let usage =
@@ -174,7 +174,12 @@ impl TokenWorkload {
             self.note_admission(round, id, nodes, is_isolated.then_some(usage.input + usage.output));
             let (process, duration) = (process.clone(), client.rng.random_range(REQUEST_DURATIONS));
             spawn_local(async move {
-                sleep(duration).await;
+                sleep(duration / 2).await;
+                // A quota must hold for both kinds of reservation.
+                if limits(round).rate.is_none() && output.is_multiple_of(3) {
+                    reservation.release_from_rate();
+                }
+                sleep(duration / 2).await;
                 reservation.settle_by_target(&[(target, usage)]);
                 let mut rounds = process.workload.rounds.borrow_mut();
                 let totals = rounds.entry(round).or_default().by_process.entry(id).or_default();

@@ -17,6 +17,7 @@ pub struct TokenReport {
     /// The amount that these requests take from each consumer's token rate.
     pub rate_costs: Vec<(ConsumerId, RateCost)>,
     /// The reservations of all running requests of the process, sorted by consumer. They replace those of its earlier reports.
+    /// The reservations that count only for a quota have the consumer's number with its highest bit set.
     pub reserved: Vec<(ConsumerId, u64)>,
 }
 
