@@ -397,7 +397,7 @@ fn a_plan_with_a_model_that_no_route_has_causes_a_warning() {
     let text =
         |route| document(&[("cloud", free_address())], route, "plans: { team: { models: [fast, smrt] } }");
     let warnings = |route| check::document_and_warnings(&text(route)).unwrap().1;
-    let route = "models: { fast: [{ service: cloud }], smart: [{ service: cloud }] }";
+    let route = "timeout: 10m, models: { fast: [{ service: cloud }], smart: [{ service: cloud }] }";
     let found: Vec<_> = warnings(route).iter().map(Problem::message).collect();
     assert_eq!(
         found,
@@ -447,6 +447,77 @@ fn policies_without_an_effect_on_models_cause_warnings() {
         let text =
             document(&[("cloud", free_address())], route, &format!("policies: {{ extra: {{ {policy} }} }}"));
         assert!(format!("{:?}", check::document_and_warnings(&text).unwrap().1).contains(advice), "{policy}");
+    }
+}
+
+#[test]
+fn a_model_with_the_default_timeout_causes_a_warning() {
+    for (service, route, warns) in
+        [("cloud", "", true), ("silent", "", false), ("cloud", "timeout: 5m, ", false)]
+    {
+        let route = format!("{route}models: {{ fast: [{{ service: {service} }}] }}");
+        let (_, warnings) =
+            check::document_and_warnings(&document(&[(service, free_address())], &route, "")).unwrap();
+        assert_eq!(
+            format!("{warnings:?}").contains("`cloud` has only the default of 60 s"),
+            warns,
+            "{route}"
+        );
+    }
+}
+
+#[test]
+fn the_usage_of_geminis_and_bedrocks_own_apis_is_recorded() {
+    let gemini = json!({
+        "candidates": [{ "content": { "parts": [{ "text": "hello" }] }, "finishReason": "STOP" }],
+        "usageMetadata": { "promptTokenCount": 60, "toolUsePromptTokenCount": 10, "candidatesTokenCount": 2, "totalTokenCount": 3070 },
+    });
+    let bedrock = json!({ "usage": { "inputTokens": 20, "cacheReadInputTokens": 50, "outputTokens": 3000 } });
+    let start_of_stream = json!({ "candidates": [{ "content": { "parts": [{ "text": "a" }] } }] });
+    for (path, media_type, body) in [
+        ("/v1beta/models/fast:generateContent", "application/json", gemini.to_string()),
+        (
+            "/v1beta/models/fast:streamGenerateContent",
+            "application/json",
+            format!("[{start_of_stream}\n,\r\n{gemini}\n]"),
+        ),
+        (
+            "/v1beta/models/fast:streamGenerateContent?alt=sse",
+            "text/event-stream",
+            format!("data: {start_of_stream}\n\ndata: {gemini}\n\n"),
+        ),
+        ("/model/fast/converse", "application/json", bedrock.to_string()),
+    ] {
+        let provider = Provider::start(200, &format!("content-type: {media_type}\r\n"), &body);
+        let gateway = start(&[("cloud", provider.address)], "models: { fast: [{ service: cloud }] }", "");
+        assert_eq!(call(gateway.address(), "POST", path, &[], "{}").unwrap().text(), body);
+        gateway.await_metric(&tokens_metric("cloud", "input", 70));
+        gateway.await_metric(&tokens_metric("cloud", "output", 3000));
+    }
+}
+
+#[test]
+fn a_consumer_cannot_escape_its_quota_through_geminis_output_limit_or_bedrocks_streams() {
+    let provider = Provider::start(200, "", "{}");
+    let cluster = start_cluster(
+        1,
+        &[("cloud", provider.address)],
+        "fast: [{ service: cloud }]",
+        "tight: { token_quota: 1000 }",
+    );
+    let key = new_key(&cluster, "ann", "tight");
+    let body = r#"{"generationConfig":{"maxOutputTokens":5000}}"#;
+    for (path, status) in [
+        ("/v1beta/models/fast:generateContent", 429),
+        ("/v1beta/models/fast:countTokens", 200),
+        ("/v1beta/models/fast:embedContent", 200),
+        ("/model/fast/converse-stream", 400),
+    ] {
+        assert_eq!(
+            call(cluster.web(0), "POST", path, &[("x-goog-api-key", &key)], body).unwrap().status,
+            status,
+            "{path}"
+        );
     }
 }
 

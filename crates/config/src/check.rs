@@ -49,6 +49,7 @@ pub fn document_and_warnings(text: &str) -> Result<(Document, Vec<Problem>), Vec
     warnings.extend(php_source::find_exposed_sources(&document));
     warnings.extend(release_links::find_unresolved_links(&document));
     warnings.extend(model_policies::find_ineffective_policies(&document));
+    warnings.extend(model_policies::find_default_timeouts(&document));
     Ok((document, warnings))
 }
 

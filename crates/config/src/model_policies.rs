@@ -1,9 +1,9 @@
-//! Warns about policies that cannot take effect on a route with `models`.
+//! Warns about policies that cannot take effect on a route with `models`, and about timeouts that are too short for a model.
 
 use http::header;
 
 use crate::{
-    document::{Action, Document, PolicyKind},
+    document::{Action, Document, PolicyKind, Timeouts},
     problem::Problem,
 };
 
@@ -42,5 +42,22 @@ pub(crate) fn find_ineffective_policies(document: &Document) -> impl Iterator<It
                 ..Problem::general(problem, Some(remedy.into()))
             })
         })
+    })
+}
+
+/// Reports the services of each route that have the default `timeouts.request`. The providers' SDKs wait ten times as long.
+pub(crate) fn find_default_timeouts(document: &Document) -> impl Iterator<Item = Problem> {
+    document.routes.iter().enumerate().filter(|(_, route)| route.timeout.is_none()).filter_map(|(index, route)| {
+        let Action::Models(models) = &route.action else { return None };
+        let has_default = |name: &&String| {
+            document.services.get(*name).is_some_and(|service| service.timeouts.request == Timeouts::default().request)
+        };
+        let services: Vec<_> = models.services().iter().filter(has_default).map(|name| format!("`{name}`")).collect();
+        let problem = format!(
+            "a model of {} has only the default of 60 s for a response that is not streamed; a slower response is lost, but still charged",
+            services.join(" or ")
+        );
+        let remedy = "set another `timeouts.request` in the service, such as `timeouts: { request: 10m }`";
+        (!services.is_empty()).then(|| Problem { path: format!("routes[{index}].models"), ..Problem::general(problem, Some(remedy.into())) })
     })
 }

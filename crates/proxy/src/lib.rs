@@ -201,6 +201,7 @@ impl Proxy {
             sessions: Arc::default(),
             response_id_key: ResponseIdKey::default(),
             background_directory: OnceLock::new(),
+            background_slots: Arc::default(),
             resumes_responses: std::sync::Once::new(),
             forbidden: Arc::new(ForbiddenAddresses::new(config.allows_loopback, config.own_ports.clone())),
         });

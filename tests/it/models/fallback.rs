@@ -281,3 +281,66 @@ fn a_400_about_the_targets_model_or_the_account_leads_to_the_next_target() {
         assert_eq!(stream(&gateway), if falls_back { TEXT_EVENT } else { body }, "{body}");
     }
 }
+
+#[test]
+fn refusals_for_a_region_a_retired_model_or_a_foreign_item_lead_to_the_next_target() {
+    for (status, error) in [
+        (400, r#"{"code":400,"status":"FAILED_PRECONDITION"}"#),
+        (400, r#"{"code":400,"message":"Please pass a valid API key"}"#),
+        (400, r#"{"message":"Your organization must be verified to stream.","code":"unsupported_value"}"#),
+        (400, r#"{"type":"invalid_request_error","code":"invalid_encrypted_content"}"#),
+        (403, r#"{"message":"This model is not available in your region.","code":403}"#),
+        (404, r#"{"type":"invalid_request_error","message":"Item with id 'rs_1' not found."}"#),
+        (404, r#"{"message":"File Not Found","type":"not_found_error","code":404}"#),
+        (410, r#"{"message":"The model is retired."}"#),
+        (498, r#"{"code":"capacity_exceeded"}"#),
+    ] {
+        let first = Provider::start(status, "", format!(r#"{{"error":{error}}}"#));
+        let spare = Provider::start(200, EVENTS, TEXT_EVENT);
+        let gateway = start(&[("first", first.address), ("spare", spare.address)], TWO_TARGETS, "");
+        assert_eq!(stream(&gateway), TEXT_EVENT, "{status} {error}");
+    }
+}
+
+#[test]
+fn a_prompt_that_is_too_long_for_a_fallback_does_not_hide_a_rate_limit() {
+    let busy = Provider::start(429, "retry-after: 60\r\n", "");
+    let small = Provider::start(400, "", r#"{"error":{"code":400,"type":"exceed_context_size_error"}}"#);
+    let route = "models: { fast: [{ service: busy }, { service: small }], local: [{ service: small }, { service: busy }] }";
+    let gateway = start(&[("busy", busy.address), ("small", small.address)], route, "");
+    // The second request tries the paused target last.
+    let statuses = ["fast", "fast", "local"].map(|model| chat(gateway.address(), model, &[]).status);
+    assert_eq!((statuses, busy.take_requests().len()), ([429, 429, 400], 2));
+}
+
+#[test]
+fn only_a_5xx_without_a_providers_error_opens_the_breaker_for_the_other_models() {
+    let overloaded = r#"{"error":{"type":"overloaded_error"}}"#;
+    let broken_stream = format!("{TEXT_EVENT}data: {overloaded}\n\n");
+    for (status, headers, body, opens) in [
+        (501, "", "", false),
+        (529, "", overloaded, false),
+        (503, "", r#"{"error":{"message":"try again"}}"#, false),
+        (200, "", overloaded, false),
+        (200, EVENTS, &broken_stream, false),
+        (502, "", "<html>Bad Gateway</html>", true),
+    ] {
+        let first = Provider::start(status, headers, body);
+        let route = "models: { large: [{ service: first }], small: [{ service: first }] }";
+        let text = document(&[("first", first.address)], route, "");
+        let gateway = Gateway::start(&yaml(&text.replace("provider:", "circuit_breaker: {}, provider:")));
+        (0..30).for_each(|_| drop(chat(gateway.address(), "large", &[])));
+        assert_eq!(chat(gateway.address(), "small", &[]).text() != body, opens, "{status} {body}");
+    }
+}
+
+#[test]
+fn sdks_repeat_a_stream_that_has_timed_out_but_not_a_whole_response() {
+    let silent = Upstream::start(|mut peer| while peer.request().is_some() {});
+    let gateway = start(&[("silent", silent.address)], "models: { fast: [{ service: silent }] }", "");
+    for (is_stream, header) in [(false, Some("false")), (true, None)] {
+        let body = format!(r#"{{"model":"fast","stream":{is_stream}}}"#);
+        let response = call(gateway.address(), "POST", CHAT, &[], &body).unwrap();
+        assert_eq!((response.status, response.header("x-should-retry")), (504, header));
+    }
+}

@@ -2,12 +2,12 @@
 
 use std::{
     net::SocketAddr,
-    sync::atomic::{AtomicBool, Ordering::SeqCst},
+    sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst},
 };
 
 use serde_json::{Value, json};
 
-use super::{KEY, Provider, TIMEOUT, start_cluster, usage};
+use super::{KEY, Provider, TIMEOUT, start, start_cluster, tokens_metric, usage};
 use crate::{
     consumers::new_key,
     harness::{Response, TestCluster, call, eventually},
@@ -219,5 +219,57 @@ fn a_background_stream_costs_what_has_passed_if_its_final_state_has_no_usage() {
         (tokens["input"].as_u64() < Some(100) && tokens["output"] == 200)
             .then_some(())
             .ok_or(tokens.to_string())
+    });
+}
+
+#[test]
+fn polls_carry_the_routes_headers_and_outlast_occasional_misses() {
+    let polls = AtomicU32::new(0);
+    let provider = Upstream::start(move |mut peer| {
+        while let Some(request) = peer.request() {
+            let (status, body) = match polls.fetch_add(1, SeqCst) {
+                _ if request.field("x-access") != Some("granted") => (403, ""),
+                1 | 3..=6 => (404, ""),
+                ..8 => (200, r#"{"id":"resp_1","status":"in_progress"}"#),
+                _ => (200, STORED),
+            };
+            peer.send(&format!("HTTP/1.1 {status} Any\r\ncontent-length: {}\r\n\r\n{body}", body.len()));
+        }
+    });
+    let gateway = start(
+        &[("cloud", provider.address)],
+        "models: { fast: [{ service: cloud }] }, policies: [access]",
+        "policies: { access: { request_headers: { set: { X-Access: granted } } } }",
+    );
+    let body = json!({ "model": "fast", "background": true });
+    assert_eq!(send(gateway.address(), "", "POST", "", &body).status, 200);
+    eventually(TIMEOUT, "the reported usage is recorded", || {
+        let metrics = gateway.metrics();
+        metrics.contains(&tokens_metric("cloud", "input", 5000)).then_some(()).ok_or(metrics)
+    });
+}
+
+#[test]
+fn a_cancelled_background_response_is_free_only_if_it_has_never_run() {
+    let provider = Upstream::start(|mut peer| {
+        while let Some(request) = peer.request() {
+            let status = match request.text() {
+                text if text.is_empty() => "cancelled",
+                text if text.contains("waits") => "queued",
+                _ => "in_progress",
+            };
+            let body = json!({ "id": "resp_1", "status": status }).to_string();
+            peer.send(&format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()));
+        }
+    });
+    let cluster = start_cluster(1, &[("cloud", provider.address)], "fast: [{ service: cloud }]", "");
+    let key = new_key(&cluster, "ann", "open");
+    for input in ["waits".repeat(9000), "runs".to_owned()] {
+        let body = json!({ "model": "fast", "background": true, "input": input });
+        assert_eq!(send(cluster.web(0), &key, "POST", "", &body).status, 200);
+    }
+    eventually(TIMEOUT, "only the second response is charged", || {
+        let tokens = &usage(&cluster, "ann")["tokens"];
+        matches!(tokens["input"].as_u64(), Some(1..100)).then_some(()).ok_or(tokens.to_string())
     });
 }

@@ -65,6 +65,8 @@ pub enum ProxyError {
     UnknownResponse,
     /// This node lacks the key that seals the ids of stored responses.
     NoResponseKey,
+    /// The node follows too many background responses of language models, or too many of this consumer.
+    TooManyBackgroundResponses,
     /// A request to a language model exceeds a token limit of its consumer's plan.
     TokensExceeded(Box<TokenExcess>),
     /// A limit on concurrent requests is reached.
@@ -483,6 +485,13 @@ impl ProxyError {
                 "destination_not_found",
                 Client,
                 "this consumer has no stored response with this id",
+            ),
+            Self::TooManyBackgroundResponses => row(
+                429,
+                "too_many_background_responses",
+                "http_request_denied",
+                Client,
+                "too many background responses are unfinished; wait until some have ended, or cancel them",
             ),
             Self::NoResponseKey => row(
                 503,

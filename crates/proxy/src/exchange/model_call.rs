@@ -17,7 +17,10 @@ use http::StatusCode;
 use opentelemetry::KeyValue;
 
 use crate::{
-    models::usage::{Estimate, UsageTally, Work},
+    models::{
+        background_slots::BackgroundSlot,
+        usage::{Estimate, ResponseStatus, UsageTally, Work},
+    },
     upstream::outcome::{HealthEffect, Outcome},
 };
 
@@ -30,6 +33,7 @@ pub(super) struct ModelCall {
     pub(super) model: Arc<str>,
     pub(super) estimate: Estimate,
     pub(super) is_stream: bool,
+    _background_slot: Option<BackgroundSlot>,
     state: RefCell<CallState>,
 }
 
@@ -61,11 +65,14 @@ impl Attempt {
     fn merge_final_state(&mut self, last: UsageTally) {
         let has_streamed_more =
             self.tally.seen_output() > last.seen_output() && last.reported_total().is_none();
-        let is_refused = last.fault.is_some() && !last.has_output && !has_streamed_more;
+        let has_failed = last.fault.is_some() && !last.has_output;
+        let has_never_run = (self.tally.status, last.status, last.seen_output())
+            == (ResponseStatus::Queued, ResponseStatus::Cancelled, 0);
+        let is_refused = (has_failed || has_never_run) && !has_streamed_more;
         self.outcome =
             Some(if is_refused { Outcome::Declined(StatusCode::BAD_GATEWAY) } else { Outcome::Abandoned });
         if has_streamed_more {
-            self.tally.has_final_status = true;
+            self.tally.status = last.status;
         } else {
             // The model has worked unseen until now.
             (self.tally, self.first_output_at) = (last, None);
@@ -105,11 +112,13 @@ impl ModelCall {
         estimate: Estimate,
         is_stream: bool,
         reservation: Option<TokenReservation>,
+        background_slot: Option<BackgroundSlot>,
     ) -> Self {
         Self {
             model,
             estimate,
             is_stream,
+            _background_slot: background_slot,
             state: RefCell::new(CallState { reservation, ..CallState::default() }),
         }
     }
@@ -187,6 +196,19 @@ impl ModelCall {
     /// Postpones the charge until [`Self::end_following`].
     pub(super) fn begin_following(&self) {
         self.state.borrow_mut().is_followed = true;
+    }
+
+    /// Records the status of an unfinished background response. The time in the provider's queue costs no tokens.
+    pub(super) fn record_status(&self, status: ResponseStatus) {
+        let attempt = &mut self.state.borrow_mut().attempt;
+        attempt.tally.status = status;
+        if status == ResponseStatus::Queued {
+            attempt.sent_at = Some(Instant::now());
+        }
+    }
+
+    pub(super) fn release_from_rate(&self) {
+        self.state.borrow_mut().reservation.iter_mut().for_each(TokenReservation::release_from_rate);
     }
 
     /// Settles the call by the final state of its background response, or else by an estimate.

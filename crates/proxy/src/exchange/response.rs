@@ -289,7 +289,8 @@ impl RequestContext {
             }
             page
         } else if self.is_for_model {
-            models::errors::error_response(error, self.request_id()).map(LocalBody::Full)
+            let is_stream = self.record.model_call.as_ref().is_some_and(|call| call.is_stream);
+            models::errors::error_response(error, self.request_id(), is_stream).map(LocalBody::Full)
         } else {
             error.response(self.request_id()).map(LocalBody::Full)
         };

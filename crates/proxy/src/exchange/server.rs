@@ -19,6 +19,7 @@ use crate::{
     cache::store::ResponseCache,
     exchange::{redirect_loops::RecentRedirects, response_ids::ResponseIdKey, stream_loops::OpenHellos},
     files::{lookup_cache::LookupCache, sources::FileSources},
+    models::background_slots::BackgroundSlots,
     policy::{
         PasswordCache, PasswordVerifier,
         oidc::{SessionCache, SessionContext, Sessions},
@@ -44,6 +45,7 @@ pub(crate) struct NodeState {
     pub(crate) response_id_key: ResponseIdKey,
     /// The directory of the background responses that have not been charged yet.
     pub(crate) background_directory: OnceLock<std::path::PathBuf>,
+    pub(crate) background_slots: Arc<BackgroundSlots>,
     /// Whether a worker resumes those responses.
     pub(crate) resumes_responses: std::sync::Once,
     pub(crate) forbidden: Arc<ForbiddenAddresses>,
@@ -64,8 +66,6 @@ pub(crate) struct Server {
     pub(crate) files: LookupCache,
     pub(super) script_links: LinkResolver,
     pub(super) redirects: RecentRedirects,
-    /// Each task that follows a background response of a language model holds a clone, so that the tasks can be counted.
-    pub(super) background_responses: Rc<()>,
     view: RefCell<Rc<View>>,
 }
 
@@ -90,7 +90,6 @@ impl Server {
             files: LookupCache::default(),
             script_links: LinkResolver::default(),
             redirects: RecentRedirects::default(),
-            background_responses: Rc::default(),
             view: RefCell::new(Rc::new(view)),
         })
     }

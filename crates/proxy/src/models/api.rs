@@ -1,8 +1,8 @@
 //! The table of the providers' APIs: their paths, their costs, the places in a request that matter, and their headers.
 //!
-//! The facts come from the specifications of OpenAI, Azure, Anthropic, OpenRouter, Groq, Mistral and Ollama, and from the servers of
-//! vLLM and llama.cpp. Places and headers apply to every path, because providers adopt each other's extensions. `counts` has the
-//! fields that report the usage.
+//! The facts come from the specifications of OpenAI, Azure, Anthropic, Gemini, Bedrock, OpenRouter, Groq, Mistral and Ollama, and from
+//! the servers of vLLM and llama.cpp. Places and headers apply to every path, because providers adopt each other's extensions. `counts`
+//! has the fields that report the usage.
 
 /// The tokens that a call is expected to use. Reported usage is charged in any case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,11 +14,22 @@ pub(super) enum Cost {
     OutputPerPrompt,
 }
 
+/// The way in which a client requests a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Streaming {
+    /// The body has `stream: true`.
+    OnRequest,
+    Always,
+    /// Every response is a stream in a binary format, whose usage the gateway cannot read.
+    Binary,
+}
+
 #[derive(Debug)]
 pub(crate) struct Api {
     /// The ends of the API's paths.
     paths: &'static [&'static str],
     pub(super) cost: Cost,
+    pub(crate) streaming: Streaming,
     /// The value of OpenTelemetry's `gen_ai.operation.name`.
     pub(crate) operation: &'static str,
     /// The value of OpenTelemetry's `gen_ai.provider.name`, which names the origin of the format.
@@ -32,6 +43,7 @@ pub(crate) struct Api {
 const UNKNOWN: Api = Api {
     paths: &[],
     cost: Cost::InputAndOutput,
+    streaming: Streaming::OnRequest,
     operation: "generate_content",
     origin: "openai",
     needs_usage_option: false,
@@ -39,7 +51,7 @@ const UNKNOWN: Api = Api {
 };
 
 /// The first match applies.
-static APIS: [Api; 8] = [
+static APIS: [Api; 11] = [
     Api { paths: &["/chat/completions"], operation: "chat", needs_usage_option: true, ..UNKNOWN },
     Api {
         paths: &["/completions"],
@@ -50,8 +62,16 @@ static APIS: [Api; 8] = [
     },
     Api { paths: &["/responses"], operation: "chat", stores_responses: true, ..UNKNOWN },
     Api { paths: &["/messages"], operation: "chat", origin: "anthropic", ..UNKNOWN },
+    Api { paths: &[":generateContent"], origin: "gcp.gemini", ..UNKNOWN },
+    Api { paths: &[":streamGenerateContent"], streaming: Streaming::Always, origin: "gcp.gemini", ..UNKNOWN },
     Api {
-        paths: &["/embeddings", "/embedding", "/embed", "/pooling"],
+        paths: &["/converse-stream", "/invoke-with-response-stream"],
+        streaming: Streaming::Binary,
+        origin: "aws.bedrock",
+        ..UNKNOWN
+    },
+    Api {
+        paths: &["/embeddings", "/embedding", "/embed", "/pooling", ":embedContent", ":batchEmbedContents"],
         cost: Cost::Input,
         operation: "embeddings",
         ..UNKNOWN
@@ -66,6 +86,7 @@ static APIS: [Api; 8] = [
         paths: &[
             "/messages/count_tokens",
             "/responses/input_tokens",
+            ":countTokens",
             "/tokenize",
             "/detokenize",
             "/apply-template",
@@ -130,13 +151,16 @@ pub(super) const MENTIONED_ID_PLACES: [&str; 2] =
     ["prompt_cache_options.comparison_response_id", "diagnostics.previous_message_id"];
 
 /// The places that limit the output of one choice.
-pub(super) const OUTPUT_LIMIT_PLACES: [&str; 6] = [
+pub(super) const OUTPUT_LIMIT_PLACES: [&str; 9] = [
     "max_tokens",
     "max_completion_tokens",
     "max_output_tokens",
     "n_predict",
     "options.num_predict",
     "fallbacks.max_tokens",
+    "generationconfig.maxoutputtokens",
+    "generation_config.max_output_tokens",
+    "inferenceconfig.maxtokens",
 ];
 
 /// The keys at any depth whose value may be an image, a sound or a file in base64.

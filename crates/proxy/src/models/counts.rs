@@ -5,6 +5,8 @@
 //! | completions, embeddings | `usage.prompt_tokens` | `usage.completion_tokens` | the last chunk, or every chunk |
 //! | responses | `usage.input_tokens` | `usage.output_tokens` | `response.usage` of the last event |
 //! | messages | the same, plus two counts of cached tokens | `usage.output_tokens` | `message.usage`, then `usage` |
+//! | Gemini's own | `usageMetadata.promptTokenCount` | the rest of `usageMetadata.totalTokenCount` | every chunk |
+//! | Bedrock's converse | `usage.inputTokens`, plus two counts of cached tokens | `usage.outputTokens` | not read |
 //! | Ollama's own | `prompt_eval_count` | `eval_count` | the last line |
 //!
 //! OpenAI's `tool_usage` and Anthropic's `usage.iterations` list further steps. All repeated counts are cumulative, so the largest
@@ -43,6 +45,8 @@ pub(super) struct ReportedCounts {
 struct Counts {
     /// The input including cached tokens.
     prompt: u64,
+    /// The results of Gemini's own tools, which are input in addition to `prompt`.
+    tool_results: u64,
     /// The input without `cache_read` and `cache_creation`.
     input: u64,
     cache_read: u64,
@@ -91,6 +95,7 @@ impl Counts {
             matches!(key, Key::CacheReadTokens | Key::CacheCreationTokens) && count > 0;
         let slot = match key {
             Key::PromptTokens | Key::PromptEvalCount => &mut self.prompt,
+            Key::ToolResultTokens => &mut self.tool_results,
             Key::InputTokens => &mut self.input,
             Key::CacheReadTokens => &mut self.cache_read,
             Key::CacheCreationTokens => &mut self.cache_creation,
@@ -110,7 +115,7 @@ impl Counts {
         let input = match (self.prompt, uncached + self.cache_read + self.cache_creation) {
             (0, 0) => self.total.saturating_sub(self.output),
             (0, sum) => sum,
-            (prompt, _) => prompt,
+            (prompt, _) => prompt + self.tool_results,
         };
         let cached_input = self.cached.max(self.cache_read).min(input);
         PricedTokens {
@@ -181,6 +186,10 @@ impl ReportedCounts {
             self.main.read(Key::PromptTokens, self.prompt_sum / choices);
             self.main.read(Key::CompletionTokens, self.output_sum);
         }
+    }
+
+    pub(super) fn has_one_report(&self) -> bool {
+        self.reports == 1
     }
 
     fn sum(&self, kind: StepKind) -> PricedTokens {

@@ -6,9 +6,15 @@ use http::{HeaderValue, Response, header};
 use serde_json::json;
 
 /// Renders an error of a route with `models`.
-pub(crate) fn error_response(error: &ProxyError, request_id: &HeaderValue) -> Response<Bytes> {
+pub(crate) fn error_response(
+    error: &ProxyError,
+    request_id: &HeaderValue,
+    is_stream: bool,
+) -> Response<Bytes> {
     let (mut response, info) = (error.response(request_id), error.report_info());
-    if matches!(error, ProxyError::TokensExceeded(excess) if excess.is_permanent) {
+    // A whole response that has timed out is charged, and would probably take as long again.
+    let is_too_slow = *error == ProxyError::UpstreamTimeout && !is_stream;
+    if is_too_slow || matches!(error, ProxyError::TokensExceeded(excess) if excess.is_permanent) {
         super::headers::prevent_retry(response.headers_mut());
     }
     // The denial of an authorization service has no body.

@@ -10,6 +10,10 @@ use super::{json::Value, key::Key};
 pub(crate) enum Fault {
     Unknown,
     Client,
+    /// The request needs a larger context or a feature that this target lacks.
+    Unsupported,
+    /// The target lacks the API, or the request contains an item that another target has created.
+    Elsewhere,
     /// A rate limit, which usually applies to one model, and which one large request can exceed.
     RateLimit,
     /// The provider lacks the target's model, or does not let the account use it.
@@ -19,7 +23,7 @@ pub(crate) enum Fault {
 }
 
 /// Parts of an error's `type`, `code` or `status`. The first match applies.
-const CODES: [(Fault, &[&str]); 5] = [
+const CODES: [(Fault, &[&str]); 7] = [
     (
         Fault::Account,
         &[
@@ -29,6 +33,8 @@ const CODES: [(Fault, &[&str]); 5] = [
             "invalid_api_key",
             "blocked_api_access",
             "organization_restricted",
+            "unsupported_country",
+            "FAILED_PRECONDITION",
         ],
     ),
     (
@@ -39,6 +45,7 @@ const CODES: [(Fault, &[&str]); 5] = [
             "model_decommissioned",
             "dedicated_endpoint_not_running",
             "DeploymentNotFound",
+            "ModelDeprecated",
             "permission_error",
             "NOT_FOUND",
             "PERMISSION_DENIED",
@@ -46,11 +53,12 @@ const CODES: [(Fault, &[&str]); 5] = [
     ),
     (Fault::Provider, &["overloaded", "unavailable"]),
     (Fault::RateLimit, &["rate_limit"]),
+    (Fault::Elsewhere, &["encrypted_content"]),
+    (Fault::Unsupported, &["context_", "unsupported_", "not_supported"]),
     (
         Fault::Client,
         &[
             "invalid_",
-            "context_",
             "policy",
             "content_filter",
             "moderation",
@@ -63,7 +71,7 @@ const CODES: [(Fault, &[&str]); 5] = [
 ];
 
 /// The starts of the messages of errors whose status and code do not reveal the cause.
-const MESSAGES: [(Fault, &[&str]); 2] = [
+const MESSAGES: [(Fault, &[&str]); 3] = [
     // From Anthropic, Google, OpenRouter and xAI.
     (
         Fault::Account,
@@ -74,18 +82,38 @@ const MESSAGES: [(Fault, &[&str]); 2] = [
             "Incorrect API key provided",
             "API key not valid",
             "API key expired",
+            "Please pass a valid API key",
             "Key limit exceeded",
         ],
     ),
-    // From Anthropic, Ollama, vLLM, OpenRouter and DeepSeek.
+    // From Anthropic, Ollama, vLLM, OpenRouter, DeepSeek and OpenAI.
     (
         Fault::Model,
-        &["model: ", "model '", "model \"", "The model `", "No endpoints found", "Model Not Exist"],
+        &[
+            "model: ",
+            "model '",
+            "model \"",
+            "The model `",
+            "No endpoints found",
+            "No allowed providers",
+            "Model Not Exist",
+            "Your organization must be verified",
+        ],
     ),
+    // From OpenAI and llama.cpp.
+    (Fault::Elsewhere, &["Item with id", "File Not Found"]),
 ];
 
-/// Follows the name of the model in a message from OpenRouter.
-const INVALID_MODEL_MESSAGE: &[u8] = b" is not a valid model";
+/// Like [`MESSAGES`], for the phrases that may follow the name of a model. These take precedence.
+const PHRASES: [(Fault, &[&str]); 3] = [
+    (Fault::Model, &[" is not a valid model"]),
+    (Fault::Unsupported, &["does not support", "context length", "context size", "prompt is too long"]),
+    (Fault::Client, &["moderation", "flagged"]),
+];
+
+fn find_in(table: &[(Fault, &[&str])], matches: impl Fn(&[u8]) -> bool) -> Option<Fault> {
+    table.iter().find(|(_, texts)| texts.iter().any(|text| matches(text.as_bytes()))).map(|(fault, _)| *fault)
+}
 
 impl Fault {
     /// Returns `None` unless the status is an error that another provider might not have, or is the client's fault.
@@ -94,34 +122,33 @@ impl Fault {
             // Each hop of a loop would multiply the requests.
             ..=399 | 508 => None,
             401 | 402 => Some(Self::Account),
-            // Some servers also respond with 500 to a request that they do not support.
-            500 => Some(Self::Unknown),
-            429 => Some(Self::RateLimit),
-            408 | 501.. => Some(Self::Provider),
+            // Some servers also respond with 500, and llama.cpp with 501, to a request that they do not support.
+            500 | 501 => Some(Self::Unknown),
+            // Groq responds with 498 if it has no spare capacity for a model.
+            429 | 498 => Some(Self::RateLimit),
+            408 | 502.. => Some(Self::Provider),
             _ => Some(Self::Client),
         }
     }
 
+    /// Returns whether a status does not show who is at fault. Unless its error blames the request, such a status comes from a firewall,
+    /// from a proxy whose model server has stopped, or from a provider that no longer offers the model.
+    pub(crate) fn is_ambiguous(status: StatusCode) -> bool {
+        matches!(status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND | StatusCode::GONE)
+    }
+
     /// Returns what one member of an error object reveals.
     pub(super) fn of_member(key: Key, value: Value<'_>) -> Option<Self> {
+        let find_part = |table, text| find_in(table, |part| memmem::find(text, part).is_some());
         match (key, value) {
             (Key::Code, Value::Number(code)) => {
-                Self::of_status(StatusCode::from_u16(code?.try_into().ok()?).ok()?)
+                let status = StatusCode::from_u16(code?.try_into().ok()?).ok()?;
+                Self::of_status(status).filter(|_| !Self::is_ambiguous(status))
             }
-            (Key::Code | Key::Type | Key::Status, Value::Text(text)) => {
-                let text = str::from_utf8(text).ok()?;
-                CODES
-                    .iter()
-                    .find(|(_, parts)| parts.iter().any(|part| text.contains(part)))
-                    .map(|(fault, _)| *fault)
+            (Key::Code | Key::Type | Key::Status, Value::Text(text)) => find_part(&CODES, text),
+            (Key::Message | Key::Error, Value::Text(text)) => {
+                find_part(&PHRASES, text).or_else(|| find_in(&MESSAGES, |start| text.starts_with(start)))
             }
-            (Key::Message, Value::Text(text)) if memmem::find(text, INVALID_MODEL_MESSAGE).is_some() => {
-                Some(Self::Model)
-            }
-            (Key::Message | Key::Error, Value::Text(text)) => MESSAGES
-                .iter()
-                .find(|(_, starts)| starts.iter().any(|start| text.starts_with(start.as_bytes())))
-                .map(|(fault, _)| *fault),
             _ => None,
         }
     }

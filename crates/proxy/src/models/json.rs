@@ -116,6 +116,10 @@ pub(super) fn is_whitespace(byte: u8) -> bool {
 }
 
 impl Scanner {
+    pub(super) fn has_begun(&self) -> bool {
+        self.state != State::Start
+    }
+
     pub(super) fn is_complete(&self) -> bool {
         self.state == State::Complete
     }

@@ -3,6 +3,7 @@
 //! These modules only read and edit bytes. `exchange::stages::models` forwards the requests.
 
 pub(crate) mod api;
+pub(crate) mod background_slots;
 mod counts;
 pub(crate) mod errors;
 pub(crate) mod fault;

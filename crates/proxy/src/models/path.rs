@@ -59,9 +59,11 @@ fn base_length(path: &str) -> usize {
         let name = path.find(DEPLOYMENTS)? + DEPLOYMENTS.len();
         Some(name + path[name..].find('/')?)
     };
+    // The paths of Gemini and Bedrock have the model before the API's own part.
+    let before_api = || Api::of_path(path).start_in(path).filter(|_| matches!(find_model(path), Ok(None)));
     after_deployment()
         .or_else(|| path.rfind("/v1/").map(|start| start + "/v1".len()))
-        .or_else(|| Api::of_path(path).start_in(path))
+        .or_else(before_api)
         .or_else(|| path.rfind(RESPONSES))
         .unwrap_or(0)
 }

@@ -19,7 +19,7 @@ pub(crate) enum BodyFormat {
     Whole,
     /// One JSON object with an error, which Gemini wraps in an array.
     Error,
-    /// One JSON object on each line.
+    /// One JSON object on each line. The objects may be the items of an array, as from Gemini.
     Lines,
     /// Server-sent events.
     Events { hides_usage: bool },
@@ -97,7 +97,13 @@ impl ResponseReader {
     }
 
     fn read_objects(&mut self, mut input: &[u8], tally: &mut UsageTally) {
-        while !input.is_empty() {
+        while let [first, rest @ ..] = input {
+            let is_between_lines =
+                self.format == BodyFormat::Lines && self.scanner.as_ref().is_some_and(|own| !own.has_begun());
+            if is_between_lines && (is_whitespace(*first) || b"[,]".contains(first)) {
+                input = rest;
+                continue;
+            }
             input = &input[self.scan(input, tally)..];
             if self.scanner.as_ref().is_some_and(Scanner::is_complete) {
                 tally.check_answer();

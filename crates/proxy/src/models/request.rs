@@ -12,7 +12,7 @@ use gogate_http::{
 
 pub(crate) use super::place::ReferenceKind;
 use super::{
-    api::{Api, Cost, OUTPUT_LIMIT_PLACES},
+    api::{Api, Cost, OUTPUT_LIMIT_PLACES, Streaming},
     json::{Item, Scanner, Value, is_whitespace},
     key::Key,
     place::Place,
@@ -141,6 +141,7 @@ impl RequestScanner {
             .unwrap_or(api.stores_responses)
             .then(|| estimate.input.saturating_sub(settings.unstored_bytes as u64 / BYTES_PER_TOKEN));
         let Settings { model, references, is_stream, max_tokens, usage_option, .. } = settings;
+        let is_stream = is_stream || api.streaming == Streaming::Always;
         let usage_edit = usage_option.into_edit(scanned - 1).filter(|_| is_stream && api.needs_usage_option);
         Ok(ModelRequest {
             body,

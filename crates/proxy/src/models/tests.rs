@@ -610,6 +610,18 @@ fn one_report_for_each_choice_is_added_up_and_repeated_text_is_not() {
 }
 
 #[test]
+fn a_whole_batch_is_estimated_only_if_it_comes_from_llama_cpp() {
+    let choice = json!({ "text": "word".repeat(5), "finish_reason": "length" });
+    let mut batch = json!({ "choices": [choice, choice, choice], "usage": { "prompt_tokens": 3, "completion_tokens": 5 } });
+    let usage = |batch: &Value| {
+        tally_of(std::slice::from_ref(batch)).usage(Estimate { prompts: 3, ..ESTIMATE }, Work::Complete)
+    };
+    assert_eq!(usage(&batch), reported(3, 5));
+    batch["timings"] = json!({});
+    assert_eq!(usage(&batch), estimated(500, 15));
+}
+
+#[test]
 fn only_the_input_of_a_request_adds_to_its_stored_conversation() {
     let body = json!({ "model": "m", "instructions": "word".repeat(900), "input": "word".repeat(100), "max_output_tokens": 900 });
     let tokens =

@@ -65,12 +65,42 @@ pub(crate) enum Work {
     Complete,
 }
 
+/// The `status` of a response of OpenAI's responses API.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum ResponseStatus {
+    Queued,
+    #[default]
+    InProgress,
+    Cancelled,
+    Ended,
+}
+
+impl ResponseStatus {
+    fn parse(text: &[u8]) -> Self {
+        match text {
+            b"queued" => Self::Queued,
+            b"in_progress" => Self::InProgress,
+            b"cancelled" => Self::Cancelled,
+            _ => Self::Ended,
+        }
+    }
+
+    /// Returns whether the provider has stopped working.
+    pub(crate) fn is_final(self) -> bool {
+        matches!(self, Self::Cancelled | Self::Ended)
+    }
+}
+
 /// What the objects of a response have reported so far. An object is a whole body, a line, or the data of an event.
 #[derive(Debug, Default)]
 pub(crate) struct UsageTally {
     counts: ReportedCounts,
     /// The estimated tokens of the text that has arrived since the output was last reported.
     unreported_output: u64,
+    /// The estimated tokens of all the text that has arrived.
+    text_tokens: u64,
+    /// Whether the response has the member `timings`, which llama.cpp adds.
+    is_from_llama_cpp: bool,
     /// Whether the output was reported by anything but Anthropic's `message_start`, whose count is only a placeholder.
     is_output_reported: bool,
     /// The cause of the error that the body has reported.
@@ -79,8 +109,7 @@ pub(crate) struct UsageTally {
     pub(crate) has_output: bool,
     /// Whether the body must be an answer of a model that generates text, so that any other object is an error.
     pub(crate) expects_answer: bool,
-    /// Whether the response's `status` shows that the provider has stopped working.
-    pub(crate) has_final_status: bool,
+    pub(crate) status: ResponseStatus,
     /// Whether the model has finished its output, and the rest of the response may still report the usage.
     pub(crate) awaits_usage: bool,
     /// The number of choices that have reported a `finish_reason`.
@@ -164,9 +193,8 @@ impl UsageTally {
                 kind = ObjectKind::Preamble;
             }
             (Key::Type, 0, Value::Text(name)) if name.ends_with(b".done") => kind = ObjectKind::Repetition,
-            (Key::Status, 0, Value::Text(status)) => {
-                self.has_final_status = !matches!(status, b"queued" | b"in_progress");
-            }
+            (Key::Status, 0, Value::Text(status)) => self.status = ResponseStatus::parse(status),
+            (Key::Timings, 0, Value::Object) => self.is_from_llama_cpp = true,
             (Key::Choices, 0 | 1, _) => (kind, object.has_choice) = (ObjectKind::Completion, depth == 1),
             // Some servers send an empty string instead of `null` until they have finished.
             (Key::Choices, 2, Value::Text(_)) if item.key == Key::FinishReason && item.range.len() > 2 => {
@@ -211,6 +239,7 @@ impl UsageTally {
     /// Ends an object. Returns whether the object had nothing but the usage for the client.
     pub(super) fn end_object(&mut self) -> bool {
         let object = std::mem::take(&mut self.object);
+        self.text_tokens += object.text_bytes.div_ceil(BYTES_PER_TOKEN);
         if object.reports_output {
             (self.is_output_reported, self.unreported_output) = (true, 0);
         } else if object.kind != ObjectKind::Repetition {
@@ -277,6 +306,12 @@ impl UsageTally {
         self.end_object();
         self.counts.add_up_choices(estimate.prompts, estimate.choices);
         let (tokens, has_input) = (self.counts.of_own_model(), self.counts.has_input());
+        // In a whole response with several choices, llama.cpp reports only the usage of the first choice.
+        if self.is_from_llama_cpp && self.finished_choices > 1 && self.counts.has_one_report() {
+            let input = if estimate.prompts > 1 { tokens.input.max(estimate.input) } else { tokens.input };
+            let output = tokens.output.max(self.text_tokens.min(estimate.output));
+            return Usage { tokens: PricedTokens { input, output, ..tokens }, is_estimated: true };
+        }
         // OpenAI's SDK closes the connection at `[DONE]`, often before the provider has ended the body. Nothing is missing then.
         let has_end_marker = self.finished_choices > 0 && !self.awaits_usage;
         let has_ended = work == Work::Complete || has_end_marker;
@@ -295,7 +330,7 @@ impl UsageTally {
         };
         let output = if is_final {
             seen
-        } else if (estimate.is_background && !self.has_final_status)
+        } else if (estimate.is_background && !self.status.is_final())
             || (may_be_at_limit && self.fault.is_none())
         {
             seen.max(estimate.output)

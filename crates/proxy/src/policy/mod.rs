@@ -159,7 +159,10 @@ policy_order! { |document, route, name, kind|
     // A consumer's plan applies after the other limits, so that the requests which they refuse are not counted as usage.
     AnyOf(_) | Jwt(_) | ApiKey(_) => route.add_plan_steps(name, kind),
     RequestId(settings) => route.policies.after_auth.push(request_id::request_step(settings.header.clone())),
-    RequestHeaders(edit) => route.policies.after_auth.push(headers::request_step(edit)),
+    RequestHeaders(edit) => {
+        route.policies.added_request_headers.extend(edit.set.iter().chain(&edit.add).cloned());
+        route.policies.after_auth.push(headers::request_step(edit));
+    },
     ExtProc(settings) => route.add_processor(name, settings),
     Buffer(buffer) => {
         route.policies.buffered_body_bytes_max = Some(buffer.request);

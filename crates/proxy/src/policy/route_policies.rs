@@ -35,6 +35,8 @@ use crate::policy::{
 pub(crate) struct RoutePolicies {
     pub(super) before_auth: Vec<RequestStep>,
     pub(super) after_auth: Vec<RequestStep>,
+    /// The headers that `request_headers` sets or adds. The polls of background responses need them too.
+    pub(crate) added_request_headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) on_response: Vec<ResponseStep>,
     pub(super) request_id: Option<RequestIdPolicy>,
     pub(super) cors: Option<Arc<Cors>>,

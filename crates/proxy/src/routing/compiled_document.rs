@@ -21,8 +21,8 @@ use gogate_http::head::client_address::TrustedProxies;
 
 use crate::{
     policy::{
-        Compiler, CredentialRedactor, Dependency, PolicyLoadError, PolicyResources, PolicyUsage, TokenPlans,
-        plan_limit_names, refresher::NamedRefreshable,
+        Compiler, CredentialRedactor, Dependency, PolicyLoadError, PolicyResources, PolicyUsage,
+        RoutePolicies, TokenPlans, plan_limit_names, refresher::NamedRefreshable,
     },
     routing::{
         action::{CompiledRoute, canary::CanarySplit},
@@ -230,6 +230,11 @@ impl Routing {
     /// listener but none in this listener's index `own`.
     pub(crate) fn is_misdirected(&self, own: &RouteIndex, host: &str) -> bool {
         !own.has_host(host) && self.indexes.values().any(|routes| routes.index.has_host(host))
+    }
+
+    /// Returns the policies that a route has on a listener.
+    pub(crate) fn policies_of(&self, listener: &str, route: &str) -> Option<&Arc<RoutePolicies>> {
+        self.indexes.get(listener)?.policies(*self.route_indexes.get(route)?)
     }
 
     /// Returns the resources that the refresher must reload while this table is active. Those that grant

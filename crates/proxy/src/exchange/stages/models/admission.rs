@@ -18,7 +18,7 @@ use crate::{
         state::Exchange,
     },
     models::{
-        api::{Api, MODEL_HEADERS},
+        api::{Api, MODEL_HEADERS, Streaming},
         listing::{self, ListingRequest},
         path,
         request::{ModelRequest, ReferenceKind, RequestScanner},
@@ -111,7 +111,7 @@ impl<'a> ModelAdmission<'a> {
         });
         Ok(Box::new(ModelDispatch {
             route: self.0,
-            call: Rc::new(ModelCall::new(Arc::default(), Estimate::default(), false, None)),
+            call: Rc::new(ModelCall::new(Arc::default(), Estimate::default(), false, None, None)),
             targets: vec![target.ok_or(ProxyError::UnknownResponse)?],
             request: None,
             path_segment: Some(id),
@@ -125,6 +125,12 @@ impl<'a> ModelAdmission<'a> {
             tokio::task::yield_now().await;
         }
         let request = scanner.finish(Api::of_path(exchange.request.uri.path()))?;
+        let consumer = exchange.consumer().map(|own| own.id);
+        if request.api.streaming == Streaming::Binary && consumer.is_some() {
+            return Err(ProxyError::InvalidModelRequest(
+                "the tokens of Bedrock's binary streams cannot be counted; call /converse, or stream from /chat/completions",
+            ));
+        }
         let conversation = open_ids(exchange, &request).await?;
         let account = account(exchange)?;
         let ((model, targets), path_segment) = self.choose_model(exchange, account, &request)?;
@@ -139,12 +145,15 @@ impl<'a> ModelAdmission<'a> {
             let stored_max = account.reservation_max().saturating_sub(estimate.input + estimate.output);
             estimate.input += if estimate == Estimate::default() { 0 } else { stored.tokens.min(stored_max) };
         }
+        let slots = &exchange.client.server.node.background_slots;
+        let take_slot = || slots.try_take(consumer).ok_or(ProxyError::TooManyBackgroundResponses);
+        let slot = estimate.is_background.then(take_slot).transpose()?;
         let wanted = TokenEstimate { input: estimate.input, output_max: request.output_max() };
         let reservation = match reserve(exchange, account, model, wanted) {
             Err(_) if estimate == Estimate::default() => None,
             reservation => reservation?,
         };
-        let call = Rc::new(ModelCall::new(Arc::clone(model), estimate, request.is_stream, reservation));
+        let call = Rc::new(ModelCall::new(Arc::clone(model), estimate, request.is_stream, reservation, slot));
         Ok(Box::new(ModelDispatch {
             route: self.0,
             call,

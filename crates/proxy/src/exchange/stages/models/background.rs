@@ -12,7 +12,7 @@ use gogate_consumers::{
 };
 use gogate_http::{framing::response::ResponsePart, worker::metrics::RouteMetrics};
 use gogate_telemetry::clock::wall_clock_ms;
-use http::{HeaderMap, Method, StatusCode};
+use http::{HeaderMap, HeaderName, Method, StatusCode};
 use tokio::{
     task::{spawn_blocking, spawn_local},
     time::{sleep, timeout},
@@ -25,22 +25,25 @@ use crate::{
     models::{
         headers,
         reader::{BodyFormat, ResponseReader},
-        usage::{Estimate, UsageTally},
+        usage::{Estimate, ResponseStatus, UsageTally},
     },
     upstream::{EndpointQuery, body::RequestBody, outcome::Status, outgoing::OutgoingRequest},
 };
-
-/// Maximum number of responses that one worker follows. Further responses are charged by their estimate.
-const FOLLOWED_MAX: usize = 512;
 
 const INTERVAL_MIN: Duration = Duration::from_millis(250);
 const INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// How long the deletion of a background response waits, so that the node that follows the response can still read its usage.
 pub(super) const DELETION_DELAY: Duration = INTERVAL_MAX.saturating_mul(2);
 const POLL_TIMEOUT: Duration = Duration::from_secs(30);
-const FOLLOWING_TIME_MAX_MS: u64 = 6 * 3600 * 1000;
-/// The number of polls that must fail to find a response before the response counts as deleted.
-const MISSES_MAX: u32 = 3;
+/// The age from which a response no longer counts for its consumer's rate, and is polled less often while it is queued. Thousands of
+/// queued responses would otherwise use up the account's rate limit at the provider.
+const LONG_WAIT: Duration = Duration::from_secs(60);
+const QUEUED_INTERVAL_MAX: Duration = Duration::from_secs(30);
+/// How long the polls of a response may fail, and how long the response may stay unfinished.
+const FAILURE_TIME_MAX: Duration = Duration::from_secs(6 * 3600);
+const AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The number of consecutive polls that must fail to find a response before the response counts as deleted.
+const MISSES_MAX: u32 = 5;
 
 /// The interval between searches for the responses of an earlier process, which may still be draining.
 const RESUME_INTERVAL: Duration = Duration::from_secs(5);
@@ -49,18 +52,10 @@ struct Follower {
     server: Rc<Server>,
     call: Rc<ModelCall>,
     pending: PendingResponse,
-    _slot: Rc<()>,
-}
-
-fn free_slots(server: &Server) -> usize {
-    FOLLOWED_MAX.saturating_sub(Rc::strong_count(&server.background_responses))
 }
 
 /// Starts a task that ends with the response, after a time limit, or with the worker.
 pub(super) fn follow(server: &Rc<Server>, call: &Rc<ModelCall>, pending: PendingResponse) {
-    if free_slots(server) == 0 {
-        return;
-    }
     let directory = server.node.background_directory.get().cloned();
     let follower = Follower::new(server, Rc::clone(call), pending.clone());
     let saving = spawn_blocking(move || {
@@ -83,7 +78,8 @@ pub(crate) async fn resume(server: Rc<Server>) {
             () = sleep(RESUME_INTERVAL) => {}
         }
         let Some(directory) = server.node.background_directory.get().cloned() else { continue };
-        let count_max = if server.view().table.version() == 0 { 0 } else { free_slots(&server) };
+        let count_max =
+            if server.view().table.version() == 0 { 0 } else { server.node.background_slots.free() };
         for (file, pending) in
             spawn_blocking(move || PendingFile::adopt(&directory, count_max)).await.unwrap_or_default()
         {
@@ -119,6 +115,7 @@ fn resumed_call(server: &Server, pending: &PendingResponse) -> Rc<ModelCall> {
         Estimate { input, output, is_background: true, ..Estimate::default() },
         false,
         reservation,
+        Some(server.node.background_slots.take(pending.consumer)),
     );
     let target = UsageTarget { service: (*pending.service).into(), model: (*pending.target_model).into() };
     call.begin_attempt(Some((target, Rc::new(RouteMetrics::new(&Arc::default(), &Arc::default())))), false);
@@ -129,7 +126,7 @@ fn resumed_call(server: &Server, pending: &PendingResponse) -> Rc<ModelCall> {
 impl Follower {
     fn new(server: &Rc<Server>, call: Rc<ModelCall>, pending: PendingResponse) -> Self {
         call.begin_following();
-        Self { server: Rc::clone(server), call, pending, _slot: Rc::clone(&server.background_responses) }
+        Self { server: Rc::clone(server), call, pending }
     }
 
     async fn run(self, file: Option<PendingFile>) {
@@ -145,27 +142,38 @@ impl Follower {
 
     /// Returns the final state of the response, or `None` if the provider does not reveal that state.
     async fn wait_for_end(&self) -> Option<UsageTally> {
-        let (mut interval, mut misses) = (INTERVAL_MIN, 0);
+        let (mut interval, mut misses, mut found_at) = (INTERVAL_MIN, 0, Instant::now());
         loop {
+            let age = Duration::from_millis(wall_clock_ms().saturating_sub(self.pending.started_ms));
+            if age >= LONG_WAIT {
+                self.call.release_from_rate();
+            }
             sleep(interval).await;
             // The client's own stream has reported the usage.
             if self.call.tally().reported_total().is_some() {
                 return None;
             }
             match Box::pin(timeout(POLL_TIMEOUT, self.fetch())).await.ok().flatten() {
-                Some((status, tally)) if status.is_success() && tally.has_final_status => return Some(tally),
+                Some((status, tally)) if status.is_success() && tally.status.is_final() => {
+                    return Some(tally);
+                }
+                Some((status, tally)) if status.is_success() => {
+                    self.call.record_status(tally.status);
+                    (misses, found_at) = (0, Instant::now());
+                }
                 Some((
                     StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED,
                     _,
                 )) => misses += 1,
                 _ => {}
             }
-            if misses == MISSES_MAX
-                || wall_clock_ms().saturating_sub(self.pending.started_ms) > FOLLOWING_TIME_MAX_MS
-            {
+            if misses == MISSES_MAX || found_at.elapsed() > FAILURE_TIME_MAX || age > AGE_MAX {
+                let PendingResponse { service, model, .. } = &self.pending;
+                warn!(service, model, "cannot read the usage of a background response; charging an estimate");
                 return None;
             }
-            interval = (interval * 2).min(INTERVAL_MAX);
+            let is_waiting = age >= LONG_WAIT && self.call.tally().status == ResponseStatus::Queued;
+            interval = (interval * 2).min(if is_waiting { QUEUED_INTERVAL_MAX } else { INTERVAL_MAX });
         }
     }
 
@@ -184,11 +192,12 @@ impl Follower {
             .ok()?;
 
         let (service, pool) = (&upstream.plan.service, selected.pool());
-        let mut fields: HeaderMap = pending
-            .headers
-            .iter()
-            .filter_map(|(name, value)| Some((name.parse().ok()?, value.parse().ok()?)))
-            .collect();
+        let policies = view.table.routing.policies_of(&pending.listener, &pending.route);
+        let mut fields: HeaderMap =
+            policies.iter().flat_map(|own| &own.added_request_headers).cloned().collect();
+        for (name, value) in &pending.headers {
+            fields.insert(name.parse::<HeaderName>().ok()?, value.parse().ok()?);
+        }
         headers::prepare_request(&mut fields, service.provider.as_ref());
         let (scratch, transport) = (&server.worker.buffers.scratch, &upstream.plan.transport);
         let mut request = OutgoingRequest::new(

@@ -76,6 +76,8 @@ pub(super) struct ModelBody {
     format: BodyFormat,
     /// Whether an error in the body is that of an earlier request.
     is_retrieval: bool,
+    /// Whether the target replaces one that is listed before it.
+    pub(super) is_fallback: bool,
     /// Whether the body has had only whitespace so far, which DeepSeek and OpenRouter send while the request waits or runs.
     is_blank: bool,
     source: DetachedBody,
@@ -136,6 +138,7 @@ impl ModelBody {
             status,
             format,
             is_retrieval: dispatch.request.is_none(),
+            is_fallback: false,
             is_blank: true,
             source: DetachedBody::new(ReplyBody::Endpoint(body), filters, head, client),
             reader: is_readable.then(|| ResponseReader::new(format)),
@@ -225,9 +228,22 @@ impl ModelBody {
     fn conclude(&mut self, outcome: Outcome) {
         let Some(endpoint) = self.endpoint.take() else { return };
         self.call.end_attempt(outcome);
-        let fault = Fault::of_status(self.status).max(self.call.tally().fault);
+        let reported = self.call.tally().fault;
+        let fault = Fault::of_status(self.status).max(reported);
+        // A server that describes its overload or failure is running, and may still serve its other models and clients.
+        let may_concern_one_model =
+            fault <= Some(Fault::RateLimit) || (fault == Some(Fault::Provider) && reported.is_some());
         match outcome {
-            Outcome::Declined(_) if fault <= Some(Fault::RateLimit) => {
+            Outcome::Declined(status)
+                if status.is_client_error()
+                    && matches!(fault, Some(Fault::Unsupported | Fault::Elsewhere)) =>
+            {
+                endpoint.record_response_head(Status::Http(status), Instant::now());
+            }
+            Outcome::FailedAfterOutput if matches!(reported, Some(Fault::RateLimit | Fault::Provider)) => {
+                endpoint.settle(Outcome::of_http_status(self.status), "it ended a response with an error");
+            }
+            Outcome::Declined(_) if may_concern_one_model => {
                 endpoint.record_late_response();
                 endpoint.release_capacity();
                 self.suspect = Some(Box::new(endpoint));
@@ -243,9 +259,6 @@ impl ModelBody {
             Outcome::Declined(_) if fault == Some(Fault::Account) => {
                 endpoint.log_failure(ACCOUNT_MESSAGE, None);
                 endpoint.settle_unavailable(outcome, ACCOUNT_MESSAGE);
-            }
-            Outcome::Declined(_) if self.status.is_success() => {
-                endpoint.settle_unavailable(outcome, "it sent an error instead of output");
             }
             Outcome::Declined(status) => {
                 endpoint.settle_unavailable(outcome, &format!("it responded with {}", status.as_u16()));
@@ -264,10 +277,10 @@ impl ModelBody {
             Some(Fault::Account | Fault::Model) => true,
             // Groq responds with 413 to a request that exceeds the account's tokens per minute.
             Some(Fault::RateLimit) => self.status == StatusCode::PAYLOAD_TOO_LARGE,
-            // Unless its error blames the request, such a status comes from a firewall, or from a proxy whose model server has stopped.
-            Some(Fault::Unknown) | None => {
-                !self.is_retrieval && matches!(self.status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND)
-            }
+            Some(Fault::Elsewhere) => !self.is_retrieval,
+            // The client has written its request for the first target, so a fallback that cannot serve the request does not prove it invalid.
+            Some(Fault::Unsupported) => self.is_fallback,
+            Some(Fault::Unknown) | None => !self.is_retrieval && Fault::is_ambiguous(self.status),
             Some(Fault::Client | Fault::Provider) => false,
         };
         self.conclude(match Fault::of_status(self.status) {
@@ -290,8 +303,10 @@ impl ModelBody {
         }
         let fault = self.call.tally().fault.filter(|_| !self.is_retrieval);
         match (fault, self.progress == Progress::Output) {
-            (None, _) | (Some(Fault::Client), true) => {}
-            (Some(Fault::Client), false) => self.conclude(Outcome::of_http_status(StatusCode::BAD_REQUEST)),
+            (None, _) | (Some(Fault::Client | Fault::Unsupported), true) => {}
+            (Some(Fault::Client | Fault::Unsupported), false) => {
+                self.conclude(Outcome::of_http_status(StatusCode::BAD_REQUEST));
+            }
             (Some(_), false) => self.conclude(Outcome::Declined(StatusCode::BAD_GATEWAY)),
             (Some(_), true) => self.conclude(Outcome::FailedAfterOutput),
         }

@@ -15,6 +15,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct PendingResponse {
     pub(super) consumer: Option<ConsumerId>,
+    /// The listener and the route whose policies set further headers. Their values are not stored, because they may be secrets.
+    pub(super) listener: String,
+    pub(super) route: String,
     /// The name of the model, as the client sent it.
     pub(super) model: String,
     pub(super) service: String,

@@ -1,7 +1,7 @@
 //! The stage that sends a request to the endpoints and targets of its model in turn, until one of them begins its output.
 
 use std::{
-    mem,
+    mem, ptr,
     rc::Rc,
     time::{Duration, Instant, SystemTime},
 };
@@ -49,6 +49,8 @@ pub(in crate::exchange) struct ModelTargets;
 /// The parts of a request that each attempt starts from.
 struct Attempts<'a> {
     dispatch: Box<ModelDispatch<'a>>,
+    /// The target that is listed first, although it may be tried last.
+    preferred: Option<&'a ModelTarget>,
     uri: Uri,
     headers: HeaderMap,
     picked: Option<Rc<[Box<str>]>>,
@@ -87,6 +89,7 @@ impl<'a> Stage<'a> for ModelTargets {
         let mut dispatch = exchange.model.take().ok_or(ProxyError::PartUnavailable)?;
         let (view, now) = (exchange.view, Instant::now());
         let mut targets = mem::take(&mut dispatch.targets);
+        let preferred = targets.first().copied();
         // Avoided targets are tried last, because a request that may fail is better than one that certainly does.
         targets.sort_by_cached_key(|target| {
             target.is_avoided(&view.upstreams[target.service.upstream].plan.service, now)
@@ -98,6 +101,7 @@ impl<'a> Stage<'a> for ModelTargets {
         let consumer = exchange.consumer().map(|own| own.id);
         let mut attempts = Attempts {
             dispatch,
+            preferred,
             uri,
             headers,
             consumer,
@@ -128,9 +132,9 @@ impl<'a> Stage<'a> for ModelTargets {
 }
 
 impl<'a> Attempts<'a> {
-    /// Returns whether the last attempt's target refuses the gateway's account, or lacks the model or the API.
+    /// Returns whether the last attempt's target refuses the gateway's account, or lacks the model, the API or a feature.
     fn is_target_unusable(&self) -> bool {
-        matches!(self.dispatch.call.outcome(), Some(Outcome::Declined(status)) if (400..=404).contains(&status.as_u16()))
+        matches!(self.dispatch.call.outcome(), Some(Outcome::Declined(status)) if matches!(status.as_u16(), 400..=404 | 410 | 422))
     }
 
     /// Returns whether the last attempt has failed in time for another one, and then counts that failure.
@@ -266,6 +270,7 @@ impl<'a> Attempts<'a> {
         };
         let (limit, endpoint) = (source.limit, source.exchange.selected.pool().target.address.clone());
         let mut body = Box::new(ModelBody::new(dispatch, provider, &mut head, source, exchange.client));
+        body.is_fallback = self.preferred.is_some_and(|preferred| !ptr::eq(preferred, target));
         let timeout = if exchange.has_fallback { service.timeouts.request } else { service.timeouts.idle };
         let fallback_at = may_repeat.then(|| Instant::now() + timeout);
         body.withhold_start(Wait { fallback_at, needs_id: self.needs_id() }).await?;
@@ -282,12 +287,14 @@ impl<'a> Attempts<'a> {
         let id = seal_ids(dispatch, &mut body, [&target.names.service, &endpoint]);
         if let Some((id, sent)) = id
             .zip(background)
-            .filter(|_| head.status.is_success() && !call.has_failed() && !call.tally().has_final_status)
+            .filter(|_| head.status.is_success() && !call.has_failed() && !call.tally().status.is_final())
         {
             let text_of =
                 |name: &&str| Some(((*name).to_owned(), sent.1.get(*name)?.to_str().ok()?.to_owned()));
             let pending = PendingResponse {
                 consumer: self.consumer,
+                listener: exchange.client.listener.name.borrow().to_string(),
+                route: exchange.request.route.name.to_string(),
                 model: call.model.to_string(),
                 service: target.names.service.to_string(),
                 target_model: target.names.model.to_string(),
