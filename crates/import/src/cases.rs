@@ -26,6 +26,10 @@ use gogate_config::{
 /// The maximum number of cases (candidate routes) in a list. A longer list is replaced by a single 503
 /// response.
 const CANDIDATE_ROUTES_MAX: usize = 2000;
+/// The maximum number of exclusions of a case. A route may have 64, and the `php` module adds a few.
+const EXCLUSIONS_MAX: usize = 56;
+/// The maximum number of exclusions with which one condition is combined with the paths of other cases.
+const EXCLUDED_PATHS_MAX: usize = 16;
 
 /// The conditions of a single route, all of which a request must meet.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -107,6 +111,8 @@ pub(super) enum PendingStep {
     FindErrorScript { script: String, note: Note },
     /// A named location redirects internally to `script`. The policy `query` adds the parameters of the redirect.
     RewriteToScript { script: String, query: Option<Policy> },
+    /// The original never splits a path after the name of a script. `rewrite` leads such paths to the fallback script.
+    RewritePathInfo { rewrite: ReplacePathSpec, note: Note },
     /// The path is rewritten, and another location is selected for the result. `nginx::internal_redirects` resolves this step.
     Rewrite(ReplacePathSpec),
 }
@@ -183,8 +189,11 @@ fn branch_on_match(matches: &Match, then: CandidateRoutes, other: CandidateRoute
     }
     let (mut other, mut handled): (CandidateRoutes, _) =
         (disjoint.into_iter().chain(other).collect(), Vec::new());
+    // A route has one path. If that cannot express the overlap with a case, the later cases exclude the path of that case
+    // from `rest`, and a route in `last` receives the requests that they leave.
+    let (mut rest, mut last) = (matches.clone(), Vec::new());
     for case in then {
-        let mut both = case.when.intersect(matches);
+        let mut both = case.when.intersect(&rest);
         if both == Intersection::Unknown {
             // A route that both branches have needs no condition, unless an earlier route would take requests that meet the condition.
             let is_harmless = |earlier: &CandidateRoute| {
@@ -193,28 +202,33 @@ fn branch_on_match(matches: &Match, then: CandidateRoutes, other: CandidateRoute
             if let Some(shared) = other
                 .iter()
                 .position(|own| *own == case)
-                .filter(|shared| other[..*shared].iter().all(is_harmless))
+                .filter(|shared| last.is_empty() && other[..*shared].iter().all(is_harmless))
             {
                 cases.extend(other.drain(..=shared));
                 continue;
             }
-            both = case.when.intersect_by_search(matches);
+            both = case.when.intersect_by_search(&rest);
         }
         let CandidateRoute { when, then } = case;
         handled.push(when.clone());
         match both {
             Intersection::Empty => {}
             Intersection::Overlap(when) => cases.push(CandidateRoute { when, then }),
+            Intersection::Unknown if when.has_only_path() && rest.not.len() < EXCLUDED_PATHS_MAX => {
+                last.insert(0, CandidateRoute { when: rest.clone(), then });
+                rest.not.push(when);
+            }
             Intersection::Unknown => {
                 let text = format!("for {} and for {}, at once", matches.path.regex(), when.path.regex());
                 let then = RouteOutcome::fail_closed(Note::new("conditions", &text, "a route has one path"));
-                cases.push(CandidateRoute { when: matches.clone(), then });
+                cases.push(CandidateRoute { when: rest, then });
                 break;
             }
         }
     }
+    cases.extend(last);
     cases.extend(other.into_iter().filter(|case| !matches.covers(&case.when)));
-    if cases.len() > CANDIDATE_ROUTES_MAX {
+    if cases.len() > CANDIDATE_ROUTES_MAX || cases.iter().any(|case| case.when.not.len() > EXCLUSIONS_MAX) {
         cases = fail_closed(Note::new("conditions", "all", "they have too many combinations"));
     }
     cases
@@ -362,6 +376,16 @@ impl RouteOutcome {
         }))
     }
 
+    /// Returns an outcome that selects another route for the target `to`, after the policies of `origin`.
+    pub(super) fn internal_redirect(to: String, origin: &Self) -> Self {
+        let mut policies = origin.policies.clone();
+        // The next route adds its own response headers.
+        policies.retain(
+            |policy| !matches!(policy, Policy::Inline { spec, .. } if spec.response_headers.is_some()),
+        );
+        Self { policies, ..Self::new(Action::InternalRedirect(to)) }
+    }
+
     pub(super) fn changes_path(&self) -> bool {
         self.path_policy().is_some()
     }
@@ -412,6 +436,10 @@ impl Match {
         }
         both.not = not.cloned().collect();
         Intersection::Overlap(both)
+    }
+
+    pub(super) fn has_only_path(&self) -> bool {
+        self.host.is_empty() && self.methods.is_empty() && self.fields.is_empty() && self.not.is_empty()
     }
 
     /// Like [`Self::intersect`], but slower, and also finds that one regular expression includes or excludes another.

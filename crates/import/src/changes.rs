@@ -41,9 +41,15 @@ pub(super) fn prepend_rewrite_to_routes(
         }
         _ => None,
     };
-    for CandidateRoute { when, then } in cases {
+    for CandidateRoute { mut when, then } in cases {
+        if let Some(path) = fixed_path {
+            when.not.retain(|excluded| excluded.path.matches_path(path));
+        }
         let path = match (&prefix, &when.path) {
             (_, own) if fixed_path.is_some_and(|path| !own.matches_path(path)) => continue,
+            _ if fixed_path.is_some() && when.not.iter().any(Match::has_only_path) => continue,
+            // The paths of exclusions are not converted.
+            _ if when.not.iter().any(|excluded| excluded.path != Path::Any) => None,
             _ if fixed_path.is_some() => Some(Path::Any),
             (_, Path::Any) => Some(Path::Any),
             (Some(prefix), Path::Exact(path)) => Some(Path::Exact(format!("{prefix}{path}"))),

@@ -4,11 +4,10 @@ use gogate_config::spec::{FilesSpec, HeaderEditSpec, PolicySpec};
 
 use super::{
     output::{Note, Translation},
-    policies::Policy,
+    policies::{Policy, body_limit_policy},
 };
 
 pub(super) const SCRIPTS_ONLY_HINT: &str = "`files.php` runs only files that end in .php";
-const SHARED_LIMIT_HINT: &str = "files and the application share a route, so the body limit of the files replaces that of the application";
 const SHARED_HEADERS_HINT: &str =
     "files and the application share a route, so both get the headers of the files, except for Cache-Control";
 const SHARED_ACCESS_HINT: &str =
@@ -16,8 +15,8 @@ const SHARED_ACCESS_HINT: &str =
 pub(super) const TRY_FILES_HINT: &str =
     "`files` tries the path, its index files, and then one HTML `fallback`";
 pub(super) const EXPIRES_ADVICE: &str = "Caching: `expires` is not translated for routes that reach an application, because its errors would be cached too.";
-pub(super) const FILES_ADVICE: &str =
-    "Files: each `root` must exist on every node. Dot files and links that leave the root are not served.";
+pub(super) const SHARED_CACHING_ADVICE: &str = "Caching: on a route that also reaches an application, HTML files get `no-cache` in addition to the imported `Cache-Control`.";
+pub(super) const FILES_ADVICE: &str = "Files: each `root` must exist on every node. Dot files and links that leave the root are not served. A directory without an index file counts as missing.";
 pub(super) const FALLBACK_ADVICE: &str =
     "Files: an HTML `fallback` replaces only missing pages. A missing script or image gets 404.";
 const PAGES_ADVICE: &str = "Files: `pages` finds /about.html for /about. It also applies a site's 404.html, _redirects and _headers.";
@@ -44,6 +43,15 @@ pub(super) fn is_php_file(path: &str) -> bool {
 
 fn is_cache_control(name: &str) -> bool {
     name.eq_ignore_ascii_case("cache-control")
+}
+
+/// Returns whether one of the `policies` adds a `Cache-Control` to the files and to the responses of an application alike.
+pub(super) fn shares_cache_control(files: &FilesSpec, policies: &[Policy]) -> bool {
+    let adds = |policy: &Policy| {
+        matches!(policy, Policy::Inline { spec, .. }
+            if spec.response_headers.iter().flat_map(|edit| edit.add.keys()).any(|name| is_cache_control(name)))
+    };
+    (files.php.is_some() || files.fallback_service.is_some()) && policies.iter().any(adds)
 }
 
 /// Returns whether a `Cache-Control` that one of the `policies` adds can meet no other value than gogate's default for pages.
@@ -96,12 +104,7 @@ pub(super) fn join_policies(
     let mut joined = Vec::new();
     for policy in files.iter().filter(|policy| !application.contains(policy)) {
         match policy {
-            Policy::Inline { spec, .. } if spec.body_limit.is_some() => {
-                if specs().all(|own| own.body_limit.is_none()) {
-                    output.add_note(Note { hint: SHARED_LIMIT_HINT.into(), ..note.clone() });
-                    joined.push(policy.clone());
-                }
-            }
+            _ if policy.body_limit().is_some() => {}
             Policy::Inline { hint, spec } if spec.response_headers.is_some() => {
                 let mut edit = spec.response_headers.clone().unwrap_or_default();
                 let is_repeated = |(name, value): (&String, &String)| {
@@ -127,8 +130,21 @@ pub(super) fn join_policies(
             _ => joined.push(policy.clone()),
         }
     }
-    joined.extend_from_slice(application);
+    let limit = lower_body_limit(output, files, application);
+    joined.extend(limit.clone().filter(|limit| !application.contains(limit)));
+    let applies = |policy: &&Policy| policy.body_limit().is_none() || Some(*policy) == limit.as_ref();
+    joined.extend(application.iter().filter(applies).cloned());
     joined
+}
+
+/// Returns a policy with the lower body limit of two locations, because nginx checks a request in both. A location without
+/// a `body_limit` policy has the limit of the document. Returns `None` if neither location has such a policy.
+fn lower_body_limit(output: &Translation, files: &[Policy], application: &[Policy]) -> Option<Policy> {
+    let own = [application, files].map(|policies| policies.iter().find(|one| one.body_limit().is_some()));
+    own.iter().flatten().next()?;
+    let default = output.document.limits.as_ref().and_then(|limits| limits.body_bytes.clone());
+    let default = default.map(|limit| Policy::new("body-limit", body_limit_policy(limit)));
+    own.into_iter().filter_map(|own| own.or(default.as_ref())).min_by_key(|one| one.body_limit()).cloned()
 }
 
 /// Parses the arguments of `try_files`, in which one of `variables` represents the request's path. Returns the

@@ -84,12 +84,10 @@ impl Path {
                     .strip_suffix('/')
                     .map(|start| group(start) + &group(&end.replacen(".*", "(?:/.*)?", 1))),
             );
-            // The start may already contain a word that the end looks for before its extension.
+            // The start may already contain the text that the end looks for before one of its wildcards.
             let flags = if end.starts_with("(?i)") { "(?i)" } else { "" };
             guesses.extend(
-                end.match_indices(".*")
-                    .skip(1)
-                    .map(|(at, _)| group(start) + &group(&[flags, &end[at..]].concat())),
+                end.match_indices(".*").map(|(at, _)| group(start) + &group(&[flags, &end[at..]].concat())),
             );
         }
         let is_exact = |guess: &String| {

@@ -6,7 +6,10 @@
 
 use std::collections::BTreeSet;
 
-use gogate_config::{path_regex, spec::FilesSpec};
+use gogate_config::{
+    path_regex,
+    spec::{FilesSpec, PolicySpec, ReplacePathSpec},
+};
 
 use super::{
     cases::{
@@ -39,6 +42,7 @@ const PHP_ADVICE: &str = "PHP: scripts must exist below `root` on every node. Ro
 const NO_FALLBACK_ADVICE: &str = "PHP: /no-fallback.php must not exist, so that missing paths get 404.";
 const FALLBACK_HINT: &str = "the fallback must be a script that runs below the same root, for all requests";
 const INDEX_HINT: &str = "some directories run no index script, because it has another root or other rules";
+const PATH_INFO_HINT: &str = "a path such as /a.php/b runs a.php instead of the fallback";
 
 /// Paths that get another outcome than the rest of a route. Of several exceptions, the first applies.
 type Exceptions = Vec<(Path, RouteOutcome)>;
@@ -83,8 +87,28 @@ impl<'a> Site<'a> {
                 let routes = self.complete_files(index, files, Some(script), note);
                 if all_fail_closed(&routes) { self.complete_files(index, files, None, note) } else { routes }
             }
+            (Some(PendingStep::RewritePathInfo { rewrite, note }), Some(_)) => {
+                self.rewrite_path_info(index, rewrite, note)
+            }
             _ => self.hide_source(index, case.then.clone()),
         }
+    }
+
+    /// Adds a route that applies `rewrite` to the paths of case `index` that continue after the name of a script.
+    fn rewrite_path_info(&mut self, index: usize, rewrite: &ReplacePathSpec, note: &Note) -> CandidateRoutes {
+        let case = &self.cases[index];
+        // A route has only one `replace_path`, and its conditions apply to the path before any change.
+        if case.then.changes_path() {
+            self.output.add_note(Note { hint: PATH_INFO_HINT.into(), ..note.clone() });
+            return vec![case.clone()];
+        }
+        let mut rewritten = case.then.clone();
+        rewritten.policies.retain(|policy| !is_query_policy(policy));
+        let spec = PolicySpec { replace_path: Some(rewrite.clone()), ..Default::default() };
+        rewritten.policies.push(Policy::new("fallback", spec));
+        // Caddy ignores a final slash when it looks for the script.
+        let exceptions = vec![(regex_path(r"(?i).*\.php/.+"), rewritten)];
+        self.add_exceptions(index, &case.when, case.then.clone(), exceptions)
     }
 
     /// Restricts a location that only runs scripts to the paths of scripts, because `files.php` would serve other files.
@@ -94,7 +118,11 @@ impl<'a> Site<'a> {
             |script: &&String| self.find_script(index, script).is_some_and(|own| can_run(&case.then, own));
         let fallback = files.fallback.as_ref().filter(runs).map_or(NO_FALLBACK, String::as_str);
         let run = with_files(&case.then, FilesSpec { fallback: Some(fallback.into()), ..files.clone() });
-        let refused = rules.refused_paths.map(|paths| (regex_path(paths), not_found("other-scripts")));
+        // If nginx takes the whole path for the name of the script, it finds no file and runs the fallback.
+        let missing =
+            (rules.refused_paths == Some(PATH_INFO_PATHS) && fallback != NO_FALLBACK).then_some(fallback);
+        let refused =
+            rules.refused_paths.map(|paths| (regex_path(paths), instead_of_script(&case.then, missing)));
         // A path behind the fallback script names no file, so nginx runs that script in any case.
         let behind_fallback = (refused.is_some() && fallback != NO_FALLBACK)
             .then(|| (Path::subtree(&percent_encode_path(fallback)), run.clone()));
@@ -172,7 +200,9 @@ impl<'a> Site<'a> {
         let own_paths =
             fallback.map(|script| (Path::subtree(&percent_encode_path(script)), plain_outcome.clone()));
         let mut exceptions: Exceptions = own_paths.into_iter().collect();
-        exceptions.push((regex_path(SCRIPT_PATHS), not_found("other-scripts")));
+        // A redirect cannot reach an internal script.
+        let public_fallback = fallback.filter(|_| !is_internal_script(target));
+        exceptions.push((regex_path(SCRIPT_PATHS), instead_of_script(&case.then, public_fallback)));
         let (restricted, is_lossy) = self.find_restricted_directories(index, &index_cases, &indexed);
         if is_lossy {
             self.output.add_note(Note { hint: INDEX_HINT.into(), ..note.clone() });
@@ -184,9 +214,7 @@ impl<'a> Site<'a> {
         };
         // The parameters of the fallback are not meant for the start page.
         let mut start_page = indexed.clone();
-        start_page.policies.retain(|policy| {
-            scripts.is_empty() || !matches!(policy, Policy::Inline { hint, .. } if hint == "query")
-        });
+        start_page.policies.retain(|policy| scripts.is_empty() || !is_query_policy(policy));
         if (start_page != indexed
             || restricted.as_ref().is_none_or(|paths| paths.iter().any(|path| path.matches_path(&directory))))
             && scripts.iter().all(runs)
@@ -343,7 +371,24 @@ impl<'a> Site<'a> {
         for earlier in self.earlier_paths(index, when) {
             all.push(earlier);
         }
-        self.search.may_exist(&all)
+        if !self.search.may_exist(&all) {
+            return false;
+        }
+        // An earlier case with exclusions also takes its paths, if none of the remaining paths is excluded.
+        let (request, count) = (without_path(when), all.len());
+        for (case, regex) in self.cases[..index].iter().zip(self.regexes) {
+            let not = &case.when.not;
+            let is_excluded = |excluded: &Match| {
+                self.search.may_exist(&[&all[..], &[Constraint::matches(&excluded.path.regex())]].concat())
+            };
+            if !not.is_empty()
+                && (Match { not: Vec::new(), ..without_path(&case.when) }).covers(&request)
+                && !not.iter().any(is_excluded)
+            {
+                all.push(Constraint::avoids(regex));
+            }
+        }
+        all.len() == count || self.search.may_exist(&all)
     }
 
     /// Returns constraints that avoid the paths of the cases before `index` that apply to all requests of `when`.
@@ -394,12 +439,32 @@ fn directories_of_scripts(scripts: &Path, name: &str) -> Option<Path> {
 
 /// Returns whether the route `outcome` runs a script as the route `script` does, with at least the same policies.
 fn can_run(outcome: &RouteOutcome, script: &RouteOutcome) -> bool {
+    let limit = outcome.policies.iter().find_map(Policy::body_limit);
+    let has_lower_limit =
+        |policy: &Policy| limit.zip(policy.body_limit()).is_some_and(|(own, other)| own <= other);
     let runner = |outcome| files_of(outcome).map(|files| (&files.root, &files.php));
     matches!(
         script.pending.as_deref(),
         Some(PendingStep::RunScript(ScriptRules { front_controller: None, .. }))
     ) && runner(outcome) == runner(script)
-        && script.policies.iter().all(|policy| outcome.policies.contains(policy))
+        && script.policies.iter().all(|policy| outcome.policies.contains(policy) || has_lower_limit(policy))
+}
+
+/// Returns the outcome for the paths of `origin` that name a script which must not run: a redirect to the `fallback`, or 404.
+fn instead_of_script(origin: &RouteOutcome, fallback: Option<&str>) -> RouteOutcome {
+    let redirect = |script| {
+        RouteOutcome::internal_redirect(format!("{}?{{query}}", percent_encode_path(script)), origin)
+    };
+    let outcome = fallback.map_or_else(|| RouteOutcome::status(404), redirect);
+    RouteOutcome { name: Some("other-scripts".into()), ..outcome }
+}
+
+fn is_query_policy(policy: &Policy) -> bool {
+    matches!(policy, Policy::Inline { hint, .. } if hint == "query")
+}
+
+fn is_internal_script(outcome: &RouteOutcome) -> bool {
+    matches!(outcome.pending.as_deref(), Some(PendingStep::RunScript(rules)) if rules.is_internal)
 }
 
 fn not_found(route_name: &str) -> RouteOutcome {

@@ -3,8 +3,9 @@
 use std::rc::Rc;
 
 use super::values::list_contains;
-use gogate_config::spec::{
-    BasicAuthSpec, BudgetRefSpec, CompressSpec, HeaderEditSpec, Map, PolicySpec, Size,
+use gogate_config::{
+    parse_size,
+    spec::{BasicAuthSpec, BudgetRefSpec, CompressSpec, HeaderEditSpec, Map, PolicySpec, Size},
 };
 
 /// Framing and hop-by-hop headers, which gogate manages and policies may not edit.
@@ -55,6 +56,15 @@ pub(super) fn rate_limit_policy(budget: String) -> PolicySpec {
 impl Policy {
     pub(super) fn new(hint: &str, spec: PolicySpec) -> Self {
         Self::Inline { hint: hint.to_owned(), spec: Rc::new(spec) }
+    }
+
+    /// Returns the limit in bytes, if this is a `body_limit` policy.
+    pub(super) fn body_limit(&self) -> Option<u64> {
+        let Self::Inline { spec, .. } = self else { return None };
+        match spec.body_limit.as_ref()? {
+            Size::Bytes(bytes) => Some(*bytes),
+            Size::Text(text) => parse_size(text),
+        }
     }
 
     /// Returns the policy without its edits of the request headers that one of the `later` policies sets to the caller's

@@ -13,7 +13,7 @@ use super::{
         Action, CandidateRoute, CandidateRoutes, Condition, FieldKind, Match, RouteOutcome,
         branch_on_condition, for_all_requests, is_host_subset,
     },
-    files::{has_default_caching, replace_default_caching},
+    files::{SHARED_CACHING_ADVICE, has_default_caching, replace_default_caching, shares_cache_control},
     output::{Note, RouteOrigin, Translation, find_or_insert, first_problem, insert_new, unique_name},
     paths::Path,
     policies::Policy,
@@ -180,7 +180,10 @@ pub(super) fn add_routes(
     }
     for ((_, cases), listeners) in groups {
         let listeners = if names_all || listeners.len() < count { listeners } else { Vec::new() };
-        for (path, case) in path_patterns(&cases, ignore_case).into_iter().zip(cases) {
+        for (path, mut case) in path_patterns(&cases, ignore_case).into_iter().zip(cases) {
+            for excluded in case.when.not.iter_mut().filter(|one| ignore_case && one.path != Path::Any) {
+                excluded.path = Path::Regex(ignoring_case(excluded.path.regex()));
+            }
             add_route(output, &listeners, path, case);
         }
     }
@@ -252,8 +255,8 @@ fn path_patterns(cases: &[CandidateRoute], ignore_case: bool) -> Vec<PathPattern
         };
         let own = own.filter(is_next).unwrap_or_else(|| {
             let mut regex = case.when.path.regex();
-            if folds(&regex) && !["(?i)", "(?-i)"].iter().any(|flag| regex.starts_with(flag)) {
-                regex.insert_str(0, "(?i)");
+            if folds(&regex) {
+                regex = ignoring_case(regex);
             }
             // If an earlier route has the same regex, wrap this one in `(?:…)` to make its text distinct.
             // Otherwise gogate would try this route at the earlier route's position.
@@ -265,6 +268,11 @@ fn path_patterns(cases: &[CandidateRoute], ignore_case: bool) -> Vec<PathPattern
         written.push(own);
     }
     written
+}
+
+/// Makes an expression case-insensitive, unless it begins with that flag or its negation.
+fn ignoring_case(regex: String) -> String {
+    if ["(?i)", "(?-i)"].iter().any(|flag| regex.starts_with(flag)) { regex } else { format!("(?i){regex}") }
 }
 
 /// Returns whether the candidate routes all match any path, and gogate would try them in list order.
@@ -306,6 +314,9 @@ fn add_route(
     let router = then.router;
     let then = validate_outcome(output, &name, &then).map_or(then, RouteOutcome::fail_closed);
     let (route, external_policies) = route_spec(&name, &then, &mut output.document.policies);
+    if route.files.as_ref().is_some_and(|files| shares_cache_control(files, &then.policies)) {
+        output.advice.insert(SHARED_CACHING_ADVICE);
+    }
     let r#match = Some(match_spec(when, path)).filter(|spec| *spec != MatchSpec::default());
     output.document.routes.push(RouteSpec { listeners: listeners.to_vec(), r#match, ..route });
     output.origins.push(RouteOrigin { note: then.note, router, external_policies });

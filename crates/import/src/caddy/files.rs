@@ -1,11 +1,12 @@
 //! Translates `file_server`, and the directives `root` and `try_files` that run before it.
 
-use gogate_config::spec::{FilesSpec, PolicySpec};
+use gogate_config::spec::{FilesSpec, PolicySpec, ReplacePathSpec};
 
 use super::{php::apply_script_try_files, rewrites::parse_template};
 use crate::{
     cases::{
-        Action, CandidateRoutes, Condition, RouteOutcome, branch_on_condition, fail_closed, for_all_requests,
+        Action, CandidateRoutes, Condition, PendingStep, RouteOutcome, branch_on_condition, fail_closed,
+        for_all_requests,
     },
     files::{FALLBACK_ADVICE, TRY_FILES_HINT, apply_clean_urls, parse_try_files},
     output::Translation,
@@ -16,6 +17,7 @@ use crate::{
 
 pub(super) const CADDYFILE_ADVICE: &str =
     "Files: Caddy hides its Caddyfile, and gogate does not. Move that file out of every `root`.";
+const REFUSAL_HINT: &str = "later refusals also apply to missing files, for which Caddy uses the fallback";
 
 pub(super) fn translate_file_server(directive: &Directive) -> RouteOutcome {
     let mut files =
@@ -75,6 +77,9 @@ fn translate_try_files(
     if !routes.iter().all(|route| route.then.is_rejection() && !route.when.path.matches_path(&fallback)) {
         return None;
     }
+    if !routes.is_empty() && !path.starts_with(['{', '=']) {
+        output.add_note(directive.note(REFUSAL_HINT));
+    }
     if files.php.is_none() {
         let fallback = parse_try_files(&directive.arguments, &["{path}", "{uri}"]).ok()?;
         files.fallback = fallback.map(|path| format!("/{}", path.trim_start_matches('/')));
@@ -83,7 +88,12 @@ fn translate_try_files(
         return Some([routes, for_all_requests(server)].concat());
     }
     apply_script_try_files(&[tried, &[path.to_owned()]].concat(), files)?;
-    let (rewrite, mut for_missing_files) = (parse_template(query, &[])?, server.clone());
+    let rewrite = parse_template(query, &[])?;
+    let script = files.fallback.clone().unwrap_or_else(|| "/index.php".into());
+    let to_script = ReplacePathSpec { with: Some(script), ..rewrite.clone() };
+    server.pending =
+        Some(PendingStep::RewritePathInfo { rewrite: to_script, note: directive.note("") }.into());
+    let mut for_missing_files = server.clone();
     if rewrite.query.is_some() {
         for_missing_files
             .policies

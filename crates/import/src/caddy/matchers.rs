@@ -4,7 +4,7 @@
 //! case-insensitive expressions.
 
 use crate::{
-    cases::{Condition, FieldKind},
+    cases::{Condition, FieldKind, Match},
     output::Note,
     paths::Path,
     syntax::Directive,
@@ -100,7 +100,20 @@ fn translate_matcher_set(words: &[String], definition: &Directive) -> Condition 
             None => groups.push((key, vec![condition])),
         }
     }
+    if let [(_, one), (_, other)] = &groups[..]
+        && let Some(merged) = path_with_exclusion(one, other).or_else(|| path_with_exclusion(other, one))
+    {
+        return merged;
+    }
     Condition::all(groups.into_iter().map(|(_, group)| Condition::Any(group)).collect())
+}
+
+/// Merges a matcher and a `not path_regexp` into one match, so that later routes need not be combined with both expressions.
+fn path_with_exclusion(included: &[Condition], negated: &[Condition]) -> Option<Condition> {
+    let ([Condition::Is(when)], [Condition::Not(inner)]) = (included, negated) else { return None };
+    let Condition::Is(excluded) = &**inner else { return None };
+    (when.has_only_path() && excluded.has_only_path())
+        .then(|| Condition::Is(Match { not: vec![excluded.clone()], ..when.clone() }))
 }
 
 fn translate_single_matcher(name: &str, arguments: &[String], line: &Directive) -> Condition {

@@ -8,7 +8,9 @@ use super::{
     scope::Scope,
 };
 use crate::{
-    cases::{Action, RouteOutcome},
+    cases::{
+        Action, CandidateRoutes, Condition, RouteOutcome, branch_on_condition, fail_closed, prepend_policy,
+    },
     changes::{PathRewrite, prepend_rewrite_to_outcome, replace_path},
     files::EXPIRES_ADVICE,
     output::Note,
@@ -30,6 +32,7 @@ use gogate_config::{
 };
 
 const FORWARDED_ADVICE: &str = "Forwarding headers: `X-Forwarded-*` is passed on only from `trusted_proxies`. List the load balancer in front of gogate there.";
+const UNDERSCORE_ADVICE: &str = "Headers: services receive request headers with underscores, which nginx drops. Remove the ones that they trust with `request_headers`.";
 
 /// The largest value of `pool.max_requests`.
 const MAX_REQUESTS_MAX: u64 = 1_000_000;
@@ -71,6 +74,9 @@ impl<'a> NginxTranslator<'a> {
             Err(outcome) => return *outcome,
         };
         policies.extend(self.request_header_policy(scope, authority));
+        if scope.directive_value("underscores_in_headers") != Some("on") {
+            self.output.advice.insert(UNDERSCORE_ADVICE);
+        }
         policies.extend(self.cache_policy(scope));
         policies.extend(self.spool_policy(scope));
         self.output
@@ -125,7 +131,14 @@ impl<'a> NginxTranslator<'a> {
 
     pub(super) fn access_policies(&mut self, scope: &Scope<'a>) -> AccessPolicies {
         let fail_closed = |directive: &Directive, hint: &str| Err(Box::new(directive.fail_closed(hint)));
-        let mut policies = translate_ip_rules(scope)?;
+        let mut policies = translate_ip_rules(scope).map_err(|mut refusal| {
+            if refusal.note.is_none() {
+                let mut headers = scope.directives_named("add_header");
+                headers.retain(|header| header.argument(2) == "always");
+                refusal.policies.extend(self.added_headers(scope, headers).response_policy());
+            }
+            refusal
+        })?;
         if let Some(rule) = ip_rules(scope).next() {
             self.track_last_policy(&policies, rule);
         }
@@ -271,18 +284,43 @@ impl<'a> NginxTranslator<'a> {
     }
 
     pub(super) fn response_header_policy(&mut self, scope: &Scope<'a>, hide: &str) -> Option<Policy> {
+        let mut edit = self.added_headers(scope, scope.directives_named("add_header"));
+        let hidden = scope.directives_named(hide).into_iter().map(|header| header.argument(0).to_owned());
+        edit.remove.extend(hidden);
+        edit.response_policy()
+    }
+
+    /// Translates `add_header` directives, except for `Content-Type`.
+    fn added_headers(&mut self, scope: &Scope<'a>, headers: Vec<&Directive>) -> HeaderChanges {
         let mut edit = HeaderChanges::default();
-        for header in scope.directives_named("add_header").into_iter().filter(|header| !is_media_type(header))
-        {
+        for header in headers.into_iter().filter(|header| !is_media_type(header)) {
+            if header.argument(1).contains("$upstream_cache_status") {
+                self.output.add_note(header.note("the `cache` policy reports its result in `Cache-Status`"));
+            }
             let value = scope.expand_variables(header.argument(1)).filter(|value| !value.contains('\n'));
             if !value.is_some_and(|value| value.is_empty() || edit.add(header.argument(0), &value)) {
                 self.output.add_note(header.note("`response_headers` has each name once, and no variables"));
             }
         }
-        let hidden = scope.directives_named(hide).into_iter().map(|header| header.argument(0).to_owned());
-        edit.remove.extend(hidden);
-        edit.response_policy()
+        edit
     }
+}
+
+/// Applies `proxy_pass_request_body` to the routes of a `proxy_pass`. gogate cannot drop a body, so with `off` it forwards only
+/// GET and HEAD requests, with the lowest possible body limit.
+pub(super) fn apply_request_body_setting(scope: &Scope<'_>, mut cases: CandidateRoutes) -> CandidateRoutes {
+    let Some(setting) = scope.last_directive_named("proxy_pass_request_body") else { return cases };
+    setting.mark();
+    if setting.argument(0) == "on" || cases.iter().all(|case| case.then.is_rejection()) {
+        return cases;
+    }
+    for case in &mut cases {
+        case.then.policies.retain(|policy| policy.body_limit().is_none());
+    }
+    let cases = prepend_policy(&Policy::new("no-body", body_limit_policy(Size::Bytes(1))), cases);
+    let others =
+        fail_closed(setting.note("gogate forwards request bodies, so only GET and HEAD are translated"));
+    branch_on_condition(&Condition::methods(["GET", "HEAD"]), cases, others)
 }
 
 fn is_media_type(header: &Directive) -> bool {

@@ -19,7 +19,7 @@ pub(super) const LOCATION_SETTINGS: &str = "\
 const OTHER_SIGNIFICANT_DIRECTIVES: &str = "\
     auth_basic_user_file auth_request_set break fastcgi_bind fastcgi_cache fastcgi_catch_stderr fastcgi_ignore_headers \
     fastcgi_next_upstream_ fastcgi_pass_header fastcgi_store if internal listen location log_by_ proxy_next_upstream_ proxy_pass_header \
-    proxy_ssl_certificate_ proxy_ssl_crl proxy_store return rewrite server server_name set set_real_ip_from \
+    proxy_pass_request_body proxy_ssl_certificate_ proxy_ssl_crl proxy_store return rewrite server server_name set set_real_ip_from \
     ssl_certificate_by_ ssl_client_hello_by_ ssl_reject_handshake ssl_verify_client";
 
 /// Directives that get no note, because they only tune performance or have no effect on requests by themselves. The

@@ -74,10 +74,6 @@ pub(super) fn translate_rewrite_to_script(rewrite: &Directive) -> Option<RouteOu
     })
 }
 
-fn is_body_limit(policy: &Policy) -> bool {
-    matches!(policy, Policy::Inline { spec, .. } if spec.body_limit.is_some())
-}
-
 impl<'a> NginxTranslator<'a> {
     /// Combines a location whose `try_files` ends at a named location with `named`, the routes of that location.
     /// `access` holds the access rules of the first location. The rules of both apply to all requests.
@@ -108,16 +104,14 @@ impl<'a> NginxTranslator<'a> {
         }
         let mut cases = Vec::new();
         for mut case in named {
+            // nginx checks the length of a body in the first location, and not again in the named location.
+            case.then.policies.retain(|policy| policy.body_limit().is_none());
             if let Some(then) =
                 files.as_ref().and_then(|files| self.add_fallback(files, &case.then, try_files))
             {
                 cases.push(CandidateRoute { when: case.when, then });
             } else {
                 self.output.advice.extend((!tried.is_empty()).then_some(NO_FILES_ADVICE));
-                // nginx checks the length of a body before it enters the named location.
-                if access.iter().any(is_body_limit) {
-                    case.then.policies.retain(|policy| !is_body_limit(policy));
-                }
                 cases.extend(
                     access.iter().rev().fold(vec![case], |cases, policy| prepend_policy(policy, cases)),
                 );
@@ -146,8 +140,9 @@ impl<'a> NginxTranslator<'a> {
             (Action::Files(spec), Action::Service(service), _) => {
                 spec.fallback_service = Some(service.clone());
                 spec.browse = None;
-                outcome.policies =
-                    join_policies(&mut self.output, &files.policies, &fallback.policies, &note);
+                let limit = files.policies.iter().filter(|policy| policy.body_limit().is_some());
+                let application: Vec<_> = limit.chain(&fallback.policies).cloned().collect();
+                outcome.policies = join_policies(&mut self.output, &files.policies, &application, &note);
             }
             _ => return None,
         }

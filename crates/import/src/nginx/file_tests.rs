@@ -114,8 +114,9 @@ pub(super) fn simplify_try_files<'a>(
         last = "=404".into();
     }
     tried.retain(|file| !file.starts_with('@') && !MISSING_FILES.contains(&file.as_str()));
-    // Files that precede the request's own path are overrides, such as a page cache or a maintenance page.
-    let overrides = tried.iter().take_while(|file| !file.starts_with("$uri")).count();
+    // Files that precede the request's own path are overrides, such as a page cache, a maintenance page or `$uri$webp_suffix`.
+    let overrides =
+        tried.iter().take_while(|file| !file.starts_with("$uri") || file.starts_with("$uri$")).count();
     if overrides > 0 && tried.iter().any(|file| file == "$uri") {
         let skipped: Vec<_> = tried.drain(..overrides).collect();
         output.add_note(try_files.note(&format!("gogate does not look for {}", skipped.join(" or "))));

@@ -183,6 +183,9 @@ impl<'a> NginxTranslator<'a> {
         let no_root = || location_note(location, ROOT_HINT);
         let (root, rewrite) = find_root(location, scope).ok_or_else(no_root)?;
         policies.extend(self.translate_expires(scope));
+        if let Some(etag) = scope.last_directive_named("etag").filter(|etag| etag.argument(0) == "off") {
+            self.output.add_note(etag.note("files get an `ETag`, which is the same on all nodes"));
+        }
         let media_types = self.translate_types(scope);
         let tries_directories = location.children_named("try_files").all(|own| own.has_argument("$uri/"));
         let browse = (scope.directive_value("autoindex") == Some("on") && tries_directories).then_some(true);

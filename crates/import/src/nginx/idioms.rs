@@ -1,7 +1,7 @@
 //! Replaces widely copied sequences of directives, which cannot be translated one by one, with simpler equivalents.
 
 use super::conditions::test_words;
-use crate::{output::Translation, syntax::Directive};
+use crate::{output::Translation, syntax::Directive, values::list_contains};
 
 /// The optional name of a site, with which the rules of a WordPress network in subdirectories begin.
 const OPTIONAL_SITE: &str = "^(/[^/]+)?";
@@ -9,12 +9,52 @@ const OPTIONAL_SITE: &str = "^(/[^/]+)?";
 const REQUIRED_SITE: &str = "^(/(?:[^w/][^/]*|w(?:[^p/][^/]*)?|wp(?:[^/-][^/]*)?))";
 const NETWORK_HINT: &str =
     "these rules also apply to existing files, unless their top directory begins with `wp-`";
+/// The variables that `set` can change although nginx itself gives them a value.
+const BUILT_IN_VARIABLES: &str =
+    "arg_ args cookie_ http_ invalid_referer limit_rate proxy_ sent_ ssl_ upstream_";
+const DEFAULT_VALUE_HINT: &str =
+    "this default is always used; if another file sets the variable, import that file too";
 
 pub(super) fn simplify(output: &mut Translation, block: &mut Vec<Directive>) {
     remove_raw_path_rewrite(block);
     remove_needless_query_test(block);
     unwrap_wordpress_network(output, block);
     block.iter_mut().filter_map(|one| one.block.as_mut()).for_each(|children| simplify(output, children));
+}
+
+/// Replaces a server's `if ($name = "") { set $name VALUE; }` with the `set`, if nothing else gives the variable a value.
+pub(super) fn apply_default_values(output: &mut Translation, http: &mut [Directive]) {
+    let outside = http.iter().filter(|one| one.name != "server").cloned().collect::<Vec<_>>();
+    for server in http.iter_mut().filter(|one| one.name == "server").filter_map(|one| one.block.as_mut()) {
+        for index in 0..server.len() {
+            let test = &server[index];
+            let [assignment] = test.children() else { continue };
+            let variable = assignment.argument(0);
+            if test.name != "if" || assignment.name != "set" || test_words(test) != [variable, "="] {
+                continue;
+            }
+            let all = Directive::descendants(&outside).into_iter().chain(Directive::descendants(server));
+            if all.filter(|one| defines_variable(one, variable)).count() == 1
+                && !list_contains(BUILT_IN_VARIABLES, variable.trim_start_matches('$'))
+            {
+                output.add_note(test.note(DEFAULT_VALUE_HINT));
+                server[index] = assignment.clone();
+            }
+        }
+    }
+}
+
+/// Returns whether a directive may define a variable, as `set`, `map`, a line of `geoip2` and a named capture do.
+fn defines_variable(directive: &Directive, variable: &str) -> bool {
+    let is_it = |word: &str| word.eq_ignore_ascii_case(variable);
+    let capture = format!("<{}>", variable.trim_start_matches('$'));
+    let words = || std::iter::once(&directive.name).chain(&directive.arguments);
+    is_it(&directive.name)
+        || directive.name.contains("set") && is_it(directive.argument(0))
+        || directive.name != "if"
+            && directive.block.is_some()
+            && words().next_back().is_some_and(|word| is_it(word))
+        || words().any(|word| word.contains(&capture))
 }
 
 /// `rewrite ^ $request_uri` with `proxy_pass …$uri` keeps nginx from decoding a rewritten path. gogate never decodes the path.

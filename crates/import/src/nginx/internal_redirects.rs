@@ -4,7 +4,7 @@ use gogate_config::spec::{ReplacePathSpec, RespondSpec};
 
 use super::{
     conditions::{regex_to_path, test_words},
-    rewrite_targets::{parse_rewrite_target, possible_results},
+    rewrite_targets::{parse_rewrite_target, possible_results, stable_results},
     scope::Scope,
 };
 use crate::{
@@ -14,7 +14,6 @@ use crate::{
     output::Translation,
     path_search::{Constraint, PathSearch},
     php::without_path,
-    policies::Policy,
     syntax::Directive,
     values::{escape_regex, percent_encode_path},
 };
@@ -131,6 +130,11 @@ impl<'a> RewriteResolver<'a> {
             return None;
         }
         for (directive, paths) in conditions_on_client_path(self.server) {
+            // Stable results have routes that skip their own `rewrite`.
+            let is_own = case.then.note.as_ref().is_some_and(|own| *own == directive.note(&own.hint));
+            if is_own && stable_results(rewrite).is_some() {
+                continue;
+            }
             if !self.search.may_exist(&[Constraint::matches(&results), Constraint::avoids(&paths)]) {
                 return None;
             }
@@ -196,11 +200,7 @@ fn conditions_on_client_path(server: &Directive) -> Vec<(&Directive, String)> {
 
 /// Returns the outcome that selects another route after `rewrite`, with the policies of `origin`.
 fn followed_redirect(origin: &RouteOutcome, rewrite: &ReplacePathSpec) -> Option<RouteOutcome> {
-    let mut policies = origin.policies.clone();
-    // The next route adds its own response headers.
-    policies
-        .retain(|policy| !matches!(policy, Policy::Inline { spec, .. } if spec.response_headers.is_some()));
-    let redirect = |to: String| RouteOutcome { policies, ..RouteOutcome::new(Action::InternalRedirect(to)) };
+    let redirect = |to: String| RouteOutcome::internal_redirect(to, origin);
     if rewrite.with.iter().chain(&rewrite.query).any(|text| text.contains('$')) {
         return prepend_rewrite_to_outcome(redirect("{uri}".into()), &PathRewrite::Replace(rewrite.clone()));
     }

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use super::{
     NginxTranslator,
     conditions::{self, location_path, regex_to_path, translate_comparison},
+    content::apply_request_body_setting,
     directives::{ACCESS_RULES, NOTE_ONLY_DIRECTIVES, is_harmless, is_ignorable},
     fastcgi::is_script_rule,
     file_tests::simplify_try_files,
@@ -314,6 +315,11 @@ impl<'a> NginxTranslator<'a> {
             _ => RouteOutcome::status(if (200..=599).contains(&code) && code != 444 { code } else { 404 }),
         };
         outcome.policies.extend(self.response_header_policy(scope, "proxy_hide_header"));
+        // A `deny` next to a `return` that refuses every request has no effect.
+        let block = scope.blocks.last().copied().unwrap_or_default();
+        if outcome.is_rejection() && block.iter().any(|one| std::ptr::eq(one, directive)) {
+            block.iter().filter(|one| one.name == "deny").for_each(Directive::mark);
+        }
         directive.mark();
         scope.mark_settings();
         outcome
@@ -354,7 +360,9 @@ impl<'a> NginxTranslator<'a> {
             let with = |nginx: &mut Self, scope: &Scope<'a>| {
                 for_all_requests(nginx.translate_proxy_pass(location, scope, pass))
             };
-            return self.branch_on_map(pass.argument(0), scope, &with).unwrap_or_else(|| with(self, scope));
+            let cases =
+                self.branch_on_map(pass.argument(0), scope, &with).unwrap_or_else(|| with(self, scope));
+            return apply_request_body_setting(scope, cases);
         }
         if let Some(pass) = scope.find_in_location("fastcgi_pass") {
             return self

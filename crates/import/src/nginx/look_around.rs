@@ -28,16 +28,33 @@ pub(super) fn location_condition(regex: &str, ignore_case: bool, unknown: Condit
         let start = regex.strip_prefix('^').and_then(|regex| regex.split("(?").next());
         let start = Path::prefix(&path_regex::start(start.unwrap_or_default()));
         let unknown = || {
-            bounded_condition(regex, ignore_case, unknown.clone())
+            final_look_behind(regex, ignore_case)
+                .or_else(|| bounded_condition(regex, ignore_case, unknown.clone()))
                 .unwrap_or_else(|| Condition::All(vec![Condition::path(start), unknown]))
         };
         return regex_to_path(regex, ignore_case).map_or_else(unknown, Condition::path);
     };
-    // Paths below `/.well-known` are exempt, unless a later segment also begins with a dot.
-    let open = Path::Regex(format!("/\\.{open}(?:/(?:[^./][^/]*)?)*"));
+    // Paths with a `/.well-known` are exempt, unless another segment also begins with a dot.
+    let open = Path::Regex(format!("(?:/[^./][^/]*)*/\\.{open}(?:/(?:[^./][^/]*)?)*"));
     // The exempt paths get no route of their own, because one route cannot combine them with the expression of a later location.
     let not = vec![Match { path: open, ..Match::default() }];
     Condition::Is(Match { path: Path::Regex(".*/\\..*".to_owned()), not, ..Match::default() })
+}
+
+/// Translates `BEFORE(?<!END)$`, which matches the paths of `BEFORE$` that do not end with `END`.
+fn final_look_behind(regex: &str, ignore_case: bool) -> Option<Condition> {
+    let [group] = &look_arounds(regex)[..] else { return None };
+    let (before, end) = (&regex[..group.start], regex[group.start..group.end - 1].strip_prefix("(?<!")?);
+    // A flag such as `(?i)` would also apply to the look-behind.
+    if &regex[group.end..] != "$"
+        || !path_regex::is_grouped(regex)
+        || before.replace("(?:", "").contains("(?")
+    {
+        return None;
+    }
+    let path = regex_to_path(&format!("{before}$"), ignore_case)?;
+    let excluded = Match { path: regex_to_path(&format!("(?:{end})$"), ignore_case)?, ..Match::default() };
+    Some(Condition::Is(Match { path, not: vec![excluded], ..Match::default() }))
 }
 
 /// Returns `None` if the expression is unsupported for another reason.

@@ -72,6 +72,7 @@ pub(super) fn import(sources: &[Source], files: &Reader<'_>) -> Result<Translati
             _ => http.push(directive),
         }
     }
+    idioms::apply_default_values(&mut output, &mut http);
     let body_bytes =
         convert_size(Scope::new(&[&http]).directive_value("client_max_body_size").unwrap_or("1m"));
     let limit = body_bytes.clone().map(|text| text.parse().map_or(Size::Text(text), Size::Bytes));

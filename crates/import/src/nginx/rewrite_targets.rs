@@ -1,9 +1,10 @@
 //! Parses the targets with which `rewrite`, `try_files` and `proxy_pass` replace a request's path and query.
 
-use gogate_config::spec::ReplacePathSpec;
+use gogate_config::{path_regex, spec::ReplacePathSpec};
 
 use super::regex_groups::groups;
 use crate::{
+    path_search::{Constraint, PathSearch},
     syntax::Directive,
     values::{convert_rewrite_target, escape_regex, rewrite_regex},
 };
@@ -59,6 +60,28 @@ pub(super) fn parse_location_target(location: &Directive, target: &str) -> Optio
     parse_rewrite_target(&regex, target, false)
 }
 
+/// Removes the first slash of a target such as `/$1/a.php` if the capture begins with a slash too, because gogate does not
+/// follow a redirect to a path that begins with `//`.
+pub(super) fn without_double_slash(mut rewrite: ReplacePathSpec) -> ReplacePathSpec {
+    let regex = rewrite.regex.as_deref().unwrap_or_default();
+    let begins_with_slash = |number: &str| {
+        let is_whole_path = number == "0"
+            || number == "1" && matches!(regex.trim_end_matches('$'), "^(.*)" | "^(.+)" | "^.*?(.*)");
+        is_whole_path
+            || possible_captures(regex, number).is_some_and(|capture| {
+                !PathSearch::default()
+                    .may_exist(&[Constraint::matches(&format!("/{capture}")), Constraint::avoids("//.*")])
+            })
+    };
+    if let Some(with) = &mut rewrite.with
+        && let Some((number, _)) = with.strip_prefix("/${").and_then(|rest| rest.split_once('}'))
+        && begins_with_slash(number)
+    {
+        with.remove(0);
+    }
+    rewrite
+}
+
 /// Returns an expression that matches at least all paths that `rewrite` can produce.
 pub(super) fn possible_results(rewrite: &ReplacePathSpec) -> String {
     let [regex, with] = [&rewrite.regex, &rewrite.with].map(|text| text.as_deref().unwrap_or_default());
@@ -68,6 +91,15 @@ pub(super) fn possible_results(rewrite: &ReplacePathSpec) -> String {
         results.extend([possible_captures(regex, number).as_deref().unwrap_or(".*"), &escape_regex(text)]);
     }
     results
+}
+
+/// Returns all paths that `rewrite` can produce, if they are few and a second rewrite would leave each of them unchanged.
+pub(super) fn stable_results(rewrite: &ReplacePathSpec) -> Option<Vec<String>> {
+    let (regex, with) = (regex::Regex::new(rewrite.regex.as_deref()?).ok()?, rewrite.with.as_deref()?);
+    let paths = path_regex::texts(&possible_results(rewrite))?;
+    let keeps_query = rewrite.query.is_none() && rewrite.keep_query.is_none();
+    let is_stable = |path: &String| regex.is_match(path) && regex.replace(path, with) == *path;
+    (keeps_query && paths.iter().all(is_stable)).then_some(paths)
 }
 
 /// Returns an expression for the values of one capture, or `None` if they are unknown.

@@ -7,12 +7,15 @@ use super::{
     conditions::{self, regex_to_path},
     fallbacks::{path_info_advice, translate_rewrite_to_script},
     look_around::{LOOK_AROUND_HINT, location_condition},
-    rewrite_targets::{has_captures, parse_rewrite_target, possible_results},
+    rewrite_targets::{
+        has_captures, parse_rewrite_target, possible_results, stable_results, without_double_slash,
+    },
     scope::Scope,
 };
 use crate::{
     cases::{
-        CandidateRoutes, Condition, PendingStep, RouteOutcome, all_fail_closed, fail_closed, for_all_requests,
+        CandidateRoutes, Condition, PendingStep, RouteOutcome, all_fail_closed, branch_on_condition,
+        fail_closed, for_all_requests,
     },
     path_search::{Constraint, PathSearch},
     paths::Path,
@@ -24,6 +27,7 @@ use crate::{
 pub(super) const REDIRECT_HINT: &str = "`redirect.to` has {scheme}, {host}, {path}, {query} and {uri}";
 const REWRITE_HINT: &str =
     "the target has variables, or later directives depend on this one; see `follow_redirect`";
+const BODY_LIMIT_HINT: &str = "after a `rewrite`, only the body limit of the next route applies";
 
 /// A callback that translates the rest of nginx's request processing, after directives such as `rewrite`,
 /// `set` and `if` have run.
@@ -55,7 +59,12 @@ impl<'a> NginxTranslator<'a> {
                     if flag == "permanent" { 301 } else { 302 },
                     scope,
                 );
-                for_all_requests(redirect.unwrap_or_else(|| step.fail_closed(REDIRECT_HINT)))
+                let Some(mut redirect) = redirect else {
+                    return Some((condition, fail_closed(step.note(REDIRECT_HINT))));
+                };
+                redirect.policies.extend(self.response_header_policy(scope, "proxy_hide_header"));
+                scope.directives_named("add_header").into_iter().for_each(Directive::mark);
+                for_all_requests(redirect)
             }
             Some(rewrite) if flag == "break" && scope.outer > 1 => {
                 then(self, &Scope { rewrite: Some(rewrite), ..scope.clone() })
@@ -67,9 +76,15 @@ impl<'a> NginxTranslator<'a> {
                     self.output.advice.extend(path_info_advice(step.argument(1)));
                     self.uses_fastcgi.then(|| translate_rewrite_to_script(step)).flatten()
                 } else {
+                    if let Some(limit) =
+                        scope.find_in_location("client_max_body_size").filter(|_| scope.outer > 1)
+                    {
+                        self.output.add_note(limit.note(BODY_LIMIT_HINT));
+                    }
                     Some(pending_rewrite(step, rewrite))
                 };
-                for_all_requests(outcome.unwrap_or_else(|| step.fail_closed(REWRITE_HINT)))
+                let cases = for_all_requests(outcome.unwrap_or_else(|| step.fail_closed(REWRITE_HINT)));
+                if scope.outer == 1 { self.skip_rewrite_for_its_results(cases, scope, then) } else { cases }
             }
             _ => fail_closed(step.note(REWRITE_HINT)),
         };
@@ -77,6 +92,24 @@ impl<'a> NginxTranslator<'a> {
             step.mark();
         }
         Some((condition, cases))
+    }
+
+    /// Lets the results of a server's `rewrite` select their location directly if they match that rewrite again, because
+    /// gogate would otherwise redirect them in a loop. `cases` are the routes of the rewrite.
+    fn skip_rewrite_for_its_results(
+        &mut self,
+        cases: CandidateRoutes,
+        scope: &Scope<'a>,
+        then: &NextPhase<'a, '_>,
+    ) -> CandidateRoutes {
+        let Some(PendingStep::Rewrite(rewrite)) = cases.first().and_then(|case| case.then.pending.as_deref())
+        else {
+            return cases;
+        };
+        let Some(results) = stable_results(rewrite) else { return cases };
+        let is_result =
+            Condition::matches_any_value(&results, |path| Condition::path(Path::Exact(path.into())));
+        branch_on_condition(&is_result, then(self, scope), cases)
     }
 }
 
@@ -86,7 +119,7 @@ pub(super) fn pending_rewrite(directive: &Directive, rewrite: ReplacePathSpec) -
     let unresolved = directive.fail_closed(
         "the new path leads to an internal location, or meets a condition on the client's own path",
     );
-    RouteOutcome { pending: Some(PendingStep::Rewrite(rewrite).into()), ..unresolved }
+    RouteOutcome { pending: Some(PendingStep::Rewrite(without_double_slash(rewrite)).into()), ..unresolved }
 }
 
 /// Returns whether a `rewrite` without a flag acts like one with `last`, because none of the later `steps` applies to its results.

@@ -311,3 +311,47 @@ fn rewrites_that_only_preserve_the_raw_path_or_the_query_are_left_out() {
         assert_translation(Format::Nginx, &nginx_config(inner), &["!by hand", "replace_path"]);
     }
 }
+
+#[test]
+fn a_named_location_gets_the_body_limit_of_the_first_location() {
+    for tried in ["$uri", "/dev/null"] {
+        for (first, expected) in [("1m", "!body_limit"), ("5m", "body_limit: 5MiB")] {
+            let text = format!(
+                "server {{ root /srv; location / {{ client_max_body_size {first}; try_files {tried} @app; }}
+                location @app {{ client_max_body_size 3m; proxy_pass http://a:1; }} }}"
+            );
+            assert_translation(Format::Nginx, &text, &[expected, "!3MiB", "!by hand"]);
+        }
+    }
+}
+
+#[test]
+fn a_denied_location_keeps_only_the_headers_with_always() {
+    let text = "server { deny all; add_header X-Always a always; add_header X-Success b; }";
+    assert_translation(Format::Nginx, text, &["status: 403", "X-Always", "!X-Success"]);
+}
+
+#[test]
+fn a_variable_that_nothing_else_sets_gets_its_default_value() {
+    let default =
+        |name: &str| format!("if (${name} = '') {{ set ${name} shop; }} proxy_set_header X-Site ${name};");
+    assert_translation(
+        Format::Nginx,
+        &nginx_config(&default("site")),
+        &["X-Site: shop", "always used", "!status: 503"],
+    );
+    for text in [
+        nginx_config(&default("http_site")),
+        format!("geo $site {{ default a; }} {}", nginx_config(&default("site"))),
+        nginx_config(&format!("server_name ~^(?<site>.+)\\.a$; {}", default("site"))),
+    ] {
+        assert_translation(Format::Nginx, &text, &["status: 503", "!X-Site: shop"]);
+    }
+}
+
+#[test]
+fn a_location_that_drops_bodies_forwards_only_get_and_head() {
+    let text = nginx_config("proxy_pass_request_body off;");
+    assert_translation(Format::Nginx, &text, &["methods: [GET, HEAD]", "body_limit: 1 ", "status: 503"]);
+    assert_translation(Format::Nginx, &nginx_config("proxy_pass_request_body on;"), &["!by hand"]);
+}

@@ -240,3 +240,31 @@ fn a_label_file_gets_a_note_and_the_lowest_port_is_used() {
     );
     assert_translation(Format::Compose, &text, &["`label_file` may add labels", "!host: a.b"]);
 }
+
+#[test]
+fn differences_in_headers_and_limits_are_reported() {
+    let app = "location @app { proxy_pass http://a:1; }";
+    for (directives, expected) in [
+        ("", "headers with underscores"),
+        ("underscores_in_headers on;", "!headers with underscores"),
+        ("location /a { root /srv; etag off; }", "etag off (files get an `ETag`"),
+        ("add_header X-Cache $upstream_cache_status;", "in `Cache-Status`"),
+        ("location /a { root /srv; try_files $uri$suffix $uri =404; }", "does not look for $uri$suffix"),
+        ("location /a { client_max_body_size 1k; rewrite ^ /b last; }", "body limit of the next route"),
+        (
+            &format!(
+                "add_header Cache-Control public; {app} location /a {{ root /srv; try_files $uri @app; }}"
+            ),
+            "`no-cache` in addition",
+        ),
+    ] {
+        assert_translation(Format::Nginx, &nginx_config(directives), &[expected]);
+    }
+}
+
+#[test]
+fn a_deny_gets_no_note_next_to_a_return_that_refuses_all_requests() {
+    assert_translation(Format::Nginx, &nginx_config("location /a { deny all; return 404; }"), &["!by hand"]);
+    let text = nginx_config("location /a { deny all; return 200; }");
+    assert_translation(Format::Nginx, &text, &["not translated: deny"]);
+}

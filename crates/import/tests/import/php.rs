@@ -88,7 +88,7 @@ fn a_front_controller_site_runs_scripts_and_index_scripts() {
             ("/2024/title", "php /srv [index.php] /index.php"),
             ("/index.php/2024/title", "php /srv [] /index.php"),
             ("/login.php", "php /srv [] /no-fallback.php"),
-            ("/login.php/more", "404"),
+            ("/login.php/more", "follow /index.php?{query}"),
             ("/login.php/more.php", "404"),
             ("/login.php/a.css", "files /srv"),
             ("/media/a.png", "files /var/media [] +path"),
@@ -108,6 +108,8 @@ fn well_known_paths_stay_open_before_another_regular_expression() {
         &[
             ("/.well-known/acme-challenge/token", "files /srv"),
             ("/.well-known/a.css", "files /assets"),
+            ("/shop/.well-known/token", "files /srv"),
+            ("/.git/.well-known/token", "403"),
             ("/.well-known/.secret", "403"),
             ("/a/.git/a.css", "403"),
         ],
@@ -125,10 +127,10 @@ fn a_denied_script_runs_under_no_other_path() {
         &text,
         &[
             ("/setup.php", "403"),
-            ("/setup.php/", "404"),
+            ("/setup.php/", "follow /index.php?{query}"),
             ("/setup.php/a.php", "404"),
             ("/uploads/a.php", "403"),
-            ("/uploads/a.php/b", "404"),
+            ("/uploads/a.php/b", "follow /index.php?{query}"),
             ("/uploads/", "php /srv [] /index.php"),
             ("/a/uploads/b/", "php /srv [] /index.php"),
             ("/admin/", "php /srv [index.php] /index.php"),
@@ -412,10 +414,8 @@ fn a_file_server_that_passes_requests_on_runs_only_the_listed_scripts() {
 
 #[test]
 fn settings_that_an_index_or_a_fallback_loses_get_notes() {
-    let text = site(&format!(
-        r"client_max_body_size 9m; {FRONT} location ~ \.php$ {{ client_max_body_size 1m; {RUN} }}"
-    ));
-    assert_translation(Format::Nginx, &text, &["the body limit of the files", "X-Accel-Redirect"]);
+    let text = site(&format!(r"{FRONT} location ~ \.php$ {{ {RUN} }}"));
+    assert_translation(Format::Nginx, &text, &["X-Accel-Redirect"]);
     let text = "server { root /srv; location = /docs/index.html { add_header Cache-Control no-store; } }";
     assert_translation(Format::Nginx, text, &["the directory of the index file"]);
 }
@@ -427,6 +427,87 @@ fn a_path_behind_the_fallback_of_a_script_location_runs_that_fallback() {
     assert_routes(
         Format::Nginx,
         &text,
-        &[("/app.php/help", "php /srv [] /app.php"), ("/other.php/help", "404")],
+        &[("/app.php/help", "php /srv [] /app.php"), ("/other.php/help", "follow /app.php?{query}")],
     );
+}
+
+#[test]
+fn a_fallback_script_gets_the_lower_body_limit_of_both_locations() {
+    for (files, scripts, expected) in [
+        ("9m", "2m", "body-limit: { body_limit: 2MiB }"),
+        ("1m", "9m", "body_limit: 1MiB"),
+        ("2k", "9m", "body_limit: 2KiB"),
+    ] {
+        let text = site(&format!(
+            r"client_max_body_size {files}; {FRONT} location ~ \.php$ {{ client_max_body_size {scripts}; {RUN} }}"
+        ));
+        assert_translation(Format::Nginx, &text, &[expected, "index: [index.php]", "!by hand"]);
+    }
+}
+
+#[test]
+fn try_files_before_php_fastcgi_runs_the_fallback_for_a_path_behind_a_script() {
+    let php = "root * /srv\ntry_files {path} {path}/ /index.php\nphp_fastcgi a:1\nfile_server";
+    let text = format!(":80 {{\n{php}\n}}");
+    assert_routes(Format::Caddy, &text, &[("/a.php", "php /srv"), ("/a.php/b", "php /srv +fallback")]);
+    assert_translation(Format::Caddy, &text, &["with: /index.php", "!by hand"]);
+    let text = format!(":80 {{\nhandle_path /app/* {{\n{php}\n}}\n}}");
+    assert_translation(Format::Caddy, &text, &["runs a.php instead of the fallback", "!status: 503"]);
+    let text = format!(":80 {{\nrespond /secret 403\n{php}\n}}");
+    assert_translation(Format::Caddy, &text, &["refusals also apply to missing files"]);
+}
+
+#[test]
+fn a_redirect_to_the_fallback_keeps_the_access_rules_of_its_location() {
+    let text = site(&format!(
+        r"location / {{ allow 10.0.0.1; deny all; try_files $uri /main.php; }} location ~ \.php$ {{ {RUN} }}"
+    ));
+    assert_routes(Format::Nginx, &text, &[("/a.php/b", "follow /main.php?{query} +clients")]);
+}
+
+#[test]
+fn a_final_look_behind_excludes_the_paths_with_that_ending() {
+    let text = r"server { root /srv; location ~ ^/media/.*(?<!\.png)$ { deny all; } }";
+    assert_translation(Format::Nginx, text, &["!by hand"]);
+    assert_routes(Format::Nginx, text, &[("/media/a.png", "files /srv"), ("/media/a.png.txt", "403")]);
+    let text = site(&format!(r"location ~ /media/.*(?<!\.png)$ {{ }} {FRONT} location ~ \.php$ {{ {RUN} }}"));
+    assert_routes(
+        Format::Nginx,
+        &text,
+        &[("/admin/", "php /srv [index.php] /index.php"), ("/media/a.php", "404")],
+    );
+}
+
+#[test]
+fn two_expressions_without_a_common_form_are_combined_by_exclusion() {
+    let text = ":80 {\nroot * /srv\n@private {\npath_regexp /data/\nnot path_regexp public\n}\nrespond @private 403\nfile_server\n}";
+    assert_translation(Format::Caddy, text, &["!by hand"]);
+    let expected = [
+        ("/data/a", "403"),
+        ("/public/data/a", "files /srv"),
+        ("/data/public", "files /srv"),
+        ("/a", "files /srv"),
+    ];
+    assert_routes(Format::Caddy, text, &expected);
+    let text = r"server { root /srv; location ~ red { location ~ green { return 410; } location ~ blue { return 451; } return 403; } }";
+    let expected = [
+        ("/green/red", "410"),
+        ("/blue/red/green", "410"),
+        ("/blue/red", "451"),
+        ("/red", "403"),
+        ("/green", "files /srv"),
+    ];
+    assert_routes(Format::Nginx, text, &expected);
+}
+
+#[test]
+fn excluded_paths_follow_a_rewrite_and_ignore_case_in_caddy() {
+    let site = |directives: &str| format!(":80 {{\nroot * /srv\n{directives}\nfile_server\n}}");
+    let private = "@private {\npath /data*\nnot path_regexp public\n}\nrespond @private 403";
+    let text = site(&format!("handle_path /public/* {{\n{private}\n}}"));
+    assert_routes(Format::Caddy, &text, &[("/public/data/a", "503")]);
+    let text = site(&format!("rewrite /public /data/a\nrewrite /open /data/public\n{private}"));
+    assert_routes(Format::Caddy, &text, &[("/public", "403"), ("/open", "files /srv +path")]);
+    let text = site("@odd path_regexp a.*b|c\nhandle @odd {\nrespond /secret* 403\n}");
+    assert_routes(Format::Caddy, &text, &[("/secret/c", "403"), ("/SECRET/c", "403")]);
 }

@@ -151,3 +151,36 @@ fn a_maintenance_file_and_access_rules_that_spread_to_files_get_notes() {
         site("location / { try_files $uri @app; } location @app { deny 10.0.0.1; proxy_pass http://a:1; }");
     assert_translation(Nginx, &text, &["also apply to these files"]);
 }
+
+#[test]
+fn a_rewrite_drops_its_first_slash_before_a_capture_that_has_one() {
+    for (rewrite, expected) in [
+        (r"^(/a|/b)/x /$1/run.php", r#"with: "${1}/run.php""#),
+        (r"^/(a|b)/x /$1/run.php", r#"with: "/${1}/run.php""#),
+        (r"^/old(/a)?$ /$1", r#"with: "/${1}""#),
+    ] {
+        assert_translation(Nginx, &php_site(&format!("rewrite {rewrite} last;")), &[expected]);
+    }
+}
+
+#[test]
+fn a_redirecting_rewrite_keeps_the_added_headers() {
+    let text =
+        "server { add_header Strict-Transport-Security max-age=60; rewrite ^ https://a.example permanent; }";
+    assert_translation(
+        Nginx,
+        text,
+        &["Strict-Transport-Security", "policies: [response-headers]", "!by hand"],
+    );
+}
+
+#[test]
+fn the_result_of_a_server_rewrite_is_not_rewritten_again() {
+    let text = php_site(r"rewrite ^(/a|/b)/.* /$1/run.php last;");
+    assert_translation(Nginx, &text, &["!by hand"]);
+    assert_routes(
+        Nginx,
+        &text,
+        &[("/a/x", "follow {uri} +path"), ("/b/run.php", "php /srv [] /no-fallback.php")],
+    );
+}
