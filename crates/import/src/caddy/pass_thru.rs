@@ -1,12 +1,12 @@
 //! Converts a `route` that serves existing files with `pass_thru` before `php_fastcgi`, as Nextcloud's Caddyfile does, to the usual
 //! order, in which a plain `file_server` follows `php_fastcgi`.
 
-use crate::{output::Translation, syntax::Directive, values::list_contains};
+use super::matchers::translate_path_pattern;
+use crate::{cases::Condition, output::Translation, syntax::Directive, values::list_contains};
 
 /// The paths that can run a script other than the fallback.
 const SCRIPT_PATTERNS: [&str; 3] = ["*.php", "*.php/*", "*/"];
-const HEADERS_HINT: &str =
-    "these files are served without their headers, because a route cannot test whether a file exists";
+const HEADERS_HINT: &str = "these files get the later directives, such as `redir`, instead of their headers, because a route cannot test whether a file exists";
 
 pub(super) fn move_file_servers_behind_php(output: &mut Translation, block: &mut [Directive]) {
     for directive in block {
@@ -47,12 +47,14 @@ fn find_file_server(block: &[Directive]) -> Option<usize> {
 fn move_file_server(output: &mut Translation, block: &mut Vec<Directive>, position: usize) {
     let server = block.remove(position);
     matcher_of(&server, block).inspect(|matcher| matcher.mark());
+    let redirect = redirect_for_final_slash(&server, block, position);
     // Existing files must no longer be rewritten, and missing files reach the front controller anyway.
     for rewrite in block[position..].iter_mut().filter(|one| one.name == "rewrite") {
         let scripts = rewrite.derive("@(scripts)", ["path"].into_iter().chain(SCRIPT_PATTERNS));
         let children = vec![rewrite.derive("rewrite", [scripts.name.as_str(), rewrite.argument(1)]), scripts];
         *rewrite = Directive { block: Some(children), ..rewrite.derive("route", [rewrite.argument(0)]) };
     }
+    block.splice(position..position, redirect);
     for index in (0..position).rev() {
         let step = &block[index];
         if let Some(matcher) =
@@ -66,6 +68,32 @@ fn move_file_server(output: &mut Translation, block: &mut Vec<Directive>, positi
         }
     }
     block.push(server.derive("file_server", [""; 0]));
+}
+
+/// Caddy's file server redirects `/a/b.php/` to `/a/b.php` if that file exists. Returns a `route` that does so for the scripts
+/// that are exempt from a `rewrite` after `position`, because those are known to exist.
+fn redirect_for_final_slash(server: &Directive, block: &[Directive], position: usize) -> Option<Directive> {
+    let skipped = matcher_of(server, block)?.arguments.get(2..)?;
+    let reaches_server = |path: &&str| {
+        !skipped.iter().any(|pattern| {
+            matches!(translate_path_pattern(pattern, &server.note("")), Condition::Is(when) if when.path.matches_path(path))
+        })
+    };
+    let matchers =
+        block[position..].iter().filter(|one| one.name == "rewrite").filter_map(|one| matcher_of(one, block));
+    let paths: Vec<&str> = matchers
+        .filter(|matcher| [matcher.argument(0), matcher.argument(1)] == ["not", "path"])
+        .flat_map(|matcher| &matcher.arguments)
+        .filter_map(|pattern| pattern.strip_suffix('*'))
+        .filter(|path| path.starts_with('/') && path.ends_with(".php/"))
+        .filter(reaches_server)
+        .collect();
+    let children = vec![
+        server.derive("@(listed)", std::iter::once("path").chain(paths.iter().copied())),
+        server.derive("@(captures)", ["path_regexp", "(script)", "^(.*)/$"]),
+        server.derive("redir", ["@(listed)", "{re.(script).1}?{query}", "308"]),
+    ];
+    (!paths.is_empty()).then(|| Directive { block: Some(children), ..server.derive("route", [""; 0]) })
 }
 
 fn only_adds_headers_to_files(step: &Directive, matcher: &Directive) -> bool {

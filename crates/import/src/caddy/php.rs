@@ -87,7 +87,11 @@ pub(super) fn apply_script_try_files(arguments: &[String], files: &mut FilesSpec
     let mut names = Vec::new();
     for directory in directories {
         match directory.strip_prefix("{path}/")? {
-            "" => names.push("index.php".to_owned()),
+            // A directory runs the index script that `php_fastcgi` already has.
+            "" => match &files.index {
+                Some(index) => names.extend(index.iter().filter(|name| is_php_file(name)).cloned()),
+                None => names.push("index.php".to_owned()),
+            },
             name => names.push(is_php_file(name).then(|| name.to_owned())?),
         }
     }

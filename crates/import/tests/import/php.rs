@@ -446,6 +446,12 @@ fn a_fallback_script_gets_the_lower_body_limit_of_both_locations() {
 }
 
 #[test]
+fn try_files_keeps_the_index_script_of_php_fastcgi() {
+    let text = ":80 {\nroot * /srv\ntry_files {path} {path}/ /main.php\nphp_fastcgi a:1 {\nindex main.php\n}\nfile_server\n}";
+    assert_routes(Format::Caddy, text, &[("/", "php /srv [main.php index.html] /main.php")]);
+}
+
+#[test]
 fn try_files_before_php_fastcgi_runs_the_fallback_for_a_path_behind_a_script() {
     let php = "root * /srv\ntry_files {path} {path}/ /index.php\nphp_fastcgi a:1\nfile_server";
     let text = format!(":80 {{\n{php}\n}}");
@@ -463,6 +469,18 @@ fn a_redirect_to_the_fallback_keeps_the_access_rules_of_its_location() {
         r"location / {{ allow 10.0.0.1; deny all; try_files $uri /main.php; }} location ~ \.php$ {{ {RUN} }}"
     ));
     assert_routes(Format::Nginx, &text, &[("/a.php/b", "follow /main.php?{query} +clients")]);
+}
+
+#[test]
+fn a_file_server_that_passes_requests_on_removes_the_slash_after_a_listed_script() {
+    let text =
+        ":80 {\nroot * /srv\nroute {\n@files not path /*.php /*.php/*\nfile_server @files {\npass_thru\n}
+        @unlisted not path /index.php /index.php/* /api/run.php /api/run.php/*
+        rewrite @unlisted /index.php{path}\nphp_fastcgi app:9000\n}\n}";
+    assert_translation(Format::Caddy, text, &["status: 308", "!by hand"]);
+    let expected =
+        [("/api/run.php/", "service  +path"), ("/api/run.php/a", "php /srv"), ("/index.php/", "php /srv")];
+    assert_routes(Format::Caddy, text, &expected);
 }
 
 #[test]
