@@ -117,7 +117,7 @@ impl Translation {
 
     /// Like [`Self::add_note`], without taking quadratic time for many notes.
     pub(super) fn add_notes(&mut self, notes: Vec<Note>) {
-        let key = |note: &Note| (note.position.clone(), note.original.clone());
+        let key = |note: &Note| (note.position.clone(), note.original.clone(), note.hint.clone());
         let mut known = BTreeSet::new();
         known.extend(self.visible_notes().map(key));
         self.notes.extend(notes.into_iter().filter(|note| known.insert(key(note))));

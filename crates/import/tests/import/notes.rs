@@ -268,3 +268,13 @@ fn a_deny_gets_no_note_next_to_a_return_that_refuses_all_requests() {
     let text = nginx_config("location /a { deny all; return 200; }");
     assert_translation(Format::Nginx, &text, &["not translated: deny"]);
 }
+
+#[test]
+fn an_untranslated_block_or_a_repeated_directive_gets_one_note() {
+    let text = nginx_config("fastcgi_pass_header A;\nfastcgi_pass_header B;\nfastcgi_pass_header C;");
+    assert_translation(Format::Nginx, &text, &["fastcgi_pass_header (and the next 2)", "!line 2"]);
+    let text =
+        nginx_config("location @unused {\nauth_basic secret;\nif ($a) {\nreturn 403;\n}\nreturn 404;\n}");
+    let expected = ["location (with its auth_basic, if, return)", "!translated: return", "!secret"];
+    assert_translation(Format::Nginx, &text, &expected);
+}
