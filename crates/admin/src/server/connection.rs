@@ -148,7 +148,8 @@ pub async fn serve(
                 .await
                 .is_err()
             {
-                let eviction = connections.evict_until_below(connections.open.len());
+                let open = connections.open.len();
+                let eviction = connections.evict_until_below(|| open);
                 let _ = tokio::time::timeout(ACCEPT_RETRY_DELAY, eviction).await;
             }
             continue;
@@ -174,7 +175,7 @@ pub async fn serve(
                 let connection =
                     Connection { serves, ..Connection::new(access.clone(), context.clone(), peer) };
                 let tls = tls.as_ref().map(|tls| TlsAcceptor::from(tls.load_full()));
-                connections.evict_until_below(connections_max(&context)).await;
+                connections.evict_until_below(|| connections_max(&context)).await;
                 connections.serve(connection, stream, tls, stop.clone());
             }
             Err(error) => {
@@ -401,8 +402,10 @@ impl Connections {
 
     /// Evicts connections until fewer than `limit` are open. The longest-idle connection is evicted first, or
     /// else the connection that has been busy longest.
-    async fn evict_until_below(&mut self, limit: usize) {
-        while self.open.len() >= limit {
+    ///
+    /// The limit is read again in each round, because it grows when open connections become watchers, which are never evicted.
+    async fn evict_until_below(&mut self, limit: impl Fn() -> usize) {
+        while self.open.len() >= limit() {
             let evictable = self.slots.values().filter_map(|slot| Some((slot.eviction_order()?, slot)));
             if let Some((_, slot)) = evictable.min_by_key(|(order, _)| *order) {
                 slot.evict();
@@ -505,8 +508,19 @@ mod tests {
         let (_stop, stopped) = tokio::sync::watch::channel(false);
         let mut connections = Connections::default();
         let _silent = connect_client(&mut connections, Some(acceptor()), &stopped).await;
-        connections.evict_until_below(1).await;
+        connections.evict_until_below(|| 1).await;
         assert!(connections.open.is_empty() && connections.slots.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiting_connection_is_admitted_when_watchers_raise_the_limit() {
+        // A connection without a slot is never evicted, like that of a watcher.
+        let (mut connections, limit) = (Connections::default(), std::cell::Cell::new(1));
+        connections.open.spawn(std::future::pending());
+        let mut eviction = pin!(connections.evict_until_below(|| limit.get()));
+        assert!(tokio::time::timeout(IDLE_TIMEOUT, eviction.as_mut()).await.is_err());
+        limit.set(2);
+        assert!(tokio::time::timeout(IDLE_TIMEOUT, eviction).await.is_ok());
     }
 
     #[tokio::test]
@@ -523,7 +537,8 @@ mod tests {
             let call = Request::get("http://localhost/livez").body(String::new()).unwrap();
             held.push((caller.send_request(call).await.unwrap(), caller));
         }
-        let eviction = tokio::time::timeout(Duration::from_secs(10), connections.evict_until_below(1)).await;
+        let eviction =
+            tokio::time::timeout(Duration::from_secs(10), connections.evict_until_below(|| 1)).await;
         assert!(eviction.is_ok(), "{} are still open", connections.open.len());
     }
 
@@ -559,7 +574,7 @@ mod tests {
             let task = connections.open.spawn(async move { assert!(task.wait_for_close().await) });
             connections.slots.insert(task.id(), slot);
         }
-        let (began, eviction) = (Instant::now(), connections.evict_until_below(3));
+        let (began, eviction) = (Instant::now(), connections.evict_until_below(|| 3));
         tokio::time::timeout(IDLE_TIMEOUT / 2, eviction).await.expect("a connection is evicted");
         assert!(began.elapsed() < BUSY_EVICTION_DELAY, "the older slow request must be evicted first");
         assert_eq!(connections.open.len(), 2);
