@@ -5,7 +5,7 @@ use tokio::task::{JoinError, spawn_blocking};
 
 use super::{
     allocator::{release_free_pages, release_free_pages_now},
-    claim::GUARANTEED_PERCENT,
+    claim::{GUARANTEED_PERCENT, RETRY_ADVICE},
     ledger::{self, used_bytes},
     limit::memory_max,
     pressure::{Relief, percent_bytes},
@@ -37,8 +37,7 @@ impl std::fmt::Display for WorkError {
         match self {
             Self::OutOfMemory => write!(
                 formatter,
-                "not enough memory: the document does not fit into the rest of the node's {} MiB; raise its memory limit, or try \
-                 again when it has less traffic",
+                "not enough memory: the document does not fit into the rest of the node's {} MiB; raise its memory limit{RETRY_ADVICE}",
                 memory_max() >> 20
             ),
             Self::Aborted(error) => error.fmt(formatter),

@@ -10,9 +10,9 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     allocator::release_free_pages,
-    ledger,
+    ledger::{self, Kind},
     limit::memory_max,
-    pressure::{CLAIMED_BYTES, Relief, percent_bytes},
+    pressure::{CLAIMED_BYTES, Relief, guaranteed_traffic_bytes, percent_bytes},
 };
 
 /// How long a claim waits while caches shrink, idle connections close and other claims end.
@@ -20,6 +20,9 @@ const RELIEF_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A claim of up to this percentage of the limit always succeeds, so that an operator can reconfigure an overloaded node.
 pub(super) const GUARANTEED_PERCENT: usize = 2;
+
+pub(super) const RETRY_ADVICE: &str = ", or try again when it has less traffic; requests that began before a change of the document \
+    keep their version in memory until they end";
 
 /// The sum of the claims that have succeeded.
 static GRANTED_BYTES: AtomicUsize = AtomicUsize::new(0);
@@ -44,7 +47,7 @@ pub struct MemoryShortage {
 impl fmt::Display for MemoryShortage {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { needed_mib, free_mib, limit_mib, is_possible } = self;
-        let alternative = if *is_possible { ", or try again when it has less traffic" } else { "" };
+        let alternative = if *is_possible { RETRY_ADVICE } else { "" };
         write!(
             formatter,
             "not enough memory: about {needed_mib} MiB are needed, but only {free_mib} of the node's {limit_mib} MiB are \
@@ -61,9 +64,16 @@ impl Claim {
         bytes <= GUARANTEED_PERCENT * percent_bytes()
     }
 
-    /// Blocks the thread briefly while the node makes room for `bytes`. The caller must then check whether the bytes fit.
+    /// Returns whether work that any client can cause, such as checking a password, may allocate `bytes` now. Such work must not
+    /// make the node close the transfers of other clients.
+    pub fn fits_beside_clients(bytes: usize) -> bool {
+        let has_transfers = ledger::reserved_bytes(Kind::is_client_data) > guaranteed_traffic_bytes();
+        bytes <= if has_transfers { Relief::Degrade } else { Relief::Refuse }.bytes_until_needed()
+    }
+
+    /// Blocks the thread briefly while the node makes room for `bytes`. The caller must then check [`Self::fits_beside_clients`].
     pub fn make_room_blocking(bytes: usize) {
-        let fits = || bytes <= Relief::Refuse.bytes_until_needed();
+        let fits = || Self::fits_beside_clients(bytes);
         if fits() || bytes >= Relief::Refuse.threshold_bytes() {
             return;
         }
@@ -118,5 +128,19 @@ impl Drop for Claim {
         }
         CLAIMED_BYTES.fetch_sub(self.bytes, Relaxed);
         GRANTED_BYTES.fetch_sub(if self.is_granted { self.bytes } else { 0 }, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::Reservation, *};
+
+    #[test]
+    fn work_that_a_client_causes_leaves_room_for_the_transfers_of_other_clients() {
+        // The work would take the node to 87%, and to 89% beside the transfers.
+        let bytes = Relief::CloseSlow.bytes_until_needed();
+        assert!(Claim::fits_beside_clients(bytes));
+        let _transfers = Reservation::new(Kind::Bodies, 2 * percent_bytes());
+        assert!(!Claim::fits_beside_clients(bytes));
     }
 }

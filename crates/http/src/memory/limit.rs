@@ -2,6 +2,7 @@
 
 use std::{
     fs,
+    io::ErrorKind,
     path::{Path, PathBuf},
     sync::{
         OnceLock,
@@ -10,15 +11,23 @@ use std::{
 };
 
 use gogate_telemetry::process::statistic;
+use parking_lot::Mutex;
 
 #[derive(Debug)]
 pub(super) struct Limit {
     bytes: AtomicUsize,
-    pub(super) scope: Scope,
+    scope: Mutex<Scope>,
+}
+
+struct DetectedLimit {
+    bytes: usize,
+    scope: Scope,
+    /// Whether every file that exists could be read.
+    is_complete: bool,
 }
 
 /// The processes that share a limit. Each variant holds the path of the file that reports their memory.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Scope {
     Machine(PathBuf),
     CgroupV1(PathBuf),
@@ -27,7 +36,7 @@ pub(super) enum Scope {
 
 impl Limit {
     pub(super) fn new(bytes: usize, scope: Scope) -> Self {
-        Self { bytes: AtomicUsize::new(bytes), scope }
+        Self { bytes: AtomicUsize::new(bytes), scope: Mutex::new(scope) }
     }
 
     #[inline]
@@ -35,12 +44,19 @@ impl Limit {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Adopts a limit that was changed at run time, as `docker update` does. The limit stays if its cgroup cannot be read, for
-    /// example because no file descriptor is left.
+    pub(super) fn scope(&self) -> Scope {
+        self.scope.lock().clone()
+    }
+
+    /// Adopts a limit that was added, changed or removed at run time, as `docker update` does. A limit does not count as removed if
+    /// a file cannot be read, for example because no file descriptor is left.
     pub(super) fn refresh(&self, root: &Path) {
-        let (bytes, scope) = detect_limit(root);
-        if scope == self.scope && !matches!(scope, Scope::Machine(_)) {
+        let DetectedLimit { bytes, scope, is_complete } = detect_limit(root);
+        let mut current = self.scope.lock();
+        let is_same_cgroup = scope == *current && !matches!(scope, Scope::Machine(_));
+        if is_complete || is_same_cgroup || bytes < self.bytes() {
             self.bytes.store(bytes, Ordering::Relaxed);
+            *current = scope;
         }
     }
 }
@@ -56,13 +72,17 @@ pub fn memory_max() -> usize {
 pub(super) fn limit() -> &'static Limit {
     static LIMIT: OnceLock<Limit> = OnceLock::new();
     LIMIT.get_or_init(|| {
-        let (bytes, scope) = detect_limit(Path::new("/"));
+        let DetectedLimit { bytes, scope, .. } = detect_limit(Path::new("/"));
         Limit::new(bytes, scope)
     })
 }
 
-fn detect_limit(root: &Path) -> (usize, Scope) {
-    let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
+fn detect_limit(root: &Path) -> DetectedLimit {
+    let mut is_complete = true;
+    let mut read = |path: &Path| {
+        let text = fs::read_to_string(path);
+        text.inspect_err(|error| is_complete &= error.kind() == ErrorKind::NotFound).unwrap_or_default()
+    };
     let meminfo = root.join("proc/meminfo");
     let bytes = statistic(&read(&meminfo), "MemTotal").unwrap_or(usize::MAX);
     let mut lowest = (bytes, Scope::Machine(meminfo));
@@ -79,6 +99,7 @@ fn detect_limit(root: &Path) -> (usize, Scope) {
             _ => continue,
         };
         // The limits of ancestor cgroups apply too. A container sees its own cgroup as the root.
+        let mut top = PathBuf::new();
         for group in Path::new(own.trim_start_matches('/')).ancestors() {
             let directory = root.join(mount).join(group);
             // The file of an unlimited cgroup contains `max`, which fails to parse and is ignored.
@@ -86,9 +107,17 @@ fn detect_limit(root: &Path) -> (usize, Scope) {
             if let Some(bytes) = bounds.min().filter(|bytes| *bytes < lowest.0) {
                 lowest = (bytes, scope(directory.join("memory.stat")));
             }
+            top = directory.join("memory.stat");
+        }
+        // Version 1 also reports the lowest limit of the ancestors that a container cannot see.
+        if !controllers.is_empty()
+            && let Some(bytes) =
+                statistic(&read(&top), "hierarchical_memory_limit").filter(|bytes| *bytes < lowest.0)
+        {
+            lowest = (bytes, scope(top));
         }
     }
-    lowest
+    DetectedLimit { bytes: lowest.0, scope: lowest.1, is_complete }
 }
 
 #[cfg(test)]
@@ -102,9 +131,10 @@ mod tests {
         let write = |path: &str, text: &str| {
             fs::create_dir_all(at(path).parent().unwrap()).unwrap();
             fs::write(at(path), text).unwrap();
-            detect_limit(root.path())
+            let detected = detect_limit(root.path());
+            (detected.bytes, detected.scope)
         };
-        assert_eq!(detect_limit(root.path()).0, usize::MAX);
+        assert_eq!(detect_limit(root.path()).bytes, usize::MAX);
         let machine = (2 << 30, Scope::Machine(at("proc/meminfo")));
         assert_eq!(write("proc/meminfo", "MemTotal:        2097152 kB\nMemFree: 1 kB\n"), machine);
         write("proc/self/cgroup", "5:cpu,memory:/docker/1\n0::/system.slice/gogate.service\n");
@@ -118,18 +148,38 @@ mod tests {
             write("sys/fs/cgroup/system.slice/memory.max", "268435456\n"),
             (256 << 20, Scope::CgroupV2(at("sys/fs/cgroup/system.slice/memory.stat")))
         );
+        assert_eq!(
+            write("sys/fs/cgroup/memory/memory.stat", "cache 1\nhierarchical_memory_limit 201326592\n").0,
+            192 << 20
+        );
         assert_eq!(write("sys/fs/cgroup/memory/memory.limit_in_bytes", "134217728\n").0, 128 << 20);
         let (bytes, scope) = write("sys/fs/cgroup/memory/docker/1/memory.limit_in_bytes", "67108864\n");
         assert_eq!(
             (bytes, &scope),
             (64 << 20, &Scope::CgroupV1(at("sys/fs/cgroup/memory/docker/1/memory.stat")))
         );
+    }
 
-        let limit = Limit::new(bytes, scope);
-        for text in ["33554432\n", "unreadable"] {
-            write("sys/fs/cgroup/memory/docker/1/memory.limit_in_bytes", text);
+    #[test]
+    fn a_limit_can_be_added_changed_and_removed_but_stays_while_it_is_unreadable() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |path: &str| root.path().join(path);
+        ["proc/self", "sys/fs/cgroup"].map(at).iter().for_each(|path| fs::create_dir_all(path).unwrap());
+        fs::write(at("proc/meminfo"), "MemTotal: 1 kB\n").unwrap();
+        fs::write(at("proc/self/cgroup"), "0::/\n").unwrap();
+        let (machine, cgroup) =
+            (Scope::Machine(at("proc/meminfo")), Scope::CgroupV2(at("sys/fs/cgroup/memory.stat")));
+        let limit = Limit::new(1024, machine.clone());
+        // Reading fails for bytes that are not UTF-8.
+        for (content, bytes, scope) in [
+            (&b"128"[..], 128, &cgroup),
+            (b"256", 256, &cgroup),
+            (b"\xff", 256, &cgroup),
+            (b"max", 1024, &machine),
+        ] {
+            fs::write(at("sys/fs/cgroup/memory.max"), content).unwrap();
             limit.refresh(root.path());
-            assert_eq!(limit.bytes(), 32 << 20);
+            assert_eq!((limit.bytes(), &limit.scope()), (bytes, scope), "{content:?}");
         }
     }
 }

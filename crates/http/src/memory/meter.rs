@@ -8,6 +8,7 @@ use std::{
 };
 
 use gogate_telemetry::process::statistic;
+use parking_lot::Mutex;
 
 use super::limit::{Limit, Scope};
 
@@ -34,9 +35,7 @@ pub(super) struct Reserved {
 pub(super) struct Meter {
     limit: &'static Limit,
     process_file: Option<File>,
-    scope_file: Option<File>,
-    /// Version 1 of cgroups reports the kernel's memory in a file of its own.
-    kernel_file: Option<File>,
+    scope_files: Mutex<ScopeFiles>,
     /// The lowest resident memory so far, which is about what the program needs without traffic.
     program_bytes: AtomicUsize,
     /// The percentage of the estimated kernel memory that counts against the limit. It is below 100 if the cgroup reports less
@@ -46,6 +45,14 @@ pub(super) struct Meter {
     neighbour_bytes: AtomicUsize,
 }
 
+#[derive(Debug)]
+struct ScopeFiles {
+    scope: Scope,
+    statistics: Option<File>,
+    /// Version 1 of cgroups reports the kernel's memory in a file of its own.
+    kernel: Option<File>,
+}
+
 struct ProcessMemory {
     /// The resident memory without mapped files. It includes the free pages that the allocator retains.
     resident: usize,
@@ -53,14 +60,21 @@ struct ProcessMemory {
     kernel: usize,
 }
 
+impl ScopeFiles {
+    fn open(scope: Scope) -> Self {
+        let (Scope::Machine(path) | Scope::CgroupV1(path) | Scope::CgroupV2(path)) = &scope;
+        let (statistics, kernel) =
+            (File::open(path).ok(), File::open(path.with_file_name("memory.kmem.usage_in_bytes")).ok());
+        Self { scope, statistics, kernel }
+    }
+}
+
 impl Meter {
     pub(super) fn new(limit: &'static Limit, process_status: &Path) -> Self {
-        let (Scope::Machine(path) | Scope::CgroupV1(path) | Scope::CgroupV2(path)) = &limit.scope;
         Self {
             limit,
             process_file: File::open(process_status).ok(),
-            scope_file: File::open(path).ok(),
-            kernel_file: File::open(path.with_file_name("memory.kmem.usage_in_bytes")).ok(),
+            scope_files: Mutex::new(ScopeFiles::open(limit.scope())),
             program_bytes: AtomicUsize::new(usize::MAX),
             charged_kernel_percent: AtomicUsize::new(100),
             socket_queue_bytes: AtomicUsize::new(0),
@@ -82,16 +96,20 @@ impl Meter {
     /// during an upgrade. This can take milliseconds on a host with many cgroups, so a worker must not call it.
     pub(super) fn measure_scope(&self, reserved: Reserved) {
         let Some(own) = self.measure_process(reserved) else { return };
-        let measured = read(self.scope_file.as_ref(), |text| {
+        let (scope, mut files) = (self.limit.scope(), self.scope_files.lock());
+        if files.scope != scope {
+            *files = ScopeFiles::open(scope);
+        }
+        let measured = read(files.statistics.as_ref(), |text| {
             let get = |name| statistic(text, name);
-            Some(match self.limit.scope {
+            Some(match files.scope {
                 Scope::Machine(_) => {
                     let unavailable = get("MemTotal")?.saturating_sub(get("MemAvailable")?);
                     (unavailable.saturating_sub(own.kernel), None, 0)
                 }
                 // Version 1 does not count socket queues against the limit.
                 Scope::CgroupV1(_) => {
-                    let kernel = read(self.kernel_file.as_ref(), |text| text.trim().parse().ok());
+                    let kernel = read(files.kernel.as_ref(), |text| text.trim().parse().ok());
                     (get("total_rss")? + get("total_shmem").unwrap_or(0), kernel, 0)
                 }
                 Scope::CgroupV2(_) => (get("anon")? + get("shmem")?, get("kernel"), get("sock")?),
@@ -99,7 +117,7 @@ impl Meter {
         });
         let Some((resident, kernel, socket_queues)) = measured else { return };
         let others = resident.saturating_sub(own.resident);
-        let neighbours = match self.limit.scope {
+        let neighbours = match files.scope {
             Scope::Machine(_) => others.min(self.limit.bytes() / NEIGHBOUR_MACHINE_DIVISOR),
             _ => {
                 others

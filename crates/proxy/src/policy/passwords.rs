@@ -20,7 +20,7 @@ use aws_lc_rs::digest::{Context, SHA256};
 use gogate_config::password::PasswordHash;
 use gogate_http::{
     head::client_address::client_network_key,
-    memory::{Claim, Kind, Reservation, memory_max, pressure::Relief},
+    memory::{Claim, Kind, Reservation, memory_max},
     worker::error::ProxyError,
 };
 use parking_lot::Mutex;
@@ -233,7 +233,7 @@ fn run_verification_job(VerificationJob { key, client, login }: VerificationJob,
             state.waiting.swap_remove(index);
         }
         // Skip hashing the password if all requests that waited for the result have been cancelled, or if the hash does not fit.
-        if !is_awaited(&state) || bytes > Relief::Refuse.bytes_until_needed() {
+        if !is_awaited(&state) || !Claim::fits_beside_clients(bytes) {
             state.pending.remove(&key);
             return;
         }
