@@ -396,8 +396,10 @@ fn invalid_models_and_providers_are_rejected_without_quoting_the_key() {
 fn a_plan_with_a_model_that_no_route_has_causes_a_warning() {
     let text =
         |route| document(&[("cloud", free_address())], route, "plans: { team: { models: [fast, smrt] } }");
-    let warnings = |route| check::document_and_warnings(&text(route)).unwrap().1;
-    let route = "timeout: 10m, models: { fast: [{ service: cloud }], smart: [{ service: cloud }] }";
+    let with_timeouts =
+        |route| text(route).replace("provider:", "timeouts: { request: 5m, idle: 5m }, provider:");
+    let warnings = |route| check::document_and_warnings(&with_timeouts(route)).unwrap().1;
+    let route = "models: { fast: [{ service: cloud }], smart: [{ service: cloud }] }";
     let found: Vec<_> = warnings(route).iter().map(Problem::message).collect();
     assert_eq!(
         found,
@@ -452,27 +454,39 @@ fn policies_without_an_effect_on_models_cause_warnings() {
 
 #[test]
 fn a_model_with_the_default_timeout_causes_a_warning() {
-    for (service, route, warns) in
-        [("cloud", "", true), ("silent", "", false), ("cloud", "timeout: 5m, ", false)]
-    {
-        let route = format!("{route}models: {{ fast: [{{ service: {service} }}] }}");
-        let (_, warnings) =
-            check::document_and_warnings(&document(&[(service, free_address())], &route, "")).unwrap();
+    for (timeouts, route, warns) in [
+        ("", "", true),
+        ("request: 5m", "", true),
+        ("idle: 5m", "", true),
+        ("idle: 5m", "timeout: 5m, ", false),
+        ("request: 5m, idle: 5m", "", false),
+    ] {
+        let text = document(
+            &[("cloud", free_address())],
+            &format!("{route}models: {{ fast: [{{ service: cloud }}] }}"),
+            "",
+        );
+        let text = text.replace("provider:", &format!("timeouts: {{ {timeouts} }}, provider:"));
+        let (_, warnings) = check::document_and_warnings(&text).unwrap();
         assert_eq!(
-            format!("{warnings:?}").contains("`cloud` has only the default of 60 s"),
+            format!("{warnings:?}").contains("`cloud` may think for only"),
             warns,
-            "{route}"
+            "{timeouts} {route}"
         );
     }
 }
 
 #[test]
-fn the_usage_of_geminis_and_bedrocks_own_apis_is_recorded() {
+fn the_usage_of_the_own_apis_of_gemini_bedrock_and_llama_cpp_is_recorded() {
     let gemini = json!({
         "candidates": [{ "content": { "parts": [{ "text": "hello" }] }, "finishReason": "STOP" }],
         "usageMetadata": { "promptTokenCount": 60, "toolUsePromptTokenCount": 10, "candidatesTokenCount": 2, "totalTokenCount": 3070 },
     });
     let bedrock = json!({ "usage": { "inputTokens": 20, "cacheReadInputTokens": 50, "outputTokens": 3000 } });
+    let interaction =
+        json!({ "usage": { "total_input_tokens": 70, "total_output_tokens": 2, "total_tokens": 3070 } });
+    let llama = |(input, output, stop)| json!({ "content": "a", "tokens_evaluated": input, "tokens_predicted": output, "stop": stop });
+    let batch = [(50, 999, false), (20, 1000, true), (50, 2000, true)].map(llama);
     let start_of_stream = json!({ "candidates": [{ "content": { "parts": [{ "text": "a" }] } }] });
     for (path, media_type, body) in [
         ("/v1beta/models/fast:generateContent", "application/json", gemini.to_string()),
@@ -487,12 +501,42 @@ fn the_usage_of_geminis_and_bedrocks_own_apis_is_recorded() {
             format!("data: {start_of_stream}\n\ndata: {gemini}\n\n"),
         ),
         ("/model/fast/converse", "application/json", bedrock.to_string()),
+        ("/v1/interactions", "application/json", interaction.to_string()),
+        (
+            "/v1/interactions",
+            "text/event-stream",
+            format!("data: {}\n\n", json!({ "interaction": interaction })),
+        ),
+        ("/completion", "application/json", json!(batch[1..]).to_string()),
+        (
+            "/completion",
+            "text/event-stream",
+            batch.iter().flat_map(|event| ["data: ".into(), event.to_string(), "\n\n".into()]).collect(),
+        ),
     ] {
         let provider = Provider::start(200, &format!("content-type: {media_type}\r\n"), &body);
         let gateway = start(&[("cloud", provider.address)], "models: { fast: [{ service: cloud }] }", "");
-        assert_eq!(call(gateway.address(), "POST", path, &[], "{}").unwrap().text(), body);
+        assert_eq!(call(gateway.address(), "POST", path, &[], r#"{"model":"fast"}"#).unwrap().text(), body);
         gateway.await_metric(&tokens_metric("cloud", "input", 70));
         gateway.await_metric(&tokens_metric("cloud", "output", 3000));
+    }
+}
+
+#[test]
+fn a_large_body_and_geminis_resource_names_reach_each_target_with_its_own_model() {
+    let [first, spare] = [503, 200].map(|status| Provider::start(status, "", "{}"));
+    let route = "models: { fast: [{ service: first, model: one }, { service: spare, model: other }] }";
+    let gateway = start(&[("first", first.address), ("spare", spare.address)], route, "");
+    let body = |model: &str| {
+        json!({ "requests": [{ "model": format!("models/{model}"), "content": "word".repeat(100_000) }] })
+            .to_string()
+    };
+    let response =
+        call(gateway.address(), "POST", "/v1beta/models/fast:batchEmbedContents", &[], &body("fast"));
+    assert_eq!(response.unwrap().status, 200);
+    for (provider, model) in [(first, "one"), (spare, "other")] {
+        let request = &provider.take_requests()[0];
+        assert!(request.start.contains(&format!("/{model}:")) && request.text() == body(model), "{model}");
     }
 }
 

@@ -45,19 +45,21 @@ pub(crate) fn find_ineffective_policies(document: &Document) -> impl Iterator<It
     })
 }
 
-/// Reports the services of each route that have the default `timeouts.request`. The providers' SDKs wait ten times as long.
+/// Reports the services of each route that have the default `timeouts.request` or `timeouts.idle`. The providers' SDKs wait ten
+/// times as long.
 pub(crate) fn find_default_timeouts(document: &Document) -> impl Iterator<Item = Problem> {
-    document.routes.iter().enumerate().filter(|(_, route)| route.timeout.is_none()).filter_map(|(index, route)| {
+    document.routes.iter().enumerate().filter_map(|(index, route)| {
         let Action::Models(models) = &route.action else { return None };
         let has_default = |name: &&String| {
-            document.services.get(*name).is_some_and(|service| service.timeouts.request == Timeouts::default().request)
+            let (own, default) = (document.services.get(*name).map(|service| &service.timeouts), Timeouts::default());
+            own.is_some_and(|own| own.idle == default.idle || (own.request == default.request && route.timeout.is_none()))
         };
         let services: Vec<_> = models.services().iter().filter(has_default).map(|name| format!("`{name}`")).collect();
         let problem = format!(
-            "a model of {} has only the default of 60 s for a response that is not streamed; a slower response is lost, but still charged",
+            "a model of {} may think for only the default of 60 s; a slower response is lost, but still charged",
             services.join(" or ")
         );
-        let remedy = "set another `timeouts.request` in the service, such as `timeouts: { request: 10m }`";
+        let remedy = "set both timeouts of the service, as in `timeouts: { request: 10m, idle: 10m }`";
         (!services.is_empty()).then(|| Problem { path: format!("routes[{index}].models"), ..Problem::general(problem, Some(remedy.into())) })
     })
 }

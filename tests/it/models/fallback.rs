@@ -250,9 +250,15 @@ fn a_json_response_without_an_answer_or_usage_falls_back_and_is_free() {
 
 #[test]
 fn an_unusable_last_target_does_not_hide_a_failure_that_the_client_can_retry() {
-    for (statuses, expected) in
-        [([429, 401], 0), ([503, 404], 0), ([402, 401], 1), ([429, 503], 1), ([503, 400], 1)]
-    {
+    for (statuses, expected) in [
+        ([429, 401], 0),
+        ([503, 404], 0),
+        ([402, 401], 1),
+        ([429, 503], 1),
+        ([503, 400], 0),
+        ([401, 400], 1),
+        ([503, 409], 1),
+    ] {
         let bodies = ["first", "spare"];
         let [first, spare] = [0, 1].map(|index: usize| Provider::start(statuses[index], "", bodies[index]));
         let gateway = start(&[("first", first.address), ("spare", spare.address)], TWO_TARGETS, "");
@@ -289,6 +295,7 @@ fn refusals_for_a_region_a_retired_model_or_a_foreign_item_lead_to_the_next_targ
         (400, r#"{"code":400,"message":"Please pass a valid API key"}"#),
         (400, r#"{"message":"Your organization must be verified to stream.","code":"unsupported_value"}"#),
         (400, r#"{"type":"invalid_request_error","code":"invalid_encrypted_content"}"#),
+        (400, r#"{"message":"messages.1.content.0: Invalid `signature` in `thinking` block"}"#),
         (403, r#"{"message":"This model is not available in your region.","code":403}"#),
         (404, r#"{"type":"invalid_request_error","message":"Item with id 'rs_1' not found."}"#),
         (404, r#"{"message":"File Not Found","type":"not_found_error","code":404}"#),
@@ -314,13 +321,15 @@ fn a_prompt_that_is_too_long_for_a_fallback_does_not_hide_a_rate_limit() {
 }
 
 #[test]
-fn only_a_5xx_without_a_providers_error_opens_the_breaker_for_the_other_models() {
+fn only_a_failure_without_a_providers_error_opens_the_breaker_for_the_other_models() {
     let overloaded = r#"{"error":{"type":"overloaded_error"}}"#;
-    let broken_stream = format!("{TEXT_EVENT}data: {overloaded}\n\n");
+    let broken_stream = format!("{TEXT_EVENT}data: {{\"error\":{{\"type\":\"server_error\"}}}}\n\n");
     for (status, headers, body, opens) in [
         (501, "", "", false),
         (529, "", overloaded, false),
         (503, "", r#"{"error":{"message":"try again"}}"#, false),
+        (401, "", r#"{"error":{"code":"missing_scope"}}"#, false),
+        (402, "", r#"{"error":{"code":402,"message":"This request requires more credits"}}"#, false),
         (200, "", overloaded, false),
         (200, EVENTS, &broken_stream, false),
         (502, "", "<html>Bad Gateway</html>", true),
@@ -343,4 +352,12 @@ fn sdks_repeat_a_stream_that_has_timed_out_but_not_a_whole_response() {
         let response = call(gateway.address(), "POST", CHAT, &[], &body).unwrap();
         assert_eq!((response.status, response.header("x-should-retry")), (504, header));
     }
+}
+
+#[test]
+fn a_refusal_by_the_moderation_of_a_fallback_is_final() {
+    let (first, spare) =
+        (Provider::start(429, "", ""), Provider::start(400, "", r#"{"error":{"code":"content_filter"}}"#));
+    let gateway = start(&[("first", first.address), ("spare", spare.address)], TWO_TARGETS, "");
+    assert_eq!(chat(gateway.address(), "fast", &[]).status, 400);
 }

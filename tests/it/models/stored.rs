@@ -11,7 +11,7 @@ use super::{KEY, Provider, TIMEOUT, start, start_cluster, tokens_metric, usage};
 use crate::{
     consumers::new_key,
     harness::{Response, TestCluster, call, eventually},
-    upstream::Upstream,
+    upstream::{Peer, Upstream},
 };
 
 const STORED: &str =
@@ -272,4 +272,65 @@ fn a_cancelled_background_response_is_free_only_if_it_has_never_run() {
         let tokens = &usage(&cluster, "ann")["tokens"];
         matches!(tokens["input"].as_u64(), Some(1..100)).then_some(()).ok_or(tokens.to_string())
     });
+}
+
+#[test]
+fn a_resumed_stream_seals_the_previous_id_in_its_last_event() {
+    let (release, released) = std::sync::mpsc::channel();
+    let released = std::sync::Mutex::new(released);
+    let provider = Upstream::start(move |mut peer| {
+        while let Some(request) = peer.request() {
+            if request.start.starts_with("GET") {
+                peer.send(&format!("{}data: {{\"delta\":\"a\"}}\n\n", super::STREAM_HEAD));
+                released.lock().unwrap().recv().unwrap();
+                return peer.send(
+                    "data: {\"response\":{\"id\":\"resp_1\",\"previous_response_id\":\"resp_0\"}}\n\n",
+                );
+            }
+            peer.send(&format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{STORED}", STORED.len()));
+        }
+    });
+    let cluster = start_cluster(1, &[("cloud", provider.address)], "fast: [{ service: cloud }]", "");
+    await_sealing(&cluster, 1);
+    let key = new_key(&cluster, "ann", "open");
+    let id = send(cluster.web(0), &key, "POST", "", &json!({ "model": "fast" })).json()["id"].clone();
+    let mut client = Peer::connect(cluster.web(0));
+    client.send(&format!(
+        "GET /v1/responses/{}?stream=true HTTP/1.1\r\nhost: a\r\nx-api-key: {key}\r\n\r\n",
+        id.as_str().unwrap()
+    ));
+    client.head();
+    client.chunk();
+    release.send(()).unwrap();
+    let rest: Vec<u8> =
+        std::iter::repeat_with(|| client.chunk()).take_while(|chunk| !chunk.is_empty()).flatten().collect();
+    let last: Value = serde_json::from_slice(&rest["data: ".len()..]).unwrap();
+    assert_eq!(last["response"]["id"], id);
+    assert!(last["response"]["previous_response_id"].as_str().unwrap().starts_with("resp_gogate"), "{last}");
+}
+
+#[test]
+fn an_interaction_of_gemini_can_be_continued_and_fetched_only_by_its_consumer() {
+    let provider = Provider::start(200, "", STORED);
+    let cluster = start_cluster(1, &[("cloud", provider.address)], "fast: [{ service: cloud }]", "");
+    await_sealing(&cluster, 1);
+    let [ann, bob] = ["ann", "bob"].map(|name| new_key(&cluster, name, "open"));
+    let send = |key: &str, method, path: &str, body: Value| {
+        call(
+            cluster.web(0),
+            method,
+            &format!("/v1/interactions{path}"),
+            &[("x-goog-api-key", key)],
+            &body.to_string(),
+        )
+        .unwrap()
+    };
+    let id = send(&ann, "POST", "", json!({ "model": "fast" })).json()["id"].as_str().unwrap().to_owned();
+    for (key, status) in [(&ann, 200), (&bob, 404)] {
+        assert_eq!(
+            send(key, "POST", "", json!({ "model": "fast", "previous_interaction_id": id })).status,
+            status
+        );
+        assert_eq!(send(key, "GET", &format!("/{id}"), json!({})).status, status);
+    }
 }

@@ -62,8 +62,11 @@ impl Conversation {
 }
 
 impl ModelDispatch<'_> {
-    /// Returns the name that the service of `target` has for another model of the route.
-    fn name_at(&self, target: &ModelTarget, model: &str) -> Option<&str> {
+    /// Returns the name that the service of `target` has for a model of the route.
+    fn name_at<'a>(&'a self, target: &'a ModelTarget, model: &str) -> Option<&'a str> {
+        if model == &*self.call.model {
+            return Some(&target.names.model);
+        }
         let same_service = self
             .route
             .models
@@ -82,8 +85,8 @@ impl ModelDispatch<'_> {
         &self,
         target: &ModelTarget,
         provider: Option<&Provider>,
-    ) -> Result<Bytes, ProxyError> {
-        let Some(request) = &self.request else { return Ok(Bytes::new()) };
+    ) -> Result<Vec<Bytes>, ProxyError> {
+        let Some(request) = &self.request else { return Ok(Vec::new()) };
         let others = request.references.iter().filter_map(|own| match own.kind {
             ReferenceKind::Model => Some((own, self.name_at(target, &own.name)?)),
             ReferenceKind::ContinuedId | ReferenceKind::MentionedId => self

@@ -51,7 +51,7 @@ const UNKNOWN: Api = Api {
 };
 
 /// The first match applies.
-static APIS: [Api; 11] = [
+static APIS: [Api; 15] = [
     Api { paths: &["/chat/completions"], operation: "chat", needs_usage_option: true, ..UNKNOWN },
     Api {
         paths: &["/completions"],
@@ -62,6 +62,22 @@ static APIS: [Api; 11] = [
     },
     Api { paths: &["/responses"], operation: "chat", stores_responses: true, ..UNKNOWN },
     Api { paths: &["/messages"], operation: "chat", origin: "anthropic", ..UNKNOWN },
+    Api { paths: &["/completion"], cost: Cost::OutputPerPrompt, ..UNKNOWN },
+    Api { paths: &["/interactions"], origin: "gcp.gemini", stores_responses: true, ..UNKNOWN },
+    Api {
+        paths: &[":embedContent", ":batchEmbedContents"],
+        cost: Cost::Input,
+        operation: "embeddings",
+        origin: "gcp.gemini",
+        ..UNKNOWN
+    },
+    Api {
+        paths: &[":countTokens"],
+        cost: Cost::Nothing,
+        operation: "count_tokens",
+        origin: "gcp.gemini",
+        ..UNKNOWN
+    },
     Api { paths: &[":generateContent"], origin: "gcp.gemini", ..UNKNOWN },
     Api { paths: &[":streamGenerateContent"], streaming: Streaming::Always, origin: "gcp.gemini", ..UNKNOWN },
     Api {
@@ -71,7 +87,7 @@ static APIS: [Api; 11] = [
         ..UNKNOWN
     },
     Api {
-        paths: &["/embeddings", "/embedding", "/embed", "/pooling", ":embedContent", ":batchEmbedContents"],
+        paths: &["/embeddings", "/embedding", "/embed", "/pooling"],
         cost: Cost::Input,
         operation: "embeddings",
         ..UNKNOWN
@@ -86,7 +102,6 @@ static APIS: [Api; 11] = [
         paths: &[
             "/messages/count_tokens",
             "/responses/input_tokens",
-            ":countTokens",
             "/tokenize",
             "/detokenize",
             "/apply-template",
@@ -115,7 +130,9 @@ static APIS: [Api; 11] = [
 // A place is the list of keys that lead to a value, without the positions in arrays.
 
 /// The places, other than the top-level `model`, whose value selects a model or a set of models.
-pub(super) const MODEL_PLACES: [&str; 15] = [
+pub(super) const MODEL_PLACES: [&str; 17] = [
+    "requests.model",
+    "generatecontentrequest.model",
     "fallbacks",
     "fallbacks.model",
     "models",
@@ -146,7 +163,8 @@ pub(super) const TOOL_MODEL_PLACES: [&str; 4] =
     [".model", ".svg.model", ".parameters.model", ".parameters.analysis_models"];
 
 /// The places with the id of a stored response that the request continues, and with ids that the request only mentions.
-pub(super) const CONTINUED_ID_PLACES: [&str; 2] = ["previous_response_id", "thread.previous_message_id"];
+pub(super) const CONTINUED_ID_PLACES: [&str; 3] =
+    ["previous_response_id", "previous_interaction_id", "thread.previous_message_id"];
 pub(super) const MENTIONED_ID_PLACES: [&str; 2] =
     ["prompt_cache_options.comparison_response_id", "diagnostics.previous_message_id"];
 
@@ -164,7 +182,8 @@ pub(super) const OUTPUT_LIMIT_PLACES: [&str; 9] = [
 ];
 
 /// The keys at any depth whose value may be an image, a sound or a file in base64.
-pub(super) const EMBEDDED_MEDIA_KEYS: [&str; 10] = [
+pub(super) const EMBEDDED_MEDIA_KEYS: [&str; 11] = [
+    "bytes",
     "url",
     "image_url",
     "audio_url",
@@ -217,6 +236,11 @@ impl Api {
     /// Returns whether the API generates text in a format that the gateway knows.
     pub(crate) fn generates_text(&self) -> bool {
         matches!(self.operation, "chat" | "text_completion")
+    }
+
+    /// Returns whether the API is one of Gemini's methods, such as `:embedContent`, whose bodies name a model as `models/NAME`.
+    pub(super) fn has_model_resources(&self) -> bool {
+        self.paths.iter().any(|end| end.starts_with(':'))
     }
 
     /// Returns the position at which the API's own part of `path` begins.

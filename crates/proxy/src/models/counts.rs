@@ -6,6 +6,7 @@
 //! | responses | `usage.input_tokens` | `usage.output_tokens` | `response.usage` of the last event |
 //! | messages | the same, plus two counts of cached tokens | `usage.output_tokens` | `message.usage`, then `usage` |
 //! | Gemini's own | `usageMetadata.promptTokenCount` | the rest of `usageMetadata.totalTokenCount` | every chunk |
+//! | Gemini's interactions | `usage.total_input_tokens` | the rest of `usage.total_tokens` | `interaction.usage` of the last event |
 //! | Bedrock's converse | `usage.inputTokens`, plus two counts of cached tokens | `usage.outputTokens` | not read |
 //! | Ollama's own | `prompt_eval_count` | `eval_count` | the last line |
 //!
@@ -32,6 +33,9 @@ const TOOLS_MODEL: &str = "(tools)";
 #[derive(Debug, Default)]
 pub(super) struct ReportedCounts {
     main: Counts,
+    /// The counts of the current object alone, and the sum of the outputs that llama.cpp's own API has ended with `stop: true`.
+    current: Counts,
+    stopped: PricedTokens,
     /// The steps of the last object that listed any.
     steps: Vec<Step>,
     /// The number of reports with `completion_tokens`, and the sums of their counts.
@@ -142,6 +146,7 @@ impl ReportedCounts {
             (Key::Usage, 1, Value::Number(Some(count)))
             | (Key::PromptEvalCount | Key::EvalCount, 0, Value::Number(Some(count))) => {
                 self.main.read(item.key, count);
+                self.current.read(item.key, count);
                 match item.key {
                     Key::PromptTokens => self.prompt_sum = self.prompt_sum.saturating_add(count),
                     Key::CompletionTokens => {
@@ -188,6 +193,15 @@ impl ReportedCounts {
         }
     }
 
+    /// Ends an object. If the object `ends_output`, the counts of later objects belong to other outputs.
+    pub(super) fn end_object(&mut self, ends_output: bool) {
+        let current = std::mem::take(&mut self.current).tokens();
+        if ends_output && current != PricedTokens::default() {
+            let add = |sum: u64, count: u64| (sum + count).min(TOKENS_MAX);
+            (self.stopped, self.main) = (combine(self.stopped, current, add), Counts::default());
+        }
+    }
+
     pub(super) fn has_one_report(&self) -> bool {
         self.reports == 1
     }
@@ -200,13 +214,13 @@ impl ReportedCounts {
     }
 
     pub(super) fn has_input(&self) -> bool {
-        self.main.tokens().input > 0 || self.sum(StepKind::Own).input > 0
+        self.main.tokens().input + self.stopped.input > 0 || self.sum(StepKind::Own).input > 0
     }
 
     /// Returns the tokens of the requested model.
     pub(super) fn of_own_model(&self) -> PricedTokens {
         let main = combine(self.main.tokens(), self.sum(StepKind::Fallback), u64::saturating_sub);
-        combine(main, self.sum(StepKind::Own), u64::max)
+        combine(combine(main, self.sum(StepKind::Own), u64::max), self.stopped, u64::saturating_add)
     }
 
     /// Returns the tokens of the other models that the provider has run, with its names for those models.

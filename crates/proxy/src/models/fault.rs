@@ -10,8 +10,8 @@ use super::{json::Value, key::Key};
 pub(crate) enum Fault {
     Unknown,
     Client,
-    /// The request needs a larger context or a feature that this target lacks.
-    Unsupported,
+    /// The provider's moderation has refused the request, which no other target receives then.
+    Content,
     /// The target lacks the API, or the request contains an item that another target has created.
     Elsewhere,
     /// A rate limit, which usually applies to one model, and which one large request can exceed.
@@ -54,20 +54,8 @@ const CODES: [(Fault, &[&str]); 7] = [
     (Fault::Provider, &["overloaded", "unavailable"]),
     (Fault::RateLimit, &["rate_limit"]),
     (Fault::Elsewhere, &["encrypted_content"]),
-    (Fault::Unsupported, &["context_", "unsupported_", "not_supported"]),
-    (
-        Fault::Client,
-        &[
-            "invalid_",
-            "policy",
-            "content_filter",
-            "moderation",
-            "image",
-            "not_found",
-            "too_large",
-            "BadRequest",
-        ],
-    ),
+    (Fault::Content, &["policy", "content_filter", "moderation"]),
+    (Fault::Client, &["invalid_", "context_", "image", "not_found", "too_large", "BadRequest"]),
 ];
 
 /// The starts of the messages of errors whose status and code do not reveal the cause.
@@ -104,11 +92,11 @@ const MESSAGES: [(Fault, &[&str]); 3] = [
     (Fault::Elsewhere, &["Item with id", "File Not Found"]),
 ];
 
-/// Like [`MESSAGES`], for the phrases that may follow the name of a model. These take precedence.
+/// Like [`MESSAGES`], for the phrases that may follow the name of a model or of a field. These take precedence.
 const PHRASES: [(Fault, &[&str]); 3] = [
     (Fault::Model, &[" is not a valid model"]),
-    (Fault::Unsupported, &["does not support", "context length", "context size", "prompt is too long"]),
-    (Fault::Client, &["moderation", "flagged"]),
+    (Fault::Elsewhere, &["Invalid `signature`", "created under a different"]),
+    (Fault::Content, &["moderation", "flagged"]),
 ];
 
 fn find_in(table: &[(Fault, &[&str])], matches: impl Fn(&[u8]) -> bool) -> Option<Fault> {
@@ -135,6 +123,12 @@ impl Fault {
     /// from a proxy whose model server has stopped, or from a provider that no longer offers the model.
     pub(crate) fn is_ambiguous(status: StatusCode) -> bool {
         matches!(status, StatusCode::FORBIDDEN | StatusCode::NOT_FOUND | StatusCode::GONE)
+    }
+
+    /// Returns whether a status and its error, if it has one, report that the request is invalid.
+    pub(crate) fn blames_request(status: StatusCode, reported: Option<Self>) -> bool {
+        matches!(status, StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY)
+            && reported <= Some(Self::Client)
     }
 
     /// Returns what one member of an error object reveals.

@@ -37,8 +37,10 @@ pub(super) enum Key {
     Usage,
     Iterations,
     ToolUsage,
-    /// The object with the usage of a stream from Groq.
-    GroqExtras,
+    /// The object in which an event of Groq or Gemini has the usage.
+    Wrapper,
+    DoneReason,
+    Stop,
     Timings,
     PromptTokens,
     ToolResultTokens,
@@ -81,7 +83,7 @@ impl Key {
             b"store" => Self::Store,
             b"thread" => Self::Thread,
             b"id" => Self::Id,
-            b"previous_response_id" => Self::PreviousId,
+            b"previous_response_id" | b"previous_interaction_id" => Self::PreviousId,
             b"type" => Self::Type,
             b"status" => Self::Status,
             b"code" => Self::Code,
@@ -94,19 +96,26 @@ impl Key {
             | b"thinking" | b"reasoning" | b"reasoning_content" => Self::Text,
             b"usage" | b"usageMetadata" => Self::Usage,
             b"iterations" => Self::Iterations,
-            b"prompt_tokens" | b"promptTokenCount" => Self::PromptTokens,
+            b"prompt_tokens" | b"promptTokenCount" | b"total_input_tokens" => Self::PromptTokens,
             b"completion_tokens" => Self::CompletionTokens,
             b"input_tokens" | b"inputTokens" => Self::InputTokens,
-            b"output_tokens" | b"outputTokens" | b"candidatesTokenCount" => Self::OutputTokens,
+            b"output_tokens" | b"outputTokens" | b"candidatesTokenCount" | b"total_output_tokens" => {
+                Self::OutputTokens
+            }
             b"total_tokens" | b"totalTokenCount" => Self::TotalTokens,
             b"cache_read_input_tokens" | b"cacheReadInputTokens" => Self::CacheReadTokens,
             b"cache_creation_input_tokens" | b"cacheWriteInputTokens" => Self::CacheCreationTokens,
-            b"cached_tokens" | b"prompt_cache_hit_tokens" | b"cachedContentTokenCount" => Self::CachedTokens,
+            b"cached_tokens"
+            | b"prompt_cache_hit_tokens"
+            | b"cachedContentTokenCount"
+            | b"total_cached_tokens" => Self::CachedTokens,
             b"cache_write_tokens" => Self::CacheWriteTokens,
             b"tool_usage" => Self::ToolUsage,
-            b"toolUsePromptTokenCount" => Self::ToolResultTokens,
+            b"toolUsePromptTokenCount" | b"total_tool_use_tokens" => Self::ToolResultTokens,
             b"timings" => Self::Timings,
-            b"x_groq" => Self::GroqExtras,
+            b"x_groq" | b"interaction" => Self::Wrapper,
+            b"done_reason" => Self::DoneReason,
+            b"stop" => Self::Stop,
             b"prompt_eval_count" | b"tokens_evaluated" => Self::PromptEvalCount,
             b"eval_count" | b"tokens_predicted" => Self::EvalCount,
             _ => Self::Other,
@@ -123,6 +132,8 @@ impl Key {
                 | Self::Type
                 | Self::Status
                 | Self::Code
+                | Self::DoneReason
+                | Self::FinishReason
                 | Self::Error
                 | Self::Message
         )

@@ -11,7 +11,8 @@ use super::api::Api;
 const ESCAPED_IN_SEGMENT: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b':').remove(b'@');
 
-const RESPONSES: &str = "/responses/";
+/// The collections of stored responses, of OpenAI and of Gemini.
+const COLLECTIONS: [&str; 2] = ["/responses/", "/interactions/"];
 const DEPLOYMENTS: &str = "/deployments/";
 
 pub(crate) fn decode(segment: &str) -> Cow<'_, str> {
@@ -42,9 +43,13 @@ pub(crate) fn find_model(path: &str) -> Result<Option<Range<usize>>, ProxyError>
     Ok(found)
 }
 
+fn find_collection(path: &str) -> Option<Range<usize>> {
+    COLLECTIONS.iter().find_map(|name| path.rfind(name).map(|start| start..start + name.len()))
+}
+
 /// Returns the position of the id if the request fetches, cancels or deletes a stored response.
 pub(crate) fn find_stored_response(method: &Method, path: &str) -> Option<Range<usize>> {
-    let start = path.rfind(RESPONSES)? + RESPONSES.len();
+    let start = find_collection(path)?.end;
     let (id, action) = path[start..].split_once('/').unwrap_or((&path[start..], ""));
     let is_known = matches!(
         (method.as_str(), action),
@@ -64,7 +69,7 @@ fn base_length(path: &str) -> usize {
     after_deployment()
         .or_else(|| path.rfind("/v1/").map(|start| start + "/v1".len()))
         .or_else(before_api)
-        .or_else(|| path.rfind(RESPONSES))
+        .or_else(|| Some(find_collection(path)?.start))
         .unwrap_or(0)
 }
 

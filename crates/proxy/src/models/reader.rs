@@ -17,9 +17,9 @@ const DATA_FIELD: &[u8] = b"data:";
 pub(crate) enum BodyFormat {
     /// One JSON object.
     Whole,
-    /// One JSON object with an error, which Gemini wraps in an array.
+    /// One JSON object with an error.
     Error,
-    /// One JSON object on each line. The objects may be the items of an array, as from Gemini.
+    /// One JSON object on each line.
     Lines,
     /// Server-sent events.
     Events { hides_usage: bool },
@@ -74,12 +74,7 @@ impl ResponseReader {
     pub(crate) fn read(&mut self, chunk: Bytes, tally: &mut UsageTally) -> Bytes {
         let mut rest = &chunk[..];
         match self.format {
-            BodyFormat::Whole | BodyFormat::Lines => self.read_objects(rest, tally),
-            BodyFormat::Error if rest.is_empty() => {}
-            BodyFormat::Error => {
-                self.format = BodyFormat::Whole;
-                self.read_objects(rest.strip_prefix(b"[").unwrap_or(rest), tally);
-            }
+            BodyFormat::Whole | BodyFormat::Error | BodyFormat::Lines => self.read_objects(rest, tally),
             BodyFormat::Events { hides_usage: true } => return self.read_and_hide(&chunk, tally),
             BodyFormat::Events { hides_usage: false } => {
                 while !rest.is_empty() {
@@ -90,6 +85,10 @@ impl ResponseReader {
         chunk
     }
 
+    pub(crate) fn is_inside_object(&self) -> bool {
+        self.scanner.as_ref().is_some_and(|own| own.has_begun() && !own.is_complete())
+    }
+
     /// Returns the withheld bytes of an event that the end of the body has left unfinished.
     pub(crate) fn finish(&mut self, tally: &mut UsageTally) -> Bytes {
         let withheld = self.withheld.take();
@@ -98,9 +97,9 @@ impl ResponseReader {
 
     fn read_objects(&mut self, mut input: &[u8], tally: &mut UsageTally) {
         while let [first, rest @ ..] = input {
-            let is_between_lines =
-                self.format == BodyFormat::Lines && self.scanner.as_ref().is_some_and(|own| !own.has_begun());
-            if is_between_lines && (is_whitespace(*first) || b"[,]".contains(first)) {
+            // Gemini and llama.cpp send several objects as the items of an array.
+            let is_between_objects = self.scanner.as_ref().is_some_and(|own| !own.has_begun());
+            if is_between_objects && (is_whitespace(*first) || b"[,]".contains(first)) {
                 input = rest;
                 continue;
             }

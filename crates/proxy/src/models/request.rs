@@ -28,6 +28,9 @@ const DATA_URL_PREFIX_BYTES_MAX: usize = 256;
 /// The output that is reserved for a request that sets no limit.
 const DEFAULT_OUTPUT_TOKENS: u64 = 1024;
 
+/// An edited body of up to this size is copied, so that one write sends it. A larger body shares its memory with the original.
+const COPIED_BYTES_MAX: usize = 32 << 10;
+
 const REFERENCES_MAX: usize = 256;
 
 const NOT_AN_OBJECT: &str = "the body is not a JSON object in UTF-8, or is nested more than 128 levels deep";
@@ -140,7 +143,10 @@ impl RequestScanner {
             .is_stored
             .unwrap_or(api.stores_responses)
             .then(|| estimate.input.saturating_sub(settings.unstored_bytes as u64 / BYTES_PER_TOKEN));
-        let Settings { model, references, is_stream, max_tokens, usage_option, .. } = settings;
+        let Settings { mut model, mut references, is_stream, max_tokens, usage_option, .. } = settings;
+        if api.has_model_resources() {
+            model.iter_mut().chain(&mut references).for_each(|reference| reference.skip_collection(&body));
+        }
         let is_stream = is_stream || api.streaming == Streaming::Always;
         let usage_edit = usage_option.into_edit(scanned - 1).filter(|_| is_stream && api.needs_usage_option);
         Ok(ModelRequest {
@@ -164,6 +170,15 @@ impl Reference {
             kind,
             name: serde_json::from_slice(text).unwrap_or_default(),
             range: item.range.start + 1..item.range.end - 1,
+        }
+    }
+
+    /// Reduces a resource name such as `models/fast` to the name of the model.
+    fn skip_collection(&mut self, body: &[u8]) {
+        const COLLECTION: &str = "models/";
+        if body[self.range.clone()].starts_with(COLLECTION.as_bytes()) && self.name.starts_with(COLLECTION) {
+            self.name.drain(..COLLECTION.len());
+            self.range.start += COLLECTION.len();
         }
     }
 }
@@ -322,30 +337,32 @@ impl ModelRequest {
         self.usage_edit.is_some()
     }
 
-    /// Returns the body for a target, with new names for some of its references. The names must need no escaping.
+    /// Returns the chunks of the body for a target, with new names for some of its references. The names must need no escaping.
     pub(crate) fn body_for<'a>(
         &self,
         names: impl Iterator<Item = (&'a Reference, &'a str)>,
         requests_usage: bool,
-    ) -> Result<Bytes, ProxyError> {
+    ) -> Result<Vec<Bytes>, ProxyError> {
         let renames =
             names.filter(|(own, name)| own.name != *name).map(|(own, name)| (own.range.clone(), name));
         let mut edits: Vec<_> = renames.chain(self.usage_edit.clone().filter(|_| requests_usage)).collect();
         if edits.is_empty() {
-            return Ok(self.body.clone());
+            return Ok(vec![self.body.clone()]);
         }
         edits.sort_by_key(|(range, _)| range.start);
-        let added: usize = edits.iter().map(|(_, text)| text.len()).sum();
-        let mut edited = ReservedVec::from_vec(Kind::Buffer, Vec::with_capacity(self.body.len() + added));
-        let mut append =
-            |bytes: &[u8]| edited.try_extend_from_slice(bytes).then_some(()).ok_or(ProxyError::OutOfMemory);
-        let mut copied = 0;
+        let (mut chunks, mut position) = (Vec::with_capacity(2 * edits.len() + 1), 0);
         for (range, text) in edits {
-            append(&self.body[copied..range.start])?;
-            append(text.as_bytes())?;
-            copied = range.end;
+            chunks.extend([self.body.slice(position..range.start), Bytes::copy_from_slice(text.as_bytes())]);
+            position = range.end;
         }
-        append(&self.body[copied..])?;
-        Ok(edited.on_standby().freeze())
+        chunks.push(self.body.slice(position..));
+        chunks.retain(|chunk| !chunk.is_empty());
+        if self.body.len() > COPIED_BYTES_MAX {
+            return Ok(chunks);
+        }
+        let mut joined =
+            ReservedVec::from_vec(Kind::Buffer, Vec::with_capacity(chunks.iter().map(Bytes::len).sum()));
+        let fits = chunks.iter().all(|chunk| joined.try_extend_from_slice(chunk));
+        fits.then(|| vec![joined.on_standby().freeze()]).ok_or(ProxyError::OutOfMemory)
     }
 }

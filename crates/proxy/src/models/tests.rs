@@ -202,7 +202,7 @@ fn an_edited_request_differs_for_serde_json_only_in_its_model_and_usage_option()
         }
         assert_eq!(
             serde_json::from_slice::<Value>(
-                &request.body_for([(model, "renamed")].into_iter(), true).unwrap()
+                &request.body_for([(model, "renamed")].into_iter(), true).unwrap().concat()
             )
             .unwrap(),
             expected
@@ -619,6 +619,16 @@ fn a_whole_batch_is_estimated_only_if_it_comes_from_llama_cpp() {
     assert_eq!(usage(&batch), reported(3, 5));
     batch["timings"] = json!({});
     assert_eq!(usage(&batch), estimated(500, 15));
+    batch["choices"][2] = json!({ "text": "word", "finish_reason": "stop" });
+    assert_eq!(usage(&batch), estimated(500, 11));
+}
+
+#[test]
+fn loading_a_model_of_ollama_is_free() {
+    let usage = |reason| {
+        tally_of(&[json!({ "response": "", "done_reason": reason })]).usage(ESTIMATE, Work::Complete)
+    };
+    assert_eq!(["load", "unload", "stop"].map(usage), [reported(0, 0), reported(0, 0), estimated(500, 200)]);
 }
 
 #[test]

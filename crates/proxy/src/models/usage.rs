@@ -97,10 +97,9 @@ pub(crate) struct UsageTally {
     counts: ReportedCounts,
     /// The estimated tokens of the text that has arrived since the output was last reported.
     unreported_output: u64,
-    /// The estimated tokens of all the text that has arrived.
-    text_tokens: u64,
-    /// Whether the response has the member `timings`, which llama.cpp adds.
-    is_from_llama_cpp: bool,
+    batch: BatchSummary,
+    /// Whether Ollama has only loaded or unloaded the model.
+    has_run_no_model: bool,
     /// Whether the output was reported by anything but Anthropic's `message_start`, whose count is only a placeholder.
     is_output_reported: bool,
     /// The cause of the error that the body has reported.
@@ -121,6 +120,28 @@ pub(crate) struct UsageTally {
     pub(crate) names: Option<Box<ResponseNames>>,
 }
 
+/// The choices of a whole response. llama.cpp reports only the usage of the first choice.
+#[derive(Debug, Default)]
+struct BatchSummary {
+    /// Whether the response has the member `timings`, which llama.cpp adds.
+    is_from_llama_cpp: bool,
+    text_bytes: u64,
+    first_text_bytes: u64,
+    /// The number of choices that have reached the output limit.
+    truncated_choices: u64,
+}
+
+impl BatchSummary {
+    /// Estimates the output of all choices from that of the first.
+    fn output(&self, first: u64, choices: u64) -> u64 {
+        match self.first_text_bytes {
+            _ if self.truncated_choices == choices => first.saturating_mul(choices),
+            0 => first + self.text_bytes.div_ceil(BYTES_PER_TOKEN),
+            bytes => first.saturating_mul(self.text_bytes).div_ceil(bytes),
+        }
+    }
+}
+
 /// The first 64 bytes of each name.
 #[derive(Debug, Default)]
 pub(crate) struct ResponseNames {
@@ -138,6 +159,7 @@ struct ObjectSummary {
     text_bytes: u64,
     has_usage: bool,
     reports_output: bool,
+    ends_output: bool,
     /// Whether the object has a choice, which the client must receive.
     has_choice: bool,
     /// Whether the object has the `content`, `output` or `status` of an answer, even an empty one.
@@ -162,7 +184,7 @@ impl UsageTally {
     pub(super) fn read(&mut self, item: &Item<'_>) {
         // Some events wrap the response in another object. `depth` is 0 for a member of the response itself.
         let [top, second] = item.path;
-        let is_wrapped = item.depth > 1 && matches!(top, Key::Message | Key::Response | Key::GroqExtras);
+        let is_wrapped = item.depth > 1 && matches!(top, Key::Message | Key::Response | Key::Wrapper);
         let (member, depth) = if is_wrapped { (second, item.depth - 2) } else { (top, item.depth - 1) };
         let (object, mut kind) = (&mut self.object, ObjectKind::Other);
         object.has_answer_member |= matches!(
@@ -194,10 +216,18 @@ impl UsageTally {
             }
             (Key::Type, 0, Value::Text(name)) if name.ends_with(b".done") => kind = ObjectKind::Repetition,
             (Key::Status, 0, Value::Text(status)) => self.status = ResponseStatus::parse(status),
-            (Key::Timings, 0, Value::Object) => self.is_from_llama_cpp = true,
-            (Key::Choices, 0 | 1, _) => (kind, object.has_choice) = (ObjectKind::Completion, depth == 1),
+            (Key::Timings, 0, Value::Object) => self.batch.is_from_llama_cpp = true,
+            (Key::Stop, 0, Value::Boolean(true)) => object.ends_output = true,
+            (Key::DoneReason, 0, Value::Text(b"load" | b"unload")) => self.has_run_no_model = true,
+            (Key::Choices, 0 | 1, _) => {
+                if object.has_choice && self.finished_choices == 1 {
+                    self.batch.first_text_bytes = object.text_bytes;
+                }
+                (kind, object.has_choice) = (ObjectKind::Completion, depth == 1);
+            }
             // Some servers send an empty string instead of `null` until they have finished.
-            (Key::Choices, 2, Value::Text(_)) if item.key == Key::FinishReason && item.range.len() > 2 => {
+            (Key::Choices, 2, Value::Text(reason @ [_, ..])) if item.key == Key::FinishReason => {
+                self.batch.truncated_choices += u64::from(reason == b"length");
                 self.awaits_usage = true;
                 self.finished_choices += 1;
             }
@@ -239,7 +269,8 @@ impl UsageTally {
     /// Ends an object. Returns whether the object had nothing but the usage for the client.
     pub(super) fn end_object(&mut self) -> bool {
         let object = std::mem::take(&mut self.object);
-        self.text_tokens += object.text_bytes.div_ceil(BYTES_PER_TOKEN);
+        self.counts.end_object(object.ends_output);
+        self.batch.text_bytes += object.text_bytes;
         if object.reports_output {
             (self.is_output_reported, self.unreported_output) = (true, 0);
         } else if object.kind != ObjectKind::Repetition {
@@ -306,10 +337,13 @@ impl UsageTally {
         self.end_object();
         self.counts.add_up_choices(estimate.prompts, estimate.choices);
         let (tokens, has_input) = (self.counts.of_own_model(), self.counts.has_input());
-        // In a whole response with several choices, llama.cpp reports only the usage of the first choice.
-        if self.is_from_llama_cpp && self.finished_choices > 1 && self.counts.has_one_report() {
+        if self.batch.is_from_llama_cpp && self.finished_choices > 1 && self.counts.has_one_report() {
             let input = if estimate.prompts > 1 { tokens.input.max(estimate.input) } else { tokens.input };
-            let output = tokens.output.max(self.text_tokens.min(estimate.output));
+            let output = self
+                .batch
+                .output(tokens.output, self.finished_choices)
+                .min(estimate.output)
+                .max(tokens.output);
             return Usage { tokens: PricedTokens { input, output, ..tokens }, is_estimated: true };
         }
         // OpenAI's SDK closes the connection at `[DONE]`, often before the provider has ended the body. Nothing is missing then.
@@ -317,7 +351,7 @@ impl UsageTally {
         let has_ended = work == Work::Complete || has_end_marker;
         let is_final = self.is_output_reported || (has_input && (has_ended || estimate.output == 0));
         let is_exact = is_final && self.unreported_output == 0 && has_input;
-        if is_exact || work == Work::Refused || estimate == Estimate::default() {
+        if is_exact || work == Work::Refused || self.has_run_no_model || estimate == Estimate::default() {
             return Usage { tokens, is_estimated: false };
         }
         let seen = self.seen_output();

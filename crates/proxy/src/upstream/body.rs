@@ -1,6 +1,7 @@
 //! The body of a request to an endpoint, which is empty, buffered or streamed.
 
 use std::{
+    cell::Cell,
     fmt, io,
     pin::Pin,
     rc::Rc,
@@ -37,7 +38,46 @@ pub(crate) trait StreamingBody: fmt::Debug {
     fn rewind(&self) {}
 }
 
+/// A completely buffered body whose chunks are not joined, so that they can share their memory with another body.
+#[derive(Debug)]
+struct ChunkedBody {
+    chunks: Vec<Bytes>,
+    sent: Cell<usize>,
+}
+
+impl StreamingBody for ChunkedBody {
+    fn poll_frame(&self, _: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        let chunk = self.chunks.get(self.sent.get()).inspect(|_| self.sent.update(|sent| sent + 1));
+        Poll::Ready(chunk.map(|chunk| Ok(Frame::data(chunk.clone()))))
+    }
+
+    fn length(&self) -> Option<u64> {
+        Some(self.chunks.iter().map(|chunk| chunk.len() as u64).sum())
+    }
+
+    fn has_ended(&self) -> bool {
+        self.sent.get() == self.chunks.len()
+    }
+
+    fn is_replayable(&self) -> bool {
+        true
+    }
+
+    fn rewind(&self) {
+        self.sent.set(0);
+    }
+}
+
 impl RequestBody {
+    /// Creates a body from buffered chunks, none of which may be empty.
+    pub(crate) fn from_chunks(mut chunks: Vec<Bytes>) -> Self {
+        if chunks.len() > 1 {
+            Self::StreamingBody(Rc::new(ChunkedBody { chunks, sent: Cell::new(0) }))
+        } else {
+            chunks.pop().map_or(Self::None, Self::Whole)
+        }
+    }
+
     /// Creates a body from buffered bytes.
     pub(crate) fn from_buffered(bytes: Bytes) -> Self {
         if bytes.is_empty() { Self::None } else { Self::Whole(bytes) }

@@ -221,8 +221,10 @@ impl Follower {
         let connection = pooled.connection()?;
         connection.begin(&request);
         let status = poll_fn(|cx| connection.poll_head(cx, drop)).await.ok()?.status;
-        selected.record_response_head(Status::Http(status), Instant::now());
-        if !status.is_success() {
+        // A failed poll does not count against the endpoint, because the polls of one response would keep its breaker open for all.
+        if status.is_success() {
+            selected.record_response_head(Status::Http(status), Instant::now());
+        } else {
             selected.log_failure(
                 &format!("a poll for the usage of a background response has received {status}"),
                 None,

@@ -19,6 +19,7 @@ use http::{StatusCode, header, response};
 use http_body::{Body, Frame};
 use tokio::time::{Sleep, sleep};
 
+use super::id_replacement::LateSealer;
 use crate::{
     decoder::Decoder,
     exchange::{
@@ -84,6 +85,8 @@ pub(super) struct ModelBody {
     /// The reader of the usage, or `None` if the response has an unsupported content coding.
     reader: Option<ResponseReader>,
     pub(super) replacers: Vec<Replacer>,
+    /// Seals the id of the previous response, which a resumed stream contains only in its last event.
+    pub(super) late_sealer: Option<Box<LateSealer>>,
     /// The bytes that have been read while the head was withheld, or while the end of the output waits for the usage.
     pub(super) withheld: ReservedVec,
     usage_timer: Option<Pin<Box<Sleep>>>,
@@ -146,6 +149,7 @@ impl ModelBody {
                 .map(|key| Replacer::new(key, None))
                 .into_iter()
                 .collect(),
+            late_sealer: None,
             withheld: ReservedVec::new(Kind::Bodies),
             usage_timer: None,
             progress: Progress::BeforeOutput,
@@ -224,29 +228,34 @@ impl ModelBody {
         timer.as_mut().poll(cx).is_pending()
     }
 
+    /// Returns whether the withheld bytes end inside an event, and so possibly inside an id that must be sealed.
+    fn must_wait_for_previous_id(&mut self) -> bool {
+        let Some(sealer) = &self.late_sealer else { return false };
+        if let Some(replacer) = sealer.replacer_for(&self.call.tally(), &self.withheld) {
+            self.replacers.push(replacer);
+            self.late_sealer = None;
+            return false;
+        }
+        matches!(self.progress, Progress::BeforeOutput | Progress::Output)
+            && self.withheld.len() < WITHHELD_BYTES_MAX
+            && self.reader.as_ref().is_some_and(ResponseReader::is_inside_object)
+    }
+
     /// Passes the attempt's one outcome to the endpoint's health and to the charges. Only the first call has an effect.
     fn conclude(&mut self, outcome: Outcome) {
         let Some(endpoint) = self.endpoint.take() else { return };
         self.call.end_attempt(outcome);
         let reported = self.call.tally().fault;
         let fault = Fault::of_status(self.status).max(reported);
-        // A server that describes its overload or failure is running, and may still serve its other models and clients.
-        let may_concern_one_model =
-            fault <= Some(Fault::RateLimit) || (fault == Some(Fault::Provider) && reported.is_some());
+        if fault == Some(Fault::Account) {
+            endpoint.log_failure(ACCOUNT_MESSAGE, None);
+        }
         match outcome {
             Outcome::Declined(status)
-                if status.is_client_error()
-                    && matches!(fault, Some(Fault::Unsupported | Fault::Elsewhere)) =>
+                if Fault::blames_request(status, reported)
+                    || (status.is_client_error() && fault == Some(Fault::Elsewhere)) =>
             {
                 endpoint.record_response_head(Status::Http(status), Instant::now());
-            }
-            Outcome::FailedAfterOutput if matches!(reported, Some(Fault::RateLimit | Fault::Provider)) => {
-                endpoint.settle(Outcome::of_http_status(self.status), "it ended a response with an error");
-            }
-            Outcome::Declined(_) if may_concern_one_model => {
-                endpoint.record_late_response();
-                endpoint.release_capacity();
-                self.suspect = Some(Box::new(endpoint));
             }
             // The endpoint still serves its other models.
             Outcome::Declined(_) if fault == Some(Fault::Model) => {
@@ -256,9 +265,14 @@ impl ModelBody {
                 );
                 endpoint.record_response_head(Status::Http(StatusCode::NOT_FOUND), Instant::now());
             }
-            Outcome::Declined(_) if fault == Some(Fault::Account) => {
-                endpoint.log_failure(ACCOUNT_MESSAGE, None);
-                endpoint.settle_unavailable(outcome, ACCOUNT_MESSAGE);
+            // A server that describes its failure is running, and may still serve its other models, APIs and clients.
+            Outcome::Declined(_) if reported.is_some() || fault <= Some(Fault::RateLimit) => {
+                endpoint.record_late_response();
+                endpoint.release_capacity();
+                self.suspect = Some(Box::new(endpoint));
+            }
+            Outcome::FailedAfterOutput if reported.is_some() => {
+                endpoint.settle(Outcome::of_http_status(self.status), "it ended a response with an error");
             }
             Outcome::Declined(status) => {
                 endpoint.settle_unavailable(outcome, &format!("it responded with {}", status.as_u16()));
@@ -273,15 +287,16 @@ impl ModelBody {
     }
 
     fn conclude_error_status(&mut self) {
-        let concerns_target = match self.call.tally().fault {
+        let reported = self.call.tally().fault;
+        let concerns_target = match reported {
+            // The client has written its request for the first target. A fallback may only have a smaller context or fewer features.
+            _ if Fault::blames_request(self.status, reported) => self.is_fallback,
             Some(Fault::Account | Fault::Model) => true,
             // Groq responds with 413 to a request that exceeds the account's tokens per minute.
             Some(Fault::RateLimit) => self.status == StatusCode::PAYLOAD_TOO_LARGE,
             Some(Fault::Elsewhere) => !self.is_retrieval,
-            // The client has written its request for the first target, so a fallback that cannot serve the request does not prove it invalid.
-            Some(Fault::Unsupported) => self.is_fallback,
             Some(Fault::Unknown) | None => !self.is_retrieval && Fault::is_ambiguous(self.status),
-            Some(Fault::Client | Fault::Provider) => false,
+            Some(Fault::Client | Fault::Content | Fault::Provider) => false,
         };
         self.conclude(match Fault::of_status(self.status) {
             Some(fault) if fault != Fault::Client || concerns_target => Outcome::Declined(self.status),
@@ -303,8 +318,8 @@ impl ModelBody {
         }
         let fault = self.call.tally().fault.filter(|_| !self.is_retrieval);
         match (fault, self.progress == Progress::Output) {
-            (None, _) | (Some(Fault::Client | Fault::Unsupported), true) => {}
-            (Some(Fault::Client | Fault::Unsupported), false) => {
+            (None, _) | (Some(Fault::Client | Fault::Content), true) => {}
+            (Some(Fault::Client | Fault::Content), false) => {
                 self.conclude(Outcome::of_http_status(StatusCode::BAD_REQUEST));
             }
             (Some(_), false) => self.conclude(Outcome::Declined(StatusCode::BAD_GATEWAY)),
@@ -383,12 +398,12 @@ impl Body for ModelBody {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> FramePoll {
         for _ in 0..CHUNKS_PER_POLL_MAX {
-            let is_waiting = self.must_wait_for_usage(cx);
+            let is_waiting = self.must_wait_for_usage(cx) || self.must_wait_for_previous_id();
             let chunk = match self.progress {
                 _ if !self.withheld.is_empty() && !is_waiting => self.withheld.take().freeze(),
                 Progress::BeforeOutput | Progress::Output => {
                     let chunk = ready!(self.poll_chunk(cx));
-                    if is_waiting || self.must_wait_for_usage(cx) {
+                    if is_waiting || self.late_sealer.is_some() || self.must_wait_for_usage(cx) {
                         self.withheld.extend_from_slice(&chunk);
                         continue;
                     }

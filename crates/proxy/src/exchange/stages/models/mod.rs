@@ -3,6 +3,7 @@
 mod admission;
 pub(crate) mod background;
 mod body;
+mod id_replacement;
 mod pending;
 mod sealing;
 mod targets;

@@ -29,9 +29,9 @@ use crate::{
         stages::affinity::Affinity,
         state::Exchange,
     },
-    models::{api::ACCOUNT_HEADERS, path, retry_after::requested_delay},
+    models::{api::ACCOUNT_HEADERS, fault::Fault, path, retry_after::requested_delay},
     routing::action::models::ModelTarget,
-    upstream::{LocalUpstream, SelectedEndpoint, outcome::Outcome},
+    upstream::{LocalUpstream, SelectedEndpoint, body::RequestBody, outcome::Outcome},
 };
 
 /// The label in the retry metrics for a request that goes on to the next endpoint or target.
@@ -132,7 +132,7 @@ impl<'a> Stage<'a> for ModelTargets {
 }
 
 impl<'a> Attempts<'a> {
-    /// Returns whether the last attempt's target refuses the gateway's account, or lacks the model, the API or a feature.
+    /// Returns whether the last attempt's target refuses the gateway's account, lacks the model or the API, or is a fallback that refuses the request.
     fn is_target_unusable(&self) -> bool {
         matches!(self.dispatch.call.outcome(), Some(Outcome::Declined(status)) if matches!(status.as_u16(), 400..=404 | 410 | 422))
     }
@@ -192,6 +192,9 @@ impl<'a> Attempts<'a> {
     fn has_other_replica(&self, upstream: &LocalUpstream) -> bool {
         let (call, plan) = (&self.dispatch.call, &upstream.plan);
         let is_account_wide = match call.outcome() {
+            Some(Outcome::Declined(status)) if Fault::blames_request(status, call.tally().fault) => {
+                return false;
+            }
             Some(Outcome::Declined(status)) => status.is_client_error() && plan.service.provider.is_some(),
             Some(Outcome::FailedBeforeOutput) => false,
             _ => return false,
@@ -259,7 +262,7 @@ impl<'a> Attempts<'a> {
         exchange.view.table.routing.credentials.redact_headers(&mut exchange.parts.headers);
         dispatch.edit_headers_for(target, provider, &mut exchange.parts.headers);
         exchange.request.uri = dispatch.uri_for(target, provider, &self.uri)?;
-        exchange.replace_body(dispatch.body_for(target, provider)?);
+        exchange.set_complete_body(RequestBody::from_chunks(dispatch.body_for(target, provider)?));
         let background = call
             .estimate
             .is_background
