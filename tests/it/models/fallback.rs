@@ -361,3 +361,19 @@ fn a_refusal_by_the_moderation_of_a_fallback_is_final() {
     let gateway = start(&[("first", first.address), ("spare", spare.address)], TWO_TARGETS, "");
     assert_eq!(chat(gateway.address(), "fast", &[]).status, 400);
 }
+
+#[test]
+fn only_a_failure_that_sdks_can_overcome_replaces_the_failure_of_a_later_target() {
+    let (busy, used_up) = ((429, "", "busy"), (429, "", r#"{"error":{"code":"insufficient_quota"}}"#));
+    for (responses, expected) in [
+        ([busy, (413, "", r#"{"error":{"code":"rate_limit_exceeded"}}"#)], 0),
+        ([busy, (413, "", "")], 0),
+        ([busy, (498, "", "")], 0),
+        ([busy, (429, "retry-after: 578\r\n", "daily limit")], 0),
+        ([used_up, (400, "", "too long")], 1),
+    ] {
+        let [first, spare] = responses.map(|(status, headers, body)| Provider::start(status, headers, body));
+        let gateway = start(&[("first", first.address), ("spare", spare.address)], TWO_TARGETS, "");
+        assert_eq!(chat(gateway.address(), "fast", &[]).text(), responses[expected].2, "{responses:?}");
+    }
+}

@@ -127,8 +127,10 @@ impl Fault {
 
     /// Returns whether a status and its error, if it has one, report that the request is invalid.
     pub(crate) fn blames_request(status: StatusCode, reported: Option<Self>) -> bool {
-        matches!(status, StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY)
-            && reported <= Some(Self::Client)
+        matches!(
+            status,
+            StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE | StatusCode::UNPROCESSABLE_ENTITY
+        ) && reported <= Some(Self::Client)
     }
 
     /// Returns what one member of an error object reveals.

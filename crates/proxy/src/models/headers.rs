@@ -81,10 +81,20 @@ pub(crate) fn body_format(headers: &HeaderMap, requests_stream: bool, hides_usag
     }
 }
 
+/// Returns whether a response requests a longer delay than the SDKs should wait.
+pub(crate) fn has_long_delay(response: &HeaderMap) -> bool {
+    requested_delay(response, SystemTime::now()).is_some_and(|delay| delay > SDK_WAIT_MAX)
+}
+
+/// Returns whether the SDKs repeat a request that has received this status.
+pub(crate) fn is_retried_by_sdks(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 408 | 429 | 500..)
+}
+
 /// Makes the SDKs report an error at once, instead of sleeping until a distant `Retry-After`.
 #[cold]
 pub(crate) fn prevent_long_retry(response: &mut HeaderMap) {
-    if requested_delay(response, SystemTime::now()).is_some_and(|delay| delay > SDK_WAIT_MAX) {
+    if has_long_delay(response) {
         prevent_retry(response);
     }
 }

@@ -30,6 +30,8 @@ pub(super) struct Item<'a> {
     pub(super) value: Value<'a>,
     /// The position in the whole input. It includes the quotes of a string, and only the opening bracket of a container.
     pub(super) range: Range<usize>,
+    /// The number of bytes by which its escapes make a string longer than its text in UTF-8. It is meaningless for other values.
+    pub(super) escape_bytes: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +62,7 @@ pub(super) struct Scanner {
     integer: Option<u64>,
     text: [u8; TEXT_BYTES_MAX],
     text_length: usize,
+    escape_bytes: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,6 +110,7 @@ impl Default for Scanner {
             integer: None,
             text: [0; TEXT_BYTES_MAX],
             text_length: 0,
+            escape_bytes: 0,
         }
     }
 }
@@ -218,6 +222,7 @@ impl Scanner {
             key_range: self.key_range.clone(),
             value,
             range: self.value_start..end,
+            escape_bytes: self.escape_bytes,
         }
     }
 
@@ -247,6 +252,7 @@ impl Scanner {
 
     fn begin_text(&mut self, is_key: bool) {
         (self.state, self.is_in_key, self.text_length) = (State::Text, is_key, 0);
+        self.escape_bytes = 0;
     }
 
     fn store_text(&mut self, bytes: &[u8]) {
@@ -300,6 +306,7 @@ impl Scanner {
             _ => return Err(InvalidJson),
         };
         self.store_text(&[decoded]);
+        self.escape_bytes += 1;
         self.state = State::Text;
         Ok(())
     }
@@ -312,6 +319,8 @@ impl Scanner {
             // Surrogates are not paired, because no key that the gateway reads contains one.
             let character = char::from_u32(unit).unwrap_or(char::REPLACEMENT_CHARACTER);
             self.store_text(character.encode_utf8(&mut [0; 4]).as_bytes());
+            // A pair of surrogates is a character of four bytes.
+            self.escape_bytes += r"\u0000".len() - char::from_u32(unit).map_or(2, char::len_utf8);
             self.state = State::Text;
         }
         Ok(())

@@ -34,6 +34,10 @@ pub(super) enum Key {
     Response,
     /// A key whose value is generated text, or contains it.
     Text,
+    /// The keys with the reasoning of a choice. OpenRouter and vLLM send the same text under two of them.
+    Reasoning,
+    ReasoningContent,
+    ReasoningDetails,
     Usage,
     Iterations,
     ToolUsage,
@@ -93,7 +97,10 @@ impl Key {
             b"message" => Self::Message,
             b"response" => Self::Response,
             b"content" | b"text" | b"delta" | b"output" | b"arguments" | b"partial_json" | b"refusal"
-            | b"thinking" | b"reasoning" | b"reasoning_content" => Self::Text,
+            | b"thinking" => Self::Text,
+            b"reasoning" => Self::Reasoning,
+            b"reasoning_content" => Self::ReasoningContent,
+            b"reasoning_details" => Self::ReasoningDetails,
             b"usage" | b"usageMetadata" => Self::Usage,
             b"iterations" => Self::Iterations,
             b"prompt_tokens" | b"promptTokenCount" | b"total_input_tokens" => Self::PromptTokens,

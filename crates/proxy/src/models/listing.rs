@@ -29,8 +29,9 @@ impl<'a> ListingRequest<'a> {
 
 pub(crate) fn list_response(names: &[&str]) -> LocalResponse {
     let data: Vec<_> = names.iter().copied().map(describe).collect();
+    let for_gemini: Vec<_> = names.iter().map(|name| json!({ "name": format!("models/{name}") })).collect();
     json_response(&json!({
-        "object": "list", "data": data, "has_more": false, "first_id": names.first(), "last_id": names.last(),
+        "object": "list", "data": data, "has_more": false, "first_id": names.first(), "last_id": names.last(), "models": for_gemini,
     }))
 }
 

@@ -94,6 +94,8 @@ struct Settings {
     /// The real size of the strings that hold or link media, and their number.
     media_bytes: usize,
     media_count: usize,
+    /// The bytes that escapes add to the other strings. They do not count, so that a bill does not depend on the client's encoder.
+    escape_bytes: usize,
     /// The size of the top-level members that a follow-up does not inherit, and the start of the current member if it is one of them.
     unstored_bytes: usize,
     unstored_start: Option<usize>,
@@ -209,6 +211,9 @@ impl Settings {
         if is_media {
             self.media_bytes += text.len();
             self.media_count += 1;
+        } else {
+            self.escape_bytes += item.escape_bytes;
+            self.unstored_start.iter_mut().for_each(|start| *start += item.escape_bytes);
         }
         match self.place.reference_kind() {
             Some(_) if self.references.len() == REFERENCES_MAX => {
@@ -280,7 +285,8 @@ impl Settings {
     }
 
     fn estimate(&self, api: &Api, body_bytes: usize) -> Estimate {
-        let input = ((body_bytes - self.media_bytes + self.media_count * MEDIA_BYTES) as u64)
+        let input = ((body_bytes - self.escape_bytes - self.media_bytes + self.media_count * MEDIA_BYTES)
+            as u64)
             .div_ceil(BYTES_PER_TOKEN);
         let prompts = if api.cost == Cost::OutputPerPrompt { self.prompts.max(1) } else { 1 };
         let outputs = self.choices.max(1).saturating_mul(prompts);

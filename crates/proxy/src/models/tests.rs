@@ -624,6 +624,30 @@ fn a_whole_batch_is_estimated_only_if_it_comes_from_llama_cpp() {
 }
 
 #[test]
+fn reasoning_that_a_provider_repeats_under_another_key_counts_once() {
+    let text = "word".repeat(10);
+    for delta in [
+        json!({ "reasoning": text, "reasoning_details": [{ "text": text }], "tool_calls": [{ "arguments": "word" }] }),
+        json!({ "reasoning": text, "reasoning_content": text, "content": "word" }),
+    ] {
+        let stream = events(&[json!({ "choices": [{ "delta": delta }] })]);
+        assert_eq!(read_response(EVENTS, stream, false).1, estimated(500, 11), "{delta}");
+    }
+}
+
+#[test]
+fn escapes_do_not_change_an_estimate() {
+    let estimates = ["ж€😀/", r"\u0436\u20ac\ud83d\ude00\/"].map(|text| {
+        let body = format!(r#"{{"instructions":"{0}","input":"{0}"}}"#, text.repeat(100));
+        let request = parse_request(body, Api::of_path("/v1/responses")).unwrap();
+        let event = format!("data: {{\"delta\":\"{}\"}}\n\n", text.repeat(100));
+        (request.estimate.input, request.stored_tokens, read_response(EVENTS, vec![event.into()], false).1)
+    });
+    assert_eq!(estimates[0], estimates[1]);
+    assert_eq!(estimates[0].2, estimated(500, 250));
+}
+
+#[test]
 fn loading_a_model_of_ollama_is_free() {
     let usage = |reason| {
         tally_of(&[json!({ "response": "", "done_reason": reason })]).usage(ESTIMATE, Work::Complete)

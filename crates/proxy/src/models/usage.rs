@@ -157,6 +157,10 @@ pub(crate) struct ResponseNames {
 struct ObjectSummary {
     kind: ObjectKind,
     text_bytes: u64,
+    /// The size of each copy of the reasoning. `text_bytes` includes only the largest.
+    reasoning_bytes: [u64; 3],
+    /// The depth of the list `reasoning_details`, while its items are read.
+    details_depth: Option<usize>,
     has_usage: bool,
     reports_output: bool,
     ends_output: bool,
@@ -165,6 +169,21 @@ struct ObjectSummary {
     /// Whether the object has the `content`, `output` or `status` of an answer, even an empty one.
     has_answer_member: bool,
     fault: Option<Fault>,
+}
+
+impl ObjectSummary {
+    fn add_text(&mut self, item: &Item<'_>) {
+        let bytes = (item.range.len() - 2 - item.escape_bytes) as u64;
+        let copy = match item.key {
+            _ if self.details_depth.is_some() => 0,
+            Key::Reasoning => 1,
+            Key::ReasoningContent => 2,
+            _ => return self.text_bytes += bytes,
+        };
+        let counted = self.reasoning_bytes.into_iter().max().unwrap_or(0);
+        self.reasoning_bytes[copy] += bytes;
+        self.text_bytes += self.reasoning_bytes[copy].saturating_sub(counted);
+    }
 }
 
 /// If several kinds fit an object, the later variant applies.
@@ -187,6 +206,10 @@ impl UsageTally {
         let is_wrapped = item.depth > 1 && matches!(top, Key::Message | Key::Response | Key::Wrapper);
         let (member, depth) = if is_wrapped { (second, item.depth - 2) } else { (top, item.depth - 1) };
         let (object, mut kind) = (&mut self.object, ObjectKind::Other);
+        object.details_depth.take_if(|details| item.depth <= *details);
+        if item.key == Key::ReasoningDetails {
+            object.details_depth = Some(item.depth);
+        }
         object.has_answer_member |= matches!(
             (member, depth, item.value),
             (Key::Text, 0, Value::Array | Value::Text(_)) | (Key::Status, 0, Value::Text(_))
@@ -233,9 +256,9 @@ impl UsageTally {
             }
             (Key::Id | Key::PreviousId | Key::Model, 0, Value::Text(text)) => self.read_name(member, text),
             (Key::Choices | Key::Text | Key::Response, _, Value::Text(_))
-                if matches!(item.key, Key::Text | Key::Response) =>
+                if matches!(item.key, Key::Text | Key::Response | Key::Reasoning | Key::ReasoningContent) =>
             {
-                object.text_bytes += item.range.len() as u64 - 2;
+                object.add_text(item);
             }
             _ => {}
         }

@@ -29,7 +29,13 @@ use crate::{
         stages::affinity::Affinity,
         state::Exchange,
     },
-    models::{api::ACCOUNT_HEADERS, fault::Fault, path, retry_after::requested_delay},
+    models::{
+        api::ACCOUNT_HEADERS,
+        fault::Fault,
+        headers::{has_long_delay, is_retried_by_sdks},
+        path,
+        retry_after::requested_delay,
+    },
     routing::action::models::ModelTarget,
     upstream::{LocalUpstream, SelectedEndpoint, body::RequestBody, outcome::Outcome},
 };
@@ -109,12 +115,12 @@ impl<'a> Stage<'a> for ModelTargets {
             next,
             suspects: Vec::new(),
         };
-        // The latest failure that a retry may overcome. SDKs do not retry the 401 or 404 of an unusable target, so that status must not hide it.
+        // The latest failure that a retry may overcome. The lasting failure of another target must not hide it.
         let mut transient_failure: Option<Box<Result<Reply, ProxyError>>> = None;
         for (index, target) in targets.iter().enumerate() {
             exchange.has_fallback = index + 1 < targets.len();
             let result = attempts.send_to_target(exchange, target).await;
-            let is_unusable = attempts.is_target_unusable();
+            let is_unusable = attempts.is_target_unusable(target, &result);
             if !exchange.has_fallback || !attempts.go_on(exchange) {
                 return match transient_failure {
                     Some(earlier) if is_unusable => *earlier,
@@ -132,9 +138,17 @@ impl<'a> Stage<'a> for ModelTargets {
 }
 
 impl<'a> Attempts<'a> {
-    /// Returns whether the last attempt's target refuses the gateway's account, lacks the model or the API, or is a fallback that refuses the request.
-    fn is_target_unusable(&self) -> bool {
-        matches!(self.dispatch.call.outcome(), Some(Outcome::Declined(status)) if matches!(status.as_u16(), 400..=404 | 410 | 422))
+    fn is_fallback(&self, target: &ModelTarget) -> bool {
+        self.preferred.is_some_and(|preferred| !ptr::eq(preferred, target))
+    }
+
+    /// Returns whether the last attempt's target has declined the request with an error status that no retry will overcome.
+    fn is_target_unusable(&self, target: &ModelTarget, result: &Result<Reply, ProxyError>) -> bool {
+        let (call, Ok(Reply { head, .. })) = (&self.dispatch.call, result) else { return false };
+        let is_lasting = matches!(call.tally().fault, Some(Fault::Account | Fault::Model))
+            || !is_retried_by_sdks(head.status)
+            || (self.is_fallback(target) && has_long_delay(&head.headers));
+        call.outcome() == Some(Outcome::Declined(head.status)) && is_lasting
     }
 
     /// Returns whether the last attempt has failed in time for another one, and then counts that failure.
@@ -273,7 +287,7 @@ impl<'a> Attempts<'a> {
         };
         let (limit, endpoint) = (source.limit, source.exchange.selected.pool().target.address.clone());
         let mut body = Box::new(ModelBody::new(dispatch, provider, &mut head, source, exchange.client));
-        body.is_fallback = self.preferred.is_some_and(|preferred| !ptr::eq(preferred, target));
+        body.is_fallback = self.is_fallback(target);
         let timeout = if exchange.has_fallback { service.timeouts.request } else { service.timeouts.idle };
         let fallback_at = may_repeat.then(|| Instant::now() + timeout);
         body.withhold_start(Wait { fallback_at, needs_id: self.needs_id() }).await?;
