@@ -69,6 +69,8 @@ pub struct WaitTimer {
 enum ConnectionIdleState {
     Busy,
     IdleSince(Instant),
+    /// The connection has no request, but waits for its client to finish a handshake or a head, or to read the last bytes.
+    WaitingSince(Instant),
     /// The connection must close to free resources for a new connection.
     Evicted,
 }
@@ -192,8 +194,15 @@ impl Deadline {
 
     /// Marks the connection as idle, which makes it eligible for eviction.
     pub fn mark_idle(&self) {
-        if self.activity.get() == ConnectionIdleState::Busy {
+        if matches!(self.activity.get(), ConnectionIdleState::Busy | ConnectionIdleState::WaitingSince(_)) {
             self.activity.set(ConnectionIdleState::IdleSince(self.wheel.coarse_now()));
+        }
+    }
+
+    /// Like [`Self::mark_idle`], for a connection whose client would notice the eviction. A shortage of memory evicts it later.
+    pub fn mark_waiting(&self) {
+        if matches!(self.activity.get(), ConnectionIdleState::Busy | ConnectionIdleState::IdleSince(_)) {
+            self.activity.set(ConnectionIdleState::WaitingSince(self.wheel.coarse_now()));
         }
     }
 
@@ -312,26 +321,30 @@ impl WorkerTimers {
 
     /// Evicts the connection that has been idle longest. Returns false if no idle connection is found.
     pub fn evict_longest_idle(&self) -> bool {
-        self.evict_idle_since(None)
+        self.evict_idle_since(None, Duration::ZERO)
     }
 
-    /// Like [`Self::evict_longest_idle`], but spares connections that have been idle for less than `time`.
-    pub fn evict_idle_for(&self, time: Duration) -> bool {
+    /// Like [`Self::evict_longest_idle`], but spares connections that have been idle for less than `time`, or that have been
+    /// [waiting](Deadline::mark_waiting) for less than `waiting_time`.
+    pub fn evict_idle_for(&self, time: Duration, waiting_time: Duration) -> bool {
         let examined_since = self.earlier_ticks.borrow()[0];
         self.coarse_now()
             .checked_sub(time)
-            .is_some_and(|latest| self.evict_idle_since(Some(latest.min(examined_since))))
+            .is_some_and(|latest| self.evict_idle_since(Some(latest.min(examined_since)), waiting_time))
     }
 
-    fn evict_idle_since(&self, latest: Option<Instant>) -> bool {
+    fn evict_idle_since(&self, latest: Option<Instant>, waiting_time: Duration) -> bool {
+        let mut may_scan = self.scanned.get() < IDLE_SCAN_SLOTS_PER_TICK_MAX;
         let mut idle = self.idle.borrow_mut();
         let slab = &self.wheel.deadlines.borrow().taken;
         loop {
-            if idle.is_empty() && self.scanned.get() < IDLE_SCAN_SLOTS_PER_TICK_MAX {
+            if idle.is_empty() && std::mem::take(&mut may_scan) {
                 self.scanned.set(self.scanned.get() + slab.len());
                 idle.extend(slab.iter().enumerate().filter_map(|(index, taken)| {
                     match taken.deadline.upgrade()?.activity.get() {
-                        ConnectionIdleState::IdleSince(since) => Some((since, index)),
+                        ConnectionIdleState::IdleSince(since) | ConnectionIdleState::WaitingSince(since) => {
+                            Some((since, index))
+                        }
                         ConnectionIdleState::Evicted | ConnectionIdleState::Busy => None,
                     }
                 }));
@@ -342,7 +355,9 @@ impl WorkerTimers {
             let Some((since, index)) = idle.pop_if(is_old_enough) else { return false };
             // Evict the connection only if it has stayed idle since the list of candidates was built.
             if let Some(deadline) = slab[index].deadline.upgrade()
-                && deadline.activity.get() == ConnectionIdleState::IdleSince(since)
+                && (deadline.activity.get() == ConnectionIdleState::IdleSince(since)
+                    || (deadline.activity.get() == ConnectionIdleState::WaitingSince(since)
+                        && since + waiting_time <= self.coarse_now()))
             {
                 deadline.activity.set(ConnectionIdleState::Evicted);
                 deadline.wake();
@@ -551,9 +566,30 @@ mod tests {
         connection.mark_idle();
         let later = deadlines.wheel.now.get() + Duration::from_secs(10);
         deadlines.wheel.now.set(later);
-        assert!(!deadlines.evict_idle_for(Duration::from_secs(1)));
+        assert!(!deadlines.evict_idle_for(Duration::from_secs(1), Duration::ZERO));
         deadlines.earlier_ticks.replace([later; IDLE_TICKS_MIN]);
-        assert!(deadlines.evict_idle_for(Duration::from_secs(1)));
+        assert!(deadlines.evict_idle_for(Duration::from_secs(1), Duration::ZERO));
+    }
+
+    #[test]
+    fn a_waiting_connection_outlasts_a_younger_idle_one_except_at_the_connection_limit() {
+        let (deadlines, second) = (WorkerTimers::new(), Duration::from_secs(1));
+        let pass = |time| {
+            deadlines.wheel.now.update(|now| now + time);
+            deadlines.earlier_ticks.replace([deadlines.wheel.now.get(); IDLE_TICKS_MIN]);
+        };
+        let [first, other, idle] = [(); 3].map(|()| deadlines.add());
+        for connection in [&first, &other] {
+            connection.mark_waiting();
+            pass(TICK);
+        }
+        idle.mark_idle();
+        pass(2 * second);
+        let evict = || deadlines.evict_idle_for(second, 5 * second);
+        assert!(evict() && idle.is_evicted() && !evict());
+        assert!(deadlines.evict_longest_idle() && first.is_evicted());
+        pass(3 * second);
+        assert!(evict() && other.is_evicted());
     }
 
     #[test]

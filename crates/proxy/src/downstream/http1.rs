@@ -90,6 +90,7 @@ pub(crate) fn serve(
 
 async fn serve_requests(client: Rc<Client>, reader: Rc<Reader>, limits: Arc<Limits>, permit: Permit) {
     let mut idle_timeout = limits.header_timeout;
+    client.deadline.mark_waiting();
     let refusal = loop {
         let exchange = match read_next_request_head(&client, &reader, idle_timeout, &limits).await {
             Ok(Some(head)) => box_pin_in_place(|| handle_request(&client, &reader, head)),
@@ -105,7 +106,10 @@ async fn serve_requests(client: Rc<Client>, reader: Rc<Reader>, limits: Arc<Limi
             Err(refusal) => break Some(refusal),
         };
         match exchange.await {
-            ActionAfterResponse::Request => idle_timeout = limits.keep_alive,
+            ActionAfterResponse::Request => {
+                idle_timeout = limits.keep_alive;
+                client.deadline.mark_idle();
+            }
             ActionAfterResponse::Close => return,
             ActionAfterResponse::Linger => break None,
             ActionAfterResponse::Tunnel(tunnel) => {
@@ -130,7 +134,6 @@ async fn read_next_request_head(
     limits: &Limits,
 ) -> Result<Option<RequestHead>, ProxyError> {
     let deadline = &client.deadline;
-    deadline.mark_idle();
     let (mut wait, mut limit, mut has_begun) = (WaitTimer::default(), idle_timeout, false);
     poll_fn(|cx| {
         // Close an evicted connection even if a request has just arrived, because a new connection has
@@ -144,6 +147,7 @@ async fn read_next_request_head(
         }
         if !has_begun && reader.has_partial_head() {
             (has_begun, limit) = (true, limits.header_timeout);
+            deadline.mark_waiting();
             wait.restart();
         } else if !has_begun && limit > DRAIN_IDLE_TIMEOUT && client.worker.is_draining() {
             // The node is shutting down, so shorten the idle timeout. Do not close immediately, because the

@@ -22,7 +22,7 @@ use gogate_http::{
         frame::Code,
         session::{Request, Session},
     },
-    memory::pressure,
+    memory::pressure::{self, Relief},
     net::{io::Io, socket},
     worker::{deadline::WaitTimer, error::ProxyError},
 };
@@ -85,7 +85,7 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
     let wire = SessionIo { client: &client, io: &io, session: &session };
     wire.feed_session(&first);
     drop(first);
-    client.deadline.mark_idle();
+    client.deadline.mark_waiting();
     if client
         .deadline
         .run_with_timeout(limits.header_timeout, poll_fn(|cx| wire.poll_preface(cx)))
@@ -108,6 +108,11 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
     if session.borrow().has_failed() {
         // Closing with unread input would reset the connection, and the client could miss the GOAWAY with the reason.
         drop(streams);
+        if client.deadline.is_evicted() && Relief::CloseIdle.is_needed() && !Relief::CloseSlow.is_needed() {
+            // The connection has counted as idle since the kernel accepted its last byte, which a slow client may not have yet.
+            client.deadline.mark_busy();
+            Box::pin(flush(&client, &io)).await;
+        }
         client.deadline.mark_idle();
         Box::pin(Linger::BRIEF.close(&client, &io)).await;
     } else {
@@ -119,9 +124,13 @@ pub(crate) async fn serve(client: Rc<Client>, limits: Arc<Limits>, io: Io, first
 /// resets the connection and discards unsent data. If file descriptors are scarce, it waits only until the
 /// client is idle.
 async fn flush_and_close(client: &Client, io: &Io) {
-    client.deadline.mark_idle();
-    client.deadline.run_with_timeout(client.keep_alive, socket::wait_until_sent(io.tcp())).await;
+    flush(client, io).await;
     Linger::DURING_DOWNLOAD.close(client, io).await;
+}
+
+async fn flush(client: &Client, io: &Io) {
+    client.deadline.mark_waiting();
+    client.deadline.run_with_timeout(client.keep_alive, socket::wait_until_sent(io.tcp())).await;
 }
 
 impl SessionIo<'_> {

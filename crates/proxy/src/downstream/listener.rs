@@ -285,7 +285,7 @@ impl NewConnection {
     /// the header is missing or invalid, because payload cannot safely be distinguished from a header.
     async fn read_proxy_header(mut self) {
         let deadline = self.server.worker.deadlines.add();
-        deadline.mark_idle();
+        deadline.mark_waiting();
         let limit = self.view.table.routing.limits.header_timeout;
         match deadline.run_with_timeout(limit, read_proxy_header(&mut self.tcp)).await {
             Some(Ok(addresses)) => {
@@ -320,7 +320,7 @@ async fn serve_tls(
     let mut hello = ReceivedHello::default();
     if settings.selects_by_sni {
         let deadline = server.worker.deadlines.add();
-        deadline.mark_idle();
+        deadline.mark_waiting();
         match deadline.run_with_timeout(time, hello.read(&tcp)).await {
             Some(Ok(true)) => {}
             // The handshake reports the error to the client, in plain HTTP if necessary.

@@ -17,7 +17,7 @@ use std::{
 use gogate_http::{
     head::client_address::client_network_key,
     memory::{
-        Kind, Reservation,
+        Kind, Reservation, memory_max,
         pressure::{self, Relief},
     },
     worker::{
@@ -42,6 +42,11 @@ const MEMORY_EVICTION_IDLE_TIME: Duration = Duration::from_secs(1);
 /// While memory is so short that transfers are closed, connections are evicted if they have been idle for this long. A new
 /// client still has time to send its request.
 const URGENT_EVICTION_IDLE_TIME: Duration = Duration::from_millis(200);
+/// The time for a handshake, a request head or the end of a response while memory is scarce. It allows for lost packets.
+const MEMORY_EVICTION_WAITING_TIME: Duration = Duration::from_secs(5);
+/// Waiting connections lose that time when less than the limit divided by this number is left until the node refuses everything.
+/// Otherwise a flood of silent connections would lock out all other clients.
+const LAST_MEMORY_DIVISOR: usize = 50;
 
 /// The `reason` label in `gogate_rejections_total` for an idle connection that was evicted to admit a new
 /// connection.
@@ -184,7 +189,9 @@ impl Permit {
 pub(super) fn evict_for_memory(worker: &Worker) -> bool {
     let time =
         if Relief::CloseSlow.is_needed() { URGENT_EVICTION_IDLE_TIME } else { MEMORY_EVICTION_IDLE_TIME };
-    let is_evicted = worker.deadlines.evict_idle_for(time);
+    let is_nearly_full = Relief::Refuse.bytes_until_needed() < memory_max() / LAST_MEMORY_DIVISOR;
+    let waiting_time = if is_nearly_full { time } else { MEMORY_EVICTION_WAITING_TIME };
+    let is_evicted = worker.deadlines.evict_idle_for(time, waiting_time);
     if is_evicted {
         worker.metrics.count_rejection(EVICTION_REASON);
     }

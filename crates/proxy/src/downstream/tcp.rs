@@ -122,7 +122,7 @@ impl UnroutedConnection {
         let mut hello = hello.unwrap_or_default();
         if must_read_hello {
             let limit = view.table.routing.limits.header_timeout;
-            self.deadline.mark_idle();
+            self.deadline.mark_waiting();
             let has_hello = self.deadline.run_with_timeout(limit, hello.read(self.client.tcp())).await;
             if self.deadline.is_evicted() || !has_hello.unwrap_or(Err(ProxyError::NotTls))? {
                 return Ok(None);

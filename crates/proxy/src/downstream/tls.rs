@@ -70,7 +70,7 @@ pub(crate) async fn accept(
         return None;
     }
     let deadline = worker.deadlines.add();
-    deadline.mark_idle();
+    deadline.mark_waiting();
     let mut challenge_config = None;
     if tls.inspects_client_hello() {
         let Some(found) = deadline.run_with_timeout(time, Box::pin(peek_client_hello(&tcp, received))).await

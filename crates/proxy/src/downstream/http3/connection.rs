@@ -103,7 +103,7 @@ impl Http3Connection {
             None,
             &limits,
         );
-        client.deadline.mark_idle();
+        client.deadline.mark_waiting();
         Self {
             resets: RapidResets::new(client.worker.deadlines.last_tick_time()),
             endpoint,
@@ -213,7 +213,7 @@ impl Http3Connection {
         tls.selection = server_names::selection(connection);
         let Client { server, listener, ends, .. } = &*self.client;
         self.client = Client::new(Rc::clone(server), Rc::clone(listener), *ends, Some(tls), &self.limits);
-        self.client.deadline.mark_idle();
+        self.client.deadline.mark_waiting();
         self.control_stream = connection.streams().open(Dir::Uni);
     }
 

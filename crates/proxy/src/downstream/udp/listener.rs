@@ -118,8 +118,10 @@ fn dispatch(
     }
     let (server, listener) = (&sessions.server, &sessions.listener);
     listener.node.check_connection_rate(rules.listener, path.client.ip(), &server.worker)?;
-    // Sessions are refused earlier than HTTP requests, because the node never closes a quiet session to free memory.
-    if Relief::Degrade.is_needed() {
+    // Sessions are refused earlier than HTTP requests, because the node never closes a quiet session to free memory. With
+    // `responses`, a session is short, and must not fail just because WebSockets have filled the node up to their own limit.
+    let relief = if rules.datagrams.responses.is_some() { Relief::CloseSlow } else { Relief::Degrade };
+    if relief.is_needed() {
         return Err(ProxyError::OutOfMemory);
     }
     // The slot comes first, because acquiring a permit may evict an idle HTTP connection.
