@@ -15,8 +15,8 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-import h2.connection
-import h2.events
+from h2 import connection, events  # type: ignore[import-not-found]
+
 import harness
 from limited_node import MIB, origin
 
@@ -32,7 +32,7 @@ def filler(prefix: Sequence[str], node: harness.Node) -> Iterator[Callable[[int]
     with subprocess.Popen([*prefix, sys.executable, "-c", FILLER], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
 
         def fill_to(percent: int) -> None:
-            assert process.stdin and process.stdout
+            assert process.stdout
             while True:
                 # The node measures its neighbours four times per second.
                 time.sleep(0.6)
@@ -58,7 +58,7 @@ def serves_late_head(port: int) -> bool:
 
 def serves_slow_http2_reader(port: int) -> bool:
     """The kernel holds the end of the response for several seconds, while the client acknowledges what it reads."""
-    session, received = h2.connection.H2Connection(), 0
+    session, received = connection.H2Connection(), 0
     session.initiate_connection()
     session.send_headers(1, [(":method", "GET"), (":scheme", "http"), (":authority", "a"), (":path", "/page")], end_stream=True)
     with socket.socket() as client, contextlib.suppress(OSError):
@@ -70,7 +70,7 @@ def serves_slow_http2_reader(port: int) -> bool:
             time.sleep(0.1)
             if not (chunk := client.recv(1024)):
                 break
-            received += sum(len(event.data) for event in session.receive_data(chunk) if isinstance(event, h2.events.DataReceived))
+            received += sum(len(event.data) for event in session.receive_data(chunk) if isinstance(event, events.DataReceived))
     return received == PAGE_BYTES
 
 
