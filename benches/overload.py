@@ -30,8 +30,9 @@ from visitors import VISITS, DegradedError, Site, browse, count_ended
 
 # Each request makes the node buffer 30 kB or more, so this many do not fit.
 REQUESTS_PER_MIB = 40
-# Each connection needs a file in this process, and up to two in the node.
-REQUESTS_MAX = 9_000
+# Each connection needs a file in this process, and up to two in the node. With 20,000 open files, the node keeps a reserve for
+# its admin API and its storage, and refuses clients from about 8,000 on, however much memory is free.
+REQUESTS_MAX = 7_500
 SUCCESS_MIN = 0.99
 ERROR_MAX = 0.25
 RELEASE_TIMEOUT_S = 30

@@ -21,7 +21,7 @@ use crate::{
     routing::{listener_tls::ListenerTls, managed::ACME_TLS_ALPN_PROTOCOL},
 };
 
-/// Maximum number of concurrent handshakes per worker. Further connections are closed.
+/// The number of concurrent handshakes at which a worker that cannot keep up closes further connections.
 pub(super) const CONCURRENT_HANDSHAKES_MAX: usize = 4096;
 
 /// The first byte of a ClientHello's record.
@@ -65,7 +65,9 @@ pub(crate) async fn accept(
     time: Duration,
 ) -> Option<AcceptedTlsConnection> {
     let under_way = worker.handshakes.track_handshake();
-    if under_way.count() > CONCURRENT_HANDSHAKES_MAX {
+    // Handshakes that wait for their clients need no CPU time, and the node closes them if it lacks memory. They must not lock out
+    // other clients, so the limit applies only while handshakes are waiting for this worker.
+    if under_way.count() > CONCURRENT_HANDSHAKES_MAX && worker.handshakes.turns.available_permits() == 0 {
         listener.count_handshake("", RESULT_LABEL_OVERLOAD);
         return None;
     }
