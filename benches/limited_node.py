@@ -96,7 +96,7 @@ def limited_node(mib: int, workers: int = 2) -> Iterator[LimitedNode]:
                 "busy": {"endpoints": [f"127.0.0.1:{busy}"], "pool": pool},
                 "http1": {"endpoints": [f"127.0.0.1:{http1}"], "pool": pool},
                 "http2": {"endpoints": [f"127.0.0.1:{http2}"], "pool": pool, "protocol": "h2c"},
-                "app": {"endpoints": [f"127.0.0.1:{app}"], "timeouts": {"request": "1h"}},
+                "app": {"endpoints": [f"127.0.0.1:{app}"], "timeouts": {"request": "1h", "idle": "1h"}},
             },
             "policies": {"site": {"compress": {}, "cache": {}}},
             "routes": [
