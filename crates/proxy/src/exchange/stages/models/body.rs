@@ -271,8 +271,10 @@ impl ModelBody {
                 endpoint.release_capacity();
                 self.suspect = Some(Box::new(endpoint));
             }
+            // The outcome is neutral for the endpoint's health. A failure would let one model open the breaker for all, and a
+            // success would end the ejection of a failing endpoint.
             Outcome::FailedAfterOutput if reported.is_some() => {
-                endpoint.settle(Outcome::of_http_status(self.status), "it ended a response with an error");
+                endpoint.settle(Outcome::Abandoned, "it ended a response with an error");
             }
             Outcome::Declined(status) => {
                 endpoint.settle_unavailable(outcome, &format!("it responded with {}", status.as_u16()));
