@@ -450,7 +450,8 @@ fn can_run(outcome: &RouteOutcome, script: &RouteOutcome) -> bool {
         && script.policies.iter().all(|policy| outcome.policies.contains(policy) || has_lower_limit(policy))
 }
 
-/// Returns the outcome for the paths of `origin` that name a script which must not run: a redirect to the `fallback`, or 404.
+/// Returns the action for a request that names a PHP script which the original configuration would not run. The request is
+/// redirected internally to the `fallback` script, or receives 404 if there is none. `origin` is the route that it has matched.
 fn instead_of_script(origin: &RouteOutcome, fallback: Option<&str>) -> RouteOutcome {
     let redirect = |script| {
         RouteOutcome::internal_redirect(format!("{}?{{query}}", percent_encode_path(script)), origin)

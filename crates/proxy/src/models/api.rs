@@ -1,8 +1,9 @@
-//! The table of the providers' APIs: their paths, their costs, the places in a request that matter, and their headers.
+//! Describes the APIs of language model providers: their paths, whether a call costs tokens, the JSON fields of a request that
+//! name a model or limit the output, and the headers that must not be forwarded.
 //!
 //! The facts come from the specifications of OpenAI, Azure, Anthropic, Gemini, Bedrock, OpenRouter, Groq, Mistral and Ollama, and from
-//! the servers of vLLM and llama.cpp. Places and headers apply to every path, because providers adopt each other's extensions. `counts`
-//! has the fields that report the usage.
+//! the servers of vLLM and llama.cpp. The lists of fields and headers apply to every path, because providers adopt each other's
+//! extensions. The module `counts` lists the fields of a response that report the usage.
 
 /// The tokens that a call is expected to use. Reported usage is charged in any case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,11 +15,12 @@ pub(super) enum Cost {
     OutputPerPrompt,
 }
 
-/// The way in which a client requests a stream.
+/// Specifies when an API responds with a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Streaming {
-    /// The body has `stream: true`.
+    /// The API streams its response only if the request's body contains `"stream": true`.
     OnRequest,
+    /// The API always streams its response, as JSON that the gateway can read.
     Always,
     /// Every response is a stream in a binary format, whose usage the gateway cannot read.
     Binary,

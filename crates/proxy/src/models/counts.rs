@@ -33,8 +33,10 @@ const TOOLS_MODEL: &str = "(tools)";
 #[derive(Debug, Default)]
 pub(super) struct ReportedCounts {
     main: Counts,
-    /// The counts of the current object alone, and the sum of the outputs that llama.cpp's own API has ended with `stop: true`.
+    /// The counts in the JSON object that is being read, without those of earlier objects.
     current: Counts,
+    /// The total of the finished outputs of a batch. llama.cpp's `/completion` reports the usage of each prompt separately, in
+    /// an object with `"stop": true`.
     stopped: PricedTokens,
     /// The steps of the last object that listed any.
     steps: Vec<Step>,

@@ -145,8 +145,8 @@ impl Session {
             }
         };
         match socket.receive_from(&link.socket, event, buffers, relay) {
-            // This error does not mean that the endpoint is down. When a router asks for smaller packets, the kernel
-            // returns one error on the socket, and fragments later datagrams itself.
+            // An error about a dropped datagram does not mean that the endpoint is down. For example, if a datagram exceeds
+            // the path MTU, the kernel reports one error on the socket, and then fragments later datagrams.
             Err(error) if local_drop_reason(&error).is_some() => Ok(true),
             received => received.map_err(|_| Interruption::Refused),
         }

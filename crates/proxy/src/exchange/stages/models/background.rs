@@ -38,9 +38,11 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The age from which a response no longer counts for its consumer's rate, and is polled less often while it is queued. Thousands of
 /// queued responses would otherwise use up the account's rate limit at the provider.
 const LONG_WAIT: Duration = Duration::from_secs(60);
+/// Maximum interval between two polls of a response that has been queued for longer than [`LONG_WAIT`].
 const QUEUED_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// How long the polls of a response may fail, and how long the response may stay unfinished.
+/// The node stops polling a background response, and charges an estimate, if no poll has succeeded for this long.
 const FAILURE_TIME_MAX: Duration = Duration::from_secs(6 * 3600);
+/// The node stops polling a background response, and charges an estimate, if the response is still unfinished at this age.
 const AGE_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The number of consecutive polls that must fail to find a response before the response counts as deleted.
 const MISSES_MAX: u32 = 5;
