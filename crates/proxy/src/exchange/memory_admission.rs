@@ -44,6 +44,7 @@ pub(super) fn refuses_route(route: &CompiledRoute, view: &View) -> bool {
 }
 
 /// Returns whether a service's response must be discarded. Otherwise the node would soon reset other downloads to make room for it.
+/// Downloads stop at a quarter of the bodies' share, because each one that has begun keeps growing until its socket is full.
 #[inline]
 pub(super) fn refuses_download(request: &Parts, reply: &Reply) -> bool {
     let length = || reply.head.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse::<u64>().ok();
@@ -52,7 +53,7 @@ pub(super) fn refuses_download(request: &Parts, reply: &Reply) -> bool {
         && reply.head.status.is_success()
         && matches!(reply.body, ReplyBody::Endpoint(_))
         && length() > Some(PAGE_BYTES_MAX)
-        && Kind::Bodies.reserved_bytes() > pressure::share_of(Kind::Bodies)
+        && Kind::Bodies.reserved_bytes() > pressure::share_of(Kind::Bodies) / 4
 }
 
 /// Returns whether the request opens a WebSocket, an event stream or a gRPC stream. The node never closes a quiet stream to free
