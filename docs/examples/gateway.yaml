@@ -160,7 +160,7 @@ routes:
     match: { host: ai.example.com, path_prefix: /v1 }
     # Add an authentication policy, because every request costs money.
     models:
-      fast: [{ service: openai, model: gpt-small }]
+      fast: [{ service: openai, model: gpt-small, context_fallback: true }, { service: openai, model: gpt-large }]
   - name: moved
     match: { host: old.example.com }
     redirect: { to: "https://www.example.com{uri}", status: 308 }
@@ -237,7 +237,7 @@ policies:
       max_age: 24h
   web-calls: { grpc_web: true, https_only: true }
   fair-use: { rate_limit: { budget: free }, max_in_flight: 1000 }
-  uploads: { body_limit: 100MB, buffer: { request: 1MiB } }
+  uploads: { body_limit: 100MB, buffer: { request: 1MiB, stream_larger: true } }
   traced: { request_id: { header: X-Correlation-ID, trust: proxies } }
   branded: { error_service: { service: api, path: "/errors/{status}.html", statuses: [404, 500-599] } }
   pages: { error_pages: { "500-599": { file: /etc/gogate/sorry.html, content_type: text/html } } }
@@ -256,6 +256,7 @@ budgets:
 
 plans:
   starter: { rate: 10, burst: 20, quota: 10000, quota_per: month }
+  agents: { token_rate: 200000, reserved_output: 4096 }
 
 trusted_proxies: [{ address: 10.0.0.0/8, sets: [X-Forwarded-Proto] }, "::1"]
 

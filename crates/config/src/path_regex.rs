@@ -150,6 +150,15 @@ pub fn texts(text: &str) -> Option<Vec<String>> {
     found.iter().map(text).collect()
 }
 
+/// Returns texts with one of which every match begins. The only text is empty if the beginnings cannot be enumerated.
+#[doc(hidden)]
+#[must_use]
+pub fn beginnings(regex: &str) -> Vec<String> {
+    let text =
+        |found: &Literal| found.as_bytes().utf8_chunks().next().map_or("", |own| own.valid()).to_owned();
+    literal_prefixes(regex).map_or_else(|| vec![String::new()], |found| found.iter().map(text).collect())
+}
+
 /// Extracts the literal prefixes of the regex's matches. Returns `None` if they cannot be enumerated.
 fn literal_prefixes(text: &str) -> Option<Vec<Literal>> {
     let expression = parse_with(text, &syntax()).ok()?;

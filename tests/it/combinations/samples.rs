@@ -122,6 +122,7 @@ samples!(POLICIES, samples_of_policy, PolicyKind {
     // Buffering finds out that a body is too large before the gateway finds out that the service is down.
     Buffer(_) => [
         Sample { busy_with: Some("body-limit-low"), ..idle("buffer", "buffer: { request: 1MiB }") },
+        Sample { busy_with: Some("body-limit-low"), ..idle("buffer-exceeded", "buffer: { request: 1, stream_larger: true }") },
         Sample { busy_with: Some("body-limit-low"), ..idle("spool", "buffer: { spool: true }") },
     ],
     ReplacePath(_) => [

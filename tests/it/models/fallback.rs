@@ -296,6 +296,9 @@ fn refusals_for_a_region_a_retired_model_or_a_foreign_item_lead_to_the_next_targ
         (400, r#"{"message":"Your organization must be verified to stream.","code":"unsupported_value"}"#),
         (400, r#"{"type":"invalid_request_error","code":"invalid_encrypted_content"}"#),
         (400, r#"{"message":"messages.1.content.0: Invalid `signature` in `thinking` block"}"#),
+        (400, r#"{"message":"item['content'] is not an array","type":"invalid_request_error"}"#),
+        (400, r#"{"message":"Invalid 'input[2].content': array too long.","code":"array_above_max_length"}"#),
+        (400, r#"{"message":"Item 'rs_1' of type 'reasoning' was provided without its following item."}"#),
         (403, r#"{"message":"This model is not available in your region.","code":403}"#),
         (404, r#"{"type":"invalid_request_error","message":"Item with id 'rs_1' not found."}"#),
         (404, r#"{"message":"File Not Found","type":"not_found_error","code":404}"#),
@@ -306,6 +309,28 @@ fn refusals_for_a_region_a_retired_model_or_a_foreign_item_lead_to_the_next_targ
         let spare = Provider::start(200, EVENTS, TEXT_EVENT);
         let gateway = start(&[("first", first.address), ("spare", spare.address)], TWO_TARGETS, "");
         assert_eq!(stream(&gateway), TEXT_EVENT, "{status} {error}");
+    }
+}
+
+#[test]
+fn context_fallback_passes_on_only_a_prompt_that_is_too_long() {
+    let with_key = TWO_TARGETS.replace("first }", "first, context_fallback: true }");
+    for (status, error, is_too_long) in [
+        (400, r#"{"type":"invalid_request_error","code":"context_length_exceeded"}"#, true),
+        (400, r#"{"code":400,"type":"exceed_context_size_error"}"#, true),
+        (400, r#"{"type":"invalid_request_error","message":"prompt is too long: 9 tokens > 8"}"#, true),
+        (400, r#"{"code":400,"message":"This model's maximum context length is 8 tokens."}"#, true),
+        (400, r#"{"code":400,"message":"The input token count (9) exceeds the maximum (8)."}"#, true),
+        (200, r#"{"code":"context_length_exceeded"}"#, true),
+        (400, r#"{"type":"invalid_request_error","message":"messages: field required"}"#, false),
+    ] {
+        let body = format!(r#"{{"error":{error}}}"#);
+        let (first, spare) = (Provider::start(status, "", &body), Provider::start(200, "", COMPLETION));
+        for (route, falls_back) in [(with_key.as_str(), is_too_long), (TWO_TARGETS, false)] {
+            let gateway = start(&[("first", first.address), ("spare", spare.address)], route, "");
+            let expected = if falls_back { COMPLETION } else { &body };
+            assert_eq!(chat(gateway.address(), "fast", &[]).text(), expected, "{route}");
+        }
     }
 }
 
@@ -341,6 +366,15 @@ fn only_a_failure_without_a_providers_error_opens_the_breaker_for_the_other_mode
         (0..30).for_each(|_| drop(chat(gateway.address(), "large", &[])));
         assert_eq!(chat(gateway.address(), "small", &[]).text() != body, opens, "{status} {body}");
     }
+}
+
+#[test]
+fn a_replica_that_ends_every_stream_with_an_error_is_ejected() {
+    let broken = format!("{TEXT_EVENT}data: {{\"error\":{{\"type\":\"server_error\"}}}}\n\n");
+    let pair = [&*broken, TEXT_EVENT].map(|body| Provider::start(200, EVENTS, body));
+    let keys = "balance: round_robin, outlier: { consecutive_errors: 3, eject_for: 10m }, ";
+    let gateway = Gateway::start(&yaml(&with_replicas(&pair, keys)));
+    assert_eq!((0..30).filter(|_| stream(&gateway) == broken).count(), 3);
 }
 
 #[test]

@@ -1,11 +1,14 @@
 //! Tests that a plan holds for the requests that the providers' SDKs send.
 
+use std::sync::mpsc;
+
 use serde_json::{Value, json};
 
 use super::{CHAT, COMPLETION, Provider, TIMEOUT, chat, start_cluster};
 use crate::{
     consumers::new_key,
     harness::{call, eventually},
+    upstream::{Peer, Upstream},
 };
 
 const MODELS: &str = "small: [{ service: cloud, model: mini-1 }], large: [{ service: cloud, model: big-1 }]";
@@ -69,5 +72,31 @@ fn only_a_distant_or_hopeless_refusal_stops_the_retries_of_the_sdks() {
                 .ok_or_else(String::new)
         });
         assert_eq!(refusal.header("x-should-retry"), expected);
+    }
+}
+
+#[test]
+fn reserved_output_lets_requests_with_a_large_max_tokens_run_in_parallel() {
+    let (peers, accepted) = mpsc::channel();
+    let provider = Upstream::start(move |peer| peers.send(peer).unwrap());
+    let plans = "whole: { token_rate: 200000 }, capped: { token_rate: 200000, reserved_output: 20000 }";
+    let cluster = start_cluster(1, &[("cloud", provider.address)], MODELS, plans);
+    let body = r#"{"model":"small","max_tokens":32000}"#;
+    for (plan, parallel) in [("whole", 6), ("capped", 9)] {
+        let key = new_key(&cluster, plan, plan);
+        let start_request = |_| {
+            let mut client = Peer::connect(cluster.web(0));
+            let length = body.len();
+            client.send(&format!(
+                "POST {CHAT} HTTP/1.1\r\nhost: a\r\nx-api-key: {key}\r\ncontent-length: {length}\r\n\r\n{body}"
+            ));
+            let mut provider = accepted.recv_timeout(TIMEOUT).unwrap();
+            assert!(provider.request().unwrap().text().contains("32000"));
+            (client, provider)
+        };
+        let _running: Vec<_> = (0..parallel).map(start_request).collect();
+        let refusal = call(cluster.web(0), "POST", CHAT, &[("x-api-key", &key)], body).unwrap();
+        assert_eq!(refusal.status, 429, "{plan}");
+        assert!(refusal.text().contains("running requests have reserved"), "{}", refusal.text());
     }
 }

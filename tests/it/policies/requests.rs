@@ -43,6 +43,29 @@ fn buffered_body_gets_content_length_or_is_rejected_if_too_large() {
 }
 
 #[test]
+fn with_stream_larger_a_body_above_the_buffer_arrives_whole_without_a_length() {
+    let (gateway, _upstream) =
+        gateway_with_policy("{ buffer: { request: 10, stream_larger: true }, body_limit: 20 }", "");
+    let post = |body: &str| {
+        let mut client = gateway.client();
+        client.send(&format!(
+            "POST / HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n{body}0\r\n\r\n"
+        ));
+        client.response()
+    };
+    for (chunks, body, has_length) in [
+        ("3\r\nabc\r\n7\r\ndefghij\r\n", "abcdefghij", true),
+        ("b\r\n0123456789a\r\n", "0123456789a", false),
+        ("3\r\nabc\r\n8\r\ndefghijk\r\n2\r\nlm\r\n", "abcdefghijklm", false),
+    ] {
+        let response = post(chunks).text();
+        assert!(response.ends_with(&format!("\n{body}")), "{response}");
+        assert_eq!(response.contains("content-length"), has_length, "{response}");
+    }
+    assert_eq!(post("b\r\n0123456789a\r\nb\r\n0123456789a\r\n").status(), 413);
+}
+
+#[test]
 fn route_body_limit_overrides_the_global_limit() {
     let (gateway, _upstream) = gateway_with_policy("{ body_limit: 10 }", "limits: { body_bytes: 5 }");
     let post = |framing: &str| {

@@ -7,7 +7,10 @@ use serde_json::json;
 use crate::{
     collect::CollectBTree,
     field::Field,
-    kind::{FnParser, List, NAME, NestedSection, ValueSchema, fn_parser, list, nested_section, text_schema},
+    kind::{
+        BOOLEAN, FnParser, List, NAME, NestedSection, ValueSchema, fn_parser, list, nested_section,
+        text_schema,
+    },
     problem::shown,
     table::{Table, open, section},
 };
@@ -19,6 +22,8 @@ section! {
         service: String = open(NAME).required("add service: with the name of one under `services`"),
         /// The service's name for the model; by default the name that the client has sent.
         model: Option<String> = open(MODEL_NAME),
+        /// Whether a prompt that exceeds this target's context window goes to the next target.
+        context_fallback: bool = open(BOOLEAN).or("false"),
     }
 }
 

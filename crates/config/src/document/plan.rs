@@ -28,6 +28,8 @@ section! {
         token_quota: Option<u64> = open(integer_range(1, 1_000_000_000_000_000)),
         /// The number of tokens that a consumer may use on `models` routes per minute.
         token_rate: Option<u64> = open(integer_range(1, 1_000_000_000_000)),
+        /// The most output tokens that a running request reserves from the token limits; by default its whole `max_tokens`.
+        reserved_output: Option<u64> = open(integer_range(1, 1_000_000_000)),
         /// The models that a consumer may use on `models` routes; by default all.
         models: Option<Vec<String>> = open(list("names of models", MODEL_NAME).unique()),
         /// The calendar period of the quotas and of usage reports, in UTC.
@@ -87,6 +89,11 @@ fn parse_plan(field: &Field<'_>) -> Option<Plan> {
                 Some("add `rate`; the period of a quota is `quota_per`".into()),
             );
         }
+    }
+    if let Some(field) = section.get("reserved_output")
+        && plan.token_quota.or(plan.token_rate).is_none()
+    {
+        field.problem("`reserved_output` requires `token_quota` or `token_rate`", None);
     }
     Some(plan)
 }

@@ -127,6 +127,8 @@ section! {
         request: u64 as Option<Size> = open(size_range(1, 1 << 30)).or("1GiB"),
         /// Stores whole requests, and the responses for slow clients, in memory and then on disk; by default only for FastCGI.
         spool: Option<bool> = open(BOOLEAN),
+        /// Whether a body above `request` is forwarded without a length, instead of receiving 413.
+        stream_larger: bool = open(BOOLEAN).or("false"),
     }
 }
 
@@ -135,6 +137,13 @@ fn validate_buffer(buffer: Buffer, section: &Section<'_>) -> Option<Buffer> {
         section
             .field
             .problem("`request` is missing", Some("write { request: 1MiB } or { spool: true }".into()));
+        return None;
+    }
+    if let Some(field) = section.get("stream_larger")
+        && buffer.stream_larger
+        && buffer.spool == Some(true)
+    {
+        field.problem("`stream_larger` and `spool` cannot both be set", Some("keep one of them".into()));
         return None;
     }
     Some(buffer)

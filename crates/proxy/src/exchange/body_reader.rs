@@ -1,6 +1,7 @@
 //! Reads a request body for a stage, under the timeouts and limits of an upload.
 
 use std::{
+    cell::RefCell,
     future::poll_fn,
     io,
     pin::Pin,
@@ -23,7 +24,7 @@ use http_body::{Body, Frame};
 use crate::{
     exchange::{body_filter::BodyFailure, upload::Upload},
     spool::{RequestSpool, SpoolSpace},
-    upstream::body::RequestBody,
+    upstream::body::{RequestBody, StreamingBody},
 };
 
 /// A request body that a stage reads before any service does.
@@ -36,6 +37,16 @@ pub(super) struct BodyReader {
     /// The timer of the upload's timeout, or `None` if the attempt that forwards the body applies that timeout.
     wait: Option<WaitTimer>,
     until: Option<Instant>,
+}
+
+/// A body whose beginning a stage has already read.
+#[derive(Debug)]
+struct ResumedBody {
+    /// The chunks that were read and have not been forwarded yet, in reverse order.
+    unsent: RefCell<Vec<Bytes>>,
+    /// The initial length of `unsent`.
+    chunks_read: usize,
+    rest: RefCell<BodyReader>,
 }
 
 impl BodyReader {
@@ -72,6 +83,24 @@ impl BodyReader {
             }
         }
         Ok(whole.on_standby().freeze())
+    }
+
+    /// Like [`Self::read_to_end`], but returns a body of unknown length if the body exceeds `bytes_max` or the free memory.
+    pub(super) async fn read_unless_larger(mut self, bytes_max: u64) -> Result<RequestBody, ProxyError> {
+        let mut start = ReservedVec::new(Kind::Buffer);
+        while let Some(frame) = poll_fn(|cx| self.poll_next(cx)).await? {
+            let Ok(data) = frame.into_data() else { continue };
+            if (start.len() + data.len()) as u64 > bytes_max || !start.try_extend_from_slice(&data) {
+                let unsent: Vec<_> =
+                    [data, start.freeze()].into_iter().filter(|own| !own.is_empty()).collect();
+                return Ok(RequestBody::StreamingBody(Rc::new(ResumedBody {
+                    chunks_read: unsent.len(),
+                    unsent: RefCell::new(unsent),
+                    rest: RefCell::new(self.without_timeout()),
+                })));
+            }
+        }
+        Ok(RequestBody::from_buffered(start.on_standby().freeze()))
     }
 
     /// Like [`Self::read_to_end`], but stores a large body on disk.
@@ -130,5 +159,26 @@ impl Body for BodyReader {
 
     fn is_end_stream(&self) -> bool {
         self.body.is_end_stream()
+    }
+}
+
+impl StreamingBody for ResumedBody {
+    fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        match self.unsent.borrow_mut().pop() {
+            Some(chunk) => Poll::Ready(Some(Ok(Frame::data(chunk)))),
+            None => Pin::new(&mut *self.rest.borrow_mut()).poll_frame(cx),
+        }
+    }
+
+    fn length(&self) -> Option<u64> {
+        None
+    }
+
+    fn has_ended(&self) -> bool {
+        self.unsent.borrow().is_empty() && self.rest.borrow().is_end_stream()
+    }
+
+    fn is_replayable(&self) -> bool {
+        self.chunks_read > 0 && self.unsent.borrow().len() == self.chunks_read
     }
 }

@@ -10,6 +10,8 @@ use super::{json::Value, key::Key};
 pub(crate) enum Fault {
     Unknown,
     Client,
+    /// The prompt exceeds the model's context window.
+    Context,
     /// The provider's moderation has refused the request, which no other target receives then.
     Content,
     /// The target lacks the API, or the request contains an item that another target has created.
@@ -23,7 +25,7 @@ pub(crate) enum Fault {
 }
 
 /// Parts of an error's `type`, `code` or `status`. The first match applies.
-const CODES: [(Fault, &[&str]); 7] = [
+const CODES: [(Fault, &[&str]); 8] = [
     (
         Fault::Account,
         &[
@@ -55,6 +57,7 @@ const CODES: [(Fault, &[&str]); 7] = [
     (Fault::RateLimit, &["rate_limit"]),
     (Fault::Elsewhere, &["encrypted_content"]),
     (Fault::Content, &["policy", "content_filter", "moderation"]),
+    (Fault::Context, &["context_length", "context_size", "context_window"]),
     (Fault::Client, &["invalid_", "context_", "image", "not_found", "too_large", "BadRequest"]),
 ];
 
@@ -89,14 +92,19 @@ const MESSAGES: [(Fault, &[&str]); 3] = [
         ],
     ),
     // From OpenAI and llama.cpp.
-    (Fault::Elsewhere, &["Item with id", "File Not Found"]),
+    (Fault::Elsewhere, &["Item with id", "Item 'rs_", "File Not Found"]),
 ];
 
 /// Like [`MESSAGES`], for the phrases that may follow the name of a model or of a field. These take precedence.
-const PHRASES: [(Fault, &[&str]); 3] = [
+const PHRASES: [(Fault, &[&str]); 4] = [
     (Fault::Model, &[" is not a valid model"]),
-    (Fault::Elsewhere, &["Invalid `signature`", "created under a different"]),
+    // The last two are how llama.cpp and OpenAI refuse each other's reasoning items.
+    (
+        Fault::Elsewhere,
+        &["Invalid `signature`", "created under a different", "item['", ".content': array too long"],
+    ),
     (Fault::Content, &["moderation", "flagged"]),
+    (Fault::Context, &["prompt is too long", "maximum context length", "The input token count"]),
 ];
 
 fn find_in(table: &[(Fault, &[&str])], matches: impl Fn(&[u8]) -> bool) -> Option<Fault> {
@@ -130,7 +138,7 @@ impl Fault {
         matches!(
             status,
             StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE | StatusCode::UNPROCESSABLE_ENTITY
-        ) && reported <= Some(Self::Client)
+        ) && reported <= Some(Self::Context)
     }
 
     /// Returns what one member of an error object reveals.

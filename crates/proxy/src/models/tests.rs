@@ -536,7 +536,7 @@ fn errors_in_a_body_are_attributed_to_their_cause() {
         (json!({ "type": "error", "error": { "type": "overloaded_error" } }), Some(Fault::Provider)),
         (
             json!({ "type": "error", "code": "context_length_exceeded", "message": "long" }),
-            Some(Fault::Client),
+            Some(Fault::Context),
         ),
         (json!({ "response": { "error": { "code": "insufficient_quota" } } }), Some(Fault::Account)),
         (

@@ -167,6 +167,7 @@ policy_order! { |document, route, name, kind|
     Buffer(buffer) => {
         route.policies.buffered_body_bytes_max = Some(buffer.request);
         route.policies.spool = buffer.spool;
+        route.policies.streams_larger_bodies = buffer.stream_larger;
     },
     Cache(settings) => route.add_cache(settings),
 

@@ -59,6 +59,8 @@ pub(crate) struct RoutePolicies {
     pub(super) buffered_body_bytes_max: Option<u64>,
     /// The route's `buffer.spool`, if it is set.
     pub(crate) spool: Option<bool>,
+    /// The route's `buffer.stream_larger`.
+    pub(crate) streams_larger_bodies: bool,
     /// The names of the policies that admit only some clients.
     pub(crate) protections: Box<[String]>,
     pub(super) rewrite: Option<Arc<Rewrite>>,

@@ -25,6 +25,7 @@ pub(crate) struct TokenPlans(BTreeMap<String, TokenPlan>);
 #[derive(Debug)]
 struct TokenPlan {
     limits: TokenLimits,
+    reserved_output_max: u64,
     /// The allowed models, or `None` if all are allowed.
     models: Option<BTreeSet<String>>,
     rate_name: Arc<str>,
@@ -74,7 +75,8 @@ impl TokenPlan {
         };
         let [.., rate_name, quota_name] = plan_limit_names(name);
         let models = plan.models.as_ref().map(|models| models.iter().cloned().collect());
-        Self { limits, models, rate_name, quota_name }
+        let reserved_output_max = plan.reserved_output.unwrap_or(u64::MAX);
+        Self { limits, reserved_output_max, models, rate_name, quota_name }
     }
 
     fn refusal(&self, TokenShortage { limit, cause, retry_after_s }: TokenShortage) -> TokenRefusal {
@@ -89,7 +91,10 @@ impl TokenPlan {
             (Rate, RequestTooLarge) => {
                 "the request's input and max_tokens exceed the tokens allowed per minute"
             }
-            (Rate, Used | Reserved) => "the limit of tokens per minute is exceeded; see Retry-After",
+            (Rate, Used) => "the limit of tokens per minute is exceeded; see Retry-After",
+            (Rate, Reserved) => {
+                "the max_tokens of running requests have reserved the rest of the tokens per minute; see Retry-After"
+            }
             (_, Partition) => {
                 "this node cannot reach its cluster and may admit no more tokens; see Retry-After"
             }
@@ -106,14 +111,11 @@ impl TokenAccount<'_> {
         self.0.and_then(|(_, plan)| plan.models.as_ref()).is_none_or(|models| models.contains(model))
     }
 
-    /// Returns the largest reservation that the consumer's plan can ever admit.
-    pub(crate) fn reservation_max(self) -> u64 {
-        self.0
-            .into_iter()
-            .flat_map(|(_, plan)| [plan.limits.quota, plan.limits.rate])
-            .flatten()
-            .min()
-            .unwrap_or(u64::MAX)
+    /// Returns the largest input that the consumer's plan can ever admit together with this limit on the output.
+    pub(crate) fn input_max(self, output_max: u64) -> u64 {
+        let Some((_, plan)) = self.0 else { return u64::MAX };
+        let limit = [plan.limits.quota, plan.limits.rate].into_iter().flatten().min().unwrap_or(u64::MAX);
+        limit.saturating_sub(output_max.min(plan.reserved_output_max))
     }
 
     /// Reserves a request's estimated tokens, and counts the decision in the metrics. Returns `None` without a consumer.
@@ -127,6 +129,8 @@ impl TokenAccount<'_> {
     ) -> Result<Option<TokenReservation>, TokenRefusal> {
         let Some((consumer, plan)) = self.0 else { return Ok(None) };
         let limits = &plan.limits;
+        let output_max = estimate.output_max.map(|tokens| tokens.min(plan.reserved_output_max));
+        let estimate = TokenEstimate { output_max, ..estimate };
         let reservation = TokenReservation::new(enforcer, consumer.id, model, limits, estimate, now);
         let reservation = reservation.map_err(|shortage| {
             let refusal = plan.refusal(shortage);

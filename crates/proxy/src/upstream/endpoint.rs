@@ -494,9 +494,8 @@ impl EndpointState {
         }
     }
 
-    /// Records a failed request. Returns true if the caller should try to [`eject`](Self::eject) the
-    /// endpoint.
-    pub(crate) fn record_failure(&self, settings: &Service, probe: bool, now_ms: u64) -> bool {
+    /// Counts a failed request for the circuit breaker.
+    pub(crate) fn record_breaker_failure(&self, settings: &Service, probe: bool, now_ms: u64) {
         match &settings.circuit_breaker {
             Some(breaker) if self.breaker.record_failure(probe, now_ms, breaker) => {
                 self.service.bump_version();
@@ -505,7 +504,11 @@ impl EndpointState {
             None if probe => self.breaker.release_probe_slot(),
             None => {}
         }
-        settings.outlier.as_ref().is_some_and(|outlier| self.outlier.record_failure(outlier))
+    }
+
+    /// Counts a failed request for outlier detection. Returns true if the caller should try to [`eject`](Self::eject) the endpoint.
+    pub(crate) fn record_outlier_failure(&self, settings: &OutlierSettings) -> bool {
+        self.outlier.record_failure(settings)
     }
 
     /// Ejects the endpoint, unless that would exceed `max_ejected_percent` of `all`. Returns whether it was ejected.

@@ -279,6 +279,15 @@ impl SelectedEndpoint {
         }
     }
 
+    /// Ends the attempt with a failure that may concern only some of the service's requests. Such a failure can eject the endpoint,
+    /// because the others then serve in its place. It does not count for the circuit breaker, which could refuse all requests.
+    #[cold]
+    pub(crate) fn settle_partial_failure(&self, error: &str) {
+        if !self.is_settled.replace(true) {
+            self.count_outlier_failure(error, instant_to_ms(Instant::now()));
+        }
+    }
+
     /// Ends the attempt with the outcome of an error.
     #[cold]
     pub(crate) fn settle_error(&self, error: &ProxyError) {
@@ -344,18 +353,26 @@ impl SelectedEndpoint {
         if has_responded && service.circuit_breaker.is_some() {
             self.endpoint.breaker_success_counter().retract_success();
         }
-        state.record_last_error(error);
         let now = Instant::now();
-        if state.record_failure(service, self.is_probe.take(), instant_to_ms(now))
-            && let Some(outlier) = &service.outlier
-        {
-            state.eject(outlier, plan.endpoints.iter().map(|endpoint| &endpoint.state), instant_to_ms(now));
-        }
+        state.record_breaker_failure(service, self.is_probe.take(), instant_to_ms(now));
+        self.count_outlier_failure(error, instant_to_ms(now));
         if let Some(start) = self.latency_start.get() {
             // Record a latency of at least the connect timeout, so that the balancer does not favour an
             // endpoint that fails quickly.
             let latency = now.saturating_duration_since(start);
             state.load.record_latency(latency.max(service.timeouts.connect), instant_to_ms(now));
+        }
+    }
+
+    #[cold]
+    fn count_outlier_failure(&self, error: &str, now_ms: u64) {
+        let Some(selector) = self.selector.upgrade() else { return };
+        let (plan, state) = (&selector.borrow().plan, &self.endpoint.state);
+        state.record_last_error(error);
+        if let Some(outlier) = &plan.service.outlier
+            && state.record_outlier_failure(outlier)
+        {
+            state.eject(outlier, plan.endpoints.iter().map(|endpoint| &endpoint.state), now_ms);
         }
     }
 }

@@ -17,6 +17,8 @@ const FASTCGI_BODY_BYTES_MAX: u64 = 32 << 20;
 pub(in crate::exchange) struct Buffer<'a> {
     /// Maximum size of a body of unknown length.
     bytes_max: u64,
+    /// Whether a larger body is forwarded without a length.
+    streams_larger: bool,
     upstream: &'a LocalUpstream,
 }
 
@@ -31,13 +33,16 @@ impl<'a> Stage<'a> for Buffer<'a> {
         if request.policies.is_some_and(|own| own.spool == Some(true)) && !exchange.spools_bodies(upstream) {
             return None;
         }
-        let for_fastcgi = || {
-            let is_fastcgi = upstream.plan.transport.fastcgi.is_some();
-            is_fastcgi.then_some(request.body_bytes_max.unwrap_or(FASTCGI_BODY_BYTES_MAX))
-        };
+        let is_fastcgi = upstream.plan.transport.fastcgi.is_some();
+        // FastCGI cannot transfer a body without a length.
+        let streams_larger = !is_fastcgi && request.policies.is_some_and(|own| own.streams_larger_bodies);
+        if streams_larger && exchange.context.is_grpc {
+            return None;
+        }
+        let for_fastcgi = || is_fastcgi.then_some(request.body_bytes_max.unwrap_or(FASTCGI_BODY_BYTES_MAX));
         let bytes_max =
             request.policies.and_then(|policies| policies.buffered_body_bytes_max()).or_else(for_fastcgi)?;
-        Some(Self { bytes_max, upstream })
+        Some(Self { bytes_max, streams_larger, upstream })
     }
 
     async fn run(self, exchange: &mut Exchange<'a>, next: Next) -> Result<Reply, ProxyError> {
@@ -50,6 +55,12 @@ impl<'a> Stage<'a> for Buffer<'a> {
             );
             let body = reader.spool(&exchange.client.server.node.spool, bytes_max).await?;
             exchange.set_complete_body(body);
+        } else if !has_length && self.streams_larger {
+            let body = exchange.take_body_reader(self.upstream).read_unless_larger(self.bytes_max).await?;
+            match body.length() {
+                Some(_) => exchange.set_complete_body(body),
+                None => exchange.body = body,
+            }
         } else if !has_length {
             let whole = exchange.take_body_reader(self.upstream).read_to_end(self.bytes_max).await?;
             exchange.replace_body(whole);

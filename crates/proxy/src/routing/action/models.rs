@@ -31,6 +31,7 @@ pub(crate) struct ModelTarget {
     pub(crate) service: ServiceTarget,
     /// The name of the service, and the provider's name for the model.
     pub(crate) names: UsageTarget,
+    pub(crate) context_fallback: bool,
     /// The targets of a route that have the same service and model share the pause, also across changes of the document.
     pause: Arc<Pause>,
 }
@@ -74,7 +75,12 @@ impl ModelRoute {
                 model: target.model.as_deref().unwrap_or(name).into(),
             };
             let pause = Arc::clone(pauses.entry(names.clone()).or_default());
-            ModelTarget { service: services[&*names.service], names, pause }
+            ModelTarget {
+                service: services[&*names.service],
+                names,
+                context_fallback: target.context_fallback,
+                pause,
+            }
         };
         let models = models.targets().iter().map(|(name, targets)| {
             (name.as_str().into(), targets.iter().map(|target| compile_target(name, target)).collect())

@@ -142,7 +142,7 @@ impl<'a> ModelAdmission<'a> {
                 targets.retain(|own| has_response(own, stored));
             }
             // The stored size may be too high an estimate, which must not block the conversation for good.
-            let stored_max = account.reservation_max().saturating_sub(estimate.input + estimate.output);
+            let stored_max = account.input_max(estimate.output).saturating_sub(estimate.input);
             estimate.input += if estimate == Estimate::default() { 0 } else { stored.tokens.min(stored_max) };
         }
         let slots = &exchange.client.server.node.background_slots;
@@ -195,7 +195,8 @@ impl<'a> ModelAdmission<'a> {
     }
 
     async fn read_body(&self, exchange: &mut Exchange<'_>) -> Result<Bytes, ProxyError> {
-        let buffer_limit = exchange.request.policies.and_then(|policies| policies.buffered_body_bytes_max());
+        let buffer_limit = (exchange.request.policies.filter(|policies| !policies.streams_larger_bodies))
+            .and_then(|policies| policies.buffered_body_bytes_max());
         let bytes_max = buffer_limit.map_or(BODY_BYTES_MAX, |limit| limit.min(BODY_BYTES_MAX));
         if exchange.request.body_bytes_min > bytes_max {
             return Err(ProxyError::BodyTooLarge);

@@ -79,6 +79,8 @@ pub(super) struct ModelBody {
     is_retrieval: bool,
     /// Whether the target replaces one that is listed before it.
     pub(super) is_fallback: bool,
+    /// Whether the next target receives a prompt that is too long for this one.
+    pub(super) context_fallback: bool,
     /// Whether the body has had only whitespace so far, which DeepSeek and OpenRouter send while the request waits or runs.
     is_blank: bool,
     source: DetachedBody,
@@ -142,6 +144,7 @@ impl ModelBody {
             format,
             is_retrieval: dispatch.request.is_none(),
             is_fallback: false,
+            context_fallback: false,
             is_blank: true,
             source: DetachedBody::new(ReplyBody::Endpoint(body), filters, head, client),
             reader: is_readable.then(|| ResponseReader::new(format)),
@@ -271,10 +274,9 @@ impl ModelBody {
                 endpoint.release_capacity();
                 self.suspect = Some(Box::new(endpoint));
             }
-            // The outcome is neutral for the endpoint's health. A failure would let one model open the breaker for all, and a
-            // success would end the ejection of a failing endpoint.
+            // The error may concern only one of the service's models.
             Outcome::FailedAfterOutput if reported.is_some() => {
-                endpoint.settle(Outcome::Abandoned, "it ended a response with an error");
+                endpoint.settle_partial_failure("it ended a response with an error");
             }
             Outcome::Declined(status) => {
                 endpoint.settle_unavailable(outcome, &format!("it responded with {}", status.as_u16()));
@@ -291,6 +293,7 @@ impl ModelBody {
     fn conclude_error_status(&mut self) {
         let reported = self.call.tally().fault;
         let concerns_target = match reported {
+            Some(Fault::Context) if self.context_fallback => true,
             // The client has written its request for the first target. A fallback may only have a smaller context or fewer features.
             _ if Fault::blames_request(self.status, reported) => self.is_fallback,
             Some(Fault::Account | Fault::Model) => true,
@@ -298,7 +301,7 @@ impl ModelBody {
             Some(Fault::RateLimit) => self.status == StatusCode::PAYLOAD_TOO_LARGE,
             Some(Fault::Elsewhere) => !self.is_retrieval,
             Some(Fault::Unknown) | None => !self.is_retrieval && Fault::is_ambiguous(self.status),
-            Some(Fault::Client | Fault::Content | Fault::Provider) => false,
+            Some(Fault::Client | Fault::Context | Fault::Content | Fault::Provider) => false,
         };
         self.conclude(match Fault::of_status(self.status) {
             Some(fault) if fault != Fault::Client || concerns_target => Outcome::Declined(self.status),
@@ -320,8 +323,11 @@ impl ModelBody {
         }
         let fault = self.call.tally().fault.filter(|_| !self.is_retrieval);
         match (fault, self.progress == Progress::Output) {
-            (None, _) | (Some(Fault::Client | Fault::Content), true) => {}
-            (Some(Fault::Client | Fault::Content), false) => {
+            (None, _) | (Some(Fault::Client | Fault::Context | Fault::Content), true) => {}
+            (Some(Fault::Context), false) if self.context_fallback => {
+                self.conclude(Outcome::Declined(StatusCode::BAD_REQUEST));
+            }
+            (Some(Fault::Client | Fault::Context | Fault::Content), false) => {
                 self.conclude(Outcome::of_http_status(StatusCode::BAD_REQUEST));
             }
             (Some(_), false) => self.conclude(Outcome::Declined(StatusCode::BAD_GATEWAY)),

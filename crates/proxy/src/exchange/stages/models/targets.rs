@@ -193,7 +193,9 @@ impl<'a> Attempts<'a> {
         {
             target.record_silence(service, Instant::now());
         }
+        // The retrieval of a stored response has its own rate limit at the provider.
         if let Ok(reply) = &result
+            && self.dispatch.request.is_some()
             && self.dispatch.call.outcome().is_some_and(Outcome::needs_fallback)
             && let Some(delay) = requested_delay(&reply.head.headers, SystemTime::now())
         {
@@ -287,7 +289,7 @@ impl<'a> Attempts<'a> {
         };
         let (limit, endpoint) = (source.limit, source.exchange.selected.pool().target.address.clone());
         let mut body = Box::new(ModelBody::new(dispatch, provider, &mut head, source, exchange.client));
-        body.is_fallback = self.is_fallback(target);
+        (body.is_fallback, body.context_fallback) = (self.is_fallback(target), target.context_fallback);
         let timeout = if exchange.has_fallback { service.timeouts.request } else { service.timeouts.idle };
         let fallback_at = may_repeat.then(|| Instant::now() + timeout);
         body.withhold_start(Wait { fallback_at, needs_id: self.needs_id() }).await?;
