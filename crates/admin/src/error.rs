@@ -107,6 +107,9 @@ pub enum ApiError {
     /// The caller has forbidden the openings that this summary lists.
     #[error("the change would open access: {0}; nothing was changed")]
     OpensAccess(String),
+    /// The cluster's secrets have reached their limit.
+    #[error("{0}; nothing was changed")]
+    SecretStoreFull(String),
     /// The document version is not yet active on every node.
     #[error("{detail}")]
     NotYet {
@@ -218,6 +221,9 @@ impl ApiError {
             Self::Conflict { .. } => (StatusCode::CONFLICT, "conflict", "conflict"),
             Self::Refused(_) => (StatusCode::CONFLICT, "conflict", "conflict"),
             Self::OpensAccess(_) => (StatusCode::CONFLICT, "the change opens access", "opens-access"),
+            Self::SecretStoreFull(_) => {
+                (StatusCode::CONFLICT, "the secret store is full", "secret-store-full")
+            }
             Self::NotYet { .. } => (StatusCode::GATEWAY_TIMEOUT, "not active on every node yet", "not-yet"),
             Self::Stale { .. } => (StatusCode::PRECONDITION_FAILED, "stale version", "stale"),
             Self::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "body too large", "too-large"),

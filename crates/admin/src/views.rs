@@ -11,6 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use gogate_cluster::{Cluster, Member};
+use gogate_config::document::SecretReference;
 use gogate_control::{
     change_priority::ChangePriority,
     observation::{FAILURES, Fresh, endpoints::Selection},
@@ -32,6 +33,9 @@ const CACHED_ENDPOINT_QUERIES_MAX: usize = 8;
 /// The number and hash of a document version, the revision of the containers' routes, and all routes as JSON.
 type CachedRoutes = ((u64, String, u64), Bytes);
 
+/// The hashes of the documents in use, and their references to secrets.
+type CachedSecretReferences = (Vec<String>, Arc<[SecretReference]>);
+
 /// Caches of the nodes' latest reports. The `Bytes` values are serialized response bodies.
 #[derive(Debug, Default)]
 pub struct Views {
@@ -45,6 +49,7 @@ pub struct Views {
     pub(crate) measurements: Fresh<Measurements>,
     pub(crate) history: Fresh<Bytes>,
     pub(crate) routes: Arc<tokio::sync::Mutex<Option<CachedRoutes>>>,
+    pub(crate) secret_references: Arc<tokio::sync::Mutex<Option<CachedSecretReferences>>>,
 }
 
 /// The reports of the nodes that responded, and the names of the nodes that did not.

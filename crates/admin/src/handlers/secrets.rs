@@ -180,7 +180,7 @@ fn next_version(store: &StoredSecrets, name: &str, value: Secret) -> Result<Stor
 /// Checks that every entry that refers to the secret can run with `value`. Failures of other entries are ignored, so
 /// that the secrets of a restored cluster can be set one after another.
 async fn check_value(context: &Context, name: &str, value: &Secret) -> Result<(), ApiError> {
-    let (store, documents) = (context.stored_secrets(), documents_in_use(context));
+    let (store, (_, documents)) = (context.stored_secrets(), documents_in_use(context));
     let (name, value) = (name.to_owned(), value.clone());
     let checked = run_with_memory(
         "the value could not be checked",
@@ -196,28 +196,32 @@ async fn check_value(context: &Context, name: &str, value: &Secret) -> Result<()
     checked.await?.map_err(ApiError::Invalid)
 }
 
-/// Returns the current document and the one that awaits activation.
-fn documents_in_use(context: &Context) -> Vec<Arc<str>> {
+/// Returns the current document and the one that awaits activation, each with its hash.
+fn documents_in_use(context: &Context) -> (Vec<String>, Vec<Arc<str>>) {
     context.cluster.read(|state| {
         let versions = state.documents().current().into_iter().chain(state.documents().staged());
         // An automatic revert must be able to restore the version before a trial.
         let versions = versions.chain(state.rollouts().trials().map(|trial| &trial.previous));
-        versions.map(|version| version.content.clone()).collect()
+        versions.map(|version| (version.sha256.clone(), version.content.clone())).unzip()
     })
 }
 
-async fn references_in_use(context: &Context) -> Result<Vec<SecretReference>, ApiError> {
-    /// Allows one request at a time to parse the document, so that a flood of reads cannot take more than one core.
-    static CONCURRENCY_LIMIT: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-    let permit = CONCURRENCY_LIMIT.lock().await;
-    let documents = documents_in_use(context);
+/// The result is cached, because a controller may store thousands of secrets beside one large document.
+async fn references_in_use(context: &Context) -> Result<Arc<[SecretReference]>, ApiError> {
+    // The lock allows one request at a time to parse the document, so that a flood of reads cannot take more than one core.
+    let mut cached = Arc::clone(&context.views.secret_references).lock_owned().await;
+    let (hashes, documents) = documents_in_use(context);
+    if let Some((_, references)) = cached.as_ref().filter(|(own, _)| *own == hashes) {
+        return Ok(Arc::clone(references));
+    }
     run_with_memory(
         "the document could not be read",
         documents.iter().map(|text| document_memory::for_parsing(text)).max().unwrap_or(0),
         move || {
-            let _permit = permit;
             let parsed = documents.iter().filter_map(|content| check::stored_document(content).ok());
-            parsed.flat_map(|(document, _)| document.secrets.0).collect()
+            let references: Arc<[_]> = parsed.flat_map(|(document, _)| document.secrets.0).collect();
+            *cached = Some((hashes, Arc::clone(&references)));
+            references
         },
     )
     .await
@@ -236,6 +240,7 @@ fn describe(name: &str, description: SecretDescription, references: &[SecretRefe
 fn api_error(error: SecretError) -> ApiError {
     match error {
         SecretError::Unknown(detail) => ApiError::Unknown(detail),
+        error if error.is_store_full() => ApiError::SecretStoreFull(error.to_string()),
         error => ApiError::Unavailable(format!("{error}; nothing was changed")),
     }
 }

@@ -61,6 +61,15 @@ pub enum SecretError {
     NotDone(String),
 }
 
+impl SecretError {
+    /// Returns whether the store has reached its limit, so that the write can succeed only after a deletion.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_store_full(&self) -> bool {
+        matches!(self, Self::NotDone(reason) if *reason == Refusal::SealedFull.to_string())
+    }
+}
+
 impl Secrets {
     /// Creates the handle. The caller must also run the [`keep`](super::keep) task.
     #[must_use]
