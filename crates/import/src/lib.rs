@@ -42,6 +42,8 @@ mod untranslated;
 mod values;
 mod variables;
 
+#[doc(hidden)]
+pub use nginx::snippet;
 pub use output::{Note, RouteOrigin, Translation};
 pub use traefik::routers;
 

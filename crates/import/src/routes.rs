@@ -383,7 +383,11 @@ fn exclusion_spec(excluded: Match) -> ExclusionSpec {
 }
 
 /// Builds the route for an outcome and declares its inline policies. Also returns the indexes of the route's external policies.
-fn route_spec(name: &str, outcome: &RouteOutcome, declared: &mut Map<PolicySpec>) -> (RouteSpec, Vec<usize>) {
+pub(super) fn route_spec(
+    name: &str,
+    outcome: &RouteOutcome,
+    declared: &mut Map<PolicySpec>,
+) -> (RouteSpec, Vec<usize>) {
     let (internal, accel_redirect) =
         (outcome.is_internal.then_some(true), outcome.follows_accel_redirect.then_some(true));
     let mut route = RouteSpec { name: Some(name.into()), internal, accel_redirect, ..Default::default() };

@@ -24,6 +24,7 @@ mod request_uri;
 mod rewrite_targets;
 mod rewrites;
 mod scope;
+pub mod snippet;
 mod stream;
 
 use std::{

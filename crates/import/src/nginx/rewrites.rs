@@ -49,16 +49,11 @@ impl<'a> NginxTranslator<'a> {
             None if has_captures(target) => return None,
             None => (location_condition(regex, false, Condition::Unknown(step.note(LOOK_AROUND_HINT))), "^"),
         };
-        let is_url = ["http://", "https://", "$scheme"].iter().any(|start| target.starts_with(start));
+        let status = redirect_status(target, flag);
         let rewrite = parse_rewrite_target(regex, &scope.expand_known_variables(target), true);
         let cases = match rewrite.filter(|_| scope.rewrite.is_none()) {
-            _ if is_url || matches!(flag, "redirect" | "permanent") => {
-                let redirect = translate_redirecting_rewrite(
-                    regex,
-                    target,
-                    if flag == "permanent" { 301 } else { 302 },
-                    scope,
-                );
+            _ if status.is_some() => {
+                let redirect = translate_redirecting_rewrite(regex, target, status?, scope);
                 let Some(mut redirect) = redirect else {
                     return Some((condition, fail_closed(step.note(REDIRECT_HINT))));
                 };
@@ -111,6 +106,12 @@ impl<'a> NginxTranslator<'a> {
             Condition::matches_any_value(&results, |path| Condition::path(Path::Exact(path.into())));
         branch_on_condition(&is_result, then(self, scope), cases)
     }
+}
+
+/// Returns the status with which a `rewrite` redirects the client, or `None` if it only changes the path.
+pub(super) fn redirect_status(target: &str, flag: &str) -> Option<u16> {
+    let is_url = ["http://", "https://", "$scheme"].iter().any(|start| target.starts_with(start));
+    if flag == "permanent" { Some(301) } else { (is_url || flag == "redirect").then_some(302) }
 }
 
 /// Returns an outcome that responds with 503 unless `internal_redirects` can follow the rewrite.
@@ -180,7 +181,7 @@ pub(super) fn translate_redirect_with_captures(
 
 /// Translates a `rewrite` that redirects. If the target uses capture groups, a `replace_path` policy builds
 /// the new path.
-fn translate_redirecting_rewrite(
+pub(super) fn translate_redirecting_rewrite(
     regex: &str,
     target: &str,
     status: u16,
